@@ -10,12 +10,12 @@ use toml_edit::{ArrayOfTables, DocumentMut, Item, Table, value};
 use super::keys::key_owner;
 use super::{ClusterConfig, ConfigError, Draft, MemberConfig};
 
-/// The id of a member or client, and the texts in its section.
+/// The id of a member or client, and the string values in its section.
 type Section = (u64, Vec<(&'static str, Option<String>)>);
 
 impl ClusterConfig {
-    /// Gives the file at `path` the members and keys of this configuration, unless it would then be invalid. The file keeps
-    /// its checkpoint, which may have advanced since this configuration was read.
+    /// Writes the members and keys of this configuration to the file at `path`, unless that would make it invalid. The
+    /// file keeps its checkpoint, which may have advanced since this configuration was read.
     pub fn update_file(&self, path: &Path) -> Result<(), ConfigError> {
         rewrite(path, |text| {
             let mut document: DocumentMut = text.parse().map_err(|error| unchanged(path, error))?;
@@ -40,7 +40,11 @@ impl ClusterConfig {
         set(document, "operator_key", self.operator_key.map(|key| key.to_string()));
         set_sections(document, "member", self.members.iter().map(member));
         set_sections(document, "client", clients);
-        set_sections(document, "founder", self.bootstrap_members.iter().map(member));
+        // Earlier versions wrote these sections under another name.
+        if let Some(sections) = document.remove("founder") {
+            document["bootstrap_member"] = sections;
+        }
+        set_sections(document, "bootstrap_member", self.bootstrap_members.iter().map(member));
         if self.first_keys.is_empty() {
             document.remove("first_keys");
         } else {
@@ -61,8 +65,8 @@ pub fn write_checkpoint(path: &Path, checkpoint: Option<&TrustedCheckpoint>) -> 
     })
 }
 
-/// Replaces the text of a configuration file, unless the new one is invalid. The file keeps its permissions, and a symbolic
-/// link to it stays one.
+/// Replaces the text of a configuration file, unless the new one is invalid. The file keeps its permissions, and a
+/// symbolic link to it stays one.
 pub fn rewrite(
     path: &Path,
     edit: impl FnOnce(&str) -> Result<String, ConfigError>,
@@ -77,15 +81,10 @@ pub fn rewrite(
 }
 
 fn unchanged(path: &Path, why: impl std::fmt::Display) -> ConfigError {
-    ConfigError {
-        file: path.to_owned(),
-        line: None,
-        message: format!("cannot be changed: {why}"),
-        hint: None,
-    }
+    ConfigError::new(path, format!("cannot be changed: {why}"))
 }
 
-/// Leaves exactly these sections under a name.
+/// Replaces the array of tables `name` with these sections.
 fn set_sections(document: &mut Table, name: &str, wanted: impl Iterator<Item = Section>) {
     let old = document.get(name).and_then(Item::as_array_of_tables);
     let section = |(id, texts): Section| {
@@ -101,7 +100,7 @@ fn set_sections(document: &mut Table, name: &str, wanted: impl Iterator<Item = S
     document[name] = Item::ArrayOfTables(sections);
 }
 
-/// Sets or removes a text. One that stays the same keeps its comment.
+/// Sets or removes a string value. An unchanged value keeps its comment.
 fn set(table: &mut Table, key: &str, text: Option<String>) {
     match text {
         None => drop(table.remove(key)),
@@ -115,7 +114,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_old_name_of_the_bootstrap_members_is_read_and_replaced() {
+        consensusctl_protocols::register();
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("cluster.toml");
+        fs::write(&path, "cluster_id = 7\n\n[[founder]]\nid = 9\naddress = 'a:1'\n").unwrap();
+        let config = ClusterConfig::load(&path).unwrap();
+        assert_eq!(config.bootstrap_members, [MemberConfig::new(9, "a:1")]);
+        config.update_file(&path).unwrap();
+        assert!(!fs::read_to_string(&path).unwrap().contains("founder"));
+        assert_eq!(ClusterConfig::load(&path).unwrap(), config);
+    }
+
+    #[test]
     fn members_change_and_comments_stay() {
+        consensusctl_protocols::register();
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("cluster.toml");
         let kept =

@@ -2,21 +2,27 @@
 
 use std::fmt;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use toml::Spanned;
 
 /// An error in a configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigError {
-    /// The file.
+    /// The path as given by the user.
     pub file: PathBuf,
     /// The line number, starting at 1.
     pub line: Option<usize>,
-    /// What is wrong.
+    /// The problem, without the file and line.
     pub message: String,
     /// How to fix it, if known.
     pub hint: Option<String>,
+}
+
+impl ConfigError {
+    pub(super) fn new(file: &Path, message: String) -> Self {
+        Self { file: file.to_owned(), line: None, message, hint: None }
+    }
 }
 
 impl fmt::Display for ConfigError {

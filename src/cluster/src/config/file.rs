@@ -9,8 +9,7 @@ use std::time::Duration;
 use consensusctl_core::InvalidOption;
 use consensusctl_core::text::counted;
 use consensusctl_net::tls::ClientPolicy;
-use consensusctl_server::registry;
-use consensusctl_server::registry::{Entry, protocols};
+use consensusctl_server::registry::{self, Entry, protocols};
 use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, ValueDeserializer};
@@ -43,7 +42,7 @@ const NUMBERS: [&str; 8] = [
 /// The settings outside the protocols' sections.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct ConfigFile {
     name: Option<Spanned<String>>,
     cluster_id: Option<Spanned<u64>>,
     protocol: Option<Spanned<String>>,
@@ -66,8 +65,8 @@ struct File {
     operator_key: Option<Spanned<String>>,
     #[serde(default)]
     member: Vec<FileMember>,
-    #[serde(default)]
-    founder: Vec<FileMember>,
+    #[serde(default, alias = "founder")]
+    bootstrap_member: Vec<FileMember>,
     #[serde(default)]
     client: Vec<FileClient>,
     #[serde(default)]
@@ -127,7 +126,7 @@ impl ClusterConfig {
         }
         let members = self.members.iter().map(|member| ("member", member));
         for (section, member) in
-            members.chain(self.bootstrap_members.iter().map(|founder| ("founder", founder)))
+            members.chain(self.bootstrap_members.iter().map(|member| ("bootstrap_member", member)))
         {
             let address = quoted(&member.address);
             let _ = writeln!(text, "\n[[{section}]]\nid = {}\naddress = {address}", member.id);
@@ -167,7 +166,8 @@ pub(super) fn parse(
     check_numbers(document.get_ref())?;
     let span = document.span();
     let rest = Spanned::new(span, DeValue::Table(document.into_inner()));
-    let file = File::deserialize(ValueDeserializer::from(rest)).map_err(|error| not_valid(text, &error))?;
+    let file =
+        ConfigFile::deserialize(ValueDeserializer::from(rest)).map_err(|error| not_valid(text, &error))?;
 
     let entry = match (wanted, &file.protocol) {
         (Some(entry), _) => entry,
@@ -189,8 +189,8 @@ pub(super) fn parse(
     check_members(entry, &config.members).map_err(|message| ParseError { at: None, message, hint: None })?;
     config.clients = keys.clients(&file.client)?;
     config.operator_key = keys.key("the operator", file.operator_key.as_ref(), None)?.0;
-    // Most founders are still members, with the same keys.
-    config.bootstrap_members = listed(&file.founder, &mut KeyReader::new(entry))?;
+    // Most bootstrap members are still members, with the same keys.
+    config.bootstrap_members = listed(&file.bootstrap_member, &mut KeyReader::new(entry))?;
     config.first_keys = KeyReader::new(entry).first_keys(&file.first_keys)?;
     config.checkpoint = file.checkpoint.as_ref().map(FileCheckpoint::parse).transpose()?;
     config.client_tls = client_policy(&file.client_tls, &config.members)?;
@@ -229,8 +229,8 @@ fn at_least(name: &str, setting: Option<Spanned<u64>>, minimum: u64) -> Result<O
     }
 }
 
-/// Which clients the nodes accept. Without TLS, others can read what clients send to nodes on other hosts, so that must be
-/// wanted.
+/// Which clients the nodes accept. Without TLS, others can read what clients send to nodes on other hosts, so that
+/// needs an explicit opt-in.
 fn client_policy(section: &FileClientTls, members: &[MemberConfig]) -> Result<ClientPolicy, ParseError> {
     let exposed = members.iter().find(|member| !member.is_local());
     let Some(mode) = &section.mode else {
@@ -291,8 +291,8 @@ fn take_sections(
     Ok(sections)
 }
 
-/// The position of an invalid setting in its section. If it has its default there, the position of the setting that does
-/// not go with it, or else of the section.
+/// The position of an invalid setting in its section. If it has its default there, the position of the setting that
+/// does not go with it, or else of the section.
 fn position_of(invalid: &InvalidOption, section: &Spanned<DeValue<'_>>) -> Range<usize> {
     let names = [Some(invalid.name.as_str()), invalid.other];
     let table = section.get_ref().as_table();
@@ -300,7 +300,7 @@ fn position_of(invalid: &InvalidOption, section: &Spanned<DeValue<'_>>) -> Range
     names.into_iter().flatten().find_map(position).unwrap_or_else(|| section.span())
 }
 
-fn members(file: &File, entry: &Entry, keys: &mut KeyReader) -> Result<Vec<MemberConfig>, ParseError> {
+fn members(file: &ConfigFile, entry: &Entry, keys: &mut KeyReader) -> Result<Vec<MemberConfig>, ParseError> {
     if file.member.is_empty() {
         return local_members(file, entry);
     }
@@ -335,24 +335,20 @@ fn listed(sections: &[FileMember], keys: &mut KeyReader) -> Result<Vec<MemberCon
         let owner = format!("member {}", id.get_ref());
         let (public_key, key_file) = keys.key(&owner, public_key.as_ref(), key_file.as_ref())?;
         members.push(MemberConfig {
-            id: *id.get_ref(),
-            address: address.get_ref().clone(),
             public_key,
             key_file,
+            ..MemberConfig::new(*id.get_ref(), address.get_ref())
         });
     }
     if members.len() > MAX_NODES {
-        return Err(ParseError {
-            at: None,
-            message: format!("{} members, but at most {MAX_NODES} are allowed", members.len()),
-            hint: None,
-        });
+        let message = format!("{} members, but at most {MAX_NODES} are allowed", members.len());
+        return Err(ParseError { at: None, message, hint: None });
     }
     members.sort_by_key(|member| member.id);
     Ok(members)
 }
 
-fn local_members(file: &File, entry: &Entry) -> Result<Vec<MemberConfig>, ParseError> {
+fn local_members(file: &ConfigFile, entry: &Entry) -> Result<Vec<MemberConfig>, ParseError> {
     let count = file.nodes.as_ref().map_or(entry.default_nodes as usize, |nodes| *nodes.get_ref());
     if let Some(nodes) = &file.nodes
         && !(1..=MAX_NODES).contains(&count)

@@ -19,46 +19,35 @@ use crate::{Access, ClusterDir, Result};
 const RETRY_OPTION: &str = "client_retry_ms";
 
 /// The addresses of a cluster, and the identity of its clients.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Connector {
     addresses: Vec<String>,
     /// Its id and members, if its configuration is known.
-    known: Option<Membership>,
-    /// For protocols whose clients compare replies.
-    voters: Option<(Connect, QuorumConfig)>,
-    /// For the same protocols: what it takes to check signatures.
-    trusted: Option<(&'static Entry, TrustedCluster)>,
-    /// For the same protocols: where the client's trusted checkpoint is.
+    pub(crate) known: Option<Membership>,
+    /// Under BFT: how to create a quorum client.
+    quorum: Option<(Connect, QuorumConfig)>,
+    /// Under BFT: what is needed to verify signatures.
+    pub(crate) trusted: Option<(&'static Entry, TrustedCluster)>,
+    /// Under BFT: where the client's trusted checkpoint is.
     checkpoints: Option<CheckpointFiles>,
     /// The cluster's directory, if it runs on this machine.
     local: Option<ClusterDir>,
     access: Access,
-    /// Who logs in.
+    /// The user to log in as.
     user: Option<User>,
 }
 
 /// The id and members of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Membership {
-    /// Its id.
     pub(crate) cluster_id: u64,
-    /// Its members, sorted by id.
     pub(crate) members: Vec<Member>,
 }
 
 impl Connector {
     /// A connector to any of these nodes. Its clients trust the answer of a single node.
     pub fn to_any_node(addresses: Vec<String>, access: Access) -> Self {
-        Self {
-            addresses,
-            known: None,
-            voters: None,
-            trusted: None,
-            checkpoints: None,
-            local: None,
-            access,
-            user: None,
-        }
+        Self { addresses, access, ..Self::default() }
     }
 
     /// A connector to the cluster in this directory. If the protocol signs, it uses the key of this machine's client.
@@ -84,7 +73,7 @@ impl Connector {
         let (entry, any_node) = (config.entry(), Self { known, ..Self::to_any_node(addresses, access) });
         let Some(connect) = entry.connect else { return Ok(any_node) };
         let members = config.members.iter().map(|member| (NodeId(member.id), member.address.clone()));
-        let voters = QuorumConfig {
+        let quorum = QuorumConfig {
             cluster_id: config.cluster_id,
             members: members.collect(),
             bootstrap: config.bootstrap(),
@@ -95,14 +84,14 @@ impl Connector {
             retry: retry_of(config),
         };
         Ok(Self {
-            voters: Some((connect, voters)),
+            quorum: Some((connect, quorum)),
             trusted: Some((entry, trusted_cluster(config))),
             checkpoints: Some(CheckpointFiles::new(config, file)),
             ..any_node
         })
     }
 
-    /// Names the configuration file. Clients take each newer checkpoint from there.
+    /// Names the configuration file. Clients reload it to get newer checkpoints.
     #[must_use]
     pub fn following(mut self, config: &Path) -> Self {
         if let Some(files) = &mut self.checkpoints {
@@ -117,10 +106,10 @@ impl Connector {
         Self { user, ..self }
     }
 
-    /// Uses another kind of client. Has no effect if clients do not compare replies.
+    /// Uses another kind of client. Has no effect unless the protocol uses a quorum client.
     #[must_use]
     pub fn with(mut self, kind: Connect) -> Self {
-        if let Some((connect, _)) = &mut self.voters {
+        if let Some((connect, _)) = &mut self.quorum {
             *connect = kind;
         }
         self
@@ -130,7 +119,7 @@ impl Connector {
     /// clients do not sign.
     #[must_use]
     pub fn impersonating(mut self, id: u64, secret: SecretKey) -> Self {
-        if let Some((_, QuorumConfig { id: name, keys, .. })) = &mut self.voters {
+        if let Some((_, QuorumConfig { id: name, keys, .. })) = &mut self.quorum {
             let public = keys.ids().filter_map(|id| Some((id, *keys.public(id)?))).collect();
             (*name, *keys) = (NodeId(id), Keys::new(secret, public));
         }
@@ -154,22 +143,17 @@ impl Connector {
 
     /// Whether clients accept only answers on which enough replicas agree.
     pub fn counts_votes(&self) -> bool {
-        self.voters.is_some()
+        self.quorum.is_some()
     }
 
     /// The id of the client, if clients have ids.
     pub fn client(&self) -> Option<u64> {
-        self.voters.as_ref().map(|(_, voters)| voters.id.0)
+        self.quorum.as_ref().map(|(_, quorum)| quorum.id.0)
     }
 
     /// How many nodes must agree on an answer.
     pub fn votes(&self) -> usize {
-        self.voters.as_ref().map_or(1, |(_, voters)| voters.votes)
-    }
-
-    /// The id and members of the cluster, if its configuration is known.
-    pub(crate) fn membership(&self) -> Option<&Membership> {
-        self.known.as_ref()
+        self.quorum.as_ref().map_or(1, |(_, quorum)| quorum.votes)
     }
 
     /// The id of the cluster, if its configuration is known.
@@ -177,24 +161,19 @@ impl Connector {
         self.known.as_ref().map(|known| known.cluster_id)
     }
 
-    /// The protocol and the keys with which the cluster began, if it signs.
-    pub(crate) fn trusted(&self) -> Option<&(&'static Entry, TrustedCluster)> {
-        self.trusted.as_ref()
-    }
-
     /// Creates a new client. Must be called within a tokio runtime.
     pub async fn connect(&self, options: Options) -> std::result::Result<Client, ClientError> {
         let cluster_id = self.cluster_id();
         let options =
             Options { cluster_id, tls: self.access.store.clone(), user: self.user.clone(), ..options };
-        match &self.voters {
-            Some((connect, voters)) => {
-                let mut voters = voters.clone();
+        match &self.quorum {
+            Some((connect, quorum)) => {
+                let mut quorum = quorum.clone();
                 if let Some(files) = &self.checkpoints {
-                    voters.keys = voters.keys.trusting(files.newest());
-                    voters.checkpoints = Some(Arc::new(files.clone()));
+                    quorum.keys = quorum.keys.trusting(files.newest());
+                    quorum.checkpoints = Some(Arc::new(files.clone()));
                 }
-                connect(&voters, options)?.log_in(self.user.clone()).await
+                connect(&quorum, options)?.log_in(self.user.clone()).await
             }
             None => Client::connect(&self.addresses, options).await,
         }

@@ -1,6 +1,6 @@
 //! [`Cluster`]: a handle to a running cluster, for the command line and scenarios.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -185,29 +185,15 @@ impl Cluster {
         self.call(Request::Disk { ids, fault }, |_| {}).await
     }
 
-    /// Starts new nodes, which wait until the cluster adds them.
-    pub(crate) async fn add_nodes(
-        &self,
-        nodes: BTreeMap<u64, Option<String>>,
-        progress: impl FnMut(&str),
-    ) -> Result<Info> {
-        self.call(Request::AddNodes { nodes: nodes.into_iter().collect() }, progress).await
-    }
-
-    /// Stops nodes that are no longer members, and deletes their data.
-    pub(crate) async fn remove_nodes(&self, ids: BTreeSet<u64>) -> Result<Info> {
-        self.call(Request::RemoveNodes { ids }, |_| {}).await
-    }
-
     /// Restarts a node that has lost its data, with an empty data directory.
     pub async fn recover(&self, id: u64, progress: impl FnMut(&str)) -> Result<Info> {
         self.call(Request::Recover { id }, progress).await
     }
 
-    /// Makes running nodes lie to the others, or makes nodes honest if `lie` is `None`. This also applies after
+    /// Sets the attack of running nodes, or makes nodes honest if `attack` is `None`. This also applies after
     /// restarts.
-    pub async fn lie(&self, ids: BTreeSet<u64>, lie: Option<AttackSpec>) -> Result<Info> {
-        self.call(Request::SetAttack { ids, lie }, |_| {}).await
+    pub async fn set_attack(&self, ids: BTreeSet<u64>, attack: Option<AttackSpec>) -> Result<Info> {
+        self.call(Request::SetAttack { ids, attack }, |_| {}).await
     }
 
     /// Takes the cluster down, but keeps its data. Returns when its processes, socket and lock are gone.
@@ -256,8 +242,8 @@ impl ClusterDir {
         Access::of(&ClusterConfig::load(&self.config())?, self.path())
     }
 
-    /// Takes down the cluster in this directory: its supervisor, or what a killed supervisor left behind. Returns whether
-    /// there was anything to take down.
+    /// Takes down the cluster in this directory: its supervisor, or what a killed supervisor left behind. Returns
+    /// whether there was anything to take down.
     pub async fn down(&self) -> Result<bool> {
         let Some(holder) = Lock::holder(&self.lock())? else {
             return sweep(self).await;

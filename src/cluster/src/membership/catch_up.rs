@@ -1,4 +1,4 @@
-//! [`CatchUp`]: how far new members are, and how long they will need.
+//! [`CatchUpEstimator`]: the progress of new members, and the time remaining.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +11,13 @@ use crate::ObservedNode;
 
 /// Follows nodes that catch up: first with a snapshot, and then with entries.
 #[derive(Debug, Default)]
-pub(crate) struct CatchUp {
-    /// By node and snapshot: how many pieces or entries were missing at the first look, and when that was.
+pub(crate) struct CatchUpEstimator {
+    /// By node and snapshot: how many pieces or entries were missing at the first poll, and when that was.
     first: BTreeMap<(u64, Option<u64>), (u64, Instant)>,
 }
 
-impl CatchUp {
-    /// What a node still lacks, and how long that will take if it goes on as before.
+impl CatchUpEstimator {
+    /// The lag of a node, and the time remaining at its rate so far.
     pub(crate) fn of(&mut self, node: &ObservedNode) -> Option<String> {
         let behind = node.behind.filter(|behind| *behind > 0)?;
         Some(self.describe(node.id, behind, node.replica()?.receiving, Instant::now()))
@@ -48,7 +48,7 @@ mod tests {
 
     #[test]
     fn a_snapshot_and_the_entries_after_it_are_timed_separately() {
-        let (mut catch_up, start) = (CatchUp::default(), Instant::now());
+        let (mut catch_up, start) = (CatchUpEstimator::default(), Instant::now());
         let mut at = |seconds, behind, pieces: Option<u32>| {
             let snapshot = pieces.map(|pieces| Receiving {
                 index: 9,

@@ -1,4 +1,4 @@
-//! [`DesiredMembers`]: the members as an operator wants them.
+//! [`DesiredMembers`]: the target of a membership change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::faults::node_list;
 use crate::os::files::{remove_if_there, replace};
 use crate::{ClusterStatus, Error, Result};
 
-/// The members as they should be.
+/// The members that a cluster should have after a membership change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredMembers {
     /// The address of each, if it is new or changes, and whether it should vote.
@@ -22,7 +22,7 @@ pub struct DesiredMembers {
 }
 
 impl DesiredMembers {
-    /// The members as they are, or will be once the present change is complete.
+    /// The current members, or those after the membership change in progress.
     pub fn from(now: &ConfigurationReport) -> Self {
         let stays = now.members.iter().filter(|member| member.standing != MemberRole::Leaving.name());
         let votes = |member: &MemberReport| member.standing != MemberRole::Learner.name();
@@ -71,19 +71,19 @@ impl DesiredMembers {
         self.voters().into_iter().skip(nodes).try_for_each(|id| self.remove(id).map(drop))
     }
 
-    /// The ids of those who should vote.
+    /// The ids of the desired voters.
     pub fn voters(&self) -> BTreeSet<u64> {
         self.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect()
     }
 
-    /// The id of a former member that is wanted again, if there is one.
+    /// The id of a former member that would be reused, if there is one.
     fn reused_id(&self, now: &ConfigurationReport) -> Option<u64> {
         self.members.keys().copied().find(|id| now.removed.contains(id))
     }
 
-    /// Refuses the ids of former members, and voters of which too many are down or convicted. `force` allows a change after which
-    /// no further node may fail, although one may now. New members are not counted as down, because they vote only once they
-    /// respond.
+    /// Rejects the ids of former members, and a voter set with too many nodes that are down or convicted. `force`
+    /// allows a change after which no further node may fail, although one may now. New members are not counted as down,
+    /// because they vote only once they respond.
     pub fn check(&self, status: &ClusterStatus, now: &ConfigurationReport, force: bool) -> Result<()> {
         if let Some(id) = self.reused_id(now) {
             return Err(Error::usage(format!("node {id} was removed, and its id cannot be used again"))
@@ -91,7 +91,8 @@ impl DesiredMembers {
         }
         let (before, after): (BTreeSet<u64>, _) = (now.voters().collect(), self.voters());
         let is_down = |id: &u64| status.node(*id).is_some_and(|node| !node.reachable || node.needs_key());
-        // The evidence is not checked here, so a liar must not be its only witness. Honest replicas pass it on at once.
+        // The evidence is not checked here, so an adversary must not be its only witness. Honest replicas pass it on at
+        // once.
         let adversaries = status.entry().adversaries(before.len());
         let is_convicted =
             |id: &u64| status.convicted.iter().any(|one| one.id == *id && one.held_by.len() > adversaries);
@@ -120,30 +121,30 @@ impl DesiredMembers {
     }
 
     /// Whether a member should get another address.
-    pub(crate) fn moves_someone(&self, now: &ConfigurationReport) -> bool {
+    pub(crate) fn changes_address(&self, now: &ConfigurationReport) -> bool {
         let moves = |member: &MemberReport| matches!(self.members.get(&member.id), Some((Some(address), _)) if *address != member.address);
         now.members.iter().any(moves)
     }
 
-    /// What has to change.
+    /// The request that leads from the members `now` to the desired ones.
     pub(crate) fn change(&self, now: &ConfigurationReport, if_index: Option<Index>) -> MembershipRequest {
         let before = Self::from(now).members;
-        let differs = |(id, wanted): &(&u64, &(Option<String>, bool))| before.get(id) != Some(wanted);
-        let wanted = |(id, (address, votes)): (&u64, &(Option<String>, bool))| DesiredMember {
+        let differs = |(id, desired): &(&u64, &(Option<String>, bool))| before.get(id) != Some(desired);
+        let desired = |(id, (address, votes)): (&u64, &(Option<String>, bool))| DesiredMember {
             id: NodeId(*id),
             address: address.clone(),
             votes: *votes,
         };
         MembershipRequest {
-            set: self.members.iter().filter(differs).map(wanted).collect(),
+            set: self.members.iter().filter(differs).map(desired).collect(),
             remove: before.keys().filter(|id| !self.members.contains_key(id)).copied().map(NodeId).collect(),
             if_index,
         }
     }
 }
 
-/// What a command has begun to change. It is kept in a file next to the configuration until the change is complete. Otherwise,
-/// repeating an interrupted `member add` would add yet another node.
+/// A membership change that a command has begun. It is kept in a file next to the configuration until the change is
+/// complete. Otherwise, repeating an interrupted `member add` would add yet another node.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PendingChange {
     command: String,
@@ -156,32 +157,32 @@ impl PendingChange {
         config.with_extension("change")
     }
 
-    /// Notes that a command begins to change the members from `now` to the wanted ones.
+    /// Records that a command begins a membership change from `now` to `desired`.
     pub fn begin(
         config: &Path,
         command: &str,
         now: &ConfigurationReport,
-        wanted: &DesiredMembers,
+        desired: &DesiredMembers,
     ) -> Result<()> {
-        let MembershipRequest { set, remove, .. } = wanted.change(now, None);
+        let MembershipRequest { set, remove, .. } = desired.change(now, None);
         let members = set.into_iter().map(|member| (member.id.0, (member.address, member.votes))).collect();
-        let removed = remove.iter().map(|id| id.0).chain(wanted.removed.iter().copied()).collect();
+        let removed = remove.iter().map(|id| id.0).chain(desired.removed.iter().copied()).collect();
         let pending = Self { command: command.to_owned(), difference: DesiredMembers { members, removed } };
         replace(&Self::file(config), &serde_json::to_string(&pending).unwrap_or_default())
     }
 
-    /// The members that this command wanted, if it was the last one and was interrupted.
+    /// The desired members of this command, if it was the last one and was interrupted.
     pub fn resume(config: &Path, command: &str, now: &ConfigurationReport) -> Option<DesiredMembers> {
         let pending: Self = serde_json::from_slice(&std::fs::read(Self::file(config)).ok()?).ok()?;
         let (DesiredMembers { members, removed }, mut all) =
             (pending.difference, DesiredMembers::from(now).members);
         all.retain(|id, _| !removed.contains(id));
         all.extend(members);
-        let wanted = DesiredMembers { members: all, removed };
-        (pending.command == command && wanted.reused_id(now).is_none()).then_some(wanted)
+        let desired = DesiredMembers { members: all, removed };
+        (pending.command == command && desired.reused_id(now).is_none()).then_some(desired)
     }
 
-    /// Notes that the change is complete.
+    /// Records that the change is complete.
     pub fn end(config: &Path) -> Result<()> {
         remove_if_there(&Self::file(config))
     }
@@ -196,7 +197,7 @@ mod tests {
     use crate::Partition;
     use crate::observe::status::samples as status;
 
-    fn members(standings: &[(u64, &str)]) -> ConfigurationReport {
+    fn members(roles: &[(u64, &str)]) -> ConfigurationReport {
         let member = |(id, standing): &(u64, &str)| MemberReport {
             id: *id,
             address: format!("127.0.0.1:{}", 5000 + id),
@@ -204,7 +205,7 @@ mod tests {
         };
         ConfigurationReport {
             index: 7,
-            members: standings.iter().map(member).collect(),
+            members: roles.iter().map(member).collect(),
             ..ConfigurationReport::default()
         }
     }
@@ -212,30 +213,30 @@ mod tests {
     #[test]
     fn a_change_names_only_what_differs() {
         let now = members(&[(1, "voter"), (2, "leaving"), (3, "voter"), (5, "learner")]);
-        let mut wanted = DesiredMembers::from(&now);
-        assert_eq!(wanted.voters(), BTreeSet::from([1, 3]));
-        assert_eq!(wanted.add(None, None, true, &now).unwrap(), 6);
-        wanted.remove(3).unwrap();
-        let change = wanted.change(&now, None);
+        let mut desired = DesiredMembers::from(&now);
+        assert_eq!(desired.voters(), BTreeSet::from([1, 3]));
+        assert_eq!(desired.add(None, None, true, &now).unwrap(), 6);
+        desired.remove(3).unwrap();
+        let change = desired.change(&now, None);
         let set: Vec<_> = change.set.iter().map(|member| (member.id.0, member.votes)).collect();
         assert_eq!((set, change.remove), (vec![(6, true)], vec![NodeId(3)]));
-        assert!(wanted.add(Some(1), None, true, &now).is_err());
-        assert!(wanted.add(Some(5), None, false, &now).is_err(), "a learner");
-        assert_eq!(wanted.add(Some(5), None, true, &now).unwrap(), 5, "which should vote now");
+        assert!(desired.add(Some(1), None, true, &now).is_err());
+        assert!(desired.add(Some(5), None, false, &now).is_err(), "a learner");
+        assert_eq!(desired.add(Some(5), None, true, &now).unwrap(), 5, "which should vote now");
     }
 
     #[test]
-    fn a_liar_cannot_prevent_its_removal_by_accusing_the_others() {
+    fn an_adversary_cannot_prevent_its_removal_by_accusing_the_others() {
         let now = members(&[1, 2, 3, 4].map(|id| (id, "voter")));
-        let mut wanted = DesiredMembers::from(&now);
-        wanted.remove(4).unwrap();
+        let mut desired = DesiredMembers::from(&now);
+        desired.remove(4).unwrap();
         let is_allowed = |witnesses: &[usize]| {
             let mut nodes: Vec<_> = (1..=4).map(|id| status::node(id, Some(1))).collect();
             for id in witnesses {
                 let conviction = Conviction { id: 2, pieces: 1, newest: String::new() };
                 status::report(&mut nodes[id - 1]).replica.convicted.push(conviction);
             }
-            wanted.check(&status::assessed(pbft(), nodes, Partition::default()), &now, true).is_ok()
+            desired.check(&status::assessed(pbft(), nodes, Partition::default()), &now, true).is_ok()
         };
         assert!(is_allowed(&[4]) && !is_allowed(&[3, 4]));
     }
@@ -244,12 +245,12 @@ mod tests {
     fn an_interrupted_command_adds_the_same_node_again() {
         let temp = tempfile::tempdir().unwrap();
         let (config, before) = (temp.path().join("cluster.toml"), members(&[(1, "voter"), (2, "voter")]));
-        let mut wanted = DesiredMembers::from(&before);
-        wanted.remove(2).unwrap();
-        wanted.add(None, None, true, &before).unwrap();
-        PendingChange::begin(&config, "replace 2", &before, &wanted).unwrap();
+        let mut desired = DesiredMembers::from(&before);
+        desired.remove(2).unwrap();
+        desired.add(None, None, true, &before).unwrap();
+        PendingChange::begin(&config, "replace 2", &before, &desired).unwrap();
         let now = members(&[(1, "voter"), (2, "learner"), (3, "voter")]);
-        assert_eq!(PendingChange::resume(&config, "replace 2", &now).unwrap().members, wanted.members);
+        assert_eq!(PendingChange::resume(&config, "replace 2", &now).unwrap().members, desired.members);
         assert_eq!(PendingChange::resume(&config, "replace 1", &now), None);
         PendingChange::end(&config).unwrap();
         assert_eq!(PendingChange::resume(&config, "replace 2", &now), None);

@@ -1,7 +1,7 @@
-//! Changes of the members, from the first node that is started to the last one that is stopped.
+//! Membership changes, from starting the new nodes to stopping the removed ones.
 //!
-//! The cluster completes a change by itself. Whoever requested it only waits. So it does no harm if the program is
-//! interrupted, and the same change can be requested again.
+//! The cluster completes a change by itself. The command that requested it only waits (but see `signed_change` for
+//! BFT). So it does no harm if the program is interrupted, and the same change can be requested again.
 
 mod catch_up;
 pub(crate) mod desired;
@@ -12,7 +12,7 @@ mod signed_change;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use catch_up::CatchUp;
+use catch_up::CatchUpEstimator;
 use consensusctl_client::Error as ClientError;
 use consensusctl_client::proto::Reason;
 use consensusctl_core::{Index, MembershipRequest};
@@ -23,16 +23,16 @@ use tokio::time::Instant;
 
 use crate::faults::node_list;
 use crate::supervisor::rpc::entry_of;
-use crate::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Result};
+use crate::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Request, Result};
 
 /// How long to wait for a leader.
 const LEADER: Duration = Duration::from_secs(5);
 /// How long to try to begin a change.
 const BEGIN: Duration = Duration::from_secs(20);
-/// How often to look how far a change is.
+/// The progress polling interval.
 const POLL: Duration = Duration::from_millis(50);
 
-/// How far a change is.
+/// The progress of a membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangeProgress {
     /// A step is complete.
@@ -47,15 +47,16 @@ pub enum ChangeProgress {
 type OnProgress<'a> = &'a mut (dyn FnMut(ChangeProgress) + Send);
 
 impl AnyCluster {
-    /// Waits a few seconds for a leader. Under BFT, they replace a leader only if it ignores a request, so this sends one.
+    /// Waits a few seconds for a leader. Under BFT, replicas replace a leader only if it ignores a request, so this
+    /// sends one.
     pub async fn await_leader(&mut self) -> Result<ClusterStatus> {
         let status = self.status(false).await?;
         if status.leader.is_some() {
             return Ok(status);
         }
         if status.entry().signs {
-            // Whatever becomes of the request, the status below says more.
-            let _ = tokio::time::timeout(LEADER, self.read_something()).await;
+            // The result is ignored: the status below is more informative.
+            let _ = tokio::time::timeout(LEADER, self.linearizable_read()).await;
         }
         self.wait(&[Condition::Leader], LEADER).await
     }
@@ -74,24 +75,24 @@ impl AnyCluster {
         status.configuration.ok_or_else(|| Error::failed("the leader has not reported the members"))
     }
 
-    /// The nodes in the configuration file that are not members: new ones, or ones that have left, if a command was interrupted before
-    /// the change was complete.
+    /// The nodes in the configuration file that are not members: new ones, or ones that have left, if a command was
+    /// interrupted before the change was complete.
     pub async fn leftovers(&self, now: &ConfigurationReport) -> Result<BTreeSet<u64>> {
         let nodes = self.roster().await?.nodes;
         Ok(nodes.iter().map(|node| node.id).filter(|id| now.get(*id).is_none()).collect())
     }
 
-    /// Changes the members from `now` to the wanted ones, and waits until this is complete. On this machine, it also starts
-    /// the new nodes, and stops those that have left. With `if_index`, the change is refused unless the configuration has
-    /// this index.
+    /// Reconfigures the cluster from `now` to `desired`, and waits until this is complete. On this machine, it also
+    /// starts the new nodes, and stops those that have left. With `if_index`, the change is refused unless the
+    /// configuration has this index.
     pub async fn change_members(
         &mut self,
         now: &ConfigurationReport,
-        wanted: &DesiredMembers,
+        desired: &DesiredMembers,
         if_index: Option<Index>,
         progress: OnProgress<'_>,
     ) -> Result<()> {
-        let change = wanted.change(now, if_index);
+        let change = desired.change(now, if_index);
         if let Some(expected) = if_index.filter(|expected| expected.0 != now.index) {
             let found = now.index;
             return Err(Error::failed(format!(
@@ -99,14 +100,14 @@ impl AnyCluster {
             )));
         }
         let entry = self.status(false).await?.entry();
-        self.prepare_new(now, wanted, progress).await?;
-        let ids: BTreeSet<u64> = wanted.members.keys().copied().collect();
+        self.prepare_new(now, desired, progress).await?;
+        let ids: BTreeSet<u64> = desired.members.keys().copied().collect();
         if entry.signs {
-            self.change_signed(wanted, if_index, progress).await?;
+            self.change_signed(desired, if_index, progress).await?;
         } else {
             let mut index = now.index;
             if !change.set.is_empty() || !change.remove.is_empty() {
-                index = self.begin(change, wanted).await?;
+                index = self.begin(change, desired).await?;
             }
             self.await_members(index, &ids, progress).await?;
         }
@@ -115,7 +116,7 @@ impl AnyCluster {
             nodes.iter().map(|node| node.id).filter(|id| !ids.contains(id)).collect();
         if matches!(self, Self::Unsupervised(_)) {
             // The file may also name nodes that will be added later.
-            left.retain(|id| wanted.removed.contains(id) || now.get(*id).is_some());
+            left.retain(|id| desired.removed.contains(id) || now.get(*id).is_some());
         }
         if left.is_empty() { Ok(()) } else { self.remove_old(left, progress).await }
     }
@@ -124,12 +125,12 @@ impl AnyCluster {
     async fn prepare_new(
         &mut self,
         now: &ConfigurationReport,
-        wanted: &DesiredMembers,
+        desired: &DesiredMembers,
         progress: OnProgress<'_>,
     ) -> Result<()> {
-        let change = &wanted.change(now, None);
+        let change = &desired.change(now, None);
         if let Self::Supervised(cluster) = self {
-            if wanted.moves_someone(now) {
+            if desired.changes_address(now) {
                 return Err(Error::usage("a node on this machine keeps its address")
                     .hint("start one at another address instead: member replace ID HOST:PORT"));
             }
@@ -154,7 +155,7 @@ impl AnyCluster {
     async fn remove_old(&mut self, left: BTreeSet<u64>, progress: OnProgress<'_>) -> Result<()> {
         let nodes = node_list(&left);
         if let Self::Supervised(cluster) = self {
-            cluster.remove_nodes(left).await?;
+            cluster.call(Request::RemoveNodes { ids: left }, |_| {}).await?;
             progress(ChangeProgress::Done(format!("removed {nodes} with all data")));
             return Ok(());
         }
@@ -167,9 +168,9 @@ impl AnyCluster {
         Ok(())
     }
 
-    /// Begins a change, and returns the index of the configuration with which it begins. If it remains unclear whether it
-    /// has begun, for example because the leader has died, looks at the members again.
-    async fn begin(&mut self, mut change: MembershipRequest, wanted: &DesiredMembers) -> Result<u64> {
+    /// Begins a change, and returns the index of the configuration with which it begins. If it remains unclear whether
+    /// it has begun, for example because the leader has died, reads the configuration again.
+    async fn begin(&mut self, mut change: MembershipRequest, desired: &DesiredMembers) -> Result<u64> {
         let limit = Instant::now() + BEGIN;
         loop {
             let refused = match self.request(change.clone()).await {
@@ -186,7 +187,7 @@ impl AnyCluster {
             }
             tokio::time::sleep(POLL).await;
             let now = self.members().await?;
-            change = wanted.change(&now, change.if_index);
+            change = desired.change(&now, change.if_index);
             if change.set.is_empty() && change.remove.is_empty() {
                 return Ok(now.index);
             }
@@ -214,16 +215,16 @@ impl AnyCluster {
     async fn await_members(
         &mut self,
         index: u64,
-        wanted: &BTreeSet<u64>,
+        desired: &BTreeSet<u64>,
         progress: OnProgress<'_>,
     ) -> Result<()> {
-        let mut catch_up = CatchUp::default();
+        let mut catch_up = CatchUpEstimator::default();
         loop {
             let status = self.status(false).await?;
             let members = status.configuration.as_ref().filter(|members| members.index >= index);
             let ids =
                 |members: &ConfigurationReport| members.members.iter().map(|member| member.id).collect();
-            if members.is_some_and(|members| members.is_settled() && *wanted == ids(members)) {
+            if members.is_some_and(|members| members.is_settled() && *desired == ids(members)) {
                 return Ok(());
             }
             progress(ChangeProgress::Waits(waits_for(&status, &mut catch_up)));
@@ -244,14 +245,15 @@ async fn start_new(
     let new = change.set.iter().filter(|member| now.get(member.id.0).is_none() && !runs(member.id.0));
     let new: BTreeMap<_, _> = new.map(|member| (member.id.0, member.address.clone())).collect();
     if !new.is_empty() {
-        cluster.add_nodes(new, |text| progress(ChangeProgress::Done(text.to_owned()))).await?;
+        let request = Request::AddNodes { nodes: new.into_iter().collect() };
+        cluster.call(request, |text| progress(ChangeProgress::Done(text.to_owned()))).await?;
     }
     Ok(())
 }
 
 impl AnyCluster {
-    /// Brings back a node that has lost its data, or whose data is damaged. Returns once it counts again, or once it can
-    /// be started if it is on another host.
+    /// Brings back a node that has lost its data, or whose data is damaged. Returns once it counts again, or once it
+    /// can be started if it is on another host.
     pub async fn recover_member(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
         // Without a leader, the checks below explain why the node cannot be recovered.
         let _ = self.await_leader().await;
@@ -261,9 +263,9 @@ impl AnyCluster {
             // The node has forgotten what it signed, so the supervisor has given it a new key.
             let key = self.config()?.0.member(id).and_then(|member| member.public_key);
             self.order_key(id, key).await?;
-            return self.await_everything(id, progress).await;
+            return self.await_caught_up(id, progress).await;
         }
-        let mut catch_up = CatchUp::default();
+        let mut catch_up = CatchUpEstimator::default();
         loop {
             let status = self.status(false).await?;
             let counts =
@@ -281,7 +283,7 @@ impl AnyCluster {
         DesiredMembers::from(&self.members().await?).remove(id)?;
         let (status, file) = (self.status(false).await?, self.required_file()?);
         if !status.has_quorum_without(id) {
-            let why = format!("node {id} cannot be recovered: the others are no quorum without it");
+            let why = format!("node {id} cannot be recovered: the remaining nodes cannot form a quorum");
             return Err(Error::failed(why).hint("start the other nodes first"));
         }
         if status.entry().signs {
@@ -292,7 +294,7 @@ impl AnyCluster {
         let data = if status.node(id).is_some_and(ObservedNode::needs_key) {
             "which can keep its data"
         } else {
-            "and move its data away"
+            "and move its data aside"
         };
         progress(ChangeProgress::Instruction(format!(
             "stop node {id}, {data}; then {}",
@@ -303,7 +305,7 @@ impl AnyCluster {
 }
 
 /// What a change is waiting for.
-fn waits_for(status: &ClusterStatus, catch_up: &mut CatchUp) -> String {
+fn waits_for(status: &ClusterStatus, catch_up: &mut CatchUpEstimator) -> String {
     let is_fetching = |node: &ObservedNode| node.replica().is_some_and(|replica| replica.receiving.is_some());
     let waits = status
         .nodes

@@ -1,19 +1,21 @@
-//! Changes of the members where nodes may lie: each step is a command that the operator signs.
+//! Membership changes under BFT: each step is a command that the operator signs.
 //!
-//! There, the cluster does not complete a change by itself, because no node may decide who the members are. So whoever
-//! changes them takes the steps, and each depends only on the present members. If the program is interrupted, the same
-//! command continues where it stopped.
+//! Under BFT, the cluster does not complete a change by itself, because no node may decide who the members are. So the
+//! operator's command drives the steps, and each depends only on the current members. If the program is interrupted,
+//! the same command continues where it stopped.
 //!
-//! 1. New members learn at first: they get the data, but do not vote.
-//! 2. Once they have it, all those who should vote take over at once. The others remain for a while, because the new ones
+//! 1. New members start as learners: they get the data, but do not vote.
+//! 2. Once they have it, the desired voters take over at once. The others remain for a while, because the new ones
 //!    may still need something from them.
-//! 3. Once a quorum of those who vote has everything, the others leave.
+//! 3. Once a quorum of the voters has caught up, the others leave.
 //!
-//! After each step, the configuration file gets the new trusted checkpoint. Before a step that lowers f, it gets the lower
-//! limit, so that the command and the file's other users can follow the cluster wherever the command is interrupted.
+//! After each step, the configuration file gets the new trusted checkpoint. Before a step that lowers f, it gets the
+//! lower limit, so that the command and the file's other users can follow the cluster wherever the command is
+//! interrupted.
 //!
-//! A change that raises f is complete, and the file gets the higher limit, only once *every* member has the new configuration. Until
-//! then, a member believes the weaker one before it, so that f liars could deceive it, and it would then pass on their lies.
+//! A change that raises f is complete, and the file gets the higher limit, only once *every* member has the new
+//! configuration. Until then, a member believes the weaker one before it, so that f Byzantine replicas could deceive
+//! it, and it would then pass on their false claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,31 +28,29 @@ use consensusctl_engine::telemetry::{ConfigurationReport, MemberReport};
 use consensusctl_kv::{RangeRequest, RangeResponse};
 use tokio::time::Instant;
 
-use super::catch_up::CatchUp;
+use super::catch_up::CatchUpEstimator;
 use super::desired::DesiredMembers;
 use super::proven::{Proven, proven_members};
-use super::{ChangeProgress, OnProgress};
+use super::{ChangeProgress, OnProgress, POLL};
 use crate::config::{ClusterConfig, write_checkpoint};
 use crate::faults::node_list;
 use crate::observe::status::vouched;
 use crate::pki::keys;
 use crate::{AnyCluster, ClusterStatus, Connector, Error, ObservedNode, Result};
 
-/// How often to look how far a change is.
-const POLL: Duration = Duration::from_millis(50);
-/// How long to wait until a step has taken effect. After that, it is taken again, because the members may have changed in the
-/// meantime.
+/// How long to wait until a step has taken effect. After that, it is taken again, because the members may have changed
+/// in the meantime.
 const EFFECT: Duration = Duration::from_secs(5);
 /// How many times a step is taken before it is clear that the replicas ignore it.
 const ATTEMPTS: usize = 6;
-/// A node that is behind by no more than this lacks nothing under load.
+/// A node that lags by at most this many slots counts as caught up under load.
 const BEHIND: u64 = 128;
 
 /// What a change needs next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Step {
+enum ChangeStep {
     Done,
-    /// Wait until these members have all data.
+    /// Wait until these members have caught up.
     Wait(BTreeSet<u64>),
     /// Which nodes should be members, and whether they vote.
     Take(BTreeMap<u64, bool>),
@@ -75,8 +75,8 @@ impl AnyCluster {
         }
     }
 
-    /// Makes proven members the trusted checkpoint in the configuration file, unless it has later ones. Also returns the members
-    /// that must get them before the file may demand their f.
+    /// Makes proven members the trusted checkpoint in the configuration file, unless it has later ones. Also returns
+    /// the members that must get them before the file may demand their f.
     fn record(&self, proven: Proven) -> Result<(ConfigurationReport, BTreeSet<u64>)> {
         let Proven { members, mut checkpoint, mut behind } = proven;
         let trusted = self.config()?.0.trusted();
@@ -91,16 +91,16 @@ impl AnyCluster {
         Ok((members, behind))
     }
 
-    /// Changes the members to the wanted ones, and waits until this is complete. All new nodes run already.
+    /// Reconfigures the cluster to `desired`, and waits until this is complete. All new nodes must be running.
     pub(crate) async fn change_signed(
         &mut self,
-        wanted: &DesiredMembers,
+        desired: &DesiredMembers,
         if_index: Option<Index>,
         progress: OnProgress<'_>,
     ) -> Result<()> {
-        let voters = wanted.voters();
-        let all: BTreeSet<u64> = wanted.members.keys().copied().collect();
-        let (mut expected, mut catch_up, mut waiting_since) = (if_index, CatchUp::default(), None);
+        let voters = desired.voters();
+        let all: BTreeSet<u64> = desired.members.keys().copied().collect();
+        let (mut expected, mut catch_up, mut waiting_since) = (if_index, CatchUpEstimator::default(), None);
         loop {
             let status = self.status(false).await?;
             let (now, behind) = &match proven_members(&self.config()?.0, self.access(), &status).await {
@@ -119,11 +119,11 @@ impl AnyCluster {
                 return Err(Error::failed(message));
             }
             let quorum = status.entry().quorum(voters.len() as u64) as usize;
-            match next_step(now, (&voters, quorum), &all, |id| has_everything(&status, now, id)) {
-                Step::Done if wanted.moves_someone(now) => {
-                    self.order(change_to(&self.config()?.0, now, &standings(now), wanted)?).await?;
+            match next_step(now, (&voters, quorum), &all, |id| is_caught_up(&status, now, id)) {
+                ChangeStep::Done if desired.changes_address(now) => {
+                    self.order(change_to(&self.config()?.0, now, &roles(now), desired)?).await?;
                 }
-                Step::Done if !behind.is_empty() => {
+                ChangeStep::Done if !behind.is_empty() => {
                     let why = format!(
                         "the cluster tolerates more faults only once the new configuration has reached {}",
                         node_list(behind)
@@ -137,14 +137,14 @@ impl AnyCluster {
                     });
                     tokio::time::sleep(POLL).await;
                 }
-                Step::Done => return Ok(()),
-                Step::Wait(lacking) => {
+                ChangeStep::Done => return Ok(()),
+                ChangeStep::Wait(lacking) => {
                     let each = lacking.iter().map(|id| lag_of(&status, &mut catch_up, *id));
                     progress(ChangeProgress::Waits(each.collect::<Vec<_>>().join("; ")));
                     tokio::time::sleep(POLL).await;
                 }
-                Step::Take(members) => {
-                    let change = change_to(&self.config()?.0, now, &members, wanted)?;
+                ChangeStep::Take(members) => {
+                    let change = change_to(&self.config()?.0, now, &members, desired)?;
                     self.order(change).await?;
                     progress(ChangeProgress::Done(describe(&members)));
                 }
@@ -160,21 +160,22 @@ impl AnyCluster {
             if now.keys.get(&id) == Some(&key.map(|key| key.to_string())) {
                 return Ok(());
             }
-            let mut change = change_to(&self.config()?.0, now, &standings(now), &DesiredMembers::from(now))?;
+            let mut change = change_to(&self.config()?.0, now, &roles(now), &DesiredMembers::from(now))?;
             match change.members.get_mut(&NodeId(id)) {
-                Some(seat) => seat.key = key,
+                Some(spec) => spec.key = key,
                 None => change.keys.extend([(NodeId(id), key)]),
             }
             self.order(change).await?;
         }
     }
 
-    /// Waits until a member has all data.
-    pub(crate) async fn await_everything(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
-        let (now, mut catch_up) = (self.await_proven(Index::ZERO).await?.members, CatchUp::default());
+    /// Waits until a member has caught up.
+    pub(crate) async fn await_caught_up(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {
+        let (now, mut catch_up) =
+            (self.await_proven(Index::ZERO).await?.members, CatchUpEstimator::default());
         loop {
             let status = self.status(false).await?;
-            if has_everything(&status, &now, id) {
+            if is_caught_up(&status, &now, id) {
                 return Ok(());
             }
             progress(ChangeProgress::Waits(lag_of(&status, &mut catch_up, id)));
@@ -183,7 +184,7 @@ impl AnyCluster {
     }
 
     /// Has the cluster order a read.
-    pub(crate) async fn read_something(&self) -> Option<RangeResponse> {
+    pub(crate) async fn linearizable_read(&self) -> Option<RangeResponse> {
         let client = self.operator().ok()?.0.connect(Options::default()).await.ok()?;
         let any_key = RangeRequest { key: "leader".into(), count_only: true, ..RangeRequest::default() };
         client.get(any_key, Consistency::Linearizable).await.ok()
@@ -193,7 +194,7 @@ impl AnyCluster {
     async fn order(&mut self, change: MembershipChange) -> Result<()> {
         let (config, secret) = (self.config()?.0, self.operator()?.1);
         let min_faults =
-            config.entry().adversaries(change.members.values().filter(|seat| seat.votes).count());
+            config.entry().adversaries(change.members.values().filter(|spec| spec.votes).count());
         if min_faults < config.trusted().min_faults {
             write_checkpoint(
                 &self.required_file()?,
@@ -203,7 +204,7 @@ impl AnyCluster {
         let (change, connector) = (change.sign(config.cluster_id, &secret), self.operator()?.0);
         let mut refusal = String::new();
         for _ in 0..ATTEMPTS {
-            // There may be no answer, because the change can make the operator's own key void.
+            // There may be no answer, because the change can revoke the operator's own key.
             let request = async {
                 let sent = async {
                     connector.connect(Options::default()).await?.change_members(change.clone()).await
@@ -222,8 +223,8 @@ impl AnyCluster {
             .hint("check that a quorum of them runs, and that the keys in the configuration are the newest ones; then give the same command again"))
     }
 
-    /// The operator as a client, and the private key with which the operator signs changes. No other client's key delivers
-    /// them: its thief could prevent the very change that replaces it.
+    /// The operator as a client, and the private key with which the operator signs changes. No other client's key
+    /// delivers them: its thief could prevent the very change that replaces it.
     fn operator(&self) -> Result<(Connector, SecretKey)> {
         let ((config, dir), id) = (self.config()?, NodeId::OPERATOR.0);
         if config.operator_key.is_none() {
@@ -236,20 +237,21 @@ impl AnyCluster {
     }
 }
 
-/// The change to these members. Present ones keep their keys, and their addresses unless `wanted` has others, whatever an old copy of the file says.
+/// The change to these members. Current members keep their keys, and their addresses unless `desired` has others,
+/// whatever an old copy of the file says.
 fn change_to(
     config: &ClusterConfig,
     now: &ConfigurationReport,
     members: &BTreeMap<u64, bool>,
-    wanted: &DesiredMembers,
+    desired: &DesiredMembers,
 ) -> Result<MembershipChange> {
-    let seat = |(id, votes): (&u64, &bool)| {
+    let spec = |(id, votes): (&u64, &bool)| {
         let known = config.member(*id).ok_or_else(|| {
             Error::failed(format!("node {id} is a member, but not in the configuration file"))
                 .hint("use the newest copy of the file")
         })?;
-        let present = now.keys.get(id).and_then(|key| PublicKey::from_hex(key.as_ref()?).ok());
-        let moved = wanted.members.get(id).and_then(|(address, _)| address.as_ref());
+        let current = now.keys.get(id).and_then(|key| PublicKey::from_hex(key.as_ref()?).ok());
+        let moved = desired.members.get(id).and_then(|(address, _)| address.as_ref());
         let address =
             moved.or(now.members.iter().find(|member| member.id == *id).map(|member| &member.address));
         Ok((
@@ -257,15 +259,15 @@ fn change_to(
             MemberSpec {
                 address: address.unwrap_or(&known.address).clone(),
                 votes: *votes,
-                key: present.or(known.public_key),
+                key: current.or(known.public_key),
             },
         ))
     };
-    Ok(MembershipChange::new(Index(now.index), members.iter().map(seat).collect::<Result<_>>()?))
+    Ok(MembershipChange::new(Index(now.index), members.iter().map(spec).collect::<Result<_>>()?))
 }
 
 /// The members, and whether each votes.
-fn standings(now: &ConfigurationReport) -> BTreeMap<u64, bool> {
+fn roles(now: &ConfigurationReport) -> BTreeMap<u64, bool> {
     now.members.iter().map(|member| (member.id, votes(member))).collect()
 }
 
@@ -273,9 +275,10 @@ fn votes(member: &MemberReport) -> bool {
     member.standing == MemberRole::Voter.name()
 }
 
-/// Whether a node has all data, as far as it matters for its vote: its own progress is compared with what f + 1 voters report.
-/// Its reasons for not being healthy do not count, because they include the cluster's alarms and its links to a liar.
-fn has_everything(status: &ClusterStatus, now: &ConfigurationReport, id: u64) -> bool {
+/// Whether a node has caught up, as far as it matters for its vote: its own progress is compared with what f + 1 voters
+/// report. Its reasons for not being healthy do not count, because they include the cluster's alarms and its links to
+/// an adversary.
+fn is_caught_up(status: &ClusterStatus, now: &ConfigurationReport, id: u64) -> bool {
     let applied = now.voters().filter_map(|id| status.node(id).and_then(ObservedNode::applied));
     let goal = vouched(status.entry().adversaries(now.voters().count()), applied).unwrap_or_default();
     status.node(id).and_then(|node| node.report.as_ref()).is_some_and(|report| {
@@ -286,44 +289,44 @@ fn has_everything(status: &ClusterStatus, now: &ConfigurationReport, id: u64) ->
     })
 }
 
-/// What a node still lacks, in words.
-fn lag_of(status: &ClusterStatus, catch_up: &mut CatchUp, id: u64) -> String {
+/// Describes the lag of a node.
+fn lag_of(status: &ClusterStatus, catch_up: &mut CatchUpEstimator, id: u64) -> String {
     let lag = status.node(id).and_then(|node| catch_up.of(node).or_else(|| node.why.first().cloned()));
     format!("node {id}: {}", lag.as_deref().unwrap_or("gets the data"))
 }
 
-/// What leads from the present members to those that should vote, and to `all` members. `quorum` is how many of the former
-/// are a quorum.
+/// The next step from the current configuration towards `all` members, of which `voters` vote. `quorum` is the quorum
+/// size of `voters`.
 fn next_step(
     now: &ConfigurationReport,
     (voters, quorum): (&BTreeSet<u64>, usize),
     all: &BTreeSet<u64>,
-    has_everything: impl Fn(u64) -> bool,
-) -> Step {
-    let present = standings(now);
-    let new: Vec<u64> = all.iter().copied().filter(|id| !present.contains_key(id)).collect();
+    is_caught_up: impl Fn(u64) -> bool,
+) -> ChangeStep {
+    let current = roles(now);
+    let new: Vec<u64> = all.iter().copied().filter(|id| !current.contains_key(id)).collect();
     if !new.is_empty() {
-        return Step::Take(present.into_iter().chain(new.into_iter().map(|id| (id, false))).collect());
+        return ChangeStep::Take(current.into_iter().chain(new.into_iter().map(|id| (id, false))).collect());
     }
-    let vote_now: BTreeSet<u64> = present.iter().filter(|(_, votes)| **votes).map(|(id, _)| *id).collect();
+    let vote_now: BTreeSet<u64> = current.iter().filter(|(_, votes)| **votes).map(|(id, _)| *id).collect();
     let settled = vote_now == *voters;
-    if settled && present.keys().copied().eq(all.iter().copied()) {
-        return Step::Done;
+    if settled && current.keys().copied().eq(all.iter().copied()) {
+        return ChangeStep::Done;
     }
-    // Those who vote already may be down: the others have to do without them in any case.
+    // Current voters may be down: the others have to do without them in any case.
     let needed = if settled { voters.clone() } else { voters - &vote_now };
-    let mut lacking: BTreeSet<u64> = needed.into_iter().filter(|id| !has_everything(*id)).collect();
+    let mut lacking: BTreeSet<u64> = needed.into_iter().filter(|id| !is_caught_up(*id)).collect();
     if settled && voters.len() - lacking.len() >= quorum {
         lacking.clear();
     }
     match (lacking.is_empty(), settled) {
-        (false, _) => Step::Wait(lacking),
-        (true, false) => Step::Take(present.into_keys().map(|id| (id, voters.contains(&id))).collect()),
-        (true, true) => Step::Take(all.iter().map(|id| (*id, voters.contains(id))).collect()),
+        (false, _) => ChangeStep::Wait(lacking),
+        (true, false) => ChangeStep::Take(current.into_keys().map(|id| (id, voters.contains(&id))).collect()),
+        (true, true) => ChangeStep::Take(all.iter().map(|id| (*id, voters.contains(id))).collect()),
     }
 }
 
-/// Who votes now, in words.
+/// Describes the voters and learners.
 fn describe(members: &BTreeMap<u64, bool>) -> String {
     let with = |votes: bool| members.iter().filter(|(_, it)| **it == votes).map(|(id, _)| *id).collect();
     let (voters, learners): (BTreeSet<u64>, BTreeSet<u64>) = (with(true), with(false));
@@ -364,7 +367,7 @@ mod tests {
     /// The members after each step, as `VOTERS/LEARNERS`.
     fn steps(mut now: ConfigurationReport, voters: &[u64]) -> Vec<String> {
         let mut steps = Vec::new();
-        while let Step::Take(members) = next_step(&now, (&set(voters), 1), &set(voters), |_| true) {
+        while let ChangeStep::Take(members) = next_step(&now, (&set(voters), 1), &set(voters), |_| true) {
             let with = |votes: bool| -> Vec<u64> {
                 members.iter().filter(|(_, it)| **it == votes).map(|(id, _)| *id).collect()
             };
@@ -398,7 +401,7 @@ mod tests {
             let new = status::report(&mut nodes[4]);
             new.configuration.index = index;
             new.replica.why = vec![ALARM.to_owned(), "the node at d:1 is not trusted".to_owned()];
-            has_everything(&status::assessed(pbft(), nodes, Partition::default()), &now, 5)
+            is_caught_up(&status::assessed(pbft(), nodes, Partition::default()), &now, 5)
         };
         assert!(is_ready(&[], 7) && is_ready(&[1], 7) && is_ready(&[4], 7));
         assert!(!is_ready(&[1, 4], 7), "one of two is honest");
@@ -411,11 +414,11 @@ mod tests {
         let step = |voters: &[u64], up: &'static [u64]| {
             next_step(&now, (&set(voters), 3), &set(&[1, 2, 3, 4, 5]), |id| up.contains(&id))
         };
-        assert_eq!(step(&[2, 3, 4, 5], &[2, 3, 4]), Step::Wait(set(&[5])));
-        assert!(matches!(step(&[2, 3, 4, 5], &[5]), Step::Take(_)), "the others vote already");
+        assert_eq!(step(&[2, 3, 4, 5], &[2, 3, 4]), ChangeStep::Wait(set(&[5])));
+        assert!(matches!(step(&[2, 3, 4, 5], &[5]), ChangeStep::Take(_)), "the others vote already");
         let (now, voters) = (report(&[2, 3, 4, 5], &[1]), set(&[2, 3, 4, 5]));
         let leave = |up: &'static [u64]| next_step(&now, (&voters, 3), &voters, |id| up.contains(&id));
-        assert_eq!(leave(&[2, 3]), Step::Wait(set(&[4, 5])));
-        assert!(matches!(leave(&[2, 3, 5]), Step::Take(_)), "a quorum has everything");
+        assert_eq!(leave(&[2, 3]), ChangeStep::Wait(set(&[4, 5])));
+        assert!(matches!(leave(&[2, 3, 5]), ChangeStep::Take(_)), "a quorum has everything");
     }
 }

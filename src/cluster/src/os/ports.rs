@@ -17,7 +17,7 @@ use crate::{Error, Result};
 const FREE_RANGE: std::ops::Range<u16> = 20_000..32_000;
 
 /// Checks that every member can listen on its address. If not, the error names the process that uses it.
-pub fn check_free(members: &[MemberConfig]) -> Result<()> {
+pub(crate) fn check_free(members: &[MemberConfig]) -> Result<()> {
     members.iter().try_for_each(check_member)
 }
 
@@ -34,31 +34,21 @@ pub(crate) fn next_free<'a>(members: impl Iterator<Item = &'a MemberConfig>) -> 
 }
 
 fn check_member(member: &MemberConfig) -> Result<()> {
-    let (address, who) = (&member.address, format!("node {}", member.id));
-    bind(&who, address).map(drop).map_err(|failure| match failure {
-        Failure::InUse(error) => error.hint("stop that process, or choose other ports with --port BASE"),
-        Failure::Closing(error) => error.hint("try again later, or choose other ports with --port BASE"),
-        Failure::Elsewhere(error) => error.hint(format!(
-            "run this on the host with that address: consensusctl node --id {} --config FILE",
-            member.id
-        )),
-        Failure::Other(error) => error,
-    })
+    let elsewhere =
+        format!("run this on the host with that address: consensusctl node --id {} --config FILE", member.id);
+    bind(&format!("node {}", member.id), &member.address, "other ports with --port BASE", &elsewhere)
+        .map(drop)
 }
 
 /// Listens on `address` for `who`. If that fails, the error names the process that uses it, and the hint suggests
 /// `option`.
 pub fn listen(who: &str, address: &str, option: &str) -> Result<TcpListener> {
-    bind(who, address).map_err(|failure| match failure {
-        Failure::InUse(error) => {
-            error.hint(format!("stop that process, or choose another port with {option}"))
-        }
-        Failure::Closing(error) => {
-            error.hint(format!("try again later, or choose another port with {option}"))
-        }
-        Failure::Elsewhere(error) => error.hint(format!("choose another address with {option}")),
-        Failure::Other(error) => error,
-    })
+    bind(
+        who,
+        address,
+        &format!("another port with {option}"),
+        &format!("choose another address with {option}"),
+    )
 }
 
 /// Whether an address can be reached only from this machine.
@@ -66,38 +56,27 @@ pub fn is_loopback(address: &str) -> bool {
     address.to_socket_addrs().is_ok_and(|mut all| all.all(|address| address.ip().is_loopback()))
 }
 
-/// Why listening on an address failed.
-enum Failure {
-    /// A process is already listening on it.
-    InUse(Error),
-    /// No process uses it, but a closed connection still occupies the port (`TIME_WAIT`).
-    Closing(Error),
-    /// It is not an address of this machine.
-    Elsewhere(Error),
-    Other(Error),
-}
-
-fn bind(who: &str, address: &str) -> std::result::Result<TcpListener, Failure> {
+/// Listens on `address`. If the port is taken, the hint says what to `choose` instead. `elsewhere` is the hint for an
+/// address of another machine.
+fn bind(who: &str, address: &str, choose: &str, elsewhere: &str) -> Result<TcpListener> {
     let resolved: Vec<SocketAddr> = address
         .to_socket_addrs()
-        .map_err(|error| Failure::Other(Error::io(format!("{who}: cannot resolve {address}"), &error)))?
+        .map_err(|error| Error::io(format!("{who}: cannot resolve {address}"), &error))?
         .collect();
+    let failed = |what: &str| Error::failed(format!("{who}: {address} is {what}"));
     TcpListener::bind(&resolved[..]).map_err(|error| match error.kind() {
         std::io::ErrorKind::AddrInUse => {
             let port = resolved.first().map_or(0, SocketAddr::port);
             let holder = holder(port);
             if holder.is_none() && is_closing(port) {
-                return Failure::Closing(Error::failed(format!(
-                    "{who}: {address} is still occupied by a closed connection, for at most a minute"
-                )));
+                return failed("still occupied by a closed connection, for at most a minute")
+                    .hint(format!("try again later, or choose {choose}"));
             }
             let holder = holder.unwrap_or_else(|| "an unknown process".to_owned());
-            Failure::InUse(Error::failed(format!("{who}: {address} is in use by {holder}")))
+            failed(&format!("in use by {holder}")).hint(format!("stop that process, or choose {choose}"))
         }
-        std::io::ErrorKind::AddrNotAvailable => {
-            Failure::Elsewhere(Error::failed(format!("{who}: {address} is not an address of this machine")))
-        }
-        _ => Failure::Other(Error::io(format!("{who}: cannot listen on {address}"), &error)),
+        std::io::ErrorKind::AddrNotAvailable => failed("not an address of this machine").hint(elsewhere),
+        _ => Error::io(format!("{who}: cannot listen on {address}"), &error),
     })
 }
 
@@ -105,7 +84,7 @@ fn bind(who: &str, address: &str) -> std::result::Result<TcpListener, Failure> {
 /// processes of other users.
 #[cfg(target_os = "linux")]
 pub fn holder(port: u16) -> Option<String> {
-    let listening = sockets(port).filter(|socket| socket.state == TcpState::Listen);
+    let listening = tcp_sockets(port).filter(|socket| socket.state == TcpState::Listen);
     let inodes: Vec<String> = listening.map(|socket| format!("socket:[{}]", socket.inode)).collect();
     let mut pids =
         fs::read_dir("/proc").ok()?.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
@@ -120,13 +99,14 @@ pub fn holder(port: u16) -> Option<String> {
     Some(format!("{} (pid {pid})", name.trim()))
 }
 
-/// The TCP sockets on this machine with this local port. Only Linux lists any.
-fn sockets(port: u16) -> impl Iterator<Item = TcpNetEntry> {
+/// The TCP sockets on this machine with this local port, IPv4 first. Only Linux lists any.
+pub fn tcp_sockets(port: u16) -> impl Iterator<Item = TcpNetEntry> {
     // Only the byte order matters for these tables.
     let is_little_endian = cfg!(target_endian = "little");
     let system =
         ExplicitSystemInfo { is_little_endian, boot_time_secs: 0, ticks_per_second: 0, page_size: 0 };
-    let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|table| TcpNetEntries::from_file(table, &system));
+    let tables =
+        ["/proc/self/net/tcp", "/proc/self/net/tcp6"].map(|table| TcpNetEntries::from_file(table, &system));
     tables
         .into_iter()
         .flatten()
@@ -134,9 +114,9 @@ fn sockets(port: u16) -> impl Iterator<Item = TcpNetEntry> {
         .filter(move |socket| socket.local_address.port() == port)
 }
 
-/// Whether a port is known to be occupied only by closed connections.
+/// Whether a port is known to be occupied only by closed connections (`TIME_WAIT`).
 fn is_closing(port: u16) -> bool {
-    let mut sockets = sockets(port).peekable();
+    let mut sockets = tcp_sockets(port).peekable();
     sockets.peek().is_some() && sockets.all(|socket| socket.state == TcpState::TimeWait)
 }
 

@@ -13,21 +13,22 @@ use super::socket::Socket;
 use super::{metrics, plan};
 use crate::backup::{RestoreTarget, restore};
 use crate::config::ClusterConfig;
-use crate::faults::assignment;
+
 use crate::os::files::{remove_if_there, replace};
 use crate::os::process::keep_inherited_files;
 use crate::pki::certificates::{CertificateTerms, certify};
 use crate::pki::keys;
 use crate::pki::renewal::keep_valid;
 use crate::{
-    Adversaries, Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, Result, ServePage, Supervisor,
-    SupervisorSetup, check_free, is_loopback, reap, wipe,
+    Adversaries, Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, Result, ServeWebUi, Supervisor,
+    SupervisorSetup, check_free, is_loopback, outside_fault_model, reap, wipe,
 };
 
 /// How long the supervisor waits before it exits, so that clients can read its last reply.
 const FINAL_REPLY: Duration = Duration::from_millis(50);
 
-/// The parameters with which a supervisor starts. [`up`](super::up()) passes them to the `supervisor` subcommand as JSON.
+/// The parameters with which a supervisor starts. [`up`](super::up()) passes them to the `supervisor` subcommand as
+/// JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Boot {
     /// The cluster's directory. It may not exist yet.
@@ -47,11 +48,11 @@ pub struct Boot {
 }
 
 /// Brings a cluster up, calls `served`, and supervises it until a shutdown is requested or `interrupted` completes.
-/// `serve_page` is called when someone asks for the page.
+/// `serve_web_ui` is called when someone asks for the web UI.
 /// When it returns, no node is running, and the lock and the socket are gone.
 pub async fn run(
     boot: Boot,
-    serve_page: ServePage,
+    serve_web_ui: ServeWebUi,
     interrupted: impl Future<Output = ()>,
     progress: Progress<'_>,
     served: impl FnOnce(Info),
@@ -65,11 +66,11 @@ pub async fn run(
     // The supervisor listens nearly as long as it holds the lock. So if the socket is missing, it was deleted.
     let socket = Socket::bind(&boot.dir.socket()?)?;
     let listener = boot.options.metrics_port.map(metrics::bind).transpose()?;
-    let supervisor = Supervisor::new(prepare(&boot, serve_page, progress).await?);
+    let supervisor = Supervisor::new(prepare(&boot, serve_web_ui, progress).await?);
     let metrics = listener.map(|listener| tokio::spawn(metrics::serve(listener, supervisor.clone())));
     let (down, is_down) = watch::channel(false);
 
-    let life = async {
+    let lifecycle = async {
         supervisor.bring_up().await?;
         replace(&boot.dir.served(), "")?;
         supervisor.set_running();
@@ -78,7 +79,7 @@ pub async fn run(
         match keep_valid(&boot.dir).await {}
     };
     let ended: Result<()> = tokio::select! {
-        failed = life => failed,
+        failed = lifecycle => failed,
         () = supervisor.stopping() => Ok(()),
         () = interrupted => Ok(()),
         () = socket.serve(&supervisor, &is_down) => Ok(()),
@@ -101,20 +102,12 @@ pub async fn run(
     ended.and(taken_down)
 }
 
-/// What to run, decided before anything is changed.
-struct Plan {
-    config: ClusterConfig,
-    adversaries: Adversaries,
-    /// A warning for the user.
-    warning: Option<String>,
-}
-
 impl Boot {
     /// Creates the cluster's directory. Fails before that if the options are invalid or a port is taken, so that
     /// nothing is left behind.
     pub fn create_dir(&self) -> Result<()> {
         if !self.dir.path().exists() {
-            check_free(&self.plan()?.config.members)?;
+            check_free(&self.plan()?.0.members)?;
             self.options.metrics_port.map(metrics::bind).transpose()?;
         }
         self.dir.create()
@@ -131,7 +124,7 @@ impl Boot {
     }
 
     /// Decides what to run. Fails on invalid options, before any data is deleted.
-    fn plan(&self) -> Result<Plan> {
+    fn plan(&self) -> Result<(ClusterConfig, Adversaries)> {
         let Self { dir, options, fresh, .. } = self;
         let existing = if *fresh { None } else { plan::existing(dir)? };
         if existing.is_some() && self.backup.is_some() {
@@ -143,22 +136,21 @@ impl Boot {
         }
         let adversaries = options.adversaries(dir, &config, *fresh)?;
         keys::check(&config, dir, *fresh, &options.fresh_command(dir))?;
-        let warning = exposure(&config);
-        Ok(Plan { config, adversaries, warning })
+        Ok((config, adversaries))
     }
 }
 
 /// Cleans up after a killed predecessor, decides what to run, and makes sure that it can run.
-async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> Result<SupervisorSetup> {
+async fn prepare(boot: &Boot, serve_web_ui: ServeWebUi, progress: Progress<'_>) -> Result<SupervisorSetup> {
     let dir = &boot.dir;
     let reaped = reap(dir).await?;
     if !reaped.is_empty() {
         let processes = counted(reaped.len() as u64, "process", "processes");
         progress(format!("killed {processes} left by a killed supervisor"));
     }
-    let Plan { mut config, adversaries, warning } = boot.plan()?;
+    let (mut config, adversaries) = boot.plan()?;
     check_free(&config.members)?;
-    if let Some(warning) = warning {
+    if let Some(warning) = exposure(&config) {
         progress(format!("warning: {warning}"));
     }
     if boot.backup.is_some() && !dir.restoring().exists() && plan::has_data(dir)? {
@@ -188,9 +180,7 @@ async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> 
     replace(&dir.config(), &config.to_toml())?;
     remove_if_there(&dir.restoring())?;
     adversaries.save(dir)?;
-    if let Some(warning) =
-        assignment::outside_fault_model(config.entry(), config.members.len(), adversaries.count())
-    {
+    if let Some(warning) = outside_fault_model(config.entry(), config.members.len(), adversaries.count()) {
         tracing::warn!("{warning}");
     }
     Ok(SupervisorSetup {
@@ -200,7 +190,7 @@ async fn prepare(boot: &Boot, serve_page: ServePage, progress: Progress<'_>) -> 
         in_process: boot.in_process,
         program: boot.program.clone(),
         log: boot.log.clone(),
-        serve_page,
+        serve_web_ui,
     })
 }
 

@@ -1,4 +1,5 @@
-//! Starting the nodes that join a cluster, and stopping those that have left. The nodes themselves decide who is a member.
+//! Starting the nodes that join a cluster, and stopping those that have left. The nodes themselves decide who is a
+//! member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -25,14 +26,14 @@ use crate::{ClusterStatus, Error, KillSignal, ObservedNode, Result, Supervisor};
 const ELECTION: Duration = Duration::from_secs(5);
 
 impl Supervisor {
-    /// Starts new nodes with empty data directories, which wait until the cluster adds them. A node without an address gets
-    /// the next free port. Nodes that exist already are started if they are down.
+    /// Starts new nodes with empty data directories, which wait until the cluster adds them. A node without an address
+    /// gets the next free port. Nodes that exist already are started if they are down.
     pub(crate) async fn add_nodes(
         self: &Arc<Self>,
         nodes: BTreeMap<u64, Option<String>>,
         progress: Progress<'_>,
     ) -> Result<()> {
-        self.require_changing_members()?;
+        self.require_reconfigurable()?;
         let mut config = self.config()?;
         config.keep_bootstrap_members();
         let mut new: Vec<MemberConfig> = Vec::new();
@@ -73,7 +74,7 @@ impl Supervisor {
 
     /// Stops nodes that are no longer members, and deletes their data.
     pub(crate) async fn remove_nodes(&self, ids: &BTreeSet<u64>) -> Result<()> {
-        self.require_changing_members()?;
+        self.require_reconfigurable()?;
         let members = self.members_now().await?;
         let ids: BTreeSet<u64> = ids.iter().copied().filter(|id| self.ids().contains(id)).collect();
         if let Some(member) = ids.iter().find(|id| members.get(**id).is_some()) {
@@ -94,10 +95,10 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Restarts a node with an empty data directory. The others bring it up to date before they count it again. What was
-    /// in the directory is kept next to it. A node that only lacks a new key keeps its data.
+    /// Restarts a node with an empty data directory. The others bring it up to date before they count it again. What
+    /// was in the directory is kept next to it. A node that only lacks a new key keeps its data.
     pub(crate) async fn recover_node(self: &Arc<Self>, id: u64, progress: Progress<'_>) -> Result<()> {
-        self.require_changing_members()?;
+        self.require_reconfigurable()?;
         let one = BTreeSet::from([id]);
         let status = self.require_quorum_without(id).await?;
         self.end(&one, KillSignal::Term, "stopped by `member recover`").await?;
@@ -128,7 +129,7 @@ impl Supervisor {
             self.set_members(&config);
         }
         remove_if_there(&self.setup.dir.node_marker(id))?;
-        self.let_join(id);
+        self.state().slots.entry(id).and_modify(|slot| slot.joins = true);
         let failed = self.start(&one).await;
         self.all_started(&failed, 1)?;
         self.has_joined(&one);
@@ -144,7 +145,7 @@ impl Supervisor {
         replace(&self.setup.dir.config(), &text)
     }
 
-    fn require_changing_members(&self) -> Result<()> {
+    fn require_reconfigurable(&self) -> Result<()> {
         let entry = self.setup.config.entry();
         if entry.reconfigurable {
             return Ok(());
@@ -168,7 +169,8 @@ impl Supervisor {
         })
     }
 
-    /// The others must be able to decide that the node no longer counts. If it was the leader, they first elect another one.
+    /// The others must be able to decide that the node no longer counts. If it was the leader, they first elect another
+    /// one.
     async fn require_quorum_without(&self, id: u64) -> Result<ClusterStatus> {
         let mut collector = self.collector();
         let limit = Instant::now() + ELECTION;
@@ -183,7 +185,7 @@ impl Supervisor {
             tokio::time::sleep(POLL).await;
         }
         Err(Error::failed(format!(
-            "node {id} cannot be recovered: the others are no quorum without it, so its data may be the only copy of some \
+            "node {id} cannot be recovered: the remaining nodes cannot form a quorum, so its data may be the only copy of some \
              writes"
         ))
         .hint(format!("start the other nodes first: {}", self.setup.dir.command("cluster restart"))))

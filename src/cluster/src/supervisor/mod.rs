@@ -1,4 +1,7 @@
-//! The supervisor's state: its nodes, their intended states and their actual states.
+//! The supervisor: its nodes, their intended states and their actual states.
+//!
+//! This file has the state. The files beside it add the operations to `Supervisor`, so they and this file import each
+//! other.
 
 pub(crate) mod boot;
 mod join_leave;
@@ -20,12 +23,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use consensusctl_core::DataId;
 use consensusctl_node::{NodeFailure, new_data_id, unix_micros};
-use node_handle::{Member, MemberState};
+use node_handle::{NodeHandle, RunState};
 use programs::Programs;
 use tokio::sync::{OnceCell, watch};
 
 use crate::config::{ClusterConfig, MemberConfig};
-use crate::faults::links;
+
 use crate::node_server::{NodeStart, SupervisedNode};
 use crate::os::files::replace;
 use crate::pki::certificates::certificate_file;
@@ -37,53 +40,51 @@ use crate::{
 
 /// What a supervisor runs, and how.
 #[derive(Clone, Debug)]
-pub struct SupervisorSetup {
-    /// The configuration of the cluster.
-    pub config: ClusterConfig,
-    /// The nodes that lie when the cluster comes up.
-    pub adversaries: Adversaries,
-    /// The cluster's directory.
-    pub dir: ClusterDir,
+pub(crate) struct SupervisorSetup {
+    config: ClusterConfig,
+    /// The adversaries when the cluster comes up.
+    adversaries: Adversaries,
+    dir: ClusterDir,
     /// Whether nodes run as tasks in the supervisor instead of as processes.
-    pub in_process: bool,
+    in_process: bool,
     /// The program that runs nodes.
-    pub program: PathBuf,
+    program: PathBuf,
     /// The nodes' log filter, if it overrides the configuration's.
-    pub log: Option<String>,
-    /// Serves the page.
-    pub serve_page: ServePage,
+    log: Option<String>,
+    serve_web_ui: ServeWebUi,
 }
 
-/// Serves the [page](consensusctl_lab::ui) on behalf of this cluster on this port, or on any if it is 0. Returns its address.
-pub type ServePage = fn(ClusterDir, u16) -> Pin<Box<dyn Future<Output = Result<String>> + Send>>;
+/// Serves the web UI (`consensusctl_lab::ui`) on behalf of this cluster on this port, or on any if it is 0. Returns its
+/// address.
+pub type ServeWebUi = fn(ClusterDir, u16) -> Pin<Box<dyn Future<Output = Result<String>> + Send>>;
 
 /// Runs the nodes of a cluster and injects faults into them.
 #[derive(Debug)]
-pub struct Supervisor {
-    pub(crate) setup: SupervisorSetup,
-    state: Mutex<State>,
+pub(crate) struct Supervisor {
+    setup: SupervisorSetup,
+    state: Mutex<SupervisorState>,
     /// Held by every operation that changes the cluster, so that changes do not overlap. Reading its state does not
     /// need it.
-    pub(crate) changing: tokio::sync::Mutex<()>,
+    changing: tokio::sync::Mutex<()>,
     phase: watch::Sender<Phase>,
     page: OnceCell<String>,
 }
 
 #[derive(Debug)]
-struct State {
+struct SupervisorState {
     /// The nodes and their addresses, as in the configuration file.
     members: Vec<MemberConfig>,
     programs: Programs,
-    slots: BTreeMap<u64, Slot>,
+    slots: BTreeMap<u64, NodeSlot>,
     partition: Partition,
     links: Vec<LinkFault>,
     adversaries: Adversaries,
 }
 
-/// The place of a member, whether or not it is running.
+/// The state of a member, whether or not it is running.
 #[derive(Debug, Default)]
-struct Slot {
-    member: Option<Member>,
+struct NodeSlot {
+    member: Option<NodeHandle>,
     /// Why it was stopped on purpose; `None` if it should run.
     ended_by: Option<String>,
     /// Why it is not running.
@@ -99,17 +100,17 @@ struct Slot {
 
 impl Supervisor {
     /// A supervisor whose nodes are all down.
-    pub fn new(setup: SupervisorSetup) -> Arc<Self> {
-        let slots = setup.config.members.iter().map(|member| (member.id, Slot::default())).collect();
+    pub(crate) fn new(setup: SupervisorSetup) -> Arc<Self> {
+        let slots = setup.config.members.iter().map(|member| (member.id, NodeSlot::default())).collect();
         let adversaries = setup.adversaries.clone();
         let (members, programs) = (setup.config.members.clone(), Programs::new(setup.program.clone()));
         let (partition, links) = (Partition::default(), Vec::new());
-        let state = Mutex::new(State { members, programs, slots, partition, links, adversaries });
+        let state = Mutex::new(SupervisorState { members, programs, slots, partition, links, adversaries });
         let (phase, _) = watch::channel(Phase::Starting);
         Arc::new(Self { setup, state, changing: tokio::sync::Mutex::new(()), phase, page: OnceCell::new() })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, SupervisorState> {
         // The state is plain data, so a panic while it is locked leaves nothing half written.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -127,22 +128,21 @@ impl Supervisor {
         })
     }
 
-    /// Serves the page, unless it is served already. Port 0 stands for any.
-    pub(crate) async fn serve_page(&self, port: u16) -> Result<()> {
-        let serve = || (self.setup.serve_page)(self.setup.dir.clone(), port);
+    /// Serves the web UI, unless it is served already. Port 0 stands for any.
+    pub(crate) async fn serve_web_ui(&self, port: u16) -> Result<()> {
+        let serve = || (self.setup.serve_web_ui)(self.setup.dir.clone(), port);
         let address = self.page.get_or_try_init(serve).await?;
         if port == 0 || address.contains(&format!(":{port}/")) {
             return Ok(());
         }
         let other = address.split('/').nth(2).unwrap_or_default();
-        Err(Error::usage(format!("the page is already served at {other}")).hint(format!(
+        Err(Error::usage(format!("the web UI is already served at {other}")).hint(format!(
             "use this port, or show its whole address: {}",
             self.setup.dir.command("ui --no-open")
         )))
     }
 
-    /// The phase it is in.
-    pub fn phase(&self) -> Phase {
+    pub(crate) fn phase(&self) -> Phase {
         *self.phase.borrow()
     }
 
@@ -158,7 +158,7 @@ impl Supervisor {
     }
 
     /// Requests a shutdown of the cluster.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.phase.send_replace(Phase::Stopping);
     }
 
@@ -173,32 +173,15 @@ impl Supervisor {
         Ok(ClusterConfig::load(&self.setup.dir.config())?)
     }
 
-    /// The programs with which the nodes start.
-    pub(crate) fn programs(&self) -> Programs {
-        self.state().programs.clone()
-    }
-
-    /// Replaces them.
-    pub(crate) fn set_programs(&self, programs: Programs) {
-        self.state().programs = programs;
-    }
-
-    /// Has exactly the nodes of this configuration from now on. New ones may join with an empty data directory. Those that
+    /// Adopts the members of this configuration. New ones may join with an empty data directory. Those that
     /// have left are down.
     pub(crate) fn set_members(&self, config: &ClusterConfig) {
         let mut state = self.state();
         state.slots.retain(|id, _| config.member(*id).is_some());
         for member in &config.members {
-            state.slots.entry(member.id).or_insert_with(|| Slot { joins: true, ..Slot::default() });
+            state.slots.entry(member.id).or_insert_with(|| NodeSlot { joins: true, ..NodeSlot::default() });
         }
         state.members.clone_from(&config.members);
-    }
-
-    /// Lets a node that has lost its data start with an empty directory.
-    pub(crate) fn let_join(&self, id: u64) {
-        if let Some(slot) = self.state().slots.get_mut(&id) {
-            slot.joins = true;
-        }
     }
 
     /// These nodes have a data directory now, which must not get lost unnoticed.
@@ -209,12 +192,12 @@ impl Supervisor {
     }
 
     /// The ids of all members.
-    pub fn ids(&self) -> BTreeSet<u64> {
+    pub(crate) fn ids(&self) -> BTreeSet<u64> {
         self.state().slots.keys().copied().collect()
     }
 
     /// What it knows about the cluster.
-    pub fn info(&self) -> Info {
+    pub(crate) fn info(&self) -> Info {
         let SupervisorSetup { config, dir, in_process, .. } = &self.setup;
         let state = self.state();
         let nodes = state.members.iter().filter_map(|member| {
@@ -304,7 +287,7 @@ impl Supervisor {
         Ok(())
     }
 
-    fn spawn_member(&self, config: &ClusterConfig, program: &Path, start: NodeStart) -> Result<Member> {
+    fn spawn_member(&self, config: &ClusterConfig, program: &Path, start: NodeStart) -> Result<NodeHandle> {
         let SupervisorSetup { dir, in_process, log, .. } = &self.setup;
         if *in_process {
             return Ok(node_handle::spawn_task(config.entry(), node_config(config, start)?));
@@ -316,9 +299,9 @@ impl Supervisor {
         node_handle::spawn_process(program, &["supervised-node".to_owned(), node], &log_file)
     }
 
-    /// Waits until a member has exited, then clears its place and records why.
-    async fn notice_end(self: Arc<Self>, id: u64, watch: watch::Receiver<MemberState>) {
-        let MemberState::Ended(why) = node_handle::wait(watch, |_| false).await else { return };
+    /// Waits until a member has exited, then clears its handle and records why.
+    async fn notice_end(self: Arc<Self>, id: u64, watch: watch::Receiver<RunState>) {
+        let RunState::Ended(why) = node_handle::wait(watch, |_| false).await else { return };
         let mut state = self.state();
         if let Some(slot) = state.slots.get_mut(&id) {
             slot.member = None;
@@ -339,7 +322,7 @@ impl Supervisor {
     }
 
     /// Records the child processes on disk, so that they can be cleaned up if this supervisor is killed.
-    fn record_children(&self, state: &State) -> Result<()> {
+    fn record_children(&self, state: &SupervisorState) -> Result<()> {
         if self.setup.in_process {
             return Ok(());
         }
@@ -350,7 +333,7 @@ impl Supervisor {
     }
 
     /// Watches the state of a node; `None` if the node is down.
-    pub(crate) fn watch(&self, id: u64) -> Option<watch::Receiver<MemberState>> {
+    pub(crate) fn watch(&self, id: u64) -> Option<watch::Receiver<RunState>> {
         Some(self.state().slots.get(&id)?.member.as_ref()?.watch())
     }
 
@@ -360,7 +343,7 @@ impl Supervisor {
         id: u64,
         order: node_handle::Order,
         by: Option<&str>,
-    ) -> Option<watch::Receiver<MemberState>> {
+    ) -> Option<watch::Receiver<RunState>> {
         let mut state = self.state();
         let slot = state.slots.get_mut(&id)?;
         if let Some(by) = by {
@@ -375,38 +358,11 @@ impl Supervisor {
         Some(member.watch())
     }
 
-    /// Replaces the partition.
-    pub(crate) fn set_partition(&self, partition: Partition) {
-        self.state().partition = partition;
-    }
-
-    /// Adds a link fault.
-    pub(crate) fn add_link_fault(&self, fault: LinkFault) {
-        links::add(&mut self.state().links, fault);
-    }
-
-    /// Removes all link faults.
-    pub(crate) fn heal_links(&self) {
-        self.state().links.clear();
-    }
-
-    /// The nodes that lie.
-    pub(crate) fn adversaries(&self) -> Adversaries {
-        self.state().adversaries.clone()
-    }
-
-    /// Replaces the set of nodes that lie, and saves it for the next `up`.
-    pub(crate) fn set_liars(&self, adversaries: Adversaries) -> Result<()> {
+    /// Replaces the adversaries, and saves it for the next `up`.
+    pub(crate) fn set_adversaries(&self, adversaries: Adversaries) -> Result<()> {
         adversaries.save(&self.setup.dir)?;
         self.state().adversaries = adversaries;
         Ok(())
-    }
-
-    /// Replaces the disk fault of a node.
-    pub(crate) fn set_disk(&self, id: u64, fault: DiskFault) {
-        if let Some(slot) = self.state().slots.get_mut(&id) {
-            slot.disk = fault;
-        }
     }
 }
 
@@ -415,7 +371,7 @@ fn removed(dir: &ClusterDir, id: u64) -> String {
     format!("removed from the cluster; delete its data with: {}", dir.command(format!("member remove {id}")))
 }
 
-impl Slot {
+impl NodeSlot {
     /// The state and pid of the node, as seen from outside.
     fn appearance(&self) -> (NodeState, Option<u32>) {
         let Some(member) = &self.member else {
@@ -423,11 +379,11 @@ impl Slot {
             let failed = self.ended_by.is_none() && self.why.is_some();
             return (if failed { NodeState::Failed } else { NodeState::Stopped }, None);
         };
-        let state = match member.state() {
-            MemberState::Starting | MemberState::Running => NodeState::Running,
-            MemberState::Paused => NodeState::Paused,
-            MemberState::Ended(_) if self.ended_by.is_some() => NodeState::Stopped,
-            MemberState::Ended(_) => NodeState::Failed,
+        let state = match *member.watch().borrow() {
+            RunState::Starting | RunState::Running => NodeState::Running,
+            RunState::Paused => NodeState::Paused,
+            RunState::Ended(_) if self.ended_by.is_some() => NodeState::Stopped,
+            RunState::Ended(_) => NodeState::Failed,
         };
         (state, Some(member.process.pid))
     }

@@ -8,10 +8,9 @@ use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
 use consensusctl_net::transport::Rule;
 
-use super::node_handle;
-use super::node_handle::{MemberState, Order};
+use super::node_handle::{self, Order, RunState};
 use crate::faults::attack::only_crashes;
-use crate::faults::links::rules_of;
+use crate::faults::links::{self, rules_of};
 use crate::faults::node_list;
 use crate::{
     Access, AttackSpec, DiskFault, Error, KillSignal, LinkFault, NodeInfo, NodeState, Partition, Request,
@@ -37,7 +36,9 @@ impl Supervisor {
             let _one_at_a_time = self.changing.lock().await;
             match request {
                 Request::Kill { ids, signal } => self.end(&ids, signal, "stopped by `kill`").await,
-                Request::Pause { ids } => self.pause(&ids).await,
+                Request::Pause { ids } => {
+                    self.order_and_wait(&ids, Order::Pause, &RunState::Paused, "paused").await
+                }
                 Request::Resume { ids } => self.resume(&ids).await,
                 Request::Restart { ids, rolling: false } => self.restart(&ids, progress).await,
                 Request::Restart { ids, rolling: true } => self.restart_rolling(&ids, progress).await,
@@ -48,7 +49,7 @@ impl Supervisor {
                 Request::Link(fault) => self.link(fault).await,
                 Request::HealLinks => self.links_healed().await,
                 Request::Disk { ids, fault } => self.disk(&ids, fault).await,
-                Request::SetAttack { ids, lie } => self.lie(&ids, lie).await,
+                Request::SetAttack { ids, attack } => self.set_attack(&ids, attack).await,
                 Request::AddNodes { nodes } => self.add_nodes(nodes.into_iter().collect(), progress).await,
                 Request::RemoveNodes { ids } => self.remove_nodes(&ids).await,
                 Request::Recover { id } => self.recover_node(id, progress).await,
@@ -84,12 +85,8 @@ impl Supervisor {
         Ok(())
     }
 
-    async fn pause(&self, ids: &BTreeSet<u64>) -> Result<()> {
-        self.order_and_wait(ids, Order::Pause, &MemberState::Paused, "paused").await
-    }
-
     async fn resume(&self, ids: &BTreeSet<u64>) -> Result<()> {
-        self.order_and_wait(ids, Order::Resume, &MemberState::Running, "resumed").await?;
+        self.order_and_wait(ids, Order::Resume, &RunState::Running, "resumed").await?;
         self.hand_out_faults(ids).await
     }
 
@@ -97,7 +94,7 @@ impl Supervisor {
         &self,
         ids: &BTreeSet<u64>,
         order: Order,
-        wanted: &MemberState,
+        wanted: &RunState,
         done: &str,
     ) -> Result<()> {
         self.require_running(ids, done)?;
@@ -211,48 +208,49 @@ impl Supervisor {
     }
 
     async fn partition(&self, partition: Partition) -> Result<()> {
-        self.set_partition(partition);
+        self.state().partition = partition;
         self.hand_out_faults(&self.ids()).await
     }
 
     async fn link(&self, fault: LinkFault) -> Result<()> {
         let ids = self.ids();
         fault.check(self.setup.config.entry(), &ids)?;
-        self.add_link_fault(fault);
+        links::add(&mut self.state().links, fault);
         self.hand_out_faults(&ids).await
     }
 
     async fn links_healed(&self) -> Result<()> {
-        self.heal_links();
+        self.state().links.clear();
         self.hand_out_faults(&self.ids()).await
     }
 
     async fn disk(&self, ids: &BTreeSet<u64>, fault: DiskFault) -> Result<()> {
         for id in ids {
-            self.set_disk(*id, fault);
+            self.state().slots.entry(*id).and_modify(|slot| slot.disk = fault);
         }
         self.hand_out_faults(ids).await
     }
 
-    /// Makes running nodes lie, or makes any nodes honest. If a node refuses, the change is undone for all of them.
-    async fn lie(&self, ids: &BTreeSet<u64>, lie: Option<AttackSpec>) -> Result<()> {
+    /// Sets the attack of running nodes, or makes any nodes honest. If a node refuses, the change is undone for all of
+    /// them.
+    async fn set_attack(&self, ids: &BTreeSet<u64>, attack: Option<AttackSpec>) -> Result<()> {
         let (entry, cluster_id) = (self.setup.config.entry(), self.setup.config.cluster_id);
         if entry.attacks.is_empty() {
             return Err(only_crashes(entry));
         }
-        let before = self.adversaries();
+        let before = self.state().adversaries.clone();
         let mut after = before.clone();
         for id in ids {
-            let attack = lie.as_ref().map(|lie| lie.for_node(entry, cluster_id, *id));
+            let attack = attack.as_ref().map(|attack| attack.for_node(entry, cluster_id, *id));
             after.set(*id, attack.transpose()?);
         }
-        if lie.is_some() {
+        if attack.is_some() {
             self.require_running(ids, "made to lie")?;
             self.require_not_paused(ids, "made to lie")?;
         }
-        self.set_liars(after)?;
+        self.set_adversaries(after)?;
         let Err(error) = self.hand_out_faults(ids).await else { return Ok(()) };
-        self.set_liars(before)?;
+        self.set_adversaries(before)?;
         // Undo it on the nodes that accepted it. One that cannot be reached gets the old setting when it starts again.
         let _ = self.hand_out_faults(ids).await;
         Err(Error { hint: Some("nothing was changed".to_owned()), ..error })
@@ -271,7 +269,8 @@ impl Supervisor {
             handed.push((node.id, tokio::spawn(hand_faults(self.access(), node.clone(), blocked, links))));
         }
         for (id, handed) in handed {
-            let handed = handed.await.unwrap_or_else(|error| Err(error.to_string()));
+            let handed = handed.await.map_err(|error| error.to_string());
+            let handed = handed.and_then(|sent| sent.map_err(|error| error.to_string()));
             // A node that has exited in the meantime needs no faults.
             if let Err(error) = handed
                 && self.watch(id).is_some()
@@ -289,11 +288,10 @@ async fn hand_faults(
     node: NodeInfo,
     blocked: Vec<NodeId>,
     links: Vec<Rule>,
-) -> std::result::Result<(), String> {
-    let client = access.control_client(&node.address);
-    let client = client.map_err(|error| error.to_string())?.with_timeout(CONTROL);
-    client.set_partition(&blocked).await.map_err(|error| error.to_string())?;
-    client.set_link_faults(&links).await.map_err(|error| error.to_string())?;
-    client.set_disk_fault(node.disk.into()).await.map_err(|error| error.to_string())?;
-    client.set_misbehaviour(node.attack.as_ref()).await.map_err(|error| error.to_string())
+) -> std::result::Result<(), consensusctl_client::Error> {
+    let client = access.control_client(&node.address)?.with_timeout(CONTROL);
+    client.set_partition(&blocked).await?;
+    client.set_link_faults(&links).await?;
+    client.set_disk_fault(node.disk.into()).await?;
+    client.set_misbehaviour(node.attack.as_ref()).await
 }

@@ -59,7 +59,8 @@ pub struct Plan {
     pub systems: Vec<System>,
     /// The number of nodes of each cluster. `None` for the smallest cluster that tolerates one fault.
     pub nodes: Option<u64>,
-    /// The faults, which are measured one after the other. Other systems than protocols are measured only without a fault.
+    /// The faults, which are measured one after the other. Other systems than protocols are measured only without a
+    /// fault.
     pub faults: Vec<Fault>,
     /// How many times everything is repeated.
     pub rounds: u32,
@@ -88,7 +89,7 @@ pub struct Measurement {
     pub concurrency: usize,
     /// The round, starting at 1.
     pub round: u32,
-    /// The results.
+    /// Throughput, latency and costs in this round.
     #[serde(flatten)]
     pub figures: Figures,
 }
@@ -152,13 +153,14 @@ pub async fn compare(
                         etcd = Etcd::start(program, nodes as u16) => etcd?,
                         () = wait_for_interrupt(&mut interrupt) => return Ok(()),
                     };
-                    let run = Run { system: system.name(), nodes: nodes as usize, round, fault: Fault::None };
-                    measure_other(plan, &etcd.target(), &run, &interrupted, &mut on_update).await?;
+                    let run =
+                        RunInfo { system: system.name(), nodes: nodes as usize, round, fault: Fault::None };
+                    measure_loads(plan, &etcd.target(), &run, None, &interrupted, &mut on_update).await?;
                 }
                 System::Echo => {
                     let echo = Echo::start().await?;
-                    let run = Run { system: system.name(), nodes: 1, round, fault: Fault::None };
-                    measure_other(plan, &echo.target(), &run, &interrupted, &mut on_update).await?;
+                    let run = RunInfo { system: system.name(), nodes: 1, round, fault: Fault::None };
+                    measure_loads(plan, &echo.target(), &run, None, &interrupted, &mut on_update).await?;
                 }
             }
         }
@@ -167,47 +169,38 @@ pub async fn compare(
 }
 
 /// What is measured at the moment.
-struct Run {
+struct RunInfo {
     system: String,
     nodes: usize,
     round: u32,
     fault: Fault,
 }
 
-/// Measures a system that is not a cluster of this program, with all numbers of callers of the plan.
-async fn measure_other(
+/// Measures a target with each number of callers in the plan. A `cluster` must have a leader before each measurement.
+async fn measure_loads(
     plan: &Plan,
     target: &BenchTarget,
-    run: &Run,
+    run: &RunInfo,
+    mut cluster: Option<&mut Cluster>,
     interrupted: &watch::Receiver<bool>,
     on_update: &mut impl FnMut(Update<'_>),
 ) -> Result<(), Error> {
+    let RunInfo { system, nodes, round, fault } = run;
     for &concurrency in &plan.concurrency {
         if *interrupted.borrow() {
-            return Ok(());
+            break;
         }
-        measure_load(plan, target, run, concurrency, interrupted, on_update).await?;
+        if let Some(cluster) = &mut cluster {
+            cluster.wait(&[Condition::Leader], LEADER_TIMEOUT).await?;
+        }
+        let callers = counted(concurrency as u64, "caller", "callers");
+        on_update(Update::Progress(format!("round {round}: {system}, fault {fault}, {callers}")));
+        let load = Load { concurrency, ..plan.load.clone() };
+        let figures = measure(target, &load, interrupted.clone()).await;
+        let figures = figures.map_err(|error| Error::failed(format!("{system}: {error}")))?;
+        let (protocol, nodes, round, fault) = (system.clone(), *nodes, *round, *fault);
+        on_update(Update::Measured(&Measurement { protocol, nodes, fault, concurrency, round, figures }));
     }
-    Ok(())
-}
-
-/// Makes one measurement.
-async fn measure_load(
-    plan: &Plan,
-    target: &BenchTarget,
-    run: &Run,
-    concurrency: usize,
-    interrupted: &watch::Receiver<bool>,
-    on_update: &mut impl FnMut(Update<'_>),
-) -> Result<(), Error> {
-    let Run { system, nodes, round, fault } = run;
-    let callers = counted(concurrency as u64, "caller", "callers");
-    on_update(Update::Progress(format!("round {round}: {system}, fault {fault}, {callers}")));
-    let load = Load { concurrency, ..plan.load.clone() };
-    let figures = measure(target, &load, interrupted.clone()).await;
-    let figures = figures.map_err(|error| Error::failed(format!("{system}: {error}")))?;
-    let (protocol, nodes, round, fault) = (system.clone(), *nodes, *round, *fault);
-    on_update(Update::Measured(&Measurement { protocol, nodes, fault, concurrency, round, figures }));
     Ok(())
 }
 
@@ -264,13 +257,10 @@ async fn measure_cluster(
             connector: connector.clone(),
             processes: running.filter_map(|node| node.pid).collect(),
         };
-        let run = Run { system: protocol.name.to_owned(), nodes: nodes.len(), round, fault };
-        for &concurrency in &plan.concurrency {
-            if *interrupted.borrow() {
-                return Ok(());
-            }
-            cluster.wait(&[Condition::Leader], LEADER_TIMEOUT).await?;
-            measure_load(plan, &target, &run, concurrency, interrupted, on_update).await?;
+        let run = RunInfo { system: protocol.name.to_owned(), nodes: nodes.len(), round, fault };
+        measure_loads(plan, &target, &run, Some(&mut cluster), interrupted, on_update).await?;
+        if *interrupted.borrow() {
+            break;
         }
     }
     Ok(())

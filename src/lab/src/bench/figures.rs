@@ -13,7 +13,7 @@ const LONGEST_US: u64 = 60_000_000;
 
 /// What all callers saw during the measurement window.
 #[derive(Debug)]
-pub(super) struct Tally {
+pub(super) struct LatencyRecorder {
     latencies: Histogram<u64>,
     pub(super) errors: Errors,
 }
@@ -57,7 +57,7 @@ impl Errors {
     }
 }
 
-impl Tally {
+impl LatencyRecorder {
     pub(super) fn new() -> Self {
         let latencies = Histogram::new_with_bounds(1, LONGEST_US, 3);
         Self { latencies: latencies.expect("bounds and precision are valid"), errors: Errors::default() }
@@ -111,8 +111,8 @@ pub struct Figures {
     /// What a command cost all nodes together. `None` if that is unknown: the nodes do not report counters, one of them
     /// stopped or started meanwhile, or no command was answered.
     pub per_command: Option<Costs>,
-    /// The processor time that a command took in all nodes together, in microseconds. `None` if the nodes are not processes
-    /// on this machine. If they all run in one process, its other work is included.
+    /// The processor time that a command took in all nodes together, in microseconds. `None` if the nodes are not
+    /// processes on this machine. If they all run in one process, its other work is included.
     pub cpu_us: Option<f64>,
     /// The system calls that a command took in all nodes together, if they were counted.
     pub system_calls: Option<f64>,
@@ -120,7 +120,7 @@ pub struct Figures {
     pub changes: Option<Arrivals>,
 }
 
-/// How quickly changes reach those who watch them.
+/// How quickly changes reach their watchers.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Arrivals {
     /// The number of changes per second, counted once for each watch.
@@ -160,11 +160,11 @@ impl Latency {
 /// How much a figure varies between rounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Spread {
-    /// The smallest.
+    /// The lowest value of any round.
     pub min: f64,
     /// The median. For an even number of rounds, this is the mean of the two middle values.
     pub median: f64,
-    /// The largest.
+    /// The highest value of any round.
     pub max: f64,
 }
 
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn errors_do_not_count_as_throughput() {
-        let mut tally = Tally::new();
+        let mut tally = LatencyRecorder::new();
         for ms in [2, 4, 100] {
             tally.record_latency(Duration::from_millis(ms));
         }
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn figures_are_zero_if_no_command_was_answered() {
-        let figures = Tally::new().figures(Duration::ZERO, None);
+        let figures = LatencyRecorder::new().figures(Duration::ZERO, None);
         assert_eq!((figures.commands, figures.latency_ms), (0, Latency::default()));
         assert_eq!(figures.per_second.to_bits(), 0.0_f64.to_bits());
     }

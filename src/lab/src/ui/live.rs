@@ -1,46 +1,39 @@
-//! [`Live`]: what one open page is told.
+//! [`Live`]: the updates for one browser tab.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use axum::response::sse;
 use consensusctl_cluster::{
-    Cluster, ClusterDir, ClusterStatus, Error, EventCollector, EventLimits, Info, Result, Roster,
+    Cluster, ClusterDir, ClusterStatus, EventCollector, EventLimits, Info, Result, Roster,
 };
-use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::sample::sample;
 
-/// How often the page gets new events.
+/// How often the web UI gets new events.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// The page gets a status after this many intervals.
+/// The web UI gets a status after this many intervals.
 const STATUS_EVERY: u64 = 2;
 
-/// How many events of a node the page gets at once: as many as a browser can draw.
+/// How many events of a node the web UI gets at once: as many as a browser can draw.
 const EVENTS: EventLimits = EventLimits { first: 1500, later: 100 };
 
-/// If nodes had more events than that in this many intervals in a row, the page gets only a [`sample`]. Short bursts stay as they are.
+/// If nodes had more events than that in this many intervals in a row, the web UI gets only a [`sample`]. Short bursts
+/// stay as they are.
 const BUSY_INTERVALS: u32 = 3;
 
 /// The most events in one message. A browser needs several times the size of a message to read it.
 const MESSAGE_EVENTS: usize = 250;
 
-/// A message to the page.
-pub(super) struct Update {
-    pub(super) name: &'static str,
-    /// As JSON.
-    pub(super) data: String,
+/// A server-sent event with JSON data.
+fn message(name: &str, data: &Value) -> sse::Event {
+    sse::Event::default().event(name).data(data.to_string())
 }
 
-impl Update {
-    fn new(name: &'static str, data: &impl Serialize) -> Self {
-        Self { name, data: serde_json::to_string(data).unwrap_or_default() }
-    }
-}
-
-/// Follows a cluster for one open page.
+/// Follows a cluster for one browser tab.
 pub(super) struct Live {
     dir: ClusterDir,
     /// The cluster, if it is running.
@@ -80,7 +73,7 @@ impl Live {
     }
 
     /// Waits for the next interval, and returns what is new.
-    pub(super) async fn next(&mut self) -> Vec<Update> {
+    pub(super) async fn next(&mut self) -> Vec<sse::Event> {
         self.interval.tick().await;
         let mut updates = Vec::new();
         if self.ticks.is_multiple_of(STATUS_EVERY) {
@@ -88,11 +81,11 @@ impl Live {
                 Ok((info, status)) => {
                     let leads = self.cluster.as_ref().map(|cluster| cluster.events.clocks().leads());
                     let update = json!({"status": status, "info": info, "clock_leads_us": leads, "epochs": epochs(&status)});
-                    Update::new("status", &update)
+                    message("status", &update)
                 }
-                Err(Error { message, hint, .. }) => {
+                Err(error) => {
                     self.cluster = None;
-                    Update::new("down", &json!({"error": message, "hint": hint}))
+                    message("down", &json!({"error": error.message, "hint": error.hint}))
                 }
             });
         }
@@ -102,7 +95,7 @@ impl Live {
             self.busy = if skipped > 0 { self.busy.saturating_add(1) } else { 0 };
             let shown = if self.busy < BUSY_INTERVALS { events.iter().collect() } else { sample(&events) };
             for part in shown.chunks(MESSAGE_EVENTS) {
-                updates.push(Update::new("events", &json!({"events": part, "incomplete": skipped > 0})));
+                updates.push(message("events", &json!({"events": part, "incomplete": skipped > 0})));
             }
         }
         updates

@@ -1,4 +1,4 @@
-//! The page's port.
+//! The web UI's port.
 
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
@@ -19,16 +19,16 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use super::caller::Caller;
-use super::live::{Live, Update};
+use super::live::Live;
+use super::peer::PeerUser;
 use super::respond::respond;
 use super::{actions, assets, guard, lessons};
 
-/// Serves the page until the runtime ends, on behalf of this cluster but for all in its state directory. Port 0 picks a free
-/// one. Returns the address to open, which contains the token.
+/// Serves the web UI until the runtime ends, on behalf of this cluster but for all in its state directory. Port 0 picks
+/// a free one. Returns the address to open, which contains the token.
 pub async fn serve(dir: ClusterDir, port: u16) -> Result<String> {
     let failed = |error: std::io::Error| {
-        Error::io(format!("cannot serve the page on port {port}"), &error)
+        Error::io(format!("cannot serve the web UI on port {port}"), &error)
             .hint("choose another port with --port N")
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
@@ -52,23 +52,23 @@ pub async fn serve(dir: ClusterDir, port: u16) -> Result<String> {
         .fallback(guard::without_token)
         .layer(from_fn(move |request, next| guard::guard(port, request, next)));
     tokio::spawn(async move {
-        let routes = routes.into_make_service_with_connect_info::<Caller>();
+        let routes = routes.into_make_service_with_connect_info::<PeerUser>();
         if let Err(error) = axum::serve(listener, routes).await {
-            tracing::warn!(%error, "the page is no longer served");
+            tracing::warn!(%error, "the web UI is no longer served");
         }
     });
     Ok(format!("http://127.0.0.1:{port}/{token}/"))
 }
 
-/// A cluster in the page's list.
+/// A cluster in the web UI's list.
 #[derive(Serialize)]
-struct ClusterRow {
+struct ClusterListing {
     name: String,
     protocol: String,
     running: bool,
 }
 
-/// What the page needs to know about a protocol.
+/// What the web UI needs to know about a protocol.
 #[derive(Serialize)]
 struct ProtocolRow {
     name: &'static str,
@@ -93,7 +93,7 @@ impl From<&'static Entry> for ProtocolRow {
 }
 
 async fn clusters(State(state): State<StateDir>) -> Response {
-    let row = |dir: ClusterDir| ClusterRow {
+    let row = |dir: ClusterDir| ClusterListing {
         name: dir.name().to_owned(),
         protocol: ClusterConfig::load(&dir.config())
             .map_or_else(|_| String::new(), |config| config.protocol.to_owned()),
@@ -116,7 +116,7 @@ fn updates(dir: ClusterDir) -> impl Stream<Item = std::result::Result<sse::Event
         let updates = live.next().await;
         Some((stream::iter(updates), live))
     });
-    batches.flatten().map(|Update { name, data }| Ok(sse::Event::default().event(name).data(data)))
+    batches.flatten().map(Ok)
 }
 
 async fn act(State(state): State<StateDir>, Path(name): Path<String>, body: Bytes) -> Response {

@@ -23,9 +23,7 @@ use crate::{ClusterDir, Error, Result};
 
 impl From<KeyFileError> for Error {
     fn from(error: KeyFileError) -> Self {
-        let mut failed = Self::failed(error.to_string());
-        failed.hint = error.hint;
-        failed
+        Self { hint: error.hint.clone(), ..Self::failed(error.to_string()) }
     }
 }
 
@@ -56,15 +54,15 @@ impl ClusterDir {
 }
 
 /// The private key file of a member or client. `dir` is the directory of the configuration.
-pub fn file_of(config: &ClusterConfig, dir: &Path, id: u64) -> PathBuf {
+pub(crate) fn file_of(config: &ClusterConfig, dir: &Path, id: u64) -> PathBuf {
     let members = config.members.iter().map(|member| (member.id, &member.key_file));
     let clients = config.clients.iter().map(|client| (client.id, &client.key_file));
     let named = members.chain(clients).find_map(|(of, file)| file.clone().filter(|_| of == id));
     named.unwrap_or_else(|| dir.join(KEYS).join(file_name(id)))
 }
 
-/// The keys that `id` uses: its private key from `file`, the public keys of all founding members and clients, and the trusted
-/// checkpoint.
+/// The keys that `id` uses: its private key from `file`, the public keys of all bootstrap members and clients, and the
+/// trusted checkpoint.
 pub fn ring(config: &ClusterConfig, id: u64, file: &Path) -> Result<Keys> {
     let secret = secret_of(config, id, file)?;
     let public = config.bootstrap_keys().into_iter().map(|(id, key)| (NodeId(id), key)).collect();
@@ -173,8 +171,8 @@ pub(crate) fn complete(config: &mut ClusterConfig, dir: &ClusterDir) -> Result<(
     Ok(())
 }
 
-/// Generates a key pair, stores the private key in `file` and returns the public one. Uses the existing private key if an
-/// interrupted command has left one.
+/// Generates a key pair, stores the private key in `file` and returns the public one. Uses the existing private key if
+/// an interrupted command has left one.
 pub(crate) fn create_key(file: &Path, id: u64) -> Result<PublicKey> {
     if file.exists() {
         return Ok(key_file::read(file)?.public());

@@ -6,8 +6,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use consensusctl_core::text::{counted, joined, shell_path, shell_word};
-use consensusctl_server::registry;
-use consensusctl_server::registry::Entry;
+use consensusctl_server::registry::{self, Entry};
 use consensusctl_wal::{RealDisk, WalError, clean, final_name, in_use, list_data_dir};
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +21,7 @@ const REAP: Duration = Duration::from_secs(10);
 /// The options for launching a cluster. Missing ones are taken from the existing data, or else from the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LaunchOptions {
-    /// The protocol.
+    /// The name of a protocol in the registry.
     pub protocol: Option<String>,
     /// The number of nodes.
     pub nodes: Option<usize>,
@@ -30,7 +29,7 @@ pub struct LaunchOptions {
     pub port: Option<u16>,
     /// A configuration file.
     pub config: Option<PathBuf>,
-    /// The nodes that lie. Empty if the option was not given.
+    /// The adversaries. Empty if the option was not given.
     pub malicious: Vec<AdversaryChoice>,
     /// The port on which the supervisor serves its metrics.
     pub metrics_port: Option<u16>,
@@ -38,9 +37,7 @@ pub struct LaunchOptions {
 
 impl From<ConfigError> for Error {
     fn from(error: ConfigError) -> Self {
-        let mut usage = Self::usage(error.to_string());
-        usage.hint = error.hint;
-        usage
+        Self { hint: error.hint.clone(), ..Self::usage(error.to_string()) }
     }
 }
 
@@ -178,7 +175,7 @@ impl LaunchOptions {
         dir.command(format!("cluster up --fresh{}", words.collect::<String>()))
     }
 
-    /// The nodes that lie: those in the options, or else those saved in `dir`.
+    /// The adversaries: those in the options, or else those saved in `dir`.
     pub fn adversaries(&self, dir: &ClusterDir, config: &ClusterConfig, fresh: bool) -> Result<Adversaries> {
         if self.malicious.is_empty() {
             return if fresh { Ok(Adversaries::default()) } else { Adversaries::load(dir) };
@@ -198,7 +195,8 @@ fn take_local_client(config: &mut ClusterConfig, existing: &ClusterConfig) {
     }
 }
 
-/// Copies the changes of members and keys from the existing configuration. The nodes' data can be checked only with them.
+/// Copies the history of membership and key changes from the existing configuration. The nodes' data can be checked
+/// only with them.
 fn take_history(config: &mut ClusterConfig, existing: &ClusterConfig) {
     config.bootstrap_members.clone_from(&existing.bootstrap_members);
     config.first_keys.clone_from(&existing.first_keys);
@@ -212,10 +210,7 @@ fn take_history(config: &mut ClusterConfig, existing: &ClusterConfig) {
 /// The configuration of the existing data in `dir`, if there is any.
 pub(crate) fn existing(dir: &ClusterDir) -> Result<Option<ClusterConfig>> {
     let path = dir.config();
-    if !path.exists() {
-        return Ok(None);
-    }
-    Ok(Some(ClusterConfig::load(&path)?))
+    Ok(path.exists().then(|| ClusterConfig::load(&path)).transpose()?)
 }
 
 /// Kills processes left behind by a killed supervisor, and returns them. The caller holds the cluster's lock, so they
@@ -315,12 +310,9 @@ fn is_node(name: &str) -> bool {
 /// Removes a cluster that is not running, with its directory. If the user has put other files there, these and the
 /// directory stay.
 pub async fn remove(dir: &ClusterDir) -> Result<()> {
-    let lock = match Lock::try_take(&dir.lock())? {
-        Attempt::Locked(lock) => lock,
-        Attempt::Held(_) => {
-            return Err(Error::failed(format!("the cluster {} is running", dir.name()))
-                .hint(format!("take it down first: {}", dir.command("cluster down"))));
-        }
+    let Attempt::Locked(lock) = Lock::try_take(&dir.lock())? else {
+        return Err(Error::failed(format!("the cluster {} is running", dir.name()))
+            .hint(format!("take it down first: {}", dir.command("cluster down"))));
     };
     reap(dir).await?;
     wipe(dir)?;

@@ -1,18 +1,18 @@
 //! The clients of the load. Each is a loop of steps.
 
-use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_client::{Consistency, Error};
 use consensusctl_kv::{
-    Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, TxnOp, TxnRequest,
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyRange, PutRequest, RangeRequest, TxnOp,
+    TxnRequest,
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::watch;
 
-use super::Caller;
+use super::RecordingClient;
 
 /// How many keys the writers share. Few keys mean many conflicts.
 const SHARED_KEYS: u32 = 8;
@@ -34,15 +34,17 @@ const MAX_PAUSE_US: u64 = 4_000;
 pub(super) trait LoadClient: Send {
     /// Sends one or two requests. The journal records the results, so an error only ends the step.
     fn step(&mut self, rng: &mut ChaCha8Rng) -> impl Future<Output = Result<(), Error>> + Send;
-
-    /// Its id, which also gives it a random sequence of its own.
-    fn id(&self) -> u64;
 }
 
-/// Runs a client until it is stopped.
-pub(super) async fn run_client(mut client: impl LoadClient, stopped: watch::Receiver<bool>, seed: u64) {
+/// Runs a client until it is stopped. Its `id` gives it a random sequence of its own.
+pub(super) async fn run_client(
+    mut client: impl LoadClient,
+    id: u64,
+    stopped: watch::Receiver<bool>,
+    seed: u64,
+) {
     let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    rng.set_stream(client.id());
+    rng.set_stream(id);
     while !*stopped.borrow() {
         // Errors are normal during faults, and the journal records them.
         let _ = client.step(&mut rng).await;
@@ -55,7 +57,13 @@ pub(super) fn number_in(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-pub(super) fn one(key: impl Into<Bytes>) -> RangeRequest {
+/// A range that covers all keys.
+pub(crate) fn everything() -> RangeRequest {
+    let KeyRange { key, range_end } = KeyRange::ALL;
+    RangeRequest { key, range_end, ..RangeRequest::default() }
+}
+
+pub(crate) fn one(key: impl Into<Bytes>) -> RangeRequest {
     RangeRequest { key: key.into(), ..RangeRequest::default() }
 }
 
@@ -77,15 +85,15 @@ fn all_shared() -> RangeRequest {
 }
 
 /// Puts, deletes, swaps and reads keys that it shares with other writers.
-pub(super) struct Writer {
-    caller: Caller,
+pub(super) struct SharedKeyWriter {
+    caller: RecordingClient,
     written: u64,
     /// The run's seed, which is part of each value, so that different runs write different values.
     run: u64,
 }
 
-impl Writer {
-    pub(super) fn new(caller: Caller, run: u64) -> Self {
+impl SharedKeyWriter {
+    pub(super) fn new(caller: RecordingClient, run: u64) -> Self {
         Self { caller, written: 0, run }
     }
 
@@ -107,7 +115,7 @@ impl Writer {
     }
 }
 
-impl LoadClient for Writer {
+impl LoadClient for SharedKeyWriter {
     async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
         let key = Bytes::from(format!("{SHARED_PREFIX}{}", rng.random_range(0..SHARED_KEYS)));
         match rng.random_range(0..10) {
@@ -124,22 +132,12 @@ impl LoadClient for Writer {
             _ => self.caller.get(one(key), Consistency::Linearizable).await.map(drop),
         }
     }
-
-    fn id(&self) -> u64 {
-        self.caller.id()
-    }
 }
 
 /// Adds rows to the ledger. Each transaction also writes the tally, so the tally's version is the number of rows.
 pub(super) struct LedgerWriter {
-    caller: Caller,
-    rows: u64,
-}
-
-impl LedgerWriter {
-    pub(super) fn new(caller: Caller) -> Self {
-        Self { caller, rows: 0 }
-    }
+    pub(super) caller: RecordingClient,
+    pub(super) rows: u64,
 }
 
 impl LoadClient for LedgerWriter {
@@ -153,18 +151,14 @@ impl LoadClient for LedgerWriter {
         self.caller.journal().observations().rows.insert(key, value);
         Ok(())
     }
-
-    fn id(&self) -> u64 {
-        self.caller.id()
-    }
 }
 
 /// Increments the counter, unless another client was faster.
-pub(super) struct Counter {
-    pub(super) caller: Caller,
+pub(super) struct CounterClient {
+    pub(super) caller: RecordingClient,
 }
 
-impl LoadClient for Counter {
+impl LoadClient for CounterClient {
     async fn step(&mut self, _: &mut ChaCha8Rng) -> Result<(), Error> {
         let key = Bytes::from(COUNTER);
         let found = self.caller.get(one(key.clone()), Consistency::Linearizable).await?;
@@ -184,40 +178,28 @@ impl LoadClient for Counter {
         }
         Ok(())
     }
-
-    fn id(&self) -> u64 {
-        self.caller.id()
-    }
 }
 
 /// Reads the writers' keys with linearizable reads.
 pub(super) struct LinearizableReader {
-    pub(super) caller: Caller,
+    pub(super) caller: RecordingClient,
 }
 
 impl LoadClient for LinearizableReader {
     async fn step(&mut self, _: &mut ChaCha8Rng) -> Result<(), Error> {
         self.caller.get(all_shared(), Consistency::Linearizable).await.map(drop)
     }
-
-    fn id(&self) -> u64 {
-        self.caller.id()
-    }
 }
 
 /// Reads the writers' keys from single nodes, with serializable reads.
 pub(super) struct SerializableReader {
     /// One for each node. They share an id, since only one call is made at a time.
-    pub(super) callers: Vec<Caller>,
+    pub(super) callers: Vec<RecordingClient>,
 }
 
 impl LoadClient for SerializableReader {
     async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
         let caller = &self.callers[rng.random_range(0..self.callers.len())];
         caller.get(all_shared(), Consistency::Serializable).await.map(drop)
-    }
-
-    fn id(&self) -> u64 {
-        self.callers.first().map_or(0, Caller::id)
     }
 }

@@ -1,4 +1,4 @@
-//! The suites `pbft` and `byzantine`: replicas that may lie.
+//! The suites `pbft` and `byzantine`: scenarios under BFT.
 
 use std::time::Duration;
 
@@ -11,33 +11,22 @@ use crate::scenario::{StepResult, TestCluster};
 pub(crate) async fn normal_operation(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_for_writes(300).await?;
     cluster.wait_until_healthy().await?;
-    let nodes = cluster.nodes();
-    cluster.wait_until_caught_up(&nodes).await?;
-    for id in nodes {
-        cluster.read_from(id).await?;
-    }
-    Ok(())
+    cluster.read_from_each(&cluster.nodes()).await
 }
 
 pub(crate) async fn byzantine_tolerance(cluster: &mut TestCluster) -> StepResult {
-    cluster.wait_until_liars_are_shown().await?;
+    cluster.wait_until_adversaries_are_shown().await?;
     cluster.wait_for_writes(300).await?;
-    let honest = cluster.honest();
-    cluster.wait_until_caught_up(&honest).await?;
-    for id in honest {
-        cluster.read_from(id).await?;
-    }
-    Ok(())
+    cluster.read_from_each(&cluster.honest()).await
 }
 
-pub(crate) async fn lying_primary(cluster: &mut TestCluster) -> StepResult {
-    cluster.wait_until_liars_are_shown().await?;
-    for liar in cluster.adversaries() {
-        cluster.wait_for_other_leader(liar).await?;
+pub(crate) async fn byzantine_primary(cluster: &mut TestCluster) -> StepResult {
+    cluster.wait_until_adversaries_are_shown().await?;
+    for adversary in cluster.adversaries() {
+        cluster.wait_for_other_leader(adversary).await?;
     }
     cluster.wait_for_writes(200).await?;
-    let honest = cluster.honest();
-    cluster.wait_until_caught_up(&honest).await
+    cluster.wait_until_caught_up(&cluster.honest()).await
 }
 
 pub(crate) async fn primary_killed(cluster: &mut TestCluster) -> StepResult {
@@ -98,7 +87,7 @@ pub(crate) async fn all_killed_and_restarted(cluster: &mut TestCluster) -> StepR
     cluster.wait_for_writes(40).await
 }
 
-/// The liar is the first primary. It tries all behaviours in turn while the views change. The checker also judges the
+/// The adversary is the first primary. It tries all attacks in turn while the views change. The checker also judges the
 /// answers that the gateway gave its callers.
 pub(crate) async fn gateway(cluster: &mut TestCluster) -> StepResult {
     const CALLERS: u64 = 4;
@@ -106,7 +95,7 @@ pub(crate) async fn gateway(cluster: &mut TestCluster) -> StepResult {
     let gateway = cluster.start_gateway().await?;
     let adversaries = cluster.adversaries();
     for name in cluster.protocol().attacks.iter().map(|attack_kind| attack_kind.name) {
-        cluster.make_lie(&adversaries, AttackSpec::always(Some(name.to_owned()))).await?;
+        cluster.set_attack(&adversaries, AttackSpec::always(Some(name.to_owned()))).await?;
         let version = cluster.write_through(&gateway, CALLERS, (name, TIMES)).await?;
         let once = format!("each of the {} writes under {name} is executed once", CALLERS * TIMES);
         cluster.expect(
@@ -115,8 +104,7 @@ pub(crate) async fn gateway(cluster: &mut TestCluster) -> StepResult {
             format!("the key has version {version}"),
         )?;
     }
-    let honest = cluster.honest();
-    cluster.wait_until_caught_up(&honest).await
+    cluster.wait_until_caught_up(&cluster.honest()).await
 }
 
 pub(crate) async fn two_clients_one_key(cluster: &mut TestCluster) -> StepResult {
@@ -126,37 +114,35 @@ pub(crate) async fn two_clients_one_key(cluster: &mut TestCluster) -> StepResult
     cluster.wait_for_writes(60).await
 }
 
-/// The first primary lies from the start. Evidence against it appears while it lies and clients keep sending requests:
+/// The first primary attacks from the start. Evidence against it appears while clients keep sending requests:
 /// when it is the primary, or after the view change, when it is a backup.
-pub(crate) async fn one_behaviour(cluster: &mut TestCluster) -> StepResult {
-    let Some((_, how)) = cluster.initial_liars().first().copied() else { return Ok(()) };
-    cluster.wait_until_liars_are_shown().await?;
+pub(crate) async fn one_attack(cluster: &mut TestCluster) -> StepResult {
+    let Some((_, how)) = cluster.initial_adversaries.first().copied() else { return Ok(()) };
+    cluster.wait_until_adversaries_are_shown().await?;
     cluster.wait_for_writes(60).await?;
-    let honest = cluster.honest();
-    cluster.wait_until_caught_up(&honest).await?;
+    cluster.wait_until_caught_up(&cluster.honest()).await?;
     cluster.wait_until_convicted(&cluster.adversaries(), how).await?;
     cluster.make_all_honest().await?;
     let nodes = cluster.nodes();
     cluster.wait_until_caught_up(&nodes).await?;
-    // The other replicas still count the first liar's votes, and together with the next liar's that would be one fault
-    // too many. A restart forgets the votes and keeps the evidence.
+    // The other replicas still count the first adversary's votes, and together with the next adversary's that would be
+    // one fault too many. A restart forgets the votes and keeps the evidence.
     cluster.restart(&nodes).await?;
     cluster.wait_for_writes(20).await?;
     cluster.wait_until_convicted(&[1], how).await?;
 
     let primary = cluster.wait_for_leader().await?;
     let backup = cluster.others(&[primary, 1])[0];
-    cluster.make_lie(&[backup], AttackSpec::always(Some(how.to_owned()))).await?;
-    cluster.wait_until_liars_are_shown().await?;
+    cluster.set_attack(&[backup], AttackSpec::always(Some(how.to_owned()))).await?;
+    cluster.wait_until_adversaries_are_shown().await?;
     cluster.wait_for_writes(60).await?;
-    let honest = cluster.honest();
-    cluster.wait_until_caught_up(&honest).await?;
+    cluster.wait_until_caught_up(&cluster.honest()).await?;
     cluster.wait_until_convicted(&[backup], how).await?;
     cluster.make_all_honest().await?;
     cluster.wait_for_writes(20).await
 }
 
-/// Whether the behaviour can be aimed at certain keys.
+/// Whether the attack can be aimed at certain keys.
 pub(crate) fn can_target_keys(attack_kind: &AttackKind) -> bool {
     attack_kind.aim.is_some_and(|aim| aim.contains("key="))
 }
@@ -166,9 +152,9 @@ pub(crate) async fn neglected_client(cluster: &mut TestCluster) -> StepResult {
     let names = ["neglected", "served"];
     let neglect = cluster.protocol().attacks.iter().find(|attack_kind| can_target_keys(attack_kind));
     let neglect = neglect.map(|attack_kind| attack_kind.name.to_owned());
-    let lie = AttackSpec { aim: Some(format!("key={}", names[0])), ..AttackSpec::always(neglect) };
+    let attack = AttackSpec { aim: Some(format!("key={}", names[0])), ..AttackSpec::always(neglect) };
     let primary = cluster.wait_for_leader().await?;
-    cluster.make_lie(&[primary], lie).await?;
+    cluster.set_attack(&[primary], attack).await?;
     write_as_new_clients(cluster, &names, WRITES).await?;
     cluster.make_all_honest().await?;
     cluster.wait_for_writes(20).await
@@ -178,22 +164,22 @@ pub(crate) async fn comes_and_goes(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_for_writes(40).await?;
     let primary = cluster.wait_for_leader().await?;
     let backup = cluster.others(&[primary])[0];
-    for liar in [primary, backup, primary] {
-        cluster.make_lie(&[liar], AttackSpec::always(None)).await?;
+    for adversary in [primary, backup, primary] {
+        cluster.set_attack(&[adversary], AttackSpec::always(None)).await?;
         cluster.wait_for_writes(40).await?;
         cluster.make_all_honest().await?;
-        cluster.wait_until_caught_up(&[liar]).await?;
+        cluster.wait_until_caught_up(&[adversary]).await?;
     }
     Ok(())
 }
 
-/// Node 1 is the only voter for a while, and lies about the members once there are four again.
+/// Node 1 is the only voter for a while, and misreports the members once there are four again.
 pub(crate) async fn false_members(cluster: &mut TestCluster, attack_kind: &str) -> StepResult {
     let size = cluster.nodes().len();
     cluster.wait_for_writes(20).await?;
     cluster.scale(1).await?;
     cluster.scale(size).await?;
-    cluster.make_lie(&[1], AttackSpec::always(Some(attack_kind.to_owned()))).await?;
+    cluster.set_attack(&[1], AttackSpec::always(Some(attack_kind.to_owned()))).await?;
     write_as_new_clients(cluster, &["first", "second", "third", "fourth"], 5).await?;
     let renewed = cluster.client_in_new_incarnation().await?;
     // The operator signs the keys of all members again, and the new replica has to find them.
@@ -202,10 +188,9 @@ pub(crate) async fn false_members(cluster: &mut TestCluster, attack_kind: &str) 
     let written = write_times(renewed, "renewed", 5).await;
     let once = "each of 5 writes of a client in a new incarnation is executed once";
     cluster.expect(matches!(written, Ok(5)), once, format!("its key's version: {written:?}"))?;
-    // The first clients have followed the cluster down to the one voter that now lies.
+    // The first clients have followed the cluster down to the one voter that is now Byzantine.
     cluster.wait_for_writes(20).await?;
-    let honest = cluster.honest();
-    cluster.wait_until_caught_up(&honest).await?;
+    cluster.wait_until_caught_up(&cluster.honest()).await?;
     cluster.make_all_honest().await
 }
 
@@ -220,9 +205,11 @@ async fn write_as_new_clients(cluster: &mut TestCluster, names: &[&'static str],
 
 pub(crate) async fn false_status(cluster: &mut TestCluster) -> StepResult {
     cluster.wait_for_writes(20).await?;
-    let liar = cluster.wait_for_leader().await?;
-    cluster.make_lie(&[liar], AttackSpec::always(Some(AttackKind::FALSE_STATUS.name.to_owned()))).await?;
-    cluster.replace(liar).await?;
+    let adversary = cluster.wait_for_leader().await?;
+    cluster
+        .set_attack(&[adversary], AttackSpec::always(Some(AttackKind::FALSE_STATUS.name.to_owned())))
+        .await?;
+    cluster.replace(adversary).await?;
     cluster.make_all_honest().await?;
     cluster.wait_for_writes(20).await?;
     cluster.wait_until_healthy().await
@@ -264,10 +251,10 @@ pub(crate) async fn faulty_clients(cluster: &mut TestCluster) -> StepResult {
 /// How long clients try where nothing is guaranteed.
 const BEST_EFFORT: Duration = Duration::from_secs(3);
 
-pub(crate) async fn two_liars(cluster: &mut TestCluster) -> StepResult {
-    cluster.wait_until_liars_are_shown().await?;
+pub(crate) async fn two_adversaries(cluster: &mut TestCluster) -> StepResult {
+    cluster.wait_until_adversaries_are_shown().await?;
     cluster
-        .wait_until("the status warns about the number of liars", |status| !status.warnings.is_empty())
+        .wait_until("the status warns about the number of adversaries", |status| !status.warnings.is_empty())
         .await?;
     cluster.try_writes(60, BEST_EFFORT).await;
     Ok(())

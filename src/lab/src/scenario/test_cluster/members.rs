@@ -1,4 +1,4 @@
-//! Changes of the members that scripts make.
+//! The membership changes that scripts make.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -8,14 +8,14 @@ use consensusctl_engine::telemetry::ConfigurationReport;
 use tokio::time::{sleep, timeout};
 
 use super::faults::done;
-use super::{Address, Failure, POLL, StepResult, TestCluster};
+use super::{Failure, POLL, StepResult, TestCluster};
 use crate::scenario::STEP_TIMEOUT;
 
 impl TestCluster {
     /// Adds or removes nodes until this many vote.
     pub async fn scale(&mut self, nodes: usize) -> StepResult {
         let what = self.record_action(&format!("scale the cluster to {nodes} nodes"));
-        let changed = change(self.cluster.dir().clone(), |wanted, now| wanted.scale(nodes, now));
+        let changed = change(self.cluster.dir().clone(), |desired, now| desired.scale(nodes, now));
         done(&what, changed.await)?;
         self.refresh_nodes().await
     }
@@ -82,9 +82,8 @@ impl TestCluster {
     async fn refresh_nodes(&mut self) -> StepResult {
         let info = self.cluster.info().await;
         let info = info.map_err(|error| Failure::new("the supervisor answers", error.to_string()))?;
-        let address = |node: consensusctl_cluster::NodeInfo| Address { id: node.id, address: node.address };
-        self.nodes = info.nodes.into_iter().map(address).collect();
-        // Later clients connect to the present members.
+        self.nodes = info.nodes;
+        // Later clients connect to the current members.
         let connector = Connector::to_local(self.cluster.dir());
         self.connector = connector.map_err(|error| Failure::new("clients can connect", error.to_string()))?;
         Ok(())
@@ -106,14 +105,14 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 async fn replace(dir: ClusterDir, old: u64) -> Result<()> {
-    change(dir, |wanted, now| {
-        wanted.remove(old)?;
-        wanted.add(None, None, true, now).map(drop)
+    change(dir, |desired, now| {
+        desired.remove(old)?;
+        desired.add(None, None, true, now).map(drop)
     })
     .await
 }
 
-/// Changes the members, and waits until this is complete.
+/// Makes a membership change, and waits until it is complete.
 async fn change(
     dir: ClusterDir,
     edit: impl FnOnce(&mut DesiredMembers, &ConfigurationReport) -> Result<()> + Send,
@@ -124,7 +123,7 @@ async fn change(
         sleep(POLL).await;
         now = cluster.members().await?;
     }
-    let mut wanted = DesiredMembers::from(&now);
-    edit(&mut wanted, &now)?;
-    cluster.change_members(&now, &wanted, None, &mut |_| {}).await
+    let mut desired = DesiredMembers::from(&now);
+    edit(&mut desired, &now)?;
+    cluster.change_members(&now, &desired, None, &mut |_| {}).await
 }

@@ -11,40 +11,42 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_client::{Consistency, Error as ClientError};
-use consensusctl_cluster::{Cluster, ClusterStatus, Condition, Connector, NodeState, ObservedNode};
+use consensusctl_client::{Consistency, Error as ClientError, Options};
+use consensusctl_cluster::{Cluster, ClusterStatus, Condition, Connector, NodeInfo, NodeState, ObservedNode};
 use consensusctl_core::machine::MAX_INCARNATIONS;
 use consensusctl_core::{Proof, Role};
-use consensusctl_kv::{PutRequest, RangeRequest};
+use consensusctl_kv::PutRequest;
 use consensusctl_server::registry::Entry;
 use tokio::time::{sleep, timeout};
 
-use super::load::{Address, Caller, FIRST_EXTRA_CALLER, Journal, Load, RetryPolicy, audit};
+use super::load::{
+    BRIEF, FIRST_EXTRA_CALLER, Journal, PATIENT, RecordingClient, Workload, audit, everything, one,
+};
 use super::{Failure, STEP_TIMEOUT, Scenario, StepResult};
 
 /// How often the status is polled while a script waits: often enough to see most leaders, but no load of its own.
 const POLL: Duration = Duration::from_millis(50);
-/// How long a write is tried where there is no quorum: long enough for several elections.
-const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
+/// For calls to a node without a quorum: the timeout is long enough for several elections.
+const NO_QUORUM: Options = Options { timeout: Duration::from_secs(3), ..BRIEF };
 
 /// A cluster under load, with the steps that scripts are made of: inject a fault, wait for a condition, check a result.
 pub struct TestCluster {
     cluster: Cluster,
-    nodes: Vec<Address>,
+    nodes: Vec<NodeInfo>,
     /// How clients connect.
     connector: Connector,
     protocol: &'static Entry,
     faults: u64,
-    /// The nodes that lie from the start, with their behaviours.
-    initial_liars: &'static [(u64, &'static str)],
-    /// The nodes that lie now.
+    /// The initial adversaries, with their attacks.
+    pub(super) initial_adversaries: &'static [(u64, &'static str)],
+    /// The current adversaries.
     adversaries: Vec<u64>,
-    /// The nodes that have ever lied in a way that can leave proof.
+    /// The nodes that have ever run an attack that can leave proof.
     may_be_convicted: BTreeSet<u64>,
-    /// Whether no more nodes lie than the protocol tolerates. Otherwise nothing is guaranteed.
+    /// Whether the protocol tolerates this many adversaries. Otherwise nothing is guaranteed.
     within_fault_model: bool,
     journal: Arc<Journal>,
-    load: Load,
+    load: Workload,
     /// The leader seen in each epoch.
     leaders: BTreeMap<u64, u64>,
     next_caller: u64,
@@ -63,24 +65,24 @@ impl TestCluster {
     ) -> Result<Self, Failure> {
         let failed = |why: String| Failure::new("the clients can start", why);
         let info = cluster.info().await.map_err(|error| failed(error.to_string()))?;
-        let address = |node: consensusctl_cluster::NodeInfo| Address { id: node.id, address: node.address };
-        let nodes: Vec<Address> = info.nodes.into_iter().map(address).collect();
+        let nodes = info.nodes;
         let connector = Connector::to_local(cluster.dir()).map_err(|error| failed(error.to_string()))?;
         let adversaries = scenario.adversaries();
-        let honest: Vec<Address> =
+        let honest: Vec<NodeInfo> =
             nodes.iter().filter(|node| !adversaries.contains(&node.id)).cloned().collect();
-        let load = Load::start(&journal, &connector, &honest, seed)
+        let load = Workload::start(&journal, &connector, &honest, seed)
             .await
             .map_err(|error| failed(error.to_string()))?;
-        let initial_liars = scenario.cluster.adversaries.unwrap_or_default();
-        let may_be_convicted = initial_liars.iter().filter(|(_, how)| may_convict(protocol, Some(*how)));
+        let initial_adversaries = scenario.cluster.adversaries.unwrap_or_default();
+        let may_be_convicted =
+            initial_adversaries.iter().filter(|(_, how)| may_convict(protocol, Some(*how)));
         Ok(Self {
             cluster,
             nodes,
             connector,
             protocol,
             faults: scenario.faults(protocol),
-            initial_liars,
+            initial_adversaries,
             may_be_convicted: may_be_convicted.map(|(id, _)| *id).collect(),
             adversaries,
             within_fault_model: scenario.outside_the_fault_model(protocol).is_none(),
@@ -107,12 +109,7 @@ impl TestCluster {
         self.protocol
     }
 
-    /// The nodes that lie from the start, each with its behaviour.
-    pub(crate) fn initial_liars(&self) -> &'static [(u64, &'static str)] {
-        self.initial_liars
-    }
-
-    /// The ids of the nodes that lie now.
+    /// The ids of the current adversaries.
     pub fn adversaries(&self) -> Vec<u64> {
         self.adversaries.clone()
     }
@@ -229,7 +226,7 @@ impl TestCluster {
         self.progress(&format!("checking that nodes {ids:?} acknowledge no writes"));
         let mut tried = Vec::new();
         for id in ids {
-            let caller = self.caller_for(*id, RetryPolicy::UpTo(NO_QUORUM_TIMEOUT)).await?;
+            let caller = self.caller_for(*id, NO_QUORUM).await?;
             tried.push(tokio::spawn(async move {
                 let put = PutRequest { key: "no-quorum".into(), value: "x".into(), ..PutRequest::default() };
                 caller.put(put).await
@@ -246,15 +243,24 @@ impl TestCluster {
 
     /// Asks one node for a linearizable and a serializable read. The checker judges both.
     pub async fn read_from(&mut self, id: u64) -> StepResult {
-        let caller = self.caller_for(id, RetryPolicy::Patient).await?;
+        let caller = self.caller_for(id, PATIENT).await?;
         let failed = |error: ClientError| Failure::new(format!("node {id} serves reads"), error.to_string());
         caller.get(everything(), Consistency::Linearizable).await.map_err(failed)?;
         caller.get(everything(), Consistency::Serializable).await.map_err(failed)?;
         Ok(())
     }
 
-    /// Waits until the status marks exactly the lying nodes as malicious.
-    pub(crate) async fn wait_until_liars_are_shown(&mut self) -> StepResult {
+    /// Waits until these nodes have caught up, and then reads from each of them.
+    pub(crate) async fn read_from_each(&mut self, ids: &[u64]) -> StepResult {
+        self.wait_until_caught_up(ids).await?;
+        for id in ids {
+            self.read_from(*id).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the status marks exactly the adversaries as malicious.
+    pub(crate) async fn wait_until_adversaries_are_shown(&mut self) -> StepResult {
         let adversaries = self.adversaries();
         let shown = move |status: &ClusterStatus| {
             status.nodes.iter().all(|node| node.malicious.is_some() == adversaries.contains(&node.id))
@@ -262,8 +268,8 @@ impl TestCluster {
         self.wait_until("the status marks exactly the lying nodes", shown).await.map(drop)
     }
 
-    /// Waits until an honest node holds evidence against each of these nodes, whose behaviour was `how`. Does nothing
-    /// if that behaviour need not leave proof.
+    /// Waits until an honest node holds evidence against each of these nodes, whose attack was `how`. Does nothing
+    /// if that attack need not leave proof.
     pub(crate) async fn wait_until_convicted(&mut self, adversaries: &[u64], how: &str) -> StepResult {
         if self.protocol.attack_kind(Some(how)).is_none_or(|how| how.proof != Proof::Due) {
             return Ok(());
@@ -297,12 +303,12 @@ impl TestCluster {
         Ok(versions)
     }
 
-    /// A client that had to begin a new incarnation, because so many others have used its key that the replicas dropped the first.
-    pub(crate) async fn client_in_new_incarnation(&mut self) -> Result<Caller, Failure> {
+    /// A client that had to begin a new incarnation, because so many others have used its key that the replicas dropped
+    /// the first.
+    pub(crate) async fn client_in_new_incarnation(&mut self) -> Result<RecordingClient, Failure> {
         self.record_action("so many clients come and go that an idle one must begin a new incarnation");
-        let read = async |caller: &Caller| {
-            let range = RangeRequest { key: "incarnation".into(), ..RangeRequest::default() };
-            let found = caller.get(range, Consistency::Linearizable).await;
+        let read = async |caller: &RecordingClient| {
+            let found = caller.get(one("incarnation"), Consistency::Linearizable).await;
             found.map(drop).map_err(|error| Failure::new("a new client reads", error.to_string()))
         };
         let idle = self.new_caller().await?;
@@ -314,18 +320,12 @@ impl TestCluster {
         Ok(idle)
     }
 
-    /// Ends the clients and watchers that have run since the start, before a step that they are not meant to outlast.
-    pub(crate) async fn dismiss_clients(&mut self) {
-        self.progress("waiting for the last answers");
-        self.load.dismiss().await;
-    }
-
     /// Starts clients that each watch all keys from the first revision on. At the end, each must have got every change.
     pub(crate) async fn add_watchers(&mut self, count: usize) -> StepResult {
         self.progress(&format!("{count} more clients watch all keys"));
         for _ in 0..count {
             let watcher = self.new_caller().await?.watch();
-            self.load.add(watcher);
+            self.load.watchers.push(watcher);
         }
         Ok(())
     }
@@ -370,9 +370,9 @@ impl TestCluster {
         })
     }
 
-    async fn new_caller(&mut self) -> Result<Caller, Failure> {
+    async fn new_caller(&mut self) -> Result<RecordingClient, Failure> {
         self.next_caller += 1;
-        let caller = Caller::for_cluster(self.next_caller, &self.connector, &self.journal).await;
+        let caller = RecordingClient::for_cluster(self.next_caller, &self.connector, &self.journal).await;
         caller.map_err(|error| Failure::new("clients can connect", error.to_string()))
     }
 
@@ -441,7 +441,7 @@ impl TestCluster {
         (self.on_progress)(what);
     }
 
-    fn address(&self, id: u64) -> Result<&Address, Failure> {
+    fn address(&self, id: u64) -> Result<&NodeInfo, Failure> {
         let missing = || Failure::new(format!("there is a node {id}"), "there is none");
         self.nodes.iter().find(|node| node.id == id).ok_or_else(missing)
     }
@@ -451,9 +451,10 @@ impl TestCluster {
         self.cluster.access().control_client(&self.address(id).map_err(missing)?.address)?.status(true).await
     }
 
-    async fn caller_for(&mut self, id: u64, retry: RetryPolicy) -> Result<Caller, Failure> {
+    async fn caller_for(&mut self, id: u64, options: Options) -> Result<RecordingClient, Failure> {
         self.next_caller += 1;
-        let caller = Caller::for_node_with(self.next_caller, self.address(id)?, &self.journal, retry).await;
+        let caller =
+            RecordingClient::for_node(self.next_caller, self.address(id)?, &self.journal, options).await;
         caller.map_err(|error| Failure::new(format!("clients can connect to node {id}"), error.to_string()))
     }
 }
@@ -473,10 +474,10 @@ impl TestCluster {
         self.wait_for_leases_to_end(&caller).await?;
         self.wait_until("all nodes have converged", |status| Condition::Converged.missing(status).is_none())
             .await?;
-        audit(&caller, self.load.watchers()).await
+        audit(&caller, &mut self.load.watchers).await
     }
 
-    async fn wait_for_leases_to_end(&self, caller: &Caller) -> StepResult {
+    async fn wait_for_leases_to_end(&self, caller: &RecordingClient) -> StepResult {
         let ended = async {
             while !matches!(caller.leases().await, Ok(0)) {
                 sleep(POLL).await;
@@ -498,23 +499,20 @@ impl TestCluster {
 }
 
 /// Writes a key `times` times, and then reads how many times it was written.
-pub(super) async fn write_times(caller: Caller, key: &'static str, times: u64) -> Result<i64, ClientError> {
+pub(super) async fn write_times(
+    caller: RecordingClient,
+    key: &'static str,
+    times: u64,
+) -> Result<i64, ClientError> {
     for time in 0..times {
         let value = format!("{key} {time}").into();
         caller.put(PutRequest { key: key.into(), value, ..PutRequest::default() }).await?;
     }
-    let read = RangeRequest { key: key.into(), ..RangeRequest::default() };
-    let found = caller.get(read, Consistency::Linearizable).await?;
+    let found = caller.get(one(key), Consistency::Linearizable).await?;
     Ok(found.kvs.first().map_or(0, |kv| kv.version))
 }
 
-/// A range that covers all keys.
-fn everything() -> RangeRequest {
-    let zero = bytes::Bytes::from_static(b"\0");
-    RangeRequest { key: zero.clone(), range_end: zero, ..RangeRequest::default() }
-}
-
-/// Whether a node that lies in this way can rightly be convicted.
+/// Whether a node with this attack can rightly be convicted.
 fn may_convict(protocol: &Entry, how: Option<&str>) -> bool {
     protocol.attack_kind(how).is_some_and(|attack_kind| attack_kind.proof != Proof::Never)
 }

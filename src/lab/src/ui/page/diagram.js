@@ -1,6 +1,7 @@
 // The space-time diagram: a lane for each place, time from left to right, an arrow for each message.
 //
-// What runs for each event of each frame creates no objects: browsers give a page that allocates fast a much larger heap.
+// What runs for each event of each frame creates no objects: browsers give a page that allocates fast a much larger
+// heap.
 
 import { colour, offer } from "./dom.js";
 import { RANKS } from "./timeline.js";
@@ -152,7 +153,7 @@ export class Diagram {
       const role = this.timeline.roleAt(place, this.view.to) ?? this.roleOf(place);
       pen.fillStyle = role === "leader" ? colour("leader") : colour("text");
       pen.font = `${role === "leader" ? "bold " : ""}13px system-ui, sans-serif`;
-      const lies = this.timeline.liars.has(place);
+      const lies = this.timeline.adversaries.has(place);
       if (lies) pen.fillStyle = colour("bad");
       pen.fillText(shortPlace(place) + (lies ? ", lies" : ""), 6, y.get(place));
       pen.font = "12px system-ui, sans-serif";
@@ -201,13 +202,14 @@ export class Diagram {
     for (let n = first; n < end; n += 1) {
       const event = events[n];
       if (!this.isMark(event) || !y.has(event.place)) continue;
-      // What changes who leads, and faults, are never left out.
+      // Leadership changes and faults are never left out.
       const matters = event.role || event.kind === "life" || event.kind === "fault" || event.kind === "heal";
       if (event.rank < markRanks || matters) this.drawMark(pen, y.get(event.place), event);
     }
   }
 
-  // Whether an event stands for an arrow in the view. Of two ends, the sender's does, unless it is filtered or before `first`.
+  // Whether an event stands for an arrow in the view. Of two ends, the sender's does, unless it is filtered or before
+  // `first`.
   isArrow(event, first) {
     if (!event.arrow || !this.passes(event)) return false;
     const { sent, received } = event.arrow;
