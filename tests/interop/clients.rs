@@ -2,8 +2,6 @@
 //!
 //! `tests/clients/install` installs the libraries. Tests of a library that is not installed are skipped.
 
-#![expect(clippy::print_stdout, reason = "tests panic on anything unexpected, and say what was skipped")]
-
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -19,14 +17,10 @@ const ALARMS: &str = "import functools, os, sys, etcd3, pytest
 etcd3.client = functools.partial(etcd3.client, port=int(os.environ['PORT']))
 sys.exit(pytest.main(['-q', '-k', 'TestAlarms', 'tests/test_etcd3.py']))";
 
-/// A file of the installed libraries. Prints a note if they are not installed.
+/// A file of the installed libraries. `None` if they are not installed.
 fn installed(file: &str) -> Option<PathBuf> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("target/clients").join(file);
-    if !path.exists() {
-        println!("skipped: `tests/clients/install` installs the client libraries");
-        return None;
-    }
-    Some(path)
+    crate::support::has_tool(path.exists(), "a client library", "run tests/clients/install").then_some(path)
 }
 
 /// Runs a program that must succeed.

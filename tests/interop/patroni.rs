@@ -3,9 +3,8 @@
 //! Patroni uses etcd's API as JSON over HTTP: a lease for the leader's key, transactions, and watches.
 
 #![expect(
-    clippy::print_stdout,
     clippy::disallowed_methods,
-    reason = "tests panic on anything unexpected, say what was skipped, and wait in real time"
+    reason = "tests wait in real time"
 )]
 
 use std::io::{Read, Write};
@@ -62,10 +61,9 @@ impl Postgres {
         if !is_installed("patroni", "patroni") {
             return None;
         }
-        let Some(programs) = programs() else {
-            println!("skipped: PostgreSQL is not installed (Debian and Ubuntu: apt-get install postgresql)");
-            return None;
-        };
+        let programs = programs();
+        crate::support::has_tool(programs.is_some(), "PostgreSQL", "apt-get install postgresql");
+        let programs = programs?;
         let (dir, ports) = (tempfile::tempdir().unwrap(), free_ports(2 * MEMBERS as u16).unwrap());
         // PostgreSQL does not run as root.
         let user = if geteuid().is_root() { User::from_name("postgres").unwrap() } else { None };

@@ -1,15 +1,11 @@
 //! Looks for a planted bug: runs a protocol on up to N seeds, or with `GUIDED` set, in a guided sweep. Prints the invariant that
-//! caught the bug, the number of runs and the CPU time in seconds. `tests/planted/run` builds this as
-//! the only program in a copy of the sources that contains only the simulated layers.
+//! caught the bug, the number of runs and the CPU time in seconds. `tests/planted/run` builds it for each bug.
+
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "prints a row of the table")]
 
 use consensusctl_pbft::Pbft;
 use consensusctl_raft::Raft;
-use consensusctl_sim::FaultMix;
-use consensusctl_sim::RunOptions;
-use consensusctl_sim::Sweep;
-use consensusctl_sim::SweepReport;
-use consensusctl_sim::parse_adversary;
-use consensusctl_sim::sweep;
+use consensusctl_sim::{FaultMix, RunOptions, Simulator, Sweep, parse_adversary, sweep};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
 
@@ -25,9 +21,9 @@ fn cpu_seconds() -> f64 {
 fn main() {
     let mut args = std::env::args().skip(1);
     let seeds = args.next().and_then(|seeds| seeds.parse().ok()).unwrap_or(500);
-    let look: fn(&Sweep) -> SweepReport = match args.next().as_deref() {
-        None | Some("raft") => |what| sweep::<Raft>(what, &|_| {}),
-        Some("pbft") => |what| sweep::<Pbft>(what, &|_| {}),
+    let simulator = match args.next().as_deref() {
+        None | Some("raft") => Simulator::of::<Raft>(),
+        Some("pbft") => Simulator::of::<Pbft>(),
         Some(other) => panic!("no protocol is called {other}"),
     };
     let mut options = RunOptions { time_us: 40_000_000, ..RunOptions::default() };
@@ -37,14 +33,16 @@ fn main() {
             "--rate" => options.rate = value.parse().expect("a rate"),
             "--faults" => options.faults = FaultMix::parse(&value).expect("a list of faults"),
             "--malicious" if value == "none" => options.malicious = Some(Vec::new()),
-            "--malicious" => options.malicious = Some(vec![parse_adversary(&value).expect("a liar")]),
+            "--malicious" => options.malicious = Some(vec![parse_adversary(&value).expect("an adversary")]),
             other => panic!("there is no option {other}"),
         }
     }
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
-    let found = look(&Sweep { options, seeds, jobs, guided: std::env::var_os("GUIDED").is_some() });
+    let found = sweep(simulator, &Sweep { options, seeds, jobs, guided: std::env::var_os("GUIDED").is_some() }, &|_| {});
     let failure = found.failure.and_then(|report| report.failure);
-    failure.iter().for_each(|failure| eprintln!("{}", failure.detail));
+    if let Some(failure) = &failure {
+        eprintln!("{}", failure.detail);
+    }
     let caught_by = failure.map_or("NOT CAUGHT", |failure| failure.invariant);
     println!("{caught_by:<30} {:>6} {:>8.1}", found.runs, cpu_seconds());
 }

@@ -17,15 +17,27 @@ use serde_json::Value;
 /// How long a test waits for anything: far longer than a small machine under load needs.
 pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Whether a program that a test needs is installed. If not, prints that the test is skipped.
-#[expect(clippy::print_stdout, reason = "says why the test was skipped")]
-pub(crate) fn is_installed(program: &str, package: &str) -> bool {
-    let found =
-        Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok();
-    if !found {
-        println!("skipped: {program} is not installed (Debian and Ubuntu: apt-get install {package})");
+/// Returns `found`. If the tool is missing, the calling test is to be skipped: this records it for the summary at the end of
+/// `cargo test`, or fails if `CONSENSUSCTL_NO_SKIP` is set.
+pub(crate) fn has_tool(found: bool, tool: &str, remedy: &str) -> bool {
+    let test = std::thread::current().name().unwrap_or("a test").to_owned();
+    let skipped = Path::new(env!("CARGO_TARGET_TMPDIR")).join("skipped");
+    let record = skipped.join(format!("{test} {tool}"));
+    if found {
+        // From an earlier run.
+        let _ = std::fs::remove_file(record);
+    } else {
+        assert!(std::env::var_os("CONSENSUSCTL_NO_SKIP").is_none(), "{tool} is missing: {remedy}");
+        std::fs::create_dir_all(skipped).unwrap();
+        std::fs::write(record, format!("{test}: {tool} is missing ({remedy})\n")).unwrap();
     }
     found
+}
+
+/// [`has_tool`] for a program, and its package on Debian and Ubuntu.
+pub(crate) fn is_installed(program: &str, package: &str) -> bool {
+    let version = Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
+    has_tool(version.is_ok(), program, &format!("apt-get install {package}"))
 }
 
 /// A running etcd with one member and no data.

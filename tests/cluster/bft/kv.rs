@@ -126,15 +126,12 @@ fn two_clients_with_one_key_do_not_disturb_each_other() {
 }
 
 /// The library that changes a program's clock, if it is installed.
-#[expect(clippy::print_stdout, reason = "says why the test was skipped")]
 fn faketime() -> Option<String> {
     // Not the program `faketime`, which fails if an earlier one with the same process id was killed.
     let libraries =
         ["x86_64", "aarch64"].map(|cpu| format!("/usr/lib/{cpu}-linux-gnu/faketime/libfaketimeMT.so.1"));
     let found = libraries.into_iter().find(|library| Path::new(library).exists());
-    if found.is_none() {
-        println!("skipped: libfaketime is not installed (Debian and Ubuntu: apt-get install faketime)");
-    }
+    crate::support::has_tool(found.is_some(), "libfaketime", "apt-get install faketime");
     found
 }
 
