@@ -11,12 +11,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use consensusctl_core::machine::{Restore, RestoreError, Snapshot};
 use consensusctl_core::{
     BootstrapMember, Configuration, DataId, Decode, DecodeError, Digest, Encode, FaultModel, Index, Lsn,
-    Protocol, Reader, SnapshotMeta, State, StateMachine, WallTime,
+    Protocol, Reader, State, StateMachine, WallTime,
 };
 use consensusctl_wal::{DataDir, Disk, Identity, WalError, WalOptions};
 use sha2::{Digest as _, Sha256};
 
-use crate::Attestation;
+use crate::{Attestation, Kept};
 
 /// The first bytes.
 const MAGIC: &[u8; 8] = b"CCTLCOPY";
@@ -194,14 +194,8 @@ impl<M: StateMachine> Backup<M> {
         let BootstrapMember { id, cluster_id, .. } = *founder;
         let owner = Identity { cluster_id, node: id, protocol: P::NAME.to_owned() };
         let dir = DataDir::open(disk, dir, owner, options, Some(DataId::BOOTSTRAP), WallTime::default())?;
-        let frozen = self.state.snapshot();
-        let meta = SnapshotMeta {
-            index: frozen.index(),
-            epoch: P::FIRST_EPOCH,
-            configuration: bootstrap.clone(),
-            digest: frozen.digest(),
-            pieces: frozen.pieces(),
-        };
+        let (frozen, configuration) = (self.state.snapshot(), Arc::new(bootstrap.clone()));
+        let meta = Kept { epoch: P::FIRST_EPOCH, configuration, frozen: Arc::clone(&frozen) }.meta();
         let records = P::bootstrap_records(founder, &meta);
         let mut writer = dir.open_snapshots()?.begin(meta)?;
         for (number, piece) in (0..).zip((0..frozen.pieces()).filter_map(|number| frozen.piece(number))) {

@@ -47,11 +47,14 @@ pub enum ExecutorWork<M: StateMachine> {
     },
 }
 
+/// Replies with their requests. As an alias, it keeps `derive(Default)` from requiring a default reply.
+type Replies<M> = Vec<(Ticket, <M as StateMachine>::Reply)>;
+
 /// The results of the executor's work.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Executed<M: StateMachine> {
     /// Answers to requests that are waiting at this node.
-    pub answers: Vec<(Ticket, M::Reply)>,
+    pub answers: Replies<M>,
     /// Reads whose read point is reached but that may take a long time, to be answered in parallel with later work.
     pub queries: Vec<Query<M>>,
     /// Commands of this node's clients that appeared in the order again after they were, or may have been, executed.
@@ -73,25 +76,6 @@ pub struct Executed<M: StateMachine> {
     pub installed: Option<Installed>,
     /// Whether the caller must queue an [`ExecutorWork::Continue`]. At most one is queued at a time.
     pub unfinished: bool,
-}
-
-impl<M: StateMachine> Default for Executed<M> {
-    fn default() -> Self {
-        let (answers, queries, unanswered, outcomes, request_statuses, snapshot_store) = Default::default();
-        let (applied, checkpointed, installed, unfinished) = Default::default();
-        Self {
-            answers,
-            queries,
-            unanswered,
-            applied,
-            outcomes,
-            request_statuses,
-            checkpointed,
-            snapshot_store,
-            installed,
-            unfinished,
-        }
-    }
 }
 
 /// A read and its own copy of the state, so that the store can continue in the meantime.

@@ -335,16 +335,10 @@ fn count_piece(receiving: &mut Receiving, SnapshotPiece { meta, number, data, ..
 }
 
 /// Work that was passed on and is not finished yet, in bytes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Backlog<K> {
     items: VecDeque<(K, usize)>,
     bytes: usize,
-}
-
-impl<K> Default for Backlog<K> {
-    fn default() -> Self {
-        Self { items: VecDeque::new(), bytes: 0 }
-    }
 }
 
 impl<K: Ord + Copy> Backlog<K> {

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use consensusctl_core::machine::{Restore, Snapshot};
+use consensusctl_core::machine::{Restore, RestoreError, Snapshot};
 use consensusctl_core::{
     Configuration, Digest, Epoch, FaultModel, Index, Install, InstallProgress, NodeId, PieceRequest, Release,
     SnapshotMeta, SnapshotPiece, State, StateMachine,
@@ -54,7 +54,7 @@ pub struct Kept {
 impl Kept {
     /// Describes the state. The first call walks over the whole state to count the pieces, so it is made here and not
     /// in the executor, where it would delay writes.
-    fn meta(&self) -> SnapshotMeta {
+    pub(crate) fn meta(&self) -> SnapshotMeta {
         SnapshotMeta {
             index: self.frozen.index(),
             epoch: self.epoch,
@@ -197,27 +197,20 @@ impl<M: StateMachine> SnapshotStore<M> {
         match self.waiting.pop_front() {
             Some(SnapshotWork::Keep(kept)) => {
                 self.kept.insert(kept.frozen.index(), kept);
-                Ok(None)
             }
             Some(SnapshotWork::Save(index)) => {
                 self.to_save = self.kept.get(&index).cloned().or(self.to_save.take());
-                Ok(None)
             }
-            Some(SnapshotWork::Release(release)) => {
-                self.kept.retain(|index, _| release.keeps(*index));
-                Ok(None)
-            }
-            Some(SnapshotWork::Discard) => {
-                self.kept.clear();
-                Ok(None)
-            }
+            Some(SnapshotWork::Release(release)) => self.kept.retain(|index, _| release.keeps(*index)),
+            Some(SnapshotWork::Discard) => self.kept.clear(),
             Some(SnapshotWork::Read(request)) => {
                 self.has_read = true;
-                self.read(request).map(Some)
+                return self.read(request).map(Some);
             }
-            Some(SnapshotWork::Receive(install)) => self.receive(install),
-            None => self.save(),
+            Some(SnapshotWork::Receive(install)) => return self.receive(install),
+            None => return self.save(),
         }
+        Ok(None)
     }
 
     /// Writes the next piece of the current snapshot, or starts the next snapshot. A snapshot is always finished before
@@ -317,11 +310,10 @@ impl<M: StateMachine> SnapshotStore<M> {
         let Install { piece, repair } = install;
         let Some(data) = piece.data else { return Ok(None) };
         // The first piece starts over: a leader that sends it again does not know which pieces arrived before.
-        if piece.number == 0 {
-            match self.begin_receiving(piece.meta.clone(), piece.peer) {
-                Ok(()) => {}
-                Err(error) => return failed(piece.meta.index, error),
-            }
+        if piece.number == 0
+            && let Err(error) = self.begin_receiving(piece.meta.clone(), piece.peer)
+        {
+            return failed(piece.meta.index, error);
         }
         match self.receiving.as_mut() {
             Some(receiving) if receiving.meta == piece.meta => {
@@ -348,8 +340,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         let index = receiving.meta.index;
         if number == receiving.next {
             if let Err(error) = receiving.restore.add(number, data.clone()) {
-                let why = format!("{error} (sent by node {})", receiving.from);
-                return Ok(Some(SnapshotResult::Progress(InstallProgress::Failed { index, why })));
+                return Ok(Some(invalid(index, receiving.from, &error)));
             }
             if let Err(error) = receiving.writer.put(number, data) {
                 return failed(index, error);
@@ -368,13 +359,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         let Receiving { meta, from, writer, restore, repair, .. } = receiving;
         let state = match restore.finish() {
             Ok(state) => state,
-            Err(error) => {
-                let why = format!("{error} (sent by node {from})");
-                return Ok(Some(SnapshotResult::Progress(InstallProgress::Failed {
-                    index: meta.index,
-                    why,
-                })));
-            }
+            Err(error) => return Ok(Some(invalid(meta.index, from, &error))),
         };
         match writer.finish() {
             Ok(meta) => Ok(Some(SnapshotResult::Received { meta, state: Box::new(state), repair })),
@@ -385,6 +370,10 @@ impl<M: StateMachine> SnapshotStore<M> {
 
 fn stored<M>(index: Index, next: u32) -> SnapshotResult<M> {
     SnapshotResult::Progress(InstallProgress::Stored { index, next })
+}
+
+fn invalid<M>(index: Index, from: NodeId, error: &RestoreError) -> SnapshotResult<M> {
+    SnapshotResult::Progress(InstallProgress::Failed { index, why: format!("{error} (sent by node {from})") })
 }
 
 /// If the disk is full or there is a newer snapshot, only the receiving ends. Any other error stops the node.

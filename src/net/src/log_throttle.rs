@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The shortest time between two warnings about the same problem.
-pub const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Decides when to log a problem that can occur many times a second.
 #[derive(Clone, Debug, Default)]

@@ -11,7 +11,7 @@ use consensusctl_core::{
     Pressure, Protocol, RequestId, Role, Shortage, StateMachine, TraceEvent,
 };
 use consensusctl_engine::telemetry::{EventKind, MessageId, MessageRecord, NodeStatus, RawEvent, Recorder};
-use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer, Ticket, telemetry};
+use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer, Ticket};
 use consensusctl_net::transport::{BadAddress, Gate, Inbox, InboxSender, Links, Received};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
@@ -32,9 +32,6 @@ const MAX_BATCH: usize = 1024;
 /// How many requests of one pass are recorded. Under load, this shows the way of a few instead of filling the record with the
 /// beginnings of many.
 const MAX_RECORDED: usize = 2;
-
-/// A checked message from a peer.
-pub(crate) type Inbound<P> = Received<<P as Protocol>::Message>;
 
 /// The core's inputs.
 pub(crate) struct Inputs<P: Protocol, M: StateMachine> {
@@ -87,7 +84,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
 /// The inputs of one pass.
 struct InputBatch<P: Protocol, M: StateMachine> {
     reports: Vec<Event<P::Message>>,
-    messages: Vec<Inbound<P>>,
+    messages: Vec<Received<P::Message>>,
     /// How many messages of each sender were refused in the meantime.
     refused: Vec<(NodeId, u64)>,
     requests: Vec<Request<M>>,
@@ -219,7 +216,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                     if recorded < MAX_RECORDED {
                         recorded += 1;
                         self.recorder.proposed(proposal.id, &proposal.command);
-                        reply.record(&self.recorder, telemetry::Request::Command(proposal.id));
+                        reply.record(&self.recorder, Ticket::Command(proposal.id));
                     }
                     self.waiting.insert(Ticket::Command(proposal.id), reply);
                     proposals.push(proposal);
@@ -228,7 +225,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                     if recorded < MAX_RECORDED {
                         recorded += 1;
                         self.recorder.record(|| RawEvent::Read(id, M::describe_query(&read).into()));
-                        reply.record(&self.recorder, telemetry::Request::Read(id));
+                        reply.record(&self.recorder, Ticket::Read(id));
                     }
                     self.waiting.insert(Ticket::Read(id), reply);
                     reads.push((id, read));

@@ -1,14 +1,14 @@
 //! [`Handle`]: the interface of a running node for the API and the supervisor.
 
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core as consensus;
+use consensusctl_core::text::joined;
 use consensusctl_core::{
-    Attack, Configuration, Digest, FaultModel, Index, Keys, NodeId, Proofs, Proposal, ReadId, RejectReason,
+    Attack, Configuration, Digest, FaultModel, Index, NodeId, Proofs, Proposal, ReadId, RejectReason,
     Rejection, RequestId, State, StateMachine, Time,
 };
 use consensusctl_engine::telemetry::{
@@ -46,7 +46,7 @@ pub struct Handle<M: StateMachine> {
 
 #[derive(Debug)]
 struct Shared<M: StateMachine> {
-    about: About,
+    config: NodeConfig,
     parts: Parts<M>,
     /// Limits the requests in progress, and thereby every queue that they pass through.
     permits: Arc<Semaphore>,
@@ -56,26 +56,13 @@ struct Shared<M: StateMachine> {
     next_read: AtomicU64,
 }
 
-/// What is fixed about a running node.
-#[derive(Debug)]
-pub(crate) struct About {
-    pub(crate) id: NodeId,
-    pub(crate) protocol: &'static str,
-    pub(crate) fault_model: FaultModel,
-    pub(crate) cluster_name: String,
-    pub(crate) cluster_id: u64,
-    pub(crate) incarnation: u64,
-    pub(crate) laboratory: bool,
-    pub(crate) request_timeout: Duration,
-    pub(crate) reconfigurable: bool,
-    pub(crate) data_dir: PathBuf,
-    pub(crate) credentials: Credentials,
-    pub(crate) keys: Keys,
-}
-
 /// The parts of a node that its handle uses.
 #[derive(Debug)]
 pub(crate) struct Parts<M: StateMachine> {
+    pub(crate) protocol: &'static str,
+    pub(crate) fault_model: FaultModel,
+    pub(crate) reconfigurable: bool,
+    pub(crate) incarnation: u64,
     pub(crate) clock: Clock,
     pub(crate) requests: async_mpsc::UnboundedSender<Request<M>>,
     pub(crate) store: mpsc::Sender<ToStore<M>>,
@@ -87,35 +74,30 @@ pub(crate) struct Parts<M: StateMachine> {
 }
 
 impl<M: StateMachine> Handle<M> {
-    pub(crate) fn new(about: About, parts: Parts<M>) -> Self {
+    pub(crate) fn new(config: NodeConfig, parts: Parts<M>) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
         let (next_command, next_read) = (AtomicU64::new(0), AtomicU64::new(0));
         let (calls, local_reads) =
             (Batcher::start(parts.requests.clone()), Batcher::start(parts.store.clone()));
         Self {
-            shared: Arc::new(Shared { about, parts, permits, calls, local_reads, next_command, next_read }),
+            shared: Arc::new(Shared { config, parts, permits, calls, local_reads, next_command, next_read }),
             held: None,
         }
     }
 
     /// The node's id.
     pub fn id(&self) -> NodeId {
-        self.shared.about.id
+        self.shared.config.id
     }
 
     /// The protocol's name.
     pub fn protocol(&self) -> &'static str {
-        self.shared.about.protocol
-    }
-
-    /// The cluster's name.
-    pub fn cluster_name(&self) -> &str {
-        &self.shared.about.cluster_name
+        self.shared.parts.protocol
     }
 
     /// The cluster's id.
     pub fn cluster_id(&self) -> u64 {
-        self.shared.about.cluster_id
+        self.shared.config.cluster_id
     }
 
     /// The members of the cluster, as of the last slot that this node has executed.
@@ -133,22 +115,22 @@ impl<M: StateMachine> Handle<M> {
 
     /// The incarnation of the node: how many times it has started with this data.
     pub fn incarnation(&self) -> u64 {
-        self.shared.about.incarnation
+        self.shared.parts.incarnation
     }
 
     /// The faults that its protocol tolerates.
     pub fn fault_model(&self) -> FaultModel {
-        self.shared.about.fault_model
+        self.shared.parts.fault_model
     }
 
     /// How long a request may take.
     pub(crate) fn request_timeout(&self) -> Duration {
-        self.shared.about.request_timeout
+        self.shared.config.request_timeout
     }
 
     /// Whether the protocol can change the members.
     pub fn reconfigurable(&self) -> bool {
-        self.shared.about.reconfigurable
+        self.shared.parts.reconfigurable
     }
 
     /// The time by the node's own clock.
@@ -158,7 +140,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// Whether faults may be injected.
     pub fn laboratory(&self) -> bool {
-        self.shared.about.laboratory
+        self.shared.config.laboratory
     }
 
     /// A handle whose requests keep `permit` until they end. A request may continue after its caller has given up, so a caller
@@ -179,8 +161,7 @@ impl<M: StateMachine> Handle<M> {
     pub(crate) async fn propose(&self, command: Bytes) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
         let counter = self.shared.next_command.fetch_add(1, Ordering::Relaxed) + 1;
-        let id =
-            RequestId { origin: self.shared.about.id, incarnation: self.shared.about.incarnation, counter };
+        let id = RequestId { origin: self.id(), incarnation: self.incarnation(), counter };
         let proposal = Proposal { id, time: wall_time(), command };
         self.shared.calls.send(Call::Propose(proposal, reply), self.pending() == 1)?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
@@ -188,7 +169,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// Notes that the alarm for [lost writes](consensus::Status::lost) is committed, so that the next run need not raise it.
     pub fn note_loss_reported(&self) -> Result<(), NodeError> {
-        self.shared.parts.requests.send(Request::LossReported).map_err(|_| NodeError::Stopped)
+        self.send(Request::LossReported)
     }
 
     /// Waits until this node has executed a slot, but no longer than a request may take.
@@ -206,14 +187,14 @@ impl<M: StateMachine> Handle<M> {
     /// Reads linearizably: the read sees every write that any node acknowledged before the call.
     /// Where clients count votes, the read is ordered like a command, but changes nothing.
     pub async fn read(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
-        if self.shared.about.fault_model == FaultModel::Byzantine {
+        if self.shared.parts.fault_model == FaultModel::Byzantine {
             return self.propose(M::encode_query(read)).await;
         }
         let (reply, answer) = self.admit()?;
         self.shared.calls.send(Call::Read(self.next_read(), read, reply), self.pending() == 1)?;
         // The protocol rejects a read that gets no read point. A read that has one waits for the store, which may take
         // forever if the node was cut off in the meantime.
-        let timeout = self.shared.about.request_timeout + READ_GRACE;
+        let timeout = self.shared.config.request_timeout + READ_GRACE;
         match tokio::time::timeout(timeout, answer).await {
             Ok(answer) => answer.unwrap_or(Err(NodeError::Stopped)),
             Err(_) => Err(rejected(RejectReason::TimedOut)),
@@ -236,12 +217,9 @@ impl<M: StateMachine> Handle<M> {
         F: FnOnce(&State<M>) -> T + Send + 'static,
     {
         let (reply, result) = oneshot::channel();
+        let inspect = ToStore::Inspect(Box::new(move |state| drop(reply.send(look(state)))));
         // If the store thread has ended, `reply` is dropped.
-        let _ = self
-            .shared
-            .parts
-            .store
-            .send(ToStore::Inspect(Box::new(move |state| drop(reply.send(look(state))))));
+        let _ = self.shared.parts.store.send(inspect);
         async { result.await.map_err(|_| NodeError::Stopped) }
     }
 
@@ -264,7 +242,7 @@ impl<M: StateMachine> Handle<M> {
     fn admit(&self) -> Result<(Reply<M::Reply>, ReplyReceiver<M::Reply>), NodeError> {
         let (mut reply, answer) = Reply::admit(&self.shared.permits, &self.shared.parts.counters)
             .ok_or_else(|| rejected(RejectReason::TooManyRequests))?;
-        reply.hold(self.held.clone());
+        reply.held.clone_from(&self.held);
         Ok((reply, answer))
     }
 
@@ -272,35 +250,40 @@ impl<M: StateMachine> Handle<M> {
         ReadId(self.shared.next_read.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    fn ask(&self, request: Request<M>) -> Result<(), NodeError> {
+    fn send(&self, request: Request<M>) -> Result<(), NodeError> {
         self.shared.parts.requests.send(request).map_err(|_| NodeError::Stopped)
+    }
+
+    /// Sends a request to the core, and waits for its reply.
+    async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request<M>) -> Result<T, NodeError> {
+        let (reply, result) = oneshot::channel();
+        self.send(request(reply))?;
+        result.await.map_err(|_| NodeError::Stopped)
     }
 
     /// The status of the node. `digest` requests the digest too, which requires hashing everything that has changed.
     pub async fn status(&self, digest: bool) -> Result<NodeStatus, NodeError> {
-        let (reply, status) = oneshot::channel();
-        self.ask(Request::Status(reply))?;
-        let mut status = status.await.map_err(|_| NodeError::Stopped)?;
+        let mut status = self.ask(Request::Status).await?;
         let digest = if digest { self.digest().await? } else { None };
-        let Shared { about, parts, .. } = &*self.shared;
+        let Shared { config, parts, .. } = &*self.shared;
         let Progress { applied, configuration } = parts.progress.borrow().clone();
         status.replica.applied = digest.map_or(applied, |(at, _)| at).0;
         let (why, blocked) = (&mut status.replica.why, parts.links.blocked());
         if !blocked.is_empty() {
-            why.insert(0, format!("partitioned from {}", in_words(&blocked)));
+            why.insert(0, format!("partitioned from {}", joined(&blocked)));
         }
         why.extend(parts.counters.slow_sync(parts.clock.now()));
         why.extend(parts.counters.missing_space());
         Ok(NodeStatus {
-            id: about.id.0,
-            cluster_id: about.cluster_id,
-            cluster_name: about.cluster_name.clone(),
-            protocol: about.protocol.to_owned(),
-            incarnation: about.incarnation,
+            id: config.id.0,
+            cluster_id: config.cluster_id,
+            cluster_name: config.cluster_name.clone(),
+            protocol: parts.protocol.to_owned(),
+            incarnation: parts.incarnation,
             version: version::<M>(),
-            certificate_days: Some(about.credentials.time_left().as_secs() / (24 * 60 * 60)),
+            certificate_days: Some(config.credentials.time_left().as_secs() / (24 * 60 * 60)),
             pid: std::process::id(),
-            laboratory: about.laboratory,
+            laboratory: config.laboratory,
             digest: digest.map(|(_, digest)| digest.to_string()),
             digest_at: digest.map(|(at, _)| at.0),
             configuration: (&*configuration).into(),
@@ -324,7 +307,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// Its credentials for TLS.
     pub fn credentials(&self) -> &Credentials {
-        &self.shared.about.credentials
+        &self.shared.config.credentials
     }
 
     /// How long the parts of its work take.
@@ -334,9 +317,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// How long round trips to each of its peers take.
     pub async fn round_trips(&self) -> Result<Vec<(NodeId, Arc<Histogram>)>, NodeError> {
-        let (reply, round_trips) = oneshot::channel();
-        self.ask(Request::RoundTrips(reply))?;
-        round_trips.await.map_err(|_| NodeError::Stopped)
+        self.ask(Request::RoundTrips).await
     }
 
     /// How many requests of clients are in progress.
@@ -346,7 +327,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// How many bytes its data takes on disk.
     pub async fn bytes_on_disk(&self) -> u64 {
-        let dir = self.shared.about.data_dir.clone();
+        let dir = self.shared.config.data_dir.clone();
         // This fails only if the runtime is shutting down.
         tokio::task::spawn_blocking(move || bytes_on_disk(&dir)).await.unwrap_or(0)
     }
@@ -366,9 +347,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// The evidence that the replica holds against others.
     pub async fn evidence(&self) -> Result<Proofs, NodeError> {
-        let (reply, evidence) = oneshot::channel();
-        self.ask(Request::Evidence(reply))?;
-        evidence.await.map_err(|_| NodeError::Stopped)
+        self.ask(Request::Evidence).await
     }
 
     /// Signs that this node has had the state with this digest. `None` unless `has_had` confirms it, and the node has a key.
@@ -380,7 +359,7 @@ impl<M: StateMachine> Handle<M> {
         // Anybody may ask, so this counts as a request.
         let _permit =
             self.shared.permits.try_acquire().map_err(|_| rejected(RejectReason::TooManyRequests))?;
-        let sign = || self.shared.about.keys.sign(&Attestation::statement(self.cluster_id(), &state));
+        let sign = || self.shared.config.keys.sign(&Attestation::statement(self.cluster_id(), &state));
         let Some(signature) = self.inspect(has_had).await?.then(sign).flatten() else { return Ok(None) };
         Ok(Some(Attestation {
             members: self.evidence().await?.members,
@@ -391,22 +370,20 @@ impl<M: StateMachine> Handle<M> {
     /// Asks the replica, if it is the leader, to transfer leadership to `to`, or to a node of its choice. Returns as
     /// soon as the request is made; the new leader shows in [`status`](Self::status).
     pub fn transfer_leadership(&self, to: Option<NodeId>) -> Result<(), NodeError> {
-        self.ask(Request::TransferLeadership(to))
+        self.send(Request::TransferLeadership(to))
     }
 
     /// Replaces the replica's misbehaviour; `None` makes it honest again. Returns once the change is in effect. If the
     /// protocol refuses it, nothing changes, and the inner error says why. The caller must check that the node runs in
     /// laboratory mode.
     pub async fn set_attack(&self, how: Option<Attack>) -> Result<Result<(), String>, NodeError> {
-        let (reply, done) = oneshot::channel();
-        self.ask(Request::Misbehave(how, reply))?;
-        done.await.map_err(|_| NodeError::Stopped)
+        self.ask(|reply| Request::Misbehave(how, reply)).await
     }
 
     /// Cuts the node off from exactly these peers, in both directions.
     pub fn set_blocked(&self, peers: &[NodeId]) {
         if self.blocked() != peers {
-            let fault = (!peers.is_empty()).then(|| format!("is cut off from {}", in_words(peers)));
+            let fault = (!peers.is_empty()).then(|| format!("is cut off from {}", joined(peers)));
             self.note_fault(fault, "is no longer cut off");
         }
         self.shared.parts.links.set_blocked(peers.iter().copied());
@@ -434,10 +411,6 @@ impl<M: StateMachine> Handle<M> {
         }
         self.shared.parts.disk.set(fault);
     }
-}
-
-fn in_words(nodes: &[NodeId]) -> String {
-    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// The error for a request that was not and will not be executed.

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use consensusctl_core::Rejection;
-use consensusctl_engine::telemetry::{RawEvent, Recorder, Request};
+use consensusctl_engine::Ticket;
+use consensusctl_engine::telemetry::{RawEvent, Recorder};
 use consensusctl_net::spans::Phases;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
@@ -37,14 +38,14 @@ pub enum NodeError {
 pub(crate) struct Reply<R> {
     channel: oneshot::Sender<Result<NodeReply<R>, NodeError>>,
     /// Records the answer, if the request is among those that are recorded.
-    record: Option<(Recorder, Request)>,
+    record: Option<(Recorder, Ticket)>,
     /// When the request was accepted.
     began: Instant,
     counters: Arc<Counters>,
     /// Set if the request has a span.
     phases: Option<Phases>,
     _permit: OwnedSemaphorePermit,
-    held: Option<Held>,
+    pub(crate) held: Option<Held>,
 }
 
 /// Something of the caller's that is kept for as long as its request is in progress.
@@ -66,18 +67,13 @@ impl<R> Reply<R> {
         Some((Self { channel, record: None, began, counters, phases, _permit: permit, held: None }, answer))
     }
 
-    /// Keeps `held` until the request has been answered or skipped.
-    pub(crate) fn hold(&mut self, held: Option<Held>) {
-        self.held = held;
-    }
-
     /// Whether the caller has given up. Work that has not started, or changes nothing, can then be skipped.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.channel.is_closed()
     }
 
     /// Records the answer to this request.
-    pub(crate) fn record(&mut self, recorder: &Recorder, request: Request) {
+    pub(crate) fn record(&mut self, recorder: &Recorder, request: Ticket) {
         self.record = Some((recorder.clone(), request));
     }
 
@@ -119,7 +115,6 @@ impl<R> Reply<R> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     fn answer() -> NodeReply<()> {

@@ -9,12 +9,10 @@ use consensusctl_core::machine::{Observer, PIECE_BYTES};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{DataId, FaultModel, NodeId, StateMachine, WallTime};
-use consensusctl_engine as engine;
 use consensusctl_engine::telemetry::{EventKind, RawEvent, Recorder, Terms};
-use consensusctl_engine::{EngineConfig, OpenError, Opened};
-use consensusctl_net::transport;
+use consensusctl_engine::{self as engine, EngineConfig, OpenError, Opened};
 use consensusctl_net::transport::{
-    Acceptor, BadAddress, Gate, Handshake, InboxSender, LinkFaults, LinkSetup, Links,
+    self, Acceptor, BadAddress, Gate, Handshake, InboxSender, LinkFaults, LinkSetup, Links,
 };
 use consensusctl_wal::{DiskFault, DiskFaults, RealDisk, Run, WalOptions};
 use tokio::net::TcpListener;
@@ -24,9 +22,9 @@ use tokio::task::{AbortHandle, JoinSet};
 use crate::config::{NodeConfig, new_data_id};
 use crate::core::{Core, Inputs, Work, follow};
 use crate::failure::NodeFailure;
-use crate::handle::{About, Handle, Parts};
+use crate::handle::{Handle, Parts};
 use crate::messages::{Progress, QuietProgress, ToLog, ToSnapshotStore, ToStore};
-use crate::runtime::clock::{Clock, both_clocks, wall_time};
+use crate::runtime::clock::{Clock, unix_micros, wall_time};
 use crate::runtime::counters::Counters;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
 use crate::runtime::threads::ThreadContext;
@@ -111,6 +109,7 @@ impl<M: StateMachine> Node<M> {
             applied: QuietProgress::default(),
             gate: gate.clone(),
             killed: killed.clone(),
+            epoch: Arc::new(AtomicU64::new(opened.sequencer.status().epoch)),
             clock,
             counters: counters.clone(),
             recorder: recorder.clone(),
@@ -137,16 +136,17 @@ impl<M: StateMachine> Node<M> {
             start_links(&config, (checker, handshake.clone()), &faults, (&gate, &recorder), &inbox);
         let configuration = Arc::clone(sequencer.protocol().configuration());
         follow(&mut links, &configuration)?;
-        let removals = removals(&config, sequencer.protocol(), &mut links);
+        let decided = sequencer.protocol().decided_configuration();
+        links.cut_off(decided.removed());
+        let listed = config.members.iter().map(|member| member.id).collect();
+        let removals = Removals::new(config.id, P::FAULT_MODEL, listed, decided);
         let (routes, acceptor) = (links.routes(), links.acceptor());
-        let epoch = Arc::new(AtomicU64::new(sequencer.status().epoch));
         let address = config.member().map(|member| member.address.clone());
         let (failed, failure) = watch::channel(None);
         observer.on_idle(executor.state());
         let (publish_progress, progress) = watch::channel(Progress::of(&executor));
         let stages = Stages { logger, executor, observer, snapshot_store, data_dir };
-        let (mut threads, work) =
-            start_threads(config.id, &context, stages, &epoch, publish_progress, &failed)?;
+        let (mut threads, work) = start_threads(config.id, &context, stages, publish_progress, &failed)?;
         let commits = markers.commits(sequencer.protocol().commit_point());
         let lost = commits.lock().lost;
         let shared = commits.clone();
@@ -166,7 +166,7 @@ impl<M: StateMachine> Node<M> {
             failed: failed.clone(),
             clock,
             gate: gate.clone(),
-            epoch,
+            epoch: context.epoch.clone(),
             counters: counters.clone(),
             recorder: recorder.clone(),
             origin: (config.id, recovery.incarnation),
@@ -179,6 +179,11 @@ impl<M: StateMachine> Node<M> {
         let core = spawn_core(core.run(inputs), failed);
 
         let parts = Parts {
+            protocol: P::NAME,
+            fault_model: P::FAULT_MODEL,
+            // Where nodes may lie, only the operator changes the members.
+            reconfigurable: P::RECONFIGURABLE && P::FAULT_MODEL == FaultModel::Crash,
+            incarnation: recovery.incarnation,
             clock,
             requests,
             store: work.store.clone(),
@@ -188,7 +193,7 @@ impl<M: StateMachine> Node<M> {
             links: faults,
             disk: disk.clone(),
         };
-        let handle = Handle::new(about::<P>(config, recovery.incarnation), parts);
+        let handle = Handle::new(config, parts);
         tokio::spawn(watch_incarnation(handle.clone(), to_anchors.clone()));
         if let Some(address) = address.filter(|_| handle.reconfigurable()) {
             tokio::spawn(handle.clone().publish_address(address));
@@ -266,12 +271,16 @@ impl<M: StateMachine> Node<M> {
 
     /// Kills the node as SIGKILL would: nothing more is written or sent. Returns when its lock is free.
     pub async fn kill(mut self) {
+        self.abort();
+        self.end().await;
+    }
+
+    fn abort(&self) {
         self.killed.store(true, Ordering::Release);
         self.core.abort();
         // Wakes a stalled sync or a paused thread, which then sees that the node was killed.
         self.disk.set(DiskFault::Fail);
         self.gate.resume();
-        self.end().await;
     }
 
     async fn end(&mut self) {
@@ -294,36 +303,8 @@ impl<M: StateMachine> Node<M> {
 
 impl<M: StateMachine> Drop for Node<M> {
     fn drop(&mut self) {
-        self.killed.store(true, Ordering::Release);
-        self.core.abort();
-        self.disk.set(DiskFault::Fail);
-        self.gate.resume();
+        self.abort();
         self.stop_threads();
-    }
-}
-
-/// Cuts off the former members that the node knows of at its start.
-fn removals<P: Wire>(config: &NodeConfig, protocol: &P, links: &mut Links<P>) -> Removals {
-    let decided = protocol.decided_configuration();
-    links.cut_off(decided.removed());
-    Removals::new(config.id, P::FAULT_MODEL, config.members.iter().map(|member| member.id).collect(), decided)
-}
-
-fn about<P: Wire>(config: NodeConfig, incarnation: u64) -> About {
-    About {
-        id: config.id,
-        protocol: P::NAME,
-        fault_model: P::FAULT_MODEL,
-        cluster_name: config.cluster_name,
-        cluster_id: config.cluster_id,
-        incarnation,
-        laboratory: config.laboratory,
-        request_timeout: config.request_timeout,
-        // Where nodes may lie, only the operator changes the members.
-        reconfigurable: P::RECONFIGURABLE && P::FAULT_MODEL == FaultModel::Crash,
-        data_dir: config.data_dir,
-        credentials: config.credentials,
-        keys: config.keys,
     }
 }
 
@@ -406,7 +387,7 @@ fn recorder<P: Wire, M: StateMachine>(config: &NodeConfig, clock: &Clock) -> Rec
         describe_command: M::describe_command,
     };
     if config.record_events {
-        Recorder::new(config.id, terms, both_clocks(clock))
+        Recorder::new(config.id, terms, (clock.instant(clock.now()), unix_micros()))
     } else {
         Recorder::default()
     }

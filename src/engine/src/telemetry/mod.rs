@@ -37,7 +37,7 @@ pub use clocks::Clocks;
 pub use event::{Event, EventKind, MessageId};
 pub use export::{jsonl, mermaid, perfetto, read_jsonl, svg};
 pub use histogram::Histogram;
-pub use raw_event::{MessageRecord, RawEvent, Request, Terms};
+pub use raw_event::{MessageRecord, RawEvent, Terms};
 pub use recorder::{Position, Recorded, Recorder};
 pub use status::{ALARM, ConfigurationReport, LinkCounters, MemberReport, NodeStatus, Totals, is_alarm};
 pub use version::{Version, WireVersions};

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use consensusctl_core::{Index, Lsn, NodeId, Outline, ReadId, RequestId, Scope, TraceEvent};
 
 use super::event::{Event, EventKind, MessageId};
+use crate::Ticket;
 
 /// Something that happened at a node, as it is recorded: mostly numbers.
 #[derive(Clone, Debug)]
@@ -63,21 +64,12 @@ pub enum RawEvent {
     /// A client gets its answer.
     Answered {
         /// The client's request.
-        request: Request,
+        request: Ticket,
         /// Whether it was accepted. The store may still have refused it.
         accepted: bool,
     },
     /// The node starts, or a fault begins or ends.
     Noted(EventKind, String),
-}
-
-/// A client's request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Request {
-    /// A command.
-    Command(RequestId),
-    /// A read.
-    Read(ReadId),
 }
 
 /// A message, as it is recorded.
@@ -129,10 +121,8 @@ impl Terms {
                 message: Some(name.into()),
                 id: Some(id),
                 slots: outline.slots(),
-                ..Event {
-                    peer: Some(peer.clone()),
-                    ..event(kind, format!("{arrow} {peer} {name}{}", self.words(&outline)))
-                }
+                peer: Some(peer.clone()),
+                ..event(kind, format!("{arrow} {peer} {name}{}", self.words(&outline)))
             }
         };
         let index = |first: Index, last: Index| {
@@ -143,8 +133,8 @@ impl Terms {
             RawEvent::Sent(record) => message(EventKind::Send, "→", record),
             RawEvent::Received(record) => message(EventKind::Receive, "←", record),
             RawEvent::Lost { message: record, arrived } => {
-                let kind = if arrived { EventKind::Receive } else { EventKind::Send };
-                let arrow = if arrived { "←" } else { "→" };
+                let (kind, arrow) =
+                    if arrived { (EventKind::Receive, "←") } else { (EventKind::Send, "→") };
                 let event = message(kind, arrow, record);
                 Event {
                     id: event.id.filter(|_| arrived),
@@ -194,8 +184,8 @@ impl Terms {
             RawEvent::Answered { request, accepted } => {
                 let verb = if accepted { "answers" } else { "rejects" };
                 let (name, text) = match request {
-                    Request::Command(id) => (id.to_string(), format!("{verb} command {id}")),
-                    Request::Read(id) => (read_name(node, id), format!("{verb} {}", read_name(node, id))),
+                    Ticket::Command(id) => (id.to_string(), format!("{verb} command {id}")),
+                    Ticket::Read(id) => (read_name(node, id), format!("{verb} {}", read_name(node, id))),
                 };
                 Event { commands: vec![name], ..event(EventKind::Client, text) }
             }

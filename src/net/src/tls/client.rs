@@ -24,12 +24,11 @@ impl fmt::Debug for ClientTls {
 impl ClientTls {
     /// Reads PEM files: the certificate of an authority, and a private key with its certificate.
     pub fn new(authority: &str, own: Option<&str>) -> Result<Self, InvalidCredentials> {
-        let (mut roots, mut any) = (RootCertStore::empty(), false);
+        let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(authority.as_bytes()) {
             roots.add(certificate?)?;
-            any = true;
         }
-        if !any {
+        if roots.is_empty() {
             return Err(InvalidCredentials::NoCertificate);
         }
         let config = ClientTlsConfig::new()

@@ -28,6 +28,7 @@ mod problem;
 pub use accept::{PeerIdentity, ServerStream, accept};
 pub use ca::{CertificateAuthority, VALIDITY};
 pub use client::{ClientPolicy, ClientTls};
+pub(crate) use credentials::HANDSHAKE_TIMEOUT;
 pub use credentials::{Credentials, InvalidCredentials, ServerTls};
 pub use issued::Issued;
 pub use problem::problem;

@@ -7,9 +7,7 @@ use consensusctl_core::transport::{Identity, Wire};
 use consensusctl_core::{Keys, NodeId};
 use consensusctl_engine::telemetry::{LinkCounters, Recorder};
 
-use super::connection::dial::{BadAddress, Dialer, Dialing, dialer};
-use super::connection::run_state::RunState;
-use super::counters::Counters;
+use super::connection::dial::{BadAddress, Dialer, Dialing};
 use super::faults::LinkFaults;
 use super::faults::filter::LinkContext;
 use super::faults::gate::Gate;
@@ -62,13 +60,7 @@ impl<P: Wire> ClientLinks<P> {
     /// Starts connecting to the replicas. Must be called within a tokio runtime.
     pub fn open(setup: ClientLinkSetup<P>) -> Result<Self, BadAddress> {
         let ClientLinkSetup { me, cluster_id, keys, members, checker, inbox, tls } = setup;
-        let context = LinkContext {
-            peer: me,
-            run_state: RunState::new(Gate::new()),
-            faults: LinkFaults::new(rand::random()),
-            counters: Arc::new(Counters::default()),
-            recorder: Recorder::default(),
-        };
+        let context = LinkContext::new(Gate::new(), LinkFaults::new(rand::random()), Recorder::default());
         let mut links = Self {
             replicas: BTreeMap::new(),
             identity: Identity { cluster_id, me, protocol: P::NAME, instance: rand::random(), keys },
@@ -93,7 +85,7 @@ impl<P: Wire> ClientLinks<P> {
         let peer = Arc::new(Peer::new(context, lanes, checker, inbox, Arc::clone(&self.refusals)));
         let host = address.rsplit_once(':').map_or("", |(host, _)| host);
         let tls = self.tls.as_ref().map(|tls| tls.to_host(host));
-        let dialer: Dialer<P> = dialer(&peer, self.identity.clone(), &[address], tls.as_ref())?;
+        let dialer = Dialer::new(&peer, self.identity.clone(), &[address], tls.as_ref())?;
         self.replicas.insert(id, Replica { peer, address: address.to_owned(), _dialing: dialer.start() });
         Ok(())
     }

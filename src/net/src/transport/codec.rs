@@ -33,11 +33,11 @@ impl<P: Wire> LaneCodec<P> {
 impl<P: Wire> Codec for LaneCodec<P> {
     type Encode = P::Message;
     type Decode = P::Message;
-    type Encoder = LaneEncoder<P>;
+    type Encoder = Self;
     type Decoder = Self;
 
     fn encoder(&mut self) -> Self::Encoder {
-        LaneEncoder(PhantomData)
+        Self::new(self.incoming, Arc::clone(&self.counters))
     }
 
     fn decoder(&mut self) -> Self::Decoder {
@@ -45,10 +45,7 @@ impl<P: Wire> Codec for LaneCodec<P> {
     }
 }
 
-/// Writes messages to a stream.
-pub(super) struct LaneEncoder<P>(PhantomData<fn() -> P>);
-
-impl<P: Wire> Encoder for LaneEncoder<P> {
+impl<P: Wire> Encoder for LaneCodec<P> {
     type Item = P::Message;
     type Error = Status;
 

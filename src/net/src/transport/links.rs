@@ -9,11 +9,10 @@ use consensusctl_engine::telemetry::{Histogram, LinkCounters, Recorder};
 use tonic::service::Routes;
 
 use super::connection::acceptor::Acceptor;
-use super::connection::dial::{BadAddress, Dialing, dialer};
-use super::connection::run_state::RunState;
+use super::connection::dial::{BadAddress, Dialer, Dialing};
 use super::connection::server::{PeerServer, Shared};
-use super::counters::Counters;
 use super::faults::LinkFaults;
+use super::faults::filter::LinkContext;
 use super::faults::gate::Gate;
 use super::handshake::Handshake;
 use super::handshake::probe::ProbeService;
@@ -56,7 +55,6 @@ pub struct Links<P: Wire> {
     shared: Arc<Shared<P>>,
     server: PeerServer<P>,
     acceptor: Acceptor,
-    identity: Identity,
     credentials: Credentials,
     hints: BTreeMap<NodeId, String>,
     /// For each peer: its address, and the task that connects to it.
@@ -66,32 +64,14 @@ pub struct Links<P: Wire> {
 impl<P: Wire> Links<P> {
     /// Starts accepting links. There are no peers yet: see [`set_peers`](Self::set_peers).
     pub fn start(setup: LinkSetup<P>) -> Self {
-        let LinkSetup {
-            me,
-            cluster_id,
-            hints,
-            credentials,
-            keys,
-            clients,
-            handshake,
-            checker,
-            faults,
-            recorder,
-            gate,
-            inbox,
-        } = setup;
+        let LinkSetup { me, cluster_id, hints, credentials, keys, handshake, checker, inbox, .. } = setup;
         let identity = Identity { cluster_id, me, protocol: P::NAME, instance: rand::random(), keys };
-        let counters = Arc::new(Counters::default());
-        let run_state = RunState::new(gate);
-        let clients = Arc::new(Clients::new(clients, &run_state, (&counters, &recorder), &checker, &inbox));
-        let shared = Arc::new(Shared {
-            identity: identity.clone(),
-            peers: Peers::new(run_state, faults, (counters, recorder), checker, inbox),
-            clients,
-            handshake,
-        });
+        let context = LinkContext::new(setup.gate, setup.faults, setup.recorder);
+        let clients = Arc::new(Clients::new(setup.clients, &context, checker.clone(), inbox.clone()));
+        let peers = Peers::new(context, checker, inbox);
+        let shared = Arc::new(Shared { identity, peers, clients, handshake });
         let (server, acceptor) = (PeerServer::new(Arc::clone(&shared)), Acceptor::new(credentials.server()));
-        Self { shared, server, acceptor, identity, credentials, hints, dialers: BTreeMap::new() }
+        Self { shared, server, acceptor, credentials, hints, dialers: BTreeMap::new() }
     }
 
     /// Connects to these peers, given with their addresses, and to no others from now on. An entry for this replica is
@@ -102,7 +82,7 @@ impl<P: Wire> Links<P> {
     ) -> Result<(), BadAddress> {
         let mut before = std::mem::take(&mut self.dialers);
         let mut result = Ok(());
-        for (id, address) in peers.into_iter().filter(|(id, _)| *id != self.identity.me) {
+        for (id, address) in peers.into_iter().filter(|(id, _)| *id != self.shared.identity.me) {
             if let Some(unchanged) = before.remove(&id).filter(|(old, _)| old == address) {
                 self.dialers.insert(id, unchanged);
                 continue;
@@ -141,7 +121,8 @@ impl<P: Wire> Links<P> {
         let hint = self.hints.get(&id).filter(|hint| *hint != address);
         let addresses: Vec<&str> = std::iter::once(address).chain(hint.map(String::as_str)).collect();
         let tls = Some(self.credentials.to_node(id));
-        let dialer = dialer(&self.shared.peers.add(id), self.identity.clone(), &addresses, tls.as_ref())?;
+        let dialer =
+            Dialer::new(&self.shared.peers.add(id), self.shared.identity.clone(), &addresses, tls.as_ref())?;
         Ok(dialer.of_replica(Arc::clone(&self.shared.handshake), self.credentials.clone()).start())
     }
 
@@ -181,7 +162,7 @@ impl<P: Wire> Links<P> {
 
     /// The traffic on these links so far.
     pub fn counters(&self) -> LinkCounters {
-        self.shared.peers.counters.read()
+        self.shared.peers.context.counters.read()
     }
 
     /// How long round trips to each peer took. Former members are left out, so the list does not grow.

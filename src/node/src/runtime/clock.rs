@@ -45,11 +45,6 @@ pub fn unix_micros() -> u64 {
     since_epoch().as_micros() as u64
 }
 
-/// The same moment by both clocks, the second in microseconds since the Unix epoch.
-pub(crate) fn both_clocks(clock: &Clock) -> (Instant, u64) {
-    (clock.instant(clock.now()), unix_micros())
-}
-
 #[expect(clippy::disallowed_methods, reason = "this is the only place that reads the wall clock")]
 fn since_epoch() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO)

@@ -1,6 +1,5 @@
 //! Starts the threads and the core task of a node, and reports if one of them fails.
 
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
@@ -30,7 +29,6 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     id: NodeId,
     context: &Arc<ThreadContext<P>>,
     stages: Stages<M>,
-    epoch: &Arc<AtomicU64>,
     progress: watch::Sender<Progress>,
     failed: &watch::Sender<Option<NodeFailure>>,
 ) -> std::io::Result<(Vec<JoinHandle<()>>, Work<M>)> {
@@ -49,7 +47,7 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
         }
     })?;
     let store_thread = spawn(format!("store-{id}"), failed.clone(), {
-        let (context, epoch) = (context.clone(), epoch.clone());
+        let context = context.clone();
         let outputs = StoreOutputs {
             store: work.store.clone(),
             queries: to_queries,
@@ -57,14 +55,14 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
             progress,
         };
         move || {
-            threads::run_store(&context, executor, &mut *observer, &for_store, &outputs, &epoch);
+            threads::run_store(&context, executor, &mut *observer, &for_store, &outputs);
             Ok(())
         }
     })?;
     let query_thread = spawn(format!("queries-{id}"), failed.clone(), {
-        let (context, epoch) = (context.clone(), epoch.clone());
+        let context = context.clone();
         move || {
-            threads::run_queries(&context, &for_queries, &epoch);
+            threads::run_queries(&context, &for_queries);
             Ok(())
         }
     })?;

@@ -41,6 +41,8 @@ pub(crate) struct ThreadContext<P: Protocol> {
     pub(crate) gate: Gate,
     /// Set when the node is killed: nothing more is written or sent.
     pub(crate) killed: Arc<AtomicBool>,
+    /// The replica's current epoch, which the core sets.
+    pub(crate) epoch: Arc<AtomicU64>,
     pub(crate) clock: Clock,
     pub(crate) counters: Arc<Counters>,
     pub(crate) recorder: Recorder,
@@ -150,7 +152,6 @@ pub(crate) fn run_store<P: Protocol, M: StateMachine>(
     observer: &mut dyn Observer<M>,
     work: &Receiver<ToStore<M>>,
     outputs: &StoreOutputs<M>,
-    epoch: &AtomicU64,
 ) {
     // The reply channels of reads that wait in the executor for their read point.
     let mut waiting = BTreeMap::new();
@@ -203,13 +204,7 @@ pub(crate) fn run_store<P: Protocol, M: StateMachine>(
         observer.on_idle(executor.state());
         outputs.progress.send_replace(Progress::of(&executor));
         dispatch_queries(&mut done, &mut waiting, &outputs.queries);
-        dispatch_results(
-            context,
-            &mut done,
-            &mut waiting,
-            &outputs.snapshot_store,
-            epoch.load(Ordering::Relaxed),
-        );
+        dispatch_results(context, &mut done, &mut waiting, &outputs.snapshot_store);
     }
 }
 
@@ -217,7 +212,6 @@ pub(crate) fn run_store<P: Protocol, M: StateMachine>(
 pub(crate) fn run_queries<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
     work: &Receiver<ToQueries<M>>,
-    epoch: &AtomicU64,
 ) {
     while let Ok(item) = work.recv() {
         if !context.may_continue() {
@@ -225,7 +219,8 @@ pub(crate) fn run_queries<P: Protocol, M: StateMachine>(
         }
         match item {
             ToQueries::Read(query, reply) => {
-                reply.send_with(|| NodeReply { reply: query.answer(), epoch: epoch.load(Ordering::Relaxed) });
+                let epoch = || context.epoch.load(Ordering::Relaxed);
+                reply.send_with(|| NodeReply { reply: query.answer(), epoch: epoch() });
             }
             ToQueries::Scan(scan, state) => scan(&state),
         }
@@ -257,8 +252,8 @@ fn dispatch_results<P: Protocol, M: StateMachine>(
     done: &mut Executed<M>,
     waiting: &mut BTreeMap<Ticket, Reply<M::Reply>>,
     snapshot_store: &Sender<ToSnapshotStore>,
-    epoch: u64,
 ) {
+    let epoch = context.epoch.load(Ordering::Relaxed);
     if let Some(index) = done.applied {
         context.recorder.record(|| RawEvent::Executed(index));
     }

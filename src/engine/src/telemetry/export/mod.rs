@@ -1,8 +1,8 @@
 //! Events as files: for other programs, and as pictures in documents.
 
-pub(crate) mod mermaid;
-pub(crate) mod perfetto;
-pub(crate) mod svg;
+mod mermaid;
+mod perfetto;
+mod svg;
 
 use std::collections::BTreeMap;
 

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -15,10 +14,7 @@ use tonic::transport::Server;
 
 use super::endpoint::{CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
 use crate::log_throttle::RepeatedWarning;
-use crate::tls::{self, ServerStream, ServerTls};
-
-/// How long a peer may take for the TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::tls::{self, HANDSHAKE_TIMEOUT, ServerStream, ServerTls};
 
 /// Accepts connections to a port, with or without TLS.
 #[derive(Clone, Debug)]

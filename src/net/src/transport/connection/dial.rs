@@ -60,26 +60,23 @@ pub(crate) struct Dialer<P: Wire> {
     replica: Option<(Arc<Handshake>, Credentials)>,
 }
 
-/// Creates the dialer for a peer at one of these addresses.
-pub(crate) fn dialer<P: Wire>(
-    peer: &Arc<Peer<P>>,
-    identity: Identity,
-    addresses: &[&str],
-    tls: Option<&ClientTlsConfig>,
-) -> Result<Dialer<P>, BadAddress> {
-    let endpoint = |address: &&str| match endpoint::dialing(address, tls.cloned()) {
-        Ok(endpoint) => Ok(((*address).to_owned(), endpoint)),
-        Err(error) => Err(BadAddress { node: peer.context().peer, address: (*address).to_owned(), error }),
-    };
-    let addresses = addresses.iter().map(endpoint).collect::<Result<_, _>>()?;
-    Ok(Dialer::new(Arc::clone(peer), identity, addresses))
-}
-
 impl<P: Wire> Dialer<P> {
-    fn new(peer: Arc<Peer<P>>, identity: Identity, addresses: VecDeque<(String, Endpoint)>) -> Self {
+    /// Creates the dialer for a peer at one of these addresses.
+    pub(crate) fn new(
+        peer: &Arc<Peer<P>>,
+        identity: Identity,
+        addresses: &[&str],
+        tls: Option<&ClientTlsConfig>,
+    ) -> Result<Self, BadAddress> {
+        let node = peer.context().peer;
+        let endpoint = |address: &&str| match endpoint::dialing(address, tls.cloned()) {
+            Ok(endpoint) => Ok(((*address).to_owned(), endpoint)),
+            Err(error) => Err(BadAddress { node, address: (*address).to_owned(), error }),
+        };
+        let addresses = addresses.iter().map(endpoint).collect::<Result<_, _>>()?;
         let mut rng = ChaCha8Rng::seed_from_u64(peer.context().faults.seed() ^ identity.me.0);
-        rng.set_stream(peer.context().peer.0);
-        Self { peer, identity, addresses, failures: 0, rng, replica: None }
+        rng.set_stream(node.0);
+        Ok(Self { peer: Arc::clone(peer), identity, addresses, failures: 0, rng, replica: None })
     }
 
     /// Connects as a replica: with its newest credentials, with a greeting, and with probes.
@@ -142,7 +139,7 @@ impl<P: Wire> Dialer<P> {
             tls::problem(&error).map_or_else(|| Status::unavailable(explain(&error)), Status::unauthenticated)
         })?;
         tracing::debug!(target: crate::transport::LOG, peer = %self.peer.context().peer, address = %endpoint.uri(), "connected");
-        self.peer.counters().connected();
+        self.peer.context().counters.connected();
         Ok(channel)
     }
 
@@ -211,7 +208,7 @@ async fn run_lane<P: Wire>(
     let path = format!("/{}/{}", P::SERVICE, P::LANES[number]);
     let path = PathAndQuery::try_from(path).expect("the names of a service and its RPCs make a path");
     let incoming = Lane::Response(number);
-    let codec = LaneCodec::<P>::new(incoming, Arc::clone(peer.counters()));
+    let codec = LaneCodec::<P>::new(incoming, Arc::clone(&peer.context().counters));
     let mut client = tonic::client::Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
     if let Err(error) = client.ready().await {
         return Status::unavailable(explain(&error));

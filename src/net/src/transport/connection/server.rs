@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -47,7 +46,7 @@ impl<P: Wire> Shared<P> {
     fn caller<T>(&self, request: &Request<T>) -> Result<Caller<P>, Status> {
         let caller = read_introduction(request.metadata()).and_then(|said| self.admit(request, &said));
         caller.inspect_err(|status| {
-            self.peers.counters.refused();
+            self.peers.context.counters.refused();
             tracing::debug!(target: crate::transport::LOG, from = host_of(request), reason = status.message(), "refused a stream");
         })
     }
@@ -100,7 +99,7 @@ impl<P: Wire> Shared<P> {
 
 /// The receiving end of a replica's links: the gRPC service of its protocol, which accepts the streams that peers and
 /// clients open. Cheap to clone.
-pub struct PeerServer<P: Wire> {
+pub(crate) struct PeerServer<P: Wire> {
     shared: Arc<Shared<P>>,
     readers: Arc<Mutex<Readers>>,
 }
@@ -126,13 +125,13 @@ impl<P: Wire> PeerServer<P> {
         lane: usize,
         request: Request<Streaming<P::Message>>,
     ) -> Result<Response<Outgoing<P::Message>>, Status> {
-        self.shared.peers.run_state.wait_until_running().await;
+        self.shared.peers.context.run_state.wait_until_running().await;
         let peer = match self.shared.caller(&request)? {
             Caller::Peer(peer) => peer,
             Caller::Client(client) => return self.accept_client(client, lane, request),
         };
         let mut readers = self.readers.lock().expect("no panic while the lock is held");
-        if self.shared.peers.run_state.is_stopped() {
+        if self.shared.peers.context.run_state.is_stopped() {
             return Err(Status::unavailable("the replica has stopped"));
         }
         // `cut_off` takes the same lock, and may have run since the caller was admitted.
@@ -162,7 +161,7 @@ impl<P: Wire> PeerServer<P> {
         request: Request<Streaming<P::Message>>,
     ) -> Result<Response<Outgoing<P::Message>>, Status> {
         if !P::CLIENT_LANES.contains(&lane) {
-            self.shared.peers.counters.refused();
+            self.shared.peers.context.counters.refused();
             return Err(refusal(format!(
                 "{} is a client, but {} is only for replicas",
                 client.id,
@@ -171,7 +170,7 @@ impl<P: Wire> PeerServer<P> {
         }
         // `close` takes the same lock, so no stream can be opened after it.
         let _readers = self.readers.lock().expect("no panic while the lock is held");
-        if self.shared.peers.run_state.is_stopped() {
+        if self.shared.peers.context.run_state.is_stopped() {
             return Err(Status::unavailable("the replica has stopped"));
         }
         let stream = read_stream_number(request.metadata());
@@ -190,7 +189,7 @@ impl<P: Wire> PeerServer<P> {
     /// Ends all streams and accepts no new ones.
     pub(crate) fn close(&self) {
         let mut readers = self.readers.lock().expect("no panic while the lock is held");
-        self.shared.peers.run_state.stop();
+        self.shared.peers.context.run_state.stop();
         self.shared.clients.close();
         for reader in std::mem::take(&mut *readers).into_values() {
             reader.abort();
@@ -231,7 +230,8 @@ impl<P: Wire> Service<http::Request<Body>> for PeerServer<P> {
             return Box::pin(async move { Ok(status.into_http()) });
         };
         let server = self.clone();
-        let codec = LaneCodec::<P>::new(Lane::Request(number), Arc::clone(&server.shared.peers.counters));
+        let codec =
+            LaneCodec::<P>::new(Lane::Request(number), Arc::clone(&server.shared.peers.context.counters));
         Box::pin(async move {
             let mut grpc = Grpc::new(codec).max_decoding_message_size(MAX_MESSAGE_BYTES);
             Ok(grpc.streaming(Rpc { server, number }, request).await)

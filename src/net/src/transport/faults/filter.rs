@@ -1,7 +1,6 @@
 //! [`Filtered`]: applies the gate and the faults to one stream, outgoing or incoming.
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -14,6 +13,7 @@ use tokio::time::{Instant, Sleep};
 use tokio_stream::Stream;
 use tonic::Status;
 
+use super::gate::Gate;
 use super::{Direction, FaultState, LinkFaults, MessageInfo};
 use crate::transport::connection::run_state::RunState;
 use crate::transport::counters::Counters;
@@ -32,6 +32,19 @@ pub(crate) struct LinkContext {
     pub(crate) faults: LinkFaults,
     pub(crate) counters: Arc<Counters>,
     pub(crate) recorder: Recorder,
+}
+
+impl LinkContext {
+    /// A context without a peer, from which those of the peers are cloned.
+    pub(crate) fn new(gate: Gate, faults: LinkFaults, recorder: Recorder) -> Self {
+        Self {
+            peer: NodeId::ZERO,
+            run_state: RunState::new(gate),
+            faults,
+            counters: Arc::default(),
+            recorder,
+        }
+    }
 }
 
 /// The messages of a stream that the faults let through, at the time when they do.
@@ -223,15 +236,10 @@ impl<M: Message> DelayedMessages<M> {
     /// Ready when the first message is due; pending forever if there is none.
     fn poll_due(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(((at, _), _)) = self.messages.first_key_value() else { return Poll::Pending };
-        let timer = match &mut self.timer {
-            Some(timer) => {
-                if timer.deadline() != *at {
-                    timer.as_mut().reset(*at);
-                }
-                timer
-            }
-            unset => unset.insert(Box::pin(tokio::time::sleep_until(*at))),
-        };
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(*at)));
+        if timer.deadline() != *at {
+            timer.as_mut().reset(*at);
+        }
         timer.as_mut().poll(cx)
     }
 }

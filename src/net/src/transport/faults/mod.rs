@@ -91,18 +91,6 @@ struct Faults {
     rules: Vec<Rule>,
 }
 
-impl Faults {
-    fn are_clear(&self) -> bool {
-        self.blocked.is_empty() && self.rules.is_empty()
-    }
-}
-
-impl Default for LinkFaults {
-    fn default() -> Self {
-        Self::new(0)
-    }
-}
-
 impl LinkFaults {
     /// Starts without faults. The seed drives the random choices of later ones.
     pub fn new(seed: u64) -> Self {
@@ -112,7 +100,7 @@ impl LinkFaults {
     fn change(&self, change: impl FnOnce(&mut Faults)) {
         let mut faults = self.0.faults.write().expect("no panic while the lock is held");
         change(&mut faults);
-        self.0.clear.store(faults.are_clear(), Ordering::Release);
+        self.0.clear.store(faults.blocked.is_empty() && faults.rules.is_empty(), Ordering::Release);
     }
 
     fn read<T>(&self, read: impl FnOnce(&Faults) -> T) -> T {

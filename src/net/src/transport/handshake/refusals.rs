@@ -45,13 +45,6 @@ struct LinkProblem {
     warning: RepeatedWarning,
 }
 
-impl LinkProblem {
-    /// The description, if the problem last occurred less than `time` ago.
-    fn within(&self, time: Duration, now: Instant) -> Option<&str> {
-        (now - self.last < time).then_some(&*self.text)
-    }
-}
-
 impl Refusals {
     fn lock(&self) -> MutexGuard<'_, Table> {
         self.table.lock().expect("no panic while the lock is held")
@@ -83,7 +76,7 @@ impl Refusals {
     pub(crate) fn descriptions(&self) -> Vec<String> {
         let (table, now) = (self.lock(), Instant::now());
         let all = table.outgoing.values().chain(table.incoming.values());
-        all.filter_map(|problem| problem.within(EXPIRY, now)).map(str::to_owned).collect()
+        all.filter(|problem| now - problem.last < EXPIRY).map(|problem| problem.text.clone()).collect()
     }
 }
 

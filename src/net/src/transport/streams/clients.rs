@@ -13,7 +13,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use consensusctl_core::transport::{Lane, Wire};
 use consensusctl_core::{KeyChanges, NodeId};
-use consensusctl_engine::telemetry::Recorder;
 use tokio::task::AbortHandle;
 use tokio_stream::StreamExt as _;
 use tonic::{Status, Streaming};
@@ -22,8 +21,6 @@ use super::inbox::InboxSender;
 use super::peer::Outgoing;
 use super::queue::{Bounds, Queue};
 use super::receiver::MessageReceiver;
-use crate::transport::connection::run_state::RunState;
-use crate::transport::counters::Counters;
 use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::faults::{Direction, LinkFaults};
 
@@ -75,31 +72,22 @@ struct OpenStream<M> {
 }
 
 impl<P: Wire> Clients<P> {
-    /// Accepts the clients `ids`. Their messages are checked by `checker` and put into `inbox`. Link faults do not
+    /// Accepts the `bootstrap` clients. Their messages are checked by `checker` and put into `inbox`. Link faults do not
     /// apply to clients, only to members.
     pub(crate) fn new(
-        ids: BTreeSet<NodeId>,
-        run_state: &RunState,
-        (counters, recorder): (&Arc<Counters>, &Recorder),
-        checker: &P::Checker,
-        inbox: &InboxSender<P::Message>,
+        bootstrap: BTreeSet<NodeId>,
+        context: &LinkContext,
+        checker: P::Checker,
+        inbox: InboxSender<P::Message>,
     ) -> Self {
-        let (run_state, faults, counters) = (run_state.clone(), LinkFaults::default(), Arc::clone(counters));
-        let context =
-            LinkContext { peer: NodeId::ZERO, run_state, faults, counters, recorder: recorder.clone() };
+        let context = LinkContext { faults: LinkFaults::new(0), ..context.clone() };
         let streams = Streams {
             key_changes: KeyChanges::new(),
             receivers: BTreeMap::new(),
             opened: 0,
             open: BTreeMap::new(),
         };
-        Self {
-            bootstrap: ids,
-            context,
-            checker: checker.clone(),
-            inbox: inbox.clone(),
-            streams: Mutex::new(streams),
-        }
+        Self { bootstrap, context, checker, inbox, streams: Mutex::new(streams) }
     }
 
     /// The keys that have changed since the cluster started.

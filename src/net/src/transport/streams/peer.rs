@@ -10,7 +10,6 @@ use tokio::sync::Notify;
 use super::inbox::InboxSender;
 use super::queue::{Drain, PEER_QUEUE, Queue, StreamGuard};
 use super::receiver::MessageReceiver;
-use crate::transport::counters::Counters;
 use crate::transport::faults::Direction;
 use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::handshake::refusals::Refusals;
@@ -62,10 +61,6 @@ impl<P: Wire> Peer<P> {
             lanes,
             receiver: MessageReceiver::new(context, checker, inbox),
         }
-    }
-
-    pub(crate) fn counters(&self) -> &Arc<Counters> {
-        self.receiver.counters()
     }
 
     pub(crate) fn context(&self) -> &LinkContext {

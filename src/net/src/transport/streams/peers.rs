@@ -6,13 +6,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::Wire;
-use consensusctl_engine::telemetry::Recorder;
 
 use super::inbox::InboxSender;
 use super::peer::Peer;
-use crate::transport::connection::run_state::RunState;
-use crate::transport::counters::Counters;
-use crate::transport::faults::LinkFaults;
 use crate::transport::faults::filter::LinkContext;
 use crate::transport::handshake::refusals::Refusals;
 
@@ -22,25 +18,17 @@ pub(crate) struct Peers<P: Wire> {
     known: RwLock<BTreeMap<NodeId, Arc<Peer<P>>>>,
     /// The former members.
     removed: RwLock<BTreeSet<NodeId>>,
-    pub(crate) run_state: RunState,
-    pub(crate) faults: LinkFaults,
-    pub(crate) counters: Arc<Counters>,
-    pub(crate) recorder: Recorder,
+    /// What the links of all peers share.
+    pub(crate) context: LinkContext,
     pub(crate) refusals: Arc<Refusals>,
     pub(crate) checker: P::Checker,
     pub(crate) inbox: InboxSender<P::Message>,
 }
 
 impl<P: Wire> Peers<P> {
-    pub(crate) fn new(
-        run_state: RunState,
-        faults: LinkFaults,
-        (counters, recorder): (Arc<Counters>, Recorder),
-        checker: P::Checker,
-        inbox: InboxSender<P::Message>,
-    ) -> Self {
+    pub(crate) fn new(context: LinkContext, checker: P::Checker, inbox: InboxSender<P::Message>) -> Self {
         let (known, removed, refusals) = (RwLock::default(), RwLock::default(), Arc::default());
-        Self { known, removed, run_state, faults, counters, recorder, refusals, checker, inbox }
+        Self { known, removed, context, refusals, checker, inbox }
     }
 
     pub(crate) fn get(&self, id: NodeId) -> Option<Arc<Peer<P>>> {
@@ -51,13 +39,7 @@ impl<P: Wire> Peers<P> {
     pub(crate) fn add(&self, id: NodeId) -> Arc<Peer<P>> {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         let peer = known.entry(id).or_insert_with(|| {
-            let context = LinkContext {
-                peer: id,
-                run_state: self.run_state.clone(),
-                faults: self.faults.clone(),
-                counters: Arc::clone(&self.counters),
-                recorder: self.recorder.clone(),
-            };
+            let context = LinkContext { peer: id, ..self.context.clone() };
             let lanes = (0..P::LANES.len()).collect();
             let (checker, inbox) = (self.checker.clone(), self.inbox.clone());
             Arc::new(Peer::new(context, lanes, checker, inbox, Arc::clone(&self.refusals)))

@@ -1,7 +1,5 @@
 //! [`MessageReceiver`]: checks the messages of one sender and passes them to the inbox.
 
-use std::sync::Arc;
-
 use consensusctl_core::Checked;
 use consensusctl_core::transport::{Lane, Wire};
 use consensusctl_engine::telemetry::MessageId;
@@ -10,7 +8,6 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::Status;
 
 use super::inbox::{Closed, InboxSender, Received};
-use crate::transport::counters::Counters;
 use crate::transport::faults::Direction;
 use crate::transport::faults::filter::{Filtered, LinkContext};
 
@@ -31,10 +28,6 @@ const CHECKS_BEFORE_YIELD: u32 = 16;
 impl<P: Wire> MessageReceiver<P> {
     pub(crate) fn new(context: LinkContext, checker: P::Checker, inbox: InboxSender<P::Message>) -> Self {
         Self { context, checker, inbox, checking: Mutex::new(()) }
-    }
-
-    pub(crate) fn counters(&self) -> &Arc<Counters> {
-        &self.context.counters
     }
 
     /// Reads the stream with this number until it ends, and returns the reason. While the inbox is full nothing is read, and
@@ -70,7 +63,7 @@ impl<P: Wire> MessageReceiver<P> {
         match Checked::new::<P>(&self.checker, from, message) {
             Ok(message) => self.inbox.send(Received { from, id, message }).await,
             Err(refused) => {
-                self.counters().refused();
+                self.context.counters.refused();
                 self.inbox.refused(from);
                 tracing::debug!(target: crate::transport::LOG, peer = %from, %refused, "message refused");
                 Ok(())

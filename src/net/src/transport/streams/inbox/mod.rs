@@ -121,42 +121,34 @@ impl<M> Drop for Inbox<M> {
 }
 
 impl<M: Message> InboxSender<M> {
-    /// Puts a message into its sender's queue. Waits while the queue is full.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the receiving half was dropped.
+    /// Puts a message into its sender's queue. Waits while the queue is full, and fails if the inbox was dropped.
     pub async fn send(&self, received: Received<M>) -> Result<(), Closed> {
         let mut received = Some(received);
-        loop {
-            let room = match self.try_send(&mut received) {
-                Ok(()) => return Ok(()),
-                Err(SendFailure::Closed) => return Err(Closed),
-                Err(SendFailure::Full(room)) => room,
-            };
+        while let Some(room) = self.try_send(&mut received)? {
             let mut freed = std::pin::pin!(room.notified());
             freed.as_mut().enable();
             // There may have been room before this task registered for the notification.
-            match self.try_send(&mut received) {
-                Ok(()) => return Ok(()),
-                Err(SendFailure::Closed) => return Err(Closed),
-                Err(SendFailure::Full(_)) => freed.await,
+            if self.try_send(&mut received)?.is_none() {
+                break;
             }
+            freed.await;
         }
+        Ok(())
     }
 
-    fn try_send(&self, received: &mut Option<Received<M>>) -> Result<(), SendFailure> {
+    /// Takes the message, unless its sender's queue is full. Then it returns what notifies when there is room.
+    fn try_send(&self, received: &mut Option<Received<M>>) -> Result<Option<Arc<Notify>>, Closed> {
         let mut state = self.0.lock();
         if state.closed {
-            return Err(SendFailure::Closed);
+            return Err(Closed);
         }
-        let Some(message) = received.take() else { return Ok(()) };
+        let Some(message) = received.take() else { return Ok(None) };
         let (from, size) = (message.from, message.message.get().size());
         let queue = state.queues.entry(from).or_default();
         let full = queue.waiting.len() >= self.0.messages || queue.bytes + size > SENDER_BYTES;
         if full && !queue.waiting.is_empty() {
             *received = Some(message);
-            return Err(SendFailure::Full(Arc::clone(&queue.room)));
+            return Ok(Some(Arc::clone(&queue.room)));
         }
         queue.bytes += size;
         queue.waiting.push_back(message);
@@ -165,7 +157,7 @@ impl<M: Message> InboxSender<M> {
         }
         drop(state);
         self.0.arrived.notify_one();
-        Ok(())
+        Ok(None)
     }
 
     /// Counts a refused message, for [`Inbox::take_refused`].
@@ -174,13 +166,6 @@ impl<M: Message> InboxSender<M> {
         let queue = state.queues.entry(from).or_default();
         queue.refused = queue.refused.saturating_add(1);
     }
-}
-
-/// Why a message was not accepted.
-enum SendFailure {
-    /// The sender's queue is full. The notification comes when it has room.
-    Full(Arc<Notify>),
-    Closed,
 }
 
 impl<M: Message> Inbox<M> {

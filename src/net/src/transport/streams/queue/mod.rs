@@ -30,6 +30,7 @@ const DISCONNECTED_MESSAGES: usize = 16;
 const DISCONNECTED_BYTES: usize = 1024 * 1024;
 
 /// A lane's queue. Cheap to clone; all clones share one queue.
+#[derive(Clone)]
 pub(crate) struct Queue<M> {
     inner: Arc<Mutex<Inner<M>>>,
     bounds: Bounds,
@@ -46,12 +47,6 @@ struct Inner<M> {
     /// The status with which it ends once it is closed.
     end_status: Option<Status>,
     waker: Option<Waker>,
-}
-
-impl<M> Clone for Queue<M> {
-    fn clone(&self) -> Self {
-        Self { inner: Arc::clone(&self.inner), bounds: self.bounds, counters: Arc::clone(&self.counters) }
-    }
 }
 
 impl<M: Message> Queue<M> {
@@ -86,14 +81,9 @@ impl<M: Message> Queue<M> {
         if !inner.has_stream {
             self.counters.dropped_unconnected(inner.drop_oldest());
         }
-        let waker = inner.waker.take();
-        drop(inner);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        unlock_and_wake(inner);
     }
 
-    /// Whether the queue is empty.
     pub(crate) fn is_empty(&self) -> bool {
         self.lock().messages.is_empty()
     }
@@ -104,12 +94,8 @@ impl<M: Message> Queue<M> {
         inner.generation += 1;
         inner.has_stream = true;
         inner.end_status = None;
-        let waker = inner.waker.take();
         let generation = inner.generation;
-        drop(inner);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        unlock_and_wake(inner);
         let drain = Drain { queue: self.clone(), generation, ended: false };
         (drain, StreamGuard { queue: self.clone(), generation })
     }
@@ -129,11 +115,16 @@ impl<M: Message> Queue<M> {
         inner.end_status = status;
         inner.has_stream = false;
         self.counters.dropped_unconnected(inner.drop_oldest());
-        let waker = inner.waker.take();
-        drop(inner);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        unlock_and_wake(inner);
+    }
+}
+
+/// Wakes the stream that waits for the queue, but only once it can take the lock.
+fn unlock_and_wake<M>(mut inner: MutexGuard<'_, Inner<M>>) {
+    let waker = inner.waker.take();
+    drop(inner);
+    if let Some(waker) = waker {
+        waker.wake();
     }
 }
 
