@@ -196,7 +196,7 @@ impl NodeServer {
     /// Ends a node that has stopped by itself. If it has only found out that its data or its incarnation is old, it starts again.
     pub async fn recover(self, failure: NodeFailure) -> Result<Self> {
         let (entry, config, address) = *self.started.clone();
-        let config = ServerConfig { node: self.handle().with_present_faults(config.node), ..config };
+        let config = ServerConfig { node: self.handle().with_current_faults(config.node), ..config };
         match failure {
             NodeFailure::Broken(why) => {
                 self.kill().await;

@@ -16,7 +16,7 @@ use consensusctl_core::{
 use consensusctl_wal::{DataDir, Disk, Identity, WalError, WalOptions};
 use sha2::{Digest as _, Sha256};
 
-use crate::{Attestation, Kept};
+use crate::{Attestation, KeptState};
 
 /// The first bytes.
 const MAGIC: &[u8; 8] = b"CCTLCOPY";
@@ -33,7 +33,7 @@ const FIXED_BYTES: u64 = 64;
 const READ_BYTES: u64 = 1 << 20;
 
 /// The maximum size of a seal: enough for thousands of changes of the members.
-const MAX_SEAL_BYTES: u64 = 64 << 20;
+const MAX_ATTESTATION_BYTES: u64 = 64 << 20;
 
 /// The state of a replica, read from a backup and checked.
 #[derive(Debug)]
@@ -92,16 +92,16 @@ impl From<RestoreError> for BackupError {
 /// The parts of a backup of this state, in order, without the checksum at the end.
 pub fn backup_parts<'a>(
     origin: &BackupOrigin,
-    frozen: &'a dyn Snapshot,
+    snapshot: &'a dyn Snapshot,
 ) -> impl Iterator<Item = Bytes> + use<'a> {
     let mut header = BytesMut::from(&MAGIC[..]);
     header.put_u32_le(FORMAT);
     header.put_u64_le(origin.cluster_id);
-    header.put_u64_le(frozen.index().0);
-    header.put_slice(&frozen.digest().0);
-    header.put_u32_le(frozen.pieces());
+    header.put_u64_le(snapshot.index().0);
+    header.put_slice(&snapshot.digest().0);
+    header.put_u32_le(snapshot.pieces());
     header.put_slice(&with_length(origin.protocol.as_bytes()));
-    let pieces = (0..frozen.pieces()).filter_map(|number| frozen.piece(number));
+    let pieces = (0..snapshot.pieces()).filter_map(|number| snapshot.piece(number));
     let parts = iter::once(header.freeze()).chain(pieces.map(|piece| with_length(&piece)));
     let mut bytes = 0;
     parts.map(Some).chain([None]).map(move |part| {
@@ -112,9 +112,13 @@ pub fn backup_parts<'a>(
 }
 
 /// Writes a backup of this state.
-pub fn write_backup(origin: &BackupOrigin, frozen: &dyn Snapshot, output: &mut dyn Write) -> io::Result<()> {
+pub fn write_backup(
+    origin: &BackupOrigin,
+    snapshot: &dyn Snapshot,
+    output: &mut dyn Write,
+) -> io::Result<()> {
     let mut checksum = Sha256::new();
-    for part in backup_parts(origin, frozen) {
+    for part in backup_parts(origin, snapshot) {
         checksum.update(&part);
         output.write_all(&part)?;
     }
@@ -147,7 +151,7 @@ impl<M: StateMachine> Backup<M> {
         input: impl Read,
         fault_model: impl FnOnce(&str) -> Option<FaultModel>,
     ) -> Result<Self, BackupError> {
-        let mut input = Input { file: input, checksum: Sha256::new(), bytes: 0 };
+        let mut input = BackupReader { file: input, checksum: Sha256::new(), bytes: 0 };
         let mut head = Reader::new(input.take(FIXED_BYTES).map_err(|error| match error {
             BackupError::Incomplete => BackupError::NotABackup,
             error => error,
@@ -184,21 +188,21 @@ impl<M: StateMachine> Backup<M> {
 
     /// Writes the state to a new data directory. Its owner is one of the `bootstrap` members of a new cluster, all of which
     /// must start with the same state.
-    pub fn found<P: Protocol>(
+    pub fn restore_to<P: Protocol>(
         &mut self,
         disk: Arc<dyn Disk>,
         dir: &Path,
-        (founder, bootstrap): (&BootstrapMember, &Configuration),
+        (member, bootstrap): (&BootstrapMember, &Configuration),
         options: WalOptions,
     ) -> Result<(), WalError> {
-        let BootstrapMember { id, cluster_id, .. } = *founder;
+        let BootstrapMember { id, cluster_id, .. } = *member;
         let owner = Identity { cluster_id, node: id, protocol: P::NAME.to_owned() };
         let dir = DataDir::open(disk, dir, owner, options, Some(DataId::BOOTSTRAP), WallTime::default())?;
-        let (frozen, configuration) = (self.state.snapshot(), Arc::new(bootstrap.clone()));
-        let meta = Kept { epoch: P::FIRST_EPOCH, configuration, frozen: Arc::clone(&frozen) }.meta();
-        let records = P::bootstrap_records(founder, &meta);
+        let (snapshot, configuration) = (self.state.snapshot(), Arc::new(bootstrap.clone()));
+        let meta = KeptState { epoch: P::FIRST_EPOCH, configuration, snapshot: Arc::clone(&snapshot) }.meta();
+        let records = P::bootstrap_records(member, &meta);
         let mut writer = dir.open_snapshots()?.begin(meta)?;
-        for (number, piece) in (0..).zip((0..frozen.pieces()).filter_map(|number| frozen.piece(number))) {
+        for (number, piece) in (0..).zip((0..snapshot.pieces()).filter_map(|number| snapshot.piece(number))) {
             writer.put(number, &piece)?;
         }
         writer.finish()?;
@@ -214,14 +218,14 @@ impl<M: StateMachine> Backup<M> {
 }
 
 /// A backup that is being read.
-struct Input<R> {
+struct BackupReader<R> {
     file: R,
     /// Of everything read so far.
     checksum: Sha256,
     bytes: usize,
 }
 
-impl<R: Read> Input<R> {
+impl<R: Read> BackupReader<R> {
     fn take(&mut self, count: u64) -> Result<Bytes, BackupError> {
         let mut bytes = Vec::with_capacity(count.min(READ_BYTES) as usize);
         self.file.by_ref().take(count).read_to_end(&mut bytes)?;
@@ -248,7 +252,7 @@ impl<R: Read> Input<R> {
             return Err(BackupError::Damaged("it does not match its checksum".to_owned()));
         }
         let mut rest = Vec::new();
-        if self.file.take(MAX_SEAL_BYTES).read_to_end(&mut rest)? == 0 {
+        if self.file.take(MAX_ATTESTATION_BYTES).read_to_end(&mut rest)? == 0 {
             return Ok(None);
         }
         let checksum = rest.split_off(rest.len().saturating_sub(expected.len()));
@@ -280,11 +284,11 @@ mod tests {
             store.execute(&Op::Put(put)).unwrap();
         }
         let origin = BackupOrigin { cluster_id: 7, protocol: protocol.to_owned() };
-        let frozen = store.snapshot();
+        let snapshot = store.snapshot();
         let mut bytes = Vec::new();
-        write_backup(&origin, &*frozen, &mut bytes).unwrap();
+        write_backup(&origin, &*snapshot, &mut bytes).unwrap();
         assert_eq!(bytes.len() % SECTOR, 32);
-        (frozen.digest(), bytes)
+        (snapshot.digest(), bytes)
     }
 
     #[test]
@@ -293,12 +297,12 @@ mod tests {
         let mut backup = Backup::<Store>::read(&bytes[..], model).unwrap();
         assert_eq!(backup.origin, BackupOrigin { cluster_id: 7, protocol: "known".to_owned() });
         assert_eq!(backup.state.digest(), digest);
-        let founder = BootstrapMember { id: NodeId(1), cluster_id: 8, keys: Keys::default() };
+        let member = BootstrapMember { id: NodeId(1), cluster_id: 8, keys: Keys::default() };
         let owner = Identity { cluster_id: 8, node: NodeId(1), protocol: Raft::NAME.to_owned() };
         let (disk, dir, data) = (Arc::new(FaultyDisk::new()), Path::new("/node"), DataId::BOOTSTRAP);
         let bootstrap = Configuration::without_addresses([1, 2, 3].map(NodeId));
         let options = WalOptions::with_segment_bytes(64 << 10);
-        backup.found::<Raft>(disk.clone(), dir, (&founder, &bootstrap), options).unwrap();
+        backup.restore_to::<Raft>(disk.clone(), dir, (&member, &bootstrap), options).unwrap();
         let opened = DataDir::open(disk, dir, owner, options, None, WallTime::default()).unwrap();
         let meta = opened.open_snapshots().unwrap().newest().unwrap();
         assert_eq!((meta.digest, opened.data_id()), (digest, data));

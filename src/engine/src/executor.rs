@@ -14,7 +14,7 @@ use consensusctl_core::{
 
 use crate::Ticket;
 use crate::dedup::{ApplyResult, apply_slot};
-use crate::snapshot_store::{Kept, SnapshotWork};
+use crate::snapshot_store::{KeptState, SnapshotWork};
 
 /// Work for the executor, in order.
 #[derive(Debug)]
@@ -279,9 +279,9 @@ impl<M: StateMachine> Executor<M> {
 
     fn finish_checkpoint(&self, checkpoint: Checkpoint<M>, done: &mut Executed<M>) {
         let Checkpoint { mut state, epoch, configuration } = checkpoint;
-        let frozen = M::snapshot(&mut state, self.piece_bytes);
-        done.checkpointed = Some((frozen.index(), frozen.digest()));
-        done.snapshot_store.push(SnapshotWork::Keep(Kept { epoch, configuration, frozen }));
+        let snapshot = M::snapshot(&mut state, self.piece_bytes);
+        done.checkpointed = Some((snapshot.index(), snapshot.digest()));
+        done.snapshot_store.push(SnapshotWork::Keep(KeptState { epoch, configuration, snapshot }));
     }
 
     /// Invariant 4: a snapshot never takes the store back, unless the store is known to be wrong.

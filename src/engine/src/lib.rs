@@ -70,7 +70,7 @@ pub use logger::{LogWork, Logged, Logger};
 pub use recovery::{EngineConfig, OpenError, Opened, Recovery, open};
 pub use salvage::{Salvage, SalvageReport, Survivor, salvage};
 pub use sequencer::{Effects, Event, Sequencer};
-pub use snapshot_store::{Kept, SnapshotResult, SnapshotStore, SnapshotWork};
+pub use snapshot_store::{KeptState, SnapshotResult, SnapshotStore, SnapshotWork};
 
 /// Identifies a client request that is waiting for an answer at this node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

@@ -213,7 +213,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
         self.take_records(effects);
         self.take_messages(effects);
         self.take_committed(effects);
-        self.take_recalls(effects);
+        self.take_request_statuses(effects);
         self.take_reads(effects);
         self.take_snapshots(effects);
         self.take_answers(effects);
@@ -264,7 +264,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
     }
 
     /// Comes after the slots of the same output, so that the answer takes them into account.
-    fn take_recalls(&mut self, effects: &mut Effects<P, M>) {
+    fn take_request_statuses(&mut self, effects: &mut Effects<P, M>) {
         if !self.out.request_status.is_empty() {
             effects.execute.push(ExecutorWork::RequestStatus(std::mem::take(&mut self.out.request_status)));
         }

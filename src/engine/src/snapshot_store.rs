@@ -25,7 +25,7 @@ use consensusctl_wal::{SnapshotReader, SnapshotWriter, Snapshots, WalError};
 #[derive(Debug)]
 pub enum SnapshotWork {
     /// Keep this state of the replica in memory until it is released.
-    Keep(Kept),
+    Keep(KeptState),
     /// Save the kept state at this index to disk. If it is not kept, a peer's snapshot has overtaken it, and nothing is
     /// done.
     Save(Index),
@@ -42,25 +42,25 @@ pub enum SnapshotWork {
 /// A state kept in memory. It shares data with the store, so it takes up only as much memory as has been overwritten
 /// since.
 #[derive(Clone, Debug)]
-pub struct Kept {
+pub struct KeptState {
     /// The epoch of the last executed slot.
     pub epoch: Epoch,
     /// The members of the cluster as of that slot.
     pub configuration: Arc<Configuration>,
     /// The state.
-    pub frozen: Arc<dyn Snapshot>,
+    pub snapshot: Arc<dyn Snapshot>,
 }
 
-impl Kept {
+impl KeptState {
     /// Describes the state. The first call walks over the whole state to count the pieces, so it is made here and not
     /// in the executor, where it would delay writes.
     pub(crate) fn meta(&self) -> SnapshotMeta {
         SnapshotMeta {
-            index: self.frozen.index(),
+            index: self.snapshot.index(),
             epoch: self.epoch,
             configuration: Configuration::clone(&self.configuration),
-            digest: self.frozen.digest(),
-            pieces: self.frozen.pieces(),
+            digest: self.snapshot.digest(),
+            pieces: self.snapshot.pieces(),
         }
     }
 }
@@ -96,36 +96,36 @@ pub struct SnapshotStore<M: StateMachine> {
     fault_model: FaultModel,
     waiting: VecDeque<SnapshotWork>,
     /// The states in memory. The protocol limits their number.
-    kept: BTreeMap<Index, Kept>,
+    kept: BTreeMap<Index, KeptState>,
     /// The state to save after the current one. A newer one replaces it.
-    to_save: Option<Kept>,
+    to_save: Option<KeptState>,
     saving: Option<Saving>,
     /// Whether a piece was read for a peer since the last one was saved.
     has_read: bool,
     /// A state that could not be saved because the disk was full.
-    given_up: Option<Kept>,
-    receiving: Option<Receiving<M>>,
+    given_up: Option<KeptState>,
+    receiving: Option<IncomingSnapshot<M>>,
     /// The snapshot on disk that each peer is reading. It stays readable after a newer one has replaced it.
-    reading: BTreeMap<NodeId, Reading>,
+    reading: BTreeMap<NodeId, PeerReader>,
 }
 
 #[derive(Debug)]
 struct Saving {
     meta: SnapshotMeta,
-    kept: Kept,
+    kept: KeptState,
     writer: SnapshotWriter,
     next: u32,
 }
 
 #[derive(Debug)]
-struct Reading {
+struct PeerReader {
     snapshot: SnapshotReader,
     /// Whether a piece was read since the last snapshot was saved.
     recently_used: bool,
 }
 
 #[derive(Debug)]
-struct Receiving<M: StateMachine> {
+struct IncomingSnapshot<M: StateMachine> {
     meta: SnapshotMeta,
     from: NodeId,
     writer: SnapshotWriter,
@@ -196,7 +196,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         }
         match self.waiting.pop_front() {
             Some(SnapshotWork::Keep(kept)) => {
-                self.kept.insert(kept.frozen.index(), kept);
+                self.kept.insert(kept.snapshot.index(), kept);
             }
             Some(SnapshotWork::Save(index)) => {
                 self.to_save = self.kept.get(&index).cloned().or(self.to_save.take());
@@ -227,7 +227,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         }
     }
 
-    fn begin_saving(&mut self, kept: Kept) -> Result<Option<SnapshotResult<M>>, WalError> {
+    fn begin_saving(&mut self, kept: KeptState) -> Result<Option<SnapshotResult<M>>, WalError> {
         self.given_up = None;
         let meta = kept.meta();
         match self.snapshots.begin(meta.clone()) {
@@ -241,7 +241,7 @@ impl<M: StateMachine> SnapshotStore<M> {
 
     fn save_piece(&mut self, mut saving: Saving) -> Result<Option<SnapshotResult<M>>, WalError> {
         if saving.next < saving.meta.pieces {
-            let piece = saving.kept.frozen.piece(saving.next).expect("a frozen state has all its pieces");
+            let piece = saving.kept.snapshot.piece(saving.next).expect("a frozen state has all its pieces");
             if let Err(error) = saving.writer.put(saving.next, &piece) {
                 return self.give_up(saving.kept, error);
             }
@@ -261,7 +261,7 @@ impl<M: StateMachine> SnapshotStore<M> {
     }
 
     /// A full disk is not a failure: everything durable stays, and saving the snapshot is retried when there is space.
-    fn give_up(&mut self, kept: Kept, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
+    fn give_up(&mut self, kept: KeptState, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
         if matches!(error, WalError::StaleSnapshot { .. }) {
             return Ok(None); // A snapshot from a peer has overtaken it.
         }
@@ -275,7 +275,7 @@ impl<M: StateMachine> SnapshotStore<M> {
     /// Reads a piece of a kept state, or of the newest snapshot on disk if the state is not kept.
     fn read(&mut self, request: PieceRequest) -> Result<SnapshotResult<M>, WalError> {
         let (meta, data) = match self.kept.get(&request.index) {
-            Some(kept) => (kept.meta(), kept.frozen.piece(request.number)),
+            Some(kept) => (kept.meta(), kept.snapshot.piece(request.number)),
             None => match self.read_from_disk(request) {
                 // The peer will request the piece again.
                 Err(error) if error.shortage().is_some() => (missing(request.index), None),
@@ -294,7 +294,7 @@ impl<M: StateMachine> SnapshotStore<M> {
                 None => self.snapshots.reader()?.filter(of),
             };
             let Some(snapshot) = snapshot else { return Ok((missing(request.index), None)) };
-            self.reading.insert(request.to, Reading { snapshot, recently_used: true });
+            self.reading.insert(request.to, PeerReader { snapshot, recently_used: true });
         }
         let Some(reading) = self.reading.get_mut(&request.to) else {
             return Ok((missing(request.index), None));
@@ -330,7 +330,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         let writer = self.snapshots.begin(meta.clone())?;
         let empty = State::new(self.empty.clone(), &meta.configuration, self.fault_model);
         let restore = M::restore(empty, meta.index, meta.digest);
-        self.receiving = Some(Receiving { meta, from, writer, restore, repair: false, next: 0 });
+        self.receiving = Some(IncomingSnapshot { meta, from, writer, restore, repair: false, next: 0 });
         Ok(())
     }
 
@@ -355,8 +355,8 @@ impl<M: StateMachine> SnapshotStore<M> {
         Ok(Some(stored(index, next)))
     }
 
-    fn finish_receiving(receiving: Receiving<M>) -> Result<Option<SnapshotResult<M>>, WalError> {
-        let Receiving { meta, from, writer, restore, repair, .. } = receiving;
+    fn finish_receiving(receiving: IncomingSnapshot<M>) -> Result<Option<SnapshotResult<M>>, WalError> {
+        let IncomingSnapshot { meta, from, writer, restore, repair, .. } = receiving;
         let state = match restore.finish() {
             Ok(state) => state,
             Err(error) => return Ok(Some(invalid(meta.index, from, &error))),

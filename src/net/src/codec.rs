@@ -11,7 +11,7 @@ use tonic_prost::{ProstDecoder, ProstEncoder};
 const BUFFER_BYTES: usize = 512;
 
 /// How many bytes of a stream's messages that are ready are sent together.
-const GATHERED_BYTES: usize = 32 << 10;
+const COALESCED_BYTES: usize = 32 << 10;
 
 /// The library's codec for protobuf, with smaller buffers.
 #[derive(Debug)]
@@ -30,10 +30,10 @@ impl<T: Message + 'static, U: Message + Default + 'static> Codec for ProstCodec<
     type Decoder = ProstDecoder<U>;
 
     fn encoder(&mut self) -> ProstEncoder<T> {
-        ProstEncoder::new(BufferSettings::new(BUFFER_BYTES, GATHERED_BYTES))
+        ProstEncoder::new(BufferSettings::new(BUFFER_BYTES, COALESCED_BYTES))
     }
 
     fn decoder(&mut self) -> ProstDecoder<U> {
-        ProstDecoder::new(BufferSettings::new(BUFFER_BYTES, GATHERED_BYTES))
+        ProstDecoder::new(BufferSettings::new(BUFFER_BYTES, COALESCED_BYTES))
     }
 }

@@ -13,8 +13,8 @@ use consensusctl_engine::{ExecutorWork, Ticket};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::yield_now;
 
-use crate::messages::{Call, Request, ToStore};
-use crate::reply::{NodeError, NodeReply, Reply};
+use crate::messages::{Call, Request, ToApply};
+use crate::reply::{NodeError, NodeReply, Responder};
 use crate::runtime::CLIENT_THREADS;
 
 /// The largest batch. This limits how long the receiver's other work waits for it.
@@ -42,11 +42,11 @@ impl<M: StateMachine> Receiver for UnboundedSender<Request<M>> {
     }
 }
 
-impl<M: StateMachine> Receiver for mpsc::Sender<ToStore<M>> {
-    type Item = (ExecutorWork<M>, Reply<M::Reply>);
+impl<M: StateMachine> Receiver for mpsc::Sender<ToApply<M>> {
+    type Item = (ExecutorWork<M>, Responder<M::Reply>);
 
     fn take(&self, batch: Vec<Self::Item>) -> Result<(), NodeError> {
-        self.send(ToStore::Reads(batch)).map_err(|_| NodeError::Stopped)
+        self.send(ToApply::Reads(batch)).map_err(|_| NodeError::Stopped)
     }
 }
 
@@ -81,7 +81,7 @@ impl<R: Receiver> Batcher<R> {
 /// Sends answers to those of their callers that are `waiting`.
 pub(crate) fn answer_all<R: Send + 'static>(
     answers: &mut Vec<(Ticket, R)>,
-    waiting: &mut BTreeMap<Ticket, Reply<R>>,
+    waiting: &mut BTreeMap<Ticket, Responder<R>>,
     epoch: u64,
 ) {
     let with_caller = |(ticket, reply)| Some((waiting.remove(&ticket)?, NodeReply { reply, epoch }));

@@ -19,8 +19,8 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::batches::answer_all;
 use crate::failure::NodeFailure;
-use crate::messages::{Call, QuietProgress, Request, ToLog, ToSnapshotStore, ToStore};
-use crate::reply::Reply;
+use crate::messages::{Call, QuietProgress, Request, ToApply, ToLog, ToSnapshotStore};
+use crate::reply::Responder;
 use crate::runtime::clock::Clock;
 use crate::runtime::counters::Counters;
 use crate::tasks::removals::Removals;
@@ -47,7 +47,7 @@ pub(crate) struct Inputs<P: Protocol, M: StateMachine> {
 #[derive(Clone, Debug)]
 pub(crate) struct Work<M: StateMachine> {
     pub(crate) log: std::sync::mpsc::Sender<ToLog>,
-    pub(crate) store: std::sync::mpsc::Sender<ToStore<M>>,
+    pub(crate) apply: std::sync::mpsc::Sender<ToApply<M>>,
     pub(crate) snapshot_store: std::sync::mpsc::Sender<ToSnapshotStore>,
 }
 
@@ -75,7 +75,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     /// The origin of the commands that this node replies to: its id and its current incarnation.
     pub(crate) origin: (NodeId, u64),
     /// The reply channels of requests that the protocol is working on.
-    pub(crate) waiting: BTreeMap<Ticket, Reply<M::Reply>>,
+    pub(crate) waiting: BTreeMap<Ticket, Responder<M::Reply>>,
     pub(crate) effects: Effects<P, M>,
     /// The replica's current misbehaviour, if any.
     pub(crate) attack: Option<Attack>,
@@ -105,7 +105,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             take_arrived(&mut inputs, &mut batch);
             self.gate.wait_until_open().await;
             self.process(&mut batch);
-            self.follow_members();
+            self.follow_configuration();
             self.follow_removals();
             if self.dispatch_effects().is_err() {
                 return; // A thread has ended and logged why; the node is stopping.
@@ -114,7 +114,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     }
 
     /// Adjusts the links if the members have changed.
-    fn follow_members(&mut self) {
+    fn follow_configuration(&mut self) {
         let configuration = self.sequencer.protocol().configuration();
         if Arc::ptr_eq(configuration, &self.configuration) {
             return;
@@ -128,7 +128,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     /// Cuts off former members, and ends the node if it is one.
     fn follow_removals(&mut self) {
         let (decided, links) = (self.sequencer.protocol().decided_configuration(), &mut self.links);
-        let Some(removed) = self.removals.look(self.clock.now(), decided, || links.reporting_removal())
+        let Some(removed) = self.removals.poll(self.clock.now(), decided, || links.reporting_removal())
         else {
             return;
         };
@@ -197,8 +197,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 }
                 Request::LossReported => self.commits.lock().lost = None,
                 Request::TransferLeadership(to) => self.handle(Input::TransferLeadership(to)),
-                Request::Misbehave(how, reply) => {
-                    let _ = reply.send(self.set_attack(how));
+                Request::SetAttack(attack, reply) => {
+                    let _ = reply.send(self.set_attack(attack));
                 }
             }
         }
@@ -243,21 +243,21 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     }
 
     /// Changes the misbehaviour. This happens between two inputs, so the effects of earlier inputs are not changed. If
-    /// `how` is already in force, the misbehaviour does not start again.
-    fn set_attack(&mut self, how: Option<Attack>) -> Result<(), String> {
-        if how == self.attack {
+    /// `attack` is already in force, the misbehaviour does not start again.
+    fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
+        if attack == self.attack {
             return Ok(());
         }
-        self.sequencer.set_attack(how.clone())?;
-        let (kind, text) = if let Some(how) = &how {
-            tracing::warn!("starts lying to the other nodes: {how}");
-            (EventKind::Fault, format!("starts lying to the other nodes: {how}"))
+        self.sequencer.set_attack(attack.clone())?;
+        let (kind, text) = if let Some(attack) = &attack {
+            tracing::warn!("starts lying to the other nodes: {attack}");
+            (EventKind::Fault, format!("starts lying to the other nodes: {attack}"))
         } else {
             tracing::info!("stops lying to the other nodes");
             (EventKind::Heal, "stops lying to the other nodes".to_owned())
         };
         self.recorder.record(|| RawEvent::Noted(kind, text));
-        self.attack = how;
+        self.attack = attack;
         Ok(())
     }
 
@@ -287,7 +287,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             self.links.call_back(to, &message);
             self.links.send(to, message);
         }
-        self.dispatch_to_store()?;
+        self.dispatch_to_apply()?;
         for work in self.effects.snapshot_store.drain(..) {
             self.work.snapshot_store.send(ToSnapshotStore::Work(work)).map_err(|_| Disconnected)?;
         }
@@ -304,7 +304,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
 
     /// Passes work to the store thread, with the reply channels for it. Reads come last, and together: their read point
     /// decides when they are served, not their place in the queue.
-    fn dispatch_to_store(&mut self) -> Result<(), Disconnected> {
+    fn dispatch_to_apply(&mut self) -> Result<(), Disconnected> {
         let mut reads = Vec::new();
         for work in std::mem::take(&mut self.effects.execute) {
             let replies = match &work {
@@ -318,12 +318,12 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 }
                 _ => Vec::new(),
             };
-            self.work.store.send(ToStore::Work { work, replies }).map_err(|_| Disconnected)?;
+            self.work.apply.send(ToApply::Work { work, replies }).map_err(|_| Disconnected)?;
         }
         if reads.is_empty() {
             return Ok(());
         }
-        self.work.store.send(ToStore::Reads(reads)).map_err(|_| Disconnected)
+        self.work.apply.send(ToApply::Reads(reads)).map_err(|_| Disconnected)
     }
 
     /// Notes what the next run must know about these slots.
@@ -345,7 +345,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
 
     /// Takes the reply channels for these slots. Where clients count votes, the channels stay here, because the protocol
     /// decides the replies.
-    fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Reply<M::Reply>)> {
+    fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Responder<M::Reply>)> {
         if let (Some(first), Some(last)) = (slots.first(), slots.last()) {
             let (first, last) = (first.index, last.index);
             self.recorder.record(|| RawEvent::Committed { first, last });
@@ -361,7 +361,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     }
 
     /// Takes the reply channel of a command that is committed at `index`, unless clients count votes.
-    fn take_reply(&mut self, index: Index, id: RequestId) -> Option<(Ticket, Reply<M::Reply>)> {
+    fn take_reply(&mut self, index: Index, id: RequestId) -> Option<(Ticket, Responder<M::Reply>)> {
         let ticket = Ticket::Command(id);
         let reply = self.waiting.get(&ticket)?;
         reply.committed();

@@ -22,8 +22,8 @@ use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 
 use crate::batches::Batcher;
 use crate::config::{Member, NodeConfig, version};
-use crate::messages::{Call, Progress, Request, ToStore};
-use crate::reply::{Held, NodeError, NodeReply, Reply, ReplyReceiver};
+use crate::messages::{Call, Progress, Request, ToApply};
+use crate::reply::{NodeError, NodeReply, ReplyReceiver, RequestGuard, Responder};
 use crate::runtime::clock::{Clock, wall_time};
 use crate::runtime::counters::{Counters, Timings};
 
@@ -41,7 +41,7 @@ const DIGEST_TIMEOUT: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug)]
 pub struct Handle<M: StateMachine> {
     shared: Arc<Shared<M>>,
-    held: Option<Held>,
+    held: Option<RequestGuard>,
 }
 
 #[derive(Debug)]
@@ -51,7 +51,7 @@ struct Shared<M: StateMachine> {
     /// Limits the requests in progress, and thereby every queue that they pass through.
     permits: Arc<Semaphore>,
     calls: Batcher<async_mpsc::UnboundedSender<Request<M>>>,
-    local_reads: Batcher<mpsc::Sender<ToStore<M>>>,
+    local_reads: Batcher<mpsc::Sender<ToApply<M>>>,
     next_command: AtomicU64,
     next_read: AtomicU64,
 }
@@ -65,7 +65,7 @@ pub(crate) struct Parts<M: StateMachine> {
     pub(crate) incarnation: u64,
     pub(crate) clock: Clock,
     pub(crate) requests: async_mpsc::UnboundedSender<Request<M>>,
-    pub(crate) store: mpsc::Sender<ToStore<M>>,
+    pub(crate) apply: mpsc::Sender<ToApply<M>>,
     pub(crate) progress: watch::Receiver<Progress>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) recorder: Recorder,
@@ -78,7 +78,7 @@ impl<M: StateMachine> Handle<M> {
         let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
         let (next_command, next_read) = (AtomicU64::new(0), AtomicU64::new(0));
         let (calls, local_reads) =
-            (Batcher::start(parts.requests.clone()), Batcher::start(parts.store.clone()));
+            (Batcher::start(parts.requests.clone()), Batcher::start(parts.apply.clone()));
         Self {
             shared: Arc::new(Shared { config, parts, permits, calls, local_reads, next_command, next_read }),
             held: None,
@@ -217,9 +217,9 @@ impl<M: StateMachine> Handle<M> {
         F: FnOnce(&State<M>) -> T + Send + 'static,
     {
         let (reply, result) = oneshot::channel();
-        let inspect = ToStore::Inspect(Box::new(move |state| drop(reply.send(look(state)))));
+        let inspect = ToApply::Inspect(Box::new(move |state| drop(reply.send(look(state)))));
         // If the store thread has ended, `reply` is dropped.
-        let _ = self.shared.parts.store.send(inspect);
+        let _ = self.shared.parts.apply.send(inspect);
         async { result.await.map_err(|_| NodeError::Stopped) }
     }
 
@@ -235,12 +235,12 @@ impl<M: StateMachine> Handle<M> {
                 let _ = reply.send(look(state));
             }
         };
-        self.shared.parts.store.send(ToStore::Scan(Box::new(scan))).map_err(|_| NodeError::Stopped)?;
+        self.shared.parts.apply.send(ToApply::Scan(Box::new(scan))).map_err(|_| NodeError::Stopped)?;
         result.await.map_err(|_| NodeError::Stopped)
     }
 
-    fn admit(&self) -> Result<(Reply<M::Reply>, ReplyReceiver<M::Reply>), NodeError> {
-        let (mut reply, answer) = Reply::admit(&self.shared.permits, &self.shared.parts.counters)
+    fn admit(&self) -> Result<(Responder<M::Reply>, ReplyReceiver<M::Reply>), NodeError> {
+        let (mut reply, answer) = Responder::admit(&self.shared.permits, &self.shared.parts.counters)
             .ok_or_else(|| rejected(RejectReason::TooManyRequests))?;
         reply.held.clone_from(&self.held);
         Ok((reply, answer))
@@ -295,12 +295,12 @@ impl<M: StateMachine> Handle<M> {
     /// The digest of the state, and its index; `None` if a long command keeps the store thread busy.
     async fn digest(&self) -> Result<Option<(Index, Digest)>, NodeError> {
         let (reply, digest) = oneshot::channel();
-        self.shared.parts.store.send(ToStore::Digest(reply)).map_err(|_| NodeError::Stopped)?;
+        self.shared.parts.apply.send(ToApply::Digest(reply)).map_err(|_| NodeError::Stopped)?;
         tokio::time::timeout(DIGEST_TIMEOUT, digest).await.ok().transpose().map_err(|_| NodeError::Stopped)
     }
 
     /// The configuration for the node's next run: this one, with the faults that were injected into its links and disk since.
-    pub fn with_present_faults(&self, config: NodeConfig) -> NodeConfig {
+    pub fn with_current_faults(&self, config: NodeConfig) -> NodeConfig {
         let Parts { links, disk, .. } = &self.shared.parts;
         NodeConfig { blocked: links.blocked(), link_rules: links.rules(), disk_fault: disk.get(), ..config }
     }
@@ -376,8 +376,8 @@ impl<M: StateMachine> Handle<M> {
     /// Replaces the replica's misbehaviour; `None` makes it honest again. Returns once the change is in effect. If the
     /// protocol refuses it, nothing changes, and the inner error says why. The caller must check that the node runs in
     /// laboratory mode.
-    pub async fn set_attack(&self, how: Option<Attack>) -> Result<Result<(), String>, NodeError> {
-        self.ask(|reply| Request::Misbehave(how, reply)).await
+    pub async fn set_attack(&self, attack: Option<Attack>) -> Result<Result<(), String>, NodeError> {
+        self.ask(|reply| Request::SetAttack(attack, reply)).await
     }
 
     /// Cuts the node off from exactly these peers, in both directions.

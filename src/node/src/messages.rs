@@ -11,13 +11,13 @@ use consensusctl_engine::{Executor, ExecutorWork, LogWork, Query, SnapshotWork, 
 use consensusctl_wal::{Preparation, Prepared};
 use tokio::sync::oneshot;
 
-use crate::reply::Reply;
+use crate::reply::Responder;
 
 /// A request of a client that needs the protocol.
 #[derive(Debug)]
 pub(crate) enum Call<M: StateMachine> {
-    Propose(Proposal, Reply<M::Reply>),
-    Read(ReadId, M::Query, Reply<M::Reply>),
+    Propose(Proposal, Responder<M::Reply>),
+    Read(ReadId, M::Query, Responder<M::Reply>),
 }
 
 /// Requests from the handle to the core.
@@ -31,7 +31,7 @@ pub(crate) enum Request<M: StateMachine> {
     /// The alarm for lost writes is committed.
     LossReported,
     TransferLeadership(Option<NodeId>),
-    Misbehave(Option<Attack>, oneshot::Sender<Result<(), String>>),
+    SetAttack(Option<Attack>, oneshot::Sender<Result<(), String>>),
 }
 
 impl<M: StateMachine> Request<M> {
@@ -86,11 +86,11 @@ impl Progress {
 }
 
 /// Messages to the store thread.
-pub(crate) enum ToStore<M: StateMachine> {
+pub(crate) enum ToApply<M: StateMachine> {
     /// Work from the sequencer, with the reply channels for it.
-    Work { work: ExecutorWork<M>, replies: Vec<(Ticket, Reply<M::Reply>)> },
+    Work { work: ExecutorWork<M>, replies: Vec<(Ticket, Responder<M::Reply>)> },
     /// Reads that have their read point, or need none.
-    Reads(Vec<(ExecutorWork<M>, Reply<M::Reply>)>),
+    Reads(Vec<(ExecutorWork<M>, Responder<M::Reply>)>),
     /// Asks for the digest of the state, and its index.
     Digest(oneshot::Sender<(Index, Digest)>),
     /// Looks at the state.
@@ -103,7 +103,7 @@ pub(crate) enum ToStore<M: StateMachine> {
 
 /// Messages to the query thread: what to read, and where to send it. The channel closes when the store thread ends.
 pub(crate) enum ToQueries<M: StateMachine> {
-    Read(Query<M>, Reply<M::Reply>),
+    Read(Query<M>, Responder<M::Reply>),
     Scan(Inspection<M>, State<M>),
 }
 

@@ -1,4 +1,4 @@
-//! [`Reply`]: the channel on which the answer to a request returns to its caller, with the request's permit.
+//! [`Responder`]: the channel on which the answer to a request returns to its caller, with the request's permit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -35,7 +35,7 @@ pub enum NodeError {
 /// Carries the answer to a caller. It travels with the request and holds the request's permit, so a caller that gives
 /// up makes no room for another request while its own is still in progress.
 #[derive(Debug)]
-pub(crate) struct Reply<R> {
+pub(crate) struct Responder<R> {
     channel: oneshot::Sender<Result<NodeReply<R>, NodeError>>,
     /// Records the answer, if the request is among those that are recorded.
     record: Option<(Recorder, Ticket)>,
@@ -45,16 +45,16 @@ pub(crate) struct Reply<R> {
     /// Set if the request has a span.
     phases: Option<Phases>,
     _permit: OwnedSemaphorePermit,
-    pub(crate) held: Option<Held>,
+    pub(crate) held: Option<RequestGuard>,
 }
 
 /// Something of the caller's that is kept for as long as its request is in progress.
-pub(crate) type Held = Arc<dyn std::fmt::Debug + Send + Sync>;
+pub(crate) type RequestGuard = Arc<dyn std::fmt::Debug + Send + Sync>;
 
 /// The receiving end for the answer.
 pub(crate) type ReplyReceiver<R> = oneshot::Receiver<Result<NodeReply<R>, NodeError>>;
 
-impl<R> Reply<R> {
+impl<R> Responder<R> {
     /// Takes a permit for a new request. Returns `None` if the limit of requests in progress is reached.
     pub(crate) fn admit(
         permits: &Arc<Semaphore>,
@@ -124,21 +124,21 @@ mod tests {
     #[test]
     fn a_caller_that_gives_up_makes_no_room_until_its_work_is_done() {
         let permits = Arc::new(Semaphore::new(1));
-        let (reply, caller) = Reply::<()>::admit(&permits, &Arc::default()).unwrap();
+        let (reply, caller) = Responder::<()>::admit(&permits, &Arc::default()).unwrap();
         drop(caller);
         assert!(reply.is_abandoned());
-        assert!(Reply::<()>::admit(&permits, &Arc::default()).is_none(), "its work is still in progress");
+        assert!(Responder::<()>::admit(&permits, &Arc::default()).is_none(), "its work is still in progress");
         reply.send(Ok(answer()));
-        assert!(Reply::<()>::admit(&permits, &Arc::default()).is_some());
+        assert!(Responder::<()>::admit(&permits, &Arc::default()).is_some());
     }
 
     #[test]
     fn work_is_not_started_for_a_caller_that_gave_up() {
         let permits = Arc::new(Semaphore::new(2));
-        let (abandoned, caller) = Reply::<()>::admit(&permits, &Arc::default()).unwrap();
+        let (abandoned, caller) = Responder::<()>::admit(&permits, &Arc::default()).unwrap();
         drop(caller);
         abandoned.send_with(|| panic!("the work was started"));
-        let (awaited, mut caller) = Reply::<()>::admit(&permits, &Arc::default()).unwrap();
+        let (awaited, mut caller) = Responder::<()>::admit(&permits, &Arc::default()).unwrap();
         awaited.send_with(answer);
         assert_eq!(caller.try_recv().unwrap(), Ok(answer()));
         assert_eq!(permits.available_permits(), 2);

@@ -23,13 +23,13 @@ use crate::config::{NodeConfig, new_data_id};
 use crate::core::{Core, Inputs, Work, follow};
 use crate::failure::NodeFailure;
 use crate::handle::{Handle, Parts};
-use crate::messages::{Progress, QuietProgress, ToLog, ToSnapshotStore, ToStore};
+use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToSnapshotStore};
 use crate::runtime::clock::{Clock, unix_micros, wall_time};
 use crate::runtime::counters::Counters;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
 use crate::runtime::threads::ThreadContext;
 use crate::tasks::removals::Removals;
-use crate::tasks::rollback_markers::{Anchors, ToAnchors, watch_incarnation};
+use crate::tasks::rollback_markers::{MarkerFiles, ToMarkers, watch_incarnation};
 
 /// How many messages of each peer and client may wait for the core. At this limit, its links are not read.
 const INBOX: usize = 1024;
@@ -73,7 +73,7 @@ pub struct Node<M: StateMachine> {
     core: AbortHandle,
     work: Work<M>,
     threads: Vec<JoinHandle<()>>,
-    markers: mpsc::Sender<ToAnchors>,
+    markers: mpsc::Sender<ToMarkers>,
     failure: watch::Receiver<Option<NodeFailure>>,
 }
 
@@ -97,7 +97,7 @@ impl<M: StateMachine> Node<M> {
         let disk = DiskFaults::new();
         disk.set(config.disk_fault);
         let (options, mut markers) =
-            (options::<P>(&config)?, Anchors::read(&config).map_err(OpenError::from)?);
+            (options::<P>(&config)?, MarkerFiles::read(&config).map_err(OpenError::from)?);
         let opened = open::<P, M>(&config, options, &markers, &disk, &clock)?;
         let gate = Gate::new();
         let killed = Arc::new(AtomicBool::new(false));
@@ -122,14 +122,14 @@ impl<M: StateMachine> Node<M> {
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX);
         let run = Run::new(&data_dir, recovery.last_lsn);
         let survives_old_copy = sequencer.protocol().survives_old_copy();
-        let (to_anchors, for_anchors) = mpsc::channel();
+        let (to_markers, for_markers) = mpsc::channel();
         let handshake = markers
             .begin(
                 &config,
                 (run, recovery.key_is_spent),
                 counters.clone(),
                 survives_old_copy,
-                to_anchors.clone(),
+                to_markers.clone(),
             )
             .map_err(OpenError::from)?;
         let mut links =
@@ -150,8 +150,8 @@ impl<M: StateMachine> Node<M> {
         let commits = markers.commits(sequencer.protocol().commit_point());
         let lost = commits.lock().lost;
         let shared = commits.clone();
-        let write_anchors = move || markers.run(&handshake, run.incarnation, &shared, &for_anchors);
-        threads.push(spawn(format!("anchors-{}", config.id), failed.clone(), write_anchors)?);
+        let write_markers = move || markers.run(&handshake, run.incarnation, &shared, &for_markers);
+        threads.push(spawn(format!("anchors-{}", config.id), failed.clone(), write_markers)?);
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
         let core = Core {
@@ -186,7 +186,7 @@ impl<M: StateMachine> Node<M> {
             incarnation: recovery.incarnation,
             clock,
             requests,
-            store: work.store.clone(),
+            apply: work.apply.clone(),
             progress,
             counters,
             recorder,
@@ -194,7 +194,7 @@ impl<M: StateMachine> Node<M> {
             disk: disk.clone(),
         };
         let handle = Handle::new(config, parts);
-        tokio::spawn(watch_incarnation(handle.clone(), to_anchors.clone()));
+        tokio::spawn(watch_incarnation(handle.clone(), to_markers.clone()));
         if let Some(address) = address.filter(|_| handle.reconfigurable()) {
             tokio::spawn(handle.clone().publish_address(address));
         }
@@ -209,7 +209,7 @@ impl<M: StateMachine> Node<M> {
             core,
             work,
             threads,
-            markers: to_anchors,
+            markers: to_markers,
             failure,
         })
     }
@@ -294,9 +294,9 @@ impl<M: StateMachine> Node<M> {
 
     /// Each thread stops when it has finished the work queued so far. A thread that has already ended needs no message.
     fn stop_threads(&self) {
-        let _ = self.markers.send(ToAnchors::Stop);
+        let _ = self.markers.send(ToMarkers::Stop);
         let _ = self.work.log.send(ToLog::Stop);
-        let _ = self.work.store.send(ToStore::Stop);
+        let _ = self.work.apply.send(ToApply::Stop);
         let _ = self.work.snapshot_store.send(ToSnapshotStore::Stop);
     }
 }
@@ -317,7 +317,7 @@ fn options<P: Wire>(config: &NodeConfig) -> Result<P::Options, StartError> {
 fn open<P: Wire, M: StateMachine>(
     config: &NodeConfig,
     options: P::Options,
-    markers: &Anchors,
+    markers: &MarkerFiles,
     disk: &DiskFaults,
     clock: &Clock,
 ) -> Result<Opened<P, M>, StartError> {

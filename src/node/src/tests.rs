@@ -34,7 +34,7 @@ fn get() -> Read {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_clients_count_votes_the_protocol_answers_and_reads_are_ordered() {
+async fn under_bft_the_protocol_answers_and_reads_are_ordered() {
     let data = tempfile::tempdir().unwrap();
     let node = Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, None)).unwrap();
     let handle = node.handle();
@@ -50,7 +50,7 @@ async fn where_clients_count_votes_the_protocol_answers_and_reads_are_ordered() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_can_start_with_a_misbehaviour_and_an_unknown_one_is_refused() {
+async fn a_node_can_start_with_an_attack_and_an_unknown_one_is_refused() {
     let data = tempfile::tempdir().unwrap();
     let refused =
         Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, Some("moonwalk"))).unwrap_err();
@@ -65,7 +65,7 @@ async fn a_node_can_start_with_a_misbehaviour_and_an_unknown_one_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_misbehaviour_of_a_running_node_can_be_changed() {
+async fn the_attack_of_a_running_node_can_be_changed() {
     let data = tempfile::tempdir().unwrap();
     let node = Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, None)).unwrap();
     let handle = node.handle();
@@ -110,7 +110,7 @@ async fn requests_that_were_given_up_count_until_the_node_is_done_with_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_way_of_a_command_is_recorded() {
+async fn the_path_of_a_command_is_recorded() {
     let data = tempfile::tempdir().unwrap();
     let node = Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, None)).unwrap();
     let handle = node.handle();

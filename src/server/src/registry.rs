@@ -119,7 +119,7 @@ impl Entry {
             connect_equivocating: None,
             salvage: |nodes, trusted, report| engine::salvage::<P, Store>(&RealDisk, nodes, trusted, report),
             found: |backup, dir, founder, options| {
-                backup.found::<P>(Arc::new(RealDisk), dir, founder, options)
+                backup.restore_to::<P>(Arc::new(RealDisk), dir, founder, options)
             },
             start: Node::start::<P>,
             check_options: check_options::<P>,

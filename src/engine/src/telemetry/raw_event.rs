@@ -109,7 +109,7 @@ pub struct Terms {
 
 impl Terms {
     /// Describes what happened at `node`. The time is in microseconds since the Unix epoch.
-    pub(super) fn event(&self, node: NodeId, at_us: u64, happening: RawEvent) -> Event {
+    pub(super) fn event(&self, node: NodeId, at_us: u64, raw: RawEvent) -> Event {
         let event = |kind, text: String| Event {
             node: Some(node.0),
             ..Event::new(at_us, Event::place_of(node), kind, text)
@@ -122,14 +122,14 @@ impl Terms {
                 id: Some(id),
                 slots: outline.slots(),
                 peer: Some(peer.clone()),
-                ..event(kind, format!("{arrow} {peer} {name}{}", self.words(&outline)))
+                ..event(kind, format!("{arrow} {peer} {name}{}", self.details(&outline)))
             }
         };
         let index = |first: Index, last: Index| {
             let word = self.index;
             if first == last { format!("{word} {first}") } else { format!("{word} {first}–{last}") }
         };
-        match happening {
+        match raw {
             RawEvent::Sent(record) => message(EventKind::Send, "→", record),
             RawEvent::Received(record) => message(EventKind::Receive, "←", record),
             RawEvent::Lost { message: record, arrived } => {
@@ -194,7 +194,7 @@ impl Terms {
     }
 
     /// What a message says, after its name.
-    fn words(&self, outline: &Outline) -> String {
+    fn details(&self, outline: &Outline) -> String {
         let Terms { epoch, index, show_epoch, .. } = *self;
         let mut text =
             outline.epoch.map_or_else(String::new, |value| format!(" of {epoch} {}", show_epoch(value)));

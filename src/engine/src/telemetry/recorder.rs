@@ -29,20 +29,20 @@ struct Ring {
     /// When the recorder was created, by the monotonic clock and in microseconds since the Unix epoch.
     started: (Instant, u64),
     /// What was recorded since the last read. If it is full, the newest event replaces the oldest.
-    new: ArrayQueue<Entry>,
+    new: ArrayQueue<TimedEvent>,
     /// How many events were replaced before anyone read them, since the last read.
     replaced: AtomicU64,
-    read: Mutex<Read>,
+    read: Mutex<Drained>,
 }
 
 /// An event and when it happened, in microseconds since the Unix epoch.
-type Entry = (u64, RawEvent);
+type TimedEvent = (u64, RawEvent);
 
 /// The events that were taken out of the ring, for further readers.
 #[derive(Default)]
-struct Read {
+struct Drained {
     /// With their numbers. Replaced events leave a gap.
-    events: VecDeque<(u64, Entry)>,
+    events: VecDeque<(u64, TimedEvent)>,
     /// The number of the next event.
     next: u64,
 }
@@ -87,10 +87,10 @@ impl Recorder {
     }
 
     /// Records what happens now. Never waits.
-    pub fn record(&self, happening: impl FnOnce() -> RawEvent) {
+    pub fn record(&self, raw: impl FnOnce() -> RawEvent) {
         if let Some(ring) = &self.0 {
             let at = ring.started.1 + ring.started.0.elapsed().as_micros() as u64;
-            if ring.new.force_push((at, happening())).is_some() {
+            if ring.new.force_push((at, raw())).is_some() {
                 ring.replaced.fetch_add(1, Ordering::Relaxed);
             }
         }
@@ -113,21 +113,20 @@ impl Recorder {
         read.take(ring);
         let known = read.events.partition_point(|(number, _)| *number < first);
         let begin = known.max(read.events.len().saturating_sub(limit));
-        let new: Vec<Entry> = read.events.range(begin..).map(|(_, entry)| entry.clone()).collect();
+        let new: Vec<TimedEvent> = read.events.range(begin..).map(|(_, entry)| entry.clone()).collect();
         let next = read.next;
         drop(read);
         let skipped = next.saturating_sub(first).saturating_sub(new.len() as u64);
-        let events =
-            new.into_iter().map(|(at, happening)| ring.terms.event(ring.node, at, happening)).collect();
+        let events = new.into_iter().map(|(at, raw)| ring.terms.event(ring.node, at, raw)).collect();
         Recorded { events, next: Position { run, next }, skipped }
     }
 }
 
-impl Read {
+impl Drained {
     /// Takes everything new out of the ring. Events from several threads may be slightly out of order.
     fn take(&mut self, ring: &Ring) {
         // Not more than are there now, or this might never end.
-        let mut new: Vec<Entry> = (0..ring.new.len()).filter_map(|_| ring.new.pop()).collect();
+        let mut new: Vec<TimedEvent> = (0..ring.new.len()).filter_map(|_| ring.new.pop()).collect();
         new.sort_by_key(|(at, _)| *at);
         self.next += ring.replaced.swap(0, Ordering::Relaxed);
         let numbered = (self.next..).zip(new);

@@ -81,11 +81,11 @@ impl Replica {
     }
 
     fn settle(&mut self) -> Vec<SnapshotResult<Store>> {
-        let mut archived = Vec::new();
+        let mut results = Vec::new();
         while !self.stages.snapshot_store.is_idle() {
-            archived.extend(self.stages.snapshot_store.step().unwrap());
+            results.extend(self.stages.snapshot_store.step().unwrap());
         }
-        archived
+        results
     }
 
     fn read(&mut self, index: u64, number: u32) -> SnapshotPiece {
@@ -133,12 +133,12 @@ fn slot(index: u64, value: &str) -> Committed {
     Committed::new(Index(index), Epoch(1), vec![proposal(index, value)])
 }
 
-fn saved(archived: &[SnapshotResult<Store>]) -> Vec<u64> {
-    let index = |archived: &SnapshotResult<Store>| match archived {
+fn saved(results: &[SnapshotResult<Store>]) -> Vec<u64> {
+    let index = |results: &SnapshotResult<Store>| match results {
         SnapshotResult::Saved(meta) => Some(meta.index.0),
         _ => None,
     };
-    archived.iter().filter_map(index).collect()
+    results.iter().filter_map(index).collect()
 }
 
 #[test]
@@ -197,8 +197,8 @@ fn a_snapshot_that_failed_on_a_full_disk_is_retried_even_after_its_state_was_rel
     replica.commit(1..=3, "a");
     replica.keep(3);
     disk.set_capacity(Some(disk.used()));
-    let archived = replica.snapshot_store(SnapshotWork::Save(Index(3)));
-    assert!(matches!(archived[..], [SnapshotResult::Full]), "{archived:?}");
+    let results = replica.snapshot_store(SnapshotWork::Save(Index(3)));
+    assert!(matches!(results[..], [SnapshotResult::Full]), "{results:?}");
     replica.snapshot_store(SnapshotWork::Release(Release::below(Index(4))));
     disk.set_capacity(None);
     assert!(replica.stages.snapshot_store.wants_retry());

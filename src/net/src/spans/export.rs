@@ -24,7 +24,7 @@ const LAST_EXPORT: Duration = Duration::from_millis(500);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where systems keep the authorities that they trust: Debian, Fedora, and macOS, each with its relatives.
-const SYSTEM_AUTHORITIES: [&str; 3] =
+const SYSTEM_CA_FILES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
 /// Set if spans are exported.
@@ -86,13 +86,12 @@ fn setting(variable: impl Fn(&str) -> Option<String>, name: &str) -> Option<Stri
 fn tls_channel(endpoint: String) -> Result<Channel, Box<dyn Error>> {
     let otlp = |name| setting(environment, name);
     let read = |file: String| std::fs::read(&file).map_err(|error| format!("cannot read {file}: {error}"));
-    let authorities = otlp("CERTIFICATE")
-        .or_else(|| SYSTEM_AUTHORITIES.into_iter().find(|file| Path::new(file).exists()).map(str::to_owned))
+    let cas = otlp("CERTIFICATE")
+        .or_else(|| SYSTEM_CA_FILES.into_iter().find(|file| Path::new(file).exists()).map(str::to_owned))
         .ok_or("found no trusted authorities: set OTEL_EXPORTER_OTLP_CERTIFICATE")?;
     let timeout =
         otlp("TIMEOUT").and_then(|ms| ms.parse().ok()).map_or(EXPORT_TIMEOUT, Duration::from_millis);
-    let tls =
-        ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(authorities)?)).timeout(timeout);
+    let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(cas)?)).timeout(timeout);
     let tls = match (otlp("CLIENT_CERTIFICATE"), otlp("CLIENT_KEY")) {
         (Some(certificate), Some(key)) => tls.identity(Identity::from_pem(read(certificate)?, read(key)?)),
         (None, None) => tls,

@@ -18,7 +18,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::ServerTls;
-use super::credentials::{Distrust, certifies};
+use super::credentials::{TrustMonitor, certifies};
 
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, 5.1). No HTTP connection begins with it.
 const HANDSHAKE: u8 = 22;
@@ -29,7 +29,7 @@ pub struct ServerStream {
     stream: Either<TcpStream, Box<tokio_rustls::server::TlsStream<TcpStream>>>,
     caller: PeerIdentity,
     /// The caller's certificate, if it has one.
-    trusted: Option<(CertificateDer<'static>, Distrust)>,
+    trusted: Option<(CertificateDer<'static>, TrustMonitor)>,
 }
 
 /// Who opened a connection: an extension of each request on it.
@@ -92,11 +92,11 @@ pub async fn accept(stream: TcpStream, tls: &ServerTls) -> io::Result<ServerStre
     if stream.peek(&mut first).await? == 0 || first != [HANDSHAKE] {
         return Ok(stream.into());
     }
-    let (addresses, distrust) = (stream.connect_info(), tls.distrust());
+    let (addresses, trust_monitor) = (stream.connect_info(), tls.trust_monitor());
     let stream = TlsAcceptor::from(tls.config()).accept(stream).await?;
     let (_, connection) = stream.get_ref();
     let certificate = connection.peer_certificates().and_then(<[_]>::first);
-    let trusted = certificate.map(|certificate| (certificate.clone(), distrust));
+    let trusted = certificate.map(|certificate| (certificate.clone(), trust_monitor));
     let certificate = certificate.map(|certificate| Arc::new(Certified::new(certificate)));
     let caller = PeerIdentity { addresses, is_encrypted: true, certificate };
     Ok(ServerStream { stream: Either::Right(Box::new(stream)), caller, trusted })
@@ -114,7 +114,7 @@ impl ServerStream {
         let trusted = self.trusted.clone();
         async move {
             match trusted {
-                Some((certificate, distrust)) => distrust.of(certificate).await,
+                Some((certificate, trust_monitor)) => trust_monitor.of(certificate).await,
                 None => std::future::pending().await,
             }
         }

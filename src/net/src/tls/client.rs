@@ -23,17 +23,16 @@ impl fmt::Debug for ClientTls {
 
 impl ClientTls {
     /// Reads PEM files: the certificate of an authority, and a private key with its certificate.
-    pub fn new(authority: &str, own: Option<&str>) -> Result<Self, InvalidCredentials> {
+    pub fn new(ca: &str, own: Option<&str>) -> Result<Self, InvalidCredentials> {
         let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(authority.as_bytes()) {
+        for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
             roots.add(certificate?)?;
         }
         if roots.is_empty() {
             return Err(InvalidCredentials::NoCertificate);
         }
-        let config = ClientTlsConfig::new()
-            .ca_certificate(Certificate::from_pem(authority))
-            .timeout(HANDSHAKE_TIMEOUT);
+        let config =
+            ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)).timeout(HANDSHAKE_TIMEOUT);
         let Some(own) = own else { return Ok(Self(config)) };
         PrivateKeyDer::from_pem_slice(own.as_bytes())?;
         CertificateDer::from_pem_slice(own.as_bytes())?;
@@ -42,8 +41,8 @@ impl ClientTls {
 
     /// Reads a file that an [`CertificateAuthority`](super::CertificateAuthority) has issued. It also contains the authority's certificate.
     pub fn issued(text: &str) -> Result<Self, InvalidCredentials> {
-        let (own, authority) = split(text)?;
-        Self::new(authority, Some(own))
+        let (own, ca) = split(text)?;
+        Self::new(ca, Some(own))
     }
 
     /// The settings for connecting to a host. Its certificate must name the host, which can be an address.

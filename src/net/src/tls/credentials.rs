@@ -35,22 +35,22 @@ const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 pub struct Credentials {
     subject: Subject,
     server: ServerTls,
-    client: watch::Sender<Calling>,
+    client: watch::Sender<ClientSettings>,
     file: Option<PathBuf>,
 }
 
-struct Calling {
+struct ClientSettings {
     config: ClientTlsConfig,
-    authorities: Vec<TrustAnchor<'static>>,
+    cas: Vec<TrustAnchor<'static>>,
     certificate: Issued,
 }
 
 /// What a port uses for TLS.
 #[derive(Clone)]
-pub struct ServerTls(watch::Sender<Accepting>);
+pub struct ServerTls(watch::Sender<ServerSettings>);
 
 #[derive(Debug)]
-struct Accepting {
+struct ServerSettings {
     config: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
 }
@@ -100,16 +100,16 @@ impl ServerTls {
         Arc::clone(&self.0.borrow().config)
     }
 
-    pub(super) fn distrust(&self) -> Distrust {
-        Distrust(self.0.subscribe())
+    pub(super) fn trust_monitor(&self) -> TrustMonitor {
+        TrustMonitor(self.0.subscribe())
     }
 }
 
 /// Notices when a port no longer accepts a certificate that it once did.
 #[derive(Clone, Debug)]
-pub(super) struct Distrust(watch::Receiver<Accepting>);
+pub(super) struct TrustMonitor(watch::Receiver<ServerSettings>);
 
-impl Distrust {
+impl TrustMonitor {
     /// Completes when the credentials have been replaced by ones that do not accept this certificate.
     pub(super) async fn of(mut self, certificate: CertificateDer<'static>) {
         while self.0.changed().await.is_ok() {
@@ -165,33 +165,30 @@ impl Credentials {
     }
 
     /// Completes when one of the authorities that are trusted now no longer is.
-    pub(crate) fn authority_dropped(&self) -> impl Future<Output = ()> + use<> {
-        let (client, before) = (self.client.clone(), self.client.borrow().authorities.clone());
+    pub(crate) fn ca_dropped(&self) -> impl Future<Output = ()> + use<> {
+        let (client, before) = (self.client.clone(), self.client.borrow().cas.clone());
         async move {
             // The sender is still there, so this cannot fail.
-            let _ = client
-                .subscribe()
-                .wait_for(|now| before.iter().any(|one| !now.authorities.contains(one)))
-                .await;
+            let _ = client.subscribe().wait_for(|now| before.iter().any(|one| !now.cas.contains(one))).await;
         }
     }
 
-    fn parse(subject: Subject, text: &str) -> Result<(Accepting, Calling), InvalidCredentials> {
+    fn parse(subject: Subject, text: &str) -> Result<(ServerSettings, ClientSettings), InvalidCredentials> {
         let key = PrivateKeyDer::from_pem_slice(text.as_bytes())?;
-        let (own, authority) = split(text)?;
+        let (own, ca) = split(text)?;
         let (chain, mut roots) = (certificates(own)?, RootCertStore::empty());
         if !chain.first().is_some_and(|certificate| certifies(certificate, subject)) {
             return Err(InvalidCredentials::OtherSubject(subject));
         }
-        for certificate in certificates(authority)? {
+        for certificate in certificates(ca)? {
             roots.add(certificate)?;
         }
         let config = ClientTlsConfig::new()
-            .ca_certificate(Certificate::from_pem(authority))
+            .ca_certificate(Certificate::from_pem(ca))
             .identity(Identity::from_pem(own, own))
             .timeout(HANDSHAKE_TIMEOUT);
         let certificate = Issued::read(own).ok_or(InvalidCredentials::NoCertificate)?;
-        let client = Calling { config, authorities: roots.roots.clone(), certificate };
+        let client = ClientSettings { config, cas: roots.roots.clone(), certificate };
         Ok((server(Some(roots), chain, key)?, client))
     }
 
@@ -208,8 +205,8 @@ impl Credentials {
 
 /// Splits a file that an authority has issued: into the private key with its certificate, and the authority's certificate.
 pub(super) fn split(text: &str) -> Result<(&str, &str), InvalidCredentials> {
-    let (authority, _) = text.match_indices(CERTIFICATE).nth(1).ok_or(InvalidCredentials::Incomplete)?;
-    Ok(text.split_at(authority))
+    let (ca, _) = text.match_indices(CERTIFICATE).nth(1).ok_or(InvalidCredentials::Incomplete)?;
+    Ok(text.split_at(ca))
 }
 
 fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
@@ -222,7 +219,7 @@ fn server(
     roots: Option<RootCertStore>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-) -> Result<Accepting, rustls::Error> {
+) -> Result<ServerSettings, rustls::Error> {
     let provider: Arc<CryptoProvider> = Arc::new(aws_lc_rs::default_provider());
     let verifier = match roots {
         None => WebPkiClientVerifier::no_client_auth(),
@@ -234,7 +231,7 @@ fn server(
     let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?;
     let mut config = builder.with_client_cert_verifier(Arc::clone(&verifier)).with_single_cert(chain, key)?;
     config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-    Ok(Accepting { config: Arc::new(config), verifier })
+    Ok(ServerSettings { config: Arc::new(config), verifier })
 }
 
 /// Whether a certificate names this subject. It does not check who has issued the certificate.

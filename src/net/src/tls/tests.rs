@@ -7,9 +7,8 @@ use tonic::transport::{ClientTlsConfig, Endpoint};
 
 use super::*;
 
-fn credentials(authority: &CertificateAuthority, id: u64) -> Credentials {
-    Credentials::of(Subject::Node(NodeId(id)), &authority.issue_to_node(NodeId(id), ["127.0.0.1"]).unwrap())
-        .unwrap()
+fn credentials(ca: &CertificateAuthority, id: u64) -> Credentials {
+    Credentials::of(Subject::Node(NodeId(id)), &ca.issue_to_node(NodeId(id), ["127.0.0.1"]).unwrap()).unwrap()
 }
 
 /// Connects to a port that uses `server`. Returns what each end finds out.
@@ -32,11 +31,11 @@ async fn connect(
 }
 
 #[tokio::test]
-async fn nodes_of_one_authority_recognize_each_other() {
-    let authority = CertificateAuthority::generate().unwrap();
+async fn nodes_of_one_ca_recognize_each_other() {
+    let ca = CertificateAuthority::generate().unwrap();
     // As after a restart.
-    let authority = CertificateAuthority::from_pem(&authority.to_pem()).unwrap();
-    let (one, two) = (credentials(&authority, 1), credentials(&authority, 12));
+    let ca = CertificateAuthority::from_pem(&ca.to_pem()).unwrap();
+    let (one, two) = (credentials(&ca, 1), credentials(&ca, 12));
     let (caller, connected) = connect(&one, two.to_node(NodeId(1))).await;
     assert_eq!(connected, Ok(()));
     let caller = caller.unwrap();
@@ -51,8 +50,8 @@ async fn nodes_of_one_authority_recognize_each_other() {
 /// A host can have any name, even that of another node or of the operator.
 #[tokio::test]
 async fn the_name_of_a_host_gives_its_node_no_rights() {
-    let authority = CertificateAuthority::generate().unwrap();
-    let one = credentials(&authority, 1);
+    let ca = CertificateAuthority::generate().unwrap();
+    let one = credentials(&ca, 1);
     for host in [
         "node-3",
         "operator",
@@ -60,7 +59,7 @@ async fn the_name_of_a_host_gives_its_node_no_rights() {
         "Node-3.ConsensusCtl.internal.",
         "*.consensusctl.internal",
     ] {
-        let issued = authority.issue_to_node(NodeId(2), [host]).unwrap();
+        let issued = ca.issue_to_node(NodeId(2), [host]).unwrap();
         let two = Credentials::of(Subject::Node(NodeId(2)), &issued).unwrap();
         let caller = connect(&one, two.to_node(NodeId(1))).await.0.unwrap();
         assert!(caller.is(Subject::Node(NodeId(2))));
@@ -69,7 +68,7 @@ async fn the_name_of_a_host_gives_its_node_no_rights() {
 }
 
 #[tokio::test]
-async fn another_authority_is_refused_by_both_ends() {
+async fn another_ca_is_refused_by_both_ends() {
     let [ours, theirs] = [(); 2].map(|()| CertificateAuthority::generate().unwrap());
     let (one, two) = (credentials(&ours, 1), credentials(&theirs, 2));
     let (caller, connected) = connect(&one, two.to_node(NodeId(1))).await;
@@ -107,13 +106,11 @@ async fn a_connection_without_tls_is_accepted_unchanged() {
 
 #[test]
 fn incomplete_credentials_are_refused() {
-    let authority = CertificateAuthority::generate().unwrap();
-    let (one, two) = (
-        authority.issue_to_node(NodeId(1), ["host-1"]).unwrap(),
-        authority.issue_to_node(NodeId(2), ["[::1]"]).unwrap(),
-    );
+    let ca = CertificateAuthority::generate().unwrap();
+    let (one, two) =
+        (ca.issue_to_node(NodeId(1), ["host-1"]).unwrap(), ca.issue_to_node(NodeId(2), ["[::1]"]).unwrap());
     let key = |text: &str| text.split_at(text.find("-----BEGIN CERT").unwrap()).0.to_owned();
-    for text in ["", "-----BEGIN", &authority.to_pem(), authority.certificate(), &key(&one)] {
+    for text in ["", "-----BEGIN", &ca.to_pem(), ca.certificate(), &key(&one)] {
         assert!(
             matches!(Credentials::of(Subject::Node(NodeId(1)), text), Err(InvalidCredentials::Incomplete)),
             "{text}"

@@ -39,7 +39,7 @@ pub struct ClientLinkSetup<P: Wire> {
 ///
 /// Messages may be lost when a connection is. The protocol's client resends requests that got no reply.
 pub struct ClientLinks<P: Wire> {
-    replicas: BTreeMap<NodeId, Replica<P>>,
+    replicas: BTreeMap<NodeId, ReplicaLink<P>>,
     identity: Identity,
     /// What the links share.
     context: LinkContext,
@@ -50,7 +50,7 @@ pub struct ClientLinks<P: Wire> {
 }
 
 /// A replica, its address, and the task that connects to it.
-struct Replica<P: Wire> {
+struct ReplicaLink<P: Wire> {
     peer: Arc<Peer<P>>,
     address: String,
     _dialing: Dialing,
@@ -86,7 +86,7 @@ impl<P: Wire> ClientLinks<P> {
         let host = address.rsplit_once(':').map_or("", |(host, _)| host);
         let tls = self.tls.as_ref().map(|tls| tls.to_host(host));
         let dialer = Dialer::new(&peer, self.identity.clone(), &[address], tls.as_ref())?;
-        self.replicas.insert(id, Replica { peer, address: address.to_owned(), _dialing: dialer.start() });
+        self.replicas.insert(id, ReplicaLink { peer, address: address.to_owned(), _dialing: dialer.start() });
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use super::counters::Counters;
 
 /// tonic collects messages that are ready, up to this many bytes, before it passes them to HTTP/2. This makes for few
 /// large writes under load, and no waiting otherwise.
-const GATHERED_BYTES: usize = 64 * 1024;
+const COALESCED_BYTES: usize = 64 * 1024;
 
 /// The steps in which a buffer grows.
 const BUFFER_BYTES: usize = 16 * 1024;
@@ -55,7 +55,7 @@ impl<P: Wire> Encoder for LaneCodec<P> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, GATHERED_BYTES)
+        BufferSettings::new(BUFFER_BYTES, COALESCED_BYTES)
     }
 }
 
@@ -71,6 +71,6 @@ impl<P: Wire> Decoder for LaneCodec<P> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, GATHERED_BYTES)
+        BufferSettings::new(BUFFER_BYTES, COALESCED_BYTES)
     }
 }

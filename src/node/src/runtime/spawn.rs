@@ -10,7 +10,7 @@ use consensusctl_wal::DataDir;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use super::threads::{self, StoreOutputs, ThreadContext};
+use super::threads::{self, ApplyOutputs, ThreadContext};
 use crate::core::Work;
 use crate::failure::NodeFailure;
 use crate::messages::Progress;
@@ -34,10 +34,10 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
 ) -> std::io::Result<(Vec<JoinHandle<()>>, Work<M>)> {
     let Stages { logger, executor, mut observer, snapshot_store, data_dir } = stages;
     let (to_log, for_log) = mpsc::channel();
-    let (to_store, for_store) = mpsc::channel();
+    let (to_apply, for_apply) = mpsc::channel();
     let (to_queries, for_queries) = mpsc::channel();
-    let (to_archive, for_archive) = mpsc::channel();
-    let work = Work { log: to_log, store: to_store, snapshot_store: to_archive };
+    let (to_snapshots, for_snapshots) = mpsc::channel();
+    let work = Work { log: to_log, apply: to_apply, snapshot_store: to_snapshots };
     let log_thread = spawn(format!("log-{id}"), failed.clone(), {
         let (context, work) = (context.clone(), work.clone());
         move || {
@@ -46,16 +46,16 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
             threads::run_log(&context, logger, &for_log, &work.snapshot_store).map_err(NodeFailure::Broken)
         }
     })?;
-    let store_thread = spawn(format!("store-{id}"), failed.clone(), {
+    let apply_thread = spawn(format!("store-{id}"), failed.clone(), {
         let context = context.clone();
-        let outputs = StoreOutputs {
-            store: work.store.clone(),
+        let outputs = ApplyOutputs {
+            apply: work.apply.clone(),
             queries: to_queries,
             snapshot_store: work.snapshot_store.clone(),
             progress,
         };
         move || {
-            threads::run_store(&context, executor, &mut *observer, &for_store, &outputs);
+            threads::run_apply(&context, executor, &mut *observer, &for_apply, &outputs);
             Ok(())
         }
     })?;
@@ -66,14 +66,14 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
             Ok(())
         }
     })?;
-    let archive_thread = spawn(format!("archive-{id}"), failed.clone(), {
+    let snapshot_thread = spawn(format!("archive-{id}"), failed.clone(), {
         let (context, work) = (context.clone(), work.clone());
         move || {
-            threads::run_archive(&context, snapshot_store, &for_archive, &work.log, &work.store)
+            threads::run_snapshots(&context, snapshot_store, &for_snapshots, &work.log, &work.apply)
                 .map_err(NodeFailure::Broken)
         }
     })?;
-    Ok((vec![log_thread, store_thread, query_thread, archive_thread], work))
+    Ok((vec![log_thread, apply_thread, query_thread, snapshot_thread], work))
 }
 
 /// Runs the core as a task. A panic in it means a broken invariant, and becomes the node's failure.

@@ -26,8 +26,8 @@ use tokio::sync::watch;
 use super::clock::Clock;
 use super::counters::Counters;
 use crate::batches::answer_all;
-use crate::messages::{Progress, QuietProgress, ToLog, ToQueries, ToSnapshotStore, ToStore};
-use crate::reply::{NodeReply, Reply};
+use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToQueries, ToSnapshotStore};
+use crate::reply::{NodeReply, Responder};
 
 /// How long to wait before trying a full disk again. Only the background work waits for this, not the writes of
 /// clients.
@@ -130,28 +130,28 @@ fn report_pressure<P: Protocol>(context: &ThreadContext<P>, before: Pressure, no
 }
 
 /// Where the results of the store thread go, apart from the core and the callers.
-pub(crate) struct StoreOutputs<M: StateMachine> {
+pub(crate) struct ApplyOutputs<M: StateMachine> {
     /// Its own queue, for work that is done in steps.
-    pub(crate) store: Sender<ToStore<M>>,
+    pub(crate) apply: Sender<ToApply<M>>,
     pub(crate) queries: Sender<ToQueries<M>>,
     pub(crate) snapshot_store: Sender<ToSnapshotStore>,
     pub(crate) progress: watch::Sender<Progress>,
 }
 
-impl<M: StateMachine> StoreOutputs<M> {
+impl<M: StateMachine> ApplyOutputs<M> {
     /// Puts work behind everything that is waiting for the store thread.
-    fn requeue(&self, work: ToStore<M>) {
-        assert!(self.store.send(work).is_ok(), "the store thread holds the receiver");
+    fn requeue(&self, work: ToApply<M>) {
+        assert!(self.apply.send(work).is_ok(), "the apply thread holds the receiver");
     }
 }
 
 /// Executes commands and reads, and sends the replies.
-pub(crate) fn run_store<P: Protocol, M: StateMachine>(
+pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
     mut executor: Executor<M>,
     observer: &mut dyn Observer<M>,
-    work: &Receiver<ToStore<M>>,
-    outputs: &StoreOutputs<M>,
+    work: &Receiver<ToApply<M>>,
+    outputs: &ApplyOutputs<M>,
 ) {
     // The reply channels of reads that wait in the executor for their read point.
     let mut waiting = BTreeMap::new();
@@ -161,7 +161,7 @@ pub(crate) fn run_store<P: Protocol, M: StateMachine>(
             return;
         }
         match item {
-            ToStore::Work { work, replies } => {
+            ToApply::Work { work, replies } => {
                 waiting.extend(replies);
                 let is_commit = matches!(work, ExecutorWork::Commit(_));
                 count_commands(context, &work);
@@ -170,7 +170,7 @@ pub(crate) fn run_store<P: Protocol, M: StateMachine>(
                     context.counters.timings.apply.add(took);
                 }
             }
-            ToStore::Reads(reads) => {
+            ToApply::Reads(reads) => {
                 for (work, reply) in reads.into_iter().filter(|(_, reply)| !reply.is_abandoned()) {
                     if let ExecutorWork::Read { id, .. } = &work {
                         waiting.insert(Ticket::Read(*id), reply);
@@ -179,26 +179,26 @@ pub(crate) fn run_store<P: Protocol, M: StateMachine>(
                 }
             }
             // The caller gave up before the request was started.
-            ToStore::Digest(reply) if reply.is_closed() => continue,
+            ToApply::Digest(reply) if reply.is_closed() => continue,
             // A status must not hold up commands for the whole of a large deletion. It waits for its next turn.
-            ToStore::Digest(_) if executor.state().has_background_work() => outputs.requeue(item),
-            ToStore::Digest(reply) => {
+            ToApply::Digest(_) if executor.state().has_background_work() => outputs.requeue(item),
+            ToApply::Digest(reply) => {
                 // The caller may have stopped waiting.
                 let _ = reply.send((executor.state().applied, executor.digest()));
             }
-            ToStore::Inspect(inspect) => {
+            ToApply::Inspect(inspect) => {
                 observer.on_idle(executor.state());
                 inspect(executor.state());
                 continue;
             }
-            ToStore::Scan(scan) => {
+            ToApply::Scan(scan) => {
                 // If the query thread has ended, it has logged why.
                 let _ = outputs.queries.send(ToQueries::Scan(scan, executor.state().clone()));
             }
-            ToStore::Stop => return,
+            ToApply::Stop => return,
         }
         if std::mem::take(&mut done.unfinished) {
-            outputs.requeue(ToStore::Work { work: ExecutorWork::Continue, replies: Vec::new() });
+            outputs.requeue(ToApply::Work { work: ExecutorWork::Continue, replies: Vec::new() });
         }
         // Before the answers, so that a caller that gets one finds its effect in the status.
         observer.on_idle(executor.state());
@@ -229,7 +229,7 @@ pub(crate) fn run_queries<P: Protocol, M: StateMachine>(
 
 fn dispatch_queries<M: StateMachine>(
     done: &mut Executed<M>,
-    waiting: &mut BTreeMap<Ticket, Reply<M::Reply>>,
+    waiting: &mut BTreeMap<Ticket, Responder<M::Reply>>,
     queries: &Sender<ToQueries<M>>,
 ) {
     for query in done.queries.drain(..) {
@@ -250,7 +250,7 @@ fn count_commands<P: Protocol, M: StateMachine>(context: &ThreadContext<P>, work
 fn dispatch_results<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
     done: &mut Executed<M>,
-    waiting: &mut BTreeMap<Ticket, Reply<M::Reply>>,
+    waiting: &mut BTreeMap<Ticket, Responder<M::Reply>>,
     snapshot_store: &Sender<ToSnapshotStore>,
 ) {
     let epoch = context.epoch.load(Ordering::Relaxed);
@@ -288,12 +288,12 @@ fn dispatch_results<P: Protocol, M: StateMachine>(
 
 /// Writes and reads snapshots, and prepares log segments. Returns when the other threads have ended, with the error if
 /// the disk failed.
-pub(crate) fn run_archive<P: Protocol, M: StateMachine>(
+pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
     mut snapshot_store: SnapshotStore<M>,
     work: &Receiver<ToSnapshotStore>,
     log: &Sender<ToLog>,
-    store: &Sender<ToStore<M>>,
+    apply: &Sender<ToApply<M>>,
 ) -> Result<(), String> {
     // When to try a full disk again.
     let mut retry_at: Option<Time> = None;
@@ -334,8 +334,8 @@ pub(crate) fn run_archive<P: Protocol, M: StateMachine>(
             Some(ToSnapshotStore::Stop) => return Ok(()),
             None => {}
         }
-        if let Some(archived) = snapshot_store.step().map_err(|error| error.to_string())? {
-            report_archived(context, archived, store);
+        if let Some(result) = snapshot_store.step().map_err(|error| error.to_string())? {
+            report_snapshot(context, result, apply);
         }
         if snapshot_store.wants_retry() {
             retry_at.get_or_insert(context.clock.now() + FULL_DISK_RETRY);
@@ -343,12 +343,12 @@ pub(crate) fn run_archive<P: Protocol, M: StateMachine>(
     }
 }
 
-fn report_archived<P: Protocol, M: StateMachine>(
+fn report_snapshot<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
-    archived: SnapshotResult<M>,
-    store: &Sender<ToStore<M>>,
+    result: SnapshotResult<M>,
+    apply: &Sender<ToApply<M>>,
 ) {
-    match archived {
+    match result {
         SnapshotResult::Saved(meta) => {
             context.counters.snapshot_lacks_space.store(false, Ordering::Relaxed);
             tracing::info!(target: crate::STORAGE, "snapshot of index {} is durable: {}", meta.index, pieces(&meta));
@@ -360,7 +360,7 @@ fn report_archived<P: Protocol, M: StateMachine>(
             tracing::info!(target: crate::STORAGE, "received the snapshot of index {}: {}", meta.index, pieces(&meta));
             let work = ExecutorWork::Replace { meta, state, repair };
             // If the store thread has ended, there is no store to replace.
-            let _ = store.send(ToStore::Work { work, replies: Vec::new() });
+            let _ = apply.send(ToApply::Work { work, replies: Vec::new() });
         }
         SnapshotResult::Full => {
             context.counters.snapshot_lacks_space.store(true, Ordering::Relaxed);

@@ -39,14 +39,14 @@ impl<M: StateMachine> Handle<M> {
     /// by itself, which [`configuration`](Self::configuration) shows.
     pub async fn change_members(
         &self,
-        wanted: &MembershipRequest,
+        request: &MembershipRequest,
     ) -> Result<Arc<Configuration>, MembershipRequestError> {
         if !self.reconfigurable() {
             return Err(MembershipRequestError::NeedsSignature(self.protocol()));
         }
         let limit = Instant::now() + self.request_timeout();
         loop {
-            let change = wanted.from(&self.configuration())?;
+            let change = request.from(&self.configuration())?;
             let Err(refused) = self.propose(change.to_command()).await else {
                 return Ok(self.configuration());
             };

@@ -22,7 +22,7 @@ pub(crate) struct Removals {
     /// The members according to the cluster file.
     listed: BTreeSet<NodeId>,
     noticed: BTreeSet<NodeId>,
-    next_look: Time,
+    next_poll: Time,
 }
 
 impl Removals {
@@ -32,21 +32,21 @@ impl Removals {
         listed: BTreeSet<NodeId>,
         decided: &Configuration,
     ) -> Self {
-        Self { me, fault_model, listed, noticed: decided.removed().clone(), next_look: Time::ZERO }
+        Self { me, fault_model, listed, noticed: decided.removed().clone(), next_poll: Time::ZERO }
     }
 
     /// The nodes whose removal takes effect, which may include this one; `None` if it is too early to look again. `reporting` returns
     /// the peers that say that this node was removed.
-    pub(crate) fn look(
+    pub(crate) fn poll(
         &mut self,
         now: Time,
         decided: &Configuration,
         reporting: impl FnOnce() -> BTreeSet<NodeId>,
     ) -> Option<BTreeSet<NodeId>> {
-        if now < self.next_look {
+        if now < self.next_poll {
             return None;
         }
-        self.next_look = now + INTERVAL;
+        self.next_poll = now + INTERVAL;
         let due = self.noticed.clone();
         self.noticed.extend(decided.removed());
         if self.is_credible(decided, &reporting()) {
@@ -76,19 +76,19 @@ mod tests {
 
     /// Nodes 1 to 4 vote, node 5 is a learner, and node 6 was removed.
     fn members() -> Configuration {
-        let seats = (1..=5).map(|id| (NodeId(id), MemberSpec::new(String::new(), id < 5))).collect();
+        let specs = (1..=5).map(|id| (NodeId(id), MemberSpec::new(String::new(), id < 5))).collect();
         Configuration::without_addresses((1..=6).map(NodeId))
-            .after(&MembershipChange::new(Index::ZERO, seats), Index(7))
+            .after(&MembershipChange::new(Index::ZERO, specs), Index(7))
     }
 
     #[test]
-    fn a_liar_cannot_make_a_node_exit() {
+    fn a_byzantine_replica_cannot_make_a_node_exit() {
         let exits = |fault_model, peers: &[u64]| {
             let mut removals = Removals::new(ME, fault_model, members().ids().collect(), &members());
-            let mut look =
-                |now| removals.look(now, &members(), || peers.iter().copied().map(NodeId).collect());
-            look(Time::ZERO);
-            look(Time::ZERO + INTERVAL).unwrap().contains(&ME)
+            let mut poll =
+                |now| removals.poll(now, &members(), || peers.iter().copied().map(NodeId).collect());
+            poll(Time::ZERO);
+            poll(Time::ZERO + INTERVAL).unwrap().contains(&ME)
         };
         assert!(!exits(FaultModel::Byzantine, &[2]));
         assert!(!exits(FaultModel::Byzantine, &[2, 5, 6, 7]), "only voters count");
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_replica_does_not_rely_on_the_founding_configuration() {
+    fn a_new_replica_does_not_rely_on_the_bootstrap_configuration() {
         let bootstrap = Configuration::without_addresses((1..=3).map(NodeId));
         let removals =
             Removals::new(NodeId(5), FaultModel::Byzantine, (2..=5).map(NodeId).collect(), &bootstrap);
@@ -116,9 +116,9 @@ mod tests {
     fn a_removal_takes_effect_after_a_pause() {
         let mut removals =
             Removals::new(ME, FaultModel::Byzantine, BTreeSet::new(), &Configuration::default());
-        let mut look = |after| removals.look(Time::ZERO + after, &members(), BTreeSet::new);
-        assert_eq!(look(Duration::ZERO), Some(BTreeSet::new()));
-        assert_eq!(look(INTERVAL / 2), None);
-        assert_eq!(look(INTERVAL), Some([NodeId(6)].into()));
+        let mut poll = |after| removals.poll(Time::ZERO + after, &members(), BTreeSet::new);
+        assert_eq!(poll(Duration::ZERO), Some(BTreeSet::new()));
+        assert_eq!(poll(INTERVAL / 2), None);
+        assert_eq!(poll(INTERVAL), Some([NodeId(6)].into()));
     }
 }

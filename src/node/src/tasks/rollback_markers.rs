@@ -27,7 +27,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Ends the thread that writes the anchors.
 #[derive(Debug)]
-pub(crate) enum ToAnchors {
+pub(crate) enum ToMarkers {
     /// This peer has shown that the node must start again. The greeter knows why.
     Outdated(NodeId),
     /// The store knows this incarnation of the node, and executes nothing of the present one.
@@ -85,12 +85,12 @@ impl SharedCommits {
 }
 
 /// Reports when the store no longer executes the commands of this incarnation. The peers that knew the higher one may all be gone.
-pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers: Sender<ToAnchors>) {
+pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers: Sender<ToMarkers>) {
     let (id, incarnation) = (node.id(), node.incarnation());
     while let Ok(floor) = node.inspect(move |state| state.clients.superseding(id, incarnation)).await {
         if let Some(floor) = floor.filter(|floor| *floor < DataId::MAX_INCARNATION) {
             // An error means that the node is stopping already.
-            let _ = markers.send(ToAnchors::Superseded(floor));
+            let _ = markers.send(ToMarkers::Superseded(floor));
             return;
         }
         tokio::time::sleep(2 * INTERVAL).await;
@@ -98,14 +98,14 @@ pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers:
 }
 
 /// The anchors on disk.
-pub(crate) struct Anchors {
+pub(crate) struct MarkerFiles {
     own_file: Option<PathBuf>,
     data_dir: PathBuf,
     own: Option<RollbackMarker>,
     of_peers: PeerMarkers,
 }
 
-impl Anchors {
+impl MarkerFiles {
     pub(crate) fn read(config: &NodeConfig) -> Result<Self, WalError> {
         let own =
             config.marker.as_ref().map(|path| RollbackMarker::read(&RealDisk, path)).transpose()?.flatten();
@@ -152,21 +152,21 @@ impl Anchors {
         (run, key_is_spent): (Run, bool),
         counters: Arc<Counters>,
         survives_old_copy: bool,
-        alarm: Sender<ToAnchors>,
+        alarm: Sender<ToMarkers>,
     ) -> Result<Arc<Handshake>, WalError> {
         self.of_peers.runs.begin(&run);
         self.of_peers.write(&RealDisk, &self.data_dir)?;
-        let is_founder = run.found.data_id == DataId::BOOTSTRAP;
+        let is_bootstrap_member = run.found.data_id == DataId::BOOTSTRAP;
         let on_outdated = move |witness| {
             // An error means that the node is stopping already.
-            let _ = alarm.send(ToAnchors::Outdated(witness));
+            let _ = alarm.send(ToMarkers::Outdated(witness));
         };
         let setup = HandshakeSetup {
             cluster_id: config.cluster_id,
             key: config.keys.secret().cloned(),
             run,
             key_is_spent,
-            first_state: restored_from(&RealDisk, &self.data_dir)?.or(is_founder.then(String::new)),
+            first_state: restored_from(&RealDisk, &self.data_dir)?.or(is_bootstrap_member.then(String::new)),
             durable: Box::new(move || Lsn(counters.durable.load(Ordering::Relaxed))),
             address: config.member().map(|member| member.address.clone()).unwrap_or_default(),
             survives_old_copy,
@@ -183,7 +183,7 @@ impl Anchors {
         handshake: &Handshake,
         incarnation: u64,
         commits: &SharedCommits,
-        end: &Receiver<ToAnchors>,
+        end: &Receiver<ToMarkers>,
     ) -> Result<(), NodeFailure> {
         let now = || {
             let known = handshake.remembered();
@@ -198,11 +198,11 @@ impl Anchors {
             has_failed = written.is_err();
             match end.recv_timeout(INTERVAL) {
                 Err(RecvTimeoutError::Timeout) => {}
-                Ok(ToAnchors::Stop) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
-                Ok(ToAnchors::Superseded(floor)) => {
+                Ok(ToMarkers::Stop) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
+                Ok(ToMarkers::Superseded(floor)) => {
                     break (NodeFailure::Superseded, PeerMarkers { floor: Some(floor), ..now() });
                 }
-                Ok(ToAnchors::Outdated(witness)) => match now() {
+                Ok(ToMarkers::Outdated(witness)) => match now() {
                     last if last.old_copy.is_none() => break (NodeFailure::Superseded, last),
                     last => break (NodeFailure::OldCopy(witness), last),
                 },
@@ -248,16 +248,16 @@ mod tests {
     }
 
     #[test]
-    fn writes_are_lost_if_any_run_of_the_copy_has_committed_them() {
+    fn writes_are_lost_if_any_incarnation_of_the_copy_has_committed_them() {
         let lost = |run| exposed(Commits { answered: Some((run, Index(3))), ..Commits::default() }).1;
         assert_eq!([5, 8, 9].map(lost), [None, Some(Index(3)), Some(Index(3))]);
     }
 
     #[test]
-    fn the_next_run_keeps_what_is_not_reported_yet() {
+    fn the_next_incarnation_keeps_what_is_not_reported_yet() {
         let of_peers =
             PeerMarkers { answered: Some((8, Index(4))), lost: Some(Index(3)), ..PeerMarkers::default() };
-        let markers = Anchors { own_file: None, data_dir: PathBuf::new(), own: None, of_peers };
+        let markers = MarkerFiles { own_file: None, data_dir: PathBuf::new(), own: None, of_peers };
         let commits = *markers.commits(None).lock();
         assert_eq!(commits.add_to(PeerMarkers::default(), 9), markers.of_peers);
     }

@@ -28,22 +28,22 @@ pub struct CoalescingWriter<S: AsyncWrite + Unpin> {
     /// How much had gathered when other tasks last had a turn.
     before: usize,
     /// Whether to send what is still in the buffer when the connection is dropped, unless that would take time.
-    has_last_words: bool,
+    flushes_on_drop: bool,
 }
 
 impl<S: AsyncWrite + Unpin> CoalescingWriter<S> {
     /// Gathers what is written to `stream`. What has not been flushed when this is dropped is lost.
     pub fn new(stream: S) -> Self {
         let stream = BufWriter::with_capacity(BUFFER_BYTES, stream);
-        Self { stream, before: 0, has_last_words: false }
+        Self { stream, before: 0, flushes_on_drop: false }
     }
 
     /// The same for a connection that this side has opened. A client that rejects a server's certificate says so, and then
     /// drops the connection without a flush.
     fn dialed(stream: S) -> Self {
-        let mut gathered = Self::new(stream);
-        gathered.has_last_words = true;
-        gathered
+        let mut buffered = Self::new(stream);
+        buffered.flushes_on_drop = true;
+        buffered
     }
 
     /// The connection itself.
@@ -59,7 +59,7 @@ impl<S: AsyncWrite + Unpin> CoalescingWriter<S> {
 
 impl<S: AsyncWrite + Unpin> Drop for CoalescingWriter<S> {
     fn drop(&mut self) {
-        if self.has_last_words {
+        if self.flushes_on_drop {
             // Continues after what was already sent. An error means that the other end is gone.
             let _ = Pin::new(&mut self.stream).poll_flush(&mut Context::from_waker(Waker::noop()));
         }
@@ -95,8 +95,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let gathered = self.stream.buffer().len();
-        if gathered > std::mem::replace(&mut self.before, gathered) {
+        let buffered = self.stream.buffer().len();
+        if buffered > std::mem::replace(&mut self.before, buffered) {
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_words_of_a_caller_arrive() {
+    async fn a_dialed_connection_is_flushed_when_it_is_dropped() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (mut far, _) = listener.accept().await.unwrap();

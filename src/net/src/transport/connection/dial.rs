@@ -114,7 +114,7 @@ impl<P: Wire> Dialer<P> {
         let Some((handshake, credentials)) = &self.replica else {
             return Ok(self.run_lanes(&self.open(endpoint).await?).await);
         };
-        let distrusted = credentials.authority_dropped();
+        let distrusted = credentials.ca_dropped();
         let endpoint = endpoint
             .clone()
             .tls_config(credentials.to_node(peer))

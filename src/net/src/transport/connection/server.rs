@@ -18,9 +18,9 @@ use super::endpoint::MAX_MESSAGE_BYTES;
 use crate::tls;
 use crate::transport::codec::LaneCodec;
 use crate::transport::handshake::metadata::{read_introduction, read_stream_number, refusal, removal};
-use crate::transport::handshake::{Handshake, UNVERSIONED, greets};
+use crate::transport::handshake::{Handshake, UNVERSIONED, is_versioned};
 use crate::transport::streams::clients::{ClientProcess, Clients};
-use crate::transport::streams::peer::{Outgoing, Peer};
+use crate::transport::streams::peer::{OutgoingStream, Peer};
 use crate::transport::streams::peers::Peers;
 
 /// State shared by all tasks of a replica's links.
@@ -35,24 +35,25 @@ impl<P: Wire> Shared<P> {
     /// Identifies the peer that makes a call.
     pub(crate) fn peer<T>(&self, request: &Request<T>) -> Result<Arc<Peer<P>>, Status> {
         match self.caller(request)? {
-            Caller::Peer(peer) => Ok(peer),
-            Caller::Client(ClientProcess { id, .. }) => {
+            StreamOrigin::Peer(peer) => Ok(peer),
+            StreamOrigin::Client(ClientProcess { id, .. }) => {
                 Err(refusal(format!("{id} is a client, but this is only for replicas")))
             }
         }
     }
 
     /// Identifies who makes a call.
-    fn caller<T>(&self, request: &Request<T>) -> Result<Caller<P>, Status> {
-        let caller = read_introduction(request.metadata()).and_then(|said| self.admit(request, &said));
+    fn caller<T>(&self, request: &Request<T>) -> Result<StreamOrigin<P>, Status> {
+        let caller =
+            read_introduction(request.metadata()).and_then(|introduction| self.admit(request, &introduction));
         caller.inspect_err(|status| {
             self.peers.context.counters.refused();
             tracing::debug!(target: crate::transport::LOG, from = host_of(request), reason = status.message(), "refused a stream");
         })
     }
 
-    fn admit<T>(&self, request: &Request<T>, said: &Introduction) -> Result<Caller<P>, Status> {
-        let (me, id) = (self.identity.me, said.caller);
+    fn admit<T>(&self, request: &Request<T>, introduction: &Introduction) -> Result<StreamOrigin<P>, Status> {
+        let (me, id) = (self.identity.me, introduction.caller);
         let refuse = |why: &str| {
             self.report_refusal(request, id, why);
             refusal(why)
@@ -62,19 +63,19 @@ impl<P: Wire> Shared<P> {
         let is_peer = is_new || self.peers.get(id).is_some();
         let identity =
             Identity { keys: self.identity.keys.with(&self.clients.key_changes()), ..self.identity };
-        identity.admit(said, proved, is_peer).map_err(|why| refuse(&why))?;
+        identity.admit(introduction, proved, is_peer).map_err(|why| refuse(&why))?;
         if is_peer {
             // Not reported: nothing is wrong with this replica.
             if self.peers.is_removed(id) {
                 return Err(removal(id));
             }
-            if !greets(request.metadata()) {
+            if !is_versioned(request.metadata()) {
                 return Err(refuse(UNVERSIONED));
             }
-            return Ok(Caller::Peer(self.peers.add(id)));
+            return Ok(StreamOrigin::Peer(self.peers.add(id)));
         }
         if self.clients.knows(id) {
-            return Ok(Caller::Client(ClientProcess { id, instance: said.instance }));
+            return Ok(StreamOrigin::Client(ClientProcess { id, instance: introduction.instance }));
         }
         Err(refusal(if self.clients.is_empty() {
             format!("replica {id} is not a peer of replica {me}")
@@ -124,11 +125,11 @@ impl<P: Wire> PeerServer<P> {
         self,
         lane: usize,
         request: Request<Streaming<P::Message>>,
-    ) -> Result<Response<Outgoing<P::Message>>, Status> {
+    ) -> Result<Response<OutgoingStream<P::Message>>, Status> {
         self.shared.peers.context.run_state.wait_until_running().await;
         let peer = match self.shared.caller(&request)? {
-            Caller::Peer(peer) => peer,
-            Caller::Client(client) => return self.accept_client(client, lane, request),
+            StreamOrigin::Peer(peer) => peer,
+            StreamOrigin::Client(client) => return self.accept_client(client, lane, request),
         };
         let mut readers = self.readers.lock().expect("no panic while the lock is held");
         if self.shared.peers.context.run_state.is_stopped() {
@@ -159,7 +160,7 @@ impl<P: Wire> PeerServer<P> {
         client: ClientProcess,
         lane: usize,
         request: Request<Streaming<P::Message>>,
-    ) -> Result<Response<Outgoing<P::Message>>, Status> {
+    ) -> Result<Response<OutgoingStream<P::Message>>, Status> {
         if !P::CLIENT_LANES.contains(&lane) {
             self.shared.peers.context.counters.refused();
             return Err(refusal(format!(
@@ -205,7 +206,7 @@ pub(crate) fn host_of<T>(request: &Request<T>) -> String {
 }
 
 /// The peer or client that opened a stream.
-enum Caller<P: Wire> {
+enum StreamOrigin<P: Wire> {
     Peer(Arc<Peer<P>>),
     Client(ClientProcess),
 }
@@ -234,20 +235,20 @@ impl<P: Wire> Service<http::Request<Body>> for PeerServer<P> {
             LaneCodec::<P>::new(Lane::Request(number), Arc::clone(&server.shared.peers.context.counters));
         Box::pin(async move {
             let mut grpc = Grpc::new(codec).max_decoding_message_size(MAX_MESSAGE_BYTES);
-            Ok(grpc.streaming(Rpc { server, number }, request).await)
+            Ok(grpc.streaming(LaneCall { server, number }, request).await)
         })
     }
 }
 
 /// One call of an RPC.
-struct Rpc<P: Wire> {
+struct LaneCall<P: Wire> {
     server: PeerServer<P>,
     number: usize,
 }
 
-impl<P: Wire> StreamingService<P::Message> for Rpc<P> {
+impl<P: Wire> StreamingService<P::Message> for LaneCall<P> {
     type Response = P::Message;
-    type ResponseStream = Outgoing<P::Message>;
+    type ResponseStream = OutgoingStream<P::Message>;
     type Future = Pin<Box<dyn Future<Output = Result<Response<Self::ResponseStream>, Status>> + Send>>;
 
     fn call(&mut self, request: Request<Streaming<P::Message>>) -> Self::Future {

@@ -20,15 +20,15 @@ const STREAM: &str = "stream";
 const REMOVED: &str = "removed";
 
 /// Writes the stream's metadata.
-pub(crate) fn write_introduction(said: &Introduction, metadata: &mut MetadataMap) {
-    metadata.insert(CLUSTER_ID, AsciiMetadataValue::from(said.cluster_id));
-    metadata.insert(NODE_ID, AsciiMetadataValue::from(said.caller.0));
-    metadata.insert(PEER_ID, AsciiMetadataValue::from(said.callee.0));
-    metadata.insert(INSTANCE, AsciiMetadataValue::from(said.instance));
-    metadata.insert(PROCESS_ID, AsciiMetadataValue::from(said.process));
-    let protocol = AsciiMetadataValue::try_from(&*said.protocol);
+pub(crate) fn write_introduction(introduction: &Introduction, metadata: &mut MetadataMap) {
+    metadata.insert(CLUSTER_ID, AsciiMetadataValue::from(introduction.cluster_id));
+    metadata.insert(NODE_ID, AsciiMetadataValue::from(introduction.caller.0));
+    metadata.insert(PEER_ID, AsciiMetadataValue::from(introduction.callee.0));
+    metadata.insert(INSTANCE, AsciiMetadataValue::from(introduction.instance));
+    metadata.insert(PROCESS_ID, AsciiMetadataValue::from(introduction.process));
+    let protocol = AsciiMetadataValue::try_from(&*introduction.protocol);
     metadata.insert(PROTOCOL, protocol.expect("a protocol's name is ASCII"));
-    if let Some(signature) = &said.signature {
+    if let Some(signature) = &introduction.signature {
         metadata.insert_bin(SIGNATURE, BinaryMetadataValue::from_bytes(&signature.0));
     }
 }

@@ -59,7 +59,7 @@ pub(super) fn introduce(introduction: &Introduction, metadata: &mut MetadataMap)
 }
 
 /// Whether a caller greets before it opens streams.
-pub(super) fn greets(metadata: &MetadataMap) -> bool {
+pub(super) fn is_versioned(metadata: &MetadataMap) -> bool {
     metadata.contains_key(VERSION)
 }
 
@@ -89,10 +89,10 @@ pub struct HandshakeSetup {
 pub struct Handshake {
     setup: HandshakeSetup,
     instance: u64,
-    known: Mutex<Known>,
+    known: Mutex<HandshakeState>,
 }
 
-struct Known {
+struct HandshakeState {
     markers: PeerMarkers,
     /// The process that last greeted as each peer.
     processes: BTreeMap<NodeId, Process>,
@@ -106,7 +106,7 @@ struct Process {
     heard: Instant,
 }
 
-impl Known {
+impl HandshakeState {
     fn running(&self, peer: NodeId, now: Instant) -> Option<&Process> {
         self.processes.get(&peer).filter(|process| now < process.heard + RECENT)
     }
@@ -115,12 +115,14 @@ impl Known {
 impl Handshake {
     /// Starts with what earlier runs have remembered about the peers, and with the lineage that ends with this run.
     pub fn new(setup: HandshakeSetup, PeerMarkers { of, runs, .. }: PeerMarkers) -> Self {
-        let known =
-            Known { markers: PeerMarkers { of, runs, ..PeerMarkers::default() }, processes: BTreeMap::new() };
+        let known = HandshakeState {
+            markers: PeerMarkers { of, runs, ..PeerMarkers::default() },
+            processes: BTreeMap::new(),
+        };
         Self { setup, instance: rand::random(), known: Mutex::new(known) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, HandshakeState> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -135,7 +137,7 @@ impl Handshake {
     }
 
     /// The greeting for a peer.
-    pub(super) fn greeting(&self, peer: NodeId, now: Instant) -> Greeting {
+    pub(super) fn message(&self, peer: NodeId, now: Instant) -> Greeting {
         let sign = |marker| SignedMarker {
             marker,
             signature: self.setup.key.as_ref().map(|key| key.sign(&self.signed(&marker))),
@@ -157,28 +159,28 @@ impl Handshake {
     }
 
     /// The greeting that asks what a peer remembers, and does not replace it.
-    pub(super) fn first_greeting(&self, peer: NodeId, now: Instant) -> Greeting {
-        Greeting { is_first: true, ..self.greeting(peer, now) }
+    pub(super) fn first_message(&self, peer: NodeId, now: Instant) -> Greeting {
+        Greeting { is_first: true, ..self.message(peer, now) }
     }
 
     /// Judges the greeting of a peer on `host`, and remembers how far the peer is.
-    pub(super) fn judge(
+    pub(super) fn verify(
         &self,
         peer: NodeId,
         host: &str,
-        greeting: &Greeting,
+        message: &Greeting,
         now: Instant,
     ) -> Result<(), String> {
         let (ours, theirs) = (
             WireVersions::OURS,
-            WireVersions { oldest: greeting.oldest_version, newest: greeting.newest_version },
+            WireVersions { oldest: message.oldest_version, newest: message.newest_version },
         );
         if ours.agree(theirs).is_none() {
             return Err(format!(
                 "node {peer} speaks {theirs}, but this replica speaks {ours}: upgrade one release at a time"
             ));
         }
-        if let Some((ours, theirs)) = self.setup.first_state.as_ref().zip(greeting.first_state.as_ref())
+        if let Some((ours, theirs)) = self.setup.first_state.as_ref().zip(message.first_state.as_ref())
             && ours != theirs
         {
             return Err(format!(
@@ -189,14 +191,14 @@ impl Handshake {
             ));
         }
         if !self.setup.key_is_spent {
-            self.judge_own_data(peer, greeting)?;
+            self.verify_own_data(peer, message)?;
         }
-        let Some(reached) = greeting.reached.as_ref().map(unpack) else { return Ok(()) };
+        let Some(reached) = message.reached.as_ref().map(unpack) else { return Ok(()) };
         let incarnation = reached.marker.incarnation;
-        let name = format!("pid {} on {host}", greeting.process_id);
+        let name = format!("pid {} on {host}", message.process_id);
         let mut known = self.lock();
         if let Some(other) = known.running(peer, now)
-            && other.instance != greeting.instance
+            && other.instance != message.instance
             && other.incarnation >= incarnation
         {
             return Err(format!(
@@ -204,17 +206,17 @@ impl Handshake {
                 other.name
             ));
         }
-        if !greeting.is_first {
+        if !message.is_first {
             known.markers.of.insert(peer, reached);
             known
                 .processes
-                .insert(peer, Process { instance: greeting.instance, incarnation, name, heard: now });
+                .insert(peer, Process { instance: message.instance, incarnation, name, heard: now });
         }
         Ok(())
     }
 
     /// Compares this node's data with what a peer remembers.
-    fn judge_own_data(&self, peer: NodeId, greeting: &Greeting) -> Result<(), String> {
+    fn verify_own_data(&self, peer: NodeId, message: &Greeting) -> Result<(), String> {
         let HandshakeSetup { key, run, on_outdated, .. } = &self.setup;
         let is_credible = |SignedMarker { marker, signature }: &SignedMarker| {
             key.as_ref().is_none_or(|key| {
@@ -223,15 +225,15 @@ impl Handshake {
         };
         // With a clock that is behind, a copy repeats the incarnations of the original.
         let own = run.marker((self.setup.durable)());
-        let is_of_this_run = |last: &RollbackMarker| {
+        let is_of_this_incarnation = |last: &RollbackMarker| {
             (last.data_id, last.incarnation) == (own.data_id, own.incarnation)
                 && last.last_lsn <= own.last_lsn
         };
-        let of_other_run =
-            greeting.remembered.as_ref().map(unpack).filter(|last| !is_of_this_run(&last.marker));
-        if let Some(SignedMarker { marker, .. }) = of_other_run.filter(is_credible) {
+        let of_other_incarnation =
+            message.remembered.as_ref().map(unpack).filter(|last| !is_of_this_incarnation(&last.marker));
+        if let Some(SignedMarker { marker, .. }) = of_other_incarnation.filter(is_credible) {
             // A directory that was replaced must not displace its successor, for example when an old host is switched on.
-            if greeting.is_recent
+            if message.is_recent
                 && (marker.incarnation > run.incarnation || marker.data_id > run.found.data_id)
             {
                 return Err("a younger process runs as this replica".to_owned());

@@ -53,14 +53,14 @@ impl<'a> Prober<'a> {
     ) -> Result<Self, Status> {
         let client = LinkServiceClient::new(channel).max_decoding_message_size(MAX_BYTES);
         let mut prober = Self { client, introduction, handshake, host };
-        for greeting in [Handshake::first_greeting, Handshake::greeting] {
-            let answer = match prober.client.greet(prober.request(greeting)).await {
+        for message in [Handshake::first_message, Handshake::message] {
+            let answer = match prober.client.greet(prober.request(message)).await {
                 Err(status) if status.code() == Code::Unimplemented => {
                     Err(Status::unauthenticated(UNVERSIONED))
                 }
                 answer => answer,
             };
-            prober.judge(answer?)?;
+            prober.verify(answer?)?;
         }
         Ok(prober)
     }
@@ -73,7 +73,7 @@ impl<'a> Prober<'a> {
             let began = Instant::now();
             let probe = async {
                 apply_faults(link, Direction::Out).await?;
-                let answer = self.client.probe(self.request(Handshake::greeting)).await?;
+                let answer = self.client.probe(self.request(Handshake::message)).await?;
                 apply_faults(link, Direction::In).await.map(|()| answer)
             };
             let answer = match timeout(TIMEOUT, probe).await {
@@ -82,21 +82,21 @@ impl<'a> Prober<'a> {
                 _ => continue,
             };
             round_trips.add(began.elapsed());
-            if let Err(refusal) = self.judge(answer) {
+            if let Err(refusal) = self.verify(answer) {
                 return refusal;
             }
         }
     }
 
-    fn request(&self, greeting: fn(&Handshake, NodeId, Instant) -> Greeting) -> Request<Greeting> {
-        let mut request = Request::new(greeting(self.handshake, self.introduction.callee, Instant::now()));
+    fn request(&self, message: fn(&Handshake, NodeId, Instant) -> Greeting) -> Request<Greeting> {
+        let mut request = Request::new(message(self.handshake, self.introduction.callee, Instant::now()));
         introduce(&self.introduction, request.metadata_mut());
         request
     }
 
-    fn judge(&self, answer: Response<Greeting>) -> Result<(), Status> {
+    fn verify(&self, answer: Response<Greeting>) -> Result<(), Status> {
         self.handshake
-            .judge(self.introduction.callee, self.host, &answer.into_inner(), Instant::now())
+            .verify(self.introduction.callee, self.host, &answer.into_inner(), Instant::now())
             .map_err(Status::unauthenticated)
     }
 }
@@ -127,8 +127,8 @@ impl<P: Wire> ProbeService<P> {
     fn answer(&self, peer: NodeId, request: &Request<Greeting>) -> Result<Response<Greeting>, String> {
         let (handshake, now) = (&self.0.handshake, Instant::now());
         // With what this node remembered before the call.
-        let answer = handshake.greeting(peer, now);
-        handshake.judge(peer, &host_of(request), request.get_ref(), now)?;
+        let answer = handshake.message(peer, now);
+        handshake.verify(peer, &host_of(request), request.get_ref(), now)?;
         self.0.peers.add(peer).replace_address(Some(request.get_ref().address.clone()));
         Ok(Response::new(answer))
     }

@@ -28,15 +28,15 @@ fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnati
 
 /// The node calls the witness, whose answer is lost.
 fn greet_in_vain(node: &Handshake, witness: &Handshake, now: Instant) {
-    witness.judge(NODE, "a", &node.first_greeting(WITNESS, now), now).unwrap();
+    witness.verify(NODE, "a", &node.first_message(WITNESS, now), now).unwrap();
 }
 
 /// The node calls the witness.
 fn greet(node: &Handshake, witness: &Handshake, now: Instant) -> Result<(), String> {
-    [Handshake::first_greeting, Handshake::greeting].iter().try_for_each(|greeting| {
-        let answer = witness.greeting(NODE, now);
-        witness.judge(NODE, "a", &greeting(node, WITNESS, now), now)?;
-        node.judge(WITNESS, "b", &answer, now)
+    [Handshake::first_message, Handshake::message].iter().try_for_each(|message| {
+        let answer = witness.message(NODE, now);
+        witness.verify(NODE, "a", &message(node, WITNESS, now), now)?;
+        node.verify(WITNESS, "b", &answer, now)
     })
 }
 
@@ -86,7 +86,7 @@ fn a_copy_that_has_written_more_than_the_original_finds_out_after_any_restarts()
 }
 
 #[test]
-fn founding_members_need_the_same_first_state() {
+fn bootstrap_members_need_the_same_first_state() {
     let greet = |ours: Option<&str>, theirs: Option<&str>| {
         let [node, witness] = [theirs, ours].map(|state| {
             let mut handshake = run(None, DataId::BOOTSTRAP, (0, 0), 10);
@@ -150,11 +150,11 @@ fn only_a_node_that_asks_others_may_have_an_older_copy() {
 }
 
 #[test]
-fn a_liar_cannot_stop_a_node() {
+fn a_byzantine_replica_cannot_stop_a_node() {
     let (node, now) = (run(Some(1), DataId::BOOTSTRAP, (20, 50), 30), Instant::now());
-    let mut greeting = witness(Some(1), now).greeting(NODE, now);
-    greeting.remembered.as_mut().unwrap().record += 1;
-    assert_eq!(node.judge(WITNESS, "b", &greeting, now), Ok(()));
+    let mut message = witness(Some(1), now).message(NODE, now);
+    message.remembered.as_mut().unwrap().record += 1;
+    assert_eq!(node.verify(WITNESS, "b", &message, now), Ok(()));
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn of_two_processes_the_younger_stays() {
     let now = Instant::now();
     let (older, witness) = (run(None, DataId::BOOTSTRAP, (5, 30), 10), witness(None, now));
     assert!(greet(&older, &witness, now).unwrap_err().starts_with("two processes are running as node 1"));
-    assert!(older.judge(WITNESS, "b", &witness.greeting(NODE, now), now).is_err());
+    assert!(older.verify(WITNESS, "b", &witness.message(NODE, now), now).is_err());
     assert_eq!(older.remembered().old_copy, None, "it would start again, and be the younger one");
     assert_eq!(greet(&older, &witness, now + RECENT).unwrap_err(), OLD_COPY);
 }
@@ -170,11 +170,11 @@ fn of_two_processes_the_younger_stays() {
 #[test]
 fn nodes_need_a_common_version() {
     let now = Instant::now();
-    let judge = |version| {
-        let greeting = Greeting { oldest_version: version, newest_version: version, ..Greeting::default() };
-        witness(None, now).judge(NODE, "a", &greeting, now)
+    let verify = |version| {
+        let message = Greeting { oldest_version: version, newest_version: version, ..Greeting::default() };
+        witness(None, now).verify(NODE, "a", &message, now)
     };
-    assert_eq!(judge(consensusctl_engine::telemetry::WireVersions::OURS.oldest), Ok(()));
-    assert!(judge(2).is_err(), "it would execute commands differently");
-    assert!(judge(99).unwrap_err().starts_with("node 1 speaks wire version 99, but this replica speaks "));
+    assert_eq!(verify(consensusctl_engine::telemetry::WireVersions::OURS.oldest), Ok(()));
+    assert!(verify(2).is_err(), "it would execute commands differently");
+    assert!(verify(99).unwrap_err().starts_with("node 1 speaks wire version 99, but this replica speaks "));
 }

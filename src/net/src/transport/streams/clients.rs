@@ -18,8 +18,8 @@ use tokio_stream::StreamExt as _;
 use tonic::{Status, Streaming};
 
 use super::inbox::InboxSender;
-use super::peer::Outgoing;
-use super::queue::{Bounds, Queue};
+use super::peer::OutgoingStream;
+use super::queue::{Queue, QueueLimits};
 use super::receiver::MessageReceiver;
 use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::faults::{Direction, LinkFaults};
@@ -31,7 +31,7 @@ const CLIENT_STREAMS: usize = 64;
 /// The queue of a stream whose client reads slowly or not at all: one window of replies. A client that stopped reading
 /// asks again. A single reply may exceed the limit in bytes. The streams of one client share the memory of their
 /// replies.
-const CLIENT_QUEUE: Bounds = Bounds { messages: 4096, bytes: 4 * 1024 * 1024 };
+const CLIENT_QUEUE: QueueLimits = QueueLimits { messages: 4096, bytes: 4 * 1024 * 1024 };
 
 /// One of the processes that have a client's key.
 #[derive(Clone, Copy, Debug)]
@@ -140,7 +140,7 @@ impl<P: Wire> Clients<P> {
         ClientProcess { id: client, instance }: ClientProcess,
         lane: usize,
         (arriving, stream): (Streaming<P::Message>, u32),
-    ) -> Outgoing<P::Message> {
+    ) -> OutgoingStream<P::Message> {
         let mut streams = self.lock();
         let receiver = Arc::clone(streams.receivers.entry(client).or_insert_with(|| {
             let context = LinkContext { peer: client, ..self.context.clone() };

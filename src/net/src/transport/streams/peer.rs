@@ -37,7 +37,7 @@ pub(crate) struct Peer<P: Wire> {
 }
 
 /// The outgoing messages of one stream.
-pub(crate) type Outgoing<M> = Filtered<Drain<M>, M>;
+pub(crate) type OutgoingStream<M> = Filtered<Drain<M>, M>;
 
 impl<P: Wire> Peer<P> {
     pub(crate) fn new(
@@ -90,7 +90,11 @@ impl<P: Wire> Peer<P> {
 
     /// Opens the outgoing half of a stream, which ends any older one. It lasts as long as the [`StreamGuard`].
     /// `stream` is its number.
-    pub(crate) fn open(&self, lane: Lane, stream: u32) -> (Outgoing<P::Message>, StreamGuard<P::Message>) {
+    pub(crate) fn open(
+        &self,
+        lane: Lane,
+        stream: u32,
+    ) -> (OutgoingStream<P::Message>, StreamGuard<P::Message>) {
         let (drain, guard) = self.queue(lane).open();
         (Filtered::new(drain, self.context().clone(), Direction::Out, lane.number(), stream), guard)
     }

@@ -165,7 +165,7 @@ impl Replica {
             credentials,
             keys,
             clients: BTreeSet::from([CLIENT]),
-            handshake: greeter_at(listener.local_addr().unwrap().to_string()),
+            handshake: handshake_at(listener.local_addr().unwrap().to_string()),
             checker: (),
             faults: faults.clone(),
             recorder: recorder.clone(),
@@ -213,7 +213,7 @@ fn issue(authority: &CertificateAuthority, id: NodeId) -> Credentials {
     Credentials::of(Subject::Node(id), &authority.issue_to_node(id, ["127.0.0.1"]).unwrap()).unwrap()
 }
 
-fn greeter_at(address: String) -> Arc<Handshake> {
+fn handshake_at(address: String) -> Arc<Handshake> {
     static RUNS: AtomicU64 = AtomicU64::new(1);
     let run = Run { incarnation: RUNS.fetch_add(1, Ordering::Relaxed), ..Run::default() };
     let setup = HandshakeSetup {

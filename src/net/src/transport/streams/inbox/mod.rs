@@ -39,7 +39,7 @@ pub struct Received<M> {
 
 /// Creates an inbox in which up to `messages` messages of each sender may wait.
 pub fn inbox<M: Message>(messages: usize) -> (InboxSender<M>, Inbox<M>) {
-    let state = State { queues: BTreeMap::new(), turns: VecDeque::new(), senders: 1, closed: false };
+    let state = State { queues: BTreeMap::new(), round_robin: VecDeque::new(), senders: 1, closed: false };
     let shared = Arc::new(Shared { state: Mutex::new(state), arrived: Notify::new(), messages });
     (InboxSender(Arc::clone(&shared)), Inbox(shared))
 }
@@ -68,7 +68,7 @@ struct State<M> {
     /// One queue for each sender so far. There are few, since all are members or clients with keys.
     queues: BTreeMap<NodeId, SenderQueue<M>>,
     /// The senders whose queue is not empty, in the order of their turns.
-    turns: VecDeque<NodeId>,
+    round_robin: VecDeque<NodeId>,
     senders: usize,
     closed: bool,
 }
@@ -153,7 +153,7 @@ impl<M: Message> InboxSender<M> {
         queue.bytes += size;
         queue.waiting.push_back(message);
         if queue.waiting.len() == 1 {
-            state.turns.push_back(from);
+            state.round_robin.push_back(from);
         }
         drop(state);
         self.0.arrived.notify_one();
@@ -198,11 +198,11 @@ impl<M: Message> Inbox<M> {
     /// Takes the messages that have already arrived: up to `limit`, and up to `MAX_PER_SENDER` of each sender.
     pub fn take(&mut self, into: &mut Vec<Received<M>>, limit: usize) -> usize {
         let mut state = self.0.lock();
-        let State { queues, turns, .. } = &mut *state;
+        let State { queues, round_robin, .. } = &mut *state;
         let mut taken: BTreeMap<NodeId, usize> = BTreeMap::new();
         let (before, mut passed) = (into.len(), 0);
-        while into.len() - before < limit && passed < turns.len() {
-            let Some(from) = turns.pop_front() else { break };
+        while into.len() - before < limit && passed < round_robin.len() {
+            let Some(from) = round_robin.pop_front() else { break };
             let Some(queue) = queues.get_mut(&from) else { continue };
             let from_sender = taken.entry(from).or_default();
             let count =
@@ -215,7 +215,7 @@ impl<M: Message> Inbox<M> {
             }
             queue.room.notify_waiters();
             if !queue.waiting.is_empty() {
-                turns.push_back(from);
+                round_robin.push_back(from);
             }
         }
         into.len() - before
@@ -230,7 +230,7 @@ impl<M: Message> Inbox<M> {
 
     fn is_ended(&self) -> bool {
         let state = self.0.lock();
-        state.senders == 0 && state.turns.is_empty()
+        state.senders == 0 && state.round_robin.is_empty()
     }
 }
 

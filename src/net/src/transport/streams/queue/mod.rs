@@ -15,14 +15,14 @@ use crate::transport::counters::Counters;
 /// The limits of a queue whose receiver is connected but reads slowly or not at all. A single message may exceed the
 /// limit in bytes, as long as it can be received.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
+pub(crate) struct QueueLimits {
     pub(crate) messages: usize,
     pub(crate) bytes: usize,
 }
 
 /// The limits for a peer. A protocol keeps less than this in flight, so a full queue means that the peer has stopped
 /// reading.
-pub(crate) const PEER_QUEUE: Bounds = Bounds { messages: 16 * 1024, bytes: MAX_MESSAGE_BYTES };
+pub(crate) const PEER_QUEUE: QueueLimits = QueueLimits { messages: 16 * 1024, bytes: MAX_MESSAGE_BYTES };
 
 /// What a lane keeps for a peer that is not connected. This is enough for the vote requests of a cluster that is just
 /// starting.
@@ -33,7 +33,7 @@ const DISCONNECTED_BYTES: usize = 1024 * 1024;
 #[derive(Clone)]
 pub(crate) struct Queue<M> {
     inner: Arc<Mutex<Inner<M>>>,
-    bounds: Bounds,
+    bounds: QueueLimits,
     counters: Arc<Counters>,
 }
 
@@ -50,7 +50,7 @@ struct Inner<M> {
 }
 
 impl<M: Message> Queue<M> {
-    pub(crate) fn new(counters: Arc<Counters>, bounds: Bounds) -> Self {
+    pub(crate) fn new(counters: Arc<Counters>, bounds: QueueLimits) -> Self {
         let inner = Inner {
             messages: VecDeque::new(),
             bytes: 0,
