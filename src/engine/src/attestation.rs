@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consensusctl_core::{Decode, Digest, Encode, NodeId, PublicKey, Signature};
 
-/// Separates the signatures of states from all others.
+/// The domain separator for signatures of states.
 const DOMAIN: &[u8] = b"consensusctl backup 1";
 
-/// Signatures of replicas that have had a state. If f + 1 members have signed, one of them is honest, so the state is the
-/// cluster's, no matter who has kept the backup since.
+/// Signatures of replicas that had a state. If f + 1 members signed, at least one of them is honest, so the state is
+/// authentic, no matter who has stored the backup since.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Attestation {
     /// Proves who the members were, like [`Proofs::members`](consensusctl_core::Proofs::members).
@@ -24,7 +24,7 @@ impl Attestation {
         [DOMAIN, &cluster_id.to_le_bytes(), &state.0].concat()
     }
 
-    /// The owners of these keys who have signed the statement.
+    /// The nodes among `keys` that have signed the statement.
     pub fn signers(&self, statement: &[u8], keys: &BTreeMap<NodeId, PublicKey>) -> BTreeSet<NodeId> {
         let has_signed = |(id, key): &(&NodeId, &PublicKey)| {
             self.signatures.get(id).is_some_and(|signature| key.verify(statement, signature))

@@ -32,17 +32,17 @@ const FIXED_BYTES: u64 = 64;
 /// How much to read at once. A damaged length must not reserve much memory.
 const READ_BYTES: u64 = 1 << 20;
 
-/// The maximum size of a seal: enough for thousands of changes of the members.
+/// The maximum size of an attestation: enough for thousands of membership changes.
 const MAX_ATTESTATION_BYTES: u64 = 64 << 20;
 
 /// The state of a replica, read from a backup and checked.
 #[derive(Debug)]
 pub struct Backup<M> {
-    /// Where it comes from.
+    /// The cluster that it was taken from.
     pub origin: BackupOrigin,
     /// The digest of the state.
     pub digest: Digest,
-    /// The state.
+    /// The restored state, which matches `digest`.
     pub state: State<M>,
     /// The signatures of replicas, if there are any. They were not checked.
     pub attestation: Option<Attestation>,
@@ -51,9 +51,9 @@ pub struct Backup<M> {
 /// Where a backup comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupOrigin {
-    /// The id of the cluster.
+    /// The id of the cluster that it was taken from.
     pub cluster_id: u64,
-    /// Its protocol. Another one could not use the state, because protocols need different data about past requests.
+    /// That cluster's protocol. No other can use the state: protocols need different data about past requests.
     pub protocol: String,
 }
 
@@ -78,7 +78,7 @@ pub enum BackupError {
     /// The file ends early.
     #[error("it is incomplete")]
     Incomplete,
-    /// Some of it has changed.
+    /// A checksum or digest does not match.
     #[error("it is damaged: {0}")]
     Damaged(String),
 }
@@ -125,7 +125,7 @@ pub fn write_backup(
     output.write_all(&checksum.finalize())
 }
 
-/// Appends a seal to a complete backup.
+/// Appends an attestation to a complete backup.
 pub fn write_attestation(attestation: &Attestation, output: &mut dyn Write) -> io::Result<()> {
     let bytes = attestation.to_bytes();
     output.write_all(&bytes)?;
@@ -145,7 +145,7 @@ fn with_length(bytes: &[u8]) -> Bytes {
 }
 
 impl<M: StateMachine> Backup<M> {
-    /// Reads a backup and checks everything in it. `fault_model` returns that of a protocol, or `None` if
+    /// Reads a backup and checks everything in it. `fault_model` returns the fault model of a protocol, or `None` if
     /// there is no such protocol.
     pub fn read(
         input: impl Read,
@@ -186,8 +186,8 @@ impl<M: StateMachine> Backup<M> {
         })
     }
 
-    /// Writes the state to a new data directory. Its owner is one of the `bootstrap` members of a new cluster, all of which
-    /// must start with the same state.
+    /// Writes the state to a new data directory for `member`, one of the `bootstrap` members of a new cluster. All of
+    /// them must start with the same state.
     pub fn restore_to<P: Protocol>(
         &mut self,
         disk: Arc<dyn Disk>,
@@ -220,7 +220,7 @@ impl<M: StateMachine> Backup<M> {
 /// A backup that is being read.
 struct BackupReader<R> {
     file: R,
-    /// Of everything read so far.
+    /// The checksum of everything read so far.
     checksum: Sha256,
     bytes: usize,
 }
@@ -243,7 +243,7 @@ impl<R: Read> BackupReader<R> {
         self.take(length)
     }
 
-    /// Checks the end, and returns the seal that follows it.
+    /// Checks the end, and returns the attestation that follows it.
     fn finish(mut self) -> Result<Option<Attestation>, BackupError> {
         self.take(padding(self.bytes) as u64)?;
         let expected = self.checksum.clone().finalize();
@@ -260,7 +260,7 @@ impl<R: Read> BackupReader<R> {
         let attestation = intact.and_then(|attestation| Attestation::from_bytes(attestation.into()).ok());
         attestation
             .map(Some)
-            .ok_or_else(|| BackupError::Damaged("what follows its end is not a valid seal".to_owned()))
+            .ok_or_else(|| BackupError::Damaged("what follows its end is not a valid attestation".to_owned()))
     }
 }
 

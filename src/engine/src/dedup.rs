@@ -1,7 +1,7 @@
 //! Deduplication: applies each request at most once, however often it appears in the order.
 //!
-//! A node forwards a proposal again if it got no answer, and a client under BFT resends its request. All copies have the
-//! same [`RequestId`], which the [`ClientTable`](consensusctl_core::machine::ClientTable) remembers.
+//! A node forwards a proposal again if it got no answer, and a client under BFT resends its request. All copies have
+//! the same [`RequestId`], which the [`ClientTable`](consensusctl_core::machine::ClientTable) remembers.
 
 use bytes::Bytes;
 use consensusctl_core::machine::{Context, Observer};
@@ -33,8 +33,8 @@ impl<R: Encode> ApplyResult<R> {
     }
 }
 
-/// Applies the next slot to a state, and returns the result of each of its requests. `observer` sees the state machine after
-/// each command, before the next one can undo its changes.
+/// Applies the next slot to a state, and returns the result of each of its requests. `observer` sees the state machine
+/// after each command, before the next one can undo its changes.
 pub fn apply_slot<M: StateMachine>(
     state: &mut State<M>,
     slot: &Committed,

@@ -1,7 +1,7 @@
-//! The stage that owns the store.
+//! The stage that owns the state machine.
 //!
-//! Work that grows with the store, the digest of a checkpoint and what is left of a large deletion, is done in steps of
-//! a few milliseconds. Each step [queues the next](Executed::unfinished) behind everything that is waiting.
+//! Work that grows with the state (the digest of a checkpoint, and the state machine's background work) is done in
+//! steps of a few milliseconds. Each step [queues the next](Executed::unfinished) behind everything that is waiting.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,33 +18,21 @@ use crate::snapshot_store::{KeptState, SnapshotWork};
 
 /// Work for the executor, in order.
 #[derive(Debug)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum ExecutorWork<M: StateMachine> {
     /// Slots to execute.
     Commit(Vec<Committed>),
-    /// A read, to be served once the store is at `at`, or immediately for [`Index::ZERO`].
-    Read {
-        /// Identifies the read.
-        id: ReadId,
-        /// What is read, and by whom.
-        read: M::Query,
-        /// The read point.
-        at: Index,
-    },
+    /// A read, to be served once slot `at` is executed, or immediately for [`Index::ZERO`].
+    Read { id: ReadId, read: M::Query, at: Index },
     /// Take a checkpoint at this index, the last one executed: compute the digest of the state, and keep the state.
     Checkpoint(Index),
     /// Do the next step of [unfinished](Executed::unfinished) work.
     Continue,
-    /// Look up what the store knows about these requests.
+    /// Look up the status of these requests in the client table.
     RequestStatus(Vec<RequestId>),
-    /// Replace the store with a received snapshot, which is durable and verified.
-    Replace {
-        /// Describes the snapshot.
-        meta: SnapshotMeta,
-        /// The store that was restored from it.
-        state: Box<State<M>>,
-        /// Whether it replaces the store even if the store has executed more slots, because they led to a wrong state.
-        repair: bool,
-    },
+    /// Replace the state with a received snapshot, which is durable and verified. A `repair` replaces even a newer
+    /// state, because that state is wrong.
+    Replace { meta: SnapshotMeta, state: Box<State<M>>, repair: bool },
 }
 
 /// Replies with their requests. As an alias, it keeps `derive(Default)` from requiring a default reply.
@@ -58,30 +46,30 @@ pub struct Executed<M: StateMachine> {
     /// Reads whose read point is reached but that may take a long time, to be answered in parallel with later work.
     pub queries: Vec<Query<M>>,
     /// Commands of this node's clients that appeared in the order again after they were, or may have been, executed.
-    /// The store has no answer for them. A client that is still waiting, because the first execution came with a
+    /// The client table has no reply for them. A client that is still waiting, because the first execution came with a
     /// snapshot, cannot learn the outcome.
     pub unanswered: Vec<Ticket>,
     /// The index executed so far, if anything was executed.
     pub applied: Option<Index>,
-    /// The outcome of each proposal, in order, if clients count votes.
+    /// The outcome of each proposal, in order, under BFT.
     pub outcomes: Vec<(RequestId, Outcome)>,
-    /// What the store knows about the requests that were looked up, if any.
+    /// The status of the requests that were looked up, if any.
     pub request_statuses: Vec<(RequestId, RequestStatus)>,
-    /// The index and digest of a checkpoint. Pass `snapshot_store` to the archive before telling the protocol, which may ask
-    /// to save the state next.
+    /// The index and digest of a checkpoint. Pass `snapshot_store` to the snapshot store before telling the protocol,
+    /// which may ask to save the state next.
     pub checkpointed: Option<(Index, Digest)>,
-    /// Work for the archive: states to keep or to discard.
+    /// Work for the snapshot store: states to keep or to discard.
     pub snapshot_store: Vec<SnapshotWork>,
-    /// A received snapshot that was handled. The store is now at its index or beyond.
+    /// A received snapshot that was handled. The state is now at its index or beyond.
     pub installed: Option<Installed>,
     /// Whether the caller must queue an [`ExecutorWork::Continue`]. At most one is queued at a time.
     pub unfinished: bool,
 }
 
-/// A read and its own copy of the state, so that the store can continue in the meantime.
+/// A read and its own copy of the state, so that the executor can continue in the meantime.
 #[derive(Debug)]
 pub struct Query<M: StateMachine> {
-    /// Identifies the read.
+    /// The id under which the caller waits for the reply.
     pub id: ReadId,
     read: M::Query,
     machine: M,
@@ -97,9 +85,9 @@ impl<M: StateMachine> Query<M> {
 /// A received snapshot that the executor has handled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Installed {
-    /// Describes the snapshot.
+    /// The snapshot's index, digest and configuration.
     pub meta: SnapshotMeta,
-    /// Whether it was a repair, which may have taken the store back.
+    /// Whether it was a repair, which may have rolled the state back.
     pub repair: bool,
 }
 
@@ -109,8 +97,8 @@ pub struct Executor<M: StateMachine> {
     state: State<M>,
     /// Decides who answers clients: this stage, or the protocol once enough nodes agree on an answer.
     fault_model: FaultModel,
-    /// Whether a repair took the store back. Slots that were committed before the repair are skipped until the next
-    /// slot that the store needs arrives.
+    /// Whether a repair rolled the state back. Slots that were committed before the repair are skipped until the next
+    /// slot that the state needs arrives.
     repaired: bool,
     /// The origin whose commands are answered here: this node in its current incarnation.
     origin: (NodeId, u64),
@@ -211,7 +199,7 @@ impl<M: StateMachine> Executor<M> {
         self.moved(done);
     }
 
-    /// What the store knows about a proposal in a slot that a snapshot already covers.
+    /// What the client table knows about a proposal in a slot that a snapshot already covers.
     fn answered(&self, proposal: &Proposal) -> ApplyResult<M::Reply> {
         match self.state.clients.request_status(proposal.id) {
             RequestStatus::Executed(outcome) => ApplyResult::Before(outcome),
@@ -255,7 +243,7 @@ impl<M: StateMachine> Executor<M> {
     fn checkpoint(&mut self, index: Index, done: &mut Executed<M>) {
         let applied = self.state.applied;
         if index < applied || (self.repaired && index > applied) {
-            return; // A snapshot from a peer has overtaken it, or taken the store back.
+            return; // A snapshot from a peer has overtaken it, or rolled the state back.
         }
         assert_eq!(index, applied, "a checkpoint is of the last slot executed");
         // The table caches its digests, which a clone would otherwise compute again and again.
@@ -284,7 +272,7 @@ impl<M: StateMachine> Executor<M> {
         done.snapshot_store.push(SnapshotWork::Keep(KeptState { epoch, configuration, snapshot }));
     }
 
-    /// Invariant 4: a snapshot never takes the store back, unless the store is known to be wrong.
+    /// Invariant 4: a snapshot never rolls the state back, unless the state is known to be wrong.
     fn replace(
         &mut self,
         installed: Installed,

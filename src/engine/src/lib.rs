@@ -1,9 +1,36 @@
-//! One replica, synchronous: a protocol, its log, its store, its snapshots, and the clients waiting for answers.
+//! One synchronous replica: a protocol, its log, a state machine, its snapshots, and the requests in progress.
 //!
 //! The engine consists of four **stages**. Each is a plain struct that takes work and returns results. None owns a
 //! thread, a clock or a socket, and none calls another. The caller passes the results on: the real node
-//! ([`consensusctl_node`]) uses a task or thread for each stage, the simulator ([`consensusctl_sim`]) one thread and a virtual
-//! clock. So the simulator runs the same code as production.
+//! (`consensusctl-node`) uses a task or thread for each stage, the simulator (`consensusctl-sim`) one thread and a
+//! virtual clock. So the simulator runs the same code as production.
+//!
+//! Every stage can be driven by hand. At the centre of the executor is [`apply_slot`], which applies a request once,
+//! however often it was ordered:
+//!
+//! ```
+//! use consensusctl_core::{Committed, Configuration, Decode, Encode, Epoch, FaultModel, Index, NodeId, Proposal};
+//! use consensusctl_core::{RequestId, SimpleStateMachine, State, StateMachine, WallTime};
+//! use consensusctl_engine::{ApplyResult, apply_slot};
+//! # #[derive(Clone, Debug, Default, Encode, Decode)]
+//! # struct Counter(u64);
+//! # impl SimpleStateMachine for Counter {
+//! #     type Command = u64;
+//! #     type Query = ();
+//! #     type Reply = u64;
+//! #     fn apply(&mut self, amount: u64) -> u64 { self.0 += amount; self.0 }
+//! #     fn query(&self, (): &()) -> u64 { self.0 }
+//! # }
+//!
+//! let mut state = State::new(Counter(0), &Configuration::default(), FaultModel::Crash);
+//! let id = RequestId { origin: NodeId(1), incarnation: 1, counter: 1 };
+//! let add = Proposal { id, time: WallTime(0), command: Counter::encode_command(&5) };
+//! let slot = Committed { index: Index(1), epoch: Epoch(1), proposals: vec![add.clone(), add], configuration: None };
+//! let results = apply_slot(&mut state, &slot, FaultModel::Crash, &mut ());
+//! assert!(matches!(results[..], [(_, ApplyResult::Now { reply: 5, .. }), (_, ApplyResult::Before(_))]));
+//! ```
+//!
+//! [`open`] recovers all four stages from a data directory:
 //!
 //! ```text
 //!            messages, commands, reads, timeouts
@@ -14,38 +41,38 @@
 //!         │        └─┬──────┬──────┬─┘
 //!         │  records │      │      │ pieces to read and to store
 //!         │  ┌───────▼┐     │    ┌─▼───────┐
-//!         │  │ Logger │     │    │ Archive │ snapshots on disk
-//!         │  └───────┬┘     │    └─▲─────┬─┘
-//!         │  durable │      │      │     │ restored store
+//!         │  │ Logger │     │    │Snapshot-│ snapshots on disk
+//!         │  └───────┬┘     │    │  Store  │
+//!         │          │      │    └─▲─────┬─┘
+//!         │  durable │      │      │     │ restored state
 //!         │          │  ┌───▼──────┴──┐  │
 //!         │          │  │  Executor   │◄─┘
-//!         │          │  │ (the store) ├──────────────────────────────────────────►
+//!         │          │  │ (the state) ├──────────────────────────────────────────►
 //!         │          │  └───┬─────────┘  answers
-//!         └──────────┴──────┘ applied with outcomes, recalled, checkpointed
+//!         └──────────┴──────┘ applied with outcomes, request statuses, checkpointed
 //! ```
 //!
 //! * [`Sequencer`] owns the protocol. It makes no decisions itself: it encodes records, holds back each message until
 //!   the log is durable up to the record that the message depends on, and passes on everything else.
 //! * [`Logger`] owns the log. Everything that is waiting becomes one batch with one sync.
-//! * [`Executor`] owns the store. It executes committed slots, answers the clients of this node, and serves reads at
-//!   their read point. It returns a read that may take a long time as a [`Query`] with a clone of the store, so that
-//!   the read does not block other work. Where clients count votes
-//!   ([`FaultModel::Byzantine`](consensusctl_core::FaultModel::Byzantine)), it answers no commands itself: it reports every outcome
-//!   to the protocol, and the sequencer returns the answer once enough nodes agree on it.
-//! * [`SnapshotStore`] owns the snapshots: the states kept in memory from checkpoint to release, the states saved to disk,
-//!   and the snapshots being received.
+//! * [`Executor`] owns the state machine. It executes committed slots, answers the clients of this node, and serves
+//!   reads at their read point. It returns a read that may take a long time as a [`Query`] with a clone of the state,
+//!   so that the read does not block other work. Under BFT
+//!   ([`FaultModel::Byzantine`](consensusctl_core::FaultModel::Byzantine)), it answers no commands itself: it reports
+//!   every outcome to the protocol, and the sequencer returns the answer once enough nodes agree on it.
+//! * [`SnapshotStore`] owns the snapshots: the states kept in memory from checkpoint to release, the states saved to
+//!   disk, and the snapshots being received.
 //!
 //! The engine is generic over the [`Protocol`](consensusctl_core::Protocol) and the
-//! [`StateMachine`](consensusctl_core::StateMachine), which this crate's comments also call the store. It applies each request
-//! at most once ([`apply_slot`]).
+//! [`StateMachine`](consensusctl_core::StateMachine). It applies each request at most once ([`apply_slot`]).
 //!
 //! # Invariants
 //!
 //! 1. No message leaves before the log is durable up to its `after` (checked where messages are released).
 //! 2. The protocol gets [`Input::Durable`](consensusctl_core::Input::Durable) only for records whose sync has returned.
 //! 3. Records are numbered without gaps, and so are committed slots.
-//! 4. The executor never executes a slot twice and never goes back, even when a snapshot replaces its store. The only
-//!    exception is a repair ([`Install::repair`](consensusctl_core::Install)): a store that was found to be wrong is
+//! 4. The executor never executes a slot twice and never goes back, even when a snapshot replaces its state. The only
+//!    exception is a repair ([`Install::repair`](consensusctl_core::Install)): a state that was found to be wrong is
 //!    replaced by an older, correct state, and the slots after it are executed again.
 //! 5. The log deletes nothing that the newest durable snapshot does not cover: records that the protocol no longer
 //!    needs are deleted only once the records of the same output are durable.

@@ -84,8 +84,7 @@ impl Logger {
         Ok(wrote)
     }
 
-    /// Makes everything written durable with one sync, and deletes records that the protocol no longer needs. An error
-    /// is final.
+    /// Syncs everything written, and deletes records that the protocol no longer needs. An error is final.
     pub fn sync(&mut self) -> Result<Logged, WalError> {
         let durable = self.wal.sync()?;
         self.forget();

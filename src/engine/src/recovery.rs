@@ -21,27 +21,26 @@ use crate::{Executor, Logger, Sequencer, SnapshotStore};
 /// The settings for opening a replica.
 #[derive(Clone, Debug)]
 pub struct EngineConfig<P: Protocol> {
-    /// This node.
+    /// The id of this replica, which the directory must belong to.
     pub id: NodeId,
     /// The cluster that the data belongs to.
     pub cluster_id: u64,
-    /// This replica's secret key and the public keys of all members and clients. Empty if the protocol does not use
-    /// signatures.
+    /// This replica's secret key and the public keys of all members and clients. Empty if the protocol does not sign.
     pub keys: Keys,
-    /// The members that the cluster started with.
+    /// The bootstrap members.
     pub configuration: Configuration,
     /// The data directory.
     pub data_dir: PathBuf,
     /// The id of the directory if it is empty and may be initialised.
     pub create: Option<DataId>,
-    /// How far the node was, as known outside the directory, and the id that the directory gets if it turns out to be an
-    /// older copy.
+    /// The node's rollback marker, which is stored outside the directory, and the id that the directory gets if it
+    /// turns out to be an older copy.
     pub known: Option<(RollbackMarker, DataId)>,
     /// The id of a directory whose log must be set aside.
     pub set_aside: Option<DataId>,
-    /// What an earlier run knew to be committed.
+    /// What an earlier incarnation knew to be committed.
     pub committed: Option<CommitPoint>,
-    /// The wall-clock time at startup, or later: above all incarnations of the node that are known outside the directory.
+    /// The wall-clock time at startup, or later: above all its incarnations known outside the directory.
     pub started: WallTime,
     /// The seed for the protocol's random numbers.
     pub seed: u64,
@@ -49,13 +48,13 @@ pub struct EngineConfig<P: Protocol> {
     pub now: Time,
     /// How long a request may wait for an answer before it is rejected.
     pub request_timeout: Duration,
-    /// The log's settings.
+    /// The segment size and other settings of the log.
     pub wal: WalOptions,
     /// The approximate size of a snapshot's pieces. Must be the same on all replicas.
     pub piece_bytes: usize,
     /// The protocol's settings.
     pub options: P::Options,
-    /// How the replica misbehaves, in test clusters.
+    /// The attack that the replica performs, in test clusters.
     pub attack: Option<Attack>,
 }
 
@@ -66,7 +65,7 @@ pub struct Opened<P: Protocol, M: StateMachine> {
     pub sequencer: Sequencer<P, M>,
     /// The stage that owns the log.
     pub logger: Logger,
-    /// The stage that owns the store.
+    /// The stage that owns the state machine.
     pub executor: Executor<M>,
     /// The stage that owns the snapshots.
     pub snapshot_store: SnapshotStore<M>,
@@ -81,9 +80,9 @@ pub struct Opened<P: Protocol, M: StateMachine> {
 /// What was found on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
-    /// Identifies this run of the node.
+    /// Identifies this start of the node, and grows with each one.
     pub incarnation: u64,
-    /// The index of the snapshot from which the store was loaded.
+    /// The index of the snapshot from which the state was loaded.
     pub snapshot: Option<Index>,
     /// The number of records in the log.
     pub records: usize,
@@ -99,6 +98,7 @@ pub struct Recovery {
 
 /// Why a replica cannot be opened. The failure changed nothing on disk.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum OpenError {
     /// The directory, the log or a snapshot is in use, is damaged, or belongs to another node.
     #[error(transparent)]
@@ -106,37 +106,18 @@ pub enum OpenError {
     /// The directory has only a part of a backup.
     #[error("the restore of a backup to {} was interrupted: repeat it with `node --restore`", .0.display())]
     PartlyRestored(PathBuf),
-    /// A snapshot passes its checksums but is not a state of the store.
+    /// A snapshot passes its checksums but cannot be restored by the state machine.
     #[error("snapshot {index} in {}: {source}", path.display())]
-    Snapshot {
-        /// The index of the snapshot.
-        index: Index,
-        /// The data directory.
-        path: PathBuf,
-        /// What is wrong.
-        source: RestoreError,
-    },
+    Snapshot { index: Index, path: PathBuf, source: RestoreError },
     /// A record passes its checksum but is not a record of this protocol.
     #[error("record {lsn} in {}: {source}; see `consensusctl wal inspect {}`", path.display(), shell_path(path))]
-    Record {
-        /// The number of the record.
-        lsn: Lsn,
-        /// The data directory.
-        path: PathBuf,
-        /// What is wrong.
-        source: DecodeError,
-    },
-    /// The protocol does not support this misbehaviour.
+    Record { lsn: Lsn, path: PathBuf, source: DecodeError },
+    /// The protocol does not support this attack.
     #[error("{0}")]
     Attack(String),
     /// The log contradicts itself or its snapshot.
     #[error("{}: {source}; see `consensusctl wal inspect {}`", path.display(), shell_path(path))]
-    Recover {
-        /// The data directory.
-        path: PathBuf,
-        /// What is wrong.
-        source: RecoverError,
-    },
+    Recover { path: PathBuf, source: RecoverError },
 }
 
 /// Opens the replica whose data is in `config.data_dir`. Initialises the directory if that is allowed. `empty` is the
@@ -153,8 +134,8 @@ pub fn open<P: Protocol, M: StateMachine>(
         return Err(OpenError::PartlyRestored(path));
     }
     let mut data_dir = DataDir::open(disk, &path, identity, config.wal, config.create, config.started)?;
-    // A copy that has taken part in decisions may have slots that differ from those of the others although their epoch is
-    // the same, and no protocol could tell. Other copies keep their logs, which `cluster recover` may need.
+    // A copy that has taken part in decisions may have slots that differ from those of the others although their epoch
+    // is the same, and no protocol could tell. Other copies keep their logs, which `cluster recover` may need.
     if config.set_aside == Some(data_dir.data_id()) {
         data_dir.set_aside()?;
     }
@@ -170,8 +151,8 @@ pub fn open<P: Protocol, M: StateMachine>(
     }
     let key_is_spent = key.map_or(Ok(false), |key| is_spent(data_dir.disk(), &path, &key))?;
     let incarnation = data_dir.incarnation();
-    // A node that joined later learns the members from the others. Where these may lie, it checks what they say with what it
-    // knows about the founding members.
+    // A node that joined later learns the members from the others. Under BFT, it verifies what they say against the
+    // bootstrap members.
     let bootstrap = data_dir.data_id() == DataId::BOOTSTRAP || P::FAULT_MODEL == FaultModel::Byzantine;
     let configuration = if bootstrap { config.configuration } else { Configuration::default() };
     let (snapshot, state) =
@@ -224,8 +205,8 @@ pub fn open<P: Protocol, M: StateMachine>(
     })
 }
 
-/// Loads the newest snapshot, checking every piece against its digest. Without one, returns the empty state of the founding
-/// members.
+/// Loads the newest snapshot, checking every piece against its digest. Without one, returns the empty state of the
+/// bootstrap members.
 pub(crate) fn load_state<M: StateMachine>(
     reader: Option<SnapshotReader>,
     empty: M,

@@ -1,7 +1,7 @@
-//! [`Salvage`]: the state of a cluster that does not run, for a new cluster.
+//! [`Salvage`]: recovers the state of a stopped cluster, to start a new one from.
 //!
-//! The protocol says which slots follow the snapshot of each node. They go through the same [`Executor`] as in a running
-//! node, so the result is a state that the replicas had, or were about to have.
+//! The protocol says which slots follow the snapshot of each node. They go through the same [`Executor`] as in a
+//! running node, so the result is a state that the replicas had, or were about to have.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use crate::backup::BackupOrigin;
 use crate::executor::{Executed, Executor, ExecutorWork};
 use crate::recovery::{OpenError, decode, load_state};
 
-/// Where a node that does not run has its data.
+/// The files of a stopped node.
 #[derive(Clone, Debug)]
 pub struct Survivor {
-    /// The node.
+    /// The node that these files belong to.
     pub id: NodeId,
     /// Its data directory.
     pub dir: PathBuf,
@@ -31,10 +31,10 @@ pub struct Survivor {
     pub key: Option<PublicKey>,
 }
 
-/// The last state that can be reached from the snapshot of one node.
+/// The newest state that can be reached from the snapshot of one node.
 #[derive(Debug)]
 pub struct Salvage<M> {
-    /// The node.
+    /// The node that these files belong to.
     pub id: NodeId,
     /// The cluster to which it belonged.
     pub origin: BackupOrigin,
@@ -52,14 +52,14 @@ pub struct Salvage<M> {
     pub configuration: Arc<Configuration>,
     /// How many nodes' data leads to this state, including this node's.
     pub agree: usize,
-    /// What is wrong with the node's log. What follows in it is missing.
+    /// What is wrong with the node's log. The records after the damage are missing.
     pub damage: Option<WalError>,
 }
 
-/// Is told what the data of each node leads to, or why it cannot be used.
+/// Receives the state that each node's data leads to, or why the data cannot be used.
 pub type SalvageReport<'a, M> = &'a mut dyn FnMut(NodeId, Result<&Salvage<M>, OpenError>);
 
-/// What the protocol does not need of a data directory.
+/// The parts of a data directory that the protocol does not need.
 struct Base<'a> {
     node: &'a Survivor,
     cluster_id: u64,
@@ -67,7 +67,7 @@ struct Base<'a> {
     damage: Option<WalError>,
 }
 
-/// Reads the data of nodes that do not run, without changing it, and returns the best state.
+/// Reads the data of stopped nodes, without changing it, and returns the best state.
 pub fn salvage<P: Protocol, M: StateMachine>(
     disk: &dyn Disk,
     survivors: &[Survivor],
@@ -162,8 +162,9 @@ fn execute<P: Protocol, M: StateMachine>(
     })
 }
 
-/// How far a state is trusted to which the data of `agree` nodes leads. `adversaries` is f, if nodes may lie. A liar can make its own
-/// state look complete, so it counts most that an honest node has the state. Among complete ones, the number of nodes decides.
+/// Ranks a state that the data of `agree` nodes leads to. Under BFT, `adversaries` is f. A Byzantine replica can make
+/// its own state look complete, so a state that an honest node has ranks first. Among complete ones, the number of
+/// nodes decides.
 fn support(agree: usize, is_complete: bool, adversaries: Option<usize>) -> (bool, Option<usize>) {
     (
         adversaries.is_none_or(|adversaries| agree > adversaries),
@@ -171,7 +172,7 @@ fn support(agree: usize, is_complete: bool, adversaries: Option<usize>) -> (bool
     )
 }
 
-/// Adds a state to the others, and puts the best one first: that with the most [`support`], and then with the most slots.
+/// Adds a state to the others, and sorts them best first: by [`support`], and then by the number of slots.
 fn keep<M>(states: &mut Vec<Salvage<M>>, mut new: Salvage<M>, adversaries: Option<usize>) {
     let rank = |state: &Salvage<M>| {
         (support(state.agree, state.incomplete.is_none(), adversaries), state.last, state.committed)
@@ -200,6 +201,6 @@ mod tests {
     fn a_state_that_an_honest_node_has_beats_one_that_only_looks_complete() {
         assert!(support(2, false, Some(1)) > support(1, true, Some(1)));
         assert!(support(2, true, Some(1)) > support(3, false, Some(1)));
-        assert!(support(1, true, None) > support(2, false, None), "where nobody lies, one node is enough");
+        assert!(support(1, true, None) > support(2, false, None), "with crash faults, one node is enough");
     }
 }

@@ -22,8 +22,8 @@ const MAX_UNEXECUTED_BYTES: usize = 64 << 20;
 /// An input of the sequencer. `T` is the protocol's type of messages.
 #[derive(Debug)]
 pub enum Event<T> {
-    /// An input for the protocol. The ids of reads come from [`Sequencer::hold_reads`], and [`Input::Storage`] is the state of
-    /// the disk alone.
+    /// An input for the protocol. The ids of reads come from [`Sequencer::hold_reads`], and [`Input::Storage`] is the
+    /// state of the disk alone.
     Input(Input<T>),
     /// A received snapshot has replaced the state.
     Installed(Installed),
@@ -44,9 +44,9 @@ pub struct Effects<P: Protocol, M: StateMachine> {
     pub send: Vec<(NodeId, P::Message)>,
     /// Work for the executor.
     pub execute: Vec<ExecutorWork<M>>,
-    /// Work for the archive.
+    /// Work for the snapshot store.
     pub snapshot_store: Vec<SnapshotWork>,
-    /// Answers that enough nodes agree on, if clients count votes.
+    /// Answers that enough nodes agree on, under BFT.
     pub answered: Vec<(Ticket, M::Reply)>,
     /// Requests that get no answer.
     pub rejected: Vec<(Ticket, Rejection)>,
@@ -95,7 +95,7 @@ pub struct Sequencer<P: Protocol, M: StateMachine> {
 }
 
 impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
-    /// Wraps a recovered protocol whose log is durable up to `durable` and whose store is at `applied`.
+    /// Wraps a recovered protocol whose log is durable up to `durable` and whose state is at `applied`.
     pub(crate) fn new(protocol: P, now: Time, durable: Lsn, applied: Index) -> Self {
         Self {
             protocol,
@@ -130,8 +130,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
         self.pressure
     }
 
-    /// Makes the replica lie from its next event on, or makes it honest again. If the protocol refuses, nothing
-    /// changes.
+    /// Starts or ends an attack with the next event. If the protocol refuses, nothing changes.
     pub fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
         self.protocol.set_attack(attack)
     }
@@ -195,7 +194,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
         Input::Durable(lsn)
     }
 
-    /// A snapshot that replaced the store covers the slots up to its index. After a repair, the protocol commits the
+    /// A snapshot that replaced the state covers the slots up to its index. After a repair, the protocol commits the
     /// slots beyond it again, too.
     fn on_installed(&mut self, Installed { meta, repair }: Installed) -> Input<P::Message> {
         if repair {

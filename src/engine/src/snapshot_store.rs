@@ -2,13 +2,13 @@
 //! that a peer sends.
 //!
 //! The protocol decides which states to keep, which to save, and when to drop them. A kept state takes memory: it
-//! shares unchanged data with the store, and holds the data that the store has overwritten since. The protocol limits
-//! the number of kept states by releasing them.
+//! shares unchanged data with the current state, and holds the data that was overwritten since. The protocol limits the
+//! number of kept states by releasing them.
 //!
-//! Snapshots are written to disk one piece per [`step`](SnapshotStore::step), so that a peer that requests a piece of the
-//! previous snapshot never waits for a large one to be saved. The manifest of a received snapshot is checked against
-//! the digest in its description, and each piece against the manifest. So a wrong piece is refused on its own, and only
-//! matching data reaches the store.
+//! Snapshots are written to disk one piece per [`step`](SnapshotStore::step), so that a peer that requests a piece of
+//! the previous snapshot never waits for a large one to be saved. The manifest of a received snapshot is checked
+//! against the digest in its description, and each piece against the manifest. So a wrong piece is refused on its own,
+//! and only matching data reaches the state machine.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,17 +21,16 @@ use consensusctl_core::{
 };
 use consensusctl_wal::{SnapshotReader, SnapshotWriter, Snapshots, WalError};
 
-/// Work for the archive.
+/// Work for the snapshot store.
 #[derive(Debug)]
 pub enum SnapshotWork {
     /// Keep this state of the replica in memory until it is released.
     Keep(KeptState),
-    /// Save the kept state at this index to disk. If it is not kept, a peer's snapshot has overtaken it, and nothing is
-    /// done.
+    /// Save the kept state at this index to disk. Does nothing if a peer's snapshot has overtaken it.
     Save(Index),
     /// Drop kept states.
     Release(Release),
-    /// Drop all kept states, because the store that they came from was wrong.
+    /// Drop all kept states, because the state that they came from was wrong.
     Discard,
     /// Read a piece for a peer.
     Read(PieceRequest),
@@ -39,15 +38,15 @@ pub enum SnapshotWork {
     Receive(Install),
 }
 
-/// A state kept in memory. It shares data with the store, so it takes up only as much memory as has been overwritten
-/// since.
+/// A state kept in memory. It shares data with the current state, so it takes up only as much memory as has been
+/// overwritten since.
 #[derive(Clone, Debug)]
 pub struct KeptState {
     /// The epoch of the last executed slot.
     pub epoch: Epoch,
     /// The members of the cluster as of that slot.
     pub configuration: Arc<Configuration>,
-    /// The state.
+    /// The snapshot, from which pieces are read.
     pub snapshot: Arc<dyn Snapshot>,
 }
 
@@ -67,6 +66,7 @@ impl KeptState {
 
 /// The result of a [`step`](SnapshotStore::step).
 #[derive(Debug)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum SnapshotResult<M> {
     /// A snapshot of this replica's state is durable.
     Saved(SnapshotMeta),
@@ -74,15 +74,8 @@ pub enum SnapshotResult<M> {
     Piece(SnapshotPiece),
     /// The progress of a snapshot that is being received.
     Progress(InstallProgress),
-    /// A received snapshot is durable and verified, and should replace the store.
-    Received {
-        /// Describes the snapshot.
-        meta: SnapshotMeta,
-        /// The store that was restored from it.
-        state: Box<State<M>>,
-        /// Whether it replaces the store even if the store has executed more slots.
-        repair: bool,
-    },
+    /// A received snapshot is durable and verified, and should replace the state; with `repair`, even a newer one.
+    Received { meta: SnapshotMeta, state: Box<State<M>>, repair: bool },
     /// The disk is full. Saving the snapshot was abandoned until the next [`SnapshotStore::retry`].
     Full,
 }
@@ -188,7 +181,7 @@ impl<M: StateMachine> SnapshotStore<M> {
     }
 
     /// Does one unit of work. Queued work comes first, then the next piece of this replica's own snapshot. Reads for
-    /// peers take turns with it: otherwise, the log would fill up during a long transfer, and writes would be refused.
+    /// peers alternate with it: otherwise, the log would fill up during a long transfer, and writes would be refused.
     pub fn step(&mut self) -> Result<Option<SnapshotResult<M>>, WalError> {
         let is_saving = self.saving.is_some() || self.to_save.is_some();
         if is_saving && self.has_read && matches!(self.waiting.front(), Some(SnapshotWork::Read(_))) {
@@ -241,7 +234,7 @@ impl<M: StateMachine> SnapshotStore<M> {
 
     fn save_piece(&mut self, mut saving: Saving) -> Result<Option<SnapshotResult<M>>, WalError> {
         if saving.next < saving.meta.pieces {
-            let piece = saving.kept.snapshot.piece(saving.next).expect("a frozen state has all its pieces");
+            let piece = saving.kept.snapshot.piece(saving.next).expect("a snapshot has all its pieces");
             if let Err(error) = saving.writer.put(saving.next, &piece) {
                 return self.give_up(saving.kept, error);
             }
@@ -251,8 +244,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         }
         match saving.writer.finish() {
             Ok(meta) => {
-                // A peer that has read nothing since the previous snapshot was saved has stopped reading: its file can
-                // go.
+                // A peer that has read nothing since the previous save has stopped reading: close its file.
                 self.reading.retain(|_, reading| std::mem::take(&mut reading.recently_used));
                 Ok(Some(SnapshotResult::Saved(meta)))
             }

@@ -7,7 +7,7 @@ use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
 /// The size of the buffers that a call begins with, and the steps in which they grow. Most messages are smaller. The
-/// library's 8 KiB for each direction would not fit into the processor's caches if there are a thousand calls at a time.
+/// library's 8 KiB for each direction would not fit into the processor's caches with a thousand concurrent calls.
 const BUFFER_BYTES: usize = 512;
 
 /// How many bytes of a stream's messages that are ready are sent together.

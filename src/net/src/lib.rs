@@ -1,4 +1,16 @@
-//! The network between nodes.
+//! The network between nodes: gRPC links with fault injection ([`transport`]), mutual TLS with a CA for each cluster
+//! ([`tls`]), and OpenTelemetry [`spans`]. A node needs credentials from the CA before it can open links:
+//!
+//! ```
+//! use consensusctl_core::{NodeId, transport::Subject};
+//! use consensusctl_net::tls::{CertificateAuthority, Credentials};
+//!
+//! let pem = CertificateAuthority::generate()?.issue_to_node(NodeId(1), ["localhost"])?;
+//! let credentials = Credentials::of(Subject::Node(NodeId(1)), &pem)?;
+//! let _acceptor = consensusctl_net::transport::Acceptor::new(credentials.server());
+//! assert!(Credentials::of(Subject::Node(NodeId(2)), &pem).is_err(), "a certificate is for one node");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 mod codec;
 pub mod log_throttle;

@@ -1,9 +1,9 @@
 //! Requests and answers change threads in batches.
 //!
-//! Waking another thread takes longer than most of what that thread then does for a request. It also makes batches small:
-//! the core would begin with the first call of a packet while the others are still being decoded, and send, sync and sign
-//! for each of them separately. So requests gather on the threads that serve clients, until the other tasks there have had
-//! a turn. Answers return to these threads together. Nothing waits for a timer.
+//! Waking another thread takes longer than most of what that thread then does for a request. It also makes batches
+//! small: the core would begin with the first call of a packet while the others are still being decoded, and send, sync
+//! and sign for each of them separately. So requests accumulate on the threads that serve clients, until the other
+//! tasks there have had a turn. Answers return to these threads together. Nothing waits for a timer.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc;

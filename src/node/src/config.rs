@@ -17,14 +17,13 @@ use consensusctl_wal::{DiskFault, WalOptions};
 
 use crate::runtime::clock::wall_time;
 
-/// The default for how long a request may wait before it is rejected. etcd's own limit is five seconds plus two
-/// election timeouts.
+/// The default request timeout. etcd's own limit is five seconds plus two election timeouts.
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its id.
+    /// Its node id, unique in the cluster.
     pub id: NodeId,
     /// The address on which it listens for peers, clients and control, as `host:port`.
     pub address: String,
@@ -41,30 +40,30 @@ pub struct NodeConfig {
     pub cluster_id: u64,
     /// All members, in ascending order of ids.
     pub members: Vec<Member>,
-    /// The members that the cluster started with.
+    /// The bootstrap members: the cluster's first configuration.
     pub bootstrap: Configuration,
     /// The node's credentials for TLS.
     pub credentials: Credentials,
     /// Which clients may connect.
     pub clients: ClientPolicy,
-    /// The node's secret key, and the public ones of all founding members and clients. Empty if the protocol does not use
-    /// keys.
+    /// The node's secret key, and the public ones of all bootstrap members and clients. Empty if the protocol does not
+    /// sign.
     pub keys: Keys,
     /// The node's data directory.
     pub data_dir: PathBuf,
-    /// The id of the data directory if it is empty and may be initialised: [`DataId::BOOTSTRAP`] for a new cluster, a random
-    /// one for a node that joins, or that has lost its data.
+    /// The id of the data directory if it is empty and may be initialised: [`DataId::BOOTSTRAP`] for a new cluster, a
+    /// random one for a node that joins, or that has lost its data.
     pub create: Option<DataId>,
-    /// A file outside the data directory in which the node writes down how far it is, so that it notices if the directory is
-    /// replaced by an older copy.
+    /// A file outside the data directory in which the node records its durable position, so that it notices if the
+    /// directory is replaced by an older copy.
     pub marker: Option<PathBuf>,
     /// Whether faults may be injected into this node.
     pub laboratory: bool,
-    /// Whether to record what happens, for those who want to see it.
+    /// Whether to record [events](crate::Handle::events).
     pub record_events: bool,
     /// How long a request may wait before it is rejected.
     pub request_timeout: Duration,
-    /// The log's settings.
+    /// The segment size and other settings of the log.
     pub wal: WalOptions,
     /// The protocol's own section of the configuration.
     pub options: toml::Table,
@@ -74,14 +73,14 @@ pub struct NodeConfig {
     pub link_rules: Vec<Rule>,
     /// The disk fault that applies from the start.
     pub disk_fault: DiskFault,
-    /// The replica's misbehaviour, if any.
+    /// The attack that the replica performs from the start, if any.
     pub attack: Option<Attack>,
 }
 
 impl NodeConfig {
-    /// The settings for each member of a new cluster: one for each address (`host:port`), with ids from 1, and with its data in
-    /// a folder below `dir`. It generates a cluster id, a CA with a certificate for each member, and signing keys if `P` needs
-    /// them. A member must get the same settings at every restart.
+    /// The settings for each member of a new cluster: one for each address (`host:port`), with ids from 1, and with its
+    /// data in a folder below `dir`. It generates a cluster id, a CA with a certificate for each member, and signing
+    /// keys if `P` needs them. A member must get the same settings at every restart.
     pub fn bootstrap<P: Protocol>(addresses: &[String], dir: &Path) -> io::Result<Vec<Self>> {
         let member = |(id, address): (u64, &String)| Member { id: NodeId(id), address: address.clone() };
         let members: Vec<_> = (1..).zip(addresses).map(member).collect();

@@ -29,8 +29,8 @@ use crate::tasks::rollback_markers::{SharedCommits, is_only_voter};
 /// How many items of one kind are processed in one pass. This limits how long the other kinds wait.
 const MAX_BATCH: usize = 1024;
 
-/// How many requests of one pass are recorded. Under load, this shows the way of a few instead of filling the record with the
-/// beginnings of many.
+/// How many requests of one pass are recorded. Under load, this shows the whole path of a few instead of only the start
+/// of many.
 const MAX_RECORDED: usize = 2;
 
 /// The core's inputs.
@@ -61,7 +61,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) configuration: Arc<Configuration>,
     pub(crate) removals: Removals,
     pub(crate) commits: SharedCommits,
-    /// The last command that an earlier run has acknowledged although it had an older copy.
+    /// The last command that an earlier incarnation has acknowledged although it had an older copy.
     pub(crate) lost: Option<Index>,
     /// Ends the node.
     pub(crate) failed: watch::Sender<Option<NodeFailure>>,
@@ -77,7 +77,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     /// The reply channels of requests that the protocol is working on.
     pub(crate) waiting: BTreeMap<Ticket, Responder<M::Reply>>,
     pub(crate) effects: Effects<P, M>,
-    /// The replica's current misbehaviour, if any.
+    /// The replica's current attack, if any.
     pub(crate) attack: Option<Attack>,
 }
 
@@ -113,7 +113,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Adjusts the links if the members have changed.
+    /// Adjusts the links after a membership change.
     fn follow_configuration(&mut self) {
         let configuration = self.sequencer.protocol().configuration();
         if Arc::ptr_eq(configuration, &self.configuration) {
@@ -242,8 +242,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Changes the misbehaviour. This happens between two inputs, so the effects of earlier inputs are not changed. If
-    /// `attack` is already in force, the misbehaviour does not start again.
+    /// Changes the attack. This happens between two inputs, so the effects of earlier inputs are not changed. An attack
+    /// that is already running does not start again.
     fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
         if attack == self.attack {
             return Ok(());
@@ -302,7 +302,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         Ok(())
     }
 
-    /// Passes work to the store thread, with the reply channels for it. Reads come last, and together: their read point
+    /// Passes work to the apply thread, with the reply channels for it. Reads come last, and together: their read point
     /// decides when they are served, not their place in the queue.
     fn dispatch_to_apply(&mut self) -> Result<(), Disconnected> {
         let mut reads = Vec::new();
@@ -326,7 +326,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         self.work.apply.send(ToApply::Reads(reads)).map_err(|_| Disconnected)
     }
 
-    /// Notes what the next run must know about these slots.
+    /// Notes what the next incarnation must know about these slots.
     fn note_commits(&self, slots: &[Committed]) {
         let is_own = |slot: &&Committed| {
             slot.proposals.iter().any(|proposal| (proposal.id.origin, proposal.id.incarnation) == self.origin)
@@ -343,8 +343,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Takes the reply channels for these slots. Where clients count votes, the channels stay here, because the protocol
-    /// decides the replies.
+    /// Takes the reply channels for these slots. Under BFT, they stay here, because the protocol decides the replies.
     fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Responder<M::Reply>)> {
         if let (Some(first), Some(last)) = (slots.first(), slots.last()) {
             let (first, last) = (first.index, last.index);
@@ -360,7 +359,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         replies
     }
 
-    /// Takes the reply channel of a command that is committed at `index`, unless clients count votes.
+    /// Takes the reply channel of a command that is committed at `index`, except under BFT.
     fn take_reply(&mut self, index: Index, id: RequestId) -> Option<(Ticket, Responder<M::Reply>)> {
         let ticket = Ticket::Command(id);
         let reply = self.waiting.get(&ticket)?;

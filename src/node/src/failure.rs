@@ -8,10 +8,10 @@ pub enum NodeFailure {
     /// A disk has failed, or an invariant is broken.
     #[error("{0}")]
     Broken(String),
-    /// This peer has shown that the data directory is an older copy. The next run knows that, and can start at once.
+    /// This peer has shown that the data directory is an older copy. The node can restart at once, and knows it then.
     #[error("node {0} remembers more about this node than its data directory does")]
     OldCopy(NodeId),
-    /// The cluster ignores this incarnation, because it knows a higher one. The next run exceeds it, and can start at once.
+    /// The cluster ignores this incarnation, because it knows a higher one. The node can restart above it at once.
     #[error("the cluster knows a higher incarnation of this node, so a clock is or was wrong")]
     Superseded,
     /// It is no longer a member, and never will be again.

@@ -1,4 +1,4 @@
-//! [`Handle`]: the interface of a running node for the API and the supervisor.
+//! [`Handle`]: the interface of a running node for requests, status and fault injection.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -30,8 +30,7 @@ use crate::runtime::counters::{Counters, Timings};
 /// How many requests a node may have in progress. Further ones are refused immediately instead of queued.
 pub(crate) const MAX_REQUESTS: usize = 16_384;
 
-/// How much longer than the protocol the handle waits for a read, so that the protocol's own error is returned if there
-/// is one.
+/// How much longer than the protocol the handle waits for a read, so that the protocol's own error comes first.
 const READ_GRACE: Duration = Duration::from_millis(250);
 
 /// How long a status waits for the digest: less than callers wait for the status.
@@ -56,7 +55,7 @@ struct Shared<M: StateMachine> {
     next_read: AtomicU64,
 }
 
-/// The parts of a node that its handle uses.
+/// What the handle needs of a running node, besides its settings.
 #[derive(Debug)]
 pub(crate) struct Parts<M: StateMachine> {
     pub(crate) protocol: &'static str,
@@ -85,17 +84,17 @@ impl<M: StateMachine> Handle<M> {
         }
     }
 
-    /// The node's id.
+    /// This node's id among the members.
     pub fn id(&self) -> NodeId {
         self.shared.config.id
     }
 
-    /// The protocol's name.
+    /// The protocol's name, such as `raft`.
     pub fn protocol(&self) -> &'static str {
         self.shared.parts.protocol
     }
 
-    /// The cluster's id.
+    /// The cluster id, which the data directory and all peers must have.
     pub fn cluster_id(&self) -> u64 {
         self.shared.config.cluster_id
     }
@@ -113,7 +112,7 @@ impl<M: StateMachine> Handle<M> {
         configuration.members().map(member).collect()
     }
 
-    /// The incarnation of the node: how many times it has started with this data.
+    /// The incarnation of the node, which grows with every start.
     pub fn incarnation(&self) -> u64 {
         self.shared.parts.incarnation
     }
@@ -123,12 +122,11 @@ impl<M: StateMachine> Handle<M> {
         self.shared.parts.fault_model
     }
 
-    /// How long a request may take.
     pub(crate) fn request_timeout(&self) -> Duration {
         self.shared.config.request_timeout
     }
 
-    /// Whether the protocol can change the members.
+    /// Whether nodes may make membership changes themselves.
     pub fn reconfigurable(&self) -> bool {
         self.shared.parts.reconfigurable
     }
@@ -143,17 +141,18 @@ impl<M: StateMachine> Handle<M> {
         self.shared.config.laboratory
     }
 
-    /// A handle whose requests keep `permit` until they end. A request may continue after its caller has given up, so a caller
-    /// that kept the permit itself could escape the limit by cancelling its calls.
+    /// A handle whose requests keep `permit` until they end. A request may continue after its caller has given up, so a
+    /// caller that kept the permit itself could escape the limit by cancelling its calls.
     #[must_use]
     pub fn holding(&self, permit: impl std::fmt::Debug + Send + Sync + 'static) -> Self {
         Self { shared: Arc::clone(&self.shared), held: Some(Arc::new(permit)) }
     }
 
-    /// Proposes a command, and waits until this node has executed it, and under BFT until f + 1 replicas agree on the reply.
+    /// Proposes a command, and waits until this node has executed it; under BFT, until f + 1 replies match.
     ///
-    /// Any node takes commands, and retries them across a change of the leader; each is applied at most once. After an error, the
-    /// command may still be applied, unless [`Rejection::never_executed`] says otherwise. Calling this again makes a new command.
+    /// Any node takes commands, and retries them across a change of the leader; each is applied at most once. After an
+    /// error, the command may still be applied, unless [`Rejection::never_executed`] says otherwise. Calling this again
+    /// makes a new command.
     pub async fn execute(&self, command: &M::Command) -> Result<NodeReply<M::Reply>, NodeError> {
         self.propose(M::encode_command(command)).await
     }
@@ -167,7 +166,8 @@ impl<M: StateMachine> Handle<M> {
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 
-    /// Notes that the alarm for [lost writes](consensus::Status::lost) is committed, so that the next run need not raise it.
+    /// Notes that the alarm for [lost writes](consensus::Status::lost) is committed, so that the next incarnation need
+    /// not raise it.
     pub fn note_loss_reported(&self) -> Result<(), NodeError> {
         self.send(Request::LossReported)
     }
@@ -184,16 +184,16 @@ impl<M: StateMachine> Handle<M> {
         applied.map_err(|_| rejected(RejectReason::TimedOut))?.map_err(|_| NodeError::Stopped)
     }
 
-    /// Reads linearizably: the read sees every write that any node acknowledged before the call.
-    /// Where clients count votes, the read is ordered like a command, but changes nothing.
+    /// Reads linearizably: the read sees every write that any node acknowledged before the call. Under BFT, the read is
+    /// ordered like a command, but changes nothing.
     pub async fn read(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
         if self.shared.parts.fault_model == FaultModel::Byzantine {
             return self.propose(M::encode_query(read)).await;
         }
         let (reply, answer) = self.admit()?;
         self.shared.calls.send(Call::Read(self.next_read(), read, reply), self.pending() == 1)?;
-        // The protocol rejects a read that gets no read point. A read that has one waits for the store, which may take
-        // forever if the node was cut off in the meantime.
+        // The protocol rejects a read that gets no read point. A read that has one waits for the executor, which may
+        // take forever if the node was cut off in the meantime.
         let timeout = self.shared.config.request_timeout + READ_GRACE;
         match tokio::time::timeout(timeout, answer).await {
             Ok(answer) => answer.unwrap_or(Err(NodeError::Stopped)),
@@ -201,7 +201,7 @@ impl<M: StateMachine> Handle<M> {
         }
     }
 
-    /// Reads this node's current store, which may be behind.
+    /// Reads this node's current state, which may be behind.
     pub async fn read_serializable(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
         let work = ExecutorWork::Read { id: self.next_read(), read, at: Index::ZERO };
@@ -209,8 +209,8 @@ impl<M: StateMachine> Handle<M> {
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 
-    /// Looks at this replica's current state, which may be behind, between two commands. They wait for `look`, so it must be
-    /// quick. It is queued by this call, even if the result is not awaited.
+    /// Calls `look` with this replica's current state, which may be behind, between two commands. It blocks the apply
+    /// thread, so it must be quick. This call queues it, even if the result is not awaited.
     pub fn inspect<T, F>(&self, look: F) -> impl Future<Output = Result<T, NodeError>> + Send + use<M, T, F>
     where
         T: Send + 'static,
@@ -218,13 +218,13 @@ impl<M: StateMachine> Handle<M> {
     {
         let (reply, result) = oneshot::channel();
         let inspect = ToApply::Inspect(Box::new(move |state| drop(reply.send(look(state)))));
-        // If the store thread has ended, `reply` is dropped.
+        // If the apply thread has ended, `reply` is dropped.
         let _ = self.shared.parts.apply.send(inspect);
         async { result.await.map_err(|_| NodeError::Stopped) }
     }
 
-    /// Like [`inspect`](Self::inspect), for work that may take long: it gets a clone of the state, on another thread. It is not
-    /// started if the caller has given up.
+    /// Like [`inspect`](Self::inspect), for work that may take long: it gets a clone of the state, on another thread.
+    /// It is not started if the caller has given up.
     pub async fn scan<T: Send + 'static>(
         &self,
         look: impl FnOnce(&State<M>) -> T + Send + 'static,
@@ -292,30 +292,30 @@ impl<M: StateMachine> Handle<M> {
         })
     }
 
-    /// The digest of the state, and its index; `None` if a long command keeps the store thread busy.
+    /// The digest of the state, and its index; `None` if a long command keeps the apply thread busy.
     async fn digest(&self) -> Result<Option<(Index, Digest)>, NodeError> {
         let (reply, digest) = oneshot::channel();
         self.shared.parts.apply.send(ToApply::Digest(reply)).map_err(|_| NodeError::Stopped)?;
         tokio::time::timeout(DIGEST_TIMEOUT, digest).await.ok().transpose().map_err(|_| NodeError::Stopped)
     }
 
-    /// The configuration for the node's next run: this one, with the faults that were injected into its links and disk since.
+    /// The settings for the node's next incarnation: `config`, with its current link and disk faults.
     pub fn with_current_faults(&self, config: NodeConfig) -> NodeConfig {
         let Parts { links, disk, .. } = &self.shared.parts;
         NodeConfig { blocked: links.blocked(), link_rules: links.rules(), disk_fault: disk.get(), ..config }
     }
 
-    /// Its credentials for TLS.
+    /// The node's TLS credentials, which can be replaced while it runs.
     pub fn credentials(&self) -> &Credentials {
         &self.shared.config.credentials
     }
 
-    /// How long the parts of its work take.
+    /// Latency histograms of the node's stages.
     pub fn timings(&self) -> &Timings {
         &self.shared.parts.counters.timings
     }
 
-    /// How long round trips to each of its peers take.
+    /// A histogram of round-trip times for each peer.
     pub async fn round_trips(&self) -> Result<Vec<(NodeId, Arc<Histogram>)>, NodeError> {
         self.ask(Request::RoundTrips).await
     }
@@ -350,7 +350,8 @@ impl<M: StateMachine> Handle<M> {
         self.ask(Request::Evidence).await
     }
 
-    /// Signs that this node has had the state with this digest. `None` unless `has_had` confirms it, and the node has a key.
+    /// Attests that this node has had the state with this digest. `None` unless `has_had` confirms it, and the node has
+    /// a key.
     pub async fn attest(
         &self,
         state: Digest,
@@ -373,7 +374,7 @@ impl<M: StateMachine> Handle<M> {
         self.send(Request::TransferLeadership(to))
     }
 
-    /// Replaces the replica's misbehaviour; `None` makes it honest again. Returns once the change is in effect. If the
+    /// Replaces the replica's attack; `None` makes it honest again. Returns once the change is in effect. If the
     /// protocol refuses it, nothing changes, and the inner error says why. The caller must check that the node runs in
     /// laboratory mode.
     pub async fn set_attack(&self, attack: Option<Attack>) -> Result<Result<(), String>, NodeError> {

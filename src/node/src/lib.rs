@@ -1,38 +1,65 @@
 //! The tokio shell around an [engine](consensusctl_engine): the tasks and threads that run its stages in real time.
 //!
+//! A [`Node`] replicates any [`StateMachine`](consensusctl_core::StateMachine). This cluster has one member; with more,
+//! each must also [listen](Node::listen) at its address, as in `examples/counter.rs`.
+//!
+//! ```
+//! use consensusctl_core::{Decode, Encode, SimpleStateMachine};
+//! use consensusctl_node::{Node, NodeConfig};
+//! use consensusctl_raft::Raft;
+//!
+//! #[derive(Clone, Debug, Default, Encode, Decode)]
+//! struct Counter(u64);
+//!
+//! impl SimpleStateMachine for Counter {
+//!     type Command = u64;
+//!     type Query = ();
+//!     type Reply = u64;
+//!     fn apply(&mut self, amount: u64) -> u64 { self.0 = self.0.saturating_add(amount); self.0 }
+//!     fn query(&self, (): &()) -> u64 { self.0 }
+//! }
+//!
+//! # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let data = tempfile::tempdir()?;
+//! let mut config = NodeConfig::bootstrap::<Raft>(&["localhost:1".to_owned()], data.path())?.remove(0);
+//! # config.request_timeout = std::time::Duration::from_secs(60);
+//! let node = Node::<Counter>::start::<Raft>(config)?;
+//! node.handle().execute(&42).await?;
+//! assert_eq!(node.handle().read(()).await?.reply, 42);
+//! node.stop().await;
+//! # Ok(()) }
+//! ```
+//!
 //! ```text
-//!  api ──requests──► core task ──► log thread ──► disk
-//!  peers ─messages─► (Sequencer)    (Logger)
-//!                     │   ▲  ▲          │
-//!                     │   │  └─durable──┘
-//!                     ▼   └────applied──┐
-//!                  links            store thread ──answers──► api
-//!                                    (Executor) ──► query thread ──answers──► api
-//!                                   archive thread ──► disk
-//!                                    (Archive)
+//!  Handle ─requests─► core task ──► log thread ──► disk
+//!  peers ──messages─► (Sequencer)    (Logger)
+//!                      │   ▲  ▲          │
+//!                      │   │  └─durable──┘
+//!                      ▼   └────applied──┐
+//!                   links            apply thread ──answers──► Handle
+//!                                     (Executor) ──► query thread ──answers──► Handle
+//!                                   snapshot thread ──► disk
+//!                                   (SnapshotStore)
 //! ```
 //!
 //! * The **core task** takes everything that has arrived since its last pass, gives it to the sequencer, and dispatches
 //!   the effects. No timer collects batches: whatever is waiting forms the next one. The task never blocks and holds no
 //!   lock.
 //! * The **log thread** writes and syncs. One sync covers everything that was waiting.
-//! * The **store thread** executes commands, replies to this node's clients, and serves reads of a single key.
-//! * The **query thread** serves reads that may take a long time, each on a clone of the store, while the store thread
-//!   continues. A read whose caller has given up is not started.
-//! * The **archive thread** writes and reads snapshots and prepares log segments, all of which may take a long time.
+//! * The **apply thread** executes commands, replies to this node's clients, and serves quick reads.
+//! * The **query thread** serves reads that may take a long time, each on a clone of the state machine, while the apply
+//!   thread continues. A read whose caller has given up is not started.
+//! * The **snapshot thread** writes and reads snapshots and prepares log segments, all of which may take a long time.
 //!
-//! A command only moves forward. The channel for its reply travels with it from the core task to the store thread, so
-//! no table is shared and no lock is needed. Where clients count votes, the channel stays with the core task instead:
-//! the store's outcome goes back to the protocol, and the reply is sent when enough nodes have returned the same
-//! outcome. Linearizable reads are commands there.
+//! A command only moves forward. The channel for its reply travels with it from the core task to the apply thread, so
+//! no table is shared and no lock is needed. Under BFT, the channel stays with the core task instead: the state
+//! machine's outcome goes back to the protocol, and the reply is sent when enough nodes have returned the same outcome.
+//! Linearizable reads are commands there.
 //!
-//! Clients can watch the store: the [changes](Follower) go from the store thread to a task that wakes all followers.
+//! An [`Observer`](consensusctl_core::machine::Observer) follows the state machine on the apply thread. In the
+//! background, a thread writes the rollback markers, and a task announces the node's address if it has changed.
 //!
-//! One task ends expired leases, another one compacts the history and raises alarms. It also tells the other members this
-//! node's address if it has changed. A third one writes down, outside the data directory, how far the node is.
-//!
-//! [`Node`] owns all of this, and can pause it, stop it, or kill it as SIGKILL would. The API and the supervisor use a
-//! [`Handle`].
+//! [`Node`] owns all of this, and can pause it, stop it, or kill it as SIGKILL would. Callers use a [`Handle`].
 
 mod batches;
 mod config;

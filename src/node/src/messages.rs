@@ -41,7 +41,7 @@ impl<M: StateMachine> Request<M> {
     }
 }
 
-/// How far the store has executed. If the store answers clients itself, nothing waits for the core to learn this, so it is
+/// The applied index. If the apply thread answers clients itself, nothing waits for the core to learn this, so it is
 /// not woken up: it looks here before it handles anything else.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QuietProgress(Arc<AtomicU64>);
@@ -71,7 +71,7 @@ pub(crate) enum ToLog {
 /// Reads a state, and sends the result to its caller.
 pub(crate) type Inspection<M> = Box<dyn FnOnce(&State<M>) + Send>;
 
-/// How far the store thread is.
+/// The apply thread's progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
     pub(crate) applied: Index,
@@ -85,7 +85,7 @@ impl Progress {
     }
 }
 
-/// Messages to the store thread.
+/// Messages to the apply thread.
 pub(crate) enum ToApply<M: StateMachine> {
     /// Work from the sequencer, with the reply channels for it.
     Work { work: ExecutorWork<M>, replies: Vec<(Ticket, Responder<M::Reply>)> },
@@ -101,13 +101,13 @@ pub(crate) enum ToApply<M: StateMachine> {
     Stop,
 }
 
-/// Messages to the query thread: what to read, and where to send it. The channel closes when the store thread ends.
+/// Messages to the query thread: what to read, and where to send it. The channel closes when the apply thread ends.
 pub(crate) enum ToQueries<M: StateMachine> {
     Read(Query<M>, Responder<M::Reply>),
     Scan(Inspection<M>, State<M>),
 }
 
-/// Messages to the archive thread.
+/// Messages to the snapshot thread.
 #[derive(Debug)]
 pub(crate) enum ToSnapshotStore {
     Work(SnapshotWork),

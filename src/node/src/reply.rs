@@ -12,16 +12,16 @@ use tokio::time::Instant;
 
 use crate::runtime::counters::Counters;
 
-/// The store's answer to a request.
+/// A reply of the state machine, with the epoch in which it was sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeReply<R> {
-    /// The store's reply; an error is a definite answer too.
+    /// The state machine's reply; an error is a definite answer too.
     pub reply: R,
     /// The replica's epoch at that time.
     pub epoch: u64,
 }
 
-/// Why a request got no answer from the store.
+/// Why a request got no answer from the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NodeError {
     /// The protocol rejected it. The rejection says whether it may have been executed.

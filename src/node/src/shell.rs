@@ -36,18 +36,14 @@ const INBOX: usize = 1024;
 
 /// Why a node could not be started.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum StartError {
     /// The node is not among the members.
     #[error("node {0} is not a member of the cluster: check the ids in the configuration")]
     NotAMember(NodeId),
     /// The protocol's section of the configuration is not valid.
     #[error("invalid section [{protocol}] in the configuration: {why}")]
-    Options {
-        /// The protocol.
-        protocol: &'static str,
-        /// What is wrong.
-        why: String,
-    },
+    Options { protocol: &'static str, why: String },
     /// The data cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -78,8 +74,8 @@ pub struct Node<M: StateMachine> {
 }
 
 impl<M: StateMachine> Node<M> {
-    /// Recovers the replica from its disk and starts it. Its peers reach it once it [listens](Self::listen). Must be called within
-    /// a tokio runtime, and blocks while it reads the log.
+    /// Recovers the replica from its disk and starts it. Its peers reach it once it [listens](Self::listen). Must be
+    /// called within a tokio runtime, and blocks while it reads the log.
     pub fn start<P: Wire>(config: NodeConfig) -> Result<Self, StartError> {
         Self::start_observed::<P>(config, Box::new(()))
     }
@@ -151,7 +147,7 @@ impl<M: StateMachine> Node<M> {
         let lost = commits.lock().lost;
         let shared = commits.clone();
         let write_markers = move || markers.run(&handshake, run.incarnation, &shared, &for_markers);
-        threads.push(spawn(format!("anchors-{}", config.id), failed.clone(), write_markers)?);
+        threads.push(spawn(format!("markers-{}", config.id), failed.clone(), write_markers)?);
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
         let core = Core {
@@ -181,7 +177,7 @@ impl<M: StateMachine> Node<M> {
         let parts = Parts {
             protocol: P::NAME,
             fault_model: P::FAULT_MODEL,
-            // Where nodes may lie, only the operator changes the members.
+            // Under BFT, only the operator makes membership changes.
             reconfigurable: P::RECONFIGURABLE && P::FAULT_MODEL == FaultModel::Crash,
             incarnation: recovery.incarnation,
             clock,
@@ -214,9 +210,9 @@ impl<M: StateMachine> Node<M> {
         })
     }
 
-    /// Serves its peers on this port until the node ends. Only members can open links, but anybody can open connections, and
-    /// nothing limits them. A port that others can reach, or that also serves clients, needs a server of its own for the
-    /// [`peer_routes`](Self::peer_routes).
+    /// Serves its peers on this port until the node ends. Only members can open links, but anybody can open
+    /// connections, and nothing limits them. A port that others can reach, or that also serves clients, needs a server
+    /// of its own for the [`peer_routes`](Self::peer_routes).
     pub fn listen(&mut self, listener: TcpListener) {
         self.listener.spawn(transport::serve_peers(listener, self.acceptor(), self.peer_routes()));
     }
@@ -377,7 +373,7 @@ fn open<P: Wire, M: StateMachine>(
     Ok(opened)
 }
 
-/// Records what happens at the node, if that is wanted.
+/// The event recorder, which keeps nothing unless it is enabled.
 fn recorder<P: Wire, M: StateMachine>(config: &NodeConfig, clock: &Clock) -> Recorder {
     let terms = Terms {
         epoch: P::VOCABULARY.epoch,
@@ -418,7 +414,7 @@ fn start_links<P: Wire>(
     })
 }
 
-/// The clients: all ids that have a key, except those of members. The operator delivers changes as a client.
+/// The clients: all ids that have a key, except those of members. The operator submits membership changes as a client.
 fn clients(config: &NodeConfig) -> BTreeSet<NodeId> {
     let is_member = |id: NodeId| {
         config.bootstrap.get(id).is_some() || config.members.iter().any(|member| member.id == id)

@@ -1,4 +1,4 @@
-//! A node with a protocol whose clients count votes.
+//! A node under BFT.
 
 use consensusctl_core::testing::SingleNode;
 use consensusctl_core::{Attack, RejectReason, Rejection};

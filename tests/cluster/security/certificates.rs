@@ -140,10 +140,7 @@ fn the_authority_of_a_running_cluster_can_be_replaced() {
         |cert: &Path| lab.run(&["status", "--endpoints", &address, "--cert", cert.to_str().unwrap()]);
     status(&operator).ok();
     let refused = status(&old);
-    assert!(
-        refused.stderr.contains("its certificate is from the authority of another cluster"),
-        "{refused:#?}"
-    );
+    assert!(refused.stderr.contains("its certificate is from another cluster's CA"), "{refused:#?}");
 }
 
 #[test]

@@ -176,7 +176,7 @@ fn a_wrong_address_does_not_connect_two_clusters_and_both_sides_report_it() {
     for round in 0..20 {
         ours.kv(&["put", "whose", &format!("ours {round}")]);
     }
-    let why = "its certificate is from the authority of another cluster";
+    let why = "its certificate is from another cluster's CA";
     ours.reports(1, &["the node at", &wrong, "is not trusted", why]);
     let log = theirs.data_dir(3).with_extension("log");
     eventually("the other side logs it, too", || {

@@ -1,4 +1,4 @@
-//! [`Clocks`]: brings the events of several nodes onto one time line.
+//! [`Clocks`]: aligns the events of several nodes on one timeline.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,17 @@ const MAX_UNPAIRED: usize = 16_384;
 /// What the messages of a cluster show about the differences between its nodes' clocks.
 ///
 /// A message cannot arrive before it was sent. For each link, the fastest message so far therefore limits how far the
-/// receiver's clock can be behind the sender's. The offsets are the smallest corrections that respect all of these limits:
-/// a system of difference constraints, solved with Bellman and Ford's algorithm. On a single machine, they are usually zero.
+/// receiver's clock can be behind the sender's. The offsets are the smallest corrections that respect all of these
+/// limits: a system of difference constraints, solved with the Bellman-Ford algorithm. On a single machine, they are
+/// usually zero.
 #[derive(Clone, Debug, Default)]
 pub struct Clocks {
     /// When messages were sent, by sender, receiver and id.
     sent: BTreeMap<(String, String, MessageId), u64>,
     /// The same for messages whose sender has not reported them yet.
     arrived: BTreeMap<(String, String, MessageId), u64>,
-    /// For each sender and receiver, the shortest time that a message took by their clocks. Negative if the receiver's clock
-    /// is behind.
+    /// For each sender and receiver, the shortest time that a message took by their clocks. Negative if the receiver's
+    /// clock is behind.
     fastest: BTreeMap<(String, String), i64>,
     /// What to add to the times of each place, in microseconds.
     offsets: BTreeMap<String, i64>,
@@ -42,7 +43,8 @@ impl Clocks {
         events.sort_by_key(|event| event.at_us);
     }
 
-    /// By how many microseconds each clock is at least ahead of the slowest one. Places of which no message has arrived are left out.
+    /// A lower bound for how far each clock is ahead of the slowest one, in microseconds. Omits places from which no
+    /// message has arrived.
     pub fn leads(&self) -> BTreeMap<&str, u64> {
         self.offsets.iter().map(|(place, offset)| (place.as_str(), offset.unsigned_abs())).collect()
     }

@@ -16,10 +16,10 @@ pub struct Event {
     pub place: String,
     /// The node's id, if the place is a node.
     pub node: Option<u64>,
-    /// Whether that node was told to lie.
+    /// Whether that node performs an attack.
     #[serde(default)]
     pub lies: bool,
-    /// The kind of event.
+    /// The category, by which views filter events.
     pub kind: EventKind,
     /// The type of the message, if one is sent or received, or caused this.
     pub message: Option<Cow<'static, str>>,
@@ -41,7 +41,7 @@ pub struct Event {
     /// The new role of the node, if it changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<Cow<'static, str>>,
-    /// The description of the event.
+    /// One line for people to read.
     pub text: String,
 }
 
@@ -114,7 +114,7 @@ kinds! {
     Protocol = "protocol",
     /// A record is written, or the disk reports something.
     Disk = "disk",
-    /// The store executes slots.
+    /// The state machine executes slots.
     Store = "store",
     /// Checkpoints and snapshots.
     Snapshot = "snapshot",
@@ -137,8 +137,8 @@ impl FromStr for EventKind {
     }
 }
 
-/// Identifies a message on its link: in the simulator its number, and between real nodes the number of its stream and its
-/// position there.
+/// Identifies a message on its link: in the simulator its number, and between real nodes the number of its stream and
+/// its position there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct MessageId(pub u64);
@@ -176,7 +176,7 @@ impl TryFrom<String> for MessageId {
                 .zip(position.parse().ok())
                 .map(|(stream, position)| Self::on_stream(stream, position)),
         };
-        id.ok_or_else(|| format!("invalid id of a message: `{text}`"))
+        id.ok_or_else(|| format!("invalid message id `{text}`"))
     }
 }
 

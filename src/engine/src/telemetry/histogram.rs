@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The upper bounds of the buckets, in microseconds: each is twice the one before. They include those of etcd's histograms,
-/// which begin at a millisecond.
+/// The upper bounds of the buckets, in microseconds: each is twice the one before. They include those of etcd's
+/// histograms, which begin at a millisecond.
 const BOUNDS_US: [u64; 17] = [
     125, 250, 500, 1000, 2000, 4000, 8000, 16_000, 32_000, 64_000, 128_000, 256_000, 512_000, 1_024_000,
     2_048_000, 4_096_000, 8_192_000,

@@ -1,26 +1,25 @@
-//! The state of a node, as one [structure](NodeStatus), and what happens in a cluster, as one stream of [events](Event).
+//! The [status](NodeStatus) of a node, and the stream of [events](Event) in a cluster.
 //!
-//! Real nodes and the simulator produce the same events: messages with an id that pairs sending with arrival, decisions of
-//! the protocol, durable writes, commits, requests of clients, faults. Everything that shows a run is made from them: the
-//! live page, the diagram of a simulated failure, and files for other programs.
+//! Real nodes and the simulator produce the same events: messages with an id that pairs sending with arrival, decisions
+//! of the protocol, durable writes, commits, requests of clients, faults. Everything that shows a run is made from
+//! them: the web UI, the diagram of a simulated failure, and files for other programs.
 //!
 //! ```text
 //!  core, links, handle ── record ──► Recorder (a ring in each node) ──► Event ──┐
-//!                                                                               ├─► Clocks ──► page, picture, export
+//!                                                                               ├─► Clocks ──► web UI, picture, export
 //!  simulator ───────────────────────────────────────────────────────► Event ────┘
 //! ```
 //!
-//! A node records its events all the time, so that one can also see what has just happened. That must cost next to
-//! nothing: recording copies a few numbers into a [`Recorder`], without a lock or an allocation. They become text only when
+//! A node records its events all the time, so that recent ones are always available. That must cost next to nothing:
+//! recording copies a few numbers into a [`Recorder`], without a lock or an allocation. They become text only when
 //! someone reads them.
 //!
-//! The nodes of a cluster have clocks of their own. [`Clocks`] moves their events until no message arrives before it was
-//! sent.
+//! Each node has its own clock. [`Clocks`] moves their events until no message arrives before it was sent.
 //!
 //! # Invariants
 //!
-//! 1. A message has the same [id](MessageId) where it is sent and where it arrives, and no other message on that link has
-//!    it.
+//! 1. A message has the same [id](MessageId) where it is sent and where it arrives, and no other message on that link
+//!    has it.
 //! 2. A recorder never waits, and its size is fixed: the newest events replace the oldest.
 //! 3. After [`Clocks`], no arrow runs backwards in time.
 

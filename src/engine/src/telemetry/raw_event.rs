@@ -10,64 +10,30 @@ use crate::Ticket;
 
 /// Something that happened at a node, as it is recorded: mostly numbers.
 #[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum RawEvent {
     /// A message was passed to the connection.
     Sent(MessageRecord),
     /// The protocol handles a message.
     Received(MessageRecord),
-    /// An injected fault dropped a message, before it was sent or after it arrived.
-    Lost {
-        /// The message.
-        message: MessageRecord,
-        /// Whether it had arrived.
-        arrived: bool,
-    },
-    /// A decision of the protocol.
-    Decided {
-        /// The decision.
-        event: TraceEvent,
-        /// The message that led to it, if any.
-        cause: Option<(NodeId, MessageId)>,
-    },
-    /// A client's command was accepted.
-    Proposed {
-        /// Its id.
-        id: RequestId,
-        /// The command, unless it is long.
-        command: Bytes,
-    },
-    /// A client's read was accepted: its id, and what it reads, in words.
+    /// An injected fault dropped a message, before it was sent or after it `arrived`.
+    Lost { message: MessageRecord, arrived: bool },
+    /// A decision of the protocol, and the message that caused it, if any.
+    Decided { event: TraceEvent, cause: Option<(NodeId, MessageId)> },
+    /// A client's command was accepted. `command` is empty if it is long.
+    Proposed { id: RequestId, command: Bytes },
+    /// A client's read was accepted: its id, and a description.
     Read(ReadId, Box<str>),
-    /// Records up to this one are durable.
-    Durable {
-        /// The last record.
-        up_to: Lsn,
-        /// How long the sync took.
-        took: Duration,
-    },
+    /// A sync has made the records `up_to` this one durable.
+    Durable { up_to: Lsn, took: Duration },
     /// Slots are decided.
-    Committed {
-        /// The first slot.
-        first: Index,
-        /// The last slot.
-        last: Index,
-    },
+    Committed { first: Index, last: Index },
     /// The slot of a command of this node's clients is known.
-    Ordered {
-        /// The command.
-        id: RequestId,
-        /// Its slot.
-        index: Index,
-    },
-    /// The store has executed everything up to this slot.
+    Ordered { id: RequestId, index: Index },
+    /// The state machine has executed everything up to this slot.
     Executed(Index),
-    /// A client gets its answer.
-    Answered {
-        /// The client's request.
-        request: Ticket,
-        /// Whether it was accepted. The store may still have refused it.
-        accepted: bool,
-    },
+    /// A client gets a reply, which may be an error of the state machine, or if not `accepted`, a rejection.
+    Answered { request: Ticket, accepted: bool },
     /// The node starts, or a fault begins or ends.
     Noted(EventKind, String),
 }
@@ -79,9 +45,9 @@ pub struct MessageRecord {
     pub peer: NodeId,
     /// Identifies it on its link.
     pub id: MessageId,
-    /// Its type.
+    /// The name of its type, such as `AppendEntries`.
     pub kind: &'static str,
-    /// What it says.
+    /// Its epoch, slots and other main fields.
     pub outline: Outline,
 }
 
@@ -92,7 +58,7 @@ impl MessageRecord {
     }
 }
 
-/// A protocol's words, which turn numbers into text.
+/// The vocabulary of a protocol and a state machine, for describing raw events.
 #[derive(Clone, Copy)]
 pub struct Terms {
     /// Its word for an epoch.
@@ -193,7 +159,7 @@ impl Terms {
         }
     }
 
-    /// What a message says, after its name.
+    /// The details of a message, which follow its name.
     fn details(&self, outline: &Outline) -> String {
         let Terms { epoch, index, show_epoch, .. } = *self;
         let mut text =

@@ -47,16 +47,16 @@ struct Drained {
     next: u64,
 }
 
-/// How far a reader is. The default is the start of any run.
+/// A reader's cursor. The default is the start of any incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Position {
-    /// The run of the node: when it started, in microseconds since the Unix epoch.
+    /// Identifies the incarnation: when it started, in microseconds since the Unix epoch.
     pub run: u64,
-    /// The number of the next event of this run, from 0.
+    /// The number of the next event of this incarnation, from 0.
     pub next: u64,
 }
 
-/// What a reader gets.
+/// The result of [`Recorder::read`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recorded {
     /// The events, in the order in which they were recorded.
@@ -74,8 +74,8 @@ impl fmt::Debug for Recorder {
 }
 
 impl Recorder {
-    /// Records the events of `node`. `started` is the same moment by both clocks, the second in microseconds since the Unix
-    /// epoch.
+    /// Records the events of `node`. `started` is the same moment by both clocks, the second in microseconds since the
+    /// Unix epoch.
     pub fn new(node: NodeId, terms: Terms, started: (Instant, u64)) -> Self {
         let (new, read) = (ArrayQueue::new(EVENTS), Mutex::default());
         Self(Some(Arc::new(Ring { node, terms, started, new, replaced: AtomicU64::new(0), read })))
@@ -103,8 +103,8 @@ impl Recorder {
         self.record(|| RawEvent::Proposed { id, command: short(command) });
     }
 
-    /// The events from this position on, but only the last `limit` of them. A reader of an earlier run gets this one from its
-    /// start.
+    /// The events from this position on, but only the last `limit` of them. A reader of an earlier incarnation gets
+    /// this one from its start.
     pub fn read(&self, from: Position, limit: usize) -> Recorded {
         let Some(ring) = &self.0 else { return Recorded::default() };
         let run = ring.started.1;

@@ -1,7 +1,7 @@
-//! [`NodeStatus`]: what a node says about itself.
+//! [`NodeStatus`]: the status that a node reports.
 //!
-//! The node fills in this structure, and `status`, `top`, the page and the metrics read it. It travels as JSON instead of as
-//! a protobuf message, so that a new field needs no conversions. Readers ignore fields that they do not know.
+//! The node fills in this structure, and `status`, `top`, the web UI and the metrics read it. It travels as JSON
+//! instead of as a protobuf message, so that a new field needs no conversions. Readers ignore unknown fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::version::Version;
 
-/// How a node's reason begins if it only repeats an alarm of the cluster.
+/// The prefix of a reason that only repeats an alarm of the cluster.
 pub const ALARM: &str = "an alarm refuses writes";
 
-/// Whether a reason is an alarm. All nodes report the same ones, so they say nothing about how far a node is, and a repair that
-/// waited for their end could wait forever.
+/// Whether a reason is an alarm. All nodes report the same ones, so they say nothing about a node's progress, and a
+/// repair that waited for their end could wait forever.
 pub fn is_alarm(why: &str) -> bool {
     why.starts_with(ALARM)
 }
@@ -25,34 +25,34 @@ pub fn is_alarm(why: &str) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeStatus {
-    /// The node's id.
+    /// The id of the reporting node.
     pub id: u64,
-    /// The id of its cluster.
+    /// The cluster id in its data directory.
     pub cluster_id: u64,
-    /// The name of its cluster.
+    /// The cluster's name, for display.
     pub cluster_name: String,
-    /// Its protocol.
+    /// The name of its protocol, such as `raft`.
     pub protocol: String,
     /// Increases with every start of the node.
     pub incarnation: u64,
-    /// The version of its program.
+    /// Its release, wire versions and storage formats.
     pub version: Version,
-    /// For how many more whole days its certificate is valid.
+    /// Whole days until its certificate expires.
     pub certificate_days: Option<u64>,
-    /// Its process id.
+    /// The operating system's id of its process.
     pub pid: u32,
     /// Whether it runs in laboratory mode, in which faults can be injected.
     pub laboratory: bool,
-    /// Its part in the protocol. The reasons also cover its links, disk and store.
+    /// Its role and progress in the protocol. The reasons also cover its links, disk and state machine.
     #[serde(flatten)]
     pub replica: Status,
-    /// The digest of its state, in hexadecimal; `None` if it was not requested, or the store was busy.
+    /// The digest of its state, in hexadecimal; `None` if it was not requested, or the apply thread was busy.
     pub digest: Option<String>,
     /// The index to which `digest` belongs.
     pub digest_at: Option<u64>,
-    /// The store's revision.
+    /// The state machine's revision; 0 unless the application fills it in.
     pub revision: i64,
-    /// The size of all keys and values in bytes, including old revisions.
+    /// The size of the state machine's data in bytes; 0 unless the application fills it in.
     pub store_bytes: u64,
     /// Whether its disk is full, so that it refuses writes.
     pub disk_full: bool,
@@ -62,7 +62,7 @@ pub struct NodeStatus {
     pub counters: Totals,
     /// The peers that a partition cuts it off from.
     pub blocked: Vec<u64>,
-    /// How it was told to lie; `None` if it is honest.
+    /// The attack that it performs; `None` if it is honest.
     #[serde(rename = "misbehaviour")]
     pub attack: Option<Attack>,
 }
@@ -111,7 +111,7 @@ pub struct Totals {
     pub wal_bytes: u64,
     /// Commands that this node's clients asked to execute.
     pub proposals: u64,
-    /// Commands that the store executed.
+    /// Commands that the state machine executed.
     pub applied_commands: u64,
     /// Requests of this node's clients that were answered.
     pub answered: u64,
@@ -161,17 +161,17 @@ pub struct LinkCounters {
 /// The members of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigurationReport {
-    /// The index from which on it applies.
+    /// The first index at which it applies.
     pub index: u64,
-    /// Whether two groups of voters currently decide together.
+    /// Whether it is a joint configuration, in which both sets of voters decide.
     pub joint: bool,
     /// The members, sorted by id.
     pub members: Vec<MemberReport>,
     /// The ids of former members, which are never used again.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub removed: BTreeSet<u64>,
-    /// The public keys that changes have set, in hexadecimal: those of members, clients and the operator. `None` for a client
-    /// whose key was revoked.
+    /// The public keys that membership changes have set, in hexadecimal: those of members, clients and the operator.
+    /// `None` for a client whose key was revoked.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub keys: BTreeMap<u64, Option<String>>,
 }
@@ -179,16 +179,16 @@ pub struct ConfigurationReport {
 /// A member of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberReport {
-    /// Its id.
+    /// Its node id, which is never reused.
     pub id: u64,
-    /// Where it listens.
+    /// Its address, as `host:port`.
     pub address: String,
     /// `voter`, or another name of a [`MemberRole`].
     pub standing: String,
 }
 
 impl ConfigurationReport {
-    /// The members with this standing.
+    /// The members with this role.
     pub fn with(&self, standing: MemberRole) -> impl Iterator<Item = u64> {
         self.members.iter().filter(move |member| member.standing == standing.name()).map(|member| member.id)
     }
@@ -198,7 +198,7 @@ impl ConfigurationReport {
         [MemberRole::Voter, MemberRole::Leaving].into_iter().flat_map(|standing| self.with(standing))
     }
 
-    /// Whether no change is in progress.
+    /// Whether no membership change is in progress.
     pub fn is_settled(&self) -> bool {
         let settled = [MemberRole::Voter, MemberRole::Learner].map(MemberRole::name);
         !self.joint && self.members.iter().all(|member| settled.contains(&&*member.standing))

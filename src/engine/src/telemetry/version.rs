@@ -19,14 +19,14 @@ pub struct Version {
 /// A range of versions of the messages between nodes. `docs/wire-format.md` lists them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WireVersions {
-    /// The first one.
+    /// The oldest supported version.
     pub oldest: u32,
-    /// The last one.
+    /// The newest supported version, inclusive.
     pub newest: u32,
 }
 
 impl WireVersions {
-    /// Those of this program.
+    /// The versions that this program supports.
     pub const OURS: Self = Self { oldest: 4, newest: 4 };
 
     /// The newest version that both speak, if there is one.
@@ -47,7 +47,7 @@ impl std::fmt::Display for WireVersions {
 }
 
 impl Version {
-    /// Its formats on disk, in words. A program reads only the formats that it writes.
+    /// Describes its storage formats. A program reads only the formats that it writes.
     pub fn formats(&self) -> String {
         format!("log format {} and snapshot format {}", self.log_format, self.snapshot_format)
     }

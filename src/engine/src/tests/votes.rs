@@ -1,4 +1,4 @@
-//! The engine with a protocol whose clients count votes: kept states, repairs, outcomes.
+//! The engine under BFT: kept states, repairs, outcomes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ impl Replica {
         self.do_work(ExecutorWork::Commit(indices.map(|index| slot(index, value)).collect()))
     }
 
-    /// Takes a checkpoint and passes the state to the archive.
+    /// Takes a checkpoint and passes the state to the snapshot store.
     fn keep(&mut self, index: u64) -> consensusctl_core::Digest {
         let done = self.do_work(ExecutorWork::Checkpoint(Index(index)));
         done.snapshot_store.into_iter().for_each(|work| self.stages.snapshot_store.push(work));
@@ -102,7 +102,7 @@ impl Replica {
         (0..pieces).map(|number| self.read(index, number)).collect()
     }
 
-    /// Receives a peer's snapshot and lets it replace the store.
+    /// Receives a peer's snapshot and lets it replace the state.
     fn install(&mut self, pieces: Vec<SnapshotPiece>, repair: bool) -> Executed<Store> {
         let receive = |piece| self.snapshot_store(SnapshotWork::Receive(Install { piece, repair })).pop();
         match pieces.into_iter().filter_map(receive).last() {

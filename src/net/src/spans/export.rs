@@ -23,7 +23,7 @@ const LAST_EXPORT: Duration = Duration::from_millis(500);
 /// How long an export may take, unless the environment says otherwise. This is OTLP's default.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where systems keep the authorities that they trust: Debian, Fedora, and macOS, each with its relatives.
+/// Where systems keep their trusted CAs: Debian, Fedora, and macOS, each with its relatives.
 const SYSTEM_CA_FILES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
@@ -37,8 +37,8 @@ pub struct SpanExport {
 }
 
 impl SpanExport {
-    /// Starts the export if the environment names a collector. Unusable settings cause only a warning: they may be meant for
-    /// other programs, and must not keep a node from starting.
+    /// Starts the export if the environment names a collector. Unusable settings cause only a warning: they may be
+    /// meant for other programs, and must not keep a node from starting.
     pub fn from_environment() -> Option<Self> {
         let started = is_wanted(environment)
             .map_err(Into::into)
@@ -88,7 +88,7 @@ fn tls_channel(endpoint: String) -> Result<Channel, Box<dyn Error>> {
     let read = |file: String| std::fs::read(&file).map_err(|error| format!("cannot read {file}: {error}"));
     let cas = otlp("CERTIFICATE")
         .or_else(|| SYSTEM_CA_FILES.into_iter().find(|file| Path::new(file).exists()).map(str::to_owned))
-        .ok_or("found no trusted authorities: set OTEL_EXPORTER_OTLP_CERTIFICATE")?;
+        .ok_or("found no trusted CAs: set OTEL_EXPORTER_OTLP_CERTIFICATE")?;
     let timeout =
         otlp("TIMEOUT").and_then(|ms| ms.parse().ok()).map_or(EXPORT_TIMEOUT, Duration::from_millis);
     let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(cas)?)).timeout(timeout);

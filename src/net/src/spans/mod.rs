@@ -8,12 +8,13 @@
 //!
 //! 1. Without a collector in the environment, there is no thread, and a request allocates nothing for spans.
 //! 2. No request waits for the collector. Spans that do not fit into the library's bounded queue are dropped.
-//! 3. The protocol's task and the store's thread only note times. The task of the request makes the spans.
+//! 3. The protocol's task and the apply thread only record times. The task of the request makes the spans.
 //! 4. Spans contain no keys, values or names of users.
 //!
 //! # Left out
 //!
-//! Messages between nodes carry no trace, because one message serves many requests. [`consensusctl_engine::telemetry`] shows them.
+//! Messages between nodes carry no trace, because one message serves many requests. [`consensusctl_engine::telemetry`]
+//! shows them.
 
 mod export;
 mod request;

@@ -14,8 +14,8 @@ use tonic::{Code, Status};
 
 use super::export::TRACER;
 
-/// Longer trace headers are ignored, because they would stay in the queue with their spans. The W3C asks for at least this
-/// much of `tracestate`.
+/// Longer trace headers are ignored, because they would stay in the queue with their spans. The W3C asks for at least
+/// this much of `tracestate`.
 const MAX_HEADER_BYTES: usize = 512;
 
 /// The span of a request. It ends when it is dropped, which also covers callers that give up.

@@ -20,7 +20,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::ServerTls;
 use super::credentials::{TrustMonitor, certifies};
 
-/// The first byte of a TLS connection: the type of a handshake record (RFC 8446, 5.1). No HTTP connection begins with it.
+/// The first byte of a TLS connection: the type of a handshake record (RFC 8446, 5.1). HTTP never begins with it.
 const HANDSHAKE: u8 = 22;
 
 /// An accepted connection.
@@ -39,7 +39,7 @@ pub struct PeerIdentity {
     pub addresses: TcpConnectInfo,
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
-    /// The caller's certificate, which the cluster's authority has issued.
+    /// The caller's certificate, which the cluster's CA has issued.
     certificate: Option<Arc<Certified>>,
 }
 
@@ -53,7 +53,7 @@ struct Certified {
 }
 
 impl PeerIdentity {
-    /// Whether the caller has a certificate that the cluster's authority has issued, to whomever.
+    /// Whether the caller has a certificate that the cluster's CA has issued, whatever its subject.
     pub fn has_certificate(&self) -> bool {
         self.certificate.is_some()
     }
@@ -86,7 +86,7 @@ impl Certified {
     }
 }
 
-/// Waits for the caller to say something, and performs the handshake if it wants TLS.
+/// Waits for the caller's first byte, and performs the handshake if it wants TLS.
 pub async fn accept(stream: TcpStream, tls: &ServerTls) -> io::Result<ServerStream> {
     let mut first = [0];
     if stream.peek(&mut first).await? == 0 || first != [HANDSHAKE] {
@@ -108,8 +108,8 @@ impl ServerStream {
         &self.caller
     }
 
-    /// Completes when the port no longer accepts the caller's certificate. Otherwise, the holder of a stolen key could simply stay
-    /// connected while the authority is replaced.
+    /// Completes when the port no longer accepts the caller's certificate. Otherwise, the holder of a stolen key could
+    /// simply stay connected while the CA is replaced.
     pub fn distrusted(&self) -> impl Future<Output = ()> + use<> {
         let trusted = self.trusted.clone();
         async move {
@@ -129,8 +129,8 @@ impl ServerStream {
         socket.peer_addr().map(drop)
     }
 
-    /// Lets another runtime wait for the socket. Otherwise, everything that arrives would wake a thread of the runtime that
-    /// accepted the connection, only to wake one of `runtime`. After an error, the connection works as before.
+    /// Lets another runtime wait for the socket. Otherwise, everything that arrives would wake a thread of the runtime
+    /// that accepted the connection, only to wake one of `runtime`. After an error, the connection works as before.
     pub fn move_to(&mut self, runtime: &Handle) -> io::Result<()> {
         let socket = match &mut self.stream {
             Either::Left(socket) => socket,

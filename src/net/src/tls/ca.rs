@@ -12,7 +12,7 @@ use rcgen::{
 };
 use time::OffsetDateTime;
 
-/// For how long certificates are valid by default: five years. That of the authority does not expire.
+/// The default validity of certificates: five years. The CA's own certificate does not expire.
 pub const VALIDITY: Duration = Duration::from_hours(5 * 365 * 24);
 
 /// The names of this machine, for certificates of nodes that only it can reach.
@@ -24,22 +24,22 @@ fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
-/// A cluster's certificate authority. Only its private key is stored; its certificate is derived from it.
+/// A cluster's CA. Only its private key is stored; its certificate is derived from it.
 pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
-    /// The certificates of all authorities that whoever gets a certificate should trust, with this one first.
+    /// The CA certificates that holders of its certificates should trust, with this one first.
     trusted: String,
     validity: Duration,
 }
 
 impl CertificateAuthority {
-    /// Generates a new one.
+    /// Generates a CA with a new key.
     pub fn generate() -> Result<Self, Error> {
         Self::new(new_key()?)
     }
 
-    /// Reads the private key of one.
+    /// Restores a CA from its private key.
     pub fn from_pem(key: &str) -> Result<Self, Error> {
         Self::new(KeyPair::from_pem(key)?)
     }
@@ -48,7 +48,7 @@ impl CertificateAuthority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        // Different authorities need different names: tools choose the one to check a certificate with by its name.
+        // Different CAs need different names: tools choose the one to check a certificate with by its name.
         let id = params.key_identifier(&key).first_chunk().copied().map_or(0, u32::from_be_bytes);
         params.distinguished_name.push(DnType::CommonName, format!("consensusctl authority {id:08x}"));
         let certificate = params.self_signed(&key)?.pem();
@@ -60,20 +60,20 @@ impl CertificateAuthority {
         })
     }
 
-    /// The same authority, but whoever gets a certificate from it also trusts these other ones.
+    /// The same CA, but whoever gets a certificate from it also trusts these other ones.
     #[must_use]
     pub fn trusting(mut self, others: &str) -> Self {
         self.trusted.push_str(others);
         self
     }
 
-    /// The same authority, but the certificates that it issues are valid for this long.
+    /// The same CA, but the certificates that it issues are valid for this long.
     #[must_use]
     pub fn valid_for(self, validity: Duration) -> Self {
         Self { validity, ..self }
     }
 
-    /// The certificates of this authority and of the others that are [trusted](Self::trusting), as a PEM file.
+    /// The certificates of this CA and of the others that are [trusted](Self::trusting), as a PEM file.
     pub fn trusted(&self) -> &str {
         &self.trusted
     }
@@ -83,13 +83,13 @@ impl CertificateAuthority {
         self.issuer.key().serialize_pem()
     }
 
-    /// The authority's own certificate, as a PEM file. It is public: clients use it to check nodes.
+    /// The CA's own certificate, as a PEM file. It is public: clients use it to check nodes.
     pub fn certificate(&self) -> &str {
         &self.certificate
     }
 
-    /// Issues a certificate for a new key of a node. `hosts` are the names and addresses under which clients reach the node.
-    /// Returns a PEM file with the key, the certificate and the authority's own, which
+    /// Issues a certificate for a new key of a node. `hosts` are the names and addresses under which clients reach the
+    /// node. Returns a PEM file with the key, the certificate and the CA's own, which
     /// [`Credentials`](super::Credentials) reads.
     pub fn issue_to_node<'a>(
         &self,
@@ -103,7 +103,7 @@ impl CertificateAuthority {
             if host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback() || ip.is_unspecified()) {
                 names.extend(LOCAL_NAMES.map(str::to_owned));
             }
-            // A host that is called like another node must not get the rights of that node.
+            // A host that is named like another node must not get the rights of that node.
             if !is_subject(host) {
                 names.insert(host.to_owned());
             }
@@ -144,7 +144,7 @@ impl CertificateAuthority {
     }
 }
 
-/// Whether a host is called like a member or the operator. It must not get their rights.
+/// Whether a host is named like a member or the operator. It must not get their rights.
 fn is_subject(host: &str) -> bool {
     host.to_ascii_lowercase().trim_end_matches('.').ends_with(SUBJECT_DOMAIN)
 }

@@ -10,7 +10,7 @@ use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 use super::PeerIdentity;
 use super::credentials::{HANDSHAKE_TIMEOUT, InvalidCredentials, split};
 
-/// The authority whose nodes a client accepts, and the client's own certificate if it has one.
+/// The CA whose nodes a client accepts, and the client's own certificate if it has one.
 #[derive(Clone)]
 pub struct ClientTls(ClientTlsConfig);
 
@@ -22,7 +22,7 @@ impl fmt::Debug for ClientTls {
 }
 
 impl ClientTls {
-    /// Reads PEM files: the certificate of an authority, and a private key with its certificate.
+    /// Reads PEM files: the certificate of a CA, and a private key with its certificate.
     pub fn new(ca: &str, own: Option<&str>) -> Result<Self, InvalidCredentials> {
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
@@ -39,7 +39,7 @@ impl ClientTls {
         Ok(Self(config.identity(Identity::from_pem(own, own))))
     }
 
-    /// Reads a file that an [`CertificateAuthority`](super::CertificateAuthority) has issued. It also contains the authority's certificate.
+    /// Reads a file that a [CA](super::CertificateAuthority) has issued. It includes the CA's certificate.
     pub fn issued(text: &str) -> Result<Self, InvalidCredentials> {
         let (own, ca) = split(text)?;
         Self::new(ca, Some(own))
@@ -59,7 +59,7 @@ pub enum ClientPolicy {
     Optional,
     /// Only with TLS.
     Required,
-    /// Only with a certificate that the cluster's authority has issued.
+    /// Only with a certificate that the cluster's CA has issued.
     Certificate,
 }
 
@@ -81,10 +81,10 @@ impl ClientPolicy {
         match self {
             Self::Required | Self::Certificate if !caller.is_encrypted => Err(
                 "this port accepts only clients that use TLS: connect to https://, and check the node with the \
-                 certificate of the cluster's authority, keys/authority.crt",
+                 cluster's CA certificate, keys/authority.crt",
             ),
             Self::Certificate if !caller.has_certificate() => Err(
-                "this port accepts only clients with a certificate from the cluster's authority: `consensusctl keys \
+                "this port accepts only clients with a certificate from the cluster's CA: `consensusctl keys \
                  certify --client` issues them",
             ),
             _ => Ok(()),

@@ -29,8 +29,7 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The beginning of a certificate in a PEM file.
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 
-/// A private key with its certificate, and the authority that issued the certificates of all nodes. All clones change
-/// together.
+/// A private key with its certificate, and the CA of all nodes. All clones change together.
 #[derive(Clone)]
 pub struct Credentials {
     subject: Subject,
@@ -59,7 +58,7 @@ struct ServerSettings {
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidCredentials {
     /// The file is not complete, or not a PEM file.
-    #[error("it does not contain a private key, the certificate for it, and that of the authority")]
+    #[error("it does not contain a private key, its certificate, and the CA's certificate")]
     Incomplete,
     /// There is no certificate.
     #[error("it does not contain a certificate")]
@@ -129,7 +128,7 @@ impl fmt::Debug for Credentials {
 }
 
 impl Credentials {
-    /// Reads a file that an [`CertificateAuthority`](super::CertificateAuthority) has issued to this subject.
+    /// Reads a file that a [`CertificateAuthority`](super::CertificateAuthority) has issued to this subject.
     pub fn of(subject: Subject, text: &str) -> Result<Self, InvalidCredentials> {
         let (server, client) = Self::parse(subject, text)?;
         Ok(Self {
@@ -140,7 +139,7 @@ impl Credentials {
         })
     }
 
-    /// Notes from which file they were read.
+    /// Records the file that they were read from.
     #[must_use]
     pub fn stored_in(self, file: &Path) -> Self {
         Self { file: Some(file.to_owned()), ..self }
@@ -159,12 +158,12 @@ impl Credentials {
         Ok(())
     }
 
-    /// For how long the certificate is still valid.
+    /// The time until the certificate expires.
     pub fn time_left(&self) -> Duration {
         self.client.borrow().certificate.time_left()
     }
 
-    /// Completes when one of the authorities that are trusted now no longer is.
+    /// Completes when one of the CAs that are trusted now no longer is.
     pub(crate) fn ca_dropped(&self) -> impl Future<Output = ()> + use<> {
         let (client, before) = (self.client.clone(), self.client.borrow().cas.clone());
         async move {
@@ -203,7 +202,7 @@ impl Credentials {
     }
 }
 
-/// Splits a file that an authority has issued: into the private key with its certificate, and the authority's certificate.
+/// Splits a file that a CA has issued: into the private key with its certificate, and the CA's certificate.
 pub(super) fn split(text: &str) -> Result<(&str, &str), InvalidCredentials> {
     let (ca, _) = text.match_indices(CERTIFICATE).nth(1).ok_or(InvalidCredentials::Incomplete)?;
     Ok(text.split_at(ca))
@@ -213,8 +212,7 @@ fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, pem::Error> 
     CertificateDer::pem_slice_iter(text.as_bytes()).collect()
 }
 
-/// Accepts callers without a certificate, who are clients. Those with one are accepted only if it is from an authority
-/// among the roots.
+/// Accepts callers without a certificate, who are clients, and callers with one from a CA among the roots.
 fn server(
     roots: Option<RootCertStore>,
     chain: Vec<CertificateDer<'static>>,

@@ -1,4 +1,4 @@
-//! [`Issued`]: what a certificate says.
+//! [`Issued`]: the hosts and the expiry of a certificate.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use rustls::pki_types::pem::PemObject;
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// What a certificate says.
+/// The hosts and the expiry of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issued {
     /// The names and addresses for which it is valid.
@@ -26,7 +26,7 @@ impl Issued {
         Some(Self { hosts, expires: certificate.validity().not_after.to_datetime() })
     }
 
-    /// For how long it is still valid.
+    /// The time until it expires; zero afterwards.
     pub fn time_left(&self) -> Duration {
         (self.expires - OffsetDateTime::now_utc()).try_into().unwrap_or_default()
     }

@@ -1,22 +1,21 @@
 //! TLS between the nodes of a cluster, and for clients that want it.
 //!
-//! Each cluster has a certificate authority of its own. It issues a certificate for each node, under a name that
+//! Each cluster has its own certificate authority (CA). It issues a certificate for each node, under a name that
 //! contains the node's id: `node-3.consensusctl.internal`. A node that calls node 3 accepts only a certificate for this
 //! name, and presents its own. So nobody who lacks a node's private key can take part in the protocol, whatever ids and
-//! addresses they claim. The operator of the cluster has a certificate, too, and proves with it that a fault comes from
-//! them.
+//! addresses they claim. The operator has a certificate, too, and proves with it that a fault comes from them.
 //!
 //! ```text
-//!   Authority ── issue ──▶ Credentials ──▶ called node: accept() ──▶ ServerStream, whose Caller has a certificate
+//!          CA ── issue ──▶ Credentials ──▶ called node: accept() ──▶ ServerStream, with a PeerIdentity
 //!                               └────────▶ calling node: Credentials::to_node
 //! ```
 //!
 //! A port also accepts connections without TLS, which the first byte distinguishes. Their callers have no certificate,
 //! and so are clients.
 //!
-//! Certificates are valid for years, and from long before they were issued, so that a wrong clock cuts no links. A running node
-//! can get [another one](Credentials::replace). If a private key was stolen, a new authority makes all certificates of the old
-//! one useless.
+//! Certificates are valid for years, and from long before they were issued, so that a wrong clock cuts no links. A
+//! running node can get [another one](Credentials::replace). If a private key was stolen, a new CA makes all
+//! certificates of the old one useless.
 
 mod accept;
 mod ca;

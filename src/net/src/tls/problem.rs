@@ -27,7 +27,7 @@ fn describe(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        ) => "its certificate is from the authority of another cluster".to_owned(),
+        ) => "its certificate is from another cluster's CA".to_owned(),
         rustls::Error::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. }) => {
             // The names are quoted, with their types.
             let mut names =

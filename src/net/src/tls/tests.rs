@@ -73,7 +73,7 @@ async fn another_ca_is_refused_by_both_ends() {
     let (one, two) = (credentials(&ours, 1), credentials(&theirs, 2));
     let (caller, connected) = connect(&one, two.to_node(NodeId(1))).await;
     assert_eq!(caller.unwrap_err(), "it does not accept this node's certificate");
-    assert_eq!(connected.unwrap_err(), "its certificate is from the authority of another cluster");
+    assert_eq!(connected.unwrap_err(), "its certificate is from another cluster's CA");
 
     // A caller that trusts the port, but has a certificate of its own making.
     let trusting = ClientTlsConfig::new()
@@ -82,7 +82,7 @@ async fn another_ca_is_refused_by_both_ends() {
     let forged = theirs.issue_to_node(NodeId(2), ["127.0.0.1"]).unwrap();
     let identity = tonic::transport::Identity::from_pem(&forged, &forged);
     let (caller, _) = connect(&one, trusting.clone().identity(identity)).await;
-    assert_eq!(caller.unwrap_err(), "its certificate is from the authority of another cluster");
+    assert_eq!(caller.unwrap_err(), "its certificate is from another cluster's CA");
 
     // Without a certificate, it is a client.
     let (caller, connected) = connect(&one, trusting).await;

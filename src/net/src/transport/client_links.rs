@@ -20,7 +20,7 @@ use crate::tls::ClientTls;
 pub struct ClientLinkSetup<P: Wire> {
     /// This client's id. The replicas know its key.
     pub me: NodeId,
-    /// The cluster's identity.
+    /// The cluster id, which the replicas must have.
     pub cluster_id: u64,
     /// The client's secret key, which signs its streams.
     pub keys: Keys,
@@ -74,7 +74,7 @@ impl<P: Wire> ClientLinks<P> {
         Ok(links)
     }
 
-    /// Starts connecting to a replica at this address, unless it does so already. Must be called within a tokio runtime.
+    /// Dials a replica at this address, unless it already does. Must be called within a tokio runtime.
     pub fn connect(&mut self, id: NodeId, address: &str) -> Result<(), BadAddress> {
         if self.replicas.get(&id).is_some_and(|replica| replica.address == address) {
             return Ok(());

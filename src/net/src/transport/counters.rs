@@ -50,7 +50,6 @@ impl Counters {
         self.connected.fetch_add(1, Relaxed);
     }
 
-    /// The current counts.
     pub(crate) fn read(&self) -> LinkCounters {
         LinkCounters {
             messages_sent: self.messages_sent.load(Relaxed),

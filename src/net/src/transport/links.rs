@@ -23,7 +23,7 @@ use crate::tls::Credentials;
 
 /// The settings of [`Links`].
 pub struct LinkSetup<P: Wire> {
-    /// This replica.
+    /// The id with which this replica opens streams.
     pub me: NodeId,
     /// The cluster's id, as in the nodes' data directories.
     pub cluster_id: u64,
@@ -36,7 +36,7 @@ pub struct LinkSetup<P: Wire> {
     pub keys: Keys,
     /// The clients that have a key. Like peers, they may open [`Wire::CLIENT_LANES`].
     pub clients: BTreeSet<NodeId>,
-    /// Greets the peers.
+    /// Performs the handshake with each peer.
     pub handshake: Arc<Handshake>,
     /// Checks incoming messages.
     pub checker: P::Checker,
@@ -101,7 +101,7 @@ impl<P: Wire> Links<P> {
         self.server.cut_off(removed);
     }
 
-    /// The peers that have told this replica that it was removed. Each has proved who it is, but may lie.
+    /// The peers that have told this replica that it was removed. Each has proved who it is, but may be Byzantine.
     pub fn reporting_removal(&self) -> BTreeSet<NodeId> {
         self.shared.peers.reporting_removal()
     }
@@ -126,8 +126,8 @@ impl<P: Wire> Links<P> {
         Ok(dialer.of_replica(Arc::clone(&self.shared.handshake), self.credentials.clone()).start())
     }
 
-    /// Makes sure that a request can reach a node that has called this replica without being among its peers, such as a member that
-    /// it has not heard of yet. The link lasts until the peers are set again. Must be called within a tokio runtime.
+    /// Dials a node that has called this replica without being among its peers, so that a request can reach it. It may
+    /// be a new member. The link lasts until the peers are set again. Must be called within a tokio runtime.
     pub fn call_back(&mut self, to: NodeId, message: &P::Message) {
         if self.dialers.contains_key(&to) || matches!(P::lane(message), Lane::Response(_)) {
             return;

@@ -13,9 +13,10 @@
 //! Messages on one lane in one direction arrive in the order they were sent, or not at all. There is no order between
 //! lanes. Messages are lost while a connection is down.
 //!
-//! The peers follow the members of the cluster ([`Links::set_peers`]). If these can change, a replica also accepts links
-//! from nodes that it does not know as members yet: they may know more than it does. Their certificate still has to be
-//! from this cluster's authority. That of a former member opens no link ([`Links::cut_off`]).
+//! The peers follow the cluster's configuration ([`Links::set_peers`]). If the protocol supports reconfiguration, a
+//! replica also accepts links from nodes that it does not know as members yet: they may know more than it does. Their
+//! certificate still has to be from this cluster's CA. A former member's certificate opens no link
+//! ([`Links::cut_off`]).
 //!
 //! Where clients take part in a protocol, they open some of the lanes too ([`Wire::CLIENT_LANES`]), using
 //! [`ClientLinks`]. A client is identified by the id of a key that the replica knows; these ids are higher than those
@@ -41,10 +42,11 @@
 //! 5. [`LinkFaults`] apply to each message between replicas when it leaves and again when it arrives, on connections
 //!    that stay open. A partition that is set on only one side is therefore complete, and also affects messages that
 //!    are already queued.
-//! 6. Each sender has its own queue of arrived messages, bounded in messages and bytes. The queues are emptied in turn,
-//!    and only one message per sender is checked at a time. A sender that floods the replica delays only itself.
+//! 6. Each sender has its own queue of arrived messages, bounded in messages and bytes. The queues are drained
+//!    round-robin, and only one message per sender is checked at a time. A sender that floods the replica delays only
+//!    itself.
 //! 7. While the [`Gate`] is paused, nothing is read or sent, and connections stay open.
-//! 8. A replica opens streams to a peer only after each has accepted the other's greeting ([`Handshake`]), and closes them when
+//! 8. A replica opens streams to a peer only after each has accepted the other's [`Handshake`], and closes them when
 //!    this is no longer so.
 //! 9. When [`Links`] is dropped, its tasks end and its streams break, in both directions.
 //!

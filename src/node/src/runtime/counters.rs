@@ -7,8 +7,7 @@ use consensusctl_core::{Keys, Time};
 use consensusctl_engine::telemetry::{Histogram, LinkCounters, Totals};
 use consensusctl_wal as wal;
 
-/// Shared by the node's tasks and threads. Each counter is written by only one of them, and nothing depends on their
-/// values.
+/// Shared by the node's tasks and threads. Each counter has only one writer, and nothing depends on their values.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     /// The keys, which count their own use.
@@ -17,7 +16,7 @@ pub(crate) struct Counters {
     pub(crate) wal_batches: AtomicU64,
     pub(crate) wal_records: AtomicU64,
     pub(crate) wal_bytes: AtomicU64,
-    /// The last record that this run has made durable.
+    /// The last record that this incarnation has made durable.
     pub(crate) durable: AtomicU64,
     pub(crate) proposals: AtomicU64,
     pub(crate) applied_commands: AtomicU64,
@@ -34,7 +33,7 @@ pub(crate) struct Counters {
     pub(crate) snapshot_lacks_space: AtomicBool,
 }
 
-/// How long the parts of a node's work take.
+/// Latency histograms of a node's stages.
 #[derive(Debug, Default)]
 pub struct Timings {
     /// Syncs of the log.

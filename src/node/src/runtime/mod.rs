@@ -1,4 +1,4 @@
-//! The threads of a process that run tasks.
+//! The threads of a node, its clock and counters, and the runtime that serves clients.
 
 pub(crate) mod clock;
 pub(crate) mod counters;
@@ -22,8 +22,9 @@ pub static CLIENT_THREADS: LazyLock<Runtime> = LazyLock::new(|| {
     runtime.expect("the system can start a few threads")
 });
 
-/// How many threads a process should have for the protocol and its links, and again as many for clients. Together, these
-/// are as many threads as the machine has cores. With more, they would spend much of their time waking each other.
+/// How many threads a process should have for the protocol and its links, and again as many for clients. Together,
+/// these are as many threads as the machine has cores. With more, they would spend much of their time waking each
+/// other.
 pub fn worker_threads() -> usize {
     available_parallelism().map_or(1, |cores| cores.get().div_ceil(2))
 }

@@ -46,7 +46,7 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
             threads::run_log(&context, logger, &for_log, &work.snapshot_store).map_err(NodeFailure::Broken)
         }
     })?;
-    let apply_thread = spawn(format!("store-{id}"), failed.clone(), {
+    let apply_thread = spawn(format!("apply-{id}"), failed.clone(), {
         let context = context.clone();
         let outputs = ApplyOutputs {
             apply: work.apply.clone(),
@@ -66,7 +66,7 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
             Ok(())
         }
     })?;
-    let snapshot_thread = spawn(format!("archive-{id}"), failed.clone(), {
+    let snapshot_thread = spawn(format!("snapshots-{id}"), failed.clone(), {
         let (context, work) = (context.clone(), work.clone());
         move || {
             threads::run_snapshots(&context, snapshot_store, &for_snapshots, &work.log, &work.apply)

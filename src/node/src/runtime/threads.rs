@@ -1,4 +1,4 @@
-//! The threads for work that blocks or takes a long time: the log, the store, the queries, and the archive.
+//! The threads for work that blocks or takes a long time: the log, apply, query and snapshot threads.
 //!
 //! Each thread owns one stage of the engine and one queue. The queues are unbounded channels, but their content is
 //! limited at its source: requests by the handle's permits, records and slots by the sequencer's backlog limits, and
@@ -29,8 +29,7 @@ use crate::batches::answer_all;
 use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToQueries, ToSnapshotStore};
 use crate::reply::{NodeReply, Responder};
 
-/// How long to wait before trying a full disk again. Only the background work waits for this, not the writes of
-/// clients.
+/// How long to wait before trying a full disk again. Only background work waits for this, not clients' writes.
 const FULL_DISK_RETRY: Duration = Duration::from_millis(500);
 
 /// State that every thread needs.
@@ -107,7 +106,7 @@ pub(crate) fn run_log<P: Protocol>(
             return Ok(());
         }
         if let Some(preparation) = logger.preparation() {
-            // If the archive thread has ended, it has logged why.
+            // If the snapshot thread has ended, it has logged why.
             let _ = snapshot_store.send(ToSnapshotStore::Prepare(preparation));
         }
     }
@@ -129,7 +128,7 @@ fn report_pressure<P: Protocol>(context: &ThreadContext<P>, before: Pressure, no
     now
 }
 
-/// Where the results of the store thread go, apart from the core and the callers.
+/// Where the results of the apply thread go, apart from the core and the callers.
 pub(crate) struct ApplyOutputs<M: StateMachine> {
     /// Its own queue, for work that is done in steps.
     pub(crate) apply: Sender<ToApply<M>>,
@@ -139,7 +138,7 @@ pub(crate) struct ApplyOutputs<M: StateMachine> {
 }
 
 impl<M: StateMachine> ApplyOutputs<M> {
-    /// Puts work behind everything that is waiting for the store thread.
+    /// Puts work behind everything that is waiting for the apply thread.
     fn requeue(&self, work: ToApply<M>) {
         assert!(self.apply.send(work).is_ok(), "the apply thread holds the receiver");
     }
@@ -180,7 +179,7 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
             }
             // The caller gave up before the request was started.
             ToApply::Digest(reply) if reply.is_closed() => continue,
-            // A status must not hold up commands for the whole of a large deletion. It waits for its next turn.
+            // A status must not hold up commands until all background work is done. It waits for its next turn.
             ToApply::Digest(_) if executor.state().has_background_work() => outputs.requeue(item),
             ToApply::Digest(reply) => {
                 // The caller may have stopped waiting.
@@ -208,7 +207,7 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
     }
 }
 
-/// Serves reads that may take a long time, each from its own copy of the state, while the store thread continues.
+/// Serves reads that may take a long time, each from its own copy of the state, while the apply thread continues.
 pub(crate) fn run_queries<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
     work: &Receiver<ToQueries<M>>,
@@ -268,7 +267,7 @@ fn dispatch_results<P: Protocol, M: StateMachine>(
         }
     }
     for work in done.snapshot_store.drain(..) {
-        // If the archive thread has ended, it has logged why.
+        // If the snapshot thread has ended, it has logged why.
         let _ = snapshot_store.send(ToSnapshotStore::Work(work));
     }
     if let Some(installed) = done.installed.take() {
@@ -280,7 +279,7 @@ fn dispatch_results<P: Protocol, M: StateMachine>(
     if !done.request_statuses.is_empty() {
         context.report(Input::RequestStatuses(std::mem::take(&mut done.request_statuses)));
     }
-    // By now the archive has the state.
+    // By now the snapshot store has the state.
     if let Some((index, digest)) = done.checkpointed.take() {
         context.report(Input::Checkpointed { index, digest });
     }
@@ -359,7 +358,7 @@ fn report_snapshot<P: Protocol, M: StateMachine>(
         SnapshotResult::Received { meta, state, repair } => {
             tracing::info!(target: crate::STORAGE, "received the snapshot of index {}: {}", meta.index, pieces(&meta));
             let work = ExecutorWork::Replace { meta, state, repair };
-            // If the store thread has ended, there is no store to replace.
+            // If the apply thread has ended, there is no state to replace.
             let _ = apply.send(ToApply::Work { work, replies: Vec::new() });
         }
         SnapshotResult::Full => {

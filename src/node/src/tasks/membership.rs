@@ -1,4 +1,4 @@
-//! Changes of the members on behalf of an operator, and of a node that has a new address.
+//! Membership changes, on behalf of an operator or of a node that has a new address.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,16 +18,14 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// How often a node tries to tell the others its new address.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Why the members were not changed.
+/// Why a membership change failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipRequestError {
-    /// It does not go with the current members.
+    /// The request does not fit the current configuration.
     #[error(transparent)]
     Unsuitable(#[from] InvalidMembershipRequest),
     /// The nodes are not trusted to do this.
-    #[error(
-        "changes of the members of a {0} cluster need the operator's signature: use `consensusctl member`"
-    )]
+    #[error("membership changes in a {0} cluster need the operator's signature: use `consensusctl member`")]
     NeedsSignature(&'static str),
     /// The node or the leader refused.
     #[error(transparent)]
@@ -35,7 +33,7 @@ pub enum MembershipRequestError {
 }
 
 impl<M: StateMachine> Handle<M> {
-    /// Begins a change of the members, and returns the configuration with which it begins. The leader completes the change
+    /// Begins a membership change, and returns the configuration with which it begins. The leader completes the change
     /// by itself, which [`configuration`](Self::configuration) shows.
     pub async fn change_members(
         &self,
@@ -57,7 +55,7 @@ impl<M: StateMachine> Handle<M> {
         }
     }
 
-    /// Tells the other members this node's address, if they know another one. Returns when they know it, or the node has stopped.
+    /// Tells the other members this node's address. Retries until they know it, or the node stops.
     pub(crate) async fn publish_address(self, address: String) {
         while !self.try_to_publish(&address).await && self.inspect(|_| ()).await.is_ok() {
             tokio::time::sleep(PUBLISH_INTERVAL).await;

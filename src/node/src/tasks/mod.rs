@@ -1,4 +1,4 @@
-//! Work beside the path of a request.
+//! Background work: membership changes, the removal of former members, and rollback markers.
 
 pub(crate) mod membership;
 pub(crate) mod removals;

@@ -1,17 +1,18 @@
 //! [`Removals`]: decides when a node cuts off former members, and when it ends because it is one.
 //!
-//! A node knows that a member was removed from a decided configuration. About itself, it may never get that one, because the
-//! others no longer send it anything. They tell it when they refuse its links. Where nodes may lie, it believes only f + 1 voters,
-//! so that no liar can make it exit. A new replica knows only the founding configuration, whose f may be lower than today's, and whose
-//! voters may have left. So the voters must also be in the node's cluster file, and be f + 1 of its members.
+//! A node learns of a removal from a decided configuration. It may never receive the one that removes itself, because
+//! the others no longer send it anything, so they tell it when they refuse its links. Under BFT, it believes only f + 1
+//! voters, so that no Byzantine replica can make it exit. A new replica knows only the bootstrap configuration, whose f
+//! may be lower than the current one, and whose voters may have left. So the voters must also be in the node's cluster
+//! file, and be f + 1 of its members.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use consensusctl_core::{Configuration, FaultModel, NodeId, Time};
 
-/// How often to look. A removal takes effect at the look after the one that finds it. Until then, a leader that has removed itself
-/// can answer the operator, and hand over to its successor.
+/// The polling interval. A removal takes effect at the poll after the one that finds it. Until then, a leader that has
+/// removed itself can answer the operator, and hand over to its successor.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The removals that a node has noticed.
@@ -35,8 +36,8 @@ impl Removals {
         Self { me, fault_model, listed, noticed: decided.removed().clone(), next_poll: Time::ZERO }
     }
 
-    /// The nodes whose removal takes effect, which may include this one; `None` if it is too early to look again. `reporting` returns
-    /// the peers that say that this node was removed.
+    /// The nodes whose removal takes effect, which may include this one; `None` if it is too early to poll again.
+    /// `reporting` returns the peers that say that this node was removed.
     pub(crate) fn poll(
         &mut self,
         now: Time,
@@ -55,7 +56,7 @@ impl Removals {
         Some(due)
     }
 
-    /// Whether one of these peers is honest for certain.
+    /// Whether one of these peers is certain to be honest.
     fn is_credible(&self, decided: &Configuration, peers: &BTreeSet<NodeId>) -> bool {
         if self.fault_model == FaultModel::Crash {
             return !peers.is_empty();
@@ -96,7 +97,7 @@ mod tests {
         assert!(!exits(FaultModel::Crash, &[]));
         assert!(
             exits(FaultModel::Crash, &[7]),
-            "where nobody lies, a member that is not known here yet is right, too"
+            "with crash faults, a member that is not known here yet is right, too"
         );
     }
 

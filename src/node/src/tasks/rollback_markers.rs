@@ -1,11 +1,11 @@
-//! Keeps the anchors up to date: the node's own [`RollbackMarker`], and those that it keeps for its peers.
+//! Maintains the node's own [`RollbackMarker`], and those that it keeps for its peers.
 //!
 //! # Incarnations do not depend on the clock alone
 //!
-//! The cluster executes no command of a node's incarnation once it has seen a higher one. A new or copied directory knows nothing
-//! of the incarnations in between, so it takes the next one from the clock. Since clocks can be wrong, it is also above all that
-//! are known elsewhere: from the node's anchor at its start, and later from its peers and from the replicated store. In these two
-//! cases, the node starts again.
+//! The cluster executes no command of a node's incarnation once it has seen a higher one. A new or copied directory
+//! knows nothing of the incarnations in between, so it takes the next one from the clock. Since clocks can be wrong, it
+//! is also above all that are known elsewhere: from the node's rollback marker at its start, and later from its peers
+//! and from the client table. In these two cases, the node starts again.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -22,24 +22,24 @@ use crate::failure::NodeFailure;
 use crate::handle::Handle;
 use crate::runtime::counters::Counters;
 
-/// How often to write the anchors. An older copy is noticed if it lacks records from before the last time.
+/// How often to write the rollback markers. An older copy is noticed if it lacks records from before the last time.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Ends the thread that writes the anchors.
+/// Ends the thread that writes the rollback markers.
 #[derive(Debug)]
 pub(crate) enum ToMarkers {
-    /// This peer has shown that the node must start again. The greeter knows why.
+    /// This peer has shown that the node must start again. The handshake knows why.
     Outdated(NodeId),
-    /// The store knows this incarnation of the node, and executes nothing of the present one.
+    /// The client table has this incarnation of the node, so no command of the current one is executed.
     Superseded(u64),
     Stop,
 }
 
-/// What the core knows about committed slots, for the next run.
+/// What the core knows about committed slots, for the next incarnation.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Commits {
     pub(crate) point: Option<CommitPoint>,
-    /// Whether the node has taken part in a decision in this run, and whether it was the only voter in one.
+    /// Whether the node has taken part in a decision in this incarnation, and whether it was the only voter in one.
     pub(crate) has_decided: bool,
     pub(crate) was_alone: bool,
     /// As in [`PeerMarkers::answered`].
@@ -49,15 +49,16 @@ pub(crate) struct Commits {
 }
 
 impl Commits {
-    /// The file `peers`, given what the greeter of the run `incarnation` knows.
+    /// The content of the file `peers`, given what the handshake of `incarnation` knows.
     fn add_to(self, known: PeerMarkers, incarnation: u64) -> PeerMarkers {
         let markers =
             PeerMarkers { committed: self.point, answered: self.answered, lost: self.lost, ..known };
         if markers.old_copy.is_none() {
             return markers;
         }
-        // Commands of the run that the peer remembers, and of earlier ones, were in the directory when it was copied, or are those
-        // of an original that a younger process has displaced. Only a wrong clock gives a copy such a number.
+        // Commands of the incarnation that the peer remembers, and of earlier ones, were in the directory when it was
+        // copied, or are those of an original that a younger process has displaced. Only a wrong clock gives a copy
+        // such a number.
         let ran_on_copy = |run: u64| Some(run) > markers.floor || (run == incarnation && self.was_alone);
         let lost = self.answered.filter(|(run, _)| ran_on_copy(*run)).map(|(_, index)| index);
         PeerMarkers {
@@ -74,7 +75,7 @@ pub(crate) fn is_only_voter(me: NodeId, configuration: &Configuration) -> bool {
     configuration.is_voter(me) && configuration.members().all(|(id, member)| id == me || !member.votes())
 }
 
-/// [`Commits`], shared by the core and the thread that writes the anchors.
+/// [`Commits`], shared by the core and the thread that writes the rollback markers.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedCommits(Arc<Mutex<Commits>>);
 
@@ -84,7 +85,8 @@ impl SharedCommits {
     }
 }
 
-/// Reports when the store no longer executes the commands of this incarnation. The peers that knew the higher one may all be gone.
+/// Reports when the cluster no longer executes the commands of this incarnation. The peers that knew the higher one may
+/// all be gone.
 pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers: Sender<ToMarkers>) {
     let (id, incarnation) = (node.id(), node.incarnation());
     while let Ok(floor) = node.inspect(move |state| state.clients.superseding(id, incarnation)).await {
@@ -97,7 +99,7 @@ pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers:
     }
 }
 
-/// The anchors on disk.
+/// The rollback markers on disk.
 pub(crate) struct MarkerFiles {
     own_file: Option<PathBuf>,
     data_dir: PathBuf,
@@ -111,41 +113,41 @@ impl MarkerFiles {
             config.marker.as_ref().map(|path| RollbackMarker::read(&RealDisk, path)).transpose()?.flatten();
         // The peers will say it again, and any problem with the directory shows when it is opened.
         let of_peers = PeerMarkers::read(&RealDisk, &config.data_dir).unwrap_or_else(|error| {
-            tracing::warn!("cannot read how far the other nodes were: {error}");
+            tracing::warn!("cannot read the peers' rollback markers: {error}");
             PeerMarkers::default()
         });
         Ok(Self { own_file: config.marker.clone(), data_dir: config.data_dir.clone(), own, of_peers })
     }
 
-    /// How far the node was, if this is known from elsewhere than its log.
+    /// The node's last durable position, if it is known outside its log.
     pub(crate) fn known(&self) -> Option<RollbackMarker> {
         self.of_peers.old_copy.map(RollbackMarker::beyond).or(self.own)
     }
 
-    /// The highest incarnation of the node that is known from elsewhere than its count of starts.
+    /// The highest incarnation of the node that is known outside its data directory's counter.
     pub(crate) fn floor(&self) -> u64 {
         let own = self.own.map(|marker| marker.incarnation);
         own.max(self.of_peers.floor).unwrap_or_default().min(DataId::MAX_INCARNATION)
     }
 
-    /// What the last run knew to be committed.
+    /// What the last incarnation knew to be committed.
     pub(crate) fn committed(&self) -> Option<CommitPoint> {
         self.of_peers.committed
     }
 
-    /// The id of the directory, if it is an older copy that may have decided something else than the others.
+    /// The id of the directory, if it is an older copy that may have decided differently from the others.
     pub(crate) fn set_aside(&self) -> Option<DataId> {
         self.of_peers.old_copy.filter(|_| self.of_peers.set_aside)
     }
 
-    /// What a run starts with.
+    /// What an incarnation starts with.
     pub(crate) fn commits(&self, point: Option<CommitPoint>) -> SharedCommits {
         let PeerMarkers { answered, lost, .. } = self.of_peers;
         SharedCommits(Arc::new(Mutex::new(Commits { point, answered, lost, ..Commits::default() })))
     }
 
-    /// Writes down that a run begins. Returns its greeter, which tells the thread through `alarm` if the run must end.
-    /// `survives_old_copy` is whether the protocol deals with older copies by itself.
+    /// Records that an incarnation begins. Returns its handshake, which tells the thread through `alarm` if the node
+    /// must restart. `survives_old_copy` is whether the protocol deals with older copies by itself.
     pub(crate) fn begin(
         &mut self,
         config: &NodeConfig,
@@ -175,9 +177,9 @@ impl MarkerFiles {
         Ok(Arc::new(Handshake::new(setup, self.of_peers.clone())))
     }
 
-    /// Writes the anchors until the node ends.
+    /// Writes the rollback markers until the node ends.
     ///
-    /// The node waits for this thread. Otherwise, a late write could replace the anchor of its next run.
+    /// The node waits for this thread. Otherwise, a late write could replace its next incarnation's marker.
     pub(crate) fn run(
         mut self,
         handshake: &Handshake,
@@ -193,7 +195,7 @@ impl MarkerFiles {
         let (failure, last) = loop {
             let written = self.write_own(handshake.marker()).and(self.write_peers(now()));
             if let (Err(error), false) = (&written, has_failed) {
-                tracing::warn!("cannot write down how far the nodes are: {error}");
+                tracing::warn!("cannot write the rollback markers: {error}");
             }
             has_failed = written.is_err();
             match end.recv_timeout(INTERVAL) {
@@ -233,7 +235,7 @@ impl MarkerFiles {
 mod tests {
     use super::*;
 
-    /// What run 9 writes when a peer that remembers run 5 has exposed it.
+    /// What incarnation 9 writes when a peer that remembers incarnation 5 has exposed it.
     fn exposed(commits: Commits) -> (bool, Option<Index>) {
         let known =
             PeerMarkers { old_copy: Some(DataId::BOOTSTRAP), floor: Some(5), ..PeerMarkers::default() };

@@ -5,11 +5,11 @@ use std::fmt::Write as _;
 use super::{arrows, places};
 use crate::telemetry::event::{Event, EventKind};
 
-/// More lines than this fit into no document, and the viewers refuse them.
+/// Longer diagrams do not fit into a document, and viewers refuse them.
 const MAX_LINES: usize = 500;
 
-/// The events as a sequence diagram in [Mermaid](https://mermaid.js.org)'s language. Times are lost; only the order of sending
-/// is kept. Longer runs are cut off.
+/// The events as a sequence diagram in [Mermaid](https://mermaid.js.org)'s language. Times are lost; only the order of
+/// sending is kept. Longer runs are cut off.
 pub fn mermaid(events: &[Event]) -> String {
     let mut lines: Vec<(u64, String)> = Vec::new();
     for arrow in arrows(events) {
@@ -50,7 +50,7 @@ fn name(place: &str) -> String {
     place.replace('\'', "_twin").replace(|c: char| !c.is_alphanumeric() && c != '_', "_")
 }
 
-/// A text without characters that have a meaning.
+/// Removes the characters that are special in Mermaid.
 fn plain(text: &str) -> String {
     text.replace(|c: char| matches!(c, ';' | '#' | '%' | '<' | '>') || c.is_control(), " ")
 }

@@ -21,7 +21,7 @@ pub fn jsonl(events: &[Event]) -> String {
         .collect()
 }
 
-/// Reads what [`jsonl`] writes, or `sim --trace --output json`, whose last line is no event.
+/// Reads what [`jsonl`] writes, or `sim --trace --output json`, whose last line is not an event.
 pub fn read_jsonl(text: &str) -> Result<Vec<Event>, String> {
     let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
     let mut events = Vec::with_capacity(lines.len());

@@ -8,8 +8,8 @@ use crate::telemetry::event::{Event, EventKind};
 /// Messages take no time at their ends, but the viewer draws arrows only between things that last.
 const MESSAGE_US: f64 = 0.9;
 
-/// The events for Perfetto's viewer: a process for each place, a thread in it for each kind of event, and an arrow for each
-/// message.
+/// The events for Perfetto's viewer: a process for each place, a thread in it for each kind of event, and an arrow for
+/// each message.
 pub fn perfetto(events: &[Event]) -> String {
     let places = places(events);
     let process = |place: &str| places.iter().position(|known| *known == place).unwrap_or_default() + 1;

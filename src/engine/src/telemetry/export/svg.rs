@@ -18,8 +18,8 @@ const LEGEND: f64 = 24.0;
 /// More arrows than this cannot be told apart.
 const MAX_ARROWS: usize = 1500;
 
-/// Draws the events: a lane for each place, an arrow for each message, in the colour of its phase according to `kinds`. Fails
-/// if there are too many messages.
+/// Draws the events: a lane for each place, an arrow for each message, in the colour of its phase according to `kinds`.
+/// Fails if there are too many messages.
 pub fn svg(events: &[Event], kinds: &[MessageKind]) -> Result<String, String> {
     let (places, arrows) = (places(events), arrows(events));
     if arrows.len() > MAX_ARROWS {
@@ -93,7 +93,7 @@ pub fn svg(events: &[Event], kinds: &[MessageKind]) -> Result<String, String> {
             drawing,
             "<circle cx=\"{x:.1}\" cy=\"{y}\" r=\"{size}\" fill=\"{colour}\"><title>{text}</title></circle>"
         );
-        // What changes who leads is also written there.
+        // Changes of the leader get a label.
         if let Some(role @ ("leader" | "down")) = event.role.as_deref() {
             let _ = writeln!(
                 drawing,
@@ -125,7 +125,7 @@ fn step_of(span: u64) -> u64 {
     steps.into_iter().find(|step| span / step <= 10).unwrap_or(u64::MAX)
 }
 
-/// The same colours as on the page.
+/// The same colours as in the web UI.
 fn colour_of(message: &Event, kinds: &[MessageKind]) -> &'static str {
     let kind = kinds.iter().find(|kind| Some(kind.name) == message.message.as_deref());
     let is_heartbeat = |kind: &MessageKind| kind.heartbeat == Heartbeat::IfNoSlots && message.slots.is_none();

@@ -25,7 +25,7 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    /// Accepts connections with TLS like this.
+    /// Creates an acceptor with these TLS settings.
     pub fn new(tls: ServerTls) -> Self {
         Self { tls, warning: Arc::default() }
     }

@@ -1,9 +1,9 @@
 //! [`CoalescingWriter`]: a connection that sends what several tasks write to it together.
 //!
-//! The HTTP/2 library flushes a connection as soon as one task has written to it. Other tasks often have more to send on
-//! the same connection: callers make calls at the same time, a change goes to many watches, and a batch of commands ends
-//! with many answers. A system call and a packet for each of them would take longer than everything else that is done to
-//! send them. So what is written gathers in a buffer, and leaves it only after the other tasks have had a turn.
+//! The HTTP/2 library flushes a connection as soon as one task has written to it. Other tasks often have more to send
+//! on the same connection: callers make calls at the same time, a change goes to many watches, and a batch of commands
+//! ends with many answers. A system call and a packet for each of them would take longer than everything else that is
+//! done to send them. So writes are coalesced in a buffer, and leaves it only after the other tasks have had a turn.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -17,29 +17,28 @@ use tokio::net::TcpStream;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 
-/// How much may gather before it is sent: about two of the largest frames that the HTTP/2 library sends.
+/// How much may be buffered before it is sent: about two of the largest frames that the HTTP/2 library sends.
 const BUFFER_BYTES: usize = 32 << 10;
 
-/// A connection whose writes gather in a buffer. A flush waits until other tasks have had a turn, and no longer write
-/// anything.
+/// A connection that coalesces writes in a buffer. A flush yields to other tasks until they stop writing.
 #[derive(Debug)]
 pub struct CoalescingWriter<S: AsyncWrite + Unpin> {
     stream: BufWriter<S>,
-    /// How much had gathered when other tasks last had a turn.
+    /// How much was buffered when other tasks last had a turn.
     before: usize,
     /// Whether to send what is still in the buffer when the connection is dropped, unless that would take time.
     flushes_on_drop: bool,
 }
 
 impl<S: AsyncWrite + Unpin> CoalescingWriter<S> {
-    /// Gathers what is written to `stream`. What has not been flushed when this is dropped is lost.
+    /// Coalesces what is written to `stream`. What has not been flushed when this is dropped is lost.
     pub fn new(stream: S) -> Self {
         let stream = BufWriter::with_capacity(BUFFER_BYTES, stream);
         Self { stream, before: 0, flushes_on_drop: false }
     }
 
-    /// The same for a connection that this side has opened. A client that rejects a server's certificate says so, and then
-    /// drops the connection without a flush.
+    /// The same for a connection that this side has opened. A client that rejects a server's certificate says so, and
+    /// then drops the connection without a flush.
     fn dialed(stream: S) -> Self {
         let mut buffered = Self::new(stream);
         buffered.flushes_on_drop = true;

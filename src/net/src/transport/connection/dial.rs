@@ -36,11 +36,11 @@ const GOOD_CONNECTION: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 #[error("the address of node {node}, {address:?}, is not a valid host and port: {error}")]
 pub struct BadAddress {
-    /// The member.
+    /// The member whose address it is.
     pub node: NodeId,
     /// The address as configured.
     pub address: String,
-    /// What is wrong with it.
+    /// The error from parsing it as a URI.
     pub error: tonic::transport::Error,
 }
 
@@ -79,7 +79,7 @@ impl<P: Wire> Dialer<P> {
         Ok(Self { peer: Arc::clone(peer), identity, addresses, failures: 0, rng, replica: None })
     }
 
-    /// Connects as a replica: with its newest credentials, with a greeting, and with probes.
+    /// Connects as a replica: with its newest credentials, a handshake, and probes.
     pub(crate) fn of_replica(self, handshake: Arc<Handshake>, credentials: Credentials) -> Self {
         Self { replica: Some((handshake, credentials)), ..self }
     }
@@ -107,8 +107,8 @@ impl<P: Wire> Dialer<P> {
         }
     }
 
-    /// Runs one connection until it ends, and returns the reason; as an error if it never worked. If one lane fails, all of them are closed: a peer
-    /// that is only partly connected is harder to understand than one that is not connected.
+    /// Runs one connection until it ends, and returns the reason; as an error if it never worked. If one lane fails,
+    /// all of them are closed: a partly connected peer is harder to understand than a disconnected one.
     async fn connect(&self) -> Result<Status, Status> {
         let (peer, (address, endpoint)) = (self.peer.context().peer, &self.addresses[0]);
         let Some((handshake, credentials)) = &self.replica else {
@@ -123,7 +123,7 @@ impl<P: Wire> Dialer<P> {
         let prober = Prober::greet(channel.clone(), host, self.identity.introduce(peer), handshake).await;
         // With TLS 1.3, a caller learns only now that its certificate was refused.
         let prober = prober.map_err(|why| tls::problem(&why).map_or(why, Status::unauthenticated))?;
-        // Otherwise, the lies of different peers at different times would add up.
+        // Otherwise, false reports of different peers at different times would add up.
         self.peer.reports_removal.store(false, Ordering::Relaxed);
         Ok(tokio::select! {
             biased;
@@ -159,8 +159,8 @@ impl<P: Wire> Dialer<P> {
         }
     }
 
-    /// Logs why a connection ended: as a warning if one end refuses the other, which an operator must fix, and otherwise
-    /// for debugging.
+    /// Logs why a connection ended: as a warning if one end refuses the other, which an operator must fix, and
+    /// otherwise for debugging.
     fn report(&mut self, why: &Status) {
         let (peer, address, reason) = (self.peer.context().peer, &self.addresses[0].0, why.message());
         let problem = match why.code() {

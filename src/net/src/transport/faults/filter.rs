@@ -67,8 +67,8 @@ pub(crate) struct Filtered<S, M> {
 impl<S: Unpin, M> Unpin for Filtered<S, M> {}
 
 impl<S, M> Filtered<S, M> {
-    /// Filters the messages of the stream with this number. `lane` makes its random choices differ from those of the peer's
-    /// other streams.
+    /// Filters the messages of the stream with this number. `lane` makes its random choices differ from those of the
+    /// peer's other streams.
     pub(crate) fn new(
         inner: S,
         context: LinkContext,

@@ -54,7 +54,7 @@ pub enum Effect {
     Reorder {
         /// The probability, from 0 to 1.
         probability: f64,
-        /// The delay.
+        /// How long such a message is held back.
         by: Duration,
     },
     /// Each stream is limited to this many bytes per second.
@@ -107,8 +107,7 @@ impl LinkFaults {
         read(&self.0.faults.read().expect("no panic while the lock is held"))
     }
 
-    /// Cuts the node off from these peers, in both directions. This replaces any earlier partition; an empty list heals
-    /// it.
+    /// Cuts the node off from these peers, in both directions. Replaces any earlier partition; an empty list heals it.
     pub fn set_blocked(&self, peers: impl IntoIterator<Item = NodeId>) {
         let peers = peers.into_iter().collect();
         self.change(|faults| faults.blocked = peers);

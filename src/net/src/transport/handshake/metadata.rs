@@ -47,8 +47,8 @@ pub(crate) fn read_introduction(metadata: &MetadataMap) -> Result<Introduction, 
     })
 }
 
-/// Tells the other end the number of the stream. Both ends count its messages, and this number distinguishes them from those
-/// of other streams in the record of what happened. Nothing else depends on it.
+/// Tells the other end the number of the stream. Both ends count its messages, and this number distinguishes them from
+/// those of other streams in recorded events. Nothing else depends on it.
 pub(crate) fn write_stream_number(number: u32, metadata: &mut MetadataMap) {
     metadata.insert(STREAM, AsciiMetadataValue::from(number));
 }

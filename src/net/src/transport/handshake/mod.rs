@@ -1,19 +1,20 @@
 //! [`Handshake`]: decides whether two nodes can work together.
 //!
-//! Nodes greet each other before they open streams, and again with each probe. Both ends judge the other's greeting by the
-//! same rules:
+//! Nodes exchange handshake messages before they open streams, and again with each probe. Both ends check:
 //!
 //! 1. **Versions.** The nodes must have a wire version in common.
-//! 2. **Older copies.** Each node says how far it is, and its peers remember this on disk. A greeting returns what the sender
-//!    remembers about the receiver. If no run of the receiver's data directory got that far, the directory is an older
-//!    copy, and the receiver refuses all links. Under BFT, it believes only what it has signed itself. A peer takes
-//!    note of a run only after it has passed this check, so a lost answer never makes the peer forget the evidence.
-//! 3. **Two processes as one member**, for example after a data directory was copied. Each would make promises that the other
-//!    does not know of. The one that was started earlier is refused for as long as the other one is heard. After that, it is an
-//!    older copy.
-//! 4. **Wrong clocks.** Incarnations and the ids of directories follow the clock, but must grow even if it is wrong. A node that is
-//!    not above what a peer remembers of an earlier run refuses all links, and starts again above it.
-//! 5. **One first state.** Founding members must all have started empty, or all with the same backup.
+//! 2. **Older copies.** Each node reports its durable position, and its peers store this rollback marker on disk. A
+//!    handshake message returns the sender's marker for the receiver. If no incarnation of the receiver's data
+//!    directory got that far, the directory is an older copy, and the receiver refuses all links. Under BFT, it
+//!    believes only what it has signed itself. A peer records an incarnation only after it has passed this check, so a
+//!    lost answer never makes the peer forget the evidence.
+//! 3. **Two processes as one member**, for example after a data directory was copied. Each would make promises that the
+//!    other does not know of. The one that was started earlier is refused for as long as the other one is heard. After
+//!    that, it is an older copy.
+//! 4. **Wrong clocks.** Incarnations and the ids of directories follow the clock, but must grow even if it is wrong. A
+//!    node that is not above what a peer remembers of an earlier incarnation refuses all links, and starts again above
+//!    it.
+//! 5. **One initial state.** Bootstrap members must all have started empty, or all with the same backup.
 
 pub(crate) mod metadata;
 mod pb;
@@ -33,10 +34,10 @@ use pb::Greeting;
 use tokio::time::Instant;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
-/// A process that has not greeted for this long, a few probes, has probably ended.
+/// A process that has sent no handshake for this long, a few probes, has probably ended.
 const RECENT: Duration = Duration::from_secs(3);
 
-/// Separates the signatures of anchors from all others.
+/// The domain separator for signatures of rollback markers.
 const DOMAIN: &[u8] = b"consensusctl anchor 1";
 
 /// Why a node with an older copy refuses links.
@@ -48,7 +49,7 @@ const SUPERSEDED: &str = "a peer remembers a higher incarnation of this replica"
 /// The metadata key for the newest wire version of a caller.
 const VERSION: &str = "wire-version";
 
-/// Why a node that does not greet is refused.
+/// Why a node that performs no handshake is refused.
 pub(super) const UNVERSIONED: &str = "it runs a program from before wire versions, which cannot be mixed with this one: move \
                                       the data with `backup save` and `backup restore`";
 
@@ -58,14 +59,14 @@ pub(super) fn introduce(introduction: &Introduction, metadata: &mut MetadataMap)
     metadata.insert(VERSION, AsciiMetadataValue::from(WireVersions::OURS.newest));
 }
 
-/// Whether a caller greets before it opens streams.
+/// Whether a caller performs a handshake before it opens streams.
 pub(super) fn is_versioned(metadata: &MetadataMap) -> bool {
     metadata.contains_key(VERSION)
 }
 
 /// What a [`Handshake`] needs to know about its node.
 pub struct HandshakeSetup {
-    /// The cluster's id.
+    /// The cluster id, which signatures of markers cover.
     pub cluster_id: u64,
     /// The node's private key, if the protocol signs.
     pub key: Option<SecretKey>,
@@ -73,11 +74,11 @@ pub struct HandshakeSetup {
     pub key_is_spent: bool,
     /// What the node found when it started.
     pub run: Run,
-    /// For a founding member: the digest of the backup that it started with, or an empty string.
+    /// For a bootstrap member: the digest of the backup that it started with, or an empty string.
     pub first_state: Option<String>,
     /// Returns the last durable record of its log.
     pub durable: Box<dyn Fn() -> Lsn + Send + Sync>,
-    /// The node's address.
+    /// The address that the node advertises, as `host:port`.
     pub address: String,
     /// Whether the protocol deals with an older copy of this directory by itself.
     pub survives_old_copy: bool,
@@ -85,7 +86,7 @@ pub struct HandshakeSetup {
     pub on_outdated: Box<dyn Fn(NodeId) + Send + Sync>,
 }
 
-/// Makes a node's greetings, and judges those of its peers.
+/// Creates a node's handshake messages, and verifies those of its peers.
 pub struct Handshake {
     setup: HandshakeSetup,
     instance: u64,
@@ -94,14 +95,14 @@ pub struct Handshake {
 
 struct HandshakeState {
     markers: PeerMarkers,
-    /// The process that last greeted as each peer.
+    /// The process that sent the last handshake of each peer.
     processes: BTreeMap<NodeId, Process>,
 }
 
 struct Process {
     instance: u64,
     incarnation: u64,
-    /// Its pid and host, in words.
+    /// Its pid and host, for messages.
     name: String,
     heard: Instant,
 }
@@ -113,7 +114,7 @@ impl HandshakeState {
 }
 
 impl Handshake {
-    /// Starts with what earlier runs have remembered about the peers, and with the lineage that ends with this run.
+    /// Starts with the peers' stored rollback markers, and with the lineage that ends with this incarnation.
     pub fn new(setup: HandshakeSetup, PeerMarkers { of, runs, .. }: PeerMarkers) -> Self {
         let known = HandshakeState {
             markers: PeerMarkers { of, runs, ..PeerMarkers::default() },
@@ -126,7 +127,8 @@ impl Handshake {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How far the node is. With a spent key it promises nothing, and leaves no trace: its newest data may yet be put back.
+    /// The node's durable position. With a spent key it promises nothing, and leaves no trace: its newest data may yet
+    /// be put back.
     pub fn marker(&self) -> Option<RollbackMarker> {
         (!self.setup.key_is_spent).then(|| self.setup.run.marker((self.setup.durable)()))
     }
@@ -136,7 +138,7 @@ impl Handshake {
         self.lock().markers.clone()
     }
 
-    /// The greeting for a peer.
+    /// The handshake message for a peer.
     pub(super) fn message(&self, peer: NodeId, now: Instant) -> Greeting {
         let sign = |marker| SignedMarker {
             marker,
@@ -158,12 +160,12 @@ impl Handshake {
         }
     }
 
-    /// The greeting that asks what a peer remembers, and does not replace it.
+    /// The handshake message that asks what a peer remembers, and does not replace it.
     pub(super) fn first_message(&self, peer: NodeId, now: Instant) -> Greeting {
         Greeting { is_first: true, ..self.message(peer, now) }
     }
 
-    /// Judges the greeting of a peer on `host`, and remembers how far the peer is.
+    /// Verifies the handshake message of a peer on `host`, and remembers the peer's rollback marker.
     pub(super) fn verify(
         &self,
         peer: NodeId,
@@ -232,7 +234,7 @@ impl Handshake {
         let of_other_incarnation =
             message.remembered.as_ref().map(unpack).filter(|last| !is_of_this_incarnation(&last.marker));
         if let Some(SignedMarker { marker, .. }) = of_other_incarnation.filter(is_credible) {
-            // A directory that was replaced must not displace its successor, for example when an old host is switched on.
+            // A replaced directory must not displace its successor, for example when an old host is switched on.
             if message.is_recent
                 && (marker.incarnation > run.incarnation || marker.data_id > run.found.data_id)
             {
@@ -254,7 +256,7 @@ impl Handshake {
         }
     }
 
-    /// Compares this run with an anchor of another run of the node.
+    /// Compares this incarnation with a rollback marker of another incarnation of the node.
     fn outdated_by(&self, last: &RollbackMarker) -> Option<Outdated> {
         let HandshakeSetup { key, run, survives_old_copy, .. } = &self.setup;
         let is_old_copy = if last.data_id == run.found.data_id {
@@ -269,23 +271,23 @@ impl Handshake {
         (last.incarnation >= run.incarnation).then_some(Outdated::Superseded)
     }
 
-    /// The bytes that a signature of an anchor covers.
+    /// The bytes that a signature of a rollback marker covers.
     fn signed(&self, marker: &RollbackMarker) -> Vec<u8> {
         let numbers = [self.setup.cluster_id, marker.data_id.0, marker.incarnation, marker.last_lsn.0];
         DOMAIN.iter().copied().chain(numbers.into_iter().flat_map(u64::to_le_bytes)).collect()
     }
 }
 
-/// Why a run must not continue.
+/// Why an incarnation must not continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outdated {
-    /// It lacks promises of another run, or its directory has a lower id than an earlier one. It needs a new id.
+    /// It needs a new data id: it lacks promises of another incarnation, or an earlier directory had a higher id.
     OldCopy,
     /// It needs a higher incarnation.
     Superseded,
 }
 
-/// How a founding member has started, in words. The digest may come from a liar.
+/// Describes the initial state of a bootstrap member. The digest may come from a Byzantine replica.
 fn first_state(digest: &str) -> String {
     match digest.chars().filter(char::is_ascii_hexdigit).take(16).collect::<String>() {
         short if short.is_empty() => "without a backup".to_owned(),

@@ -1,8 +1,9 @@
-//! Exchanges greetings between peers, and measures their round trips.
+//! Exchanges handshake messages between peers, and measures their round trips.
 //!
-//! A probe is a small call on the connection that carries the protocol's messages. The answers of the protocol itself would
-//! not do: they wait for the disk, and followers do not talk to each other. Faults for all kinds of messages also delay and
-//! lose probes, so that an injected delay looks like a real one. Probes are neither counted nor recorded as messages.
+//! A probe is a small call on the connection that carries the protocol's messages. The answers of the protocol itself
+//! would not do: they wait for the disk, and followers do not talk to each other. Faults for all kinds of messages also
+//! delay and lose probes, so that an injected delay looks like a real one. Probes are neither counted nor recorded as
+//! messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +35,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit for probes, which leaves room for fields of later versions.
 const MAX_BYTES: usize = 1024;
 
-/// The calling end of a link between peers. If this end does not accept the other, its errors have the code `Unauthenticated`.
+/// The calling end of a link between peers. If it refuses the other end, the error is `Unauthenticated`.
 pub(crate) struct Prober<'a> {
     client: LinkServiceClient<Channel>,
     introduction: Introduction,
@@ -44,7 +45,7 @@ pub(crate) struct Prober<'a> {
 }
 
 impl<'a> Prober<'a> {
-    /// Greets a peer on a new connection.
+    /// Performs the handshake on a new connection.
     pub(crate) async fn greet(
         channel: Channel,
         host: &'a str,
@@ -65,7 +66,7 @@ impl<'a> Prober<'a> {
         Ok(prober)
     }
 
-    /// Probes the link until one end no longer accepts the other, and returns the reason. Probes that fail are left out.
+    /// Probes the link until one end no longer accepts the other, and returns the reason. Ignores failed probes.
     pub(crate) async fn measure(mut self, link: &LinkContext, round_trips: &Histogram) -> Status {
         loop {
             sleep(INTERVAL).await;
@@ -116,7 +117,7 @@ async fn apply_faults(link: &LinkContext, direction: Direction) -> Result<(), St
     Ok(())
 }
 
-/// Answers the greetings of peers.
+/// Answers the handshake messages of peers.
 pub(crate) struct ProbeService<P: Wire>(Arc<Shared<P>>);
 
 impl<P: Wire> ProbeService<P> {
@@ -147,7 +148,7 @@ impl<P: Wire> LinkService for ProbeService<P> {
         let peer = self.0.peer(&request)?;
         apply_faults(peer.context(), Direction::In).await?;
         apply_faults(peer.context(), Direction::Out).await?;
-        // A refusal is not reported, because the last probe of a process can arrive after the first one of its successor.
+        // A refusal is not reported: a process's last probe can arrive after its successor's first.
         self.answer(peer.context().peer, &request).map_err(refusal)
     }
 }

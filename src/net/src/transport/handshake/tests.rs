@@ -5,7 +5,7 @@ use super::*;
 const NODE: NodeId = NodeId(1);
 const WITNESS: NodeId = NodeId(2);
 
-/// A run that found this incarnation and this last record in a directory, and has got to record 50.
+/// A node that found this incarnation and this last record in a directory, and has got to record 50.
 fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnation: u64) -> Handshake {
     let setup = HandshakeSetup {
         key_is_spent: false,
@@ -40,7 +40,7 @@ fn greet(node: &Handshake, witness: &Handshake, now: Instant) -> Result<(), Stri
     })
 }
 
-/// A peer that has seen run 20 of the node.
+/// A peer that has seen incarnation 20 of the node.
 fn witness(key: Option<u8>, now: Instant) -> Handshake {
     let witness = run(None, DataId::BOOTSTRAP, (0, 0), 10);
     greet(&run(key, DataId::BOOTSTRAP, (10, 40), 20), &witness, now).unwrap();
@@ -65,7 +65,7 @@ fn a_node_that_comes_back_with_less_finds_out() {
 #[test]
 fn a_copy_that_has_written_more_than_the_original_finds_out_after_any_restarts() {
     let now = Instant::now();
-    // The incarnation of each run, and the last record that it found.
+    // Each incarnation, and the last record that it found.
     for (runs, is_old) in [
         ([(10, 0), (20, 40), (30, 50), (40, 90)], false),
         ([(25, 50), (30, 60), (35, 70), (40, 90)], false),

@@ -3,9 +3,9 @@
 //! Unlike peers, clients come and go, and a replica never connects to them. Messages to a client are sent on the
 //! streams that it has open at that moment.
 //!
-//! Several processes may share a client's key. If all of them got every reply, the work for each would grow with their number.
-//! So a reply goes only to the processes whose last request was from the same [incarnation](Wire::incarnation). If there is
-//! none, all get it, and recognise their own by the request ids.
+//! Several processes may share a client's key. If all of them got every reply, the work for each would grow with their
+//! number. So a reply goes only to the processes whose last request was from the same [incarnation](Wire::incarnation).
+//! If there is none, all get it, and recognise their own by the request ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -72,8 +72,8 @@ struct OpenStream<M> {
 }
 
 impl<P: Wire> Clients<P> {
-    /// Accepts the `bootstrap` clients. Their messages are checked by `checker` and put into `inbox`. Link faults do not
-    /// apply to clients, only to members.
+    /// Accepts the `bootstrap` clients. Their messages are checked by `checker` and put into `inbox`. Link faults do
+    /// not apply to clients, only to members.
     pub(crate) fn new(
         bootstrap: BTreeSet<NodeId>,
         context: &LinkContext,
@@ -95,7 +95,7 @@ impl<P: Wire> Clients<P> {
         self.lock().key_changes.clone()
     }
 
-    /// Replaces them. Streams that were opened with an earlier key end, or its holder would still get the client's replies.
+    /// Replaces them. Ends the streams of an earlier key, whose holder would otherwise still get the replies.
     pub(crate) fn set_key_changes(&self, changes: &KeyChanges) {
         let mut streams = self.lock();
         let before = std::mem::replace(&mut streams.key_changes, changes.clone());
@@ -133,8 +133,8 @@ impl<P: Wire> Clients<P> {
         }
     }
 
-    /// Accepts a stream, with its number, from a known client. A task reads the incoming messages; the returned stream carries the
-    /// outgoing ones.
+    /// Accepts a stream, with its number, from a known client. A task reads the incoming messages; the returned stream
+    /// carries the outgoing ones.
     pub(crate) fn accept(
         self: &Arc<Self>,
         ClientProcess { id: client, instance }: ClientProcess,

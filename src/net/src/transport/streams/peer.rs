@@ -30,7 +30,7 @@ pub(crate) struct Peer<P: Wire> {
     pub(crate) refusals: Arc<Refusals>,
     /// Whether it has said that this replica was removed from the cluster.
     pub(crate) reports_removal: AtomicBool,
-    /// The address in its last greeting, until that is used.
+    /// The address in its last handshake message, until that is used.
     address: Mutex<Option<String>>,
     /// How long probes took to the peer and back.
     pub(crate) round_trips: Arc<Histogram>,

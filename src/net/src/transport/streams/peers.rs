@@ -1,4 +1,4 @@
-//! [`Peers`]: the peers of a replica. They change with the members of the cluster.
+//! [`Peers`]: the peers of a replica. They follow membership changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;

@@ -16,7 +16,7 @@ pub(crate) struct MessageReceiver<P: Wire> {
     pub(crate) context: LinkContext,
     checker: P::Checker,
     inbox: InboxSender<P::Message>,
-    /// Held while a message is checked. The streams of one sender take turns, so that together they get no more
+    /// Held while a message is checked. The streams of one sender alternate, so that together they get no more
     /// processor time than a single stream would.
     checking: Mutex<()>,
 }
@@ -30,8 +30,8 @@ impl<P: Wire> MessageReceiver<P> {
         Self { context, checker, inbox, checking: Mutex::new(()) }
     }
 
-    /// Reads the stream with this number until it ends, and returns the reason. While the inbox is full nothing is read, and
-    /// HTTP/2 holds the sender back.
+    /// Reads the stream with this number until it ends, and returns the reason. While the inbox is full nothing is
+    /// read, and HTTP/2 holds the sender back.
     pub(crate) async fn read_stream<S>(&self, arriving: S, lane: Lane, stream: u32) -> Status
     where
         S: Stream<Item = Result<P::Message, Status>> + Unpin,

@@ -1,4 +1,4 @@
-//! Messages that have arrived but are not yet handled: one queue for each sender, emptied in turn.
+//! Messages that have arrived but are not yet handled: a fair queue, with one queue for each sender.
 //!
 //! With a single queue, the fastest sender would delay all others: the votes of the other replicas would wait behind a
 //! thousand messages from one that floods. So each sender has its own queue with its own limit, and the reader takes a
@@ -29,11 +29,11 @@ const MAX_PER_SENDER: usize = 128;
 /// A checked message and its sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Received<M> {
-    /// The sender.
+    /// The authenticated peer or client that sent it.
     pub from: NodeId,
     /// Identifies the message on its link.
     pub id: MessageId,
-    /// The message.
+    /// The message, which has passed the protocol's check.
     pub message: Checked<M>,
 }
 
@@ -67,7 +67,7 @@ struct Shared<M> {
 struct State<M> {
     /// One queue for each sender so far. There are few, since all are members or clients with keys.
     queues: BTreeMap<NodeId, SenderQueue<M>>,
-    /// The senders whose queue is not empty, in the order of their turns.
+    /// The senders whose queue is not empty, in round-robin order.
     round_robin: VecDeque<NodeId>,
     senders: usize,
     closed: bool,

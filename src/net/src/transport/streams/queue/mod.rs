@@ -20,12 +20,10 @@ pub(crate) struct QueueLimits {
     pub(crate) bytes: usize,
 }
 
-/// The limits for a peer. A protocol keeps less than this in flight, so a full queue means that the peer has stopped
-/// reading.
+/// The limits for a peer. A protocol keeps less than this in flight, so only a peer that stops reading reaches them.
 pub(crate) const PEER_QUEUE: QueueLimits = QueueLimits { messages: 16 * 1024, bytes: MAX_MESSAGE_BYTES };
 
-/// What a lane keeps for a peer that is not connected. This is enough for the vote requests of a cluster that is just
-/// starting.
+/// What a lane keeps for a disconnected peer: enough for the vote requests of a cluster that is starting.
 const DISCONNECTED_MESSAGES: usize = 16;
 const DISCONNECTED_BYTES: usize = 1024 * 1024;
 
