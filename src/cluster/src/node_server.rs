@@ -197,7 +197,7 @@ impl NodeServer {
     /// starts again.
     pub async fn recover(self, failure: NodeFailure) -> Result<Self> {
         let (entry, config, address) = *self.started.clone();
-        let config = ServerConfig { node: self.handle().with_present_faults(config.node), ..config };
+        let config = ServerConfig { node: self.handle().with_current_faults(config.node), ..config };
         match failure {
             NodeFailure::Broken(why) => {
                 self.kill().await;

@@ -2,36 +2,35 @@
 //! that a peer sends.
 //!
 //! The protocol decides which states to keep, which to save, and when to drop them. A kept state takes memory: it
-//! shares unchanged data with the store, and holds the data that the store has overwritten since. The protocol limits
-//! the number of kept states by releasing them.
+//! shares unchanged data with the current state, and holds the data that was overwritten since. The protocol limits the
+//! number of kept states by releasing them.
 //!
-//! Snapshots are written to disk one piece per [`step`](SnapshotStore::step), so that a peer that requests a piece of the
-//! previous snapshot never waits for a large one to be saved. The manifest of a received snapshot is checked against
-//! the digest in its description, and each piece against the manifest. So a wrong piece is refused on its own, and only
-//! matching data reaches the store.
+//! Snapshots are written to disk one piece per [`step`](SnapshotStore::step), so that a peer that requests a piece of
+//! the previous snapshot never waits for a large one to be saved. The manifest of a received snapshot is checked
+//! against the digest in its description, and each piece against the manifest. So a wrong piece is refused on its own,
+//! and only matching data reaches the state machine.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use consensusctl_core::machine::{Restore, Snapshot};
+use consensusctl_core::machine::{Restore, RestoreError, Snapshot};
 use consensusctl_core::{
     Configuration, Digest, Epoch, FaultModel, Index, Install, InstallProgress, NodeId, PieceRequest, Release,
     SnapshotMeta, SnapshotPiece, State, StateMachine,
 };
 use consensusctl_wal::{SnapshotReader, SnapshotWriter, Snapshots, WalError};
 
-/// Work for the archive.
+/// Work for the snapshot store.
 #[derive(Debug)]
 pub enum SnapshotWork {
     /// Keep this state of the replica in memory until it is released.
-    Keep(Kept),
-    /// Save the kept state at this index to disk. If it is not kept, a peer's snapshot has overtaken it, and nothing is
-    /// done.
+    Keep(KeptState),
+    /// Save the kept state at this index to disk. Does nothing if a peer's snapshot has overtaken it.
     Save(Index),
     /// Drop kept states.
     Release(Release),
-    /// Drop all kept states, because the store that they came from was wrong.
+    /// Drop all kept states, because the state that they came from was wrong.
     Discard,
     /// Read a piece for a peer.
     Read(PieceRequest),
@@ -39,34 +38,35 @@ pub enum SnapshotWork {
     Receive(Install),
 }
 
-/// A state kept in memory. It shares data with the store, so it takes up only as much memory as has been overwritten
-/// since.
+/// A state kept in memory. It shares data with the current state, so it takes up only as much memory as has been
+/// overwritten since.
 #[derive(Clone, Debug)]
-pub struct Kept {
+pub struct KeptState {
     /// The epoch of the last executed slot.
     pub epoch: Epoch,
     /// The members of the cluster as of that slot.
     pub configuration: Arc<Configuration>,
-    /// The state.
-    pub frozen: Arc<dyn Snapshot>,
+    /// The snapshot, from which pieces are read.
+    pub snapshot: Arc<dyn Snapshot>,
 }
 
-impl Kept {
+impl KeptState {
     /// Describes the state. The first call walks over the whole state to count the pieces, so it is made here and not
     /// in the executor, where it would delay writes.
-    fn meta(&self) -> SnapshotMeta {
+    pub(crate) fn meta(&self) -> SnapshotMeta {
         SnapshotMeta {
-            index: self.frozen.index(),
+            index: self.snapshot.index(),
             epoch: self.epoch,
             configuration: Configuration::clone(&self.configuration),
-            digest: self.frozen.digest(),
-            pieces: self.frozen.pieces(),
+            digest: self.snapshot.digest(),
+            pieces: self.snapshot.pieces(),
         }
     }
 }
 
 /// The result of a [`step`](SnapshotStore::step).
 #[derive(Debug)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum SnapshotResult<M> {
     /// A snapshot of this replica's state is durable.
     Saved(SnapshotMeta),
@@ -74,15 +74,8 @@ pub enum SnapshotResult<M> {
     Piece(SnapshotPiece),
     /// The progress of a snapshot that is being received.
     Progress(InstallProgress),
-    /// A received snapshot is durable and verified, and should replace the store.
-    Received {
-        /// Describes the snapshot.
-        meta: SnapshotMeta,
-        /// The store that was restored from it.
-        state: Box<State<M>>,
-        /// Whether it replaces the store even if the store has executed more slots.
-        repair: bool,
-    },
+    /// A received snapshot is durable and verified, and should replace the state; with `repair`, even a newer one.
+    Received { meta: SnapshotMeta, state: Box<State<M>>, repair: bool },
     /// The disk is full. Saving the snapshot was abandoned until the next [`SnapshotStore::retry`].
     Full,
 }
@@ -96,36 +89,36 @@ pub struct SnapshotStore<M: StateMachine> {
     fault_model: FaultModel,
     waiting: VecDeque<SnapshotWork>,
     /// The states in memory. The protocol limits their number.
-    kept: BTreeMap<Index, Kept>,
+    kept: BTreeMap<Index, KeptState>,
     /// The state to save after the current one. A newer one replaces it.
-    to_save: Option<Kept>,
+    to_save: Option<KeptState>,
     saving: Option<Saving>,
     /// Whether a piece was read for a peer since the last one was saved.
     has_read: bool,
     /// A state that could not be saved because the disk was full.
-    given_up: Option<Kept>,
-    receiving: Option<Receiving<M>>,
+    given_up: Option<KeptState>,
+    receiving: Option<IncomingSnapshot<M>>,
     /// The snapshot on disk that each peer is reading. It stays readable after a newer one has replaced it.
-    reading: BTreeMap<NodeId, Reading>,
+    reading: BTreeMap<NodeId, PeerReader>,
 }
 
 #[derive(Debug)]
 struct Saving {
     meta: SnapshotMeta,
-    kept: Kept,
+    kept: KeptState,
     writer: SnapshotWriter,
     next: u32,
 }
 
 #[derive(Debug)]
-struct Reading {
+struct PeerReader {
     snapshot: SnapshotReader,
     /// Whether a piece was read since the last snapshot was saved.
     recently_used: bool,
 }
 
 #[derive(Debug)]
-struct Receiving<M: StateMachine> {
+struct IncomingSnapshot<M: StateMachine> {
     meta: SnapshotMeta,
     from: NodeId,
     writer: SnapshotWriter,
@@ -188,7 +181,7 @@ impl<M: StateMachine> SnapshotStore<M> {
     }
 
     /// Does one unit of work. Queued work comes first, then the next piece of this replica's own snapshot. Reads for
-    /// peers take turns with it: otherwise, the log would fill up during a long transfer, and writes would be refused.
+    /// peers alternate with it: otherwise, the log would fill up during a long transfer, and writes would be refused.
     pub fn step(&mut self) -> Result<Option<SnapshotResult<M>>, WalError> {
         let is_saving = self.saving.is_some() || self.to_save.is_some();
         if is_saving && self.has_read && matches!(self.waiting.front(), Some(SnapshotWork::Read(_))) {
@@ -196,28 +189,21 @@ impl<M: StateMachine> SnapshotStore<M> {
         }
         match self.waiting.pop_front() {
             Some(SnapshotWork::Keep(kept)) => {
-                self.kept.insert(kept.frozen.index(), kept);
-                Ok(None)
+                self.kept.insert(kept.snapshot.index(), kept);
             }
             Some(SnapshotWork::Save(index)) => {
                 self.to_save = self.kept.get(&index).cloned().or(self.to_save.take());
-                Ok(None)
             }
-            Some(SnapshotWork::Release(release)) => {
-                self.kept.retain(|index, _| release.keeps(*index));
-                Ok(None)
-            }
-            Some(SnapshotWork::Discard) => {
-                self.kept.clear();
-                Ok(None)
-            }
+            Some(SnapshotWork::Release(release)) => self.kept.retain(|index, _| release.keeps(*index)),
+            Some(SnapshotWork::Discard) => self.kept.clear(),
             Some(SnapshotWork::Read(request)) => {
                 self.has_read = true;
-                self.read(request).map(Some)
+                return self.read(request).map(Some);
             }
-            Some(SnapshotWork::Receive(install)) => self.receive(install),
-            None => self.save(),
+            Some(SnapshotWork::Receive(install)) => return self.receive(install),
+            None => return self.save(),
         }
+        Ok(None)
     }
 
     /// Writes the next piece of the current snapshot, or starts the next snapshot. A snapshot is always finished before
@@ -234,7 +220,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         }
     }
 
-    fn begin_saving(&mut self, kept: Kept) -> Result<Option<SnapshotResult<M>>, WalError> {
+    fn begin_saving(&mut self, kept: KeptState) -> Result<Option<SnapshotResult<M>>, WalError> {
         self.given_up = None;
         let meta = kept.meta();
         match self.snapshots.begin(meta.clone()) {
@@ -248,7 +234,7 @@ impl<M: StateMachine> SnapshotStore<M> {
 
     fn save_piece(&mut self, mut saving: Saving) -> Result<Option<SnapshotResult<M>>, WalError> {
         if saving.next < saving.meta.pieces {
-            let piece = saving.kept.frozen.piece(saving.next).expect("a frozen state has all its pieces");
+            let piece = saving.kept.snapshot.piece(saving.next).expect("a snapshot has all its pieces");
             if let Err(error) = saving.writer.put(saving.next, &piece) {
                 return self.give_up(saving.kept, error);
             }
@@ -258,8 +244,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         }
         match saving.writer.finish() {
             Ok(meta) => {
-                // A peer that has read nothing since the previous snapshot was saved has stopped reading: its file can
-                // go.
+                // A peer that has read nothing since the previous save has stopped reading: close its file.
                 self.reading.retain(|_, reading| std::mem::take(&mut reading.recently_used));
                 Ok(Some(SnapshotResult::Saved(meta)))
             }
@@ -268,7 +253,7 @@ impl<M: StateMachine> SnapshotStore<M> {
     }
 
     /// A full disk is not a failure: everything durable stays, and saving the snapshot is retried when there is space.
-    fn give_up(&mut self, kept: Kept, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
+    fn give_up(&mut self, kept: KeptState, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
         if matches!(error, WalError::StaleSnapshot { .. }) {
             return Ok(None); // A snapshot from a peer has overtaken it.
         }
@@ -282,7 +267,7 @@ impl<M: StateMachine> SnapshotStore<M> {
     /// Reads a piece of a kept state, or of the newest snapshot on disk if the state is not kept.
     fn read(&mut self, request: PieceRequest) -> Result<SnapshotResult<M>, WalError> {
         let (meta, data) = match self.kept.get(&request.index) {
-            Some(kept) => (kept.meta(), kept.frozen.piece(request.number)),
+            Some(kept) => (kept.meta(), kept.snapshot.piece(request.number)),
             None => match self.read_from_disk(request) {
                 // The peer will request the piece again.
                 Err(error) if error.shortage().is_some() => (missing(request.index), None),
@@ -301,7 +286,7 @@ impl<M: StateMachine> SnapshotStore<M> {
                 None => self.snapshots.reader()?.filter(of),
             };
             let Some(snapshot) = snapshot else { return Ok((missing(request.index), None)) };
-            self.reading.insert(request.to, Reading { snapshot, recently_used: true });
+            self.reading.insert(request.to, PeerReader { snapshot, recently_used: true });
         }
         let Some(reading) = self.reading.get_mut(&request.to) else {
             return Ok((missing(request.index), None));
@@ -317,11 +302,10 @@ impl<M: StateMachine> SnapshotStore<M> {
         let Install { piece, repair } = install;
         let Some(data) = piece.data else { return Ok(None) };
         // The first piece starts over: a leader that sends it again does not know which pieces arrived before.
-        if piece.number == 0 {
-            match self.begin_receiving(piece.meta.clone(), piece.peer) {
-                Ok(()) => {}
-                Err(error) => return failed(piece.meta.index, error),
-            }
+        if piece.number == 0
+            && let Err(error) = self.begin_receiving(piece.meta.clone(), piece.peer)
+        {
+            return failed(piece.meta.index, error);
         }
         match self.receiving.as_mut() {
             Some(receiving) if receiving.meta == piece.meta => {
@@ -338,7 +322,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         let writer = self.snapshots.begin(meta.clone())?;
         let empty = State::new(self.empty.clone(), &meta.configuration, self.fault_model);
         let restore = M::restore(empty, meta.index, meta.digest);
-        self.receiving = Some(Receiving { meta, from, writer, restore, repair: false, next: 0 });
+        self.receiving = Some(IncomingSnapshot { meta, from, writer, restore, repair: false, next: 0 });
         Ok(())
     }
 
@@ -348,8 +332,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         let index = receiving.meta.index;
         if number == receiving.next {
             if let Err(error) = receiving.restore.add(number, data.clone()) {
-                let why = format!("{error} (sent by node {})", receiving.from);
-                return Ok(Some(SnapshotResult::Progress(InstallProgress::Failed { index, why })));
+                return Ok(Some(invalid(index, receiving.from, &error)));
             }
             if let Err(error) = receiving.writer.put(number, data) {
                 return failed(index, error);
@@ -364,17 +347,11 @@ impl<M: StateMachine> SnapshotStore<M> {
         Ok(Some(stored(index, next)))
     }
 
-    fn finish_receiving(receiving: Receiving<M>) -> Result<Option<SnapshotResult<M>>, WalError> {
-        let Receiving { meta, from, writer, restore, repair, .. } = receiving;
+    fn finish_receiving(receiving: IncomingSnapshot<M>) -> Result<Option<SnapshotResult<M>>, WalError> {
+        let IncomingSnapshot { meta, from, writer, restore, repair, .. } = receiving;
         let state = match restore.finish() {
             Ok(state) => state,
-            Err(error) => {
-                let why = format!("{error} (sent by node {from})");
-                return Ok(Some(SnapshotResult::Progress(InstallProgress::Failed {
-                    index: meta.index,
-                    why,
-                })));
-            }
+            Err(error) => return Ok(Some(invalid(meta.index, from, &error))),
         };
         match writer.finish() {
             Ok(meta) => Ok(Some(SnapshotResult::Received { meta, state: Box::new(state), repair })),
@@ -385,6 +362,10 @@ impl<M: StateMachine> SnapshotStore<M> {
 
 fn stored<M>(index: Index, next: u32) -> SnapshotResult<M> {
     SnapshotResult::Progress(InstallProgress::Stored { index, next })
+}
+
+fn invalid<M>(index: Index, from: NodeId, error: &RestoreError) -> SnapshotResult<M> {
+    SnapshotResult::Progress(InstallProgress::Failed { index, why: format!("{error} (sent by node {from})") })
 }
 
 /// If the disk is full or there is a newer snapshot, only the receiving ends. Any other error stops the node.

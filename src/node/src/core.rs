@@ -11,7 +11,7 @@ use consensusctl_core::{
     Pressure, Protocol, RequestId, Role, Shortage, StateMachine, TraceEvent,
 };
 use consensusctl_engine::telemetry::{EventKind, MessageId, MessageRecord, NodeStatus, RawEvent, Recorder};
-use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer, Ticket, telemetry};
+use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer, Ticket};
 use consensusctl_net::transport::{BadAddress, Gate, Inbox, InboxSender, Links, Received};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
@@ -19,8 +19,8 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::batches::answer_all;
 use crate::failure::NodeFailure;
-use crate::messages::{Call, QuietProgress, Request, ToLog, ToSnapshotStore, ToStore};
-use crate::reply::Reply;
+use crate::messages::{Call, QuietProgress, Request, ToApply, ToLog, ToSnapshotStore};
+use crate::reply::Responder;
 use crate::runtime::clock::Clock;
 use crate::runtime::counters::Counters;
 use crate::tasks::removals::Removals;
@@ -29,12 +29,9 @@ use crate::tasks::rollback_markers::{SharedCommits, is_only_voter};
 /// How many items of one kind are processed in one pass. This limits how long the other kinds wait.
 const MAX_BATCH: usize = 1024;
 
-/// How many requests of one pass are recorded. Under load, this shows the way of a few instead of filling the record with the
-/// beginnings of many.
+/// How many requests of one pass are recorded. Under load, this shows the whole path of a few instead of only the start
+/// of many.
 const MAX_RECORDED: usize = 2;
-
-/// A checked message from a peer.
-pub(crate) type Inbound<P> = Received<<P as Protocol>::Message>;
 
 /// The core's inputs.
 pub(crate) struct Inputs<P: Protocol, M: StateMachine> {
@@ -50,7 +47,7 @@ pub(crate) struct Inputs<P: Protocol, M: StateMachine> {
 #[derive(Clone, Debug)]
 pub(crate) struct Work<M: StateMachine> {
     pub(crate) log: std::sync::mpsc::Sender<ToLog>,
-    pub(crate) store: std::sync::mpsc::Sender<ToStore<M>>,
+    pub(crate) apply: std::sync::mpsc::Sender<ToApply<M>>,
     pub(crate) snapshot_store: std::sync::mpsc::Sender<ToSnapshotStore>,
 }
 
@@ -64,7 +61,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) configuration: Arc<Configuration>,
     pub(crate) removals: Removals,
     pub(crate) commits: SharedCommits,
-    /// The last command that an earlier run has acknowledged although it had an older copy.
+    /// The last command that an earlier incarnation has acknowledged although it had an older copy.
     pub(crate) lost: Option<Index>,
     /// Ends the node.
     pub(crate) failed: watch::Sender<Option<NodeFailure>>,
@@ -78,16 +75,16 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     /// The origin of the commands that this node replies to: its id and its current incarnation.
     pub(crate) origin: (NodeId, u64),
     /// The reply channels of requests that the protocol is working on.
-    pub(crate) waiting: BTreeMap<Ticket, Reply<M::Reply>>,
+    pub(crate) waiting: BTreeMap<Ticket, Responder<M::Reply>>,
     pub(crate) effects: Effects<P, M>,
-    /// The replica's current misbehaviour, if any.
+    /// The replica's current attack, if any.
     pub(crate) attack: Option<Attack>,
 }
 
 /// The inputs of one pass.
 struct InputBatch<P: Protocol, M: StateMachine> {
     reports: Vec<Event<P::Message>>,
-    messages: Vec<Inbound<P>>,
+    messages: Vec<Received<P::Message>>,
     /// How many messages of each sender were refused in the meantime.
     refused: Vec<(NodeId, u64)>,
     requests: Vec<Request<M>>,
@@ -108,7 +105,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             take_arrived(&mut inputs, &mut batch);
             self.gate.wait_until_open().await;
             self.process(&mut batch);
-            self.follow_members();
+            self.follow_configuration();
             self.follow_removals();
             if self.dispatch_effects().is_err() {
                 return; // A thread has ended and logged why; the node is stopping.
@@ -116,8 +113,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Adjusts the links if the members have changed.
-    fn follow_members(&mut self) {
+    /// Adjusts the links after a membership change.
+    fn follow_configuration(&mut self) {
         let configuration = self.sequencer.protocol().configuration();
         if Arc::ptr_eq(configuration, &self.configuration) {
             return;
@@ -131,7 +128,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     /// Cuts off former members, and ends the node if it is one.
     fn follow_removals(&mut self) {
         let (decided, links) = (self.sequencer.protocol().decided_configuration(), &mut self.links);
-        let Some(removed) = self.removals.look(self.clock.now(), decided, || links.reporting_removal())
+        let Some(removed) = self.removals.poll(self.clock.now(), decided, || links.reporting_removal())
         else {
             return;
         };
@@ -200,8 +197,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 }
                 Request::LossReported => self.commits.lock().lost = None,
                 Request::TransferLeadership(to) => self.handle(Input::TransferLeadership(to)),
-                Request::Misbehave(how, reply) => {
-                    let _ = reply.send(self.set_attack(how));
+                Request::SetAttack(attack, reply) => {
+                    let _ = reply.send(self.set_attack(attack));
                 }
             }
         }
@@ -219,7 +216,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                     if recorded < MAX_RECORDED {
                         recorded += 1;
                         self.recorder.proposed(proposal.id, &proposal.command);
-                        reply.record(&self.recorder, telemetry::Request::Command(proposal.id));
+                        reply.record(&self.recorder, Ticket::Command(proposal.id));
                     }
                     self.waiting.insert(Ticket::Command(proposal.id), reply);
                     proposals.push(proposal);
@@ -228,7 +225,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                     if recorded < MAX_RECORDED {
                         recorded += 1;
                         self.recorder.record(|| RawEvent::Read(id, M::describe_query(&read).into()));
-                        reply.record(&self.recorder, telemetry::Request::Read(id));
+                        reply.record(&self.recorder, Ticket::Read(id));
                     }
                     self.waiting.insert(Ticket::Read(id), reply);
                     reads.push((id, read));
@@ -245,22 +242,22 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Changes the misbehaviour. This happens between two inputs, so the effects of earlier inputs are not changed. If
-    /// `how` is already in force, the misbehaviour does not start again.
-    fn set_attack(&mut self, how: Option<Attack>) -> Result<(), String> {
-        if how == self.attack {
+    /// Changes the attack. This happens between two inputs, so the effects of earlier inputs are not changed. An attack
+    /// that is already running does not start again.
+    fn set_attack(&mut self, attack: Option<Attack>) -> Result<(), String> {
+        if attack == self.attack {
             return Ok(());
         }
-        self.sequencer.set_attack(how.clone())?;
-        let (kind, text) = if let Some(how) = &how {
-            tracing::warn!("starts lying to the other nodes: {how}");
-            (EventKind::Fault, format!("starts lying to the other nodes: {how}"))
+        self.sequencer.set_attack(attack.clone())?;
+        let (kind, text) = if let Some(attack) = &attack {
+            tracing::warn!("starts lying to the other nodes: {attack}");
+            (EventKind::Fault, format!("starts lying to the other nodes: {attack}"))
         } else {
             tracing::info!("stops lying to the other nodes");
             (EventKind::Heal, "stops lying to the other nodes".to_owned())
         };
         self.recorder.record(|| RawEvent::Noted(kind, text));
-        self.attack = how;
+        self.attack = attack;
         Ok(())
     }
 
@@ -290,7 +287,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             self.links.call_back(to, &message);
             self.links.send(to, message);
         }
-        self.dispatch_to_store()?;
+        self.dispatch_to_apply()?;
         for work in self.effects.snapshot_store.drain(..) {
             self.work.snapshot_store.send(ToSnapshotStore::Work(work)).map_err(|_| Disconnected)?;
         }
@@ -305,9 +302,9 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         Ok(())
     }
 
-    /// Passes work to the store thread, with the reply channels for it. Reads come last, and together: their read point
+    /// Passes work to the apply thread, with the reply channels for it. Reads come last, and together: their read point
     /// decides when they are served, not their place in the queue.
-    fn dispatch_to_store(&mut self) -> Result<(), Disconnected> {
+    fn dispatch_to_apply(&mut self) -> Result<(), Disconnected> {
         let mut reads = Vec::new();
         for work in std::mem::take(&mut self.effects.execute) {
             let replies = match &work {
@@ -321,15 +318,15 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 }
                 _ => Vec::new(),
             };
-            self.work.store.send(ToStore::Work { work, replies }).map_err(|_| Disconnected)?;
+            self.work.apply.send(ToApply::Work { work, replies }).map_err(|_| Disconnected)?;
         }
         if reads.is_empty() {
             return Ok(());
         }
-        self.work.store.send(ToStore::Reads(reads)).map_err(|_| Disconnected)
+        self.work.apply.send(ToApply::Reads(reads)).map_err(|_| Disconnected)
     }
 
-    /// Notes what the next run must know about these slots.
+    /// Notes what the next incarnation must know about these slots.
     fn note_commits(&self, slots: &[Committed]) {
         let is_own = |slot: &&Committed| {
             slot.proposals.iter().any(|proposal| (proposal.id.origin, proposal.id.incarnation) == self.origin)
@@ -346,9 +343,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Takes the reply channels for these slots. Where clients count votes, the channels stay here, because the protocol
-    /// decides the replies.
-    fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Reply<M::Reply>)> {
+    /// Takes the reply channels for these slots. Under BFT, they stay here, because the protocol decides the replies.
+    fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Responder<M::Reply>)> {
         if let (Some(first), Some(last)) = (slots.first(), slots.last()) {
             let (first, last) = (first.index, last.index);
             self.recorder.record(|| RawEvent::Committed { first, last });
@@ -363,8 +359,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         replies
     }
 
-    /// Takes the reply channel of a command that is committed at `index`, unless clients count votes.
-    fn take_reply(&mut self, index: Index, id: RequestId) -> Option<(Ticket, Reply<M::Reply>)> {
+    /// Takes the reply channel of a command that is committed at `index`, except under BFT.
+    fn take_reply(&mut self, index: Index, id: RequestId) -> Option<(Ticket, Responder<M::Reply>)> {
         let ticket = Ticket::Command(id);
         let reply = self.waiting.get(&ticket)?;
         reply.committed();

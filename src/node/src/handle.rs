@@ -1,14 +1,14 @@
-//! [`Handle`]: the interface of a running node for the API and the supervisor.
+//! [`Handle`]: the interface of a running node for requests, status and fault injection.
 
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core as consensus;
+use consensusctl_core::text::joined;
 use consensusctl_core::{
-    Attack, Configuration, Digest, FaultModel, Index, Keys, NodeId, Proofs, Proposal, ReadId, RejectReason,
+    Attack, Configuration, Digest, FaultModel, Index, NodeId, Proofs, Proposal, ReadId, RejectReason,
     Rejection, RequestId, State, StateMachine, Time,
 };
 use consensusctl_engine::telemetry::{
@@ -22,16 +22,15 @@ use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 
 use crate::batches::Batcher;
 use crate::config::{Member, NodeConfig, version};
-use crate::messages::{Call, Progress, Request, ToStore};
-use crate::reply::{Held, NodeError, NodeReply, Reply, ReplyReceiver};
+use crate::messages::{Call, Progress, Request, ToApply};
+use crate::reply::{NodeError, NodeReply, ReplyReceiver, RequestGuard, Responder};
 use crate::runtime::clock::{Clock, wall_time};
 use crate::runtime::counters::{Counters, Timings};
 
 /// How many requests a node may have in progress. Further ones are refused immediately instead of queued.
 pub(crate) const MAX_REQUESTS: usize = 16_384;
 
-/// How much longer than the protocol the handle waits for a read, so that the protocol's own error is returned if there
-/// is one.
+/// How much longer than the protocol the handle waits for a read, so that the protocol's own error comes first.
 const READ_GRACE: Duration = Duration::from_millis(250);
 
 /// How long a status waits for the digest: less than callers wait for the status.
@@ -41,44 +40,31 @@ const DIGEST_TIMEOUT: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug)]
 pub struct Handle<M: StateMachine> {
     shared: Arc<Shared<M>>,
-    held: Option<Held>,
+    held: Option<RequestGuard>,
 }
 
 #[derive(Debug)]
 struct Shared<M: StateMachine> {
-    about: About,
+    config: NodeConfig,
     parts: Parts<M>,
     /// Limits the requests in progress, and thereby every queue that they pass through.
     permits: Arc<Semaphore>,
     calls: Batcher<async_mpsc::UnboundedSender<Request<M>>>,
-    local_reads: Batcher<mpsc::Sender<ToStore<M>>>,
+    local_reads: Batcher<mpsc::Sender<ToApply<M>>>,
     next_command: AtomicU64,
     next_read: AtomicU64,
 }
 
-/// What is fixed about a running node.
-#[derive(Debug)]
-pub(crate) struct About {
-    pub(crate) id: NodeId,
-    pub(crate) protocol: &'static str,
-    pub(crate) fault_model: FaultModel,
-    pub(crate) cluster_name: String,
-    pub(crate) cluster_id: u64,
-    pub(crate) incarnation: u64,
-    pub(crate) laboratory: bool,
-    pub(crate) request_timeout: Duration,
-    pub(crate) reconfigurable: bool,
-    pub(crate) data_dir: PathBuf,
-    pub(crate) credentials: Credentials,
-    pub(crate) keys: Keys,
-}
-
-/// The parts of a node that its handle uses.
+/// What the handle needs of a running node, besides its settings.
 #[derive(Debug)]
 pub(crate) struct Parts<M: StateMachine> {
+    pub(crate) protocol: &'static str,
+    pub(crate) fault_model: FaultModel,
+    pub(crate) reconfigurable: bool,
+    pub(crate) incarnation: u64,
     pub(crate) clock: Clock,
     pub(crate) requests: async_mpsc::UnboundedSender<Request<M>>,
-    pub(crate) store: mpsc::Sender<ToStore<M>>,
+    pub(crate) apply: mpsc::Sender<ToApply<M>>,
     pub(crate) progress: watch::Receiver<Progress>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) recorder: Recorder,
@@ -87,35 +73,30 @@ pub(crate) struct Parts<M: StateMachine> {
 }
 
 impl<M: StateMachine> Handle<M> {
-    pub(crate) fn new(about: About, parts: Parts<M>) -> Self {
+    pub(crate) fn new(config: NodeConfig, parts: Parts<M>) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
         let (next_command, next_read) = (AtomicU64::new(0), AtomicU64::new(0));
         let (calls, local_reads) =
-            (Batcher::start(parts.requests.clone()), Batcher::start(parts.store.clone()));
+            (Batcher::start(parts.requests.clone()), Batcher::start(parts.apply.clone()));
         Self {
-            shared: Arc::new(Shared { about, parts, permits, calls, local_reads, next_command, next_read }),
+            shared: Arc::new(Shared { config, parts, permits, calls, local_reads, next_command, next_read }),
             held: None,
         }
     }
 
-    /// The node's id.
+    /// This node's id among the members.
     pub fn id(&self) -> NodeId {
-        self.shared.about.id
+        self.shared.config.id
     }
 
-    /// The protocol's name.
+    /// The protocol's name, such as `raft`.
     pub fn protocol(&self) -> &'static str {
-        self.shared.about.protocol
+        self.shared.parts.protocol
     }
 
-    /// The cluster's name.
-    pub fn cluster_name(&self) -> &str {
-        &self.shared.about.cluster_name
-    }
-
-    /// The cluster's id.
+    /// The cluster id, which the data directory and all peers must have.
     pub fn cluster_id(&self) -> u64 {
-        self.shared.about.cluster_id
+        self.shared.config.cluster_id
     }
 
     /// The members of the cluster, as of the last slot that this node has executed.
@@ -131,24 +112,23 @@ impl<M: StateMachine> Handle<M> {
         configuration.members().map(member).collect()
     }
 
-    /// The incarnation of the node: how many times it has started with this data.
+    /// The incarnation of the node, which grows with every start.
     pub fn incarnation(&self) -> u64 {
-        self.shared.about.incarnation
+        self.shared.parts.incarnation
     }
 
     /// The faults that its protocol tolerates.
     pub fn fault_model(&self) -> FaultModel {
-        self.shared.about.fault_model
+        self.shared.parts.fault_model
     }
 
-    /// How long a request may take.
     pub(crate) fn request_timeout(&self) -> Duration {
-        self.shared.about.request_timeout
+        self.shared.config.request_timeout
     }
 
-    /// Whether the protocol can change the members.
+    /// Whether nodes may make membership changes themselves.
     pub fn reconfigurable(&self) -> bool {
-        self.shared.about.reconfigurable
+        self.shared.parts.reconfigurable
     }
 
     /// The time by the node's own clock.
@@ -158,20 +138,21 @@ impl<M: StateMachine> Handle<M> {
 
     /// Whether faults may be injected.
     pub fn laboratory(&self) -> bool {
-        self.shared.about.laboratory
+        self.shared.config.laboratory
     }
 
-    /// A handle whose requests keep `permit` until they end. A request may continue after its caller has given up, so a caller
-    /// that kept the permit itself could escape the limit by cancelling its calls.
+    /// A handle whose requests keep `permit` until they end. A request may continue after its caller has given up, so a
+    /// caller that kept the permit itself could escape the limit by cancelling its calls.
     #[must_use]
     pub fn holding(&self, permit: impl std::fmt::Debug + Send + Sync + 'static) -> Self {
         Self { shared: Arc::clone(&self.shared), held: Some(Arc::new(permit)) }
     }
 
-    /// Proposes a command, and waits until this node has executed it, and under BFT until f + 1 replicas agree on the reply.
+    /// Proposes a command, and waits until this node has executed it; under BFT, until f + 1 replies match.
     ///
-    /// Any node takes commands, and retries them across a change of the leader; each is applied at most once. After an error, the
-    /// command may still be applied, unless [`Rejection::never_executed`] says otherwise. Calling this again makes a new command.
+    /// Any node takes commands, and retries them across a change of the leader; each is applied at most once. After an
+    /// error, the command may still be applied, unless [`Rejection::never_executed`] says otherwise. Calling this again
+    /// makes a new command.
     pub async fn execute(&self, command: &M::Command) -> Result<NodeReply<M::Reply>, NodeError> {
         self.propose(M::encode_command(command)).await
     }
@@ -179,16 +160,16 @@ impl<M: StateMachine> Handle<M> {
     pub(crate) async fn propose(&self, command: Bytes) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
         let counter = self.shared.next_command.fetch_add(1, Ordering::Relaxed) + 1;
-        let id =
-            RequestId { origin: self.shared.about.id, incarnation: self.shared.about.incarnation, counter };
+        let id = RequestId { origin: self.id(), incarnation: self.incarnation(), counter };
         let proposal = Proposal { id, time: wall_time(), command };
         self.shared.calls.send(Call::Propose(proposal, reply), self.pending() == 1)?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 
-    /// Notes that the alarm for [lost writes](consensus::Status::lost) is committed, so that the next run need not raise it.
+    /// Notes that the alarm for [lost writes](consensus::Status::lost) is committed, so that the next incarnation need
+    /// not raise it.
     pub fn note_loss_reported(&self) -> Result<(), NodeError> {
-        self.shared.parts.requests.send(Request::LossReported).map_err(|_| NodeError::Stopped)
+        self.send(Request::LossReported)
     }
 
     /// Waits until this node has executed a slot, but no longer than a request may take.
@@ -203,24 +184,24 @@ impl<M: StateMachine> Handle<M> {
         applied.map_err(|_| rejected(RejectReason::TimedOut))?.map_err(|_| NodeError::Stopped)
     }
 
-    /// Reads linearizably: the read sees every write that any node acknowledged before the call.
-    /// Where clients count votes, the read is ordered like a command, but changes nothing.
+    /// Reads linearizably: the read sees every write that any node acknowledged before the call. Under BFT, the read is
+    /// ordered like a command, but changes nothing.
     pub async fn read(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
-        if self.shared.about.fault_model == FaultModel::Byzantine {
+        if self.shared.parts.fault_model == FaultModel::Byzantine {
             return self.propose(M::encode_query(read)).await;
         }
         let (reply, answer) = self.admit()?;
         self.shared.calls.send(Call::Read(self.next_read(), read, reply), self.pending() == 1)?;
-        // The protocol rejects a read that gets no read point. A read that has one waits for the store, which may take
-        // forever if the node was cut off in the meantime.
-        let timeout = self.shared.about.request_timeout + READ_GRACE;
+        // The protocol rejects a read that gets no read point. A read that has one waits for the executor, which may
+        // take forever if the node was cut off in the meantime.
+        let timeout = self.shared.config.request_timeout + READ_GRACE;
         match tokio::time::timeout(timeout, answer).await {
             Ok(answer) => answer.unwrap_or(Err(NodeError::Stopped)),
             Err(_) => Err(rejected(RejectReason::TimedOut)),
         }
     }
 
-    /// Reads this node's current store, which may be behind.
+    /// Reads this node's current state, which may be behind.
     pub async fn read_serializable(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
         let work = ExecutorWork::Read { id: self.next_read(), read, at: Index::ZERO };
@@ -228,25 +209,22 @@ impl<M: StateMachine> Handle<M> {
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 
-    /// Looks at this replica's current state, which may be behind, between two commands. They wait for `look`, so it must be
-    /// quick. It is queued by this call, even if the result is not awaited.
+    /// Calls `look` with this replica's current state, which may be behind, between two commands. It blocks the apply
+    /// thread, so it must be quick. This call queues it, even if the result is not awaited.
     pub fn inspect<T, F>(&self, look: F) -> impl Future<Output = Result<T, NodeError>> + Send + use<M, T, F>
     where
         T: Send + 'static,
         F: FnOnce(&State<M>) -> T + Send + 'static,
     {
         let (reply, result) = oneshot::channel();
-        // If the store thread has ended, `reply` is dropped.
-        let _ = self
-            .shared
-            .parts
-            .store
-            .send(ToStore::Inspect(Box::new(move |state| drop(reply.send(look(state))))));
+        let inspect = ToApply::Inspect(Box::new(move |state| drop(reply.send(look(state)))));
+        // If the apply thread has ended, `reply` is dropped.
+        let _ = self.shared.parts.apply.send(inspect);
         async { result.await.map_err(|_| NodeError::Stopped) }
     }
 
-    /// Like [`inspect`](Self::inspect), for work that may take long: it gets a clone of the state, on another thread. It is not
-    /// started if the caller has given up.
+    /// Like [`inspect`](Self::inspect), for work that may take long: it gets a clone of the state, on another thread.
+    /// It is not started if the caller has given up.
     pub async fn scan<T: Send + 'static>(
         &self,
         look: impl FnOnce(&State<M>) -> T + Send + 'static,
@@ -257,14 +235,14 @@ impl<M: StateMachine> Handle<M> {
                 let _ = reply.send(look(state));
             }
         };
-        self.shared.parts.store.send(ToStore::Scan(Box::new(scan))).map_err(|_| NodeError::Stopped)?;
+        self.shared.parts.apply.send(ToApply::Scan(Box::new(scan))).map_err(|_| NodeError::Stopped)?;
         result.await.map_err(|_| NodeError::Stopped)
     }
 
-    fn admit(&self) -> Result<(Reply<M::Reply>, ReplyReceiver<M::Reply>), NodeError> {
-        let (mut reply, answer) = Reply::admit(&self.shared.permits, &self.shared.parts.counters)
+    fn admit(&self) -> Result<(Responder<M::Reply>, ReplyReceiver<M::Reply>), NodeError> {
+        let (mut reply, answer) = Responder::admit(&self.shared.permits, &self.shared.parts.counters)
             .ok_or_else(|| rejected(RejectReason::TooManyRequests))?;
-        reply.hold(self.held.clone());
+        reply.held.clone_from(&self.held);
         Ok((reply, answer))
     }
 
@@ -272,35 +250,40 @@ impl<M: StateMachine> Handle<M> {
         ReadId(self.shared.next_read.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    fn ask(&self, request: Request<M>) -> Result<(), NodeError> {
+    fn send(&self, request: Request<M>) -> Result<(), NodeError> {
         self.shared.parts.requests.send(request).map_err(|_| NodeError::Stopped)
+    }
+
+    /// Sends a request to the core, and waits for its reply.
+    async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request<M>) -> Result<T, NodeError> {
+        let (reply, result) = oneshot::channel();
+        self.send(request(reply))?;
+        result.await.map_err(|_| NodeError::Stopped)
     }
 
     /// The status of the node. `digest` requests the digest too, which requires hashing everything that has changed.
     pub async fn status(&self, digest: bool) -> Result<NodeStatus, NodeError> {
-        let (reply, status) = oneshot::channel();
-        self.ask(Request::Status(reply))?;
-        let mut status = status.await.map_err(|_| NodeError::Stopped)?;
+        let mut status = self.ask(Request::Status).await?;
         let digest = if digest { self.digest().await? } else { None };
-        let Shared { about, parts, .. } = &*self.shared;
+        let Shared { config, parts, .. } = &*self.shared;
         let Progress { applied, configuration } = parts.progress.borrow().clone();
         status.replica.applied = digest.map_or(applied, |(at, _)| at).0;
         let (why, blocked) = (&mut status.replica.why, parts.links.blocked());
         if !blocked.is_empty() {
-            why.insert(0, format!("partitioned from {}", in_words(&blocked)));
+            why.insert(0, format!("partitioned from {}", joined(&blocked)));
         }
         why.extend(parts.counters.slow_sync(parts.clock.now()));
         why.extend(parts.counters.missing_space());
         Ok(NodeStatus {
-            id: about.id.0,
-            cluster_id: about.cluster_id,
-            cluster_name: about.cluster_name.clone(),
-            protocol: about.protocol.to_owned(),
-            incarnation: about.incarnation,
+            id: config.id.0,
+            cluster_id: config.cluster_id,
+            cluster_name: config.cluster_name.clone(),
+            protocol: parts.protocol.to_owned(),
+            incarnation: parts.incarnation,
             version: version::<M>(),
-            certificate_days: Some(about.credentials.time_left().as_secs() / (24 * 60 * 60)),
+            certificate_days: Some(config.credentials.time_left().as_secs() / (24 * 60 * 60)),
             pid: std::process::id(),
-            laboratory: about.laboratory,
+            laboratory: config.laboratory,
             digest: digest.map(|(_, digest)| digest.to_string()),
             digest_at: digest.map(|(at, _)| at.0),
             configuration: (&*configuration).into(),
@@ -309,34 +292,32 @@ impl<M: StateMachine> Handle<M> {
         })
     }
 
-    /// The digest of the state, and its index; `None` if a long command keeps the store thread busy.
+    /// The digest of the state, and its index; `None` if a long command keeps the apply thread busy.
     async fn digest(&self) -> Result<Option<(Index, Digest)>, NodeError> {
         let (reply, digest) = oneshot::channel();
-        self.shared.parts.store.send(ToStore::Digest(reply)).map_err(|_| NodeError::Stopped)?;
+        self.shared.parts.apply.send(ToApply::Digest(reply)).map_err(|_| NodeError::Stopped)?;
         tokio::time::timeout(DIGEST_TIMEOUT, digest).await.ok().transpose().map_err(|_| NodeError::Stopped)
     }
 
-    /// The configuration for the node's next run: this one, with the faults that were injected into its links and disk since.
-    pub fn with_present_faults(&self, config: NodeConfig) -> NodeConfig {
+    /// The settings for the node's next incarnation: `config`, with its current link and disk faults.
+    pub fn with_current_faults(&self, config: NodeConfig) -> NodeConfig {
         let Parts { links, disk, .. } = &self.shared.parts;
         NodeConfig { blocked: links.blocked(), link_rules: links.rules(), disk_fault: disk.get(), ..config }
     }
 
-    /// Its credentials for TLS.
+    /// The node's TLS credentials, which can be replaced while it runs.
     pub fn credentials(&self) -> &Credentials {
-        &self.shared.about.credentials
+        &self.shared.config.credentials
     }
 
-    /// How long the parts of its work take.
+    /// Latency histograms of the node's stages.
     pub fn timings(&self) -> &Timings {
         &self.shared.parts.counters.timings
     }
 
-    /// How long round trips to each of its peers take.
+    /// A histogram of round-trip times for each peer.
     pub async fn round_trips(&self) -> Result<Vec<(NodeId, Arc<Histogram>)>, NodeError> {
-        let (reply, round_trips) = oneshot::channel();
-        self.ask(Request::RoundTrips(reply))?;
-        round_trips.await.map_err(|_| NodeError::Stopped)
+        self.ask(Request::RoundTrips).await
     }
 
     /// How many requests of clients are in progress.
@@ -346,7 +327,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// How many bytes its data takes on disk.
     pub async fn bytes_on_disk(&self) -> u64 {
-        let dir = self.shared.about.data_dir.clone();
+        let dir = self.shared.config.data_dir.clone();
         // This fails only if the runtime is shutting down.
         tokio::task::spawn_blocking(move || bytes_on_disk(&dir)).await.unwrap_or(0)
     }
@@ -366,12 +347,11 @@ impl<M: StateMachine> Handle<M> {
 
     /// The evidence that the replica holds against others.
     pub async fn evidence(&self) -> Result<Proofs, NodeError> {
-        let (reply, evidence) = oneshot::channel();
-        self.ask(Request::Evidence(reply))?;
-        evidence.await.map_err(|_| NodeError::Stopped)
+        self.ask(Request::Evidence).await
     }
 
-    /// Signs that this node has had the state with this digest. `None` unless `has_had` confirms it, and the node has a key.
+    /// Attests that this node has had the state with this digest. `None` unless `has_had` confirms it, and the node has
+    /// a key.
     pub async fn attest(
         &self,
         state: Digest,
@@ -380,7 +360,7 @@ impl<M: StateMachine> Handle<M> {
         // Anybody may ask, so this counts as a request.
         let _permit =
             self.shared.permits.try_acquire().map_err(|_| rejected(RejectReason::TooManyRequests))?;
-        let sign = || self.shared.about.keys.sign(&Attestation::statement(self.cluster_id(), &state));
+        let sign = || self.shared.config.keys.sign(&Attestation::statement(self.cluster_id(), &state));
         let Some(signature) = self.inspect(has_had).await?.then(sign).flatten() else { return Ok(None) };
         Ok(Some(Attestation {
             members: self.evidence().await?.members,
@@ -391,22 +371,20 @@ impl<M: StateMachine> Handle<M> {
     /// Asks the replica, if it is the leader, to transfer leadership to `to`, or to a node of its choice. Returns as
     /// soon as the request is made; the new leader shows in [`status`](Self::status).
     pub fn transfer_leadership(&self, to: Option<NodeId>) -> Result<(), NodeError> {
-        self.ask(Request::TransferLeadership(to))
+        self.send(Request::TransferLeadership(to))
     }
 
-    /// Replaces the replica's misbehaviour; `None` makes it honest again. Returns once the change is in effect. If the
+    /// Replaces the replica's attack; `None` makes it honest again. Returns once the change is in effect. If the
     /// protocol refuses it, nothing changes, and the inner error says why. The caller must check that the node runs in
     /// laboratory mode.
-    pub async fn set_attack(&self, how: Option<Attack>) -> Result<Result<(), String>, NodeError> {
-        let (reply, done) = oneshot::channel();
-        self.ask(Request::Misbehave(how, reply))?;
-        done.await.map_err(|_| NodeError::Stopped)
+    pub async fn set_attack(&self, attack: Option<Attack>) -> Result<Result<(), String>, NodeError> {
+        self.ask(|reply| Request::SetAttack(attack, reply)).await
     }
 
     /// Cuts the node off from exactly these peers, in both directions.
     pub fn set_blocked(&self, peers: &[NodeId]) {
         if self.blocked() != peers {
-            let fault = (!peers.is_empty()).then(|| format!("is cut off from {}", in_words(peers)));
+            let fault = (!peers.is_empty()).then(|| format!("is cut off from {}", joined(peers)));
             self.note_fault(fault, "is no longer cut off");
         }
         self.shared.parts.links.set_blocked(peers.iter().copied());
@@ -434,10 +412,6 @@ impl<M: StateMachine> Handle<M> {
         }
         self.shared.parts.disk.set(fault);
     }
-}
-
-fn in_words(nodes: &[NodeId]) -> String {
-    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// The error for a request that was not and will not be executed.

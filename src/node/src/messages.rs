@@ -11,13 +11,13 @@ use consensusctl_engine::{Executor, ExecutorWork, LogWork, Query, SnapshotWork, 
 use consensusctl_wal::{Preparation, Prepared};
 use tokio::sync::oneshot;
 
-use crate::reply::Reply;
+use crate::reply::Responder;
 
 /// A request of a client that needs the protocol.
 #[derive(Debug)]
 pub(crate) enum Call<M: StateMachine> {
-    Propose(Proposal, Reply<M::Reply>),
-    Read(ReadId, M::Query, Reply<M::Reply>),
+    Propose(Proposal, Responder<M::Reply>),
+    Read(ReadId, M::Query, Responder<M::Reply>),
 }
 
 /// Requests from the handle to the core.
@@ -31,7 +31,7 @@ pub(crate) enum Request<M: StateMachine> {
     /// The alarm for lost writes is committed.
     LossReported,
     TransferLeadership(Option<NodeId>),
-    Misbehave(Option<Attack>, oneshot::Sender<Result<(), String>>),
+    SetAttack(Option<Attack>, oneshot::Sender<Result<(), String>>),
 }
 
 impl<M: StateMachine> Request<M> {
@@ -41,7 +41,7 @@ impl<M: StateMachine> Request<M> {
     }
 }
 
-/// How far the store has executed. If the store answers clients itself, nothing waits for the core to learn this, so it is
+/// The applied index. If the apply thread answers clients itself, nothing waits for the core to learn this, so it is
 /// not woken up: it looks here before it handles anything else.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QuietProgress(Arc<AtomicU64>);
@@ -71,7 +71,7 @@ pub(crate) enum ToLog {
 /// Reads a state, and sends the result to its caller.
 pub(crate) type Inspection<M> = Box<dyn FnOnce(&State<M>) + Send>;
 
-/// How far the store thread is.
+/// The apply thread's progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
     pub(crate) applied: Index,
@@ -85,12 +85,12 @@ impl Progress {
     }
 }
 
-/// Messages to the store thread.
-pub(crate) enum ToStore<M: StateMachine> {
+/// Messages to the apply thread.
+pub(crate) enum ToApply<M: StateMachine> {
     /// Work from the sequencer, with the reply channels for it.
-    Work { work: ExecutorWork<M>, replies: Vec<(Ticket, Reply<M::Reply>)> },
+    Work { work: ExecutorWork<M>, replies: Vec<(Ticket, Responder<M::Reply>)> },
     /// Reads that have their read point, or need none.
-    Reads(Vec<(ExecutorWork<M>, Reply<M::Reply>)>),
+    Reads(Vec<(ExecutorWork<M>, Responder<M::Reply>)>),
     /// Asks for the digest of the state, and its index.
     Digest(oneshot::Sender<(Index, Digest)>),
     /// Looks at the state.
@@ -101,13 +101,13 @@ pub(crate) enum ToStore<M: StateMachine> {
     Stop,
 }
 
-/// Messages to the query thread: what to read, and where to send it. The channel closes when the store thread ends.
+/// Messages to the query thread: what to read, and where to send it. The channel closes when the apply thread ends.
 pub(crate) enum ToQueries<M: StateMachine> {
-    Read(Query<M>, Reply<M::Reply>),
+    Read(Query<M>, Responder<M::Reply>),
     Scan(Inspection<M>, State<M>),
 }
 
-/// Messages to the archive thread.
+/// Messages to the snapshot thread.
 #[derive(Debug)]
 pub(crate) enum ToSnapshotStore {
     Work(SnapshotWork),

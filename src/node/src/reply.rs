@@ -1,26 +1,27 @@
-//! [`Reply`]: the channel on which the answer to a request returns to its caller, with the request's permit.
+//! [`Responder`]: the channel on which the answer to a request returns to its caller, with the request's permit.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use consensusctl_core::Rejection;
-use consensusctl_engine::telemetry::{RawEvent, Recorder, Request};
+use consensusctl_engine::Ticket;
+use consensusctl_engine::telemetry::{RawEvent, Recorder};
 use consensusctl_net::spans::Phases;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
 use crate::runtime::counters::Counters;
 
-/// The store's answer to a request.
+/// A reply of the state machine, with the epoch in which it was sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeReply<R> {
-    /// The store's reply; an error is a definite answer too.
+    /// The state machine's reply; an error is a definite answer too.
     pub reply: R,
     /// The replica's epoch at that time.
     pub epoch: u64,
 }
 
-/// Why a request got no answer from the store.
+/// Why a request got no answer from the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NodeError {
     /// The protocol rejected it. The rejection says whether it may have been executed.
@@ -34,26 +35,26 @@ pub enum NodeError {
 /// Carries the answer to a caller. It travels with the request and holds the request's permit, so a caller that gives
 /// up makes no room for another request while its own is still in progress.
 #[derive(Debug)]
-pub(crate) struct Reply<R> {
+pub(crate) struct Responder<R> {
     channel: oneshot::Sender<Result<NodeReply<R>, NodeError>>,
     /// Records the answer, if the request is among those that are recorded.
-    record: Option<(Recorder, Request)>,
+    record: Option<(Recorder, Ticket)>,
     /// When the request was accepted.
     began: Instant,
     counters: Arc<Counters>,
     /// Set if the request has a span.
     phases: Option<Phases>,
     _permit: OwnedSemaphorePermit,
-    held: Option<Held>,
+    pub(crate) held: Option<RequestGuard>,
 }
 
 /// Something of the caller's that is kept for as long as its request is in progress.
-pub(crate) type Held = Arc<dyn std::fmt::Debug + Send + Sync>;
+pub(crate) type RequestGuard = Arc<dyn std::fmt::Debug + Send + Sync>;
 
 /// The receiving end for the answer.
 pub(crate) type ReplyReceiver<R> = oneshot::Receiver<Result<NodeReply<R>, NodeError>>;
 
-impl<R> Reply<R> {
+impl<R> Responder<R> {
     /// Takes a permit for a new request. Returns `None` if the limit of requests in progress is reached.
     pub(crate) fn admit(
         permits: &Arc<Semaphore>,
@@ -66,18 +67,13 @@ impl<R> Reply<R> {
         Some((Self { channel, record: None, began, counters, phases, _permit: permit, held: None }, answer))
     }
 
-    /// Keeps `held` until the request has been answered or skipped.
-    pub(crate) fn hold(&mut self, held: Option<Held>) {
-        self.held = held;
-    }
-
     /// Whether the caller has given up. Work that has not started, or changes nothing, can then be skipped.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.channel.is_closed()
     }
 
     /// Records the answer to this request.
-    pub(crate) fn record(&mut self, recorder: &Recorder, request: Request) {
+    pub(crate) fn record(&mut self, recorder: &Recorder, request: Ticket) {
         self.record = Some((recorder.clone(), request));
     }
 
@@ -119,7 +115,6 @@ impl<R> Reply<R> {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     fn answer() -> NodeReply<()> {
@@ -129,21 +124,21 @@ mod tests {
     #[test]
     fn a_caller_that_gives_up_makes_no_room_until_its_work_is_done() {
         let permits = Arc::new(Semaphore::new(1));
-        let (reply, caller) = Reply::<()>::admit(&permits, &Arc::default()).unwrap();
+        let (reply, caller) = Responder::<()>::admit(&permits, &Arc::default()).unwrap();
         drop(caller);
         assert!(reply.is_abandoned());
-        assert!(Reply::<()>::admit(&permits, &Arc::default()).is_none(), "its work is still in progress");
+        assert!(Responder::<()>::admit(&permits, &Arc::default()).is_none(), "its work is still in progress");
         reply.send(Ok(answer()));
-        assert!(Reply::<()>::admit(&permits, &Arc::default()).is_some());
+        assert!(Responder::<()>::admit(&permits, &Arc::default()).is_some());
     }
 
     #[test]
     fn work_is_not_started_for_a_caller_that_gave_up() {
         let permits = Arc::new(Semaphore::new(2));
-        let (abandoned, caller) = Reply::<()>::admit(&permits, &Arc::default()).unwrap();
+        let (abandoned, caller) = Responder::<()>::admit(&permits, &Arc::default()).unwrap();
         drop(caller);
         abandoned.send_with(|| panic!("the work was started"));
-        let (awaited, mut caller) = Reply::<()>::admit(&permits, &Arc::default()).unwrap();
+        let (awaited, mut caller) = Responder::<()>::admit(&permits, &Arc::default()).unwrap();
         awaited.send_with(answer);
         assert_eq!(caller.try_recv().unwrap(), Ok(answer()));
         assert_eq!(permits.available_permits(), 2);

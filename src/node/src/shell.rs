@@ -9,12 +9,10 @@ use consensusctl_core::machine::{Observer, PIECE_BYTES};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{DataId, FaultModel, NodeId, StateMachine, WallTime};
-use consensusctl_engine as engine;
 use consensusctl_engine::telemetry::{EventKind, RawEvent, Recorder, Terms};
-use consensusctl_engine::{EngineConfig, OpenError, Opened};
-use consensusctl_net::transport;
+use consensusctl_engine::{self as engine, EngineConfig, OpenError, Opened};
 use consensusctl_net::transport::{
-    Acceptor, BadAddress, Gate, Handshake, InboxSender, LinkFaults, LinkSetup, Links,
+    self, Acceptor, BadAddress, Gate, Handshake, InboxSender, LinkFaults, LinkSetup, Links,
 };
 use consensusctl_wal::{DiskFault, DiskFaults, RealDisk, Run, WalOptions};
 use tokio::net::TcpListener;
@@ -24,32 +22,28 @@ use tokio::task::{AbortHandle, JoinSet};
 use crate::config::{NodeConfig, new_data_id};
 use crate::core::{Core, Inputs, Work, follow};
 use crate::failure::NodeFailure;
-use crate::handle::{About, Handle, Parts};
-use crate::messages::{Progress, QuietProgress, ToLog, ToSnapshotStore, ToStore};
-use crate::runtime::clock::{Clock, both_clocks, wall_time};
+use crate::handle::{Handle, Parts};
+use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToSnapshotStore};
+use crate::runtime::clock::{Clock, unix_micros, wall_time};
 use crate::runtime::counters::Counters;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
 use crate::runtime::threads::ThreadContext;
 use crate::tasks::removals::Removals;
-use crate::tasks::rollback_markers::{Anchors, ToAnchors, watch_incarnation};
+use crate::tasks::rollback_markers::{MarkerFiles, ToMarkers, watch_incarnation};
 
 /// How many messages of each peer and client may wait for the core. At this limit, its links are not read.
 const INBOX: usize = 1024;
 
 /// Why a node could not be started.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum StartError {
     /// The node is not among the members.
     #[error("node {0} is not a member of the cluster: check the ids in the configuration")]
     NotAMember(NodeId),
     /// The protocol's section of the configuration is not valid.
     #[error("invalid section [{protocol}] in the configuration: {why}")]
-    Options {
-        /// The protocol.
-        protocol: &'static str,
-        /// What is wrong.
-        why: String,
-    },
+    Options { protocol: &'static str, why: String },
     /// The data cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
@@ -75,13 +69,13 @@ pub struct Node<M: StateMachine> {
     core: AbortHandle,
     work: Work<M>,
     threads: Vec<JoinHandle<()>>,
-    markers: mpsc::Sender<ToAnchors>,
+    markers: mpsc::Sender<ToMarkers>,
     failure: watch::Receiver<Option<NodeFailure>>,
 }
 
 impl<M: StateMachine> Node<M> {
-    /// Recovers the replica from its disk and starts it. Its peers reach it once it [listens](Self::listen). Must be called within
-    /// a tokio runtime, and blocks while it reads the log.
+    /// Recovers the replica from its disk and starts it. Its peers reach it once it [listens](Self::listen). Must be
+    /// called within a tokio runtime, and blocks while it reads the log.
     pub fn start<P: Wire>(config: NodeConfig) -> Result<Self, StartError> {
         Self::start_observed::<P>(config, Box::new(()))
     }
@@ -99,7 +93,7 @@ impl<M: StateMachine> Node<M> {
         let disk = DiskFaults::new();
         disk.set(config.disk_fault);
         let (options, mut markers) =
-            (options::<P>(&config)?, Anchors::read(&config).map_err(OpenError::from)?);
+            (options::<P>(&config)?, MarkerFiles::read(&config).map_err(OpenError::from)?);
         let opened = open::<P, M>(&config, options, &markers, &disk, &clock)?;
         let gate = Gate::new();
         let killed = Arc::new(AtomicBool::new(false));
@@ -111,6 +105,7 @@ impl<M: StateMachine> Node<M> {
             applied: QuietProgress::default(),
             gate: gate.clone(),
             killed: killed.clone(),
+            epoch: Arc::new(AtomicU64::new(opened.sequencer.status().epoch)),
             clock,
             counters: counters.clone(),
             recorder: recorder.clone(),
@@ -123,35 +118,36 @@ impl<M: StateMachine> Node<M> {
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX);
         let run = Run::new(&data_dir, recovery.last_lsn);
         let survives_old_copy = sequencer.protocol().survives_old_copy();
-        let (to_anchors, for_anchors) = mpsc::channel();
+        let (to_markers, for_markers) = mpsc::channel();
         let handshake = markers
             .begin(
                 &config,
                 (run, recovery.key_is_spent),
                 counters.clone(),
                 survives_old_copy,
-                to_anchors.clone(),
+                to_markers.clone(),
             )
             .map_err(OpenError::from)?;
         let mut links =
             start_links(&config, (checker, handshake.clone()), &faults, (&gate, &recorder), &inbox);
         let configuration = Arc::clone(sequencer.protocol().configuration());
         follow(&mut links, &configuration)?;
-        let removals = removals(&config, sequencer.protocol(), &mut links);
+        let decided = sequencer.protocol().decided_configuration();
+        links.cut_off(decided.removed());
+        let listed = config.members.iter().map(|member| member.id).collect();
+        let removals = Removals::new(config.id, P::FAULT_MODEL, listed, decided);
         let (routes, acceptor) = (links.routes(), links.acceptor());
-        let epoch = Arc::new(AtomicU64::new(sequencer.status().epoch));
         let address = config.member().map(|member| member.address.clone());
         let (failed, failure) = watch::channel(None);
         observer.on_idle(executor.state());
         let (publish_progress, progress) = watch::channel(Progress::of(&executor));
         let stages = Stages { logger, executor, observer, snapshot_store, data_dir };
-        let (mut threads, work) =
-            start_threads(config.id, &context, stages, &epoch, publish_progress, &failed)?;
+        let (mut threads, work) = start_threads(config.id, &context, stages, publish_progress, &failed)?;
         let commits = markers.commits(sequencer.protocol().commit_point());
         let lost = commits.lock().lost;
         let shared = commits.clone();
-        let write_anchors = move || markers.run(&handshake, run.incarnation, &shared, &for_anchors);
-        threads.push(spawn(format!("anchors-{}", config.id), failed.clone(), write_anchors)?);
+        let write_markers = move || markers.run(&handshake, run.incarnation, &shared, &for_markers);
+        threads.push(spawn(format!("markers-{}", config.id), failed.clone(), write_markers)?);
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
         let core = Core {
@@ -166,7 +162,7 @@ impl<M: StateMachine> Node<M> {
             failed: failed.clone(),
             clock,
             gate: gate.clone(),
-            epoch,
+            epoch: context.epoch.clone(),
             counters: counters.clone(),
             recorder: recorder.clone(),
             origin: (config.id, recovery.incarnation),
@@ -179,17 +175,22 @@ impl<M: StateMachine> Node<M> {
         let core = spawn_core(core.run(inputs), failed);
 
         let parts = Parts {
+            protocol: P::NAME,
+            fault_model: P::FAULT_MODEL,
+            // Under BFT, only the operator makes membership changes.
+            reconfigurable: P::RECONFIGURABLE && P::FAULT_MODEL == FaultModel::Crash,
+            incarnation: recovery.incarnation,
             clock,
             requests,
-            store: work.store.clone(),
+            apply: work.apply.clone(),
             progress,
             counters,
             recorder,
             links: faults,
             disk: disk.clone(),
         };
-        let handle = Handle::new(about::<P>(config, recovery.incarnation), parts);
-        tokio::spawn(watch_incarnation(handle.clone(), to_anchors.clone()));
+        let handle = Handle::new(config, parts);
+        tokio::spawn(watch_incarnation(handle.clone(), to_markers.clone()));
         if let Some(address) = address.filter(|_| handle.reconfigurable()) {
             tokio::spawn(handle.clone().publish_address(address));
         }
@@ -204,14 +205,14 @@ impl<M: StateMachine> Node<M> {
             core,
             work,
             threads,
-            markers: to_anchors,
+            markers: to_markers,
             failure,
         })
     }
 
-    /// Serves its peers on this port until the node ends. Only members can open links, but anybody can open connections, and
-    /// nothing limits them. A port that others can reach, or that also serves clients, needs a server of its own for the
-    /// [`peer_routes`](Self::peer_routes).
+    /// Serves its peers on this port until the node ends. Only members can open links, but anybody can open
+    /// connections, and nothing limits them. A port that others can reach, or that also serves clients, needs a server
+    /// of its own for the [`peer_routes`](Self::peer_routes).
     pub fn listen(&mut self, listener: TcpListener) {
         self.listener.spawn(transport::serve_peers(listener, self.acceptor(), self.peer_routes()));
     }
@@ -266,12 +267,16 @@ impl<M: StateMachine> Node<M> {
 
     /// Kills the node as SIGKILL would: nothing more is written or sent. Returns when its lock is free.
     pub async fn kill(mut self) {
+        self.abort();
+        self.end().await;
+    }
+
+    fn abort(&self) {
         self.killed.store(true, Ordering::Release);
         self.core.abort();
         // Wakes a stalled sync or a paused thread, which then sees that the node was killed.
         self.disk.set(DiskFault::Fail);
         self.gate.resume();
-        self.end().await;
     }
 
     async fn end(&mut self) {
@@ -285,45 +290,17 @@ impl<M: StateMachine> Node<M> {
 
     /// Each thread stops when it has finished the work queued so far. A thread that has already ended needs no message.
     fn stop_threads(&self) {
-        let _ = self.markers.send(ToAnchors::Stop);
+        let _ = self.markers.send(ToMarkers::Stop);
         let _ = self.work.log.send(ToLog::Stop);
-        let _ = self.work.store.send(ToStore::Stop);
+        let _ = self.work.apply.send(ToApply::Stop);
         let _ = self.work.snapshot_store.send(ToSnapshotStore::Stop);
     }
 }
 
 impl<M: StateMachine> Drop for Node<M> {
     fn drop(&mut self) {
-        self.killed.store(true, Ordering::Release);
-        self.core.abort();
-        self.disk.set(DiskFault::Fail);
-        self.gate.resume();
+        self.abort();
         self.stop_threads();
-    }
-}
-
-/// Cuts off the former members that the node knows of at its start.
-fn removals<P: Wire>(config: &NodeConfig, protocol: &P, links: &mut Links<P>) -> Removals {
-    let decided = protocol.decided_configuration();
-    links.cut_off(decided.removed());
-    Removals::new(config.id, P::FAULT_MODEL, config.members.iter().map(|member| member.id).collect(), decided)
-}
-
-fn about<P: Wire>(config: NodeConfig, incarnation: u64) -> About {
-    About {
-        id: config.id,
-        protocol: P::NAME,
-        fault_model: P::FAULT_MODEL,
-        cluster_name: config.cluster_name,
-        cluster_id: config.cluster_id,
-        incarnation,
-        laboratory: config.laboratory,
-        request_timeout: config.request_timeout,
-        // Where nodes may lie, only the operator changes the members.
-        reconfigurable: P::RECONFIGURABLE && P::FAULT_MODEL == FaultModel::Crash,
-        data_dir: config.data_dir,
-        credentials: config.credentials,
-        keys: config.keys,
     }
 }
 
@@ -336,7 +313,7 @@ fn options<P: Wire>(config: &NodeConfig) -> Result<P::Options, StartError> {
 fn open<P: Wire, M: StateMachine>(
     config: &NodeConfig,
     options: P::Options,
-    markers: &Anchors,
+    markers: &MarkerFiles,
     disk: &DiskFaults,
     clock: &Clock,
 ) -> Result<Opened<P, M>, StartError> {
@@ -396,7 +373,7 @@ fn open<P: Wire, M: StateMachine>(
     Ok(opened)
 }
 
-/// Records what happens at the node, if that is wanted.
+/// The event recorder, which keeps nothing unless it is enabled.
 fn recorder<P: Wire, M: StateMachine>(config: &NodeConfig, clock: &Clock) -> Recorder {
     let terms = Terms {
         epoch: P::VOCABULARY.epoch,
@@ -406,7 +383,7 @@ fn recorder<P: Wire, M: StateMachine>(config: &NodeConfig, clock: &Clock) -> Rec
         describe_command: M::describe_command,
     };
     if config.record_events {
-        Recorder::new(config.id, terms, both_clocks(clock))
+        Recorder::new(config.id, terms, (clock.instant(clock.now()), unix_micros()))
     } else {
         Recorder::default()
     }
@@ -437,7 +414,7 @@ fn start_links<P: Wire>(
     })
 }
 
-/// The clients: all ids that have a key, except those of members. The operator delivers changes as a client.
+/// The clients: all ids that have a key, except those of members. The operator submits membership changes as a client.
 fn clients(config: &NodeConfig) -> BTreeSet<NodeId> {
     let is_member = |id: NodeId| {
         config.bootstrap.get(id).is_some() || config.members.iter().any(|member| member.id == id)

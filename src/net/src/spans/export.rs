@@ -23,8 +23,8 @@ const LAST_EXPORT: Duration = Duration::from_millis(500);
 /// How long an export may take, unless the environment says otherwise. This is OTLP's default.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where systems keep the authorities that they trust: Debian, Fedora, and macOS, each with its relatives.
-const SYSTEM_AUTHORITIES: [&str; 3] =
+/// Where systems keep their trusted CAs: Debian, Fedora, and macOS, each with its relatives.
+const SYSTEM_CA_FILES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
 /// Set if spans are exported.
@@ -37,8 +37,8 @@ pub struct SpanExport {
 }
 
 impl SpanExport {
-    /// Starts the export if the environment names a collector. Unusable settings cause only a warning: they may be meant for
-    /// other programs, and must not keep a node from starting.
+    /// Starts the export if the environment names a collector. Unusable settings cause only a warning: they may be
+    /// meant for other programs, and must not keep a node from starting.
     pub fn from_environment() -> Option<Self> {
         let started = is_wanted(environment)
             .map_err(Into::into)
@@ -86,13 +86,12 @@ fn setting(variable: impl Fn(&str) -> Option<String>, name: &str) -> Option<Stri
 fn tls_channel(endpoint: String) -> Result<Channel, Box<dyn Error>> {
     let otlp = |name| setting(environment, name);
     let read = |file: String| std::fs::read(&file).map_err(|error| format!("cannot read {file}: {error}"));
-    let authorities = otlp("CERTIFICATE")
-        .or_else(|| SYSTEM_AUTHORITIES.into_iter().find(|file| Path::new(file).exists()).map(str::to_owned))
-        .ok_or("found no trusted authorities: set OTEL_EXPORTER_OTLP_CERTIFICATE")?;
+    let cas = otlp("CERTIFICATE")
+        .or_else(|| SYSTEM_CA_FILES.into_iter().find(|file| Path::new(file).exists()).map(str::to_owned))
+        .ok_or("found no trusted CAs: set OTEL_EXPORTER_OTLP_CERTIFICATE")?;
     let timeout =
         otlp("TIMEOUT").and_then(|ms| ms.parse().ok()).map_or(EXPORT_TIMEOUT, Duration::from_millis);
-    let tls =
-        ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(authorities)?)).timeout(timeout);
+    let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(cas)?)).timeout(timeout);
     let tls = match (otlp("CLIENT_CERTIFICATE"), otlp("CLIENT_KEY")) {
         (Some(certificate), Some(key)) => tls.identity(Identity::from_pem(read(certificate)?, read(key)?)),
         (None, None) => tls,

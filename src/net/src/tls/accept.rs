@@ -18,9 +18,9 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::ServerTls;
-use super::credentials::{Distrust, certifies};
+use super::credentials::{TrustMonitor, certifies};
 
-/// The first byte of a TLS connection: the type of a handshake record (RFC 8446, 5.1). No HTTP connection begins with it.
+/// The first byte of a TLS connection: the type of a handshake record (RFC 8446, 5.1). HTTP never begins with it.
 const HANDSHAKE: u8 = 22;
 
 /// An accepted connection.
@@ -29,7 +29,7 @@ pub struct ServerStream {
     stream: Either<TcpStream, Box<tokio_rustls::server::TlsStream<TcpStream>>>,
     caller: PeerIdentity,
     /// The caller's certificate, if it has one.
-    trusted: Option<(CertificateDer<'static>, Distrust)>,
+    trusted: Option<(CertificateDer<'static>, TrustMonitor)>,
 }
 
 /// Who opened a connection: an extension of each request on it.
@@ -39,7 +39,7 @@ pub struct PeerIdentity {
     pub addresses: TcpConnectInfo,
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
-    /// The caller's certificate, which the cluster's authority has issued.
+    /// The caller's certificate, which the cluster's CA has issued.
     certificate: Option<Arc<Certified>>,
 }
 
@@ -53,7 +53,7 @@ struct Certified {
 }
 
 impl PeerIdentity {
-    /// Whether the caller has a certificate that the cluster's authority has issued, to whomever.
+    /// Whether the caller has a certificate that the cluster's CA has issued, whatever its subject.
     pub fn has_certificate(&self) -> bool {
         self.certificate.is_some()
     }
@@ -86,17 +86,17 @@ impl Certified {
     }
 }
 
-/// Waits for the caller to say something, and performs the handshake if it wants TLS.
+/// Waits for the caller's first byte, and performs the handshake if it wants TLS.
 pub async fn accept(stream: TcpStream, tls: &ServerTls) -> io::Result<ServerStream> {
     let mut first = [0];
     if stream.peek(&mut first).await? == 0 || first != [HANDSHAKE] {
         return Ok(stream.into());
     }
-    let (addresses, distrust) = (stream.connect_info(), tls.distrust());
+    let (addresses, trust_monitor) = (stream.connect_info(), tls.trust_monitor());
     let stream = TlsAcceptor::from(tls.config()).accept(stream).await?;
     let (_, connection) = stream.get_ref();
     let certificate = connection.peer_certificates().and_then(<[_]>::first);
-    let trusted = certificate.map(|certificate| (certificate.clone(), distrust));
+    let trusted = certificate.map(|certificate| (certificate.clone(), trust_monitor));
     let certificate = certificate.map(|certificate| Arc::new(Certified::new(certificate)));
     let caller = PeerIdentity { addresses, is_encrypted: true, certificate };
     Ok(ServerStream { stream: Either::Right(Box::new(stream)), caller, trusted })
@@ -108,13 +108,13 @@ impl ServerStream {
         &self.caller
     }
 
-    /// Completes when the port no longer accepts the caller's certificate. Otherwise, the holder of a stolen key could simply stay
-    /// connected while the authority is replaced.
+    /// Completes when the port no longer accepts the caller's certificate. Otherwise, the holder of a stolen key could
+    /// simply stay connected while the CA is replaced.
     pub fn distrusted(&self) -> impl Future<Output = ()> + use<> {
         let trusted = self.trusted.clone();
         async move {
             match trusted {
-                Some((certificate, distrust)) => distrust.of(certificate).await,
+                Some((certificate, trust_monitor)) => trust_monitor.of(certificate).await,
                 None => std::future::pending().await,
             }
         }
@@ -129,8 +129,8 @@ impl ServerStream {
         socket.peer_addr().map(drop)
     }
 
-    /// Lets another runtime wait for the socket. Otherwise, everything that arrives would wake a thread of the runtime that
-    /// accepted the connection, only to wake one of `runtime`. After an error, the connection works as before.
+    /// Lets another runtime wait for the socket. Otherwise, everything that arrives would wake a thread of the runtime
+    /// that accepted the connection, only to wake one of `runtime`. After an error, the connection works as before.
     pub fn move_to(&mut self, runtime: &Handle) -> io::Result<()> {
         let socket = match &mut self.stream {
             Either::Left(socket) => socket,

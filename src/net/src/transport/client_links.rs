@@ -7,9 +7,7 @@ use consensusctl_core::transport::{Identity, Wire};
 use consensusctl_core::{Keys, NodeId};
 use consensusctl_engine::telemetry::{LinkCounters, Recorder};
 
-use super::connection::dial::{BadAddress, Dialer, Dialing, dialer};
-use super::connection::run_state::RunState;
-use super::counters::Counters;
+use super::connection::dial::{BadAddress, Dialer, Dialing};
 use super::faults::LinkFaults;
 use super::faults::filter::LinkContext;
 use super::faults::gate::Gate;
@@ -22,7 +20,7 @@ use crate::tls::ClientTls;
 pub struct ClientLinkSetup<P: Wire> {
     /// This client's id. The replicas know its key.
     pub me: NodeId,
-    /// The cluster's identity.
+    /// The cluster id, which the replicas must have.
     pub cluster_id: u64,
     /// The client's secret key, which signs its streams.
     pub keys: Keys,
@@ -41,7 +39,7 @@ pub struct ClientLinkSetup<P: Wire> {
 ///
 /// Messages may be lost when a connection is. The protocol's client resends requests that got no reply.
 pub struct ClientLinks<P: Wire> {
-    replicas: BTreeMap<NodeId, Replica<P>>,
+    replicas: BTreeMap<NodeId, ReplicaLink<P>>,
     identity: Identity,
     /// What the links share.
     context: LinkContext,
@@ -52,7 +50,7 @@ pub struct ClientLinks<P: Wire> {
 }
 
 /// A replica, its address, and the task that connects to it.
-struct Replica<P: Wire> {
+struct ReplicaLink<P: Wire> {
     peer: Arc<Peer<P>>,
     address: String,
     _dialing: Dialing,
@@ -62,13 +60,7 @@ impl<P: Wire> ClientLinks<P> {
     /// Starts connecting to the replicas. Must be called within a tokio runtime.
     pub fn open(setup: ClientLinkSetup<P>) -> Result<Self, BadAddress> {
         let ClientLinkSetup { me, cluster_id, keys, members, checker, inbox, tls } = setup;
-        let context = LinkContext {
-            peer: me,
-            run_state: RunState::new(Gate::new()),
-            faults: LinkFaults::new(rand::random()),
-            counters: Arc::new(Counters::default()),
-            recorder: Recorder::default(),
-        };
+        let context = LinkContext::new(Gate::new(), LinkFaults::new(rand::random()), Recorder::default());
         let mut links = Self {
             replicas: BTreeMap::new(),
             identity: Identity { cluster_id, me, protocol: P::NAME, instance: rand::random(), keys },
@@ -82,7 +74,7 @@ impl<P: Wire> ClientLinks<P> {
         Ok(links)
     }
 
-    /// Starts connecting to a replica at this address, unless it does so already. Must be called within a tokio runtime.
+    /// Dials a replica at this address, unless it already does. Must be called within a tokio runtime.
     pub fn connect(&mut self, id: NodeId, address: &str) -> Result<(), BadAddress> {
         if self.replicas.get(&id).is_some_and(|replica| replica.address == address) {
             return Ok(());
@@ -93,8 +85,8 @@ impl<P: Wire> ClientLinks<P> {
         let peer = Arc::new(Peer::new(context, lanes, checker, inbox, Arc::clone(&self.refusals)));
         let host = address.rsplit_once(':').map_or("", |(host, _)| host);
         let tls = self.tls.as_ref().map(|tls| tls.to_host(host));
-        let dialer: Dialer<P> = dialer(&peer, self.identity.clone(), &[address], tls.as_ref())?;
-        self.replicas.insert(id, Replica { peer, address: address.to_owned(), _dialing: dialer.start() });
+        let dialer = Dialer::new(&peer, self.identity.clone(), &[address], tls.as_ref())?;
+        self.replicas.insert(id, ReplicaLink { peer, address: address.to_owned(), _dialing: dialer.start() });
         Ok(())
     }
 

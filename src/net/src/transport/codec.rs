@@ -11,7 +11,7 @@ use super::counters::Counters;
 
 /// tonic collects messages that are ready, up to this many bytes, before it passes them to HTTP/2. This makes for few
 /// large writes under load, and no waiting otherwise.
-const GATHERED_BYTES: usize = 64 * 1024;
+const COALESCED_BYTES: usize = 64 * 1024;
 
 /// The steps in which a buffer grows.
 const BUFFER_BYTES: usize = 16 * 1024;
@@ -33,11 +33,11 @@ impl<P: Wire> LaneCodec<P> {
 impl<P: Wire> Codec for LaneCodec<P> {
     type Encode = P::Message;
     type Decode = P::Message;
-    type Encoder = LaneEncoder<P>;
+    type Encoder = Self;
     type Decoder = Self;
 
     fn encoder(&mut self) -> Self::Encoder {
-        LaneEncoder(PhantomData)
+        Self::new(self.incoming, Arc::clone(&self.counters))
     }
 
     fn decoder(&mut self) -> Self::Decoder {
@@ -45,10 +45,7 @@ impl<P: Wire> Codec for LaneCodec<P> {
     }
 }
 
-/// Writes messages to a stream.
-pub(super) struct LaneEncoder<P>(PhantomData<fn() -> P>);
-
-impl<P: Wire> Encoder for LaneEncoder<P> {
+impl<P: Wire> Encoder for LaneCodec<P> {
     type Item = P::Message;
     type Error = Status;
 
@@ -58,7 +55,7 @@ impl<P: Wire> Encoder for LaneEncoder<P> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, GATHERED_BYTES)
+        BufferSettings::new(BUFFER_BYTES, COALESCED_BYTES)
     }
 }
 
@@ -74,6 +71,6 @@ impl<P: Wire> Decoder for LaneCodec<P> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, GATHERED_BYTES)
+        BufferSettings::new(BUFFER_BYTES, COALESCED_BYTES)
     }
 }

@@ -36,11 +36,11 @@ const GOOD_CONNECTION: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 #[error("the address of node {node}, {address:?}, is not a valid host and port: {error}")]
 pub struct BadAddress {
-    /// The member.
+    /// The member whose address it is.
     pub node: NodeId,
     /// The address as configured.
     pub address: String,
-    /// What is wrong with it.
+    /// The error from parsing it as a URI.
     pub error: tonic::transport::Error,
 }
 
@@ -60,29 +60,26 @@ pub(crate) struct Dialer<P: Wire> {
     replica: Option<(Arc<Handshake>, Credentials)>,
 }
 
-/// Creates the dialer for a peer at one of these addresses.
-pub(crate) fn dialer<P: Wire>(
-    peer: &Arc<Peer<P>>,
-    identity: Identity,
-    addresses: &[&str],
-    tls: Option<&ClientTlsConfig>,
-) -> Result<Dialer<P>, BadAddress> {
-    let endpoint = |address: &&str| match endpoint::dialing(address, tls.cloned()) {
-        Ok(endpoint) => Ok(((*address).to_owned(), endpoint)),
-        Err(error) => Err(BadAddress { node: peer.context().peer, address: (*address).to_owned(), error }),
-    };
-    let addresses = addresses.iter().map(endpoint).collect::<Result<_, _>>()?;
-    Ok(Dialer::new(Arc::clone(peer), identity, addresses))
-}
-
 impl<P: Wire> Dialer<P> {
-    fn new(peer: Arc<Peer<P>>, identity: Identity, addresses: VecDeque<(String, Endpoint)>) -> Self {
+    /// Creates the dialer for a peer at one of these addresses.
+    pub(crate) fn new(
+        peer: &Arc<Peer<P>>,
+        identity: Identity,
+        addresses: &[&str],
+        tls: Option<&ClientTlsConfig>,
+    ) -> Result<Self, BadAddress> {
+        let node = peer.context().peer;
+        let endpoint = |address: &&str| match endpoint::dialing(address, tls.cloned()) {
+            Ok(endpoint) => Ok(((*address).to_owned(), endpoint)),
+            Err(error) => Err(BadAddress { node, address: (*address).to_owned(), error }),
+        };
+        let addresses = addresses.iter().map(endpoint).collect::<Result<_, _>>()?;
         let mut rng = ChaCha8Rng::seed_from_u64(peer.context().faults.seed() ^ identity.me.0);
-        rng.set_stream(peer.context().peer.0);
-        Self { peer, identity, addresses, failures: 0, rng, replica: None }
+        rng.set_stream(node.0);
+        Ok(Self { peer: Arc::clone(peer), identity, addresses, failures: 0, rng, replica: None })
     }
 
-    /// Connects as a replica: with its newest credentials, with a greeting, and with probes.
+    /// Connects as a replica: with its newest credentials, a handshake, and probes.
     pub(crate) fn of_replica(self, handshake: Arc<Handshake>, credentials: Credentials) -> Self {
         Self { replica: Some((handshake, credentials)), ..self }
     }
@@ -110,14 +107,14 @@ impl<P: Wire> Dialer<P> {
         }
     }
 
-    /// Runs one connection until it ends, and returns the reason; as an error if it never worked. If one lane fails, all of them are closed: a peer
-    /// that is only partly connected is harder to understand than one that is not connected.
+    /// Runs one connection until it ends, and returns the reason; as an error if it never worked. If one lane fails,
+    /// all of them are closed: a partly connected peer is harder to understand than a disconnected one.
     async fn connect(&self) -> Result<Status, Status> {
         let (peer, (address, endpoint)) = (self.peer.context().peer, &self.addresses[0]);
         let Some((handshake, credentials)) = &self.replica else {
             return Ok(self.run_lanes(&self.open(endpoint).await?).await);
         };
-        let distrusted = credentials.authority_dropped();
+        let distrusted = credentials.ca_dropped();
         let endpoint = endpoint
             .clone()
             .tls_config(credentials.to_node(peer))
@@ -126,7 +123,7 @@ impl<P: Wire> Dialer<P> {
         let prober = Prober::greet(channel.clone(), host, self.identity.introduce(peer), handshake).await;
         // With TLS 1.3, a caller learns only now that its certificate was refused.
         let prober = prober.map_err(|why| tls::problem(&why).map_or(why, Status::unauthenticated))?;
-        // Otherwise, the lies of different peers at different times would add up.
+        // Otherwise, false reports of different peers at different times would add up.
         self.peer.reports_removal.store(false, Ordering::Relaxed);
         Ok(tokio::select! {
             biased;
@@ -142,7 +139,7 @@ impl<P: Wire> Dialer<P> {
             tls::problem(&error).map_or_else(|| Status::unavailable(explain(&error)), Status::unauthenticated)
         })?;
         tracing::debug!(target: crate::transport::LOG, peer = %self.peer.context().peer, address = %endpoint.uri(), "connected");
-        self.peer.counters().connected();
+        self.peer.context().counters.connected();
         Ok(channel)
     }
 
@@ -162,8 +159,8 @@ impl<P: Wire> Dialer<P> {
         }
     }
 
-    /// Logs why a connection ended: as a warning if one end refuses the other, which an operator must fix, and otherwise
-    /// for debugging.
+    /// Logs why a connection ended: as a warning if one end refuses the other, which an operator must fix, and
+    /// otherwise for debugging.
     fn report(&mut self, why: &Status) {
         let (peer, address, reason) = (self.peer.context().peer, &self.addresses[0].0, why.message());
         let problem = match why.code() {
@@ -211,7 +208,7 @@ async fn run_lane<P: Wire>(
     let path = format!("/{}/{}", P::SERVICE, P::LANES[number]);
     let path = PathAndQuery::try_from(path).expect("the names of a service and its RPCs make a path");
     let incoming = Lane::Response(number);
-    let codec = LaneCodec::<P>::new(incoming, Arc::clone(peer.counters()));
+    let codec = LaneCodec::<P>::new(incoming, Arc::clone(&peer.context().counters));
     let mut client = tonic::client::Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
     if let Err(error) = client.ready().await {
         return Status::unavailable(explain(&error));

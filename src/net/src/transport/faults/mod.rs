@@ -54,7 +54,7 @@ pub enum Effect {
     Reorder {
         /// The probability, from 0 to 1.
         probability: f64,
-        /// The delay.
+        /// How long such a message is held back.
         by: Duration,
     },
     /// Each stream is limited to this many bytes per second.
@@ -91,18 +91,6 @@ struct Faults {
     rules: Vec<Rule>,
 }
 
-impl Faults {
-    fn are_clear(&self) -> bool {
-        self.blocked.is_empty() && self.rules.is_empty()
-    }
-}
-
-impl Default for LinkFaults {
-    fn default() -> Self {
-        Self::new(0)
-    }
-}
-
 impl LinkFaults {
     /// Starts without faults. The seed drives the random choices of later ones.
     pub fn new(seed: u64) -> Self {
@@ -112,15 +100,14 @@ impl LinkFaults {
     fn change(&self, change: impl FnOnce(&mut Faults)) {
         let mut faults = self.0.faults.write().expect("no panic while the lock is held");
         change(&mut faults);
-        self.0.clear.store(faults.are_clear(), Ordering::Release);
+        self.0.clear.store(faults.blocked.is_empty() && faults.rules.is_empty(), Ordering::Release);
     }
 
     fn read<T>(&self, read: impl FnOnce(&Faults) -> T) -> T {
         read(&self.0.faults.read().expect("no panic while the lock is held"))
     }
 
-    /// Cuts the node off from these peers, in both directions. This replaces any earlier partition; an empty list heals
-    /// it.
+    /// Cuts the node off from these peers, in both directions. Replaces any earlier partition; an empty list heals it.
     pub fn set_blocked(&self, peers: impl IntoIterator<Item = NodeId>) {
         let peers = peers.into_iter().collect();
         self.change(|faults| faults.blocked = peers);

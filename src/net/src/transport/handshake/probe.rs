@@ -1,8 +1,9 @@
-//! Exchanges greetings between peers, and measures their round trips.
+//! Exchanges handshake messages between peers, and measures their round trips.
 //!
-//! A probe is a small call on the connection that carries the protocol's messages. The answers of the protocol itself would
-//! not do: they wait for the disk, and followers do not talk to each other. Faults for all kinds of messages also delay and
-//! lose probes, so that an injected delay looks like a real one. Probes are neither counted nor recorded as messages.
+//! A probe is a small call on the connection that carries the protocol's messages. The answers of the protocol itself
+//! would not do: they wait for the disk, and followers do not talk to each other. Faults for all kinds of messages also
+//! delay and lose probes, so that an injected delay looks like a real one. Probes are neither counted nor recorded as
+//! messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +35,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit for probes, which leaves room for fields of later versions.
 const MAX_BYTES: usize = 1024;
 
-/// The calling end of a link between peers. If this end does not accept the other, its errors have the code `Unauthenticated`.
+/// The calling end of a link between peers. If it refuses the other end, the error is `Unauthenticated`.
 pub(crate) struct Prober<'a> {
     client: LinkServiceClient<Channel>,
     introduction: Introduction,
@@ -44,7 +45,7 @@ pub(crate) struct Prober<'a> {
 }
 
 impl<'a> Prober<'a> {
-    /// Greets a peer on a new connection.
+    /// Performs the handshake on a new connection.
     pub(crate) async fn greet(
         channel: Channel,
         host: &'a str,
@@ -53,19 +54,19 @@ impl<'a> Prober<'a> {
     ) -> Result<Self, Status> {
         let client = LinkServiceClient::new(channel).max_decoding_message_size(MAX_BYTES);
         let mut prober = Self { client, introduction, handshake, host };
-        for greeting in [Handshake::first_greeting, Handshake::greeting] {
-            let answer = match prober.client.greet(prober.request(greeting)).await {
+        for message in [Handshake::first_message, Handshake::message] {
+            let answer = match prober.client.greet(prober.request(message)).await {
                 Err(status) if status.code() == Code::Unimplemented => {
                     Err(Status::unauthenticated(UNVERSIONED))
                 }
                 answer => answer,
             };
-            prober.judge(answer?)?;
+            prober.verify(answer?)?;
         }
         Ok(prober)
     }
 
-    /// Probes the link until one end no longer accepts the other, and returns the reason. Probes that fail are left out.
+    /// Probes the link until one end no longer accepts the other, and returns the reason. Ignores failed probes.
     pub(crate) async fn measure(mut self, link: &LinkContext, round_trips: &Histogram) -> Status {
         loop {
             sleep(INTERVAL).await;
@@ -73,7 +74,7 @@ impl<'a> Prober<'a> {
             let began = Instant::now();
             let probe = async {
                 apply_faults(link, Direction::Out).await?;
-                let answer = self.client.probe(self.request(Handshake::greeting)).await?;
+                let answer = self.client.probe(self.request(Handshake::message)).await?;
                 apply_faults(link, Direction::In).await.map(|()| answer)
             };
             let answer = match timeout(TIMEOUT, probe).await {
@@ -82,21 +83,21 @@ impl<'a> Prober<'a> {
                 _ => continue,
             };
             round_trips.add(began.elapsed());
-            if let Err(refusal) = self.judge(answer) {
+            if let Err(refusal) = self.verify(answer) {
                 return refusal;
             }
         }
     }
 
-    fn request(&self, greeting: fn(&Handshake, NodeId, Instant) -> Greeting) -> Request<Greeting> {
-        let mut request = Request::new(greeting(self.handshake, self.introduction.callee, Instant::now()));
+    fn request(&self, message: fn(&Handshake, NodeId, Instant) -> Greeting) -> Request<Greeting> {
+        let mut request = Request::new(message(self.handshake, self.introduction.callee, Instant::now()));
         introduce(&self.introduction, request.metadata_mut());
         request
     }
 
-    fn judge(&self, answer: Response<Greeting>) -> Result<(), Status> {
+    fn verify(&self, answer: Response<Greeting>) -> Result<(), Status> {
         self.handshake
-            .judge(self.introduction.callee, self.host, &answer.into_inner(), Instant::now())
+            .verify(self.introduction.callee, self.host, &answer.into_inner(), Instant::now())
             .map_err(Status::unauthenticated)
     }
 }
@@ -116,7 +117,7 @@ async fn apply_faults(link: &LinkContext, direction: Direction) -> Result<(), St
     Ok(())
 }
 
-/// Answers the greetings of peers.
+/// Answers the handshake messages of peers.
 pub(crate) struct ProbeService<P: Wire>(Arc<Shared<P>>);
 
 impl<P: Wire> ProbeService<P> {
@@ -127,8 +128,8 @@ impl<P: Wire> ProbeService<P> {
     fn answer(&self, peer: NodeId, request: &Request<Greeting>) -> Result<Response<Greeting>, String> {
         let (handshake, now) = (&self.0.handshake, Instant::now());
         // With what this node remembered before the call.
-        let answer = handshake.greeting(peer, now);
-        handshake.judge(peer, &host_of(request), request.get_ref(), now)?;
+        let answer = handshake.message(peer, now);
+        handshake.verify(peer, &host_of(request), request.get_ref(), now)?;
         self.0.peers.add(peer).replace_address(Some(request.get_ref().address.clone()));
         Ok(Response::new(answer))
     }
@@ -147,7 +148,7 @@ impl<P: Wire> LinkService for ProbeService<P> {
         let peer = self.0.peer(&request)?;
         apply_faults(peer.context(), Direction::In).await?;
         apply_faults(peer.context(), Direction::Out).await?;
-        // A refusal is not reported, because the last probe of a process can arrive after the first one of its successor.
+        // A refusal is not reported: a process's last probe can arrive after its successor's first.
         self.answer(peer.context().peer, &request).map_err(refusal)
     }
 }

@@ -3,9 +3,9 @@
 //! Unlike peers, clients come and go, and a replica never connects to them. Messages to a client are sent on the
 //! streams that it has open at that moment.
 //!
-//! Several processes may share a client's key. If all of them got every reply, the work for each would grow with their number.
-//! So a reply goes only to the processes whose last request was from the same [incarnation](Wire::incarnation). If there is
-//! none, all get it, and recognise their own by the request ids.
+//! Several processes may share a client's key. If all of them got every reply, the work for each would grow with their
+//! number. So a reply goes only to the processes whose last request was from the same [incarnation](Wire::incarnation).
+//! If there is none, all get it, and recognise their own by the request ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,17 +13,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use consensusctl_core::transport::{Lane, Wire};
 use consensusctl_core::{KeyChanges, NodeId};
-use consensusctl_engine::telemetry::Recorder;
 use tokio::task::AbortHandle;
 use tokio_stream::StreamExt as _;
 use tonic::{Status, Streaming};
 
 use super::inbox::InboxSender;
-use super::peer::Outgoing;
-use super::queue::{Bounds, Queue};
+use super::peer::OutgoingStream;
+use super::queue::{Queue, QueueLimits};
 use super::receiver::MessageReceiver;
-use crate::transport::connection::run_state::RunState;
-use crate::transport::counters::Counters;
 use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::faults::{Direction, LinkFaults};
 
@@ -34,7 +31,7 @@ const CLIENT_STREAMS: usize = 64;
 /// The queue of a stream whose client reads slowly or not at all: one window of replies. A client that stopped reading
 /// asks again. A single reply may exceed the limit in bytes. The streams of one client share the memory of their
 /// replies.
-const CLIENT_QUEUE: Bounds = Bounds { messages: 4096, bytes: 4 * 1024 * 1024 };
+const CLIENT_QUEUE: QueueLimits = QueueLimits { messages: 4096, bytes: 4 * 1024 * 1024 };
 
 /// One of the processes that have a client's key.
 #[derive(Clone, Copy, Debug)]
@@ -75,31 +72,22 @@ struct OpenStream<M> {
 }
 
 impl<P: Wire> Clients<P> {
-    /// Accepts the clients `ids`. Their messages are checked by `checker` and put into `inbox`. Link faults do not
-    /// apply to clients, only to members.
+    /// Accepts the `bootstrap` clients. Their messages are checked by `checker` and put into `inbox`. Link faults do
+    /// not apply to clients, only to members.
     pub(crate) fn new(
-        ids: BTreeSet<NodeId>,
-        run_state: &RunState,
-        (counters, recorder): (&Arc<Counters>, &Recorder),
-        checker: &P::Checker,
-        inbox: &InboxSender<P::Message>,
+        bootstrap: BTreeSet<NodeId>,
+        context: &LinkContext,
+        checker: P::Checker,
+        inbox: InboxSender<P::Message>,
     ) -> Self {
-        let (run_state, faults, counters) = (run_state.clone(), LinkFaults::default(), Arc::clone(counters));
-        let context =
-            LinkContext { peer: NodeId::ZERO, run_state, faults, counters, recorder: recorder.clone() };
+        let context = LinkContext { faults: LinkFaults::new(0), ..context.clone() };
         let streams = Streams {
             key_changes: KeyChanges::new(),
             receivers: BTreeMap::new(),
             opened: 0,
             open: BTreeMap::new(),
         };
-        Self {
-            bootstrap: ids,
-            context,
-            checker: checker.clone(),
-            inbox: inbox.clone(),
-            streams: Mutex::new(streams),
-        }
+        Self { bootstrap, context, checker, inbox, streams: Mutex::new(streams) }
     }
 
     /// The keys that have changed since the cluster started.
@@ -107,7 +95,7 @@ impl<P: Wire> Clients<P> {
         self.lock().key_changes.clone()
     }
 
-    /// Replaces them. Streams that were opened with an earlier key end, or its holder would still get the client's replies.
+    /// Replaces them. Ends the streams of an earlier key, whose holder would otherwise still get the replies.
     pub(crate) fn set_key_changes(&self, changes: &KeyChanges) {
         let mut streams = self.lock();
         let before = std::mem::replace(&mut streams.key_changes, changes.clone());
@@ -145,14 +133,14 @@ impl<P: Wire> Clients<P> {
         }
     }
 
-    /// Accepts a stream, with its number, from a known client. A task reads the incoming messages; the returned stream carries the
-    /// outgoing ones.
+    /// Accepts a stream, with its number, from a known client. A task reads the incoming messages; the returned stream
+    /// carries the outgoing ones.
     pub(crate) fn accept(
         self: &Arc<Self>,
         ClientProcess { id: client, instance }: ClientProcess,
         lane: usize,
         (arriving, stream): (Streaming<P::Message>, u32),
-    ) -> Outgoing<P::Message> {
+    ) -> OutgoingStream<P::Message> {
         let mut streams = self.lock();
         let receiver = Arc::clone(streams.receivers.entry(client).or_insert_with(|| {
             let context = LinkContext { peer: client, ..self.context.clone() };

@@ -10,7 +10,6 @@ use tokio::sync::Notify;
 use super::inbox::InboxSender;
 use super::queue::{Drain, PEER_QUEUE, Queue, StreamGuard};
 use super::receiver::MessageReceiver;
-use crate::transport::counters::Counters;
 use crate::transport::faults::Direction;
 use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::handshake::refusals::Refusals;
@@ -31,14 +30,14 @@ pub(crate) struct Peer<P: Wire> {
     pub(crate) refusals: Arc<Refusals>,
     /// Whether it has said that this replica was removed from the cluster.
     pub(crate) reports_removal: AtomicBool,
-    /// The address in its last greeting, until that is used.
+    /// The address in its last handshake message, until that is used.
     address: Mutex<Option<String>>,
     /// How long probes took to the peer and back.
     pub(crate) round_trips: Arc<Histogram>,
 }
 
 /// The outgoing messages of one stream.
-pub(crate) type Outgoing<M> = Filtered<Drain<M>, M>;
+pub(crate) type OutgoingStream<M> = Filtered<Drain<M>, M>;
 
 impl<P: Wire> Peer<P> {
     pub(crate) fn new(
@@ -62,10 +61,6 @@ impl<P: Wire> Peer<P> {
             lanes,
             receiver: MessageReceiver::new(context, checker, inbox),
         }
-    }
-
-    pub(crate) fn counters(&self) -> &Arc<Counters> {
-        self.receiver.counters()
     }
 
     pub(crate) fn context(&self) -> &LinkContext {
@@ -95,7 +90,11 @@ impl<P: Wire> Peer<P> {
 
     /// Opens the outgoing half of a stream, which ends any older one. It lasts as long as the [`StreamGuard`].
     /// `stream` is its number.
-    pub(crate) fn open(&self, lane: Lane, stream: u32) -> (Outgoing<P::Message>, StreamGuard<P::Message>) {
+    pub(crate) fn open(
+        &self,
+        lane: Lane,
+        stream: u32,
+    ) -> (OutgoingStream<P::Message>, StreamGuard<P::Message>) {
         let (drain, guard) = self.queue(lane).open();
         (Filtered::new(drain, self.context().clone(), Direction::Out, lane.number(), stream), guard)
     }

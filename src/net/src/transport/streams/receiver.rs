@@ -1,7 +1,5 @@
 //! [`MessageReceiver`]: checks the messages of one sender and passes them to the inbox.
 
-use std::sync::Arc;
-
 use consensusctl_core::Checked;
 use consensusctl_core::transport::{Lane, Wire};
 use consensusctl_engine::telemetry::MessageId;
@@ -10,7 +8,6 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::Status;
 
 use super::inbox::{Closed, InboxSender, Received};
-use crate::transport::counters::Counters;
 use crate::transport::faults::Direction;
 use crate::transport::faults::filter::{Filtered, LinkContext};
 
@@ -19,7 +16,7 @@ pub(crate) struct MessageReceiver<P: Wire> {
     pub(crate) context: LinkContext,
     checker: P::Checker,
     inbox: InboxSender<P::Message>,
-    /// Held while a message is checked. The streams of one sender take turns, so that together they get no more
+    /// Held while a message is checked. The streams of one sender alternate, so that together they get no more
     /// processor time than a single stream would.
     checking: Mutex<()>,
 }
@@ -33,12 +30,8 @@ impl<P: Wire> MessageReceiver<P> {
         Self { context, checker, inbox, checking: Mutex::new(()) }
     }
 
-    pub(crate) fn counters(&self) -> &Arc<Counters> {
-        &self.context.counters
-    }
-
-    /// Reads the stream with this number until it ends, and returns the reason. While the inbox is full nothing is read, and
-    /// HTTP/2 holds the sender back.
+    /// Reads the stream with this number until it ends, and returns the reason. While the inbox is full nothing is
+    /// read, and HTTP/2 holds the sender back.
     pub(crate) async fn read_stream<S>(&self, arriving: S, lane: Lane, stream: u32) -> Status
     where
         S: Stream<Item = Result<P::Message, Status>> + Unpin,
@@ -70,7 +63,7 @@ impl<P: Wire> MessageReceiver<P> {
         match Checked::new::<P>(&self.checker, from, message) {
             Ok(message) => self.inbox.send(Received { from, id, message }).await,
             Err(refused) => {
-                self.counters().refused();
+                self.context.counters.refused();
                 self.inbox.refused(from);
                 tracing::debug!(target: crate::transport::LOG, peer = %from, %refused, "message refused");
                 Ok(())

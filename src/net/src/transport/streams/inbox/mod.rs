@@ -1,4 +1,4 @@
-//! Messages that have arrived but are not yet handled: one queue for each sender, emptied in turn.
+//! Messages that have arrived but are not yet handled: a fair queue, with one queue for each sender.
 //!
 //! With a single queue, the fastest sender would delay all others: the votes of the other replicas would wait behind a
 //! thousand messages from one that floods. So each sender has its own queue with its own limit, and the reader takes a
@@ -29,17 +29,17 @@ const MAX_PER_SENDER: usize = 128;
 /// A checked message and its sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Received<M> {
-    /// The sender.
+    /// The authenticated peer or client that sent it.
     pub from: NodeId,
     /// Identifies the message on its link.
     pub id: MessageId,
-    /// The message.
+    /// The message, which has passed the protocol's check.
     pub message: Checked<M>,
 }
 
 /// Creates an inbox in which up to `messages` messages of each sender may wait.
 pub fn inbox<M: Message>(messages: usize) -> (InboxSender<M>, Inbox<M>) {
-    let state = State { queues: BTreeMap::new(), turns: VecDeque::new(), senders: 1, closed: false };
+    let state = State { queues: BTreeMap::new(), round_robin: VecDeque::new(), senders: 1, closed: false };
     let shared = Arc::new(Shared { state: Mutex::new(state), arrived: Notify::new(), messages });
     (InboxSender(Arc::clone(&shared)), Inbox(shared))
 }
@@ -67,8 +67,8 @@ struct Shared<M> {
 struct State<M> {
     /// One queue for each sender so far. There are few, since all are members or clients with keys.
     queues: BTreeMap<NodeId, SenderQueue<M>>,
-    /// The senders whose queue is not empty, in the order of their turns.
-    turns: VecDeque<NodeId>,
+    /// The senders whose queue is not empty, in round-robin order.
+    round_robin: VecDeque<NodeId>,
     senders: usize,
     closed: bool,
 }
@@ -121,51 +121,43 @@ impl<M> Drop for Inbox<M> {
 }
 
 impl<M: Message> InboxSender<M> {
-    /// Puts a message into its sender's queue. Waits while the queue is full.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the receiving half was dropped.
+    /// Puts a message into its sender's queue. Waits while the queue is full, and fails if the inbox was dropped.
     pub async fn send(&self, received: Received<M>) -> Result<(), Closed> {
         let mut received = Some(received);
-        loop {
-            let room = match self.try_send(&mut received) {
-                Ok(()) => return Ok(()),
-                Err(SendFailure::Closed) => return Err(Closed),
-                Err(SendFailure::Full(room)) => room,
-            };
+        while let Some(room) = self.try_send(&mut received)? {
             let mut freed = std::pin::pin!(room.notified());
             freed.as_mut().enable();
             // There may have been room before this task registered for the notification.
-            match self.try_send(&mut received) {
-                Ok(()) => return Ok(()),
-                Err(SendFailure::Closed) => return Err(Closed),
-                Err(SendFailure::Full(_)) => freed.await,
+            if self.try_send(&mut received)?.is_none() {
+                break;
             }
+            freed.await;
         }
+        Ok(())
     }
 
-    fn try_send(&self, received: &mut Option<Received<M>>) -> Result<(), SendFailure> {
+    /// Takes the message, unless its sender's queue is full. Then it returns what notifies when there is room.
+    fn try_send(&self, received: &mut Option<Received<M>>) -> Result<Option<Arc<Notify>>, Closed> {
         let mut state = self.0.lock();
         if state.closed {
-            return Err(SendFailure::Closed);
+            return Err(Closed);
         }
-        let Some(message) = received.take() else { return Ok(()) };
+        let Some(message) = received.take() else { return Ok(None) };
         let (from, size) = (message.from, message.message.get().size());
         let queue = state.queues.entry(from).or_default();
         let full = queue.waiting.len() >= self.0.messages || queue.bytes + size > SENDER_BYTES;
         if full && !queue.waiting.is_empty() {
             *received = Some(message);
-            return Err(SendFailure::Full(Arc::clone(&queue.room)));
+            return Ok(Some(Arc::clone(&queue.room)));
         }
         queue.bytes += size;
         queue.waiting.push_back(message);
         if queue.waiting.len() == 1 {
-            state.turns.push_back(from);
+            state.round_robin.push_back(from);
         }
         drop(state);
         self.0.arrived.notify_one();
-        Ok(())
+        Ok(None)
     }
 
     /// Counts a refused message, for [`Inbox::take_refused`].
@@ -174,13 +166,6 @@ impl<M: Message> InboxSender<M> {
         let queue = state.queues.entry(from).or_default();
         queue.refused = queue.refused.saturating_add(1);
     }
-}
-
-/// Why a message was not accepted.
-enum SendFailure {
-    /// The sender's queue is full. The notification comes when it has room.
-    Full(Arc<Notify>),
-    Closed,
 }
 
 impl<M: Message> Inbox<M> {
@@ -213,11 +198,11 @@ impl<M: Message> Inbox<M> {
     /// Takes the messages that have already arrived: up to `limit`, and up to `MAX_PER_SENDER` of each sender.
     pub fn take(&mut self, into: &mut Vec<Received<M>>, limit: usize) -> usize {
         let mut state = self.0.lock();
-        let State { queues, turns, .. } = &mut *state;
+        let State { queues, round_robin, .. } = &mut *state;
         let mut taken: BTreeMap<NodeId, usize> = BTreeMap::new();
         let (before, mut passed) = (into.len(), 0);
-        while into.len() - before < limit && passed < turns.len() {
-            let Some(from) = turns.pop_front() else { break };
+        while into.len() - before < limit && passed < round_robin.len() {
+            let Some(from) = round_robin.pop_front() else { break };
             let Some(queue) = queues.get_mut(&from) else { continue };
             let from_sender = taken.entry(from).or_default();
             let count =
@@ -230,7 +215,7 @@ impl<M: Message> Inbox<M> {
             }
             queue.room.notify_waiters();
             if !queue.waiting.is_empty() {
-                turns.push_back(from);
+                round_robin.push_back(from);
             }
         }
         into.len() - before
@@ -245,7 +230,7 @@ impl<M: Message> Inbox<M> {
 
     fn is_ended(&self) -> bool {
         let state = self.0.lock();
-        state.senders == 0 && state.turns.is_empty()
+        state.senders == 0 && state.round_robin.is_empty()
     }
 }
 

@@ -15,24 +15,23 @@ use crate::transport::counters::Counters;
 /// The limits of a queue whose receiver is connected but reads slowly or not at all. A single message may exceed the
 /// limit in bytes, as long as it can be received.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
+pub(crate) struct QueueLimits {
     pub(crate) messages: usize,
     pub(crate) bytes: usize,
 }
 
-/// The limits for a peer. A protocol keeps less than this in flight, so a full queue means that the peer has stopped
-/// reading.
-pub(crate) const PEER_QUEUE: Bounds = Bounds { messages: 16 * 1024, bytes: MAX_MESSAGE_BYTES };
+/// The limits for a peer. A protocol keeps less than this in flight, so only a peer that stops reading reaches them.
+pub(crate) const PEER_QUEUE: QueueLimits = QueueLimits { messages: 16 * 1024, bytes: MAX_MESSAGE_BYTES };
 
-/// What a lane keeps for a peer that is not connected. This is enough for the vote requests of a cluster that is just
-/// starting.
+/// What a lane keeps for a disconnected peer: enough for the vote requests of a cluster that is starting.
 const DISCONNECTED_MESSAGES: usize = 16;
 const DISCONNECTED_BYTES: usize = 1024 * 1024;
 
 /// A lane's queue. Cheap to clone; all clones share one queue.
+#[derive(Clone)]
 pub(crate) struct Queue<M> {
     inner: Arc<Mutex<Inner<M>>>,
-    bounds: Bounds,
+    bounds: QueueLimits,
     counters: Arc<Counters>,
 }
 
@@ -48,14 +47,8 @@ struct Inner<M> {
     waker: Option<Waker>,
 }
 
-impl<M> Clone for Queue<M> {
-    fn clone(&self) -> Self {
-        Self { inner: Arc::clone(&self.inner), bounds: self.bounds, counters: Arc::clone(&self.counters) }
-    }
-}
-
 impl<M: Message> Queue<M> {
-    pub(crate) fn new(counters: Arc<Counters>, bounds: Bounds) -> Self {
+    pub(crate) fn new(counters: Arc<Counters>, bounds: QueueLimits) -> Self {
         let inner = Inner {
             messages: VecDeque::new(),
             bytes: 0,
@@ -86,14 +79,9 @@ impl<M: Message> Queue<M> {
         if !inner.has_stream {
             self.counters.dropped_unconnected(inner.drop_oldest());
         }
-        let waker = inner.waker.take();
-        drop(inner);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        unlock_and_wake(inner);
     }
 
-    /// Whether the queue is empty.
     pub(crate) fn is_empty(&self) -> bool {
         self.lock().messages.is_empty()
     }
@@ -104,12 +92,8 @@ impl<M: Message> Queue<M> {
         inner.generation += 1;
         inner.has_stream = true;
         inner.end_status = None;
-        let waker = inner.waker.take();
         let generation = inner.generation;
-        drop(inner);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        unlock_and_wake(inner);
         let drain = Drain { queue: self.clone(), generation, ended: false };
         (drain, StreamGuard { queue: self.clone(), generation })
     }
@@ -129,11 +113,16 @@ impl<M: Message> Queue<M> {
         inner.end_status = status;
         inner.has_stream = false;
         self.counters.dropped_unconnected(inner.drop_oldest());
-        let waker = inner.waker.take();
-        drop(inner);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        unlock_and_wake(inner);
+    }
+}
+
+/// Wakes the stream that waits for the queue, but only once it can take the lock.
+fn unlock_and_wake<M>(mut inner: MutexGuard<'_, Inner<M>>) {
+    let waker = inner.waker.take();
+    drop(inner);
+    if let Some(waker) = waker {
+        waker.wake();
     }
 }
 
