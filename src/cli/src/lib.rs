@@ -28,13 +28,12 @@ use lab::{bench, check, learn, sim, test};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use security::{keys, users};
-pub use shell::args::{Cli, Command};
-pub(crate) use shell::context::Interrupt;
-pub use shell::context::{Context, interrupted};
-pub(crate) use shell::error::{CliError, CliResult};
-pub(crate) use shell::exit::Exit;
-pub(crate) use shell::output::{Format, Tone};
-pub use shell::output::{Output, Page, Span};
+pub use shell::args::Cli;
+use shell::args::Command;
+use shell::context::{Context, Interrupt, interrupted};
+use shell::error::{CliError, CliResult};
+use shell::exit::Exit;
+use shell::output::{Format, Output, Page, Span, Tone};
 use shell::{complete, logging, man, usage};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
@@ -85,7 +84,7 @@ fn finish(result: CliResult, output: &mut Output) -> Exit {
 fn execute(cli: Cli, program: Program, output: &mut Output) -> CliResult {
     let runtime = match cli.command {
         // Clients are served by threads of their own.
-        Command::Node(_) | Command::SupervisedNode(_) => {
+        Command::Node(_) | Command::SupervisedNode { .. } => {
             let mut threads = Builder::new_multi_thread();
             threads.worker_threads(worker_threads()).thread_name("protocol").enable_all().build()
         }
@@ -96,7 +95,7 @@ fn execute(cli: Cli, program: Program, output: &mut Output) -> CliResult {
             .enable_all()
             .build(),
         // Servers use all cores; the other commands need only one.
-        Command::Gateway(_) | Command::Supervisor(_) | Command::Cluster(_) => {
+        Command::Gateway(_) | Command::Supervisor { .. } | Command::Cluster(_) => {
             Builder::new_multi_thread().enable_all().build()
         }
         _ => Builder::new_current_thread().enable_all().build(),
@@ -134,11 +133,11 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
     match cli.command {
         Command::Cluster(command) => cluster::run(&mut context, command).await,
         Command::Member(args) => member::run(&mut context, args).await,
-        Command::Backup(args) => backup::run(&mut context, args).await,
+        Command::Backup(command) => backup::run(&mut context, command).await,
         Command::Import(args) => import::run(&mut context, &args).await,
         Command::Node(args) => node::run(&mut context, args).await,
-        Command::Supervisor(args) => supervisor::run(args).await,
-        Command::SupervisedNode(args) => supervisor::run_node(&mut context, args).await,
+        Command::Supervisor { boot } => supervisor::run(boot).await,
+        Command::SupervisedNode { node } => supervisor::run_node(&mut context, node).await,
         Command::Keys(command) => keys::run(&mut context, &command).await,
         Command::Version => upgrade::version(&mut context),
         Command::User(args) => users::user(&mut context, args).await,
@@ -147,14 +146,14 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
         Command::Kv(args) => {
             // Warns when a replica's answer differs from the accepted one.
             let _log = logging::start_plain(context.log.as_deref(), "consensusctl=warn")?;
-            let connector = args.connector(&mut context).await?;
+            let connector = args.connect.connector(&mut context).await?;
             args.run(&connector, context.out).await
         }
         Command::Gateway(args) => gateway::run(&mut context, args).await,
         Command::Status(args) => status::run(&mut context, args).await,
         Command::Top(args) => top::run(&mut context, args).await,
         Command::Completions(args) => complete::run(&mut context, &args),
-        Command::Man(args) => man::run(&args, Cli::command()),
+        Command::Man { dir } => man::run(&dir, Cli::command()),
         Command::Learn(args) => learn::run(&mut context, args).await,
         Command::Trace(command) => trace::run(&mut context, command).await,
         Command::Ui(args) => ui::run(&mut context, args).await,
@@ -172,6 +171,6 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
         Command::Check(args) => check::run(&args, context.out),
         Command::Test(args) => test::run(&mut context, args).await,
         Command::Sim(args) => sim::run(&args, program, context.out),
-        Command::Bench(args) => bench::run(&mut context, args).await,
+        Command::Bench(command) => bench::run(&mut context, command).await,
     }
 }

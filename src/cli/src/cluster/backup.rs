@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use consensusctl_client::{Download, Options};
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Connector, check_attestation, collect_attestation, node_list, read_backup};
@@ -34,16 +34,9 @@ Examples:
 
 A backup contains everything in the store at one revision: keys with their history, leases, users and roles.";
 
-/// Arguments of `backup`.
-#[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
-pub struct BackupArgs {
-    #[command(subcommand)]
-    command: BackupCommand,
-}
-
 #[derive(Debug, Subcommand)]
-enum BackupCommand {
+#[command(after_help = EXAMPLES)]
+pub(crate) enum BackupCommand {
     /// Save everything in the store to a new file, while the cluster serves
     Save {
         #[command(flatten)]
@@ -74,8 +67,8 @@ enum BackupCommand {
     },
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: BackupArgs) -> CliResult {
-    match args.command {
+pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> CliResult {
+    match command {
         BackupCommand::Save { connect, timeout, file } => {
             let connector = connect.connector(context).await?;
             save(context, &connector, timeout, &file).await

@@ -10,7 +10,6 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::config::key_file::read_private;
 use consensusctl_cluster::keys::Claim;
 use consensusctl_cluster::{ClusterDir, Connector, gateway_connector, keys, listen, serve_gateway};
-use consensusctl_net::spans::SpanExport;
 use consensusctl_net::tls::ServerTls;
 use serde_json::json;
 
@@ -25,7 +24,6 @@ use crate::{CliError, CliResult, Context, interrupted};
 /// The default log filter: a gateway logs little.
 const LOG: &str = "info";
 
-/// Arguments of `gateway`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -44,7 +42,7 @@ unknown, it says so, and never repeats the write in a way that could execute it 
 can use its key, so let it listen only on a loopback address.
 
 SIGTERM and Ctrl-C stop it once the calls in progress have ended. Logs go to standard error.")]
-pub struct GatewayArgs {
+pub(crate) struct GatewayArgs {
     /// The address to listen on, as host:port; port 0 picks a free port
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:2379", value_parser = address)]
     listen: String,
@@ -84,7 +82,6 @@ struct Upstream {
 pub(crate) async fn run(context: &mut Context<'_>, args: GatewayArgs) -> CliResult {
     let interrupted = interrupted()?;
     let _log = logging::start(context.log.as_deref(), LOG, None)?;
-    let _spans = SpanExport::from_environment();
     let upstream = args.upstream(context).await?;
     let tls = args.certificate.as_deref().map(server_tls).transpose()?;
     let listener = listen("the gateway", &args.listen, "--listen ADDRESS")?;

@@ -30,10 +30,9 @@ Stop the programs that write to the etcd first: later changes are missing in the
 /// How long a single request to the etcd may take.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Arguments of `import`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub struct ImportArgs {
+pub(crate) struct ImportArgs {
     /// Members of the etcd, as host:port, separated by commas
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', required = true)]
     from_etcd: Vec<String>,

@@ -29,10 +29,9 @@ Examples:
 New nodes get all data before they vote. The cluster serves its clients in the meantime. If a command is interrupted, the \
 same command can be given again. On Raft, the cluster completes the change by itself.";
 
-/// Subcommands of `member`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub struct MemberArgs {
+pub(crate) struct MemberArgs {
     #[command(subcommand)]
     command: MemberCommand,
     #[command(flatten)]
@@ -193,13 +192,12 @@ fn plan(
 /// `cluster scale`: adds or removes nodes until this many vote.
 pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
     let cluster = AnyCluster::Supervised(context.cluster().await?);
-    change(context, cluster, &format!("scale {nodes}"), options, |now, _| scaled(now, nodes)).await
-}
-
-fn scaled(now: &ConfigurationReport, nodes: usize) -> CliResult<DesiredMembers> {
-    let mut wanted = DesiredMembers::from(now);
-    wanted.scale(nodes, now)?;
-    Ok(wanted)
+    let plan = |now: &ConfigurationReport, _: &BTreeSet<u64>| {
+        let mut wanted = DesiredMembers::from(now);
+        wanted.scale(nodes, now)?;
+        Ok(wanted)
+    };
+    change(context, cluster, &format!("scale {nodes}"), options, plan).await
 }
 
 /// Changes the members as planned, or continues if the same `command` was interrupted.

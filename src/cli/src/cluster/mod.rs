@@ -22,14 +22,13 @@ use consensusctl_cluster::{
     NodeState, ObservedNode, Request, Target, UpOutcome, remove,
 };
 use consensusctl_core::Role;
-use consensusctl_net::spans::SpanExport;
+use consensusctl_core::text::joined;
 use launch::{boot, start};
 use new::NewArgs;
 use recover::RecoverArgs;
 use serde::Serialize;
 use upgrade::UpgradeArgs;
 
-use crate::fault::targets;
 use crate::inspect::{status, ui};
 use crate::shell::{logging, parse};
 use crate::{CliError, CliResult, Context, Exit, interrupted};
@@ -53,21 +52,30 @@ Examples:
   consensusctl cluster restart 3,4
   consensusctl cluster restart --rolling   one node at a time, without downtime";
 
-/// Subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
-pub enum ClusterCommand {
+pub(crate) enum ClusterCommand {
     /// Start a cluster, and return once it is ready
     #[command(after_help = UP_EXAMPLES)]
     Up(UpArgs),
     /// Stop a cluster; its data is kept
-    Down(DownArgs),
+    Down {
+        /// Also remove the cluster's data
+        #[arg(long)]
+        wipe: bool,
+    },
     /// Restart nodes; nodes that are down are started
     #[command(after_help = RESTART_EXAMPLES)]
     Restart(RestartArgs),
     /// Let the nodes of a running cluster run another version of consensusctl
     Upgrade(UpgradeArgs),
     /// Add or remove nodes of a running cluster until it has this many
-    Scale(ScaleArgs),
+    Scale {
+        /// The number of voting nodes; see `member` for other membership changes
+        #[arg(value_name = "N")]
+        nodes: usize,
+        #[command(flatten)]
+        options: member::ChangeOptions,
+    },
     /// List all clusters in the state directory
     List,
     /// Start a new cluster with the data of one that has lost its quorum for good
@@ -145,9 +153,8 @@ impl LaunchArgs {
     }
 }
 
-/// Arguments of `cluster up`.
 #[derive(Debug, Args)]
-pub struct UpArgs {
+pub(crate) struct UpArgs {
     #[command(flatten)]
     launch: LaunchArgs,
     /// Stay attached, and stop the cluster on Ctrl-C
@@ -158,30 +165,10 @@ pub struct UpArgs {
     ui: bool,
 }
 
-/// Arguments of `cluster down`.
 #[derive(Debug, Args)]
-pub struct DownArgs {
-    /// Also remove the cluster's data
-    #[arg(long)]
-    wipe: bool,
-}
-
-/// Arguments of `cluster scale`.
-#[derive(Debug, Args)]
-pub struct ScaleArgs {
-    /// The number of nodes that vote; see `member` for other changes
-    #[arg(value_name = "N")]
-    nodes: usize,
-    #[command(flatten)]
-    options: member::ChangeOptions,
-}
-
-/// Arguments of `cluster restart`.
-#[derive(Debug, Args)]
-pub struct RestartArgs {
+pub(crate) struct RestartArgs {
     /// The nodes: ids, `leader` or `primary`, `follower` or `backup` (picks one), `all`, or a comma-separated list
-    /// [default: all]
-    #[arg(value_name = "TARGET", value_parser = targets)]
+    #[arg(value_name = "TARGET", value_parser = Target::parse_list, default_value = "all")]
     targets: Vec<Vec<Target>>,
     /// Restart one node at a time, each only after the previous one is healthy; a Raft leader hands over its leadership
     /// first
@@ -193,9 +180,9 @@ pub(crate) async fn run(context: &mut Context<'_>, command: ClusterCommand) -> C
     match command {
         ClusterCommand::Up(args) if args.foreground => foreground(context, &args).await,
         ClusterCommand::Up(args) => up(context, &args).await,
-        ClusterCommand::Down(args) => down(context, &args).await,
+        ClusterCommand::Down { wipe } => down(context, wipe).await,
         ClusterCommand::Restart(args) => restart(context, args).await,
-        ClusterCommand::Scale(args) => member::scale(context, args.nodes, args.options).await,
+        ClusterCommand::Scale { nodes, options } => member::scale(context, nodes, options).await,
         ClusterCommand::Upgrade(args) => upgrade::run(context, args).await,
         ClusterCommand::List => list(context).await,
         ClusterCommand::Recover(args) => recover::run(context, &args).await,
@@ -281,8 +268,7 @@ fn show_up(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
             status::or_dash(node.log.as_ref().map(|log| log.display()).as_ref()),
         ]
     });
-    let rows = rows.collect();
-    context.out.table(&header, rows)?;
+    context.out.table(&header, rows.collect())?;
     note_faults(context, status);
     Ok(())
 }
@@ -312,10 +298,8 @@ async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
     let interrupted = interrupted()?;
     let boot = args.launch.to_boot(context)?;
     boot.create_dir()?;
-    let path = boot.dir.supervisor_log();
-    let log = cluster::open_log(&path)?;
+    let log = cluster::open_log(&boot.dir.supervisor_log())?;
     let _log = logging::start(context.log.as_deref(), "info", Some(log))?;
-    let _spans = SpanExport::from_environment();
     let dir = boot.dir.clone();
     let (serves, serving) = tokio::sync::oneshot::channel();
     let notes = std::sync::Mutex::new(Vec::new());
@@ -348,7 +332,7 @@ async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
     shown
 }
 
-async fn down(context: &mut Context<'_>, args: &DownArgs) -> CliResult {
+async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
     // Ctrl-C ends only this command; the supervisor finishes what it has begun.
     let dir = match context.dir() {
         Ok(dir) => dir,
@@ -362,16 +346,16 @@ async fn down(context: &mut Context<'_>, args: &DownArgs) -> CliResult {
     let was_up = dir.down().await;
     spinner.finish_and_clear();
     let was_up = was_up?;
-    if args.wipe {
+    if wipe {
         remove(&dir).await?;
     }
     if context.out.is_json() {
         return context.out.document(&serde_json::json!({
-            "name": dir.name(), "was_up": was_up, "wiped": args.wipe, "directory": dir.path(),
+            "name": dir.name(), "was_up": was_up, "wiped": wipe, "directory": dir.path(),
         }));
     }
     let what = if was_up { "is down" } else { "was already down" };
-    let rest = if args.wipe {
+    let rest = if wipe {
         "its data was removed".to_owned()
     } else {
         format!("its data is kept in {}", dir.path().display())
@@ -382,11 +366,7 @@ async fn down(context: &mut Context<'_>, args: &DownArgs) -> CliResult {
 
 async fn restart(context: &mut Context<'_>, args: RestartArgs) -> CliResult {
     let mut cluster = context.cluster().await?;
-    let mut wanted: Vec<Target> = args.targets.into_iter().flatten().collect();
-    if wanted.is_empty() {
-        wanted.push(Target::All);
-    }
-    let ids = cluster.resolve(&wanted).await?;
+    let ids = cluster.resolve(&args.targets.concat()).await?;
     upgrade::restart(context, cluster, ids.len(), Request::Restart { ids, rolling: args.rolling }).await
 }
 
@@ -419,25 +399,20 @@ async fn list(context: &mut Context<'_>) -> CliResult {
     }
     let header = ["name", "state", "protocol", "nodes", "tolerates", "malicious", "supervisor", "directory"];
     let rows = clusters.into_iter().map(|cluster| {
+        // In the form that `--malicious` takes.
+        let attacks = joined(cluster.malicious.iter().map(|(id, name)| format!("{id}={name}")));
         vec![
             cluster.name,
             cluster.state.to_owned(),
             cluster.protocol,
             cluster.nodes.to_string(),
             cluster.tolerates.to_string(),
-            status::or_dash(in_words(&cluster.malicious).as_ref()),
+            if attacks.is_empty() { "-".to_owned() } else { attacks },
             status::or_dash(cluster.supervisor.as_ref()),
             cluster.directory.display().to_string(),
         ]
     });
-    let rows = rows.collect();
-    context.out.table(&header, rows)
-}
-
-/// The liars, in the form that `--malicious` takes; `None` if there are none.
-fn in_words(malicious: &BTreeMap<u64, String>) -> Option<String> {
-    let all: Vec<String> = malicious.iter().map(|(id, name)| format!("{id}={name}")).collect();
-    (!all.is_empty()).then(|| all.join(", "))
+    context.out.table(&header, rows.collect())
 }
 
 async fn describe(dir: ClusterDir) -> ClusterRow {

@@ -17,7 +17,6 @@ use crate::security::keys::{Addresses, KeyPairs, placeholder_addresses};
 use crate::shell::parse;
 use crate::{CliError, CliResult, Context};
 
-/// Arguments of `cluster new`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -29,7 +28,7 @@ Examples:
 The id distinguishes this cluster from all others, even from one with the same members: nodes refuse data, links and \
 signatures with a different id. Every host needs the same file, and the files keys/node-N.* of its own node, with \
 which the nodes recognize each other: the folder hosts/node-N has links to them. A cluster on a single machine needs none: see `cluster up`.")]
-pub struct NewArgs {
+pub(crate) struct NewArgs {
     /// The configuration file to write, or to add an id to
     file: PathBuf,
     /// The protocol: raft, which tolerates crashes, or pbft, which also tolerates lies [default: raft]

@@ -12,7 +12,6 @@ use consensusctl_cluster::{
 };
 use consensusctl_core::text::joined;
 use consensusctl_core::{Attack, DataId};
-use consensusctl_net::spans::SpanExport;
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_node::new_data_id;
 use consensusctl_server::Handle;
@@ -22,7 +21,6 @@ use sd_notify::NotifyState;
 use crate::shell::{logging, parse};
 use crate::{CliError, CliResult, Context, interrupted};
 
-/// Arguments of `node`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example, on the host of member 2:
@@ -35,7 +33,7 @@ needs a private key. `consensusctl cluster new` makes both for each node.
 
 SIGTERM and Ctrl-C stop the node gracefully. A node that was removed from the cluster exits with 7. Logs go to standard \
 error.")]
-pub struct NodeArgs {
+pub(crate) struct NodeArgs {
     /// The id of the member to run
     #[arg(long)]
     id: u64,
@@ -81,7 +79,6 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
     let interrupted = interrupted()?;
     let config = ClusterConfig::load(&args.config)?;
     let _log = logging::start(context.log.as_deref(), &config.log, None)?;
-    let _spans = SpanExport::from_environment();
     if config.member(args.id).is_none() {
         return Err(CliError::usage(format!("{} has no member {}", args.config.display(), args.id))
             .hint(format!("its members are {}", joined(config.members.iter().map(|member| member.id)))));
@@ -223,13 +220,7 @@ fn attack(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<Attack>> 
 }
 
 /// Prints the only line on standard output; it tells a supervisor that the node serves.
-fn announce(
-    context: &mut Context<'_>,
-    cluster: &str,
-    id: u64,
-    address: &str,
-    data_dir: &std::path::Path,
-) -> CliResult {
+fn announce(context: &mut Context<'_>, cluster: &str, id: u64, address: &str, data_dir: &Path) -> CliResult {
     if context.out.is_json() {
         let pid = std::process::id();
         return context.out.object(&serde_json::json!({

@@ -21,10 +21,9 @@ Examples:
 The new cluster has its own id and keys. The old one is not changed. Use this only if a quorum of the old nodes is lost: \
 otherwise, start them again, and use `member recover` for the others.";
 
-/// Arguments of `cluster recover`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub struct RecoverArgs {
+pub(crate) struct RecoverArgs {
     /// Use only the data of this node [default: that of all nodes]
     #[arg(long, value_name = "NODE")]
     from: Option<u64>,

@@ -4,43 +4,26 @@
 use std::io::{Read, Write};
 use std::thread;
 
-use clap::Args;
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Boot, Reply, SupervisedNode};
-use consensusctl_net::spans::SpanExport;
 use tokio::sync::oneshot;
 
 use super::node;
 use crate::inspect::ui;
-use crate::shell::{logging, parse};
+use crate::shell::logging;
 use crate::{CliResult, Context, interrupted};
-
-/// Arguments of `supervisor`.
-#[derive(Debug, Args)]
-pub struct SupervisorArgs {
-    #[arg(value_name = "JSON", value_parser = parse::json::<Boot>)]
-    boot: Boot,
-}
-
-/// Arguments of `supervised-node`.
-#[derive(Debug, Args)]
-pub struct SupervisedNodeArgs {
-    #[arg(value_name = "JSON", value_parser = parse::json::<SupervisedNode>)]
-    node: SupervisedNode,
-}
 
 /// Runs a supervisor until it is asked to stop. Until the cluster serves, it reports progress on standard output, as
 /// replies of the supervisor's protocol, one per line.
-pub(crate) async fn run(args: SupervisorArgs) -> CliResult {
+pub(crate) async fn run(boot: Boot) -> CliResult {
     // Leave the caller's session, so that a Ctrl-C or a closed terminal there does not reach us. This fails only if the
     // process already leads a session, which is just as good.
     let _ = nix::unistd::setsid();
     // Do not keep the caller's directory in use. All paths are absolute.
     let _ = std::env::set_current_dir("/");
     let interrupted = interrupted()?;
-    let _log = logging::start(args.boot.log.as_deref(), "info", None)?;
-    let _spans = SpanExport::from_environment();
+    let _log = logging::start(boot.log.as_deref(), "info", None)?;
     let report = |reply: &Reply| {
         let text = serde_json::to_string(reply).unwrap_or_default();
         // The caller may be gone; the cluster starts anyway.
@@ -48,7 +31,7 @@ pub(crate) async fn run(args: SupervisorArgs) -> CliResult {
     };
     let progress = |text: String| report(&Reply::Progress { text });
     let result =
-        cluster::run(args.boot, ui::serve_page, interrupted, &progress, |info| report(&Reply::Done { info }))
+        cluster::run(boot, ui::serve_page, interrupted, &progress, |info| report(&Reply::Done { info }))
             .await;
     if let Err(error) = &result {
         report(&Reply::Failed { error: error.clone() });
@@ -57,13 +40,12 @@ pub(crate) async fn run(args: SupervisorArgs) -> CliResult {
 }
 
 /// Runs a node until it is stopped, or until its supervisor is gone.
-pub(crate) async fn run_node(context: &mut Context<'_>, args: SupervisedNodeArgs) -> CliResult {
+pub(crate) async fn run_node(context: &mut Context<'_>, node: SupervisedNode) -> CliResult {
     let interrupted = interrupted()?;
     let abandoned = abandoned();
-    let SupervisedNode { config, log, start } = args.node;
+    let SupervisedNode { config, log, start } = node;
     let config = ClusterConfig::load(&config)?;
     let _log = logging::start(log.as_deref(), &config.log, None)?;
-    let _spans = SpanExport::from_environment();
     let id = start.id;
     let stopped = async {
         tokio::select! {

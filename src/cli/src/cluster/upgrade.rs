@@ -6,11 +6,9 @@ use clap::Args;
 use consensusctl_cluster::{Cluster, Request, Target};
 use consensusctl_core::text::counted;
 
-use crate::fault::targets;
 use crate::inspect::status;
 use crate::{CliError, CliResult, Context};
 
-/// Arguments of `cluster upgrade`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -21,12 +19,12 @@ The new program may also be an older one. It is refused if it cannot read the no
 what `consensusctl version` prints. A node that does not come up with it gets its old program back.
 
 The supervisor keeps its program. After `cluster down`, all nodes run the program with which you call `cluster up`.")]
-pub struct UpgradeArgs {
+pub(crate) struct UpgradeArgs {
     /// The consensusctl that the nodes should run
     #[arg(value_name = "BINARY")]
     program: PathBuf,
     /// The nodes, as for `cluster restart`
-    #[arg(value_name = "TARGET", value_parser = targets, default_value = "all")]
+    #[arg(value_name = "TARGET", value_parser = Target::parse_list, default_value = "all")]
     targets: Vec<Vec<Target>>,
     /// Restart one node at a time, each only after the previous one is healthy; the leader comes last, and on Raft hands over its
     /// leadership first
@@ -59,8 +57,6 @@ pub(crate) async fn restart(
 /// `version`.
 pub(crate) fn version(context: &mut Context<'_>) -> CliResult {
     let version = consensusctl_server::version();
-    if context.out.is_json() {
-        return context.out.document(&version);
-    }
-    context.out.line(&format!("consensusctl {}: {}, {}", version.release, version.wire, version.formats()))
+    let text = format!("consensusctl {}: {}, {}", version.release, version.wire, version.formats());
+    context.out.result(&version, &text)
 }

@@ -7,7 +7,7 @@ use consensusctl_server::registry;
 use consensusctl_server::registry::{Entry, protocols};
 use serde::Serialize;
 
-use super::{TargetArgs, targets};
+use super::TargetArgs;
 use crate::inspect::status;
 use crate::shell::candidates;
 use crate::{CliError, CliResult, Context};
@@ -21,11 +21,14 @@ Examples:
 The node must be running. Once the command returns, the node lies, and it continues to lie after kills, restarts, \
 `cluster down` and `cluster up`, until `byzantine clear`. A new behaviour replaces the previous one.";
 
-/// Subcommands of `byzantine`.
 #[derive(Debug, Subcommand)]
-pub enum ByzantineCommand {
+pub(crate) enum ByzantineCommand {
     /// List the behaviours of lying nodes, and whether each can be proved; needs no cluster
-    List(ListArgs),
+    List {
+        /// Show only this protocol [default: all BFT protocols]
+        #[arg(long)]
+        protocol: Option<String>,
+    },
     /// Make running nodes lie to the others
     #[command(after_help = SET_EXAMPLES)]
     Set(SetArgs),
@@ -33,19 +36,10 @@ pub enum ByzantineCommand {
     Clear(TargetArgs),
 }
 
-/// Arguments of `byzantine list`.
 #[derive(Debug, Args)]
-pub struct ListArgs {
-    /// Show only this protocol [default: every protocol whose nodes may lie]
-    #[arg(long)]
-    protocol: Option<String>,
-}
-
-/// Arguments of `byzantine set`.
-#[derive(Debug, Args)]
-pub struct SetArgs {
+pub(crate) struct SetArgs {
     /// The nodes: ids, `primary`, `backup` (picks one), `all`, or a comma-separated list
-    #[arg(value_name = "TARGET", value_parser = targets, add = candidates::target())]
+    #[arg(value_name = "TARGET", value_parser = Target::parse_list, add = candidates::target())]
     nodes: Targets,
     /// The behaviour, from `byzantine list` [default: the first one there]
     #[arg(value_name = "BEHAVIOUR", add = candidates::attack_kind())]
@@ -75,9 +69,9 @@ type Targets = Vec<Target>;
 
 pub(crate) async fn run(context: &mut Context<'_>, command: ByzantineCommand) -> CliResult {
     match command {
-        ByzantineCommand::List(args) => list(context, args.protocol.as_deref()),
+        ByzantineCommand::List { protocol } => list(context, protocol.as_deref()),
         ByzantineCommand::Set(args) => set(context, args).await,
-        ByzantineCommand::Clear(args) => apply(context, args.into_targets(), None).await,
+        ByzantineCommand::Clear(args) => apply(context, args.targets.concat(), None).await,
     }
 }
 

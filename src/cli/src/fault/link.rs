@@ -6,7 +6,6 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use consensusctl_cluster::{Info, LinkEffect, LinkFault, Target, per_mille};
 
-use super::targets;
 use crate::shell::parse::positive_duration;
 use crate::{CliResult, Context};
 
@@ -22,9 +21,8 @@ Faults are cumulative, and also combine with a partition. A new fault replaces a
 affects the same messages on the same links. Faults are in force when this command returns, and survive kills and \
 restarts, until `link heal` or `cluster down`.";
 
-/// Subcommands of `link`.
 #[derive(Debug, Subcommand)]
-pub enum LinkCommand {
+pub(crate) enum LinkCommand {
     /// Make the links from some nodes to others lose, delay, duplicate, reorder or throttle messages
     #[command(after_help = SET_EXAMPLES)]
     Set(SetArgs),
@@ -37,14 +35,13 @@ pub enum LinkCommand {
 /// The nodes that one argument names. An alias, because clap takes a literal `Vec` for a repeated argument.
 type Targets = Vec<Target>;
 
-/// Arguments of `link set`.
 #[derive(Debug, Args)]
-pub struct SetArgs {
+pub(crate) struct SetArgs {
     /// The senders: ids, `leader` or `primary`, `follower` or `backup` (picks one), `all`, or a comma-separated list
-    #[arg(value_name = "FROM", value_parser = targets)]
+    #[arg(value_name = "FROM", value_parser = Target::parse_list)]
     from: Targets,
     /// The receivers, in the same form
-    #[arg(value_name = "TO", value_parser = targets)]
+    #[arg(value_name = "TO", value_parser = Target::parse_list)]
     to: Targets,
     /// Apply the fault in the opposite direction, too
     #[arg(long)]

@@ -14,27 +14,19 @@ use crate::{CliError, CliResult, Context};
 
 /// Nodes by id or role.
 #[derive(Debug, Args)]
-pub struct TargetArgs {
+pub(crate) struct TargetArgs {
     /// The nodes: ids, `leader` or `primary`, `follower` or `backup` (picks one), `all`, or a comma-separated list
-    #[arg(value_name = "TARGET", required = true, value_parser = targets, add = candidates::target())]
+    #[arg(value_name = "TARGET", required = true, value_parser = Target::parse_list, add = candidates::target())]
     targets: Vec<Vec<Target>>,
 }
 
-impl TargetArgs {
-    /// The targets of all arguments.
-    pub(crate) fn into_targets(self) -> Vec<Target> {
-        self.targets.into_iter().flatten().collect()
-    }
-}
-
-/// Arguments of `kill`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   consensusctl kill leader              like a crash
   consensusctl kill --signal term 2,3   shut down gracefully
   consensusctl cluster restart 2,3      bring them back")]
-pub struct KillArgs {
+pub(crate) struct KillArgs {
     #[command(flatten)]
     nodes: TargetArgs,
     /// The signal: `kill` is like a crash, `term` lets the nodes shut down gracefully
@@ -42,7 +34,6 @@ pub struct KillArgs {
     signal: KillSignal,
 }
 
-/// Arguments of `partition`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -57,7 +48,7 @@ Examples:
 
 A new partition replaces the previous one. To cut a link in one direction only, or to lose or delay messages, use \
 `link`. Clients and this program can still reach all nodes.")]
-pub struct PartitionArgs {
+pub(crate) struct PartitionArgs {
     /// The sides, each a comma-separated list of targets; or `heal`, or `show`
     #[arg(value_name = "SIDE|heal|show", required_unless_present = "shape", conflicts_with = "shape")]
     sides: Vec<String>,
@@ -69,7 +60,7 @@ pub struct PartitionArgs {
 #[group(id = "shape", multiple = false)]
 struct ShapeArgs {
     /// Cut these nodes off from all others and from each other
-    #[arg(long, value_name = "TARGET", value_parser = targets)]
+    #[arg(long, value_name = "TARGET", value_parser = Target::parse_list)]
     isolate: Vec<Vec<Target>>,
     /// Split the other nodes into two halves that are connected only through this node
     #[arg(long, value_name = "TARGET", value_parser = target)]
@@ -89,7 +80,7 @@ impl ShapeArgs {
         cluster: &mut Cluster,
         members: &BTreeSet<u64>,
     ) -> CliResult<Option<Partition>> {
-        let isolated: Vec<Target> = self.isolate.iter().flatten().copied().collect();
+        let isolated = self.isolate.concat();
         Ok(Some(match self {
             Self { bridge: Some(bridge), .. } => {
                 Partition::bridge(members, single_node(cluster, *bridge).await?)?
@@ -119,7 +110,6 @@ fn target(text: &str) -> Result<Target, String> {
     }
 }
 
-/// Arguments of `disk`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -128,7 +118,7 @@ Examples:
   consensusctl disk all --heal
 
 To bring a node back after --fail, heal its disk, and then start it with `cluster restart`.")]
-pub struct DiskArgs {
+pub(crate) struct DiskArgs {
     #[command(flatten)]
     nodes: TargetArgs,
     #[command(flatten)]
@@ -166,11 +156,6 @@ impl DiskFaultArgs {
             _ => DiskFault::Ok,
         }
     }
-}
-
-/// Parses a comma-separated list of targets.
-pub(crate) fn targets(text: &str) -> Result<Vec<Target>, String> {
-    Target::parse_list(text)
 }
 
 pub(crate) async fn kill(context: &mut Context<'_>, args: KillArgs) -> CliResult {
@@ -212,7 +197,7 @@ pub(crate) async fn disk(context: &mut Context<'_>, args: DiskArgs) -> CliResult
 
 async fn resolve(context: &mut Context<'_>, args: TargetArgs) -> CliResult<(Cluster, BTreeSet<u64>)> {
     let mut cluster = context.cluster().await?;
-    let ids = cluster.resolve(&args.into_targets()).await?;
+    let ids = cluster.resolve(&args.targets.concat()).await?;
     Ok((cluster, ids))
 }
 
@@ -228,7 +213,7 @@ pub(crate) async fn partition(context: &mut Context<'_>, args: PartitionArgs) ->
         sides => {
             let mut groups = Vec::new();
             for side in sides {
-                let side = targets(side).map_err(|why| {
+                let side = Target::parse_list(side).map_err(|why| {
                     CliError::usage(why).hint("for example `partition 1,2 3,4,5`; or `heal`, or `show`")
                 })?;
                 groups.push(cluster.resolve(&side).await?);

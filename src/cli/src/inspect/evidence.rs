@@ -16,9 +16,8 @@ use crate::security::tls::TlsArgs;
 use crate::shell::select::refuse_name;
 use crate::{CliError, CliResult, Context, Exit};
 
-/// Subcommands of `evidence`.
 #[derive(Debug, Subcommand)]
-pub enum EvidenceCommand {
+pub(crate) enum EvidenceCommand {
     /// List the lies that the nodes of the cluster can prove, and separately those that they only suspect
     #[command(after_help = "\
 Each piece of evidence is verified with the cluster's public keys before it is shown, so you need not trust any node.
@@ -52,9 +51,8 @@ Examples:
     Verify(VerifyArgs),
 }
 
-/// Arguments of `evidence list`.
 #[derive(Debug, Args)]
-pub struct ListArgs {
+pub(crate) struct ListArgs {
     /// Also write each piece to this directory, as `evidence-NODE-ID.json`
     #[arg(long, value_name = "DIR")]
     save: Option<PathBuf>,
@@ -64,9 +62,8 @@ pub struct ListArgs {
     config: Option<PathBuf>,
 }
 
-/// Arguments of `evidence show`.
 #[derive(Debug, Args)]
-pub struct ShowArgs {
+pub(crate) struct ShowArgs {
     /// A number from `evidence list`, an id or its beginning, or a file
     #[arg(value_name = "N|ID|FILE")]
     which: String,
@@ -78,9 +75,8 @@ pub struct ShowArgs {
     config: Option<PathBuf>,
 }
 
-/// Arguments of `evidence verify`.
 #[derive(Debug, Args)]
-pub struct VerifyArgs {
+pub(crate) struct VerifyArgs {
     /// The file to verify
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -127,12 +123,6 @@ pub(crate) async fn run(context: &mut Context<'_>, command: EvidenceCommand) -> 
     }
 }
 
-/// The configuration of the chosen cluster, which need not be running.
-fn own_config(context: &Context<'_>) -> CliResult<ClusterConfig> {
-    let dir = context.dir().map_err(|error| error.hint("name the configuration with --config FILE"))?;
-    Ok(ClusterConfig::load(&dir.config())?)
-}
-
 /// The cluster to ask, and its configuration.
 async fn select(context: &Context<'_>, config: Option<&Path>) -> CliResult<(ClusterConfig, AnyCluster)> {
     if let Some(file) = config {
@@ -146,18 +136,9 @@ async fn select(context: &Context<'_>, config: Option<&Path>) -> CliResult<(Clus
     Ok((ClusterConfig::load(&cluster.dir().config())?, AnyCluster::Supervised(cluster)))
 }
 
-/// Collects the evidence of all nodes that may be running. Warns about pieces that prove nothing, and skips them.
-async fn collect(
-    context: &mut Context<'_>,
-    config: &ClusterConfig,
-    cluster: &AnyCluster,
-) -> CliResult<Vec<HeldEvidence>> {
-    Ok(collect_evidence(config, cluster, |warning| context.out.warn(&warning)).await?)
-}
-
 async fn list(context: &mut Context<'_>, args: &ListArgs) -> CliResult {
     let (config, mut cluster) = select(context, args.config.as_deref()).await?;
-    let held = collect(context, &config, &cluster).await?;
+    let held = collect_evidence(&config, &cluster, |warning| context.out.warn(&warning)).await?;
     let status = cluster.status(false).await?;
     let suspicions = &status.suspicions;
     let detected = |id| {
@@ -178,8 +159,7 @@ async fn list(context: &mut Context<'_>, args: &ListArgs) -> CliResult {
         return context.out.document(&List { convictions, suspicions, unseen });
     }
     if held.is_empty() {
-        let signs = config.entry().signs;
-        let none = if signs {
+        let none = if config.entry().signs {
             "no node is convicted"
         } else {
             "there is no evidence: nodes do not sign their messages"
@@ -258,7 +238,7 @@ async fn show(context: &mut Context<'_>, args: &ShowArgs) -> CliResult {
 /// Finds a piece of evidence among those that the nodes hold, by its number or id.
 async fn find(context: &mut Context<'_>, args: &ShowArgs) -> CliResult<(ClusterConfig, VerifiedEvidence)> {
     let (config, cluster) = select(context, args.config.as_deref()).await?;
-    let held = collect(context, &config, &cluster).await?;
+    let held = collect_evidence(&config, &cluster, |warning| context.out.warn(&warning)).await?;
     let numbered = args.which.parse::<usize>().ok().filter(|number| (1..=held.len()).contains(number));
     let found: Vec<&HeldEvidence> = match numbered {
         Some(number) => held.get(number - 1).into_iter().collect(),
@@ -289,17 +269,12 @@ fn print(context: &mut Context<'_>, config: &ClusterConfig, evidence: &VerifiedE
     }
     for statement in &judgement.statements {
         context.out.line(&format!("\n{}", statement.title))?;
-        for (name, words) in &statement.fields {
-            match words {
-                FieldValue::One(value) => context.out.line(&format!("  {name:<10} {value}"))?,
-                FieldValue::List(values) if values.is_empty() => {
-                    context.out.line(&format!("  {name:<10} none"))?;
-                }
-                FieldValue::List(values) => {
-                    for value in values {
-                        context.out.line(&format!("  {name:<10} {value}"))?;
-                    }
-                }
+        for (name, field) in &statement.fields {
+            let mut line = |value: &str| context.out.line(&format!("  {name:<10} {value}"));
+            match field {
+                FieldValue::One(value) => line(value)?,
+                FieldValue::List(values) if values.is_empty() => line("none")?,
+                FieldValue::List(values) => values.iter().try_for_each(|value| line(value))?,
             }
         }
     }
@@ -312,10 +287,13 @@ fn verify(
     file: &Path,
     config: Option<&Path>,
 ) -> CliResult<(ClusterConfig, VerifiedEvidence)> {
-    let config = match config {
-        Some(path) => ClusterConfig::load(path)?,
-        None => own_config(context)?,
+    let path = match config {
+        Some(path) => path.to_owned(),
+        None => {
+            context.dir().map_err(|error| error.hint("name the configuration with --config FILE"))?.config()
+        }
     };
+    let config = ClusterConfig::load(&path)?;
     let text = read(file)?;
     match VerifiedEvidence::read(&config, &text) {
         Ok(evidence) => Ok((config, evidence)),

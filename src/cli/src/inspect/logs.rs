@@ -11,7 +11,6 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Cluster, Target};
 use consensusctl_core::text::joined;
 
-use crate::fault::targets;
 use crate::{CliError, CliResult, Context, interrupted};
 
 /// How often files are checked for new lines.
@@ -19,7 +18,6 @@ const POLL: Duration = Duration::from_millis(100);
 /// How much of a file's end is searched for its last lines.
 const TAIL_BYTES: u64 = 4 << 20;
 
-/// Arguments of `logs`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -31,7 +29,7 @@ Examples:
 
 The lines of several logs are merged in chronological order. With --follow, new lines are read and merged ten times a \
 second.")]
-pub struct LogsArgs {
+pub(crate) struct LogsArgs {
     /// Nodes whose logs to show: ids, `leader` or `primary`, `follower` or `backup`, `all`, or a comma-separated list;
     /// or `supervisor` [default: all]
     #[arg(value_name = "TARGET")]
@@ -82,7 +80,8 @@ async fn logs_of(context: &mut Context<'_>, target: &str) -> CliResult<Vec<Log>>
     if target == "supervisor" {
         return Ok(vec![Log::new("supervisor".to_owned(), dir.supervisor_log())]);
     }
-    let wanted = targets(target).map_err(|why| CliError::usage(format!("{why}; or `supervisor`")))?;
+    let wanted =
+        Target::parse_list(target).map_err(|why| CliError::usage(format!("{why}; or `supervisor`")))?;
     let config = ClusterConfig::load(&dir.config())?;
     let mut ids: Vec<u64> = config.members.iter().map(|member| member.id).collect();
     if wanted != [Target::All] {

@@ -25,9 +25,8 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// Everything that a node remembers, but not more than fits into a response.
 const EVENTS: EventLimits = EventLimits { first: 1, later: 4096 };
 
-/// Subcommands of `trace`.
 #[derive(Debug, Subcommand)]
-pub enum TraceCommand {
+pub(crate) enum TraceCommand {
     /// Record what happens in a running cluster, until Ctrl-C
     #[command(after_help = "\
 Examples:
@@ -44,9 +43,8 @@ Examples:
     Export(ExportArgs),
 }
 
-/// Arguments of `trace record`.
 #[derive(Debug, Args)]
-pub struct RecordArgs {
+pub(crate) struct RecordArgs {
     /// The file to write; its extension chooses the format
     #[arg(value_name = "FILE")]
     file: PathBuf,
@@ -60,9 +58,8 @@ pub struct RecordArgs {
     select: SelectArgs,
 }
 
-/// Arguments of `trace export`.
 #[derive(Debug, Args)]
-pub struct ExportArgs {
+pub(crate) struct ExportArgs {
     /// The recorded run, as JSON lines
     #[arg(value_name = "RUN")]
     run: PathBuf,

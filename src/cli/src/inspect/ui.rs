@@ -8,7 +8,6 @@ use consensusctl_cluster::{Cluster, ClusterDir, Lock, Request};
 
 use crate::{CliResult, Context};
 
-/// Arguments of `ui`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -18,7 +17,7 @@ Examples:
 The page shows the nodes, every message between them, the log, and why things are as they are. It can also break and heal \
 the cluster. The cluster's supervisor serves it until the cluster is taken down, on a port that only this machine can reach. \
 Only the user who started the cluster, and root, can use the page. Do not share its address.")]
-pub struct UiArgs {
+pub(crate) struct UiArgs {
     /// Only print the address, and do not open it in the browser
     #[arg(long)]
     no_open: bool,
@@ -41,11 +40,7 @@ pub(crate) async fn show(
 ) -> CliResult {
     let info = cluster.call(Request::Page { port }, |_| {}).await?;
     let address = format!("{}#{}", info.page.unwrap_or_default(), info.name);
-    if context.out.is_json() {
-        context.out.document(&serde_json::json!({"address": address}))?;
-    } else {
-        context.out.line(&address)?;
-    }
+    context.out.result(&serde_json::json!({"address": address}), &address)?;
     if in_browser && open::that_detached(&address).is_err() {
         context.out.note("no browser could be started: open this address in one");
     }

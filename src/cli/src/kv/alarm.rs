@@ -9,7 +9,6 @@ use serde_json::json;
 use super::failure::Failure;
 use crate::{CliResult, Output};
 
-/// `kv alarm …`.
 #[derive(Subcommand, Clone, Copy, Debug)]
 pub(super) enum AlarmCommand {
     /// Print all alarms
@@ -18,7 +17,6 @@ pub(super) enum AlarmCommand {
     Disarm,
 }
 
-/// Runs the command.
 pub(super) async fn run(command: AlarmCommand, client: &Client, out: &mut Output) -> Result<(), Failure> {
     let alarms = client.alarm(AlarmOp::List).await?;
     match command {

@@ -40,27 +40,20 @@ impl Failure {
             other => other,
         }
     }
-
-    /// Turns it into an error for the user. If the cluster did not answer, asks the nodes for the reason.
-    pub(crate) async fn explain(self, connector: &Connector) -> CliError {
-        let error = match self {
-            Self::Explained(error) => return error,
-            Self::Call(error) => error,
-        };
-        let reports = match error {
-            Error::Refused { .. } => Vec::new(),
-            Error::Unknown { .. } | Error::Unreachable { .. } => reports(connector).await,
-        };
-        explain(&error, &reports, connector.local())
-    }
 }
 
-/// The result of a call, with its failure [explained](Failure::explain).
+/// Turns a failure into an error for the user. If the cluster did not answer, asks the nodes for the reason.
 pub(crate) async fn explained<T>(result: Result<T, Failure>, connector: &Connector) -> CliResult<T> {
-    match result {
-        Ok(value) => Ok(value),
-        Err(failure) => Err(failure.explain(connector).await),
-    }
+    let error = match result {
+        Ok(value) => return Ok(value),
+        Err(Failure::Explained(error)) => return Err(error),
+        Err(Failure::Call(error)) => error,
+    };
+    let reports = match error {
+        Error::Refused { .. } => Vec::new(),
+        Error::Unknown { .. } | Error::Unreachable { .. } => reports(connector).await,
+    };
+    Err(explain(&error, &reports, connector.local()))
 }
 
 /// The reports of the nodes that answer.

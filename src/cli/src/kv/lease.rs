@@ -12,9 +12,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
 use super::failure::Failure;
 use crate::shell::parse::positive_duration;
-use crate::{CliError, CliResult, Output};
+use crate::{CliError, Output};
 
-/// `kv lease …`.
 #[derive(Subcommand, Clone, Debug)]
 pub(super) enum LeaseCommand {
     /// Create a lease, and print its id
@@ -59,27 +58,20 @@ pub(super) fn lease_id(text: &str) -> Result<i64, String> {
     }
 }
 
-/// Runs the command.
 pub(super) async fn run(command: LeaseCommand, client: &Client, out: &mut Output) -> Result<(), Failure> {
     match command {
         LeaseCommand::Grant { ttl, id } => {
             let (id, ttl) = grant(client, id, ttl).await?;
-            if out.is_json() {
-                return Ok(out.document(&json!({ "lease": lease_name(id), "ttl": ttl }))?);
-            }
-            out.line(&lease_name(id))?;
+            out.result(&json!({ "lease": lease_name(id), "ttl": ttl }), &lease_name(id))?;
         }
         LeaseCommand::Revoke { id } => {
             client.lease(LeaseOp::Revoke(id)).await?;
-            if out.is_json() {
-                return Ok(out.document(&json!({ "lease": lease_name(id) }))?);
-            }
-            out.line("OK")?;
+            out.result(&json!({ "lease": lease_name(id) }), "OK")?;
         }
         LeaseCommand::KeepAlive { id, once } => {
             let asked = Instant::now();
             let ttl = keep_alive(client, id).await?;
-            print_ttl(out, id, ttl)?;
+            out.result(&json!({ "lease": lease_name(id), "ttl": ttl }), &format!("{ttl} s"))?;
             if !once {
                 return Err(keep_alive_forever(client, id, ttl, asked, Duration::ZERO).await.failure);
             }
@@ -182,13 +174,6 @@ pub(super) async fn keep_alive_forever(
 /// Whether it is useless to try again.
 fn is_refused_by_store(error: &Error) -> bool {
     matches!(error, Error::Refused { reason: Some(Reason::Store(_)), .. })
-}
-
-fn print_ttl(out: &mut Output, id: i64, ttl: i64) -> CliResult {
-    if out.is_json() {
-        return out.document(&json!({ "lease": lease_name(id), "ttl": ttl }));
-    }
-    out.line(&format!("{ttl} s"))
 }
 
 fn no_lease(id: i64) -> CliError {

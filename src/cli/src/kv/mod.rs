@@ -38,7 +38,7 @@ use lease::LeaseCommand;
 use span::span;
 
 use crate::shell::parse::positive_duration;
-use crate::{CliError, CliResult, Context, Output};
+use crate::{CliError, CliResult, Output};
 
 /// The maximum size of a file or standard input: more than the largest request, even with every byte escaped.
 const MAX_INPUT: u64 = 8 << 20;
@@ -47,15 +47,14 @@ const MAX_INPUT: u64 = 8 << 20;
 const ONE_REPLICAS_WORD: &str =
     "note: a serializable read is one replica's word, which may be outdated or a lie";
 
-/// `kv …`.
 #[derive(Args, Clone, Debug)]
 #[command(
     after_help = "Exit codes: 0 done; 1 refused, or no such key; 2 wrong usage; 4 the outcome is unknown; \
                         5 no node could be reached."
 )]
-pub struct KvArgs {
+pub(crate) struct KvArgs {
     #[command(flatten)]
-    connect: ConnectArgs,
+    pub(crate) connect: ConnectArgs,
     /// How long to try before giving up
     #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = positive_duration)]
     timeout: Duration,
@@ -194,13 +193,8 @@ enum KvCommand {
 }
 
 impl KvArgs {
-    /// The connector to the chosen cluster.
-    pub async fn connector(&self, context: &mut Context<'_>) -> CliResult<Connector> {
-        self.connect.connector(context).await
-    }
-
     /// Runs the command on the cluster that `connector` leads to.
-    pub async fn run(self, connector: &Connector, out: &mut Output) -> CliResult {
+    pub(crate) async fn run(self, connector: &Connector, out: &mut Output) -> CliResult {
         failure::explained(self.attempt(connector, out).await, connector).await
     }
 

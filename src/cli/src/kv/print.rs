@@ -16,18 +16,12 @@ const MANY_KEYS: i64 = 10_000;
 
 /// Prints the result of a write.
 pub(super) fn put(out: &mut Output, put: &PutResponse) -> CliResult {
-    if out.is_json() {
-        return out.document(&json!({ "revision": put.revision }));
-    }
-    out.line("OK")
+    out.result(&json!({ "revision": put.revision }), "OK")
 }
 
 /// Prints the result of a compaction.
 pub(super) fn compacted(out: &mut Output, revision: i64) -> CliResult {
-    if out.is_json() {
-        return out.document(&json!({ "compacted": revision }));
-    }
-    out.line(&format!("compacted at revision {revision}"))
+    out.result(&json!({ "compacted": revision }), &format!("compacted at revision {revision}"))
 }
 
 /// Prints the value of one key.
@@ -102,18 +96,15 @@ impl<'a> Listing<'a> {
 
 /// Prints the number of keys.
 pub(super) fn count(out: &mut Output, range: &RangeResponse) -> CliResult {
-    if out.is_json() {
-        return out.document(&json!({ "revision": range.revision, "count": range.count }));
-    }
-    out.line(&range.count.to_string())
+    out.result(&json!({ "revision": range.revision, "count": range.count }), &range.count.to_string())
 }
 
 /// Prints the result of a deletion.
 pub(super) fn deleted(out: &mut Output, delete: &DeleteRangeResponse) -> CliResult {
-    if out.is_json() {
-        return out.document(&json!({ "revision": delete.revision, "deleted": delete.deleted }));
-    }
-    out.line(&delete.deleted.to_string())
+    out.result(
+        &json!({ "revision": delete.revision, "deleted": delete.deleted }),
+        &delete.deleted.to_string(),
+    )
 }
 
 /// Prints a change, and with `prev` also the previous version of the key, if there was one.

@@ -23,16 +23,15 @@ these replies. `test` and `sim` write histories, as files of JSON lines; docs/hi
 Exit codes: 0 all passed, 1 a file cannot be read, 2 a file is not a history, 3 a history violates a guarantee, 4 no \
 verdict.";
 
-/// Arguments of `check`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub struct CheckArgs {
+pub(crate) struct CheckArgs {
     /// The histories
     #[arg(required = true, value_name = "FILE")]
-    pub files: Vec<PathBuf>,
+    files: Vec<PathBuf>,
     /// How long to search, for each history, before giving up without a verdict
     #[arg(long, default_value = "60s", value_parser = parse::duration)]
-    pub time: Duration,
+    time: Duration,
 }
 
 /// The result for one file with `--output json`, printed as one object per line.

@@ -14,7 +14,6 @@ use crate::{CliError, CliResult, Context, Page, Span, Tone, interrupted};
 /// The width of paragraphs without a terminal.
 const COLUMNS: usize = 80;
 
-/// Arguments of `learn`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -24,7 +23,7 @@ Examples:
   consensusctl learn my-lesson.toml        one of your own; docs/lessons.md describes the format
 
 Each lesson has a cluster of its own, which is removed at the end. Your other clusters are not affected.")]
-pub struct LearnArgs {
+pub(crate) struct LearnArgs {
     /// The name of a lesson, or a file
     #[arg(value_name = "LESSON")]
     lesson: Option<String>,

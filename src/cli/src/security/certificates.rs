@@ -18,7 +18,7 @@ use crate::{CliError, CliResult, Context, Exit};
 
 /// Arguments of all commands that issue certificates.
 #[derive(Debug, Args)]
-pub struct IssueArgs {
+pub(crate) struct IssueArgs {
     /// The configuration of the cluster [default: that of the cluster on this machine]
     file: Option<PathBuf>,
     /// A further name or address under which clients reach all members, or the client if it is a gateway
@@ -29,9 +29,8 @@ pub struct IssueArgs {
     valid_for: Option<Duration>,
 }
 
-/// Arguments of `keys certify`.
 #[derive(Debug, Args)]
-pub struct CertifyArgs {
+pub(crate) struct CertifyArgs {
     #[command(flatten)]
     issue: IssueArgs,
     /// Issue a certificate for a client with this name instead
@@ -39,9 +38,8 @@ pub struct CertifyArgs {
     client: Option<String>,
 }
 
-/// Arguments of `keys rotate`.
 #[derive(Debug, Args)]
-pub struct RotateArgs {
+pub(crate) struct RotateArgs {
     #[command(flatten)]
     issue: IssueArgs,
     /// Only write the files, for nodes that cannot replace their own: copy each node-N.pem to its host before the next step
@@ -80,12 +78,8 @@ pub(crate) fn certify(context: &mut Context<'_>, CertifyArgs { issue, client }: 
     let (dir, terms) = (dir_of(&file), issue.terms(false));
     if let Some(name) = client {
         let file = cluster::certify_client(dir, name, &terms)?;
-        if context.out.is_json() {
-            return context.out.document(&json!({ "client": name, "certificate": file }));
-        }
-        return context
-            .out
-            .line(&format!("issued {} for {name}: copy it to the client's host", file.display()));
+        let text = format!("issued {} for {name}: copy it to the client's host", file.display());
+        return context.out.result(&json!({ "client": name, "certificate": file }), &text);
     }
     // A new authority would make the nodes' present certificates useless.
     let mut issued = config.members.iter().map(|member| certificate_file(dir, member.id));
@@ -121,12 +115,9 @@ pub(crate) async fn renew(context: &mut Context<'_>, args: &IssueArgs) -> CliRes
     let failed = hand_out_certificates(&config, dir).await?;
     let renewed: Vec<u64> =
         config.members.iter().map(|member| member.id).filter(|id| !failed.contains_key(id)).collect();
-    if context.out.is_json() {
-        context.out.document(&json!({ "renewed": renewed, "failed": failed }))?;
-    } else {
-        let nodes = counted(config.members.len() as u64, "node", "nodes");
-        context.out.line(&format!("renewed the certificates of {} of {nodes}", renewed.len()))?;
-    }
+    let nodes = counted(config.members.len() as u64, "node", "nodes");
+    let text = format!("renewed the certificates of {} of {nodes}", renewed.len());
+    context.out.result(&json!({ "renewed": renewed, "failed": failed }), &text)?;
     all_handed_out(&failed, &config, dir)
 }
 
@@ -167,10 +158,9 @@ pub(crate) async fn rotate(
         hand_out(&format!("once all nodes run, complete step {number} of 3 with `consensusctl keys renew`"))
             .await?;
     }
-    if context.out.is_json() {
-        return context.out.document(&json!({ "step": number, "of": 3 }));
-    }
     let once = if *offline { " once you have copied each node-N.pem to the host of node N" } else { "" };
     let next = if number < 3 { "; repeat this command for the next step" } else { "" };
-    context.out.line(&format!("step {number} of 3: {done}{once}{next}"))
+    context
+        .out
+        .result(&json!({ "step": number, "of": 3 }), &format!("step {number} of 3: {done}{once}{next}"))
 }

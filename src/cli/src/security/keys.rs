@@ -20,9 +20,8 @@ use crate::{CliError, CliResult, Context};
 /// Far more clients than any configuration written by hand has.
 const MAX_CLIENTS: u64 = 1000;
 
-/// Subcommands of `keys`.
 #[derive(Debug, Subcommand)]
-pub enum KeysCommand {
+pub(crate) enum KeysCommand {
     /// Generate key pairs: write the private keys to files, and print configuration sections with the public keys
     #[command(after_help = "\
 Examples:
@@ -92,9 +91,8 @@ The old key becomes void at the same point on all replicas, and none of them is 
     Revoke(RekeyArgs),
 }
 
-/// Arguments of `keys generate`.
 #[derive(Debug, Args)]
-pub struct GenerateArgs {
+pub(crate) struct GenerateArgs {
     /// The number of members, with ids from 1
     #[arg(long, value_name = "N", required_unless_present = "config", conflicts_with = "config")]
     nodes: Option<u64>,
@@ -153,11 +151,6 @@ impl KeyPairs {
         Ok(Self { members: generate(dir, members)?, clients: generate(dir, clients)?, operator })
     }
 
-    /// The number of pairs.
-    pub(crate) fn len(&self) -> usize {
-        self.members.len() + self.clients.len() + 1
-    }
-
     /// The configuration sections with the public keys. Paths of private keys are relative to `dir`, the directory of
     /// the configuration, if they are below it.
     pub(crate) fn sections(&self, dir: &Path) -> String {
@@ -192,11 +185,10 @@ pub(crate) async fn run(context: &mut Context<'_>, command: &KeysCommand) -> Cli
         context.out.line(&format!("cluster_id = {id:#018x}\n"))?;
     }
     context.out.line(&pairs.sections(Path::new("")))?;
-    context.out.note(&format!(
-        "wrote {} to {}: give each host only that of its own node",
-        counted(pairs.len() as u64, "private key", "private keys"),
-        args.out.display()
-    ));
+    let keys = counted((pairs.members.len() + pairs.clients.len() + 1) as u64, "private key", "private keys");
+    context
+        .out
+        .note(&format!("wrote {keys} to {}: give each host only that of its own node", args.out.display()));
     Ok(())
 }
 

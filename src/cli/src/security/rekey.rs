@@ -12,7 +12,7 @@ use crate::{CliResult, Context};
 
 /// Arguments of `keys add`, `keys replace` and `keys revoke`.
 #[derive(Debug, Args)]
-pub struct RekeyArgs {
+pub(crate) struct RekeyArgs {
     /// Whose key: the id of a client, or `operator`
     #[arg(value_parser = parse_key_owner)]
     owner: u64,
@@ -43,8 +43,5 @@ fn report(context: &mut Context<'_>, id: u64, file: &Path, key: &str) -> CliResu
 pub(crate) async fn revoke(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
     args.select.cluster(context).await?.revoke_key(args.owner).await?;
     let owner = owner(args.owner);
-    if context.out.is_json() {
-        return context.out.document(&json!({ "owner": owner, "revoked": true }));
-    }
-    context.out.line(&format!("{owner}: the key is void"))
+    context.out.result(&json!({ "owner": owner, "revoked": true }), &format!("{owner}: the key is void"))
 }

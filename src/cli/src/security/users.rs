@@ -17,27 +17,20 @@ use crate::kv::span::span;
 use crate::shell::parse::positive_duration;
 use crate::{CliResult, Context, Output};
 
-/// Options of all these commands.
+/// The options that these commands share, and the subcommand of one of them.
 #[derive(Args, Clone, Debug)]
-struct CommonArgs {
+pub(crate) struct AuthArgs<C: Subcommand> {
     #[command(flatten)]
     connect: ConnectArgs,
     /// How long to try before giving up
     #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = positive_duration)]
     timeout: Duration,
-}
-
-/// `user …`.
-#[derive(Args, Clone, Debug)]
-pub struct UserArgs {
-    #[command(flatten)]
-    common: CommonArgs,
     #[command(subcommand)]
-    command: UserCommand,
+    command: C,
 }
 
 #[derive(Subcommand, Clone, Debug)]
-enum UserCommand {
+pub(crate) enum UserCommand {
     /// Create a user; asks for the password, or reads it from standard input
     Add {
         /// The name
@@ -79,17 +72,8 @@ enum UserCommand {
     List,
 }
 
-/// `role …`.
-#[derive(Args, Clone, Debug)]
-pub struct RoleArgs {
-    #[command(flatten)]
-    common: CommonArgs,
-    #[command(subcommand)]
-    command: RoleCommand,
-}
-
 #[derive(Subcommand, Clone, Debug)]
-enum RoleCommand {
+pub(crate) enum RoleCommand {
     /// Create a role
     Add {
         /// The name
@@ -133,8 +117,7 @@ enum RoleCommand {
     List,
 }
 
-/// `auth …`.
-#[derive(Args, Clone, Debug)]
+#[derive(Subcommand, Clone, Debug)]
 #[command(after_help = "\
 Example:
   consensusctl user add root                 asks for a password
@@ -144,15 +127,7 @@ Example:
   consensusctl user add alice --user root
   consensusctl user grant alice shop --user root
   consensusctl kv put shop/open yes --user alice")]
-pub struct AuthArgs {
-    #[command(flatten)]
-    common: CommonArgs,
-    #[command(subcommand)]
-    command: AuthCommand,
-}
-
-#[derive(Subcommand, Clone, Debug)]
-enum AuthCommand {
+pub(crate) enum AuthCommand {
     /// From now on, everyone needs permissions; needs a user `root`, who gets the role `root`
     Enable,
     /// Allow everyone everything again
@@ -162,7 +137,7 @@ enum AuthCommand {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum AccessArg {
+pub(crate) enum AccessArg {
     Read,
     Write,
     ReadWrite,
@@ -178,9 +153,8 @@ impl From<AccessArg> for Access {
     }
 }
 
-pub(crate) async fn user(context: &mut Context<'_>, args: UserArgs) -> CliResult {
-    let UserArgs { common, command } = args;
-    let op = match command {
+pub(crate) async fn user(context: &mut Context<'_>, args: AuthArgs<UserCommand>) -> CliResult {
+    let op = match args.command {
         UserCommand::Add { name, no_password: true } => AuthOp::AddUser { name, password: None },
         UserCommand::Add { name, .. } => {
             let password = Some(hash_password(new_password(&name)?).await);
@@ -196,16 +170,15 @@ pub(crate) async fn user(context: &mut Context<'_>, args: UserArgs) -> CliResult
         UserCommand::Show { name } => AuthOp::ShowUser(name),
         UserCommand::List => AuthOp::ListUsers,
     };
-    execute(context, &common, op).await
+    execute(context, &args.connect, args.timeout, op).await
 }
 
-pub(crate) async fn role(context: &mut Context<'_>, args: RoleArgs) -> CliResult {
-    let RoleArgs { common, command } = args;
+pub(crate) async fn role(context: &mut Context<'_>, args: AuthArgs<RoleCommand>) -> CliResult {
     let keys = |key: String, prefix| {
         let (key, range_end) = span(key.into_bytes().into(), prefix);
         KeyRange { key, range_end }
     };
-    let op = match command {
+    let op = match args.command {
         RoleCommand::Add { name } => AuthOp::AddRole(name),
         RoleCommand::Delete { name } => AuthOp::DeleteRole(name),
         RoleCommand::Grant { name: role, access, key, prefix } => {
@@ -218,22 +191,26 @@ pub(crate) async fn role(context: &mut Context<'_>, args: RoleArgs) -> CliResult
         RoleCommand::Show { name } => AuthOp::ShowRole(name),
         RoleCommand::List => AuthOp::ListRoles,
     };
-    execute(context, &common, op).await
+    execute(context, &args.connect, args.timeout, op).await
 }
 
-pub(crate) async fn auth(context: &mut Context<'_>, args: AuthArgs) -> CliResult {
-    let AuthArgs { common, command } = args;
-    let op = match command {
+pub(crate) async fn auth(context: &mut Context<'_>, args: AuthArgs<AuthCommand>) -> CliResult {
+    let op = match args.command {
         AuthCommand::Enable => AuthOp::Enable,
         AuthCommand::Disable => AuthOp::Disable,
         AuthCommand::Status => AuthOp::Status,
     };
-    execute(context, &common, op).await
+    execute(context, &args.connect, args.timeout, op).await
 }
 
-async fn execute(context: &mut Context<'_>, common: &CommonArgs, op: AuthOp) -> CliResult {
-    let connector = common.connect.connector(context).await?;
-    let result = call(&connector, common.timeout, &op).await;
+async fn execute(
+    context: &mut Context<'_>,
+    connect: &ConnectArgs,
+    timeout: Duration,
+    op: AuthOp,
+) -> CliResult {
+    let connector = connect.connector(context).await?;
+    let result = call(&connector, timeout, &op).await;
     print(context.out, explained(result.map_err(Failure::from), &connector).await?)
 }
 

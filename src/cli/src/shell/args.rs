@@ -1,10 +1,13 @@
 //! The subcommands and the global options.
 
+use std::path::PathBuf;
+
 use clap::{Parser, Subcommand};
+use consensusctl_cluster::{Boot, SupervisedNode};
 
 use super::context::Global;
-use super::{complete, man};
-use crate::cluster::{backup, gateway, import, member, node, supervisor};
+use super::{complete, parse};
+use crate::cluster::{backup, gateway, import, member, node};
 use crate::fault::{byzantine, link};
 use crate::inspect::{evidence, logs, status, top, trace, ui, wal};
 use crate::lab::{bench, check, learn, sim, test};
@@ -32,45 +35,49 @@ not reachable, 6 partly done: some nodes could not be started, 7 this node was r
 #[derive(Debug, Parser)]
 #[command(name = "consensusctl", version, after_help = TOUR, max_term_width = 110)]
 pub struct Cli {
-    /// Options of all subcommands.
     #[command(flatten)]
     pub(crate) global: Global,
-    /// The subcommand.
     #[command(subcommand)]
-    pub command: Command,
+    pub(crate) command: Command,
 }
 
-/// The subcommands.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Start, stop and list clusters
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
     /// Add, remove and recover nodes of a running cluster
     Member(member::MemberArgs),
     /// Save the whole store to a file, and start a cluster from it
-    Backup(backup::BackupArgs),
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
     /// Start a new cluster with the data of an etcd
     Import(import::ImportArgs),
     /// Run one node in the foreground, for a cluster that spans several hosts
     Node(node::NodeArgs),
     /// Run a cluster's supervisor; `cluster up` starts it
     #[command(hide = true)]
-    Supervisor(supervisor::SupervisorArgs),
+    Supervisor {
+        #[arg(value_name = "JSON", value_parser = parse::json::<Boot>)]
+        boot: Boot,
+    },
     /// Run a node for a supervisor, which starts it
     #[command(hide = true)]
-    SupervisedNode(supervisor::SupervisedNodeArgs),
+    SupervisedNode {
+        #[arg(value_name = "JSON", value_parser = parse::json::<SupervisedNode>)]
+        node: SupervisedNode,
+    },
     /// Create, renew, replace and revoke certificates and keys
     #[command(subcommand)]
     Keys(keys::KeysCommand),
     /// Read and write the store
     Kv(kv::KvArgs),
     /// Manage the store's users, who log in with a password or a certificate
-    User(users::UserArgs),
+    User(users::AuthArgs<users::UserCommand>),
     /// Manage roles, which say what users may do
-    Role(users::RoleArgs),
+    Role(users::AuthArgs<users::RoleCommand>),
     /// Choose whether everyone needs permissions
-    Auth(users::AuthArgs),
+    Auth(users::AuthArgs<users::AuthCommand>),
     /// Serve the etcd API next to an application, which then need not trust any single node
     Gateway(gateway::GatewayArgs),
     /// Show the state of a cluster, with reasons
@@ -117,12 +124,17 @@ pub enum Command {
     /// Run simulated clusters and check their guarantees
     Sim(sim::SimArgs),
     /// Measure the throughput, latency and costs of clusters; compare protocols
-    Bench(bench::BenchArgs),
+    #[command(subcommand)]
+    Bench(bench::BenchCommand),
     /// Print the release, and the versions of the messages and files that it understands
     Version,
     /// Print completions for a shell
     Completions(complete::CompletionsArgs),
     /// Write a man page for each command, for packages
     #[command(hide = true)]
-    Man(man::ManArgs),
+    Man {
+        /// The directory for the pages; created if it does not exist
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+    },
 }

@@ -1,7 +1,5 @@
 //! `completions`: makes shells ask this program for completions.
 
-use std::io::Write as _;
-
 use clap::{Args, Command};
 use clap_complete::CompleteEnv;
 use clap_complete::env::Shells;
@@ -11,14 +9,13 @@ use crate::{CliError, CliResult, Context};
 /// The variable with which a shell asks for completions.
 const VARIABLE: &str = "COMPLETE";
 
-/// Arguments of `completions`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   echo 'source <(consensusctl completions bash)' >> ~/.bashrc
   echo 'source <(consensusctl completions zsh)' >> ~/.zshrc
   consensusctl completions fish > ~/.config/fish/completions/consensusctl.fish")]
-pub struct CompletionsArgs {
+pub(crate) struct CompletionsArgs {
     /// The shell
     #[arg(value_name = "SHELL", value_parser = ["bash", "zsh", "fish", "elvish", "powershell"])]
     shell: String,
@@ -31,7 +28,6 @@ pub(crate) fn run(context: &mut Context<'_>, args: &CompletionsArgs) -> CliResul
     let mut script = Vec::new();
     completer
         .write_registration(VARIABLE, name, name, name, &mut script)
-        .and_then(|()| script.flush())
         .map_err(|error| CliError::failed(format!("cannot write the script: {error}")))?;
     context.out.raw(&script)
 }

@@ -19,11 +19,11 @@ use crate::{CliError, CliResult, Exit, Format, Output};
 pub(crate) struct Global {
     /// The output format
     #[arg(long, global = true, value_enum, default_value_t, help_heading = "Global options")]
-    pub output: Format,
+    pub(crate) output: Format,
     /// The directory that holds all clusters [default: `$CONSENSUSCTL_STATE_DIR`, or `$XDG_STATE_HOME/consensusctl`, or
     /// ~/.local/state/consensusctl]
     #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
-    pub state_dir: Option<PathBuf>,
+    pub(crate) state_dir: Option<PathBuf>,
     /// The cluster to use [default: the running one, if there is only one]
     #[arg(
         long,
@@ -33,22 +33,22 @@ pub(crate) struct Global {
         add = candidates::cluster(),
         help_heading = "Global options"
     )]
-    pub cluster: Option<String>,
+    pub(crate) cluster: Option<String>,
     /// The events to log, in the syntax of `RUST_LOG`: for example `debug` or `info,consensusctl::storage=debug`
     #[arg(long, global = true, value_name = "FILTER", help_heading = "Global options")]
-    pub log: Option<String>,
+    pub(crate) log: Option<String>,
 }
 
 /// The context that every subcommand runs in.
-pub struct Context<'a> {
+pub(crate) struct Context<'a> {
     /// Prints results and messages.
-    pub out: &'a mut Output,
+    pub(crate) out: &'a mut Output,
     /// The state directory, or the error from looking for it, which only some commands care about.
     state: Result<StateDir, Error>,
     /// The cluster chosen with `--cluster`.
-    pub name: Option<String>,
+    pub(crate) name: Option<String>,
     /// The log filter from `--log`.
-    pub log: Option<String>,
+    pub(crate) log: Option<String>,
 }
 
 impl<'a> Context<'a> {
@@ -63,17 +63,17 @@ impl<'a> Context<'a> {
     }
 
     /// The state directory, which holds all clusters.
-    pub fn state(&self) -> CliResult<&StateDir> {
+    pub(crate) fn state(&self) -> CliResult<&StateDir> {
         self.state.as_ref().map_err(|error| error.clone().into())
     }
 
     /// The chosen cluster, which must be running.
-    pub async fn cluster(&self) -> CliResult<Cluster> {
+    pub(crate) async fn cluster(&self) -> CliResult<Cluster> {
         Ok(Cluster::choose(self.state()?, self.name.as_deref()).await?)
     }
 
     /// The directory of the chosen cluster, which need not be running.
-    pub fn dir(&self) -> CliResult<ClusterDir> {
+    pub(crate) fn dir(&self) -> CliResult<ClusterDir> {
         Ok(self.state()?.choose(self.name.as_deref())?)
     }
 }
@@ -86,7 +86,7 @@ fn state_dir_of_environment() -> Option<PathBuf> {
 
 /// Completes on Ctrl-C or SIGTERM. As soon as this is called, even before it is awaited, they no longer end the
 /// process.
-pub fn interrupted() -> CliResult<impl Future<Output = ()>> {
+pub(crate) fn interrupted() -> CliResult<impl Future<Output = ()>> {
     let listen =
         |kind| signal(kind).map_err(|error| CliError::failed(format!("cannot listen for signals: {error}")));
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);

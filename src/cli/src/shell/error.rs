@@ -11,61 +11,56 @@ pub(crate) type CliResult<T = ()> = Result<T, CliError>;
 /// An error for the user: what went wrong, where, and, if it helps, what to do next.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct CliError {
+pub(crate) struct CliError {
     /// What went wrong, and where. Printed after `error: `.
-    pub message: String,
+    pub(crate) message: String,
     /// What to do next. Printed after `hint: `.
-    pub hint: Option<String>,
+    pub(crate) hint: Option<String>,
     /// The exit code of the command.
-    pub exit: Exit,
+    pub(crate) exit: Exit,
 }
 
 impl CliError {
     /// An error with the given exit code.
-    pub fn new(exit: Exit, message: impl Into<String>) -> Self {
+    pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
         Self { message: message.into(), hint: None, exit }
     }
 
     /// The command failed or was refused.
-    pub fn failed(message: impl Into<String>) -> Self {
+    pub(crate) fn failed(message: impl Into<String>) -> Self {
         Self::new(Exit::Failed, message)
     }
 
     /// An operation on a file failed, such as `write`.
-    pub fn cannot(action: &str, path: &Path, error: impl fmt::Display) -> Self {
+    pub(crate) fn cannot(action: &str, path: &Path, error: impl fmt::Display) -> Self {
         Self::failed(format!("cannot {action} {}: {error}", path.display()))
     }
 
     /// The command line is wrong.
-    pub fn usage(message: impl Into<String>) -> Self {
+    pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, message)
     }
 
     /// It is unknown whether the command took effect.
-    pub fn unknown(message: impl Into<String>) -> Self {
+    pub(crate) fn unknown(message: impl Into<String>) -> Self {
         Self::new(Exit::Unknown, message)
     }
 
     /// The cluster cannot be reached.
-    pub fn unreachable(message: impl Into<String>) -> Self {
+    pub(crate) fn unreachable(message: impl Into<String>) -> Self {
         Self::new(Exit::Unreachable, message)
     }
 
     /// Adds what to do next.
     #[must_use]
-    pub fn hint(mut self, hint: impl Into<String>) -> Self {
+    pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
     /// The reader of the output has closed it (`consensusctl status | head -1`): exit silently.
-    pub fn closed() -> Self {
+    pub(crate) fn closed() -> Self {
         Self::new(Exit::Done, "")
-    }
-
-    /// Whether there is nothing to print.
-    pub(crate) fn is_silent(&self) -> bool {
-        self.message.is_empty()
     }
 }
 

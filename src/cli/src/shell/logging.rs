@@ -7,6 +7,7 @@ use std::fmt::Display;
 use std::fs::File;
 use std::{env, io};
 
+use consensusctl_net::spans::SpanExport;
 use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
@@ -56,23 +57,29 @@ fn parse(filter: &str) -> CliResult<Targets> {
 /// `default`.
 ///
 /// A separate thread writes the lines, so that a stalled disk under the log file does not stall the protocol. Dropping
-/// the returned guard writes the remaining lines.
-pub(crate) fn start(flag: Option<&str>, default: &str, file: Option<File>) -> CliResult<WorkerGuard> {
+/// the returned guards writes the remaining lines. Also starts to export spans, if the environment names a collector.
+pub(crate) fn start(
+    flag: Option<&str>,
+    default: &str,
+    file: Option<File>,
+) -> CliResult<(Option<SpanExport>, WorkerGuard)> {
     let filter = filter(flag, default)?;
     let (writer, guard) = match file {
         Some(file) => NonBlocking::new(file),
         None => NonBlocking::new(io::stderr()),
     };
     let lines = fmt::layer().compact().with_ansi(false).with_writer(writer);
-    started(registry().with(lines).with(filter).try_init(), guard)
+    registry().with(lines).with(filter).try_init().map_err(cannot_start)?;
+    Ok((SpanExport::from_environment(), guard))
 }
 
-/// Like [`start`], but for a user who is watching: to standard error, without timestamps and targets.
+/// Starts logging for a user who is watching: to standard error, without timestamps and targets.
 pub(crate) fn start_plain(flag: Option<&str>, default: &str) -> CliResult<WorkerGuard> {
     let filter = filter(flag, default)?;
     let (writer, guard) = NonBlocking::new(io::stderr());
     let lines = fmt::layer().compact().with_ansi(false).with_writer(writer);
-    started(registry().with(lines.without_time().with_target(false)).with(filter).try_init(), guard)
+    registry().with(lines.without_time().with_target(false)).with(filter).try_init().map_err(cannot_start)?;
+    Ok(guard)
 }
 
 fn filter(flag: Option<&str>, default: &str) -> CliResult<Targets> {
@@ -80,9 +87,8 @@ fn filter(flag: Option<&str>, default: &str) -> CliResult<Targets> {
     parse(flag.or(environment.as_deref()).unwrap_or(default))
 }
 
-fn started<E: Display>(result: Result<(), E>, guard: WorkerGuard) -> CliResult<WorkerGuard> {
-    result.map_err(|error| CliError::failed(format!("cannot start logging: {error}")))?;
-    Ok(guard)
+fn cannot_start(error: impl Display) -> CliError {
+    CliError::failed(format!("cannot start logging: {error}"))
 }
 
 #[cfg(test)]

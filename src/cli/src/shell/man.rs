@@ -1,22 +1,14 @@
 //! `man`: man pages, made from the same descriptions as the help texts.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::Path;
 
-use clap::{Args, Command};
+use clap::Command;
 
 use crate::{CliError, CliResult};
 
-/// Arguments of `man`.
-#[derive(Debug, Args)]
-pub struct ManArgs {
-    /// The directory for the pages, which must exist
-    #[arg(value_name = "DIR")]
-    dir: PathBuf,
-}
-
 /// Writes the pages of `program`.
-pub(crate) fn run(args: &ManArgs, program: Command) -> CliResult {
-    let written = fs::create_dir_all(&args.dir).and_then(|()| clap_mangen::generate_to(program, &args.dir));
-    written.map_err(|error| CliError::cannot("write man pages to", &args.dir, error))
+pub(crate) fn run(dir: &Path, program: Command) -> CliResult {
+    let written = fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(program, dir));
+    written.map_err(|error| CliError::cannot("write man pages to", dir, error))
 }

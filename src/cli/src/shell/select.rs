@@ -1,6 +1,6 @@
 //! Options that choose the cluster to look at, which may run without a supervisor or on other hosts.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use consensusctl_cluster::AnyCluster;
@@ -14,7 +14,7 @@ use crate::{CliError, CliResult, Context};
 pub(crate) struct SelectArgs {
     /// The configuration of a cluster whose nodes were started with `node`, on any host
     #[arg(long, value_name = "FILE", global = true)]
-    config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
     /// Some nodes of the cluster, as host:port, separated by commas; the others are found through them
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', conflicts_with = "config", global = true)]
     endpoints: Vec<String>,
@@ -23,11 +23,6 @@ pub(crate) struct SelectArgs {
 }
 
 impl SelectArgs {
-    /// The configuration file, if one was given.
-    pub(crate) fn config(&self) -> Option<&Path> {
-        self.config.as_deref()
-    }
-
     /// The chosen cluster; without these options, one on this machine.
     pub(crate) async fn cluster(&self, context: &mut Context<'_>) -> CliResult<AnyCluster> {
         if self.config.is_none() && self.endpoints.is_empty() {

@@ -9,7 +9,6 @@ use crate::shell::parse;
 use crate::shell::select::SelectArgs;
 use crate::{CliResult, Context, Output, Page, Span, Tone, interrupted};
 
-/// Arguments of `status`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -19,7 +18,7 @@ Examples:
   consensusctl status --config cluster.toml       the cluster in this file, on any hosts
   consensusctl status --endpoints 10.0.0.1:5001   the cluster of the node at this address
   consensusctl status --output json | jq .leader")]
-pub struct StatusArgs {
+pub(crate) struct StatusArgs {
     #[command(flatten)]
     select: SelectArgs,
     /// Keep showing the current status until Ctrl-C
@@ -33,7 +32,6 @@ pub struct StatusArgs {
     interval: Duration,
 }
 
-/// Arguments of `wait`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Conditions:
@@ -48,7 +46,7 @@ Examples:
   consensusctl wait --until converged
   consensusctl wait --until leader --until 'applied>=100' --timeout 30s
   consensusctl wait --until healthy --config cluster.toml")]
-pub struct WaitArgs {
+pub(crate) struct WaitArgs {
     #[command(flatten)]
     select: SelectArgs,
     /// The condition to wait for; if there are several, all must hold at the same time

@@ -28,7 +28,6 @@ const EVENTS: EventLimits = EventLimits { first: 100, later: 200 };
 /// How often to look for a pressed key.
 const KEYS: Duration = Duration::from_millis(100);
 
-/// Arguments of `top`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Keys:
@@ -41,7 +40,7 @@ Keys:
   q            leave
 
 Keys that break something work only for clusters on this machine.")]
-pub struct TopArgs {
+pub(crate) struct TopArgs {
     #[command(flatten)]
     select: SelectArgs,
 }
@@ -105,13 +104,10 @@ fn read_keys() -> mpsc::UnboundedReceiver<Input> {
     let (keys, receiver) = mpsc::unbounded_channel();
     thread::spawn(move || {
         while !keys.is_closed() {
-            match event::poll(KEYS) {
-                Ok(false) => {}
-                Ok(true) => match event::read() {
-                    Ok(input) => drop(keys.send(input)),
-                    Err(_) => return,
-                },
-                Err(_) => return,
+            let Ok(is_ready) = event::poll(KEYS) else { return };
+            if is_ready {
+                let Ok(input) = event::read() else { return };
+                let _ = keys.send(input);
             }
         }
     });
@@ -156,7 +152,7 @@ fn request_for(screen: &Screen, key: char) -> Option<Result<Option<Request>, Err
         'p' if node.state == NodeState::Paused => Request::Resume { ids },
         'p' => Request::Pause { ids },
         'c' => {
-            let members = screen.status().nodes.iter().map(|node| node.id).collect();
+            let members = screen.status.nodes.iter().map(|node| node.id).collect();
             return Some(
                 Partition::isolate(&members, &ids).map(|partition| Some(Request::Partition(partition))),
             );

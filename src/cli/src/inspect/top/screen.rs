@@ -1,6 +1,6 @@
 //! What `top` shows.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use consensusctl_cluster::{ClusterStatus, NodeState, ObservedNode};
 use consensusctl_core::text::one_line;
@@ -33,7 +33,7 @@ const FILTERS: [(&str, &[EventKind]); 4] = [
 
 /// The state of the screen.
 pub(super) struct Screen {
-    status: ClusterStatus,
+    pub(super) status: ClusterStatus,
     /// The position of the chosen node.
     chosen: usize,
     /// The latest events for each filter, so that messages do not displace the rare decisions.
@@ -61,10 +61,6 @@ impl Screen {
             rates: VecDeque::new(),
             syncs: VecDeque::new(),
         }
-    }
-
-    pub(super) fn status(&self) -> &ClusterStatus {
-        &self.status
     }
 
     pub(super) fn chosen(&self) -> Option<&ObservedNode> {
@@ -198,9 +194,8 @@ impl Screen {
                 format!("{time}.{:06}  ", event.at_us % 1_000_000),
                 Style::new().fg(Color::DarkGray),
             );
-            let colour = colours().get(&event.kind).copied().unwrap_or(Color::Reset);
             let text = format!("{:<4} {}", event.place, one_line(&event.text));
-            Line::from(vec![time, Span::styled(text, Style::new().fg(colour))])
+            Line::from(vec![time, Span::styled(text, Style::new().fg(colour(event.kind)))])
         };
         let mut lines: Vec<Line<'_>> = shown.map(line).collect();
         lines.reverse();
@@ -217,16 +212,16 @@ fn draw_chart(frame: &mut Frame<'_>, area: Rect, title: &str, points: &VecDeque<
     frame.render_widget(chart.block(Block::bordered().title(format!("{title}: {latest}"))), area);
 }
 
-fn colours() -> BTreeMap<EventKind, Color> {
-    BTreeMap::from([
-        (EventKind::Fault, Color::Red),
-        (EventKind::Heal, Color::Green),
-        (EventKind::Lifecycle, Color::Yellow),
-        (EventKind::Protocol, Color::Magenta),
-        (EventKind::Store, Color::Green),
-        (EventKind::Send, Color::Blue),
-        (EventKind::Receive, Color::Cyan),
-    ])
+fn colour(kind: EventKind) -> Color {
+    match kind {
+        EventKind::Fault => Color::Red,
+        EventKind::Heal | EventKind::Store => Color::Green,
+        EventKind::Lifecycle => Color::Yellow,
+        EventKind::Protocol => Color::Magenta,
+        EventKind::Send => Color::Blue,
+        EventKind::Receive => Color::Cyan,
+        _ => Color::Reset,
+    }
 }
 
 #[cfg(test)]

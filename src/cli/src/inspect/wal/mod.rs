@@ -23,9 +23,8 @@ mod repair;
 use render::{count_bytes, renderer};
 use repair::RepairArgs;
 
-/// Subcommands of `wal`.
 #[derive(Debug, Subcommand)]
-pub enum WalCommand {
+pub(crate) enum WalCommand {
     /// Show segments and batches, and with --records their content
     #[command(after_help = "\
 Examples:
@@ -53,7 +52,7 @@ Examples:
 
 /// Data directories.
 #[derive(Debug, Args)]
-pub struct DirArgs {
+pub(crate) struct DirArgs {
     /// The data directories of nodes [default: those of the chosen cluster]
     #[arg(value_name = "DIR")]
     dirs: Vec<PathBuf>,
@@ -62,9 +61,8 @@ pub struct DirArgs {
     config: Option<PathBuf>,
 }
 
-/// Arguments of `wal inspect`.
 #[derive(Debug, Args)]
-pub struct InspectArgs {
+pub(crate) struct InspectArgs {
     #[command(flatten)]
     dirs: DirArgs,
     /// Also show the records, which contain what clients have written
@@ -75,9 +73,8 @@ pub struct InspectArgs {
     from: u64,
 }
 
-/// Arguments of `wal clean`.
 #[derive(Debug, Args)]
-pub struct CleanArgs {
+pub(crate) struct CleanArgs {
     #[command(flatten)]
     dirs: DirArgs,
     /// Only print what would be removed

@@ -21,9 +21,8 @@ use crate::{CliError, CliResult, Context};
 /// How many characters of a record are shown. `wal inspect --records` shows all of them.
 const SHOWN: usize = 200;
 
-/// Arguments of `wal repair`.
 #[derive(Debug, Args)]
-pub struct RepairArgs {
+pub(crate) struct RepairArgs {
     /// The id of the node
     #[arg(value_name = "NODE")]
     id: u64,
@@ -97,7 +96,7 @@ async fn signing_key(cluster: &mut AnyCluster, id: u64) -> CliResult<Option<Publ
 }
 
 fn data_dir(context: &Context<'_>, args: &RepairArgs) -> CliResult<PathBuf> {
-    let dir = match (&args.data_dir, args.select.config()) {
+    let dir = match (&args.data_dir, &args.select.config) {
         (Some(dir), _) => dir.clone(),
         (None, Some(file)) => default_data_dir(context, &ClusterConfig::load(file)?, args.id)?,
         (None, None) => context.dir()?.node_dir(args.id),
@@ -107,7 +106,7 @@ fn data_dir(context: &Context<'_>, args: &RepairArgs) -> CliResult<PathBuf> {
 
 /// How to bring back a node whose log cannot be repaired.
 fn start_empty(context: &Context<'_>, args: &RepairArgs) -> CliResult<String> {
-    let Some(file) = args.select.config() else {
+    let Some(file) = &args.select.config else {
         let recover = context.dir()?.command(format!("member recover {}", args.id));
         return Ok(format!("let it start without its data: {recover}"));
     };

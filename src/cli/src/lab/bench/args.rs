@@ -27,7 +27,7 @@ const MAX_SECONDS: f64 = 3600.0;
 
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("temporary").args(["protocol", "compare"]).multiple(true))]
-pub(super) struct LoadArgs {
+pub(crate) struct LoadArgs {
     /// Measure these protocols in turn, on temporary clusters [default: measure a running cluster]
     #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "bench_endpoints")]
     protocol: Vec<String>,

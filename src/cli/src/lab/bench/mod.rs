@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use args::{LoadArgs, Settings, Target, TemporaryClusters, check_connections};
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use consensusctl_client::Error as ClientError;
 use consensusctl_client::proto::MAX_BATCH_COMMANDS;
 use consensusctl_cluster::{Connector, NodeState, this_program};
@@ -44,16 +44,9 @@ bench/`.
 
 Exit codes: 0 done, 1 failed or interrupted, 2 wrong usage, 5 no node could be reached.";
 
-/// Arguments of `bench`.
-#[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
-pub struct BenchArgs {
-    #[command(subcommand)]
-    operation: BenchCommand,
-}
-
 #[derive(Debug, Subcommand)]
-enum BenchCommand {
+#[command(after_help = EXAMPLES)]
+pub(crate) enum BenchCommand {
     /// Write keys
     #[command(after_help = EXAMPLES)]
     Put {
@@ -90,8 +83,8 @@ enum BenchCommand {
 }
 
 /// Makes the measurements and prints the results, even if it ends early.
-pub(crate) async fn run(context: &mut Context<'_>, args: BenchArgs) -> CliResult {
-    let mut settings = match args.operation {
+pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> CliResult {
+    let mut settings = match command {
         BenchCommand::Put { load, watchers, batch } => {
             load.validate(Operation::Put)?.with_watchers(watchers)?.with_batch(batch.into())?
         }
@@ -157,8 +150,8 @@ async fn measure_temporary(
     measured: &mut Vec<Measurement>,
 ) -> CliResult {
     let program = this_program()?;
-    if in_memory(&std::env::temp_dir()) {
-        let dir = std::env::temp_dir();
+    let dir = std::env::temp_dir();
+    if in_memory(&dir) {
         let message = format!("{} is in memory, where an fsync costs nothing", dir.display());
         context.out.warn(&format!("{message}; set TMPDIR to a directory on a disk"));
     }
@@ -293,7 +286,7 @@ fn cannot(error: &ClientError) -> CliError {
 
 fn draw(settings: &Settings, results: &Results<'_>) -> CliResult {
     let Some(file) = &settings.plot else { return Ok(()) };
-    let svg = plot::svg(&results.title(), results.summary()).map_err(CliError::failed)?;
+    let svg = plot::svg(&results.title(), &results.summary).map_err(CliError::failed)?;
     std::fs::write(file, svg).map_err(|error| CliError::cannot("write", file, error))
 }
 

@@ -2,8 +2,7 @@
 
 use consensusctl_core::text::counted;
 use consensusctl_lab::bench::{
-    Api, Costs, Errors, Fault, Latency, Load, Measurement, Ratio, Spread, Summary, count_runs, ratios,
-    summarize,
+    Api, Costs, Errors, Latency, Load, Measurement, Ratio, Spread, Summary, count_runs, ratios, summarize,
 };
 use serde::Serialize;
 
@@ -20,7 +19,7 @@ pub(super) struct Results<'a> {
     /// Whether the benchmark ended before all measurements were made.
     interrupted: bool,
     measurements: &'a [Measurement],
-    summary: Vec<Summary>,
+    pub(super) summary: Vec<Summary>,
     ratios: Vec<Ratio>,
     #[serde(skip)]
     planned: usize,
@@ -63,10 +62,6 @@ impl<'a> Results<'a> {
             ratios: ratios(measurements),
             planned: clusters * settings.measurements(),
         }
-    }
-
-    pub(super) fn summary(&self) -> &[Summary] {
-        &self.summary
     }
 
     /// What was measured, in one line.
@@ -238,8 +233,7 @@ fn rates(per_second: Spread) -> [String; 3] {
 }
 
 fn costs_row(one: &Summary) -> Vec<String> {
-    let fault: Fault = one.fault;
-    let mut row = vec![one.protocol.clone(), fault.to_string(), one.concurrency.to_string()];
+    let mut row = vec![one.protocol.clone(), one.fault.to_string(), one.concurrency.to_string()];
     row.push(one.cpu_us.map_or_else(|| "-".to_owned(), |cpu| format!("{cpu:.1}")));
     row.push(one.system_calls.map_or_else(|| "-".to_owned(), small));
     let Some(costs) = one.per_command else {
@@ -247,7 +241,7 @@ fn costs_row(one: &Summary) -> Vec<String> {
         return row;
     };
     let Costs { messages, message_bytes, signatures, verifications, fsyncs, wal_bytes } = costs;
-    row.extend([messages].map(small));
+    row.push(small(messages));
     row.push(format!("{message_bytes:.0}"));
     row.extend([signatures, verifications, fsyncs].map(small));
     row.push(format!("{wal_bytes:.0}"));

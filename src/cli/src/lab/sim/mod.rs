@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-use consensusctl_core::text::counted;
+use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{NodeId, Scheme};
 use consensusctl_engine::telemetry::Event;
 use consensusctl_server::registry;
@@ -43,81 +43,80 @@ Exit codes: 0 all passed, 2 wrong usage, 3 an invariant was violated, 4 no verdi
 /// How many seeds to run.
 const DEFAULT_SEEDS: u64 = 100;
 
-/// Arguments of `sim`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub struct SimArgs {
+pub(crate) struct SimArgs {
     /// The protocol to simulate
     #[arg(long, default_value = registry::default_protocol().name)]
-    pub protocol: String,
+    protocol: String,
     /// The number of seeds to run [default: 100]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
-    pub seeds: Option<u64>,
+    seeds: Option<u64>,
     /// Run only this seed; with `--seeds`, start at this seed
     #[arg(long)]
-    pub seed: Option<u64>,
+    seed: Option<u64>,
     /// Keep the cluster and the faults of `--seed`, but change the timing and the requests
     #[arg(long, value_name = "N", requires = "seed")]
-    pub variant: Option<u64>,
+    variant: Option<u64>,
     /// Use half of the runs for variants of the seeds that reached new situations
     #[arg(long, conflicts_with_all = ["trace", "history", "variant"])]
-    pub guided: bool,
+    guided: bool,
     /// The number of nodes in a cluster [default: 1 to 9 for raft and 4 to 13 for pbft, depending on the seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=15))]
-    pub nodes: Option<u8>,
+    nodes: Option<u8>,
     /// A node that lies, as `ID=BEHAVIOUR`, or as `ID=twin` for a node that runs twice with the same key; can be
     /// repeated. `none` keeps all nodes honest. If more nodes lie than the protocol tolerates, invariants may be
     /// violated: then all seeds are run and the violations counted [default: depends on the seed, never more than
     /// tolerated]
     #[arg(long, value_name = "ID=BEHAVIOUR", value_parser = parse_liars)]
-    pub malicious: Vec<Liar>,
+    malicious: Vec<Liar>,
     /// How to sign messages, if the protocol does: `ed25519` makes real signatures, `tag` a cheap keyed hash
     #[arg(long, value_name = "SCHEME", default_value = "tag", value_parser = parse_scheme)]
-    pub signatures: Scheme,
+    signatures: Scheme,
     /// The number of clients
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..))]
-    pub clients: u8,
+    clients: u8,
     /// The approximate number of operations that all clients together begin per simulated second
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=10_000))]
-    pub rate: u64,
+    rate: u64,
     /// The faults to inject: `all`, `none`, or a list of groups (links, partitions, crashes, nodes, disks) and single
     /// faults. `NAME=WEIGHT` sets how often a fault occurs, `-NAME` excludes it; see docs/simulator.md
     #[arg(long, value_name = "LIST", default_value = "all", value_parser = FaultMix::parse, allow_hyphen_values = true)]
-    pub faults: FaultMix,
+    faults: FaultMix,
     /// How long clients send requests in each run, in simulated time
     #[arg(long, default_value = "60s", value_parser = parse::duration)]
-    pub time: Duration,
+    time: Duration,
     /// The number of threads [default: one per core]
     #[arg(long)]
-    pub jobs: Option<usize>,
+    jobs: Option<usize>,
     /// Print everything that happens in the run of `--seed`; with `--output json`, one object per line
     #[arg(long, requires = "seed")]
-    pub trace: bool,
+    trace: bool,
     /// Trace only these nodes, by id
     #[arg(long, value_name = "IDS", requires = "trace", value_delimiter = ',')]
-    pub(crate) trace_nodes: Vec<u64>,
+    trace_nodes: Vec<u64>,
     /// Trace only these kinds of events: send, receive, request, timer, protocol, disk, store, snapshot, life, fault,
     /// client, or types of messages, such as `AppendEntries`
     #[arg(long, value_name = "KINDS", requires = "trace", value_delimiter = ',')]
-    pub(crate) trace_kinds: Vec<String>,
+    trace_kinds: Vec<String>,
     /// Inject only these faults in the run of `--seed`, by their numbers in the report of a failure; or `none`
     #[arg(long, value_name = "NUMBERS", requires = "seed")]
-    pub keep: Option<Keep>,
+    keep: Option<Keep>,
     /// Write a page with a diagram of the run of `--seed`, or of the run that failed
     #[arg(long, value_name = "FILE")]
-    pub html: Option<PathBuf>,
+    html: Option<PathBuf>,
     /// Find out when the failure of `--seed` became inevitable, and by which event: repeats the run up to many moments, and
     /// continues it with other delays
     #[arg(long, requires = "seed", conflicts_with_all = ["trace", "history", "html", "guided"])]
-    pub when: bool,
+    when: bool,
     /// Write the clients' history in the run of `--seed` to this file, for `consensusctl check`
     #[arg(long, value_name = "FILE", requires = "seed")]
-    pub history: Option<PathBuf>,
+    history: Option<PathBuf>,
 }
 
 /// The faults of a run to keep, by number.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Keep(Vec<usize>);
+pub(crate) struct Keep(Vec<usize>);
 
 impl FromStr for Keep {
     type Err = String;
@@ -188,9 +187,8 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
     let simulated = program.protocols.iter().filter_map(|(entry, simulator)| Some((*entry, (*simulator)?)));
     let (entry, simulator) =
         simulated.clone().find(|(entry, _)| entry.name == args.protocol).ok_or_else(|| {
-            let names: Vec<_> = simulated.map(|(entry, _)| entry.name).collect();
             CliError::usage(format!("unknown protocol {}", args.protocol))
-                .hint(format!("the protocols are {}", names.join(", ")))
+                .hint(format!("the protocols are {}", joined(simulated.map(|(entry, _)| entry.name))))
         })?;
     let options = options(args);
     let adversaries = options.malicious.as_deref().unwrap_or_default();
@@ -238,24 +236,15 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
         failure,
     };
     print(out, &summary)?;
-    match summary.failure {
-        Some(failure) => Err(CliError::new(
-            Exit::Violated,
-            violation_message(&failure, &outcome),
-        )
-        .hint(failure.replay)),
-        None => match outcome.unknown.first() {
-            Some((seed, why)) => Err(CliError::unknown(format!(
-                "no verdict on {} of {}; the first is from seed {seed}: {why}",
-                outcome.unknown.len(),
-                counted(outcome.runs, "history", "histories")
-            ))
-            .hint(format!(
-                "search longer: consensusctl sim --seed {seed} --history FILE; consensusctl check --time 10m FILE"
-            ))),
-            None => Ok(()),
-        },
+    if let Some(failure) = summary.failure {
+        return Err(CliError::new(Exit::Violated, violation_message(&failure, &outcome)).hint(failure.replay));
     }
+    let Some((seed, why)) = outcome.unknown.first() else { return Ok(()) };
+    let (unknown, all) = (outcome.unknown.len(), counted(outcome.runs, "history", "histories"));
+    let message = format!("no verdict on {unknown} of {all}; the first is from seed {seed}: {why}");
+    Err(CliError::unknown(message).hint(format!(
+        "search longer: consensusctl sim --seed {seed} --history FILE; consensusctl check --time 10m FILE"
+    )))
 }
 
 /// The error for a failure: which invariant was violated, and whether that may happen with these liars.
@@ -263,9 +252,8 @@ fn violation_message(failure: &FailureReport, outcome: &SweepReport) -> String {
     if !failure.outside_the_fault_model {
         return format!("seed {} violated an invariant: {}", failure.seed, failure.invariant);
     }
-    let counts: Vec<_> =
-        outcome.violations.iter().map(|(invariant, count)| format!("{invariant} in {count}")).collect();
-    let counts = counts.join(", ");
+    let counts =
+        joined(outcome.violations.iter().map(|(invariant, count)| format!("{invariant} in {count}")));
     format!(
         "{} violated, which can happen outside the fault model; of {}: {counts}",
         failure.invariant,
@@ -315,18 +303,23 @@ fn run_one(
         write().map_err(|error| CliError::failed(format!("{}: {error}", path.display())))?;
     }
     if out.is_json() {
-        out.object(&RunResult::of(&report))?;
+        out.object(&RunResult {
+            cast: report.participants.to_string(),
+            digest: format!("{:016x}", report.digest),
+            violation: report.failure.as_ref(),
+            unknown: report.unknown.as_deref(),
+        })?;
     }
     out.note(&format!("{}; digest {:016x}", report.participants, report.digest));
-    if report.failure.is_none() && report.unknown.is_none() {
-        out.note("no violation");
-    }
     match (&report.failure, &report.unknown) {
         (Some(failure), _) => {
             Err(CliError::new(Exit::Violated, failure_message(failure, &report.participants)))
         }
         (None, Some(why)) => Err(CliError::unknown(why.clone())),
-        (None, None) => Ok(()),
+        (None, None) => {
+            out.note("no violation");
+            Ok(())
+        }
     }
 }
 
@@ -346,32 +339,9 @@ struct RunResult<'a> {
     cast: String,
     digest: String,
     /// The violated invariant, if there is one.
-    violation: Option<Violation<'a>>,
+    violation: Option<&'a Failure>,
     /// Why there is no verdict on the history, if there is none.
     unknown: Option<&'a str>,
-}
-
-#[derive(Debug, Serialize)]
-struct Violation<'a> {
-    invariant: &'static str,
-    detail: &'a str,
-    at_us: u64,
-}
-
-impl<'a> RunResult<'a> {
-    fn of(report: &'a Report) -> Self {
-        let violation = |failure: &'a Failure| Violation {
-            invariant: failure.invariant,
-            detail: &failure.detail,
-            at_us: failure.at,
-        };
-        Self {
-            cast: report.participants.to_string(),
-            digest: format!("{:016x}", report.digest),
-            violation: report.failure.as_ref().map(violation),
-            unknown: report.unknown.as_deref(),
-        }
-    }
 }
 
 fn failure_message(failure: &Failure, participants: &Participants) -> String {

@@ -19,17 +19,10 @@ struct Document<'a> {
     invariant: &'a str,
     at_us: u64,
     /// How many of the continuations from each moment failed.
-    moments: Vec<Moment>,
+    moments: &'a [Chance],
     /// The last moment at which the failure could be avoided, and the first one at which it could not.
     turn_us: Option<(u64, u64)>,
     events: &'a [Event],
-}
-
-#[derive(Serialize)]
-struct Moment {
-    at_us: u64,
-    failed: u64,
-    of: u64,
 }
 
 /// Runs the seed, and prints how likely its failure was from earlier moments on.
@@ -43,11 +36,10 @@ pub(super) fn run(options: &RunOptions, simulator: Simulator, out: &mut Output) 
     let chances = consensusctl_sim::when(simulator, options, &report, failure, &|| progress.inc(1));
     progress.finish_and_clear();
     if out.is_json() {
-        let moment = |chance: &Chance| Moment { at_us: chance.at, failed: chance.failed, of: chance.of };
         return out.document(&Document {
             invariant: failure.invariant,
             at_us: failure.at,
-            moments: chances.moments.iter().map(moment).collect(),
+            moments: &chances.moments,
             turn_us: chances.turn(),
             events: &chances.events,
         });

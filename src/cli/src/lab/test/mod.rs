@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use clap::Args;
 use consensusctl_cluster::this_program;
-use consensusctl_core::text::counted;
+use consensusctl_core::text::{counted, joined};
 use consensusctl_lab::scenario;
 use consensusctl_lab::scenario::{
     Report, RunError, SCENARIOS, Scenario, TestResult, TestSetup, select, suites,
@@ -32,10 +32,9 @@ Each scenario starts its own cluster, on free ports and in a temporary directory
 Exit codes: 0 all passed, 1 a scenario failed, 2 wrong usage, 3 a history violates a guarantee, 4 no verdict on a \
 history.";
 
-/// Arguments of `test`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub struct TestArgs {
+pub(crate) struct TestArgs {
     /// What to run: `all`, a suite, or a scenario as SUITE/SCENARIO; or `list`
     #[arg(value_name = "WHAT")]
     what: String,
@@ -86,8 +85,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: TestArgs) -> CliResult 
     })?;
     let cases = cases(&scenarios, &protocols);
     if cases.is_empty() {
-        let names: Vec<&str> = protocols.iter().map(|protocol| protocol.name).collect();
-        let message = format!("`{}` does not support the protocol {}", args.what, names.join(", "));
+        let names = joined(protocols.iter().map(|protocol| protocol.name));
+        let message = format!("`{}` does not support the protocol {names}", args.what);
         return Err(
             CliError::usage(message).hint("list the scenarios of each protocol with: consensusctl test list")
         );

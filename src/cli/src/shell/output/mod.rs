@@ -17,15 +17,14 @@ use std::time::Duration;
 use console::Term;
 use indicatif::{ProgressBar, ProgressBarIter, ProgressDrawTarget, ProgressState, ProgressStyle};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-pub(crate) use page::Tone;
-pub use page::{Page, Span};
+pub(crate) use page::{Page, Span, Tone};
 use serde::Serialize;
 
 use crate::{CliError, CliResult};
 
 /// The format of results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, clap::ValueEnum)]
-pub enum Format {
+pub(crate) enum Format {
     /// Tables and text.
     #[default]
     Table,
@@ -40,7 +39,7 @@ const CLOSED_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Prints a command's results and messages.
-pub struct Output {
+pub(crate) struct Output {
     format: Format,
     results: Box<dyn Write + Send>,
     messages: Box<dyn Write + Send>,
@@ -61,7 +60,7 @@ struct Abilities {
 
 impl Output {
     /// Prints to the process's own streams.
-    pub fn new(format: Format) -> Self {
+    pub(crate) fn new(format: Format) -> Self {
         let (term, no_color) = (env::var_os("TERM"), env::var_os("NO_COLOR"));
         let abilities = |terminal| abilities(terminal, term.as_deref(), no_color.as_deref());
         Self {
@@ -75,23 +74,33 @@ impl Output {
     }
 
     /// Prints to the given writers, without colour or progress bars.
-    pub fn to(format: Format, results: Box<dyn Write + Send>, messages: Box<dyn Write + Send>) -> Self {
+    #[cfg(test)]
+    pub(crate) fn to(
+        format: Format,
+        results: Box<dyn Write + Send>,
+        messages: Box<dyn Write + Send>,
+    ) -> Self {
         let plain = Abilities::default();
         Self { format, results, messages, terminal: false, message_abilities: plain, result_abilities: plain }
     }
 
     /// Whether results are printed as JSON.
-    pub fn is_json(&self) -> bool {
+    pub(crate) fn is_json(&self) -> bool {
         self.format == Format::Json
     }
 
     /// Prints a line of text, in either format: for commands whose JSON is handled elsewhere.
-    pub fn line(&mut self, text: &str) -> CliResult {
+    pub(crate) fn line(&mut self, text: &str) -> CliResult {
         self.put(&format!("{}\n", visible(text)))
     }
 
+    /// Prints a result of one line: `json` as a document with `--output json`, and `text` otherwise.
+    pub(crate) fn result(&mut self, json: &impl Serialize, text: &str) -> CliResult {
+        if self.is_json() { self.document(json) } else { self.line(text) }
+    }
+
     /// Prints bytes as they are, such as the value of a key. On a terminal, control characters are escaped.
-    pub fn raw(&mut self, bytes: &[u8]) -> CliResult {
+    pub(crate) fn raw(&mut self, bytes: &[u8]) -> CliResult {
         if self.terminal {
             return self.put(&visible(&String::from_utf8_lossy(bytes)));
         }
@@ -104,37 +113,28 @@ impl Output {
         Ok(self.results.flush()?)
     }
 
-    /// Whether the reader of the results is gone, like a `head` that has printed enough lines.
-    pub fn is_closed(&self) -> bool {
-        let stdout = io::stdout();
-        let mut polled = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
-        let closed = PollFlags::POLLERR | PollFlags::POLLHUP | PollFlags::POLLNVAL;
-        poll(&mut polled, PollTimeout::ZERO).is_ok()
-            && polled[0].revents().is_some_and(|found| found.intersects(closed))
-    }
-
     /// Waits until the reader of the results is gone. There may be no next line on which a write would fail.
-    pub async fn closed(&self) {
-        while !self.is_closed() {
+    pub(crate) async fn closed(&self) {
+        while !is_closed() {
             tokio::time::sleep(CLOSED_INTERVAL).await;
         }
     }
 
     /// Prints one JSON document, indented.
-    pub fn document(&mut self, value: &impl Serialize) -> CliResult {
+    pub(crate) fn document(&mut self, value: &impl Serialize) -> CliResult {
         let text = serde_json::to_string_pretty(value).map_err(not_json)?;
         self.put(&format!("{}\n", json_visible(&text)))
     }
 
     /// Prints one JSON object as a line of a stream.
-    pub fn object(&mut self, value: &impl Serialize) -> CliResult {
+    pub(crate) fn object(&mut self, value: &impl Serialize) -> CliResult {
         let text = serde_json::to_string(value).map_err(not_json)?;
         self.put(&format!("{}\n", json_visible(&text)))
     }
 
     /// Prints a table: a header line and rows, with columns aligned by spaces, readable for people and `awk`. On a
     /// terminal, a long last column is wrapped.
-    pub fn table(&mut self, header: &[&str], rows: Vec<Vec<String>>) -> CliResult {
+    pub(crate) fn table(&mut self, header: &[&str], rows: Vec<Vec<String>>) -> CliResult {
         let mut page = Page::default();
         let spans = |row: Vec<String>| row.iter().map(|cell| Span::plain(cell)).collect();
         let columns = self.screen().map(|(columns, _)| columns);
@@ -143,7 +143,7 @@ impl Output {
     }
 
     /// Prints a page.
-    pub fn page(&mut self, page: &Page) -> CliResult {
+    pub(crate) fn page(&mut self, page: &Page) -> CliResult {
         self.put(&format!("{}\n", page.paint(self.result_abilities.colour)))
     }
 
@@ -165,20 +165,20 @@ impl Output {
     }
 
     /// Prints a message: what is going on, or what was done.
-    pub fn note(&mut self, text: &str) {
+    pub(crate) fn note(&mut self, text: &str) {
         // If standard error is closed, the message is lost.
         let _ = writeln!(self.messages, "{}", visible(text));
     }
 
     /// Prints a warning.
-    pub fn warn(&mut self, text: &str) {
+    pub(crate) fn warn(&mut self, text: &str) {
         let label = self.label("warning", "33");
         let _ = writeln!(self.messages, "{label} {}", visible(text));
     }
 
     /// Prints an error and its hint; with `--output json`, as one object.
-    pub fn error(&mut self, error: &CliError) {
-        if error.is_silent() {
+    pub(crate) fn error(&mut self, error: &CliError) {
+        if error.message.is_empty() {
             return;
         }
         if self.is_json() {
@@ -224,7 +224,7 @@ impl Output {
     }
 
     /// A progress bar of `length` steps, with their rate and the time left. Shown only on a terminal.
-    pub fn progress(&self, length: u64, text: &str) -> ProgressBar {
+    pub(crate) fn progress(&self, length: u64, text: &str) -> ProgressBar {
         self.planned_progress(length, 0.0, text)
     }
 
@@ -252,27 +252,32 @@ impl Output {
     }
 
     /// Shows how much of a file was read, until the reader is dropped.
-    pub fn reading(&self, file: File) -> ProgressBarIter<File> {
+    pub(crate) fn reading(&self, file: File) -> ProgressBarIter<File> {
         self.byte_progress(file.metadata().map_or(0, |meta| meta.len()), "reading").wrap_read(file)
     }
 
     fn indicator(&self, style: ProgressStyle, length: Option<u64>, text: &str) -> ProgressBar {
-        let bar = ProgressBar::with_draw_target(length, self.progress_target())
-            .with_style(style)
-            .with_message(text.to_owned());
+        let target = if self.message_abilities.cursor {
+            ProgressDrawTarget::stderr()
+        } else {
+            ProgressDrawTarget::hidden()
+        };
+        let bar =
+            ProgressBar::with_draw_target(length, target).with_style(style).with_message(text.to_owned());
         if !bar.is_hidden() {
             bar.enable_steady_tick(PROGRESS_INTERVAL);
         }
         bar
     }
+}
 
-    fn progress_target(&self) -> ProgressDrawTarget {
-        if self.message_abilities.cursor {
-            ProgressDrawTarget::stderr()
-        } else {
-            ProgressDrawTarget::hidden()
-        }
-    }
+/// Whether the reader of the results is gone, like a `head` that has printed enough lines.
+fn is_closed() -> bool {
+    let stdout = io::stdout();
+    let mut polled = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
+    let closed = PollFlags::POLLERR | PollFlags::POLLHUP | PollFlags::POLLNVAL;
+    poll(&mut polled, PollTimeout::ZERO).is_ok()
+        && polled[0].revents().is_some_and(|found| found.intersects(closed))
 }
 
 fn style(template: &str) -> ProgressStyle {
@@ -438,7 +443,6 @@ mod tests {
     #[test]
     fn a_closed_pipe_ends_the_command_silently() {
         let error = CliError::from(io::Error::from(io::ErrorKind::BrokenPipe));
-        assert!(error.is_silent());
         assert_eq!(error.exit, Exit::Done);
         let (mut output, _, messages) = output(Format::Table);
         output.error(&error);

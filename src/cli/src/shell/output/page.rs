@@ -9,7 +9,7 @@ use super::cell_visible;
 
 /// How a span looks if colours may be shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tone {
+pub(crate) enum Tone {
     /// Ordinary text.
     Plain,
     /// Everything is fine.
@@ -36,19 +36,19 @@ impl Tone {
 
 /// Text of one tone, without line breaks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Span {
+pub(crate) struct Span {
     text: String,
     tone: Tone,
 }
 
 impl Span {
     /// Text with this tone.
-    pub fn new(text: &str, tone: Tone) -> Self {
+    pub(crate) fn new(text: &str, tone: Tone) -> Self {
         Self { text: cell_visible(text).into_owned(), tone }
     }
 
     /// Ordinary text.
-    pub fn plain(text: &str) -> Self {
+    pub(crate) fn plain(text: &str) -> Self {
         Self::new(text, Tone::Plain)
     }
 
@@ -60,13 +60,7 @@ impl Span {
 
 /// A line of spans.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Line(Vec<Span>);
-
-impl From<Span> for Line {
-    fn from(span: Span) -> Self {
-        Self(vec![span])
-    }
-}
+struct Line(Vec<Span>);
 
 impl Line {
     fn cut(mut self, columns: usize) -> Self {
@@ -99,26 +93,25 @@ impl Line {
 
 /// A list of lines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Page(Vec<Line>);
+pub(crate) struct Page(Vec<Line>);
 
 impl Page {
-    /// Adds a line.
-    pub fn line(&mut self, line: impl Into<Line>) {
-        self.0.push(line.into());
+    pub(crate) fn line(&mut self, span: Span) {
+        self.0.push(Line(vec![span]));
     }
 
     /// Adds all lines of another page.
-    pub fn append(&mut self, other: Self) {
+    pub(crate) fn append(&mut self, other: Self) {
         self.0.extend(other.0);
     }
 
     /// Adds an empty line.
-    pub fn gap(&mut self) {
+    pub(crate) fn gap(&mut self) {
         self.0.push(Line::default());
     }
 
     /// Adds text, wrapped between words at `columns`; continuation lines are indented.
-    pub fn wrapped(&mut self, text: &str, tone: Tone, columns: Option<usize>) {
+    pub(crate) fn wrapped(&mut self, text: &str, tone: Tone, columns: Option<usize>) {
         for line in wrap(text, columns.unwrap_or(usize::MAX), "  ") {
             self.line(Span::new(&line, tone));
         }
@@ -133,7 +126,7 @@ impl Page {
 
     /// Adds a table: a header and rows, each column as wide as its widest cell, with two spaces between columns. If it
     /// is wider than `columns`, the last column is wrapped.
-    pub fn table(&mut self, header: &[&str], rows: Vec<Vec<Span>>, columns: Option<usize>) {
+    pub(crate) fn table(&mut self, header: &[&str], rows: Vec<Vec<Span>>, columns: Option<usize>) {
         let header = header.iter().map(|title| Span::plain(&title.to_uppercase())).collect();
         let rows: Vec<Vec<Span>> = std::iter::once(header).chain(rows).collect();
         let width = |column: usize| rows.iter().filter_map(|row| Some(row.get(column)?.width())).max();
@@ -153,7 +146,7 @@ impl Page {
 
     /// Cuts the page to the size of a screen. A last line says how many lines are hidden.
     #[must_use]
-    pub fn cut(mut self, columns: usize, rows: usize) -> Self {
+    pub(crate) fn cut(mut self, columns: usize, rows: usize) -> Self {
         if self.0.len() > rows {
             let hidden = self.0.len() - rows.saturating_sub(1);
             self.0.truncate(rows.saturating_sub(1));
@@ -273,6 +266,6 @@ mod tests {
 
     #[test]
     fn control_characters_in_spans_are_escaped() {
-        assert_eq!(Line::from(Span::plain("a\x1b[2J\nb")).paint(false), "a\\u{1b}[2J\\nb");
+        assert_eq!(Line(vec![Span::plain("a\x1b[2J\nb")]).paint(false), "a\\u{1b}[2J\\nb");
     }
 }
