@@ -8,6 +8,7 @@ use consensusctl_check::History;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Simulated, Violation};
 use consensusctl_core::{NodeId, Scheme};
 use consensusctl_engine::telemetry::Event;
+use serde::Serialize;
 
 use crate::nemesis::faults::FaultMix;
 use crate::nemesis::schedule::Injection;
@@ -95,7 +96,7 @@ impl RunOptions {
 
     /// The same options, with the participants named instead of determined by the seed.
     #[must_use]
-    pub fn with(&self, participants: &Participants) -> Self {
+    pub(crate) fn with(&self, participants: &Participants) -> Self {
         let malicious = participants.may_lie.then(|| participants.malicious.clone());
         Self { nodes: Some(participants.nodes), malicious, ..self.clone() }
     }
@@ -167,13 +168,14 @@ pub struct Report {
 }
 
 /// A violated invariant.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Failure {
     /// The invariant's name. It is `linearizability` for the checker's verdict, and `panic` for a failed assertion.
     pub invariant: &'static str,
     /// What was observed.
     pub detail: String,
     /// When, in microseconds of the run.
+    #[serde(rename = "at_us")]
     pub at: u64,
 }
 

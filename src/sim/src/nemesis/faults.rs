@@ -1,10 +1,9 @@
 //! The faults, and how often each is injected.
 
-use serde::Serialize;
+use consensusctl_core::text::joined;
 
 /// A fault.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// Links lose messages.
     Loss,
@@ -69,129 +68,63 @@ pub enum Fault {
     WrongState,
 }
 
-impl Fault {
-    /// All faults.
-    pub const ALL: [Self; 30] = [
-        Self::Loss,
-        Self::Delay,
-        Self::Duplicate,
-        Self::Reorder,
-        Self::Halves,
-        Self::Isolate,
-        Self::Bridge,
-        Self::Ring,
-        Self::OneWay,
-        Self::SeesAll,
-        Self::Clog,
-        Self::Kill,
-        Self::PowerLoss,
-        Self::TornWrites,
-        Self::MidWrite,
-        Self::Blackout,
-        Self::Pause,
-        Self::ClockRate,
-        Self::ClockJump,
-        Self::SlowSync,
-        Self::StallSync,
-        Self::FailSync,
-        Self::FailWrite,
-        Self::FullDisk,
-        Self::Rot,
-        Self::Transfer,
-        Self::Members,
-        Self::Wipe,
-        Self::OldCopy,
-        Self::WrongState,
-    ];
+/// All faults in the order of their numbers, each with its name, its group on the command line and its default weight.
+const FAULTS: [(Fault, &str, &str, u32); 30] = [
+    (Fault::Loss, "loss", "links", 6),
+    (Fault::Delay, "delay", "links", 6),
+    (Fault::Duplicate, "duplicate", "links", 8),
+    (Fault::Reorder, "reorder", "links", 6),
+    (Fault::Halves, "halves", "partitions", 6),
+    (Fault::Isolate, "isolate", "partitions", 8),
+    (Fault::Bridge, "bridge", "partitions", 4),
+    (Fault::Ring, "ring", "partitions", 4),
+    (Fault::OneWay, "one-way", "partitions", 4),
+    (Fault::SeesAll, "sees-all", "partitions", 4),
+    (Fault::Clog, "clog", "links", 4),
+    (Fault::Kill, "kill", "crashes", 8),
+    (Fault::PowerLoss, "power-loss", "crashes", 8),
+    (Fault::TornWrites, "torn-writes", "crashes", 8),
+    (Fault::MidWrite, "mid-write", "crashes", 6),
+    (Fault::Blackout, "blackout", "crashes", 2),
+    (Fault::Pause, "pause", "nodes", 4),
+    (Fault::ClockRate, "clock-rate", "nodes", 4),
+    (Fault::ClockJump, "clock-jump", "nodes", 4),
+    (Fault::SlowSync, "slow-sync", "disks", 4),
+    (Fault::StallSync, "stall-sync", "disks", 4),
+    (Fault::FailSync, "fail-sync", "disks", 4),
+    (Fault::FailWrite, "fail-write", "disks", 2),
+    (Fault::FullDisk, "full-disk", "disks", 2),
+    (Fault::Rot, "rot", "disks", 1),
+    (Fault::Transfer, "transfer", "nodes", 6),
+    (Fault::Members, "members", "nodes", 4),
+    (Fault::Wipe, "wipe", "disks", 4),
+    (Fault::OldCopy, "old-copy", "disks", 4),
+    (Fault::WrongState, "wrong-state", "nodes", 4),
+];
 
+impl Fault {
     /// The fault's name on the command line and in reports.
     pub const fn name(self) -> &'static str {
-        match self {
-            Self::Loss => "loss",
-            Self::Delay => "delay",
-            Self::Duplicate => "duplicate",
-            Self::Reorder => "reorder",
-            Self::Halves => "halves",
-            Self::Isolate => "isolate",
-            Self::Bridge => "bridge",
-            Self::Ring => "ring",
-            Self::OneWay => "one-way",
-            Self::SeesAll => "sees-all",
-            Self::Clog => "clog",
-            Self::Kill => "kill",
-            Self::PowerLoss => "power-loss",
-            Self::TornWrites => "torn-writes",
-            Self::MidWrite => "mid-write",
-            Self::Blackout => "blackout",
-            Self::Pause => "pause",
-            Self::ClockRate => "clock-rate",
-            Self::ClockJump => "clock-jump",
-            Self::SlowSync => "slow-sync",
-            Self::StallSync => "stall-sync",
-            Self::FailSync => "fail-sync",
-            Self::FailWrite => "fail-write",
-            Self::FullDisk => "full-disk",
-            Self::Rot => "rot",
-            Self::Transfer => "transfer",
-            Self::Members => "members",
-            Self::Wipe => "wipe",
-            Self::OldCopy => "old-copy",
-            Self::WrongState => "wrong-state",
-        }
-    }
-
-    /// The group that selects several faults on the command line.
-    const fn group(self) -> &'static str {
-        match self {
-            Self::Loss | Self::Delay | Self::Duplicate | Self::Reorder | Self::Clog => "links",
-            Self::Halves | Self::Isolate | Self::Bridge | Self::Ring | Self::OneWay | Self::SeesAll => {
-                "partitions"
-            }
-            Self::Kill | Self::PowerLoss | Self::TornWrites | Self::MidWrite | Self::Blackout => "crashes",
-            Self::Pause
-            | Self::ClockRate
-            | Self::ClockJump
-            | Self::Transfer
-            | Self::Members
-            | Self::WrongState => "nodes",
-            Self::SlowSync
-            | Self::StallSync
-            | Self::FailSync
-            | Self::FailWrite
-            | Self::FullDisk
-            | Self::Wipe
-            | Self::OldCopy
-            | Self::Rot => "disks",
-        }
-    }
-
-    const fn default_weight(self) -> u32 {
-        match self {
-            Self::Kill | Self::PowerLoss | Self::TornWrites | Self::Isolate | Self::Duplicate => 8,
-            Self::MidWrite | Self::Halves | Self::Loss | Self::Delay | Self::Reorder | Self::Transfer => 6,
-            Self::Rot => 1,
-            Self::Blackout | Self::FullDisk | Self::FailWrite => 2,
-            _ => 4,
-        }
+        FAULTS[self as usize].1
     }
 }
 
 /// How often each fault is injected, relative to the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultMix {
-    weights: [u32; Fault::ALL.len()],
+    weights: [u32; FAULTS.len()],
 }
 
 impl Default for FaultMix {
     fn default() -> Self {
-        Self { weights: Fault::ALL.map(Fault::default_weight) }
+        Self { weights: FAULTS.map(|(.., weight)| weight) }
     }
 }
 
 impl FaultMix {
     /// No faults at all.
     pub fn none() -> Self {
-        Self { weights: [0; Fault::ALL.len()] }
+        Self { weights: [0; FAULTS.len()] }
     }
 
     /// Parses a list such as `crashes,loss=3,-torn-writes`. It contains names of faults or groups (`all`, `none`,
@@ -221,9 +154,9 @@ impl FaultMix {
             return Ok(());
         }
         let mut known = false;
-        for (fault, slot) in Fault::ALL.into_iter().zip(&mut self.weights) {
-            if name == "all" || name == fault.name() || name == fault.group() {
-                *slot = weight.unwrap_or(fault.default_weight());
+        for ((_, fault, group, default), slot) in FAULTS.into_iter().zip(&mut self.weights) {
+            if name == "all" || name == fault || name == group {
+                *slot = weight.unwrap_or(default);
                 known = true;
             }
         }
@@ -231,14 +164,14 @@ impl FaultMix {
     }
 
     /// Whether the fault may be injected.
-    pub fn has(&self, fault: Fault) -> bool {
+    pub(crate) fn has(&self, fault: Fault) -> bool {
         self.weights[fault as usize] > 0
     }
 
     /// The faults that make sense for a protocol, and their weights. `lies` is whether it tolerates lies, and `changes`
     /// whether its members can change.
     pub(crate) fn of_interest(&self, lies: bool, changes: bool) -> Vec<(Fault, u32)> {
-        let weighted = Fault::ALL.into_iter().zip(self.weights);
+        let weighted = FAULTS.into_iter().map(|(fault, ..)| fault).zip(self.weights);
         let makes_sense = |fault: &Fault| match fault {
             Fault::WrongState => lies,
             Fault::Members | Fault::Wipe | Fault::OldCopy => changes,
@@ -248,16 +181,15 @@ impl FaultMix {
     }
 
     /// Whether there are no faults at all.
-    pub fn is_none(&self) -> bool {
+    pub(crate) fn is_none(&self) -> bool {
         self.weights.iter().all(|weight| *weight == 0)
     }
 }
 
 fn unknown(name: &str) -> String {
-    let names: Vec<_> = Fault::ALL.iter().map(|fault| fault.name()).collect();
     format!(
         "there is no fault `{name}`: use all, none, a group (links, partitions, crashes, nodes, disks) or one of {}",
-        names.join(", ")
+        joined(FAULTS.map(|(_, name, ..)| name))
     )
 }
 
@@ -267,12 +199,13 @@ impl std::fmt::Display for FaultMix {
         if *self == Self::default() {
             return f.write_str("all");
         }
-        let named = Fault::ALL.iter().zip(&self.weights).filter(|(_, weight)| **weight > 0);
+        let named = FAULTS.into_iter().zip(self.weights).filter(|(_, weight)| *weight > 0);
         let list: Vec<_> = named
-            .map(|(fault, weight)| {
-                let usual = *weight == fault.default_weight();
-                if usual { fault.name().to_owned() } else { format!("{}={weight}", fault.name()) }
-            })
+            .map(
+                |((_, name, _, default), weight)| {
+                    if weight == default { name.to_owned() } else { format!("{name}={weight}") }
+                },
+            )
             .collect();
         f.write_str(if list.is_empty() { "none".to_owned() } else { list.join(",") }.as_str())
     }
@@ -284,7 +217,7 @@ mod tests {
 
     #[test]
     fn faults_are_listed_in_the_order_of_their_numbers() {
-        for (number, fault) in Fault::ALL.into_iter().enumerate() {
+        for (number, (fault, ..)) in FAULTS.into_iter().enumerate() {
             assert_eq!(fault as usize, number, "{}", fault.name());
         }
     }

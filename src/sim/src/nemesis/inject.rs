@@ -42,26 +42,20 @@ impl<P: Simulated, W: Workload> World<P, W> {
         match injection.fault {
             Fault::Loss | Fault::Delay | Fault::Duplicate | Fault::Reorder | Fault::Clog => {
                 self.network.begin(injection, n);
-                Ok(true)
             }
-            fault if is_partition(fault) => {
-                self.network.begin(injection, n);
-                Ok(true)
-            }
+            fault if is_partition(fault) => self.network.begin(injection, n),
             Fault::Kill | Fault::PowerLoss | Fault::TornWrites if up => {
                 let crash = crash_by(injection.fault, away, rng);
                 let effects = rng.below(*rng.clone().pick(&[1, 8, 40]));
                 self.nodes[n].pending_crash = Some(PendingCrash { effects, after: None, copy: None, crash });
-                Ok(true)
             }
             // A disk can have only one pending failure.
             Fault::MidWrite | Fault::FailSync | Fault::FailWrite if self.nodes[n].storage.armed.is_some() => {
-                Ok(false)
+                return Ok(false);
             }
             Fault::MidWrite if up => {
                 self.nodes[n].disk.power_off_after(rng.below(12));
                 self.nodes[n].storage.armed = Some(crash_by(Fault::TornWrites, away, rng));
-                Ok(true)
             }
             Fault::FailSync | Fault::FailWrite if up => {
                 if injection.fault == Fault::FailSync {
@@ -71,7 +65,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 }
                 let kind = *rng.pick(&[Fault::Kill, Fault::PowerLoss, Fault::TornWrites]);
                 self.nodes[n].storage.armed = Some(crash_by(kind, away, rng));
-                Ok(true)
             }
             Fault::Blackout => {
                 for n in 0..self.nodes.len() {
@@ -81,25 +74,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
                         self.crash(n, &crash);
                     }
                 }
-                Ok(true)
             }
-            Fault::Pause => {
-                self.nodes[n].pause.faults += 1;
-                Ok(true)
-            }
-            Fault::ClockRate | Fault::ClockJump => {
-                self.turn_clock(n, injection.fault, rng);
-                Ok(true)
-            }
+            Fault::Pause => self.nodes[n].pause.faults += 1,
+            Fault::ClockRate | Fault::ClockJump => self.turn_clock(n, injection.fault, rng),
             Fault::SlowSync => {
                 self.nodes[n].storage.slow_sync =
                     rng.between(5_000, *rng.clone().pick(&[20_000, 100_000, 800_000]));
-                Ok(true)
             }
-            Fault::StallSync => {
-                self.nodes[n].storage.stalled += 1;
-                Ok(true)
-            }
+            Fault::StallSync => self.nodes[n].storage.stalled += 1,
             Fault::FullDisk => {
                 let disk = &self.nodes[n].disk;
                 // A new file needs disk space and a file descriptor.
@@ -109,21 +91,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     disk.set_capacity(Some(disk.used() + rng.below(64 << 10)));
                 }
                 self.nodes[n].storage.full = true;
-                Ok(true)
             }
-            Fault::Rot => Ok(self.begin_rot(n, away, rng)),
-            Fault::WrongState => Ok(self.begin_wrong_state(n)),
-            Fault::Transfer => self.transfer(rng),
-            Fault::Members => Ok(self.request_members(n, Some(rng))),
-            Fault::Wipe => Ok(self.wipe(n, away, rng)),
-            Fault::OldCopy => Ok(self.restore_old_copy(n, away, rng)),
+            Fault::Rot => return Ok(self.begin_rot(n, away, rng)),
+            Fault::WrongState => return Ok(self.begin_wrong_state(n)),
+            Fault::Transfer => return self.transfer(rng),
+            Fault::Members => return Ok(self.request_members(n, Some(rng))),
+            Fault::Wipe => return Ok(self.wipe(n, away, rng)),
+            Fault::OldCopy => return Ok(self.restore_old_copy(n, away, rng)),
             // Crashes of nodes that are down.
-            _ => Ok(false),
+            _ => return Ok(false),
         }
+        Ok(true)
     }
 
     fn turn_clock(&mut self, n: usize, fault: Fault, rng: &mut Rng) {
-        let rate = self.nodes[n].clock.rate();
+        let rate = self.nodes[n].clock.rate;
         if fault == Fault::ClockRate {
             let rate = *rng.pick(&[300, 700, 950, 1050, 1500, 3000]);
             self.nodes[n].clock.set(self.now, rate, 0);
@@ -242,7 +224,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let mut rng = Rng::new(seed, 2);
         let mut places = Vec::new();
         let mut segments = Vec::new();
-        let disk = self.disk(n);
+        let disk = &self.nodes[n].disk;
         let inspected =
             wal::inspect(disk, Path::new(DATA_DIR), &Inspection::default(), &mut |entry| match entry {
                 wal::Entry::Segment(segment) => segments.push((segment.id, segment.file)),
@@ -344,8 +326,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.reset_timer(n);
             self.nodes[n].pause.faults = 1;
             self.resume(n);
-            let pending_crash = self.nodes[n].pending_crash.take();
-            if let Some(pending_crash) = pending_crash {
+            if let Some(pending_crash) = self.nodes[n].pending_crash.take() {
                 self.crash(n, &pending_crash.crash);
             }
             if self.nodes[n].storage.armed.is_some() {
@@ -458,7 +439,7 @@ fn crash_by(fault: Fault, away: u64, rng: &mut Rng) -> NodeCrash {
     NodeCrash { disk, away, why }
 }
 
-fn snapshot_files(disk: &wal::FaultyDisk) -> Vec<(PathBuf, u64, u64)> {
+fn snapshot_files(disk: &FaultyDisk) -> Vec<(PathBuf, u64, u64)> {
     let dir = Path::new(DATA_DIR).join("snapshots");
     let names = disk.list(&dir).unwrap_or_default();
     let files = names.into_iter().map(|name| dir.join(name));

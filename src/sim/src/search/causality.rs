@@ -3,11 +3,10 @@
 //! From early moments, only a few of these continuations fail, because the failure needs some bad luck. From the moment at
 //! which it is inevitable, all of them do. What happened in between is usually the cause.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
-
 use consensusctl_engine::telemetry::Event;
+use serde::Serialize;
 
+use super::sweep::run_all;
 use crate::Simulator;
 use crate::run::{Failure, Report, RunOptions};
 use crate::trace::Tracing;
@@ -25,9 +24,10 @@ const HALVINGS: usize = 12;
 const SHORTEST: u64 = 100;
 
 /// How often a run fails in the same way if it continues differently from some moment on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Chance {
     /// The moment, in microseconds of the run.
+    #[serde(rename = "at_us")]
     pub at: u64,
     /// How many of the continuations failed.
     pub failed: u64,
@@ -97,25 +97,13 @@ fn chance(
     at: u64,
     progress: &(dyn Fn() + Sync),
 ) -> Chance {
-    let (next, failed) = (AtomicU64::new(0), Mutex::new(0));
-    std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
-            scope.spawn(|| {
-                loop {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
-                    if number >= CONTINUATIONS {
-                        return;
-                    }
-                    let report =
-                        simulator.run(&RunOptions { fork: Some((at, number + 1)), ..options.clone() });
-                    let fails = report.failure.is_some_and(|failure| failure.invariant == invariant);
-                    *failed.lock().unwrap_or_else(PoisonError::into_inner) += u64::from(fails);
-                    progress();
-                }
-            });
-        }
-    });
-    Chance { at, failed: failed.into_inner().unwrap_or_else(PoisonError::into_inner), of: CONTINUATIONS }
+    let fork = |number| RunOptions { fork: Some((at, number)), ..options.clone() };
+    let forks: Vec<RunOptions> = (1..=CONTINUATIONS).map(fork).collect();
+    let jobs = std::thread::available_parallelism().map_or(1, usize::from);
+    let failures =
+        run_all(simulator, &forks, jobs, &|_| progress()).into_iter().filter_map(|report| report.failure);
+    let failed = failures.filter(|failure| failure.invariant == invariant).count() as u64;
+    Chance { at, failed, of: CONTINUATIONS }
 }
 
 /// The number of runs that [`when`] needs at most.

@@ -29,16 +29,6 @@ impl Coverage {
         self.0.extend(&other.0);
         self.0.len() - before
     }
-
-    /// The number of situations.
-    pub fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    /// Whether nothing was reached.
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
 }
 
 fn hash(words: &[&str]) -> u64 {

@@ -87,7 +87,7 @@ fn guided_sweep(simulator: Simulator, sweep: &Sweep, progress: &(dyn Fn(u64) + S
 }
 
 /// Runs all options on several threads. The reports are in the same order.
-fn run_all(
+pub(super) fn run_all(
     simulator: Simulator,
     options: &[RunOptions],
     jobs: usize,

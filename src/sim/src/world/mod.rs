@@ -17,7 +17,7 @@ use consensusctl_core::simulation::{
 };
 use consensusctl_core::{Keys, Message as _, NodeId, WallTime};
 use consensusctl_engine::telemetry::MessageId;
-use consensusctl_wal::{FaultyDisk, WalOptions};
+use consensusctl_wal::WalOptions;
 use costs::Costs;
 use event::{Answer, Phase, Queue, Sent, SimEvent};
 use network::{Fate, Network};
@@ -274,68 +274,45 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     fn dispatch(&mut self, what: SimEvent<P, W>) -> CheckResult {
         match what {
+            // Events of an earlier incarnation are dropped.
+            SimEvent::Node { node, life, .. } if !self.nodes[node].runs(life) => {}
+            SimEvent::Deliver { to, .. } if self.nodes[to].replica.is_none() => {
+                self.observed.stats.messages_lost += 1
+            }
+            SimEvent::Request { node, caller, .. } if self.nodes[node].replica.is_none() => {
+                self.answer(node, caller, Answer::Unreachable)
+            }
+            SimEvent::Node { node, .. }
+            | SimEvent::Deliver { to: node, .. }
+            | SimEvent::Request { node, .. }
+                if self.nodes[node].pause.faults > 0 =>
+            {
+                self.nodes[node].pause.events.push(what)
+            }
             SimEvent::Node { node, life, step } => {
-                if !self.nodes[node].runs(life) {
-                    return Ok(());
-                }
-                if self.nodes[node].pause.faults > 0 {
-                    self.nodes[node].pause.events.push(SimEvent::Node { node, life, step });
-                    return Ok(());
-                }
                 self.mix(node as u64 | u64::from(life) << 8);
-                self.step(node, step)
+                self.step(node, step)?;
             }
             SimEvent::Deliver { from, to, id, message } => {
-                if self.nodes[to].replica.is_none() {
-                    self.observed.stats.messages_lost += 1;
-                    return Ok(());
-                }
-                if self.nodes[to].pause.faults > 0 {
-                    self.nodes[to].pause.events.push(SimEvent::Deliver { from, to, id, message });
-                    return Ok(());
-                }
                 self.mix((from as u64) << 16 | (to as u64) << 24 | 1);
-                self.deliver(to, Sent { by: from, id }, message)
+                self.deliver(to, Sent { by: from, id }, message)?;
             }
-            SimEvent::Request { node, caller, request } => {
-                if self.nodes[node].replica.is_none() {
-                    self.answer(node, caller, Answer::Unreachable);
-                    return Ok(());
-                }
-                if self.nodes[node].pause.faults > 0 {
-                    self.nodes[node].pause.events.push(SimEvent::Request { node, caller, request });
-                    return Ok(());
-                }
-                self.request(node, caller, request);
-                Ok(())
-            }
-            SimEvent::Answer { caller, node, answer } => W::on_answer(self, caller, node, answer),
-            SimEvent::GiveUp { client, attempt } => {
-                W::on_give_up(self, client, attempt);
-                Ok(())
-            }
-            SimEvent::Client(client) => {
-                W::on_client(self, client);
-                Ok(())
-            }
-            SimEvent::Inject(position) => self.inject(position),
-            SimEvent::Heal(position) => {
-                self.heal(position);
-                Ok(())
-            }
+            SimEvent::Request { node, caller, request } => self.request(node, caller, request),
+            SimEvent::Answer { caller, node, answer } => W::on_answer(self, caller, node, answer)?,
+            SimEvent::GiveUp { client, attempt } => W::on_give_up(self, client, attempt),
+            SimEvent::Client(client) => W::on_client(self, client),
+            SimEvent::Inject(position) => self.inject(position)?,
+            SimEvent::Heal(position) => self.heal(position),
             SimEvent::Restart { node, life } => {
                 if self.nodes[node].life == life && self.nodes[node].replica.is_none() {
-                    return self.start(node);
+                    self.start(node)?;
                 }
-                Ok(())
             }
-            SimEvent::Recover(node) => {
-                self.recover_member(node);
-                Ok(())
-            }
-            SimEvent::Stranger => self.on_stranger(),
-            SimEvent::Phase(phase) => self.enter(phase),
+            SimEvent::Recover(node) => self.recover_member(node),
+            SimEvent::Stranger => self.on_stranger()?,
+            SimEvent::Phase(phase) => self.enter(phase)?,
         }
+        Ok(())
     }
 
     /// Adds to the digest of everything that happened.
@@ -419,10 +396,5 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.observed.stats.messages
             )
         })
-    }
-
-    /// A node's disk, for faults.
-    pub(crate) fn disk(&self, n: usize) -> &FaultyDisk {
-        &self.nodes[n].disk
     }
 }

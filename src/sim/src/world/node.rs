@@ -23,7 +23,7 @@ pub(crate) struct Clock {
     set_at: u64,
     showed: u64,
     /// Its rate, in thousandths of the simulated time.
-    rate: u64,
+    pub(crate) rate: u64,
 }
 
 impl Clock {
@@ -55,11 +55,6 @@ impl Clock {
     /// Since when it has shown the right amount of time; `u64::MAX` if it does not.
     pub(crate) fn exact_since(&self) -> u64 {
         if self.rate == 1000 { self.set_at } else { u64::MAX }
-    }
-
-    /// Its rate, in thousandths.
-    pub(crate) fn rate(&self) -> u64 {
-        self.rate
     }
 }
 
@@ -271,7 +266,7 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
 
 impl<P: Simulated, W: Workload> Replica<P, W> {
     /// A node that has just started. Its log has this many segments.
-    pub(crate) fn new(opened: Opened<P, W::Machine>, segments: usize) -> Self {
+    pub(crate) fn new(opened: Opened<P, W::Machine>, old_segments: usize) -> Self {
         let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, recovery } = opened;
         Self {
             sequencer,
@@ -280,7 +275,8 @@ impl<P: Simulated, W: Workload> Replica<P, W> {
             snapshot_store,
             checker,
             core: CoreThread::new(recovery.incarnation),
-            log: LogThread::new(recovery.last_lsn, segments),
+            // It is busy at first, because it prepares the next segment.
+            log: LogThread { last_lsn: recovery.last_lsn, old_segments, busy: true, ..LogThread::default() },
             store: StoreThread::default(),
             _data_dir: data_dir,
         }
@@ -340,6 +336,7 @@ impl<P: Simulated, W: Workload> CoreThread<P, W> {
 }
 
 /// The thread that writes the log.
+#[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct LogThread {
     pub(crate) last_lsn: Lsn,
@@ -361,26 +358,6 @@ pub(crate) struct LogThread {
     pub(crate) syncing: bool,
     /// Whether a sync is waiting for a stalled disk.
     pub(crate) sync_waits: bool,
-}
-
-impl LogThread {
-    /// It is busy at first, because it prepares the next segment.
-    fn new(last_lsn: Lsn, old_segments: usize) -> Self {
-        Self {
-            last_lsn,
-            undurable: VecDeque::new(),
-            undurable_bytes: 0,
-            logged: VecDeque::new(),
-            logged_bytes: 0,
-            old_segments,
-            busy: true,
-            preparing: false,
-            prepared: None,
-            pressure: Pressure::Ok,
-            syncing: false,
-            sync_waits: false,
-        }
-    }
 }
 
 /// The threads that execute commands, serve reads and save snapshots.

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use consensusctl_core::simulation::{Rng, Simulated};
-use consensusctl_core::text::counted;
+use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{Attack, AttackKind, Keys, NodeId, Scheme, SecretKey};
 
 use crate::nemesis::faults::Fault;
@@ -101,12 +101,6 @@ impl Participants {
         let (_, attack_kind) = adversaries.find(|(liar, _)| *liar == id)?;
         Some(Attack::new(attack_kind, seed ^ id.0.rotate_left(32)))
     }
-
-    /// The lying nodes in the form that `--malicious` takes; `none` if there are none.
-    pub(crate) fn liars_in_words(&self) -> String {
-        let adversaries: Vec<_> = self.malicious.iter().map(|(id, lie)| format!("{id}={lie}")).collect();
-        if adversaries.is_empty() { "none".to_owned() } else { adversaries.join(", ") }
-    }
 }
 
 impl fmt::Display for Participants {
@@ -116,7 +110,11 @@ impl fmt::Display for Participants {
             write!(f, ", {} of them join later", self.late)?;
         }
         if !self.malicious.is_empty() {
-            write!(f, ", malicious {}", self.liars_in_words())?;
+            write!(
+                f,
+                ", malicious {}",
+                joined(self.malicious.iter().map(|(id, attack)| format!("{id}={attack}")))
+            )?;
         }
         f.write_str(if self.outside_the_fault_model { ", outside the fault model" } else { "" })
     }

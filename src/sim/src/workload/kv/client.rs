@@ -5,8 +5,8 @@
 //! outcome of a call cannot be known, it is recorded as unknown, and the client continues.
 
 use consensusctl_check::{Call, CallOutcome, Consistency, Ticket};
-use consensusctl_core::FaultModel;
 use consensusctl_core::simulation::{Rng, Simulated};
+use consensusctl_core::{Encode as _, FaultModel};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_kv::{Command, KvError, Op, Reply, Response, SessionTag};
 
@@ -16,7 +16,6 @@ use crate::world::World;
 use crate::world::event::{Answer, SimEvent};
 use crate::world::node::{Caller, ClientRequest};
 use crate::world::phases::SERVED_BOUND;
-use crate::world::stages::encoded;
 
 /// The shortest time that a client waits for an attempt, in microseconds.
 const SHORTEST_ATTEMPT: u64 = 150_000;
@@ -53,7 +52,7 @@ pub(crate) struct Client {
 /// A call in progress.
 #[derive(Debug)]
 struct Current {
-    ticket: Option<Ticket>,
+    ticket: Ticket,
     op: Op,
     tag: Option<SessionTag>,
     consistency: Consistency,
@@ -132,7 +131,7 @@ impl<P: Simulated> World<P, Kv> {
                 SessionTag { session, sequence: client.sequence }
             });
             let call = Call { client: client.number as u64, session: tag, op: op.clone(), consistency };
-            let ticket = Some(self.workload.recorder.invoke(now, call));
+            let ticket = self.workload.recorder.invoke(now, call);
             let until = now + client.patience.1;
             let current =
                 Current { ticket, op, tag, consistency, began: now, until, maybe: false, attempts: 0 };
@@ -158,7 +157,7 @@ impl<P: Simulated> World<P, Kv> {
             (_, true) if P::FAULT_MODEL == FaultModel::Crash && !client.rng.chance(50) => {
                 ClientRequest::Linearizable(current.op.clone().into())
             }
-            _ => ClientRequest::Command(encoded(&Command { session: current.tag, op: current.op.clone() })),
+            _ => ClientRequest::Command(Command { session: current.tag, op: current.op.clone() }.to_bytes()),
         };
         let node = client.node;
         if self.trace.is_on() {
@@ -288,10 +287,8 @@ impl<P: Simulated> World<P, Kv> {
             self.mix(response.revision() as u64 ^ (c as u64) << 48);
         }
         let client = &mut self.workload.clients[c];
-        let Some(mut current) = client.current.take() else { return };
-        if let Some(ticket) = current.ticket.take() {
-            self.workload.recorder.complete(self.now, ticket, node.map(|node| node as u64 + 1), outcome);
-        }
+        let Some(current) = client.current.take() else { return };
+        self.workload.recorder.complete(self.now, current.ticket, node.map(|node| node as u64 + 1), outcome);
         client.attempt += 1;
         let pause = client.rng.below(2 * client.pause) + 1;
         self.queue.at(self.now + pause, SimEvent::Client(c));

@@ -1,8 +1,8 @@
 //! The tasks that end leases and continue compactions, and the programs that hold leases and take locks.
 
 use consensusctl_check::{Call, Consistency};
-use consensusctl_core::FaultModel;
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
+use consensusctl_core::{Encode as _, FaultModel};
 use consensusctl_kv::{Command, Maintenance, Op, Payload, Reply};
 
 use super::leases::finding;
@@ -10,7 +10,6 @@ use super::{Kv, Task};
 use crate::world::World;
 use crate::world::event::{Answer, Step};
 use crate::world::node::{Caller, ClientRequest};
-use crate::world::stages::encoded;
 
 /// The first id in the history of the programs that hold leases.
 const HOLDERS: u64 = 1000;
@@ -69,7 +68,7 @@ impl<P: Simulated> World<P, Kv> {
         }
         let held = held.map(|op| Command { session: None, op }.into());
         for payload in [found, held, compacts].into_iter().flatten() {
-            self.request(n, Caller::Nobody, ClientRequest::Command(encoded(&payload)));
+            self.request(n, Caller::Nobody, ClientRequest::Command(Payload::to_bytes(&payload)));
         }
         if self.workload.leased_keys && !quiet && !self.nodes[n].lies {
             self.take_lock(n);
@@ -80,7 +79,7 @@ impl<P: Simulated> World<P, Kv> {
 
     fn take_lock(&mut self, n: usize) {
         if let Some((number, op)) = self.workload.programs[n].locker.next(self.now, &self.workload.recorder) {
-            let command = encoded(&Command { session: None, op });
+            let command = Command { session: None, op }.to_bytes();
             self.request(n, Caller::Program { node: n, number }, ClientRequest::Command(command));
         }
     }

@@ -1,6 +1,7 @@
 //! The task that serves a client's watches.
 
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
+use consensusctl_core::text::counted;
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_kv::{Changes, Compacted, WatchResponse, WatchResponseKind};
 
@@ -31,8 +32,7 @@ impl<P: Simulated> World<P, Kv> {
     fn wake_stream(&mut self, n: usize, delay: u64) {
         let Some(stream) = &mut self.workload.programs[n].stream else { return };
         if !std::mem::replace(&mut stream.is_due, true) {
-            let what = SimEvent::Node { node: n, life: self.nodes[n].life, step: Step::Task(Task::Watches) };
-            self.queue.at(self.now + delay, what);
+            self.later(n, delay, Step::Task(Task::Watches));
         }
     }
 
@@ -131,10 +131,7 @@ fn describe(notice: &WatchResponse) -> String {
     let WatchResponse { id, revision, what } = notice;
     let what = match what {
         WatchResponseKind::Changes { changes, .. } => {
-            format!(
-                "{} up to revision {revision}",
-                consensusctl_core::text::counted(changes.len() as u64, "change", "changes")
-            )
+            format!("{} up to revision {revision}", counted(changes.len() as u64, "change", "changes"))
         }
         what => format!("{what:?} at revision {revision}"),
     };

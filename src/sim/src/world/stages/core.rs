@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use consensusctl_core as consensus;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{
-    Checked, Decode as _, Input, Message as _, NodeId, Proposal, ReadId, RejectReason, RequestId, WallTime,
+    Checked, Decode as _, Index, Input, Message as _, NodeId, Proposal, ReadId, RejectReason, RequestId,
+    WallTime,
 };
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{Effects, Event, ExecutorWork, Ticket};
@@ -101,7 +100,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Reports a refused message to the core, as the links do.
-    pub(super) fn note_refused(&mut self, n: usize, from: consensus::NodeId) {
+    pub(super) fn note_refused(&mut self, n: usize, from: NodeId) {
         let now = self.nodes[n].clock.at(self.now);
         self.replica(n).sequencer.note_refused(now, from, 1);
     }
@@ -145,7 +144,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     replica.core.reads += 1;
                     let id = ReadId(replica.core.reads);
                     replica.core.waiting.insert(Ticket::Read(id), caller);
-                    work.push(ExecutorWork::Read { id, read: op, at: consensus::Index::ZERO });
+                    work.push(ExecutorWork::Read { id, read: op, at: Index::ZERO });
                 }
             }
         }
@@ -321,9 +320,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         for (ticket, reply) in effects.answered.drain(..) {
             self.no_longer_pending(n, ticket);
-            if let Some(caller) = self.replica(n).core.waiting.remove(&ticket) {
-                self.answer(n, caller, Answer::Reply(reply));
-            }
+            self.reply(n, ticket, Answer::Reply(reply));
         }
         for (ticket, rejection) in effects.rejected.drain(..) {
             self.observed.overload.has_begun |=
@@ -332,9 +329,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             if let Ticket::Read(id) = ticket {
                 self.replica(n).core.asked_at.remove(&id);
             }
-            if let Some(caller) = self.replica(n).core.waiting.remove(&ticket) {
-                self.answer(n, caller, Answer::Rejected(rejection));
-            }
+            self.reply(n, ticket, Answer::Rejected(rejection));
         }
         for event in &effects.trace {
             self.trace_decision(n, event);
@@ -383,7 +378,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    pub(super) fn send(&mut self, from: usize, to: consensus::NodeId, message: &P::Message) {
+    pub(super) fn send(&mut self, from: usize, to: NodeId, message: &P::Message) {
         let to = to.prev().0 as usize;
         self.observed.stats.messages += 1;
         if to >= self.plan.participants.nodes {
@@ -410,8 +405,3 @@ pub(crate) const RECORD_OVERHEAD: usize = 64;
 
 /// How long a node waits before it rejects an unanswered request.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
-
-/// Encodes a command.
-pub(crate) fn encoded(command: &impl consensusctl_core::Encode) -> Bytes {
-    consensusctl_core::Encode::to_bytes(command)
-}

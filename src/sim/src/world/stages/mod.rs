@@ -9,12 +9,12 @@ mod snapshots;
 mod store;
 mod traces;
 
-pub(crate) use core::{RECORD_OVERHEAD, REQUEST_TIMEOUT, encoded};
+pub(crate) use core::{RECORD_OVERHEAD, REQUEST_TIMEOUT};
 
 use consensusctl_core::simulation::{CheckResult, Simulated};
 
 use super::World;
-use super::event::{SimEvent, Step};
+use super::event::{Answer, SimEvent, Step};
 use super::node::Replica;
 use crate::workload::Workload;
 
@@ -25,34 +25,25 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Carries out a step of a running node.
     pub(crate) fn step(&mut self, n: usize, step: Step<P, W>) -> CheckResult {
         match step {
-            Step::Message { from, sent, message } => self.arrived(n, from, sent, message),
-            Step::Core(event) => self.core(n, event),
-            Step::Timer(at) => self.on_timer(n, at),
-            Step::Wake => self.wake(n),
-            Step::LogWrite => self.log_write(n),
-            Step::LogSynced => self.log_synced(n),
-            Step::Prepare(preparation) => {
-                self.prepare(n, *preparation);
-                Ok(())
-            }
+            Step::Message { from, sent, message } => self.arrived(n, from, sent, message)?,
+            Step::Core(event) => self.core(n, event)?,
+            Step::Timer(at) => self.on_timer(n, at)?,
+            Step::Wake => self.wake(n)?,
+            Step::LogWrite => self.log_write(n)?,
+            Step::LogSynced => self.log_synced(n)?,
+            Step::Prepare(preparation) => self.prepare(n, *preparation),
             Step::Prepared(prepared) => {
                 self.replica(n).log.prepared = Some(*prepared);
                 self.wake_log(n);
-                Ok(())
             }
-            Step::Retry => {
-                self.retry(n);
-                Ok(())
-            }
-            Step::Execute => self.execute(n),
-            Step::Executed => self.executed(n),
-            Step::Reply(ticket, reply) => {
-                self.reply(n, ticket, reply);
-                Ok(())
-            }
-            Step::SnapshotStore => self.snapshot_store(n),
-            Step::Task(task) => W::on_task(self, n, task),
+            Step::Retry => self.retry(n),
+            Step::Execute => self.execute(n)?,
+            Step::Executed => self.executed(n)?,
+            Step::Reply(ticket, reply) => self.reply(n, ticket, Answer::Reply(reply)),
+            Step::SnapshotStore => self.snapshot_store(n)?,
+            Step::Task(task) => W::on_task(self, n, task)?,
         }
+        Ok(())
     }
 
     /// The stages of a running node. Steps of other nodes have been dropped.

@@ -3,9 +3,8 @@
 //! The store thread does one piece of work at a time. Its results leave once the time that the work takes has passed,
 //! and everything behind it waits. Reads that may take a long time are served by the query thread.
 
-use consensusctl_core as consensus;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
-use consensusctl_core::{Input, RejectReason, Rejection, StateMachine as _};
+use consensusctl_core::{Digest, Index, Input, RejectReason, Rejection, StateMachine as _};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{Event, Executed, ExecutorWork, Query, Ticket};
 
@@ -59,15 +58,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let earliest = replica.store.busy_until.max(since);
             let delay = self.now.saturating_sub(earliest);
             if delay > MAX_DELAY && !node.lies {
-                return Err(Violation::new(
-                    "reads-delay-no-commands",
-                    format!(
-                        "the store of node {} begins to execute slots {} ms after it was done with everything before \
-                         them",
-                        node.id,
-                        delay / 1000
-                    ),
-                ));
+                let (id, ms) = (node.id, delay / 1000);
+                let detail = format!(
+                    "the store of node {id} begins to execute slots {ms} ms after it was done with everything before them"
+                );
+                return Err(Violation::new("reads-delay-no-commands", detail));
             }
             replica.store.busy_until = earliest + cost;
         }
@@ -115,17 +110,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn executed(&mut self, n: usize) -> CheckResult {
         let mut done = std::mem::take(&mut self.replica(n).store.done);
         for (ticket, reply) in done.answers.drain(..) {
-            self.reply(n, ticket, reply);
+            self.reply(n, ticket, Answer::Reply(reply));
         }
         for query in done.queries.drain(..) {
             self.begin_query(n, &query);
         }
         for ticket in done.unanswered.drain(..) {
-            if let Some(caller) = self.replica(n).core.waiting.remove(&ticket) {
-                let (reason, leader) = (RejectReason::TimedOut, None);
-                let unknown = Rejection { reason, never_executed: false, leader };
-                self.answer(n, caller, Answer::Rejected(unknown));
-            }
+            let unknown = Rejection { reason: RejectReason::TimedOut, never_executed: false, leader: None };
+            self.reply(n, ticket, Answer::Rejected(unknown));
         }
         for work in done.snapshot_store.drain(..) {
             self.give_archive(n, work);
@@ -177,20 +169,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.later(n, delay, Step::Reply(Ticket::Read(query.id), reply));
     }
 
-    /// Answers the client that is waiting for a reply from the store, if there still is one.
-    pub(super) fn reply(&mut self, n: usize, ticket: Ticket, reply: ReplyOf<W>) {
+    /// Answers the caller that waits for this ticket, if there still is one.
+    pub(super) fn reply(&mut self, n: usize, ticket: Ticket, answer: Answer<ReplyOf<W>>) {
         if let Some(caller) = self.replica(n).core.waiting.remove(&ticket) {
-            self.answer(n, caller, Answer::Reply(reply));
+            self.answer(n, caller, answer);
         }
     }
 
     /// The digest that is reported to the core: a wrong one, once, if the node's state was damaged in memory.
-    fn damaged(
-        &mut self,
-        n: usize,
-        index: consensus::Index,
-        mut digest: consensus::Digest,
-    ) -> consensus::Digest {
+    fn damaged(&mut self, n: usize, index: Index, mut digest: Digest) -> Digest {
         if self.nodes[n].wrong_state == WrongState::Due {
             self.nodes[n].wrong_state = WrongState::Reported;
             digest.0[0] ^= 0xff;

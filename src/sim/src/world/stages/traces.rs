@@ -1,6 +1,7 @@
 //! The texts of trace lines.
 
 use consensusctl_core::simulation::Simulated;
+use consensusctl_core::text::joined;
 use consensusctl_core::{Input, InstallProgress, Message as _, NodeId, Pressure, TraceEvent};
 use consensusctl_engine::telemetry::{EventKind, MessageId};
 use consensusctl_engine::{Event, ExecutorWork, telemetry};
@@ -119,19 +120,17 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 format!("← {} {}", self.called(*from), P::describe(message.get()))
             }
             Input::Propose(proposals) => {
-                let ids: Vec<_> = proposals.iter().map(|proposal| proposal.id.to_string()).collect();
-                format!("accepts commands {}", ids.join(", "))
+                format!("accepts commands {}", joined(proposals.iter().map(|proposal| proposal.id)))
             }
-            Input::Read(reads) => {
-                let ids: Vec<_> = reads.iter().map(ToString::to_string).collect();
-                format!("accepts reads {}", ids.join(", "))
-            }
+            Input::Read(reads) => format!("accepts reads {}", joined(reads)),
             Input::Timeout => "timeout".to_owned(),
             Input::Durable(lsn) => format!("learns that record {lsn} is durable"),
             Input::Applied { index, .. } => format!("executed up to {index}"),
             Input::RequestStatuses(requests) => {
-                let ids: Vec<_> = requests.iter().map(|(id, _)| id.to_string()).collect();
-                format!("learns what the store knows about commands {}", ids.join(", "))
+                format!(
+                    "learns what the store knows about commands {}",
+                    joined(requests.iter().map(|(id, _)| id))
+                )
             }
             Input::Checkpointed { index, digest } => {
                 format!("checkpoint of index {index}: {}", digest.short())
