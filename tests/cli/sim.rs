@@ -53,7 +53,7 @@ fn objects(stdout: &str) -> Vec<Value> {
 }
 
 #[test]
-fn a_trace_shows_sent_and_received_messages_and_liars() {
+fn a_trace_shows_sent_and_received_messages_and_adversaries() {
     let liar = ["--protocol", "pbft", "--nodes", "4", "--malicious", "2=wrong-digest"];
     let (stdout, stderr) = trace(&liar);
     assert!(stderr.contains("no violation"), "{stderr}");

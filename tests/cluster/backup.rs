@@ -130,7 +130,7 @@ fn replicas_agree_on_a_backup_which_can_start_a_cluster_of_another_protocol() {
 }
 
 #[test]
-fn a_founder_that_once_was_alone_cannot_seal_a_backup() {
+fn a_bootstrap_member_that_once_was_alone_cannot_attest_a_backup() {
     let lab = Lab::of("pbft", 1, Mode::InProcess);
     lab.start().ok();
     let path = |name: &str| lab.dir.path().join(name).display().to_string();
@@ -151,7 +151,7 @@ fn a_founder_that_once_was_alone_cannot_seal_a_backup() {
 }
 
 #[test]
-fn the_signatures_of_a_backup_prove_it_to_whoever_knows_the_founding_members() {
+fn a_backup_is_verified_with_only_the_bootstrap_members() {
     let lab = Lab::of("pbft", 4, Mode::InProcess);
     lab.start().ok();
     let path = |name: &str| lab.dir.path().join(name).display().to_string();

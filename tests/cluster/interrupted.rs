@@ -112,12 +112,12 @@ fn interrupt(protocol: &'static str, nodes: usize) {
 
 #[test]
 #[ignore = "takes minutes"]
-fn raft_members_change_although_the_change_is_interrupted() {
+fn an_interrupted_raft_membership_change_completes() {
     interrupt("raft", 3);
 }
 
 #[test]
 #[ignore = "takes minutes"]
-fn pbft_members_change_although_the_change_is_interrupted() {
+fn an_interrupted_pbft_membership_change_completes() {
     interrupt("pbft", 4);
 }

@@ -424,7 +424,7 @@ fn a_pbft_replica_with_old_data_comes_back_with_a_new_key() {
 }
 
 #[test]
-fn a_stolen_client_key_becomes_void() {
+fn a_stolen_client_key_is_revoked() {
     let mut hosts = Hosts::new("pbft", 4);
     hosts.run(&["keys", "add", "1002"]).ok();
     let stolen = hosts.lab.dir.path().join("stolen");

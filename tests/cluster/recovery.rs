@@ -60,7 +60,7 @@ fn a_cluster_that_lost_its_quorum_goes_on_with_the_data_of_a_survivor() {
 }
 
 #[test]
-fn a_recovered_pbft_cluster_has_the_state_of_members_that_were_not_its_founders() {
+fn a_recovered_pbft_cluster_has_the_state_of_members_that_joined_after_bootstrap() {
     let lab = Lab::of("pbft", 1, Mode::InProcess);
     lab.start().ok();
     lab.run(&["member", "replace", "1"]).ok();

@@ -53,7 +53,7 @@ fn a_watch_survives_the_leader_and_the_node_that_served_it() {
 }
 
 #[test]
-fn liars_change_nothing_that_a_client_or_gateway_is_told() {
+fn adversaries_cannot_alter_the_events_of_a_client_or_gateway() {
     let lab = Lab::of("pbft", 4, Mode::InProcess);
     lab.start().ok();
     let gateway = Gateway::start(&lab, &[]);

@@ -21,7 +21,7 @@ fn page_of(lab: &Lab) -> String {
 }
 
 #[test]
-fn only_the_page_itself_is_served() {
+fn only_the_web_ui_itself_is_served() {
     let lab = Lab::up(1, Mode::InProcess);
     let page = page_of(&lab);
     assert_eq!(page_of(&lab), page, "the page is served only once");
@@ -214,7 +214,7 @@ fn leader(headline: &str) -> Option<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_sees_and_breaks_a_cluster_in_the_browser() {
+async fn a_cluster_can_be_watched_and_broken_in_the_browser() {
     if !is_installed("chromedriver", "chromium-driver") {
         return;
     }
@@ -321,7 +321,7 @@ async fn links_get_every_fault_that_the_command_line_has() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_finds_a_new_cluster_and_shows_its_checkpoints() {
+async fn the_web_ui_finds_a_new_cluster_and_shows_its_checkpoints() {
     if !is_installed("chromedriver", "chromium-driver") {
         return;
     }
@@ -368,7 +368,7 @@ const NOTE_HEADLINES: &str = "
 
 /// The delay depends on the load of the machine, so only `tests/browser/run` limits it.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_shows_the_winner_of_an_election() {
+async fn the_web_ui_shows_the_winner_of_an_election() {
     if !is_installed("chromedriver", "chromium-driver") {
         return;
     }

@@ -64,7 +64,7 @@ pub(crate) const ONLY_CRASHES: &str = "error: raft tolerates crashes only: its n
                                        hint: protocols whose nodes can lie: pbft";
 
 /// The error for a behaviour that the protocol does not have.
-pub(crate) fn unknown_behaviour(name: &str, entry: &Entry) -> String {
+pub(crate) fn unknown_attack(name: &str, entry: &Entry) -> String {
     let names: Vec<&str> = entry.attacks.iter().map(|known| known.name).collect();
     let known = entry.attacks.iter().map(|known| format!("  {}: {}…", known.name, known.summary));
     format!(

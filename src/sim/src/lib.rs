@@ -19,7 +19,7 @@
 //! | how long execution takes | `costs` |
 //! | the kinds of faults, a run's schedule, and their effects | `faults`, `schedule`, `chaos`, `network` |
 //! | the clients and their requests | `client`, `workload`, `watchers` |
-//! | the invariants of any protocol | `agreement`, `stages`, `answers`, `watchers`, `effort`; those of one protocol are in its own folder ([`InvariantChecker`]) |
+//! | the invariants of any protocol | `agreement`, `stages`, `answers`, `watchers`, `overhead`; those of one protocol are in its own folder ([`InvariantChecker`]) |
 //! | single runs, sweeps, and reducing a failure | `run`, `sweep`, `shrink` |
 //! | which situations runs reach, and sweeps that look for new ones | `coverage`, `guided` |
 //!
@@ -76,7 +76,7 @@ mod world;
 pub use nemesis::faults::{Fault, FaultMix};
 pub use nemesis::schedule::{Injection, Target};
 pub use run::{Failure, Report, RunOptions};
-pub use search::causality::{Chance, Chances, MOST_RUNS, when};
+pub use search::causality::{Chance, Chances, MOST_RUNS, analyze_causality};
 pub use search::coverage::Coverage;
 pub use search::shrink::{Shrunk, shrink};
 pub use search::sweep::{Sweep, SweepReport, sweep};

@@ -97,7 +97,7 @@ impl RunOptions {
     /// The same options, with the participants named instead of determined by the seed.
     #[must_use]
     pub(crate) fn with(&self, participants: &Participants) -> Self {
-        let malicious = participants.may_lie.then(|| participants.malicious.clone());
+        let malicious = participants.is_bft.then(|| participants.malicious.clone());
         Self { nodes: Some(participants.nodes), malicious, ..self.clone() }
     }
 

@@ -9,13 +9,13 @@ use crate::workload::simple::{Simple, SimulatedMachine};
 use crate::world::participants::check_adversaries;
 
 /// The lying nodes and their behaviours.
-type Liars = [(NodeId, String)];
+type Adversaries = [(NodeId, String)];
 
 /// Runs one protocol with one state machine.
 #[derive(Clone, Copy, Debug)]
 pub struct Simulator {
     run: fn(&RunOptions) -> Report,
-    check_adversaries: fn(&Liars, Option<usize>) -> Result<(), String>,
+    check_adversaries: fn(&Adversaries, Option<usize>) -> Result<(), String>,
 }
 
 impl Simulator {
@@ -35,7 +35,7 @@ impl Simulator {
     }
 
     /// Checks a choice of lying nodes and their behaviours. The number of nodes is given if it is known.
-    pub fn check_adversaries(self, adversaries: &Liars, nodes: Option<usize>) -> Result<(), String> {
+    pub fn check_adversaries(self, adversaries: &Adversaries, nodes: Option<usize>) -> Result<(), String> {
         (self.check_adversaries)(adversaries, nodes)
     }
 }

@@ -110,8 +110,8 @@ fn clusters_of_other_sizes_pass() {
     }
 }
 
-fn with_liars(seed: u64, adversaries: &[(u64, &str)]) -> RunOptions {
-    let malicious = adversaries.iter().map(|(id, lie)| (NodeId(*id), (*lie).to_owned())).collect();
+fn with_adversaries(seed: u64, adversaries: &[(u64, &str)]) -> RunOptions {
+    let malicious = adversaries.iter().map(|(id, attack)| (NodeId(*id), (*attack).to_owned())).collect();
     RunOptions { malicious: Some(malicious), time_us: 10_000_000, ..short(seed) }
 }
 
@@ -123,7 +123,7 @@ fn pbft_passes(options: &RunOptions) -> Report {
 }
 
 #[test]
-fn replicas_that_may_lie_give_the_same_run_twice() {
+fn a_seed_gives_the_same_run_twice_under_bft() {
     for seed in [1, 3] {
         let (one, two) = (pbft_passes(&short(seed)), pbft_passes(&short(seed)));
         assert_eq!(
@@ -137,16 +137,16 @@ fn replicas_that_may_lie_give_the_same_run_twice() {
 }
 
 #[test]
-fn a_lying_primary_causes_at_most_two_view_changes() {
+fn a_byzantine_primary_causes_at_most_two_view_changes() {
     for seed in 1..=8 {
-        for lie in ["silent", "equivocate", "wrong-digest"] {
+        for attack in ["silent", "equivocate", "wrong-digest"] {
             let nodes = Some(4 + seed as usize % 4);
-            let options = RunOptions { nodes, ..with_liars(seed, &[(1, lie)]) };
+            let options = RunOptions { nodes, ..with_adversaries(seed, &[(1, attack)]) };
             // Later, a command that takes long to execute may fill the small pools, so that honest primaries are replaced.
             let options = RunOptions { time_us: 5_000_000, ..options };
             let report = pbft_passes(&RunOptions { faults: FaultMix::none(), ..options });
-            assert!(report.stats.elections <= 2, "seed {seed}, {lie}: {}", report.stats.elections);
-            assert!(report.stats.answered > 100, "seed {seed}, {lie}: {}", report.stats.answered);
+            assert!(report.stats.elections <= 2, "seed {seed}, {attack}: {}", report.stats.elections);
+            assert!(report.stats.answered > 100, "seed {seed}, {attack}: {}", report.stats.answered);
         }
     }
 }
@@ -155,7 +155,7 @@ fn a_lying_primary_causes_at_most_two_view_changes() {
 fn two_colluding_replicas_of_four_break_agreement_and_one_of_them_does_not() {
     let run = |seed, adversaries: &[(u64, &str)]| {
         let options =
-            RunOptions { nodes: Some(4), faults: FaultMix::none(), ..with_liars(seed, adversaries) };
+            RunOptions { nodes: Some(4), faults: FaultMix::none(), ..with_adversaries(seed, adversaries) };
         Simulator::of::<Pbft>().run(&options)
     };
     let colluders = [(1, "equivocate"), (2, "accomplice")];
@@ -164,9 +164,9 @@ fn two_colluding_replicas_of_four_break_agreement_and_one_of_them_does_not() {
         report.failure.as_ref().is_some_and(|failure| failure.invariant == "agreement")
     });
     assert!(broken.count() >= 5);
-    for (seed, liar) in (1..=4).flat_map(|seed| colluders.map(|liar| (seed, liar))) {
-        let report = run(seed, &[liar]);
-        assert_eq!(report.failure, None, "seed {seed}, {liar:?}");
+    for (seed, adversary) in (1..=4).flat_map(|seed| colluders.map(|adversary| (seed, adversary))) {
+        let report = run(seed, &[adversary]);
+        assert_eq!(report.failure, None, "seed {seed}, {adversary:?}");
         assert!(!report.participants.outside_the_fault_model);
     }
 }

@@ -17,8 +17,8 @@ pub enum Tracing {
 }
 
 /// A node's name in a trace. Lying nodes are marked.
-pub(crate) fn marked(name: &str, lies: bool) -> String {
-    format!("{name}{}", if lies { " (lies)" } else { "" })
+pub(crate) fn marked(name: &str, byzantine: bool) -> String {
+    format!("{name}{}", if byzantine { " (lies)" } else { "" })
 }
 
 /// The lines so far.

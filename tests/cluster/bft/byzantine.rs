@@ -4,7 +4,7 @@ use consensusctl_protocols::pbft;
 use consensusctl_server::registry::Entry;
 use serde_json::Value;
 
-use crate::support::{Lab, Mode, ONLY_CRASHES, eventually, unknown_behaviour};
+use crate::support::{Lab, Mode, ONLY_CRASHES, eventually, unknown_attack};
 
 /// The protocol whose nodes can be made to lie.
 fn lying() -> &'static Entry {
@@ -25,7 +25,7 @@ fn lies(lab: &Lab) -> Vec<Value> {
 const HONEST: [Value; 4] = [const { Value::Null }; 4];
 
 #[test]
-fn the_list_names_every_behaviour_and_needs_no_cluster() {
+fn the_list_names_every_attack_and_needs_no_cluster() {
     let lab = Lab::new(1, Mode::Processes);
     let listed = lab.run(&["byzantine", "list", "--output", "json"]).ok().json();
     let table = lab.run(&["byzantine", "list"]).ok().stdout;
@@ -44,7 +44,7 @@ fn the_list_names_every_behaviour_and_needs_no_cluster() {
 }
 
 #[test]
-fn a_node_keeps_lying_through_restarts_until_it_is_cleared() {
+fn an_attack_survives_restarts_until_it_is_cleared() {
     for mode in [Mode::Processes, Mode::InProcess] {
         let lab = lab(mode);
         let first = lying().attacks[0].name;
@@ -78,7 +78,7 @@ fn a_node_keeps_lying_through_restarts_until_it_is_cleared() {
 }
 
 #[test]
-fn the_primary_can_be_made_to_lie_and_too_many_liars_cause_a_warning() {
+fn the_primary_can_be_byzantine_and_too_many_adversaries_cause_a_warning() {
     let lab = lab(Mode::InProcess);
     let last = lying().attacks.last().unwrap().name;
     let json = lab.run(&["byzantine", "set", "primary", last, "--output", "json"]).ok().json();
@@ -96,11 +96,11 @@ fn the_primary_can_be_made_to_lie_and_too_many_liars_cause_a_warning() {
 }
 
 #[test]
-fn invalid_behaviours_and_targets_are_refused_and_nothing_is_changed() {
+fn invalid_attacks_and_targets_are_refused_and_nothing_is_changed() {
     let lab = lab(Mode::InProcess);
     let name = lying().attacks[0].name;
     let set = |args: &[&str]| lab.run(&[&["byzantine", "set"], args].concat());
-    set(&["4", "rude"]).fails(2, &unknown_behaviour("rude", lying()));
+    set(&["4", "rude"]).fails(2, &unknown_attack("rude", lying()));
     set(&["9", name]).fails(
         2,
         "error: there is no node 9\nhint: valid targets are 1, 2, 3, 4, `primary`, `backup` and `all`",
@@ -135,7 +135,7 @@ fn invalid_behaviours_and_targets_are_refused_and_nothing_is_changed() {
 }
 
 #[test]
-fn a_protocol_that_tolerates_only_crashes_has_no_liars() {
+fn a_protocol_that_tolerates_only_crashes_has_no_attacks() {
     let lab = Lab::up(3, Mode::InProcess);
     for args in [&["set", "2", "silent"][..], &["set", "2"], &["clear", "all"]] {
         lab.run(&[&["byzantine"], args].concat()).fails(2, ONLY_CRASHES);
@@ -153,7 +153,7 @@ fn symptoms(lab: &Lab) -> Vec<(u64, String)> {
 }
 
 #[test]
-fn misbehaviour_of_a_primary_that_leaves_no_proof_shows_as_symptoms() {
+fn attacks_of_a_primary_that_leave_no_proof_show_as_symptoms() {
     let cases = [
         ("delay", &["slow"][..]),
         // If its requests are ordered as fast as it makes them, the other replicas send as many messages, and only its
@@ -215,7 +215,7 @@ fn a_client_reports_a_replica_whose_answer_it_rejects() {
 }
 
 #[test]
-fn evidence_list_shows_liars_that_were_not_detected_yet() {
+fn evidence_list_shows_adversaries_that_were_not_detected_yet() {
     let lab = lab(Mode::InProcess);
     lab.run(&["byzantine", "set", "4", "lying-state"]).ok();
     let listed = lab.run(&["evidence", "list"]).ok().stdout;

@@ -157,7 +157,7 @@ fn a_replica_that_joined_later_can_be_convicted_by_its_own_key() {
 }
 
 #[test]
-fn without_liars_no_node_is_convicted() {
+fn without_adversaries_no_node_is_convicted() {
     let lab = Lab::new(4, Mode::InProcess);
     lab.start_with(&["--protocol", "pbft"]).ok();
     lab.put("a", "1");

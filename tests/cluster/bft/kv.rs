@@ -171,7 +171,7 @@ async fn write(client: Client, key: &'static str, times: usize) {
 }
 
 #[test]
-fn a_client_follows_the_members_in_a_new_incarnation_and_remembers_them() {
+fn a_client_follows_a_reconfiguration_in_a_new_incarnation_and_remembers_it() {
     let lab = four(&[]);
     let dir = StateDir::new(Some(lab.state_dir())).unwrap().cluster(&lab.name).unwrap();
     let connector = Connector::to_local(&dir).unwrap();

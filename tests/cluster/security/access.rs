@@ -141,7 +141,7 @@ enum Path {
 const PATHS: [Path; 4] = [Path::Fast, Path::Router, Path::Json, Path::Execute];
 
 /// A principal at a port.
-struct Caller {
+struct Principal {
     address: String,
     token: Option<String>,
     channel: Channel,
@@ -165,7 +165,7 @@ fn name_of(method: &MethodDescriptor) -> String {
     format!("{}/{}", method.parent_service().name(), method.name())
 }
 
-impl Caller {
+impl Principal {
     fn new(lab: &Lab, address: &str, principal: &str, token: Option<String>) -> Self {
         let file = lab.operator().with_file_name(format!("{principal}.pem"));
         let has_certificate = file.exists();
@@ -323,7 +323,7 @@ async fn principals_may_do_what_the_table_says(protocol: &'static str) {
             _ => None,
         };
         for address in [&node, &gateway.address] {
-            let caller = Caller::new(&lab, address, principal, token.clone());
+            let caller = Principal::new(&lab, address, principal, token.clone());
             if *address == node || !caller.has_certificate {
                 callers.push((principal, caller));
             }
@@ -392,7 +392,7 @@ async fn a_node_that_has_missed_auth_enable_serves_nobody_without_a_login() {
         eventually("auth is enabled", || (lab.run(&["auth", "enable"]).code == 0).then_some(()));
         lab.run(&["cluster", "restart", "3"]).ok();
         let (table, methods, calls) = (table(), methods(), calls());
-        let caller = Caller::new(&lab, &lab.address(3), "anonymous", None);
+        let caller = Principal::new(&lab, &lab.address(3), "anonymous", None);
         let private = || {
             let private = calls.iter().filter(|call| table[call.0].0 != "anyone");
             private.flat_map(|call| PATHS.map(|path| (call, path)))
@@ -408,7 +408,7 @@ async fn a_node_that_has_missed_auth_enable_serves_nobody_without_a_login() {
         };
         // While it is cut off, and while it catches up.
         join_all(private().map(|call| check(call, Duration::from_secs(2)))).await;
-        let operator = Caller::new(&lab, &lab.address(3), "operator", None);
+        let operator = Principal::new(&lab, &lab.address(3), "operator", None);
         let snapshot = calls.iter().find(|call| call.0 == "Maintenance/Snapshot").unwrap();
         let error = operator.call(&methods, snapshot, Path::Fast).await.unwrap();
         // It needs no quorum to be allowed, but a Raft node needs one to execute its log.
@@ -481,7 +481,7 @@ fn a_gateway_does_not_lend_its_certificate_to_anonymous_callers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_certificate_of_a_removed_member_allows_nothing() {
     let lab = prepared("raft");
-    let former = Caller::new(&lab, &lab.address(1), "node-3", None);
+    let former = Principal::new(&lab, &lab.address(1), "node-3", None);
     assert!(former.has_certificate);
     lab.run(&["member", "remove", "3", "--force", "--timeout", "60s"]).ok();
     enable(&lab);

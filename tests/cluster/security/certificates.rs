@@ -104,7 +104,7 @@ fn clients_may_use_tls_on_the_same_port() {
 }
 
 #[test]
-fn the_authority_of_a_running_cluster_can_be_replaced() {
+fn the_ca_of_a_running_cluster_can_be_rotated() {
     let lab = Lab::up(3, Mode::Processes);
     let (config, operator) = (lab.state_dir().join(&lab.name).join("cluster.toml"), lab.operator());
     let old = lab.dir.path().join("old.pem");
@@ -161,7 +161,7 @@ fn a_supervisor_renews_certificates_long_before_they_expire() {
 
 /// A leaked authority must not stay in use because the command that replaces it was interrupted.
 #[test]
-fn an_interrupted_replacement_of_the_authority_is_repeated() {
+fn an_interrupted_ca_rotation_is_repeated() {
     let lab = Lab::new(1, Mode::Processes);
     let config = lab.config();
     lab.run(&["cluster", "new", config.to_str().unwrap()]).ok();

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use consensusctl_server::registry::Entry;
 use serde_json::Value;
 
-use crate::support::{Lab, Mode, ONLY_CRASHES, files, unknown_behaviour};
+use crate::support::{Lab, Mode, ONLY_CRASHES, files, unknown_attack};
 
 #[test]
 fn keys_are_generated_once_and_only_their_owner_can_read_them() {
@@ -50,7 +50,7 @@ fn json_output_of_generated_keys_contains_no_private_keys() {
 }
 
 #[test]
-fn a_protocol_without_signatures_refuses_keys_and_liars() {
+fn a_protocol_without_signatures_refuses_keys_and_adversaries() {
     let lab = Lab::new(3, Mode::Processes);
     lab.start_with(&["--malicious", "3"]).fails(2, ONLY_CRASHES);
     lab.start_with(&["--malicious", "x=silent"]).fails(
@@ -234,11 +234,11 @@ fn a_node_without_a_supervisor_needs_its_own_private_key() {
     node(&["--key", &two, "--malicious", attack_kind])
         .fails(2, "error: --malicious requires --laboratory, which allows faults on a node");
     node(&["--key", &two, "--malicious", "rude", "--laboratory"])
-        .fails(2, &unknown_behaviour("rude", signing()));
+        .fails(2, &unknown_attack("rude", signing()));
 }
 
 #[test]
-fn liars_are_shown_and_kept_until_they_are_changed() {
+fn adversaries_are_shown_and_kept_until_they_are_changed() {
     for mode in [Mode::Processes, Mode::InProcess] {
         let lab = lab(4, mode);
         let (first, other) = (signing().attacks[0].name, signing().attacks[1].name);
@@ -278,11 +278,11 @@ fn liars_are_shown_and_kept_until_they_are_changed() {
 }
 
 #[test]
-fn unknown_liars_are_refused_and_too_many_liars_cause_a_warning() {
+fn unknown_adversaries_are_refused_and_too_many_cause_a_warning() {
     let lab = lab(4, Mode::InProcess);
     lab.start_with(&["--malicious", "9"])
         .fails(2, "error: there is no node 9\nhint: the nodes are 1, 2, 3, 4");
-    lab.start_with(&["--malicious", "4=rude"]).fails(2, &unknown_behaviour("rude", signing()));
+    lab.start_with(&["--malicious", "4=rude"]).fails(2, &unknown_attack("rude", signing()));
     lab.start_with(&["--malicious", "none,4"])
         .fails(2, "error: --malicious none cannot be combined with nodes that lie");
     let warning = "2 of 4 replicas lie: outside the fault model, which tolerates 1";

@@ -64,15 +64,21 @@ const INVALID: &[&str] = &[
 ];
 
 /// The HTTP status of a response, and the lines of its body.
-pub(crate) type Answer = (u16, Vec<Value>);
+pub(crate) type HttpResponse = (u16, Vec<Value>);
 
 /// Calls a path. If the response is a stream that does not end by itself, only its first lines are read.
-fn post(address: &str, path: &str, body: &str, lines: usize) -> Answer {
+fn post(address: &str, path: &str, body: &str, lines: usize) -> HttpResponse {
     post_as(None, address, path, body, lines)
 }
 
 /// The same with a user's token.
-pub(crate) fn post_as(token: Option<&str>, address: &str, path: &str, body: &str, lines: usize) -> Answer {
+pub(crate) fn post_as(
+    token: Option<&str>,
+    address: &str,
+    path: &str,
+    body: &str,
+    lines: usize,
+) -> HttpResponse {
     let authorization = token.map_or(String::new(), |token| format!("Authorization: {token}\r\n"));
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();

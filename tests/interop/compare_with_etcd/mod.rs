@@ -64,7 +64,7 @@ enum Call {
 
 /// An answer, without fields that always differ, such as the ids in its header and the term.
 #[derive(Debug, PartialEq)]
-enum Answer {
+enum Outcome {
     Range(RangeResponse),
     Put(PutResponse),
     Delete(DeleteRangeResponse),
@@ -355,15 +355,15 @@ fn normalize_txn(txn: &mut TxnResponse) {
 fn answer<T>(
     called: Result<tonic::Response<T>, tonic::Status>,
     header: impl Fn(&mut T),
-    wrap: impl Fn(T) -> Answer,
-) -> Answer {
+    wrap: impl Fn(T) -> Outcome,
+) -> Outcome {
     match called {
         Ok(response) => {
             let mut response = response.into_inner();
             header(&mut response);
             wrap(response)
         }
-        Err(status) => Answer::Refused(status.code(), status.message().to_owned()),
+        Err(status) => Outcome::Refused(status.code(), status.message().to_owned()),
     }
 }
 
@@ -373,7 +373,7 @@ struct Clients {
     lease: LeaseClient<Channel>,
 }
 
-async fn ask(Clients { kv: client, lease }: &mut Clients, call: &Call) -> Answer {
+async fn ask(Clients { kv: client, lease }: &mut Clients, call: &Call) -> Outcome {
     match call.clone() {
         Call::Range(request) => {
             let target = request.sort_target();
@@ -381,27 +381,27 @@ async fn ask(Clients { kv: client, lease }: &mut Clients, call: &Call) -> Answer
                 normalize(&mut it.header);
                 settle_ties(it, target);
             };
-            answer(client.range(request).await, settle, Answer::Range)
+            answer(client.range(request).await, settle, Outcome::Range)
         }
-        Call::Put(request) => answer(client.put(request).await, |it| normalize(&mut it.header), Answer::Put),
+        Call::Put(request) => answer(client.put(request).await, |it| normalize(&mut it.header), Outcome::Put),
         Call::Delete(request) => {
-            answer(client.delete_range(request).await, |it| normalize(&mut it.header), Answer::Delete)
+            answer(client.delete_range(request).await, |it| normalize(&mut it.header), Outcome::Delete)
         }
-        Call::Txn(request) => answer(client.txn(request).await, normalize_txn, Answer::Txn),
+        Call::Txn(request) => answer(client.txn(request).await, normalize_txn, Outcome::Txn),
         Call::Compact(request) => {
-            answer(client.compact(request).await, |it| normalize(&mut it.header), Answer::Compact)
+            answer(client.compact(request).await, |it| normalize(&mut it.header), Outcome::Compact)
         }
         Call::Grant(request) => {
-            answer(lease.lease_grant(request).await, |it| normalize(&mut it.header), Answer::Grant)
+            answer(lease.lease_grant(request).await, |it| normalize(&mut it.header), Outcome::Grant)
         }
         Call::Revoke(request) => {
-            answer(lease.lease_revoke(request).await, |it| normalize(&mut it.header), Answer::Revoke)
+            answer(lease.lease_revoke(request).await, |it| normalize(&mut it.header), Outcome::Revoke)
         }
         Call::KeepAlive(request) => {
             let mut responses =
                 lease.lease_keep_alive(tokio_stream::iter([request])).await.unwrap().into_inner();
             let response = responses.message().await.map(|response| tonic::Response::new(response.unwrap()));
-            answer(response, |it| normalize(&mut it.header), Answer::KeepAlive)
+            answer(response, |it| normalize(&mut it.header), Outcome::KeepAlive)
         }
         Call::TimeToLive(request) => {
             let settle = |it: &mut LeaseTimeToLiveResponse| {
@@ -410,19 +410,19 @@ async fn ask(Clients { kv: client, lease }: &mut Clients, call: &Call) -> Answer
                 // Some time has passed.
                 it.ttl = if it.ttl > it.granted_ttl - 1000 { it.granted_ttl } else { it.ttl };
             };
-            answer(lease.lease_time_to_live(request).await, settle, Answer::TimeToLive)
+            answer(lease.lease_time_to_live(request).await, settle, Outcome::TimeToLive)
         }
         Call::Leases(request) => {
             let settle = |it: &mut LeaseLeasesResponse| {
                 normalize(&mut it.header);
                 it.leases.sort_by_key(|lease| lease.id);
             };
-            answer(lease.lease_leases(request).await, settle, Answer::Leases)
+            answer(lease.lease_leases(request).await, settle, Outcome::Leases)
         }
     }
 }
 
-impl Answer {
+impl Outcome {
     /// The revision in the header.
     fn revision(&self) -> Option<i64> {
         let header = match self {
@@ -484,7 +484,7 @@ async fn compare(seed: u64, etcd_address: &str, ours: &[(&str, &str)]) {
                 shown(&answer)
             );
         }
-        refused += usize::from(matches!(expected, Answer::Refused(..)));
+        refused += usize::from(matches!(expected, Outcome::Refused(..)));
         generator.revision = expected.revision().unwrap_or(generator.revision);
     }
     println!(

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::beside_etcd;
-use super::json::{Answer, post_as, wait_until_served};
+use super::json::{HttpResponse, post_as, wait_until_served};
 
 /// Who makes a call, its path and its body, in their order. Keys are in base64: `a` is `YQ==`, `b` is `Yg==`, `c` is `Yw==`.
 const CALLS: &[(&str, &str, &str)] = &[
@@ -102,7 +102,7 @@ fn log_in(address: &str, name: &str) -> Option<String> {
     Some(lines[0]["token"].as_str().unwrap().to_owned())
 }
 
-fn call(address: &str, (user, path, body): (&str, &str, &str)) -> Answer {
+fn call(address: &str, (user, path, body): (&str, &str, &str)) -> HttpResponse {
     let token = log_in(address, user);
     let (status, mut lines) = post_as(token.as_deref(), address, &format!("/v3/{path}"), body, usize::MAX);
     for line in &mut lines {

@@ -19,7 +19,7 @@ use tempfile::NamedTempFile;
 
 use super::launch::{NewClusterArgs, write_temporary};
 use crate::kv::connect::ConnectArgs;
-use crate::kv::failure::{Failure, explained};
+use crate::kv::failure::{KvFailure, explained};
 use crate::shell::parse::positive_duration;
 use crate::{CliError, CliResult, Context, interrupted};
 
@@ -152,7 +152,7 @@ async fn download(
     timeout: Duration,
     part: &NamedTempFile,
     bar: &ProgressBar,
-) -> Result<Result<Backup<Store>, Failure>, Failure> {
+) -> Result<Result<Backup<Store>, KvFailure>, KvFailure> {
     let client = connector.connect(Options { timeout, ..Options::default() }).await?;
     let mut sources = client.download().await?;
     let attestation = match sources.agreed_digest() {
@@ -186,7 +186,7 @@ async fn fetch(
     attestation: Option<&Attestation>,
     part: &NamedTempFile,
     bar: &ProgressBar,
-) -> Result<Backup<Store>, Failure> {
+) -> Result<Backup<Store>, KvFailure> {
     let cannot = |error| CliError::cannot("write", part.path(), error);
     // It may contain what another node has sent.
     let mut output = part.as_file();

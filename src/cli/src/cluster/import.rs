@@ -14,7 +14,7 @@ use consensusctl_server::registry;
 use indicatif::ProgressBar;
 
 use super::launch::{NewClusterArgs, write_temporary};
-use crate::kv::failure::{Failure, explained};
+use crate::kv::failure::{KvFailure, explained};
 use crate::kv::pages::each_page;
 use crate::security::password::log_in_as;
 use crate::{CliError, CliResult, Context};
@@ -90,7 +90,7 @@ async fn read(connector: &Connector, revision: Option<i64>, bar: ProgressBar) ->
     explained(read_from(connector, revision, &bar).await, connector).await
 }
 
-async fn connect(connector: &Connector) -> Result<Client, Failure> {
+async fn connect(connector: &Connector) -> Result<Client, KvFailure> {
     // A slow answer is no reason to ask another member for the same page.
     let options = Options { timeout: TIMEOUT, attempt_timeout: TIMEOUT / 2, ..Options::default() };
     Ok(connector.connect(options).await?)
@@ -100,7 +100,7 @@ async fn read_from(
     connector: &Connector,
     revision: Option<i64>,
     bar: &ProgressBar,
-) -> Result<Contents, Failure> {
+) -> Result<Contents, KvFailure> {
     let client = connect(connector).await?;
     let mut contents = Contents::default();
     let all = RangeRequest {
@@ -129,7 +129,7 @@ async fn read_from(
     Ok(contents)
 }
 
-async fn leases(client: &Client, bar: &ProgressBar) -> Result<BTreeMap<i64, i64>, Failure> {
+async fn leases(client: &Client, bar: &ProgressBar) -> Result<BTreeMap<i64, i64>, KvFailure> {
     let unexpected = || CliError::failed("unexpected answer to a question about leases");
     let LeaseResult::Listed(ids) = client.lease(LeaseOp::List).await? else {
         return Err(unexpected().into());
@@ -149,7 +149,7 @@ async fn leases(client: &Client, bar: &ProgressBar) -> Result<BTreeMap<i64, i64>
 }
 
 async fn read_revision(connector: &Connector) -> CliResult<i64> {
-    let read = async { Ok::<i64, Failure>(connect(connector).await?.revision().await?) };
+    let read = async { Ok::<i64, KvFailure>(connect(connector).await?.revision().await?) };
     explained(read.await, connector).await
 }
 

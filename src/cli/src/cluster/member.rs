@@ -151,51 +151,51 @@ fn plan(
     now: &ConfigurationReport,
     leftovers: &BTreeSet<u64>,
 ) -> CliResult<DesiredMembers> {
-    let mut wanted = DesiredMembers::from(now);
+    let mut desired = DesiredMembers::from(now);
     match command {
         MemberCommand::List | MemberCommand::Recover { .. } => {}
         MemberCommand::Add { members, learner } => {
             let members = if members.is_empty() { vec![NewMember::default()] } else { members };
             for NewMember { id, address } in members {
-                wanted.add(id, address, !learner, now)?;
+                desired.add(id, address, !learner, now)?;
             }
         }
         MemberCommand::Remove { ids } => {
-            wanted.removed.extend(&ids);
+            desired.removed.extend(&ids);
             ids.into_iter()
                 .filter(|id| !leftovers.contains(id))
-                .try_for_each(|id| wanted.remove(id).map(drop))?;
+                .try_for_each(|id| desired.remove(id).map(drop))?;
         }
         MemberCommand::Move { id, address } => {
-            let votes = wanted.remove(id)?;
-            wanted.members.insert(id, (Some(address), votes));
+            let votes = desired.remove(id)?;
+            desired.members.insert(id, (Some(address), votes));
         }
         MemberCommand::Replace { old, new } => {
-            let votes = wanted.remove(old)?;
+            let votes = desired.remove(old)?;
             let NewMember { id, address } = new.unwrap_or_default();
-            wanted.add(id, address, votes, now)?;
+            desired.add(id, address, votes, now)?;
         }
         MemberCommand::Promote { ids } => {
             for id in ids {
-                wanted.remove(id)?;
-                wanted.members.insert(id, (None, true));
+                desired.remove(id)?;
+                desired.members.insert(id, (None, true));
             }
         }
         MemberCommand::Set { ids } => {
-            wanted.members.retain(|id, (_, votes)| !*votes || ids.contains(id));
-            wanted.members.extend(ids.into_iter().map(|id| (id, (None, true))));
+            desired.members.retain(|id, (_, votes)| !*votes || ids.contains(id));
+            desired.members.extend(ids.into_iter().map(|id| (id, (None, true))));
         }
     }
-    Ok(wanted)
+    Ok(desired)
 }
 
 /// `cluster scale`: adds or removes nodes until this many vote.
 pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
     let cluster = AnyCluster::Supervised(context.cluster().await?);
     let plan = |now: &ConfigurationReport, _: &BTreeSet<u64>| {
-        let mut wanted = DesiredMembers::from(now);
-        wanted.scale(nodes, now)?;
-        Ok(wanted)
+        let mut desired = DesiredMembers::from(now);
+        desired.scale(nodes, now)?;
+        Ok(desired)
     };
     change(context, cluster, &format!("scale {nodes}"), options, plan).await
 }
@@ -209,11 +209,11 @@ async fn change(
     plan: impl FnOnce(&ConfigurationReport, &BTreeSet<u64>) -> CliResult<DesiredMembers>,
 ) -> CliResult {
     let (now, file) = (&cluster.members().await?, cluster.file());
-    let wanted = &match file.as_ref().and_then(|file| PendingChange::resume(file, command, now)) {
-        Some(wanted) => wanted,
+    let desired = &match file.as_ref().and_then(|file| PendingChange::resume(file, command, now)) {
+        Some(desired) => desired,
         None => plan(now, &cluster.leftovers(now).await?)?,
     };
-    if wanted.voters().is_empty() {
+    if desired.voters().is_empty() {
         let error = CliError::usage("a cluster needs at least one member that votes");
         return Err(match &cluster {
             AnyCluster::Supervised(cluster) => error.hint(format!(
@@ -224,17 +224,17 @@ async fn change(
         });
     }
     let status = cluster.status(false).await?;
-    wanted.check(&status, now, force)?;
+    desired.check(&status, now, force)?;
     let entry = status.entry();
-    if wanted.members == DesiredMembers::from(now).members && now.is_settled() {
+    if desired.members == DesiredMembers::from(now).members && now.is_settled() {
         context.out.note("the members are already as requested");
     } else {
-        context.out.note(&quorums(entry, now, &wanted.voters()));
+        context.out.note(&quorums(entry, now, &desired.voters()));
     }
-    file.iter().try_for_each(|file| PendingChange::begin(file, command, now, wanted))?;
+    file.iter().try_for_each(|file| PendingChange::begin(file, command, now, desired))?;
     let spinner = context.out.spinner("changing the members");
     let mut progress = |progress| show(&spinner, context.out, progress);
-    let changed = Box::pin(cluster.change_members(now, wanted, if_config.map(Index), &mut progress));
+    let changed = Box::pin(cluster.change_members(now, desired, if_config.map(Index), &mut progress));
     let ended = within(timeout, entry, async { Ok(changed.await?) }).await;
     spinner.finish_and_clear();
     ended?;
@@ -270,20 +270,20 @@ async fn within(
 }
 
 /// The quorums before, during and after a change of the voters.
-fn quorums(entry: &Entry, now: &ConfigurationReport, wanted: &BTreeSet<u64>) -> String {
+fn quorums(entry: &Entry, now: &ConfigurationReport, desired: &BTreeSet<u64>) -> String {
     let size = |voters: usize| {
         let voters = voters as u64;
         let faults = counted(entry.max_faults(voters), "fault", "faults");
         format!("{} of {voters} ({faults} tolerated)", entry.quorum(voters))
     };
     let before: BTreeSet<u64> = now.voters().collect();
-    if before == *wanted {
+    if before == *desired {
         return format!("the voters stay the same; a quorum is {}", size(before.len()));
     }
     if entry.signs {
-        return format!("a quorum is {} now, and will be {}", size(before.len()), size(wanted.len()));
+        return format!("a quorum is {} now, and will be {}", size(before.len()), size(desired.len()));
     }
-    if before.len() == wanted.len() {
+    if before.len() == desired.len() {
         let size = size(before.len());
         return format!(
             "a quorum stays {size}; for a moment, one of the old and one of the new voters are needed"
@@ -292,7 +292,7 @@ fn quorums(entry: &Entry, now: &ConfigurationReport, wanted: &BTreeSet<u64>) -> 
     format!(
         "a quorum is {} now, and will be {}; for a moment in between, both are needed",
         size(before.len()),
-        size(wanted.len())
+        size(desired.len())
     )
 }
 

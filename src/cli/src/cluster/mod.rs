@@ -256,7 +256,7 @@ fn show_up(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
     if context.out.is_json() {
         return context.out.document(status);
     }
-    let words = status.entry().vocabulary;
+    let vocabulary = status.entry().vocabulary;
     let header = ["id", "address", "pid", "state", "role", "log"];
     let rows = status.nodes.iter().map(|node| {
         vec![
@@ -264,7 +264,7 @@ fn show_up(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
             node.address.clone(),
             status::or_dash(node.pid.as_ref()),
             node.state.name().to_owned(),
-            status::or_dash(node.role().map(Role::name).map(|role| words.role(role)).as_ref()),
+            status::or_dash(node.role().map(Role::name).map(|role| vocabulary.role(role)).as_ref()),
             status::or_dash(node.log.as_ref().map(|log| log.display()).as_ref()),
         ]
     });

@@ -86,12 +86,12 @@ fn candidates(dir: &ClusterDir, config: &ClusterConfig, from: Option<u64>) -> Cl
 
 fn describe(config: &ClusterConfig, data: &Salvage<Store>) -> String {
     let (entry, (epoch, index)) = (config.entry(), data.last);
-    let words = entry.vocabulary;
+    let vocabulary = entry.vocabulary;
     let mut text = format!(
         "the data of node {} leads to {} {index} of {} {}, revision {}",
         data.id,
-        words.index,
-        words.epoch,
+        vocabulary.index,
+        vocabulary.epoch,
         (entry.show_epoch)(epoch.0),
         data.state.revision()
     );

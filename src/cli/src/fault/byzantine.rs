@@ -77,7 +77,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: ByzantineCommand) ->
 
 /// A behaviour in the output of `list`.
 #[derive(Debug, Serialize)]
-struct BehaviourRow {
+struct AttackRow {
     protocol: &'static str,
     #[serde(rename = "behaviour")]
     attack_kind: &'static str,
@@ -93,7 +93,7 @@ fn list(context: &mut Context<'_>, protocol: Option<&str>) -> CliResult {
         None => protocols().collect(),
     };
     let rows_of = |entry: &'static Entry| {
-        entry.attacks.iter().enumerate().map(|(position, attack_kind)| BehaviourRow {
+        entry.attacks.iter().enumerate().map(|(position, attack_kind)| AttackRow {
             protocol: entry.name,
             attack_kind: attack_kind.name,
             default: position == 0,
@@ -102,11 +102,11 @@ fn list(context: &mut Context<'_>, protocol: Option<&str>) -> CliResult {
             aim: attack_kind.aim,
         })
     };
-    let rows: Vec<BehaviourRow> = entries.into_iter().flat_map(rows_of).collect();
+    let rows: Vec<AttackRow> = entries.into_iter().flat_map(rows_of).collect();
     if context.out.is_json() {
         return context.out.document(&rows);
     }
-    let cells = |one: BehaviourRow| {
+    let cells = |one: AttackRow| {
         let default = if one.default { " (default)" } else { "" };
         let aim = one.aim.map(|aim| format!("; --aim {aim}")).unwrap_or_default();
         vec![

@@ -101,12 +101,12 @@ struct ConvictionRow<'a> {
 struct List<'a> {
     convictions: Vec<ConvictionRow<'a>>,
     suspicions: &'a [SuspectedNode],
-    unseen: Vec<UndetectedLiar<'a>>,
+    unseen: Vec<UndetectedAdversary<'a>>,
 }
 
 /// A node that was made to lie, but that no other node has detected: it may not have had an opportunity yet.
 #[derive(Serialize)]
-struct UndetectedLiar<'a> {
+struct UndetectedAdversary<'a> {
     id: u64,
     #[serde(rename = "misbehaviour")]
     attack: &'a Attack,
@@ -145,12 +145,11 @@ async fn list(context: &mut Context<'_>, args: &ListArgs) -> CliResult {
         held.iter().any(|held| held.evidence.judgement.accused.0 == id)
             || suspicions.iter().any(|one| one.id == id)
     };
-    let unseen = status
-        .nodes
-        .iter()
-        .filter(|node| !detected(node.id))
-        .filter_map(|node| node.attack.as_ref().map(|attack| UndetectedLiar { id: node.id, attack }));
-    let unseen: Vec<UndetectedLiar<'_>> = unseen.collect();
+    let unseen =
+        status.nodes.iter().filter(|node| !detected(node.id)).filter_map(|node| {
+            node.attack.as_ref().map(|attack| UndetectedAdversary { id: node.id, attack })
+        });
+    let unseen: Vec<UndetectedAdversary<'_>> = unseen.collect();
     if let Some(dir) = &args.save {
         save_all(context, dir, &config, &held)?;
     }

@@ -59,7 +59,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: LogsArgs) -> CliResult 
     }
     let follow = async {
         loop {
-            for (name, line) in merge(&mut logs, Log::read_new)? {
+            for (name, line) in merge(&mut logs, LogFile::read_new)? {
                 show(context, &name, &line, several)?;
             }
             // There may be no next line on which a write would fail.
@@ -75,10 +75,10 @@ pub(crate) async fn run(context: &mut Context<'_>, args: LogsArgs) -> CliResult 
 }
 
 /// The logs of a target. Ids also work for a cluster that is down; roles need a running one.
-async fn logs_of(context: &mut Context<'_>, target: &str) -> CliResult<Vec<Log>> {
+async fn logs_of(context: &mut Context<'_>, target: &str) -> CliResult<Vec<LogFile>> {
     let dir = context.dir()?;
     if target == "supervisor" {
-        return Ok(vec![Log::new("supervisor".to_owned(), dir.supervisor_log())]);
+        return Ok(vec![LogFile::new("supervisor".to_owned(), dir.supervisor_log())]);
     }
     let wanted =
         Target::parse_list(target).map_err(|why| CliError::usage(format!("{why}; or `supervisor`")))?;
@@ -101,28 +101,29 @@ async fn logs_of(context: &mut Context<'_>, target: &str) -> CliResult<Vec<Log>>
         }
     }
     // Nodes that run as tasks log into the supervisor's log.
-    let logs: Vec<Log> = ids.iter().map(|id| Log::new(format!("node-{id}"), dir.node_log(*id))).collect();
+    let logs: Vec<LogFile> =
+        ids.iter().map(|id| LogFile::new(format!("node-{id}"), dir.node_log(*id))).collect();
     if logs.iter().any(|log| log.path.exists()) {
         return Ok(logs);
     }
-    Ok(vec![Log::new("supervisor".to_owned(), dir.supervisor_log())])
+    Ok(vec![LogFile::new("supervisor".to_owned(), dir.supervisor_log())])
 }
 
 /// The log in a file, which must exist.
-fn of_file(path: &Path) -> CliResult<Log> {
+fn of_file(path: &Path) -> CliResult<LogFile> {
     if !path.is_file() {
         return Err(CliError::usage(format!("{} is not a file", path.display()))
             .hint("nodes that were started with `node` log to standard error: redirect it to a file"));
     }
     let name = path.file_stem().unwrap_or(path.as_os_str());
-    Ok(Log::new(name.to_string_lossy().into_owned(), path.to_owned()))
+    Ok(LogFile::new(name.to_string_lossy().into_owned(), path.to_owned()))
 }
 
 /// Reads from each log and merges the lines in order of time, each with its log's name. A line without a timestamp
 /// belongs to the line before it.
 fn merge(
-    logs: &mut [Log],
-    mut read: impl FnMut(&mut Log) -> CliResult<Vec<String>>,
+    logs: &mut [LogFile],
+    mut read: impl FnMut(&mut LogFile) -> CliResult<Vec<String>>,
 ) -> CliResult<Vec<(String, String)>> {
     let mut lines = Vec::new();
     for log in logs {
@@ -150,13 +151,13 @@ fn show(context: &mut Context<'_>, name: &str, line: &str, several: bool) -> Cli
 }
 
 /// A log file, and the position up to which it was read.
-struct Log {
+struct LogFile {
     name: String,
     path: PathBuf,
     at: u64,
 }
 
-impl Log {
+impl LogFile {
     fn new(name: String, path: PathBuf) -> Self {
         Self { name, path, at: 0 }
     }
@@ -205,7 +206,7 @@ mod tests {
     fn only_complete_lines_are_shown_and_each_once() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("log");
-        let mut log = Log::new("node-1".to_owned(), path.clone());
+        let mut log = LogFile::new("node-1".to_owned(), path.clone());
         assert!(log.tail(10).unwrap().is_empty(), "a missing log has no lines");
         fs::write(&path, "one\ntwo\nthr").unwrap();
         assert_eq!(log.tail(1).unwrap(), ["two"]);
@@ -221,7 +222,7 @@ mod tests {
         let log = |name: &str, text: &str| {
             let path = temp.path().join(name);
             fs::write(&path, text).unwrap();
-            Log::new(name.to_owned(), path)
+            LogFile::new(name.to_owned(), path)
         };
         let mut logs = [
             log("node-1", "2026-01-01T00:00:01.000001Z a\n  of a\n2026-01-01T00:00:03.000000Z c\n"),
@@ -233,6 +234,6 @@ mod tests {
         let expected =
             [("node-1", " a"), ("node-1", "  of a"), ("node-2", " b"), ("node-1", " c"), ("node-2", " d")];
         assert_eq!(shown, expected);
-        assert!(merge(&mut logs, Log::read_new).unwrap().is_empty(), "each line is shown once");
+        assert!(merge(&mut logs, LogFile::read_new).unwrap().is_empty(), "each line is shown once");
     }
 }

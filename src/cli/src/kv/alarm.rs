@@ -6,7 +6,7 @@ use consensusctl_core::NodeId;
 use consensusctl_kv::{Alarm, AlarmKind, AlarmOp};
 use serde_json::json;
 
-use super::failure::Failure;
+use super::failure::KvFailure;
 use crate::{CliResult, Output};
 
 #[derive(Subcommand, Clone, Copy, Debug)]
@@ -17,7 +17,7 @@ pub(super) enum AlarmCommand {
     Disarm,
 }
 
-pub(super) async fn run(command: AlarmCommand, client: &Client, out: &mut Output) -> Result<(), Failure> {
+pub(super) async fn run(command: AlarmCommand, client: &Client, out: &mut Output) -> Result<(), KvFailure> {
     let alarms = client.alarm(AlarmOp::List).await?;
     match command {
         AlarmCommand::List => {

@@ -80,7 +80,7 @@ impl ConnectArgs {
 
 /// A connector that trusts each of these nodes. Prints a note if they may lie.
 pub(crate) async fn to_endpoints(endpoints: &[String], access: Access, out: &mut Output) -> Connector {
-    if may_lie(endpoints, &access).await {
+    if is_bft(endpoints, &access).await {
         out.note(ANY_NODE_IS_TRUSTED);
     }
     Connector::to_any_node(endpoints.to_vec(), access)
@@ -127,7 +127,7 @@ fn with_named_key(config: &ClusterConfig, access: Access) -> CliResult<Connector
 
 /// Whether nodes of this cluster may lie, by the protocol of the first node that answers. False if none answers in
 /// time.
-async fn may_lie(endpoints: &[String], access: &Access) -> bool {
+async fn is_bft(endpoints: &[String], access: &Access) -> bool {
     let mut asked = JoinSet::new();
     for endpoint in endpoints {
         // An invalid address is reported when it is used.

@@ -1,4 +1,4 @@
-//! [`Failure`]: why a command on the store failed, and what the user is told about it.
+//! [`KvFailure`]: why a command on the store failed, and what the user is told about it.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const ROOM: &str = "free some space on the nodes' disks; they then continue by t
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum KvFailure {
     /// An error that is ready to be printed.
     #[error(transparent)]
     Explained(#[from] CliError),
@@ -32,7 +32,7 @@ pub(crate) enum Failure {
     Call(#[from] Error),
 }
 
-impl Failure {
+impl KvFailure {
     /// The same for a read: one without an answer has changed nothing, so its outcome is not unknown.
     pub(super) fn of_read(self) -> Self {
         match self {
@@ -43,11 +43,11 @@ impl Failure {
 }
 
 /// Turns a failure into an error for the user. If the cluster did not answer, asks the nodes for the reason.
-pub(crate) async fn explained<T>(result: Result<T, Failure>, connector: &Connector) -> CliResult<T> {
+pub(crate) async fn explained<T>(result: Result<T, KvFailure>, connector: &Connector) -> CliResult<T> {
     let error = match result {
         Ok(value) => return Ok(value),
-        Err(Failure::Explained(error)) => return Err(error),
-        Err(Failure::Call(error)) => error,
+        Err(KvFailure::Explained(error)) => return Err(error),
+        Err(KvFailure::Call(error)) => error,
     };
     let reports = match error {
         Error::Refused { .. } => Vec::new(),

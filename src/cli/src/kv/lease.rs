@@ -10,7 +10,7 @@ use consensusctl_kv::{LeaseInfo, LeaseOp, LeaseResult, Renewal};
 use serde_json::json;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
-use super::failure::Failure;
+use super::failure::KvFailure;
 use crate::shell::parse::positive_duration;
 use crate::{CliError, Output};
 
@@ -58,7 +58,7 @@ pub(super) fn lease_id(text: &str) -> Result<i64, String> {
     }
 }
 
-pub(super) async fn run(command: LeaseCommand, client: &Client, out: &mut Output) -> Result<(), Failure> {
+pub(super) async fn run(command: LeaseCommand, client: &Client, out: &mut Output) -> Result<(), KvFailure> {
     match command {
         LeaseCommand::Grant { ttl, id } => {
             let (id, ttl) = grant(client, id, ttl).await?;
@@ -107,7 +107,7 @@ pub(super) async fn run(command: LeaseCommand, client: &Client, out: &mut Output
 }
 
 /// Creates a lease, and returns its id and its time to live in seconds.
-pub(super) async fn grant(client: &Client, id: Option<i64>, ttl: Duration) -> Result<(i64, i64), Failure> {
+pub(super) async fn grant(client: &Client, id: Option<i64>, ttl: Duration) -> Result<(i64, i64), KvFailure> {
     let id = id.unwrap_or_else(|| rand::random_range(1..=i64::MAX));
     let ttl = i64::try_from(ttl.as_millis().div_ceil(1000)).unwrap_or(i64::MAX);
     match client.lease(LeaseOp::Grant { id, ttl }).await? {
@@ -117,7 +117,7 @@ pub(super) async fn grant(client: &Client, id: Option<i64>, ttl: Duration) -> Re
 }
 
 /// Renews a lease, and returns its time to live in seconds.
-async fn keep_alive(client: &Client, id: i64) -> Result<i64, Failure> {
+async fn keep_alive(client: &Client, id: i64) -> Result<i64, KvFailure> {
     let LeaseResult::KeptAlive(ttls) = client.lease(LeaseOp::KeepAlive(vec![id])).await? else {
         return Err(unexpected());
     };
@@ -126,14 +126,14 @@ async fn keep_alive(client: &Client, id: i64) -> Result<i64, Failure> {
 
 /// Why a lease is no longer kept alive.
 pub(super) struct Lapse {
-    pub(super) failure: Failure,
+    pub(super) failure: KvFailure,
     /// The lease can be relied on until then.
     pub(super) lasts_until: Instant,
 }
 
 impl Lapse {
     /// The lease can no longer be relied on.
-    pub(super) fn now(failure: Failure) -> Self {
+    pub(super) fn now(failure: KvFailure) -> Self {
         Self { failure, lasts_until: Instant::now() }
     }
 }
@@ -160,7 +160,7 @@ pub(super) async fn keep_alive_forever(
         };
         match timeout_at(lasts_until - margin, renew).await {
             Ok(Ok(asked)) => lasts_until = asked + ttl,
-            Ok(Err(Failure::Call(error))) if !is_refused_by_store(&error) => {}
+            Ok(Err(KvFailure::Call(error))) if !is_refused_by_store(&error) => {}
             Ok(Err(failure)) => return Lapse::now(failure),
             Err(_) => {
                 let message =
@@ -180,6 +180,6 @@ fn no_lease(id: i64) -> CliError {
     CliError::failed(format!("there is no lease {}: it has ended or was never granted", lease_name(id)))
 }
 
-fn unexpected() -> Failure {
+fn unexpected() -> KvFailure {
     CliError::unknown("the answer is for another kind of request").into()
 }

@@ -27,7 +27,7 @@ use nix::sys::signal::Signal;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep};
 
-use super::failure::Failure;
+use super::failure::KvFailure;
 use super::job::{Guard, Job, exit_by, ignore};
 use super::lease::{Lapse, grant, keep_alive_forever};
 use crate::{CliError, CliResult, Exit, Output};
@@ -46,7 +46,7 @@ pub(super) async fn run(
     ttl: Duration,
     program: Vec<OsString>,
     out: &mut Output,
-) -> Result<(), Failure> {
+) -> Result<(), KvFailure> {
     // Before the wait for the lock, during which an upgrade may replace this program's file.
     let guard = (!program.is_empty()).then(Guard::start).transpose()?;
     let asked = Instant::now();
@@ -100,7 +100,7 @@ async fn supervise(
     signals: &mut Signals,
     lost: impl Future<Output = Lapse>,
     reserve: Duration,
-) -> Result<Exit, Failure> {
+) -> Result<Exit, KvFailure> {
     let run = async {
         let exit = loop {
             tokio::select! {
@@ -144,7 +144,7 @@ async fn deleted(client: &Client, held: &HeldLock) {
 }
 
 /// Revokes the lease, which releases the lock, and returns the exit code.
-async fn release(client: &Client, lease: i64, exit: Exit) -> Result<(), Failure> {
+async fn release(client: &Client, lease: i64, exit: Exit) -> Result<(), KvFailure> {
     client.lease(LeaseOp::Revoke(lease)).await?;
     if exit.code() == 0 { Ok(()) } else { Err(CliError::new(exit, "").into()) }
 }

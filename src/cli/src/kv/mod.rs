@@ -33,7 +33,7 @@ use consensusctl_client::proto::Reason;
 use consensusctl_client::{Client, Consistency, Error, Options};
 use consensusctl_cluster::Connector;
 use consensusctl_kv::{CompactionRequest, DeleteRangeRequest, KeyRange, KvError, PutRequest, RangeRequest};
-use failure::Failure;
+use failure::KvFailure;
 use lease::LeaseCommand;
 use span::span;
 
@@ -44,7 +44,7 @@ use crate::{CliError, CliResult, Output};
 const MAX_INPUT: u64 = 8 << 20;
 
 /// Printed for an answer from a single node, in a cluster whose nodes may lie.
-const ONE_REPLICAS_WORD: &str =
+const SERIALIZABLE_READ_NOTE: &str =
     "note: a serializable read is one replica's word, which may be outdated or a lie";
 
 #[derive(Args, Clone, Debug)]
@@ -198,7 +198,7 @@ impl KvArgs {
         failure::explained(self.attempt(connector, out).await, connector).await
     }
 
-    async fn attempt(self, connector: &Connector, out: &mut Output) -> Result<(), Failure> {
+    async fn attempt(self, connector: &Connector, out: &mut Output) -> Result<(), KvFailure> {
         match self.command {
             KvCommand::Put { key, value, lease } => {
                 let value = value_of(value, std::io::stdin())?;
@@ -224,7 +224,7 @@ impl KvArgs {
                     ..Default::default()
                 };
                 if serializable && connector.counts_votes() {
-                    out.note(ONE_REPLICAS_WORD);
+                    out.note(SERIALIZABLE_READ_NOTE);
                 }
                 if prefix && !count_only {
                     let mut listing = print::Listing::new(out, keys_only, limit);
@@ -232,11 +232,11 @@ impl KvArgs {
                         let get = async |range| client.get(range, consistency).await;
                         pages::each_page(range, get, |page| listing.add(page)).await
                     };
-                    once(connector, self.timeout, read).await.map_err(Failure::of_read)??;
+                    once(connector, self.timeout, read).await.map_err(KvFailure::of_read)??;
                     return Ok(listing.finish()?);
                 }
                 let get = async |client: &Client| client.get(range, consistency).await;
-                let found = once(connector, self.timeout, get).await.map_err(Failure::of_read)?;
+                let found = once(connector, self.timeout, get).await.map_err(KvFailure::of_read)?;
                 if count_only {
                     return Ok(print::count(out, &found)?);
                 }
@@ -255,7 +255,7 @@ impl KvArgs {
                 let (key, range_end) = span(bytes(key), prefix);
                 let client = connect(connector, self.timeout).await?;
                 // This fails if the cluster does not respond, while the watch itself would wait.
-                let now = client.revision().await.map_err(|error| Failure::from(error).of_read())?;
+                let now = client.revision().await.map_err(|error| KvFailure::from(error).of_read())?;
                 let watch = client.watch(&KeyRange { key, range_end }, revision.unwrap_or(now + 1));
                 watch::print_changes(watch, prev, limit, out).await?;
             }
@@ -308,14 +308,14 @@ async fn once<T>(
     connector: &Connector,
     timeout: Duration,
     call: impl AsyncFnOnce(&Client) -> Result<T, Error>,
-) -> Result<T, Failure> {
+) -> Result<T, KvFailure> {
     let client = connect(connector, timeout).await?;
     let answer = call(&client).await;
     client.close().await;
     Ok(answer?)
 }
 
-async fn connect(connector: &Connector, timeout: Duration) -> Result<Client, Failure> {
+async fn connect(connector: &Connector, timeout: Duration) -> Result<Client, KvFailure> {
     let options = Options { timeout, ..Default::default() };
     connector.connect(options).await.map_err(|error| match error {
         // An invalid address. With a reason, the cluster has refused the user.

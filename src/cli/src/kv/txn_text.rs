@@ -32,7 +32,7 @@ The output is the name of the section that ran, then the result of each of its o
 
 /// A section of the text.
 #[derive(Clone, Copy)]
-enum Section {
+enum TxnSection {
     Compare,
     Then,
     Else,
@@ -56,12 +56,12 @@ pub(super) fn parse(text: &str) -> CliResult<TxnRequest> {
         let words: Vec<&[u8]> = words.iter().map(AsRef::as_ref).collect();
         match (words.as_slice(), section) {
             ([], _) => {}
-            ([b"compare" | b"compare:"], _) => section = Some(Section::Compare),
-            ([b"then" | b"then:"], _) => section = Some(Section::Then),
-            ([b"else" | b"else:"], _) => section = Some(Section::Else),
-            (words, Some(Section::Compare)) => txn.compare.push(compare(words).map_err(at)?),
-            (words, Some(Section::Then)) => txn.success.push(operation(words).map_err(at)?),
-            (words, Some(Section::Else)) => txn.failure.push(operation(words).map_err(at)?),
+            ([b"compare" | b"compare:"], _) => section = Some(TxnSection::Compare),
+            ([b"then" | b"then:"], _) => section = Some(TxnSection::Then),
+            ([b"else" | b"else:"], _) => section = Some(TxnSection::Else),
+            (words, Some(TxnSection::Compare)) => txn.compare.push(compare(words).map_err(at)?),
+            (words, Some(TxnSection::Then)) => txn.success.push(operation(words).map_err(at)?),
+            (words, Some(TxnSection::Else)) => txn.failure.push(operation(words).map_err(at)?),
             (_, None) => return Err(at("begin with a section: compare, then or else".to_owned())),
         }
     }

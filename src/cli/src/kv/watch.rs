@@ -3,7 +3,7 @@
 use consensusctl_client::{Watch, WatchEnd};
 use consensusctl_kv::Compacted;
 
-use super::failure::Failure;
+use super::failure::KvFailure;
 use super::print;
 use crate::{CliError, Output};
 
@@ -13,7 +13,7 @@ pub(super) async fn print_changes(
     prev: bool,
     limit: Option<u64>,
     out: &mut Output,
-) -> Result<(), Failure> {
+) -> Result<(), KvFailure> {
     let mut left = limit.unwrap_or(u64::MAX);
     while left > 0 {
         let next = tokio::select! {
@@ -31,7 +31,7 @@ pub(super) async fn print_changes(
     Ok(())
 }
 
-fn explain(end: WatchEnd) -> Failure {
+fn explain(end: WatchEnd) -> KvFailure {
     match end {
         WatchEnd::Refused(error) => error.into(),
         WatchEnd::TooLarge { revision } => CliError::failed(end.to_string())

@@ -36,7 +36,7 @@ pub(crate) struct CheckArgs {
 
 /// The result for one file with `--output json`, printed as one object per line.
 #[derive(Debug, Serialize)]
-struct Report<'a> {
+struct VerdictRow<'a> {
     file: String,
     verdict: &'static str,
     facts: usize,
@@ -89,7 +89,7 @@ fn judge(history: &History, time: Duration) -> Verdict {
 fn print(out: &mut Output, file: &Path, history: &History, verdict: &Verdict) -> CliResult {
     let name = file.display().to_string();
     if out.is_json() {
-        let report = Report {
+        let report = VerdictRow {
             file: name,
             verdict: match verdict {
                 Verdict::Passed(_) => "passed",

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::password::new_password;
 use crate::kv::connect::ConnectArgs;
-use crate::kv::failure::{Failure, explained};
+use crate::kv::failure::{KvFailure, explained};
 use crate::kv::span::span;
 use crate::shell::parse::positive_duration;
 use crate::{CliResult, Context, Output};
@@ -211,7 +211,7 @@ async fn execute(
 ) -> CliResult {
     let connector = connect.connector(context).await?;
     let result = call(&connector, timeout, &op).await;
-    print(context.out, explained(result.map_err(Failure::from), &connector).await?)
+    print(context.out, explained(result.map_err(KvFailure::from), &connector).await?)
 }
 
 async fn call(connector: &Connector, timeout: Duration, op: &AuthOp) -> Result<AuthResult, Error> {

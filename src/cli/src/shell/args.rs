@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Parser, Subcommand};
 use consensusctl_cluster::{Boot, SupervisedNode};
 
-use super::context::Global;
+use super::context::GlobalArgs;
 use super::{complete, parse};
 use crate::cluster::{backup, gateway, import, member, node};
 use crate::fault::{byzantine, link};
@@ -36,7 +36,7 @@ not reachable, 6 partly done: some nodes could not be started, 7 this node was r
 #[command(name = "consensusctl", version, after_help = TOUR, max_term_width = 110)]
 pub struct Cli {
     #[command(flatten)]
-    pub(crate) global: Global,
+    pub(crate) global: GlobalArgs,
     #[command(subcommand)]
     pub(crate) command: Command,
 }

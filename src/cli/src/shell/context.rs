@@ -16,7 +16,7 @@ use crate::{CliError, CliResult, Exit, Format, Output};
 
 /// Options of all subcommands.
 #[derive(Clone, Debug, Args)]
-pub(crate) struct Global {
+pub(crate) struct GlobalArgs {
     /// The output format
     #[arg(long, global = true, value_enum, default_value_t, help_heading = "Global options")]
     pub(crate) output: Format,
@@ -52,7 +52,7 @@ pub(crate) struct Context<'a> {
 }
 
 impl<'a> Context<'a> {
-    pub(crate) fn new(global: &Global, out: &'a mut Output) -> CliResult<Self> {
+    pub(crate) fn new(global: &GlobalArgs, out: &'a mut Output) -> CliResult<Self> {
         logging::check(global.log.as_deref())?;
         Ok(Self {
             out,

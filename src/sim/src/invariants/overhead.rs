@@ -22,7 +22,7 @@ const SYNCS_TO_CATCH_UP: u64 = 100;
 
 /// What a run has cost so far.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Effort {
+pub(crate) struct Overhead {
     at: u64,
     elections: u64,
     calls: u64,
@@ -54,9 +54,9 @@ impl Overload {
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// What the honest nodes have done so far.
-    pub(crate) fn effort(&self) -> Effort {
-        let honest = self.observed.traffic.iter().filter(|((from, ..), _)| !self.nodes[*from].lies);
-        Effort {
+    pub(crate) fn overhead(&self) -> Overhead {
+        let honest = self.observed.traffic.iter().filter(|((from, ..), _)| !self.nodes[*from].byzantine);
+        Overhead {
             at: self.now,
             elections: self.observed.invariants.elections(),
             calls: self.observed.stats.operations + self.observed.stats.retries,
@@ -68,13 +68,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// At the end of a run: since the faults ended, the nodes have done no more than the calls needed.
-    pub(crate) fn no_wasted_effort(&self) -> CheckResult {
+    pub(crate) fn overhead_is_bounded(&self) -> CheckResult {
         let Some(before) =
-            self.progress.effort_until_calm.filter(|_| !self.plan.participants.outside_the_fault_model)
+            self.progress.overhead_until_calm.filter(|_| !self.plan.participants.outside_the_fault_model)
         else {
             return Ok(());
         };
-        let (now, nodes) = (self.effort(), self.plan.participants.nodes as u64);
+        let (now, nodes) = (self.overhead(), self.plan.participants.nodes as u64);
         let (calls, slots) = (now.calls - before.calls, now.slots - before.slots);
         let election_bytes = P::election_bytes(&self.plan.settings, self.plan.participants.nodes);
         let bounds = [

@@ -168,12 +168,12 @@ impl FaultMix {
         self.weights[fault as usize] > 0
     }
 
-    /// The faults that make sense for a protocol, and their weights. `lies` is whether it tolerates lies, and `changes`
+    /// The faults that make sense for a protocol, and their weights. `byzantine` is whether it tolerates lies, and `changes`
     /// whether its members can change.
-    pub(crate) fn of_interest(&self, lies: bool, changes: bool) -> Vec<(Fault, u32)> {
+    pub(crate) fn applicable(&self, byzantine: bool, changes: bool) -> Vec<(Fault, u32)> {
         let weighted = FAULTS.into_iter().map(|(fault, ..)| fault).zip(self.weights);
         let makes_sense = |fault: &Fault| match fault {
-            Fault::WrongState => lies,
+            Fault::WrongState => byzantine,
             Fault::Members | Fault::Wipe | Fault::OldCopy => changes,
             _ => true,
         };

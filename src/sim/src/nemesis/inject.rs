@@ -185,7 +185,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Damages the disk, unless too many nodes are faulty already.
     fn begin_rot(&mut self, n: usize, away: u64, rng: &mut Rng) -> bool {
-        if self.spare() == 0 || self.nodes[n].replica.is_none() || self.nodes[n].lies {
+        if self.spare() == 0 || self.nodes[n].replica.is_none() || self.nodes[n].byzantine {
             return false;
         }
         self.nodes[n].storage.rot = Some(rng.any());
@@ -292,7 +292,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if node.pause.faults == 0 {
             if let Some(replica) = &mut node.replica {
                 // The store could not begin anything earlier.
-                replica.store.busy_until = replica.store.busy_until.max(self.now);
+                replica.apply.busy_until = replica.apply.busy_until.max(self.now);
             }
             for what in std::mem::take(&mut node.pause.events) {
                 self.queue.immediately(what);
@@ -307,7 +307,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return;
         }
         if node.replica.as_mut().is_some_and(|replica| std::mem::take(&mut replica.log.sync_waits)) {
-            let what = SimEvent::Node { node: n, life: node.life, step: Step::LogSynced };
+            let what = SimEvent::Node { node: n, incarnation: node.incarnation, step: Step::LogSynced };
             self.queue.immediately(what);
         }
     }
@@ -334,8 +334,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.crash(n, &crash);
             }
             let away = rng.below(500_000);
-            let life = self.nodes[n].life;
-            self.queue.at(self.now + away, SimEvent::Restart { node: n, life });
+            let incarnation = self.nodes[n].incarnation;
+            self.queue.at(self.now + away, SimEvent::Restart { node: n, incarnation });
         }
         self.leave_some_away(&mut rng);
         self.leave_some_faults(&mut rng);
@@ -353,7 +353,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return;
         }
         let mut order: Vec<usize> =
-            self.plan.gateways.iter().copied().filter(|n| !self.nodes[*n].is_faulty()).collect();
+            self.plan.endpoints.iter().copied().filter(|n| !self.nodes[*n].is_faulty()).collect();
         rng.shuffle(&mut order);
         for n in order.into_iter().take(rng.between(1, spare as u64) as usize) {
             if rng.chance(500) {
@@ -411,7 +411,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// The largest group of honest nodes in service that all hear each other.
     pub(crate) fn connected_nodes(&self) -> Vec<usize> {
         let able: Vec<usize> =
-            self.plan.gateways.iter().copied().filter(|n| !self.nodes[*n].is_lost()).collect();
+            self.plan.endpoints.iter().copied().filter(|n| !self.nodes[*n].is_lost()).collect();
         let heard: Vec<u32> = able
             .iter()
             .map(|a| (0..able.len()).filter(|b| self.hear_each_other(*a, able[*b])).map(|b| 1 << b).sum())

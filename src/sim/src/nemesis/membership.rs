@@ -9,7 +9,7 @@ use consensusctl_core::{
 use consensusctl_wal::FaultyDisk;
 
 use crate::workload::Workload;
-use crate::world::node::{Caller, ClientRequest, KeyState, Storage};
+use crate::world::node::{ClientRequest, KeyState, ReplyTo, Storage};
 use crate::world::{CLUSTER_ID, World};
 
 /// The client for whom someone requests a key, with a key of the operator that is void.
@@ -74,9 +74,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// The honest nodes that are members: clients connect to these.
-    pub(crate) fn gateways(&self) -> Vec<usize> {
+    pub(crate) fn endpoints(&self) -> Vec<usize> {
         let is_member = |n: &usize| self.observed.members.committed.get(self.nodes[*n].id).is_some();
-        self.plan.gateways.iter().copied().filter(is_member).collect()
+        self.plan.endpoints.iter().copied().filter(is_member).collect()
     }
 
     /// How many more nodes may become faulty permanently. A node that has lost its data counts as faulty until the others
@@ -183,13 +183,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if voters.is_empty() || faulty > P::FAULT_MODEL.max_faulty(voters.len()) {
             return false;
         }
-        let seat = |(id, votes): (NodeId, bool)| {
+        let spec = |(id, votes): (NodeId, bool)| {
             (id, MemberSpec { key: self.key_of(id), ..MemberSpec::new(String::new(), votes) })
         };
         let members = voters.iter().map(|id| (*id, true)).chain(self.leaving(&voters));
-        let mut change = MembershipChange::new(base, members.map(seat).collect());
+        let mut change = MembershipChange::new(base, members.map(spec).collect());
         self.observed.members.requested = Some((base, voters));
-        let [present, void] = self.operator_keys();
+        let [current, void] = self.operator_keys();
         if let Some(former) = self.observed.members.committed.removed().first() {
             // This must be refused.
             let mut reusing = change.clone();
@@ -197,28 +197,28 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 *former,
                 MemberSpec { key: self.key_of(*former), ..MemberSpec::new(String::new(), false) },
             );
-            self.request_change(n, reusing, &present);
+            self.request_change(n, reusing, &current);
         }
         if P::FAULT_MODEL == FaultModel::Byzantine {
             let forged = MembershipChange { keys: [(THIEF, Some(void.public()))].into(), ..change.clone() };
             self.request_change(n, forged, &void);
             change.keys.insert(NodeId::OPERATOR, Some(void.public()));
         }
-        self.request_change(n, change, &present);
+        self.request_change(n, change, &current);
         true
     }
 
     fn request_change(&mut self, n: usize, change: MembershipChange, key: &SecretKey) {
         let command = change.sign(CLUSTER_ID, key).to_command();
-        self.request(n, Caller::Nobody, ClientRequest::Command(command));
+        self.request(n, ReplyTo::Nobody, ClientRequest::Command(command));
     }
 
     /// The operator's present key, and another one. Where nodes may lie, they swap places with each change.
     fn operator_keys(&self) -> [SecretKey; 2] {
         let first = self.plan.keys[&NodeId::OPERATOR].secret().expect("the operator has a key").clone();
         let second = SecretKey::from_seed(Scheme::Tag, first.seed().map(|byte| !byte));
-        let present = self.observed.members.committed.keys.get(&NodeId::OPERATOR);
-        if present == Some(&Some(second.public())) { [second, first] } else { [first, second] }
+        let current = self.observed.members.committed.keys.get(&NodeId::OPERATOR);
+        if current == Some(&Some(second.public())) { [second, first] } else { [first, second] }
     }
 
     /// The members that stop voting. Where a change applies at once, they remain for a while, because the new ones may need

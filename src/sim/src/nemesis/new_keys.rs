@@ -7,7 +7,7 @@ use crate::workload::Workload;
 use crate::world::event::SimEvent;
 use crate::world::node::{KeyState, NodeCrash};
 use crate::world::participants::secret;
-use crate::world::{Stream, World};
+use crate::world::{RngStream, World};
 
 /// The longest time between two steps of the operator, in microseconds.
 const PAUSE_US: u64 = 1_500_000;
@@ -36,7 +36,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Takes the next step to bring a node back: restarts it with a new key, or asks the members to accept that key.
     pub(crate) fn recover_member(&mut self, n: usize) {
-        let (node, mut rng) = (&self.nodes[n], self.operator_dice(n));
+        let (node, mut rng) = (&self.nodes[n], self.operator_rng(n));
         match node.key {
             KeyState::Valid => return,
             KeyState::Spent if node.replica.is_some() && rng.chance(500) => {
@@ -44,7 +44,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.replace_key(n);
             }
             KeyState::New if self.observed.members.committed.get(node.id).is_some() => {
-                let through = *rng.pick(&self.gateways());
+                let through = *rng.pick(&self.endpoints());
                 self.request_members(through, None);
             }
             KeyState::Spent | KeyState::New => {}
@@ -67,13 +67,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let id = self.nodes[n].id;
         let old = &self.plan.keys[&id];
         let public = old.ids().filter_map(|id| Some((id, *old.public(id)?))).collect();
-        let new = SecretKey::from_seed(self.plan.options.signatures, secret(&mut self.operator_dice(n)));
+        let new = SecretKey::from_seed(self.plan.options.signatures, secret(&mut self.operator_rng(n)));
         self.plan.keys.insert(id, Keys::new(new, public));
         self.nodes[n].key = KeyState::New;
         self.observed.members.rekeyed.insert(id);
     }
 
-    fn operator_dice(&self, n: usize) -> Rng {
-        Rng::new(self.plan.options.seed ^ self.now << 20, Stream::Operator as u64 + n as u64)
+    fn operator_rng(&self, n: usize) -> Rng {
+        Rng::new(self.plan.options.seed ^ self.now << 20, RngStream::Operator as u64 + n as u64)
     }
 }

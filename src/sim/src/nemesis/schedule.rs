@@ -112,7 +112,7 @@ mod tests {
     #[test]
     fn a_seed_has_one_schedule_and_only_wanted_faults() {
         let mix = FaultMix::parse("crashes").unwrap();
-        let draw = |seed| draw(&mut Rng::new(seed, 0), &mix.of_interest(false, false), 5, 30_000_000);
+        let draw = |seed| draw(&mut Rng::new(seed, 0), &mix.applicable(false, false), 5, 30_000_000);
         assert_eq!(draw(3), draw(3));
         assert_ne!(draw(3), draw(4));
         assert!(draw(3).iter().all(|injection| mix.has(injection.fault) && injection.at < 30_000_000));

@@ -36,7 +36,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let node = &self.nodes[n];
         let keys =
             if P::TOLERATED_ATTACKS.is_empty() { Keys::default() } else { self.plan.keys[&node.id].clone() };
-        Identity { cluster_id: CLUSTER_ID, me: node.id, protocol: P::NAME, instance: node.life.into(), keys }
+        Identity {
+            cluster_id: CLUSTER_ID,
+            me: node.id,
+            protocol: P::NAME,
+            instance: node.incarnation.into(),
+            keys,
+        }
     }
 
     /// A node that has started can open links to all others.
@@ -54,8 +60,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// A stranger tries to open a link.
-    pub(crate) fn on_stranger(&mut self) -> CheckResult {
-        let rng = &mut self.strangers;
+    pub(crate) fn on_unauthenticated(&mut self) -> CheckResult {
+        let rng = &mut self.unauthenticated;
         let nodes = self.plan.participants.nodes as u64;
         if nodes < 2 {
             return Ok(());
@@ -76,9 +82,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let flaw = *rng.pick(&flaws);
         let next = self.now + rng.between(1, PAUSE_US);
-        self.queue.at(next, SimEvent::Stranger);
+        self.queue.at(next, SimEvent::Unauthenticated);
         let (callee, claimed) = (self.identity(callee), self.identity(claimed));
-        let (said, proved) = attempt(flaw, &claimed, callee.me, &mut self.strangers);
+        let (said, proved) = attempt(flaw, &claimed, callee.me, &mut self.unauthenticated);
         let is_member = !matches!(flaw, Flaw::WrongSignature);
         if callee.admit(&said, proved, is_member).is_ok() {
             let detail = format!(

@@ -53,14 +53,14 @@ pub struct Chances {
 impl Chances {
     /// The last moment at which the failure could still be avoided, and the first one at which it could not; `None` if it was
     /// inevitable from the start, or never.
-    pub fn turn(&self) -> Option<(u64, u64)> {
+    pub fn turning_point(&self) -> Option<(u64, u64)> {
         let avoidable = self.moments.iter().rposition(|chance| !chance.is_inevitable())?;
         Some((self.moments[avoidable].at, self.moments.get(avoidable + 1)?.at))
     }
 }
 
 /// Finds out when the failure of a run became inevitable. `progress` is called after each run.
-pub fn when(
+pub fn analyze_causality(
     simulator: Simulator,
     options: &RunOptions,
     failing: &Report,
@@ -76,12 +76,14 @@ pub fn when(
     moments.dedup();
     let mut chances = Chances { moments: moments.into_iter().map(chance).collect(), events: Vec::new() };
     for _ in 0..HALVINGS {
-        let Some((from, to)) = chances.turn().filter(|(from, to)| to - from > SHORTEST) else { break };
+        let Some((from, to)) = chances.turning_point().filter(|(from, to)| to - from > SHORTEST) else {
+            break;
+        };
         let middle = chance(from.midpoint(to));
         let place = chances.moments.partition_point(|known| known.at < middle.at);
         chances.moments.insert(place, middle);
     }
-    if let Some((from, to)) = chances.turn() {
+    if let Some((from, to)) = chances.turning_point() {
         let traced = simulator.run(&RunOptions { tracing: Tracing::All, ..options.clone() });
         chances.events =
             traced.trace.into_iter().filter(|event| (from..=to).contains(&event.at_us)).collect();
@@ -106,7 +108,7 @@ fn chance(
     Chance { at, failed, of: CONTINUATIONS }
 }
 
-/// The number of runs that [`when`] needs at most.
+/// The number of runs that [`analyze_causality`] needs at most.
 pub const MOST_RUNS: u64 = CONTINUATIONS * (15 + HALVINGS as u64);
 
 #[cfg(test)]
@@ -123,8 +125,8 @@ mod tests {
                 .collect(),
             events: Vec::new(),
         };
-        assert_eq!(chances(&[2, 0, 20, 9, 19, 20]).turn(), Some((3, 4)));
-        assert_eq!(chances(&[20, 20]).turn(), None, "from the start");
-        assert_eq!(chances(&[0, 3]).turn(), None, "never");
+        assert_eq!(chances(&[2, 0, 20, 9, 19, 20]).turning_point(), Some((3, 4)));
+        assert_eq!(chances(&[20, 20]).turning_point(), None, "from the start");
+        assert_eq!(chances(&[0, 3]).turning_point(), None, "never");
     }
 }

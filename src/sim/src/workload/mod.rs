@@ -10,19 +10,19 @@ use consensusctl_core::{Proposal, StateMachine};
 
 use crate::run::{Report, RunOptions};
 use crate::world::World;
-use crate::world::event::Answer;
-use crate::world::node::Caller;
+use crate::world::event::AttemptResult;
+use crate::world::node::ReplyTo;
 use crate::world::participants::Participants;
 
 pub(crate) type ReplyOf<W> = <<W as Workload>::Machine as StateMachine>::Reply;
 
 /// What a workload needs to know before a run begins.
-pub(crate) struct Setup<'a> {
+pub(crate) struct WorkloadSetup<'a> {
     pub(crate) options: &'a RunOptions,
     pub(crate) protocol: &'static str,
     pub(crate) participants: &'a Participants,
     /// The nodes to which clients connect, by their positions.
-    pub(crate) gateways: &'a [usize],
+    pub(crate) endpoints: &'a [usize],
     /// The mean time between a client's calls, in microseconds.
     pub(crate) pause: u64,
 }
@@ -33,7 +33,7 @@ pub(crate) trait Workload: Sized {
     /// The next step of one of its tasks at a node.
     type Task;
 
-    fn new(setup: &Setup<'_>) -> Self;
+    fn new(setup: &WorkloadSetup<'_>) -> Self;
 
     /// The state machine before its first command.
     fn machine(&self) -> Self::Machine {
@@ -49,13 +49,13 @@ pub(crate) trait Workload: Sized {
     /// A node's answer reaches its caller.
     fn on_answer<P: Simulated>(
         world: &mut World<P, Self>,
-        caller: Caller,
+        caller: ReplyTo,
         node: usize,
-        answer: Answer<ReplyOf<Self>>,
+        answer: AttemptResult<ReplyOf<Self>>,
     ) -> CheckResult;
 
     /// How long an answer to this caller takes, in microseconds.
-    fn delay(&mut self, caller: Caller) -> u64;
+    fn delay(&mut self, caller: ReplyTo) -> u64;
 
     /// Whether a client has got an answer to a call that started after the faults had ended.
     fn is_served(&self, client: usize) -> bool;

@@ -9,11 +9,11 @@ use consensusctl_core::{
 };
 use consensusctl_engine::{ApplyResult, apply_slot};
 
-use super::{Setup, Workload};
+use super::{Workload, WorkloadSetup};
 use crate::run::Report;
-use crate::world::event::{Answer, SimEvent};
-use crate::world::node::{Caller, ClientRequest};
-use crate::world::{Stream, World};
+use crate::world::event::{AttemptResult, SimEvent};
+use crate::world::node::{ClientRequest, ReplyTo};
+use crate::world::{RngStream, World};
 
 /// The longest time that a client waits for an answer, in microseconds: enough for a cluster with slow disks.
 const LONGEST_CALL: u64 = 6_000_000;
@@ -60,9 +60,9 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
     type Machine = M;
     type Task = ();
 
-    fn new(setup: &Setup<'_>) -> Self {
+    fn new(setup: &WorkloadSetup<'_>) -> Self {
         let client = |number| {
-            let rng = Rng::new(setup.options.variant_seed(), Stream::Clients as u64 + number as u64);
+            let rng = Rng::new(setup.options.variant_seed(), RngStream::Clients as u64 + number as u64);
             Client { rng, attempt: 0, call: None, served: false }
         };
         Self {
@@ -77,7 +77,7 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
         if world.progress.quiet.is_some() {
             return;
         }
-        let (gateways, after, now) = (world.gateways(), world.observed.agreement.last(), world.now);
+        let (endpoints, after, now) = (world.endpoints(), world.observed.agreement.last(), world.now);
         let Client { rng, attempt, call, .. } = &mut world.workload.clients[client];
         let ordered = |bytes: Bytes| (Request::Ordered(bytes.clone()), ClientRequest::Command(bytes));
         let (noted, request) = match (rng.chance(700), P::FAULT_MODEL) {
@@ -89,7 +89,7 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
             ),
         };
         *call = Some(Call { request: noted, after, began: now });
-        let (node, caller) = (*rng.pick(&gateways), Caller::Client { client, attempt: *attempt });
+        let (node, caller) = (*rng.pick(&endpoints), ReplyTo::Client { client, attempt: *attempt });
         world.queue.at(now + rng.between(50, 400), SimEvent::Request { node, caller, request });
         world
             .queue
@@ -103,22 +103,26 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
 
     fn on_answer<P: Simulated>(
         world: &mut World<P, Self>,
-        caller: Caller,
+        caller: ReplyTo,
         _: usize,
-        answer: Answer<M::Reply>,
+        answer: AttemptResult<M::Reply>,
     ) -> CheckResult {
-        if let Caller::Client { client, attempt } = caller {
+        if let ReplyTo::Client { client, attempt } = caller {
             world.end_call(
                 client,
                 attempt,
-                if let Answer::Reply(reply) = answer { Some(reply.to_bytes()) } else { None },
+                if let AttemptResult::Reply(reply) = answer { Some(reply.to_bytes()) } else { None },
             );
         }
         Ok(())
     }
 
-    fn delay(&mut self, caller: Caller) -> u64 {
-        if let Caller::Client { client, .. } = caller { self.clients[client].rng.between(50, 400) } else { 0 }
+    fn delay(&mut self, caller: ReplyTo) -> u64 {
+        if let ReplyTo::Client { client, .. } = caller {
+            self.clients[client].rng.between(50, 400)
+        } else {
+            0
+        }
     }
 
     fn is_served(&self, client: usize) -> bool {

@@ -10,7 +10,7 @@ use consensusctl_engine::Ticket;
 use consensusctl_engine::telemetry::MessageId;
 use consensusctl_wal::{Preparation, Prepared};
 
-use super::node::{Caller, ClientRequest};
+use super::node::{ClientRequest, ReplyTo};
 use crate::workload::{ReplyOf, Workload};
 
 /// An event.
@@ -18,7 +18,7 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     /// For a node, if it has not crashed since.
     Node {
         node: usize,
-        life: u32,
+        incarnation: u32,
         step: Step<P, W>,
     },
     /// A message reaches a node, whether or not it has crashed since.
@@ -31,14 +31,14 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     /// A request reaches a node, whether or not it has crashed since.
     Request {
         node: usize,
-        caller: Caller,
+        caller: ReplyTo,
         request: ClientRequest<W::Machine>,
     },
     /// An answer reaches a client.
-    Answer {
-        caller: Caller,
+    AttemptResult {
+        caller: ReplyTo,
         node: usize,
-        answer: Answer<ReplyOf<W>>,
+        answer: AttemptResult<ReplyOf<W>>,
     },
     /// A client has waited long enough for this attempt.
     GiveUp {
@@ -53,12 +53,12 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     /// A crashed node restarts.
     Restart {
         node: usize,
-        life: u32,
+        incarnation: u32,
     },
     /// The operator attends to a node that needs a new key.
     Recover(usize),
     /// Someone without the right credentials tries to open a link.
-    Stranger,
+    Unauthenticated,
     /// The run enters its next phase.
     Phase(Phase),
 }
@@ -104,7 +104,7 @@ pub(crate) struct Sent {
 
 /// What a client learns about an attempt.
 #[derive(Clone, Debug)]
-pub(crate) enum Answer<R> {
+pub(crate) enum AttemptResult<R> {
     /// The store's reply.
     Reply(R),
     /// The store will not reply to this attempt.
@@ -129,7 +129,7 @@ pub(crate) enum Phase {
 }
 
 /// Events in order of time. If times are equal, the event that was added first comes first.
-pub(crate) struct Queue<P: Simulated, W: Workload> {
+pub(crate) struct EventQueue<P: Simulated, W: Workload> {
     heap: BinaryHeap<Reverse<(u64, u64, usize)>>,
     /// The events. The heap contains only their positions, because moving an event costs more.
     slots: Vec<Option<SimEvent<P, W>>>,
@@ -139,7 +139,7 @@ pub(crate) struct Queue<P: Simulated, W: Workload> {
     added: u64,
 }
 
-impl<P: Simulated, W: Workload> Queue<P, W> {
+impl<P: Simulated, W: Workload> EventQueue<P, W> {
     pub(crate) fn new() -> Self {
         Self {
             heap: BinaryHeap::new(),

@@ -11,8 +11,8 @@ use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{EngineConfig, OpenError, Opened};
 use consensusctl_wal::{Crash, Disk as _, RollbackMarker, WalError, WalOptions};
 
-use super::event::{Answer, SimEvent, Step};
-use super::node::{Availability, Caller, NodeCrash, Replica};
+use super::event::{AttemptResult, SimEvent, Step};
+use super::node::{Availability, NodeCrash, Replica, ReplyTo};
 use super::stages::REQUEST_TIMEOUT;
 use super::{CLUSTER_ID, DATA_DIR, World};
 use crate::workload::Workload;
@@ -27,7 +27,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let mut salt = Fingerprint::seeded(self.plan.options.seed);
         salt.mix(node.id.0);
-        salt.mix(node.life.into());
+        salt.mix(node.incarnation.into());
         if n >= self.plan.participants.nodes {
             salt.mix(n as u64); // A twin has other dice.
         }
@@ -60,7 +60,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn started(&mut self, n: usize, opened: Opened<P, W::Machine>) -> CheckResult {
         let in_doubt = self.restarts_in_doubt();
         let node = &mut self.nodes[n];
-        self.observed.stats.restarts += u64::from(node.life > 0);
+        self.observed.stats.restarts += u64::from(node.incarnation > 0);
         self.observed.stats.torn_writes += u64::from(opened.recovery.torn.is_some());
         node.storage.data = opened.data_dir.data_id();
         let first = !std::mem::replace(&mut node.storage.initialised, true);
@@ -84,7 +84,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     ),
                 ));
             }
-            if !node.lies {
+            if !node.byzantine {
                 self.observed.invariants.found(node.id, last_lsn)?;
                 self.observed.invariants.restarted(
                     node.id,
@@ -98,8 +98,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         node.storage.marker = Some(RollbackMarker { data_id, incarnation, last_lsn });
         let old_segments = node.disk.list(&Path::new(DATA_DIR).join("wal")).map_or(0, |files| files.len());
         node.replica = Some(Box::new(Replica::new(opened, old_segments)));
-        let (life, index) = (node.life, recovery.snapshot.unwrap_or_default());
-        self.trace_life(n, true, || {
+        let (incarnation, index) = (node.incarnation, recovery.snapshot.unwrap_or_default());
+        self.trace_lifecycle(n, true, || {
             let torn = if recovery.torn.is_some() { ", after a torn batch" } else { "" };
             format!(
                 "starts: snapshot {index}, {} up to {last_lsn}{torn}",
@@ -107,7 +107,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             )
         });
         // First, the log thread prepares the next segment.
-        self.queue.immediately(SimEvent::Node { node: n, life, step: Step::LogWrite });
+        self.queue.immediately(SimEvent::Node { node: n, incarnation, step: Step::LogWrite });
         self.set_timer(n);
         W::on_start(self, n);
         self.open_links(n)
@@ -124,7 +124,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let full = matches!(error, OpenError::Wal(error) if error.shortage().is_some());
         if full && node.storage.full {
-            let what = SimEvent::Restart { node: n, life: node.life };
+            let what = SimEvent::Restart { node: n, incarnation: node.incarnation };
             self.queue.at(self.now + 500_000, what);
             return Ok(());
         }
@@ -175,17 +175,17 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// The node loses everything that is not on its disk.
     pub(crate) fn crash(&mut self, n: usize, crash: &NodeCrash) {
         self.observed.stats.crashes += 1;
-        self.trace_life(n, false, || format!("✗ crash: {}", crash.why));
+        self.trace_lifecycle(n, false, || format!("✗ crash: {}", crash.why));
         let node = &mut self.nodes[n];
         let committed = node.replica.as_ref().and_then(|replica| replica.sequencer.protocol().commit_point());
         node.storage.committed = node.storage.committed.max(committed);
         let unsynced = node.replica.as_ref().is_some_and(|replica| replica.log.syncing);
-        let callers: Vec<Caller> = node.replica.take().map_or_else(Vec::new, |replica| {
+        let callers: Vec<ReplyTo> = node.replica.take().map_or_else(Vec::new, |replica| {
             let asked = replica.core.requests.iter().map(|(caller, _)| *caller);
             replica.core.waiting.values().copied().chain(asked).collect()
         });
         node.pending_crash = None;
-        node.life += 1;
+        node.incarnation += 1;
         node.pause.events.clear();
         // A pending failure of the disk was meant for this life, so the next life gets a healthy disk with the same
         // contents.
@@ -196,10 +196,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
             node.disk = node.disk.crash(crash);
             node.disk.set_capacity(full);
         }
-        let what = SimEvent::Restart { node: n, life: node.life };
+        let what = SimEvent::Restart { node: n, incarnation: node.incarnation };
         self.queue.at(self.now + crash.away, what);
         for caller in callers {
-            self.answer(n, caller, Answer::Broken);
+            self.answer(n, caller, AttemptResult::Broken);
         }
         self.mix(n as u64 | 0xdead << 32);
     }

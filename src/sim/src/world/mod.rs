@@ -19,14 +19,14 @@ use consensusctl_core::{Keys, Message as _, NodeId, WallTime};
 use consensusctl_engine::telemetry::MessageId;
 use consensusctl_wal::WalOptions;
 use costs::Costs;
-use event::{Answer, Phase, Queue, Sent, SimEvent};
-use network::{Fate, Network};
-use node::{Caller, Node};
+use event::{AttemptResult, EventQueue, Phase, Sent, SimEvent};
+use network::{Delivery, Network};
+use node::{Node, ReplyTo};
 use participants::Participants;
 use phases::SERVED_BOUND;
 
 use crate::invariants::agreement::Agreement;
-use crate::invariants::overhead::{Effort, Overload};
+use crate::invariants::overhead::{Overhead, Overload};
 use crate::nemesis::faults::Fault;
 use crate::nemesis::membership::Members;
 use crate::nemesis::schedule;
@@ -35,7 +35,7 @@ use crate::run::RunOptions;
 use crate::search::coverage::Coverage;
 use crate::stats::Stats;
 use crate::trace::Trace;
-use crate::workload::{ReplyOf, Setup, Workload};
+use crate::workload::{ReplyOf, Workload, WorkloadSetup};
 
 /// How long each sender reaches the same twin, in microseconds: several request timers.
 const TWINS_PERIOD_US: u64 = 2_000_000;
@@ -50,7 +50,7 @@ pub(crate) const CLUSTER_ID: u64 = 1;
 
 /// The streams of a run's seed.
 #[derive(Clone, Copy)]
-pub(crate) enum Stream {
+pub(crate) enum RngStream {
     Faults = 1,
     Network,
     Handover,
@@ -69,27 +69,27 @@ pub(crate) enum Stream {
 
 /// A run in progress.
 pub(crate) struct World<P: Simulated, W: Workload> {
-    pub(crate) plan: Plan<P>,
-    pub(crate) progress: Progress,
-    pub(crate) observed: Observed<P>,
+    pub(crate) plan: RunPlan<P>,
+    pub(crate) progress: RunProgress,
+    pub(crate) observed: RunObservations<P>,
     pub(crate) now: u64,
-    pub(crate) queue: Queue<P, W>,
+    pub(crate) queue: EventQueue<P, W>,
     pub(crate) network: Network,
     pub(crate) nodes: Vec<Node<P, W>>,
     pub(crate) workload: W,
     pub(crate) trace: Trace,
     pub(crate) handover: Rng,
-    pub(crate) strangers: Rng,
+    pub(crate) unauthenticated: Rng,
     pub(crate) costs: Costs,
 }
 
 /// What is decided before a run begins.
-pub(crate) struct Plan<P: Simulated> {
+pub(crate) struct RunPlan<P: Simulated> {
     pub(crate) options: RunOptions,
     pub(crate) participants: Participants,
     pub(crate) keys: BTreeMap<NodeId, Keys>,
     /// The nodes to which clients connect: the honest ones.
-    pub(crate) gateways: Vec<usize>,
+    pub(crate) endpoints: Vec<usize>,
     pub(crate) schedule: Vec<Injection>,
     pub(crate) settings: P::Options,
     pub(crate) wal: WalOptions,
@@ -101,11 +101,11 @@ pub(crate) struct Plan<P: Simulated> {
 
 /// How far a run is.
 #[derive(Debug, Default)]
-pub(crate) struct Progress {
+pub(crate) struct RunProgress {
     /// When the faults ended.
     pub(crate) calm: Option<u64>,
     /// What the run had cost until then.
-    pub(crate) effort_until_calm: Option<Effort>,
+    pub(crate) overhead_until_calm: Option<Overhead>,
     /// When the clients stopped.
     pub(crate) quiet: Option<u64>,
     /// When a leader last proposed a step of a compaction.
@@ -114,7 +114,7 @@ pub(crate) struct Progress {
 }
 
 /// What was observed so far, for the invariants and the report.
-pub(crate) struct Observed<P: Simulated> {
+pub(crate) struct RunObservations<P: Simulated> {
     pub(crate) invariants: P::InvariantChecker,
     pub(crate) agreement: Agreement,
     pub(crate) members: Members,
@@ -136,30 +136,30 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn new(options: RunOptions, trace: Trace) -> Self {
         let seed = options.seed;
         let variant = options.variant_seed();
-        let stream = |stream: Stream| Rng::new(seed, stream as u64);
-        let varied = |stream: Stream| Rng::new(variant, stream as u64);
+        let stream = |stream: RngStream| Rng::new(seed, stream as u64);
+        let varied = |stream: RngStream| Rng::new(variant, stream as u64);
         let participants = Participants::draw::<P>(&options);
         let (members, adversaries) = (participants.members(), participants.adversaries());
-        let gateways: Vec<usize> =
+        let endpoints: Vec<usize> =
             (0..participants.nodes).filter(|n| !adversaries.contains(&members[*n])).collect();
-        let mut settings = stream(Stream::Settings);
-        let mut clocks = stream(Stream::Clocks);
+        let mut settings = stream(RngStream::Settings);
+        let mut clocks = stream(RngStream::Clocks);
         let node = |id: &NodeId| Node::new(*id, clocks.below(1 << 40), adversaries.contains(id));
         let mut nodes: Vec<_> = members.iter().map(node).collect();
         nodes.extend(participants.twins().map(|id| Node::twin(id, clocks.below(1 << 40))));
         let wal = WalOptions::with_segment_bytes(*settings.pick(P::segments_kib(participants.nodes)) << 10);
         let rate = P::rate(options.rate, participants.nodes).max(1);
         let pause = 1_000_000 * options.clients as u64 / rate;
-        let workload = W::new(&Setup {
+        let workload = W::new(&WorkloadSetup {
             options: &options,
             protocol: P::NAME,
             participants: &participants,
-            gateways: &gateways,
+            endpoints: &endpoints,
             pause,
         });
         let mut schedule = {
-            let faults = options.faults.of_interest(!P::TOLERATED_ATTACKS.is_empty(), P::RECONFIGURABLE);
-            schedule::draw(&mut stream(Stream::Faults), &faults, participants.nodes, options.calm_at())
+            let faults = options.faults.applicable(!P::TOLERATED_ATTACKS.is_empty(), P::RECONFIGURABLE);
+            schedule::draw(&mut stream(RngStream::Faults), &faults, participants.nodes, options.calm_at())
         };
         if let Some(keep) = &options.keep {
             schedule.retain(|injection| keep.contains(&injection.number));
@@ -173,7 +173,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             schedule.retain(|injection| options.faults.has(injection.fault));
         }
-        let observed = Observed {
+        let observed = RunObservations {
             invariants: P::InvariantChecker::new(&members, participants.bootstrap().len(), &adversaries),
             agreement: Agreement::default(),
             members: Members::new(participants.bootstrap()),
@@ -186,7 +186,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             syncs: 0,
             overload: Overload::default(),
         };
-        let plan = Plan {
+        let plan = RunPlan {
             schedule,
             settings: protocol,
             // If snapshots are slow, the log grows by whole segments in the meantime.
@@ -195,22 +195,22 @@ impl<P: Simulated, W: Workload> World<P, W> {
             wal,
             keys: participants::keys(seed, options.signatures, &members, participants.bootstrap().len()),
             participants,
-            gateways,
+            endpoints,
             options,
         };
         Self {
             plan,
-            progress: Progress::default(),
+            progress: RunProgress::default(),
             observed,
             now: 0,
-            queue: Queue::new(),
-            network: Network::new(nodes.len(), varied(Stream::Network)),
+            queue: EventQueue::new(),
+            network: Network::new(nodes.len(), varied(RngStream::Network)),
             nodes,
             workload,
             trace,
-            handover: varied(Stream::Handover),
-            strangers: varied(Stream::Strangers),
-            costs: Costs::new(varied(Stream::Execution)),
+            handover: varied(RngStream::Handover),
+            unauthenticated: varied(RngStream::Strangers),
+            costs: Costs::new(varied(RngStream::Execution)),
         }
     }
 
@@ -239,7 +239,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         for position in 0..self.plan.schedule.len() {
             self.queue.at(self.plan.schedule[position].at, SimEvent::Inject(position));
         }
-        self.queue.at(1, SimEvent::Stranger);
+        self.queue.at(1, SimEvent::Unauthenticated);
         let calm = self.plan.options.calm_at();
         self.queue.at(calm, SimEvent::Phase(Phase::Calm));
         self.queue.at(calm + SERVED_BOUND, SimEvent::Phase(Phase::Served));
@@ -266,21 +266,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Continues with other random times.
     fn fork(&mut self, number: u64) {
         let seed = self.plan.options.variant_seed() ^ number.rotate_right(8);
-        let stream = |stream: Stream| Rng::new(seed, stream as u64);
-        self.network.fork(stream(Stream::Network));
-        self.handover = stream(Stream::Handover);
-        self.costs.fork(stream(Stream::Execution));
+        let stream = |stream: RngStream| Rng::new(seed, stream as u64);
+        self.network.fork(stream(RngStream::Network));
+        self.handover = stream(RngStream::Handover);
+        self.costs.fork(stream(RngStream::Execution));
     }
 
     fn dispatch(&mut self, what: SimEvent<P, W>) -> CheckResult {
         match what {
             // Events of an earlier incarnation are dropped.
-            SimEvent::Node { node, life, .. } if !self.nodes[node].runs(life) => {}
+            SimEvent::Node { node, incarnation, .. } if !self.nodes[node].runs(incarnation) => {}
             SimEvent::Deliver { to, .. } if self.nodes[to].replica.is_none() => {
                 self.observed.stats.messages_lost += 1
             }
             SimEvent::Request { node, caller, .. } if self.nodes[node].replica.is_none() => {
-                self.answer(node, caller, Answer::Unreachable)
+                self.answer(node, caller, AttemptResult::Unreachable)
             }
             SimEvent::Node { node, .. }
             | SimEvent::Deliver { to: node, .. }
@@ -289,8 +289,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             {
                 self.nodes[node].pause.events.push(what)
             }
-            SimEvent::Node { node, life, step } => {
-                self.mix(node as u64 | u64::from(life) << 8);
+            SimEvent::Node { node, incarnation, step } => {
+                self.mix(node as u64 | u64::from(incarnation) << 8);
                 self.step(node, step)?;
             }
             SimEvent::Deliver { from, to, id, message } => {
@@ -298,18 +298,18 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.deliver(to, Sent { by: from, id }, message)?;
             }
             SimEvent::Request { node, caller, request } => self.request(node, caller, request),
-            SimEvent::Answer { caller, node, answer } => W::on_answer(self, caller, node, answer)?,
+            SimEvent::AttemptResult { caller, node, answer } => W::on_answer(self, caller, node, answer)?,
             SimEvent::GiveUp { client, attempt } => W::on_give_up(self, client, attempt),
             SimEvent::Client(client) => W::on_client(self, client),
             SimEvent::Inject(position) => self.inject(position)?,
             SimEvent::Heal(position) => self.heal(position),
-            SimEvent::Restart { node, life } => {
-                if self.nodes[node].life == life && self.nodes[node].replica.is_none() {
+            SimEvent::Restart { node, incarnation } => {
+                if self.nodes[node].incarnation == incarnation && self.nodes[node].replica.is_none() {
                     self.start(node)?;
                 }
             }
             SimEvent::Recover(node) => self.recover_member(node),
-            SimEvent::Stranger => self.on_stranger()?,
+            SimEvent::Unauthenticated => self.on_unauthenticated()?,
             SimEvent::Phase(phase) => self.enter(phase)?,
         }
         Ok(())
@@ -323,17 +323,17 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Passes a message to the network.
     pub(crate) fn transmit(&mut self, from: usize, to: usize, message: P::Message) {
         *self.observed.traffic.entry((from, to, message.kind())).or_default() += 1;
-        if !self.nodes[from].lies {
+        if !self.nodes[from].byzantine {
             self.observed.bytes += message.size() as u64;
         }
-        let fate = self.network.route(self.now, from, to);
+        let delivery = self.network.route(self.now, from, to);
         self.network.sent += 1;
         let id = MessageId(self.network.sent);
-        self.trace_sent(from, to, id, &message, fate);
-        match fate {
-            Fate::Lost(_) => self.observed.stats.messages_lost += 1,
-            Fate::At(at) => self.queue.at(at, SimEvent::Deliver { from, to, id, message }),
-            Fate::Twice(at, again) => {
+        self.trace_sent(from, to, id, &message, delivery);
+        match delivery {
+            Delivery::Lost(_) => self.observed.stats.messages_lost += 1,
+            Delivery::At(at) => self.queue.at(at, SimEvent::Deliver { from, to, id, message }),
+            Delivery::Twice(at, again) => {
                 self.observed.stats.messages_duplicated += 1;
                 self.queue.at(at, SimEvent::Deliver { from, to, id, message: message.clone() });
                 self.queue.at(again, SimEvent::Deliver { from, to, id, message });
@@ -349,7 +349,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let Some(twin) = twin else { return vec![to] };
         let period = self.now / TWINS_PERIOD_US;
         let seed = self.plan.options.seed ^ period << 32 ^ (from as u64) << 8 ^ to as u64;
-        match Rng::new(seed, Stream::Twins as u64).below(5) {
+        match Rng::new(seed, RngStream::Twins as u64).below(5) {
             0 | 1 => vec![to],
             2 | 3 => vec![twin],
             _ => vec![to, twin],
@@ -357,12 +357,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Sends an answer to whoever waits for it.
-    pub(crate) fn answer(&mut self, node: usize, caller: Caller, answer: Answer<ReplyOf<W>>) {
-        if caller == Caller::Nobody {
+    pub(crate) fn answer(&mut self, node: usize, caller: ReplyTo, answer: AttemptResult<ReplyOf<W>>) {
+        if caller == ReplyTo::Nobody {
             return;
         }
         let delay = self.workload.delay(caller);
-        self.queue.at(self.now + delay, SimEvent::Answer { caller, node, answer });
+        self.queue.at(self.now + delay, SimEvent::AttemptResult { caller, node, answer });
     }
 
     /// The counts so far.

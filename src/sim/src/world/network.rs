@@ -7,7 +7,7 @@ use crate::nemesis::schedule::Injection;
 
 /// What the network does with a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum Delivery {
     /// It is lost.
     Lost(Fault),
     /// It arrives at this time, in microseconds of the run.
@@ -76,10 +76,10 @@ impl Network {
     }
 
     /// Determines what happens to a message.
-    pub(crate) fn route(&mut self, now: u64, from: usize, to: usize) -> Fate {
+    pub(crate) fn route(&mut self, now: u64, from: usize, to: usize) -> Delivery {
         let link = from * self.nodes + to;
         if self.cut[link] > 0 {
-            return Fate::Lost(Fault::Isolate);
+            return Delivery::Lost(Fault::Isolate);
         }
         let mut at = now + self.rng.between(self.delay.0, self.delay.1);
         let (mut keeps_order, mut again) = (true, None);
@@ -96,7 +96,7 @@ impl Network {
                 continue;
             }
             match link_fault.fault {
-                Fault::Loss => return Fate::Lost(Fault::Loss),
+                Fault::Loss => return Delivery::Lost(Fault::Loss),
                 Fault::Duplicate => again = Some(self.rng.between(link_fault.delay.0, link_fault.delay.1)),
                 _ => {
                     at += self.rng.between(link_fault.delay.0, link_fault.delay.1);
@@ -111,7 +111,7 @@ impl Network {
         } else {
             self.reordered += 1;
         }
-        again.map_or(Fate::At(at), |later| Fate::Twice(at, at + later))
+        again.map_or(Delivery::At(at), |later| Delivery::Twice(at, at + later))
     }
 
     /// Starts a fault.
@@ -249,8 +249,9 @@ mod tests {
     fn a_healthy_link_keeps_the_order_and_a_clogged_one_holds_back() {
         let mut healthy = Network::new(2, Rng::new(1, 1));
         let times: Vec<_> = (0..100).map(|now| healthy.route(now, 0, 1)).collect();
-        let at =
-            |fate: &Fate| if let Fate::At(at) = fate { *at } else { panic!("lost or duplicated: {fate:?}") };
+        let at = |delivery: &Delivery| {
+            if let Delivery::At(at) = delivery { *at } else { panic!("lost or duplicated: {delivery:?}") }
+        };
         assert!(times.windows(2).all(|pair| at(&pair[0]) <= at(&pair[1])));
         let mut clogged = Network::new(2, Rng::new(1, 1));
         let fault = Fault::Clog;

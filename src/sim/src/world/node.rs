@@ -18,7 +18,7 @@ use crate::workload::Workload;
 
 /// A node's clock. It has its own rate and can jump forward.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Clock {
+pub(crate) struct SimClock {
     /// When it was last set, in microseconds of the run, and the time that it showed then.
     set_at: u64,
     showed: u64,
@@ -26,7 +26,7 @@ pub(crate) struct Clock {
     pub(crate) rate: u64,
 }
 
-impl Clock {
+impl SimClock {
     pub(crate) fn new(showed: u64) -> Self {
         Self { set_at: 0, showed, rate: 1000 }
     }
@@ -71,7 +71,7 @@ pub(crate) enum ClientRequest<M: StateMachine> {
 
 /// Who waits for the answer to a request, and which request it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Caller {
+pub(crate) enum ReplyTo {
     /// A client, with one of its attempts.
     Client { client: usize, attempt: u64 },
     /// A program at a node, with one of its calls.
@@ -140,13 +140,13 @@ pub(crate) struct Node<P: Simulated, W: Workload> {
     pub(crate) id: NodeId,
     name: String,
     /// Whether it was told to lie. Then no invariant applies to it.
-    pub(crate) lies: bool,
+    pub(crate) byzantine: bool,
     pub(crate) disk: FaultyDisk,
     pub(crate) storage: Storage,
     pub(crate) key: KeyState,
-    pub(crate) clock: Clock,
+    pub(crate) clock: SimClock,
     /// The number of its crashes. Events of an earlier life are dropped.
-    pub(crate) life: u32,
+    pub(crate) incarnation: u32,
     pub(crate) replica: Option<Box<Replica<P, W>>>,
     pub(crate) availability: Availability,
     /// Whether a digest of its state is wrong.
@@ -205,16 +205,16 @@ pub(crate) struct Pause<P: Simulated, W: Workload> {
 }
 
 impl<P: Simulated, W: Workload> Node<P, W> {
-    pub(crate) fn new(id: NodeId, shows: u64, lies: bool) -> Self {
+    pub(crate) fn new(id: NodeId, shows: u64, byzantine: bool) -> Self {
         Self {
             id,
             name: format!("n{id}"),
-            lies,
+            byzantine,
             disk: FaultyDisk::new(),
             storage: Storage::default(),
             key: KeyState::Valid,
-            clock: Clock::new(shows),
-            life: 0,
+            clock: SimClock::new(shows),
+            incarnation: 0,
             replica: None,
             availability: Availability::InService,
             wrong_state: WrongState::Correct,
@@ -236,7 +236,10 @@ impl<P: Simulated, W: Workload> Node<P, W> {
 
     /// Whether it is one of the faulty nodes that the protocol must tolerate: until the end of the run, or until it has a new key.
     pub(crate) fn is_faulty(&self) -> bool {
-        self.lies || self.is_lost() || self.key != KeyState::Valid || self.wrong_state != WrongState::Correct
+        self.byzantine
+            || self.is_lost()
+            || self.key != KeyState::Valid
+            || self.wrong_state != WrongState::Correct
     }
 
     /// Whether it is lost permanently, or will be when it tries to start.
@@ -245,8 +248,8 @@ impl<P: Simulated, W: Workload> Node<P, W> {
     }
 
     /// Whether it is running and has not crashed since this life started.
-    pub(crate) fn runs(&self, life: u32) -> bool {
-        self.life == life && self.replica.is_some()
+    pub(crate) fn runs(&self, incarnation: u32) -> bool {
+        self.incarnation == incarnation && self.replica.is_some()
     }
 }
 
@@ -259,7 +262,7 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
     pub(crate) checker: P::Checker,
     pub(crate) core: CoreThread<P, W>,
     pub(crate) log: LogThread,
-    pub(crate) store: StoreThread<W::Machine>,
+    pub(crate) apply: ApplyThread<W::Machine>,
     /// Keeps the directory locked.
     _data_dir: DataDir,
 }
@@ -277,7 +280,7 @@ impl<P: Simulated, W: Workload> Replica<P, W> {
             core: CoreThread::new(recovery.incarnation),
             // It is busy at first, because it prepares the next segment.
             log: LogThread { last_lsn: recovery.last_lsn, old_segments, busy: true, ..LogThread::default() },
-            store: StoreThread::default(),
+            apply: ApplyThread::default(),
             _data_dir: data_dir,
         }
     }
@@ -292,9 +295,9 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     /// When the last delayed report to the core arrives.
     pub(crate) reports_at: u64,
     /// The requests that wait until the core wakes up.
-    pub(crate) requests: Vec<(Caller, ClientRequest<W::Machine>)>,
+    pub(crate) requests: Vec<(ReplyTo, ClientRequest<W::Machine>)>,
     pub(crate) waking: bool,
-    pub(crate) waiting: BTreeMap<Ticket, Caller>,
+    pub(crate) waiting: BTreeMap<Ticket, ReplyTo>,
     /// The commands of this node's clients that are neither rejected nor handed to the store.
     pub(crate) pending: BTreeSet<RequestId>,
     pub(crate) commands: u64,
@@ -362,7 +365,7 @@ pub(crate) struct LogThread {
 
 /// The threads that execute commands, serve reads and save snapshots.
 #[derive(Default)]
-pub(crate) struct StoreThread<M: StateMachine> {
+pub(crate) struct ApplyThread<M: StateMachine> {
     pub(crate) done: Executed<M>,
     /// The work, and when it was handed over.
     pub(crate) work: VecDeque<(u64, ExecutorWork<M>)>,
@@ -373,7 +376,7 @@ pub(crate) struct StoreThread<M: StateMachine> {
     pub(crate) listings: BTreeSet<ReadId>,
     /// When the query thread will be done with all its reads.
     pub(crate) queries_busy_until: u64,
-    pub(crate) archiving: bool,
+    pub(crate) snapshotting: bool,
 }
 
 #[cfg(test)]
@@ -382,7 +385,7 @@ mod tests {
 
     #[test]
     fn a_clock_keeps_its_rate_and_never_goes_back() {
-        let mut clock = Clock::new(100);
+        let mut clock = SimClock::new(100);
         assert_eq!(clock.at(50), Time::from_origin(Duration::from_micros(150)));
         clock.set(50, 2000, 1000);
         assert_eq!(clock.at(50), Time::from_origin(Duration::from_micros(1150)));

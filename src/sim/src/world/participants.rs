@@ -29,9 +29,9 @@ pub(crate) const TWIN: &str = "twin";
 /// The streams of a run's seed that determine the participants. They are separate from the others, so that naming an
 /// adversary on the command line changes nothing else.
 #[derive(Clone, Copy)]
-enum Stream {
+enum ParticipantStream {
     Nodes = 500,
-    Liars,
+    Adversaries,
     Keys,
     Late,
 }
@@ -46,7 +46,7 @@ pub struct Participants {
     /// How many nodes join only later. The cluster starts with the others.
     pub late: usize,
     /// Whether the protocol has adversaries.
-    pub(crate) may_lie: bool,
+    pub(crate) is_bft: bool,
     /// Whether there are more of them than the protocol tolerates, so that nothing is guaranteed.
     pub outside_the_fault_model: bool,
 }
@@ -54,9 +54,9 @@ pub struct Participants {
 impl Participants {
     /// Chooses what the options leave open: the size, and at most as many adversaries as the protocol tolerates.
     pub(crate) fn draw<P: Simulated>(options: &RunOptions) -> Self {
-        let rotation = Rotation::of(options.seed, P::SIZES.len(), P::TOLERATED_ATTACKS.len() + 1);
+        let rotation = SeedRotation::of(options.seed, P::SIZES.len(), P::TOLERATED_ATTACKS.len() + 1);
         let nodes = options.nodes.unwrap_or_else(|| {
-            let mut rng = Rng::new(options.seed, Stream::Nodes as u64);
+            let mut rng = Rng::new(options.seed, ParticipantStream::Nodes as u64);
             if P::TOLERATED_ATTACKS.is_empty() { *rng.pick(P::SIZES) } else { P::SIZES[rotation.size] }
         });
         let mut malicious =
@@ -64,7 +64,7 @@ impl Participants {
         malicious.sort();
         let outside_the_fault_model = malicious.len() > P::FAULT_MODEL.max_faulty(nodes);
         let late = if P::RECONFIGURABLE && options.faults.has(Fault::Members) {
-            let mut rng = Rng::new(options.seed, Stream::Late as u64);
+            let mut rng = Rng::new(options.seed, ParticipantStream::Late as u64);
             let most =
                 (0..nodes).rev().find(|late| P::FAULT_MODEL.max_faulty(nodes - late) >= malicious.len());
             let late = rng.below(nodes as u64) as usize;
@@ -72,7 +72,7 @@ impl Participants {
         } else {
             0
         };
-        Self { nodes, malicious, late, may_lie: !P::TOLERATED_ATTACKS.is_empty(), outside_the_fault_model }
+        Self { nodes, malicious, late, is_bft: !P::TOLERATED_ATTACKS.is_empty(), outside_the_fault_model }
     }
 
     /// The ids of the members that the cluster starts with.
@@ -98,7 +98,7 @@ impl Participants {
     /// The node's misbehaviour. Twins have none.
     pub(crate) fn attack(&self, id: NodeId, seed: u64) -> Option<Attack> {
         let mut adversaries = self.malicious.iter().filter(|(_, attack_kind)| attack_kind != TWIN);
-        let (_, attack_kind) = adversaries.find(|(liar, _)| *liar == id)?;
+        let (_, attack_kind) = adversaries.find(|(adversary, _)| *adversary == id)?;
         Some(Attack::new(attack_kind, seed ^ id.0.rotate_left(32)))
     }
 }
@@ -122,7 +122,7 @@ impl fmt::Display for Participants {
 
 /// The place of the first adversary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Place {
+enum AdversaryPlace {
     /// The primary of the first view.
     Primary,
     /// The primary of the next view.
@@ -133,14 +133,14 @@ enum Place {
 
 /// What follows from a seed's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Rotation {
+struct SeedRotation {
     /// The position of the cluster's size among the possible ones.
     size: usize,
     /// The position of the behaviour, and the place; `None` if all nodes are honest.
-    adversary: Option<(usize, Place)>,
+    adversary: Option<(usize, AdversaryPlace)>,
 }
 
-impl Rotation {
+impl SeedRotation {
     /// Behaviours change with each seed, and places once all behaviours have had their turn. The sizes advance by a step
     /// that has no divisor in common with their number, and by one more when all combinations have had their turn.
     fn of(seed: u64, sizes: usize, attacks: usize) -> Self {
@@ -152,14 +152,15 @@ impl Rotation {
         } else {
             ten * (10 - WITH_ADVERSARY) + rest - WITH_ADVERSARY
         } as usize;
-        let place = [Place::Primary, Place::Next, Place::Backup][number / attacks % 3];
+        let place =
+            [AdversaryPlace::Primary, AdversaryPlace::Next, AdversaryPlace::Backup][number / attacks % 3];
         let size = (number % sizes * SIZE_STEP + number / attacks / 3) % sizes;
         Self { size, adversary: (rest < WITH_ADVERSARY).then_some((number % attacks, place)) }
     }
 }
 
-fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &Rotation) -> Vec<(NodeId, String)> {
-    let mut rng = Rng::new(seed, Stream::Liars as u64);
+fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &SeedRotation) -> Vec<(NodeId, String)> {
+    let mut rng = Rng::new(seed, ParticipantStream::Adversaries as u64);
     let tolerated = P::FAULT_MODEL.max_faulty(nodes) as u64;
     let Some((attack_kind, place)) =
         rotation.adversary.filter(|_| !P::TOLERATED_ATTACKS.is_empty() && tolerated > 0)
@@ -168,18 +169,19 @@ fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &Rotation) -> Ve
     };
     let mut others: Vec<u64> = (1..=nodes as u64).collect();
     let first = match place {
-        Place::Primary => others.remove(0),
-        Place::Next => others.remove(1),
-        Place::Backup => others.remove(rng.between(2, nodes as u64 - 1) as usize),
+        AdversaryPlace::Primary => others.remove(0),
+        AdversaryPlace::Next => others.remove(1),
+        AdversaryPlace::Backup => others.remove(rng.between(2, nodes as u64 - 1) as usize),
     };
     rng.shuffle(&mut others);
     let several = tolerated > 1 && rng.chance(SEVERAL_PER_MILLE);
     let more = if several { rng.between(1, tolerated - 1) } else { 0 };
-    let lie = |id, number| (NodeId(id), P::TOLERATED_ATTACKS.get(number).copied().unwrap_or(TWIN).to_owned());
-    let mut adversaries = vec![lie(first, attack_kind)];
+    let attack =
+        |id, number| (NodeId(id), P::TOLERATED_ATTACKS.get(number).copied().unwrap_or(TWIN).to_owned());
+    let mut adversaries = vec![attack(first, attack_kind)];
     adversaries.extend(others.into_iter().take(more as usize).map(|id| {
         let number = rng.below(P::TOLERATED_ATTACKS.len() as u64 + 1) as usize;
-        lie(id, number)
+        attack(id, number)
     }));
     adversaries
 }
@@ -218,7 +220,7 @@ fn check(adversaries: &[(NodeId, String)], nodes: usize, attacks: &[AttackKind])
 /// The keys of all nodes and of the operator, each with its own secret key. Everyone knows the public ones of the founding
 /// members and the operator.
 pub(crate) fn keys(seed: u64, scheme: Scheme, all: &[NodeId], bootstrap: usize) -> BTreeMap<NodeId, Keys> {
-    let mut rng = Rng::new(seed, Stream::Keys as u64);
+    let mut rng = Rng::new(seed, ParticipantStream::Keys as u64);
     let secrets: BTreeMap<NodeId, SecretKey> = all
         .iter()
         .chain([&NodeId::OPERATOR])
@@ -241,26 +243,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn liars_are_read_and_checked() {
+    fn adversaries_are_parsed_and_checked() {
         assert_eq!(parse_adversary("2=silent"), Ok((NodeId(2), "silent".to_owned())));
         assert!(parse_adversary("silent").is_err() && parse_adversary("0=silent").is_err());
         let silent = AttackKind::new("silent", consensusctl_core::Proof::Never, "");
-        let liar = |id| (NodeId(id), "silent".to_owned());
-        assert_eq!(check(&[liar(1), liar(2)], 4, &[silent]), Ok(()));
+        let adversary = |id| (NodeId(id), "silent".to_owned());
+        assert_eq!(check(&[adversary(1), adversary(2)], 4, &[silent]), Ok(()));
         let twin = (NodeId(1), TWIN.to_owned());
         assert_eq!(check(std::slice::from_ref(&twin), 4, &[silent]), Ok(()));
         assert!(check(&[twin], 4, &[]).is_err(), "twins need a protocol that tolerates lies");
-        assert!(check(&[liar(5)], 4, &[silent]).unwrap_err().contains("no node 5"));
-        assert!(check(&[liar(1), liar(1)], 4, &[silent]).unwrap_err().contains("twice"));
-        assert!(check(&[liar(1)], 4, &[]).unwrap_err().contains("no behaviour `silent`"));
+        assert!(check(&[adversary(5)], 4, &[silent]).unwrap_err().contains("no node 5"));
+        assert!(check(&[adversary(1), adversary(1)], 4, &[silent]).unwrap_err().contains("twice"));
+        assert!(check(&[adversary(1)], 4, &[]).unwrap_err().contains("no behaviour `silent`"));
     }
 
     #[test]
-    fn a_few_hundred_seeds_contain_each_behaviour_at_each_place_in_many_clusters() {
+    fn a_few_hundred_seeds_contain_each_attack_at_each_place_in_many_clusters() {
         let (sizes, attacks) = (25, 16);
-        let mut seen: BTreeMap<(usize, Place), std::collections::BTreeSet<usize>> = BTreeMap::new();
+        let mut seen: BTreeMap<(usize, AdversaryPlace), std::collections::BTreeSet<usize>> = BTreeMap::new();
         for seed in 1..=600 {
-            let Rotation { size, adversary } = Rotation::of(seed, sizes, attacks);
+            let SeedRotation { size, adversary } = SeedRotation::of(seed, sizes, attacks);
             if let Some(adversary) = adversary {
                 seen.entry(adversary).or_default().insert(size);
             }

@@ -7,7 +7,7 @@ use consensusctl_wal::Disk as _;
 
 use super::event::{Phase, SimEvent};
 use super::stages::RECORD_OVERHEAD;
-use super::{DATA_DIR, Stream, World};
+use super::{DATA_DIR, RngStream, World};
 use crate::workload::Workload;
 
 /// How long it may take, in microseconds, until every client is served after the faults have ended. This is enough for
@@ -37,8 +37,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         match phase {
             Phase::Calm => {
                 self.progress.calm = Some(self.now);
-                self.progress.effort_until_calm = Some(self.effort());
-                let rng = Rng::new(self.plan.options.seed, Stream::Calm as u64);
+                self.progress.overhead_until_calm = Some(self.overhead());
+                let rng = Rng::new(self.plan.options.seed, RngStream::Calm as u64);
                 self.calm_down(rng);
                 Ok(())
             }
@@ -125,7 +125,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.observed.digest.mix(applied.0);
             self.observed.digest.bytes(&digest.0);
             self.progress.done = true;
-            self.no_wasted_effort()?;
+            self.overhead_is_bounded()?;
             return self.logs_are_short(&able);
         }
         // The steps of a compaction are writes, too. Slow disks may not deliver a snapshot before the next one is due.
@@ -160,11 +160,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// The replicas that can get everything that they lack.
     fn able_to_converge(&self) -> Vec<usize> {
         if !P::ONLY_LEADER_HELPS {
-            let members = self.gateways();
+            let members = self.endpoints();
             return self.connected_nodes().into_iter().filter(|n| members.contains(n)).collect();
         }
         let Some(leader) = self.leader() else { return Vec::new() };
-        let able = self.gateways().into_iter();
+        let able = self.endpoints().into_iter();
         able.filter(|n| !self.nodes[*n].is_lost() && self.hear_each_other(*n, leader)).collect()
     }
 
@@ -172,11 +172,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// replace each other. A log may be longer on nodes that are cut off, or whose disk is still writing.
     fn logs_are_short(&self, connected: &[usize]) -> CheckResult {
         let most = P::most_logged(&self.plan.settings, self.plan.participants.nodes).unwrap_or(usize::MAX);
-        for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.lies) {
+        for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.byzantine) {
             let Some(replica) = &node.replica else { continue };
             let files = |kind| node.disk.list(&Path::new(DATA_DIR).join(kind)).map_or(0, |files| files.len());
             let bytes = replica.log.logged_bytes - replica.log.logged.len() * RECORD_OVERHEAD;
-            if bytes > most && !replica.store.archiving && connected.contains(&n) {
+            if bytes > most && !replica.apply.snapshotting && connected.contains(&n) {
                 let detail = format!(
                     "node {} still needs {bytes} bytes of records, but only {most} are expected",
                     node.id

@@ -187,15 +187,15 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
     fn column(title: &'static str, rank: u8, cell: impl Fn(&ObservedNode) -> String + 'static) -> Column {
         Column { title, rank, cell: Box::new(move |node| Span::plain(&cell(node))) }
     }
-    let (words, show_epoch) = (status.entry().vocabulary, status.entry().show_epoch);
+    let (vocabulary, show_epoch) = (status.entry().vocabulary, status.entry().show_epoch);
     let mut columns = vec![
         column("id", 0, |node| node.id.to_string()),
         column("address", 5, |node| node.address.clone()),
         column("pid", 12, |node| or_dash(node.pid.as_ref())),
         Column { title: "state", rank: 1, cell: Box::new(|node| Span::new(state(node), tone(node))) },
-        column("role", 2, move |node| or_dash(node.role().map(|role| words.role(role.name())).as_ref())),
-        column(words.epoch, 3, move |node| or_dash(node.epoch().map(show_epoch).as_ref())),
-        column(words.leader, 8, |node| or_dash(node.leader().as_ref())),
+        column("role", 2, move |node| or_dash(node.role().map(|role| vocabulary.role(role.name())).as_ref())),
+        column(vocabulary.epoch, 3, move |node| or_dash(node.epoch().map(show_epoch).as_ref())),
+        column(vocabulary.leader, 8, |node| or_dash(node.leader().as_ref())),
         column("last", 11, |node| or_dash(node.last().as_ref())),
         column("committed", 10, |node| or_dash(node.committed().as_ref())),
         column("applied", 4, |node| or_dash(node.applied().as_ref())),
@@ -204,7 +204,7 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
             or_dash(node.digest().map(|digest| digest.chars().take(8).collect::<String>()).as_ref())
         }),
     ];
-    for &(name, title) in words.details {
+    for &(name, title) in vocabulary.details {
         columns.push(column(title, 13, move |node| {
             or_dash(node.replica().and_then(|replica| replica.details.get(name)))
         }));

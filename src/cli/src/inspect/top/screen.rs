@@ -150,10 +150,10 @@ impl Screen {
     }
 
     fn draw_nodes(&self, frame: &mut Frame<'_>, area: Rect) {
-        let (words, show_epoch) = (self.status.entry().vocabulary, self.status.entry().show_epoch);
+        let (vocabulary, show_epoch) = (self.status.entry().vocabulary, self.status.entry().show_epoch);
         let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
         let row = |(position, node): (usize, &ObservedNode)| {
-            let role = node.role().map_or("-", |role| words.role(role.name()));
+            let role = node.role().map_or("-", |role| vocabulary.role(role.name()));
             let why: Vec<String> = node.why.iter().map(|why| one_line(why)).collect();
             let cells = [
                 node.id.to_string(),
@@ -176,7 +176,7 @@ impl Screen {
             Row::new(cells).style(style)
         };
         let widths = [3, 8, 14, 6, 9, 9, 9].map(Constraint::Length).into_iter().chain([Constraint::Min(8)]);
-        let head = ["id", "state", "role", words.epoch, "last", "committed", "applied", "why"];
+        let head = ["id", "state", "role", vocabulary.epoch, "last", "committed", "applied", "why"];
         let table = Table::new(self.status.nodes.iter().enumerate().map(row), widths)
             .header(Row::new(head).style(Style::new().add_modifier(Modifier::BOLD)))
             .block(Block::bordered().title("nodes"));

@@ -101,7 +101,7 @@ enum FaultArg {
 /// What to measure: the validated options.
 #[derive(Debug)]
 pub(super) struct Settings {
-    pub(super) target: Target,
+    pub(super) target: Clusters,
     /// The load, whose number of callers `concurrency` replaces.
     pub(super) load: Load,
     pub(super) concurrency: Vec<usize>,
@@ -111,7 +111,7 @@ pub(super) struct Settings {
 
 /// The clusters to measure.
 #[derive(Debug)]
-pub(super) enum Target {
+pub(super) enum Clusters {
     /// Temporary clusters.
     Temporary(TemporaryClusters),
     /// The nodes at these addresses.
@@ -139,7 +139,7 @@ impl Settings {
             )));
         }
         if watchers > 0
-            && let Target::Temporary(clusters) = &self.target
+            && let Clusters::Temporary(clusters) = &self.target
             && clusters.systems.iter().any(|system| matches!(system, System::Echo))
         {
             return Err(CliError::usage("--compare echo: nothing changes there, so it cannot be watched"));
@@ -214,12 +214,12 @@ impl LoadArgs {
         Ok(Settings { target: self.target(&load)?, load, concurrency, rounds, plot })
     }
 
-    fn target(self, load: &Load) -> CliResult<Target> {
+    fn target(self, load: &Load) -> CliResult<Clusters> {
         if !self.is_comparison() {
             return Ok(if self.endpoints.is_empty() {
-                Target::Running
+                Clusters::Running
             } else {
-                Target::Endpoints(self.endpoints, self.tls)
+                Clusters::Endpoints(self.endpoints, self.tls)
             });
         }
         let protocols = protocols(&self.protocol)?;
@@ -256,7 +256,7 @@ impl LoadArgs {
         // The others come first, so that the ratios compare the protocols to them.
         let systems = others.into_iter().chain(protocols.into_iter().map(System::Protocol)).collect();
         let clusters = TemporaryClusters { systems, nodes: self.nodes, faults, in_process: self.in_process };
-        Ok(Target::Temporary(clusters))
+        Ok(Clusters::Temporary(clusters))
     }
 
     /// Whether temporary clusters are measured.

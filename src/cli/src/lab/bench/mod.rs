@@ -6,7 +6,7 @@ mod print;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use args::{LoadArgs, Settings, Target, TemporaryClusters, check_connections};
+use args::{Clusters, LoadArgs, Settings, TemporaryClusters, check_connections};
 use clap::Subcommand;
 use consensusctl_client::Error as ClientError;
 use consensusctl_client::proto::MAX_BATCH_COMMANDS;
@@ -15,7 +15,7 @@ use consensusctl_core::text::counted;
 use consensusctl_lab::bench::{
     BenchTarget, Fault, Load, Measurement, Operation, Plan, SystemCalls, Update, compare, measure, plot,
 };
-use print::Results;
+use print::BenchResults;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -96,12 +96,12 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> Cli
         BenchCommand::Mixed { load } => load.validate(Operation::Mixed)?,
         BenchCommand::Txn { load } => load.validate(Operation::Txn)?,
     };
-    if context.name.is_some() && !matches!(settings.target, Target::Running) {
+    if context.name.is_some() && !matches!(settings.target, Clusters::Running) {
         return Err(CliError::usage(
             "--cluster chooses a running cluster, and cannot be combined with --protocol, --compare or --endpoints",
         ));
     }
-    if let Target::Temporary(clusters) = &mut settings.target {
+    if let Clusters::Temporary(clusters) = &mut settings.target {
         clusters.systems.retain(|system| {
             let is_installed = system.is_installed();
             if !is_installed {
@@ -125,14 +125,14 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> Cli
     let interrupt = Interrupt::listen()?;
     let mut measured = Vec::new();
     let ended = match &settings.target {
-        Target::Temporary(clusters) => {
+        Clusters::Temporary(clusters) => {
             measure_temporary(context, &settings, clusters, interrupt.subscribe(), &mut measured).await
         }
-        Target::Endpoints(..) | Target::Running => {
+        Clusters::Endpoints(..) | Clusters::Running => {
             measure_running(context, &settings, interrupt.subscribe(), &mut measured).await
         }
     };
-    let results = Results::of(&settings, &measured, interrupt.received());
+    let results = BenchResults::of(&settings, &measured, interrupt.received());
     if !measured.is_empty() {
         results.print(context.out)?;
         draw(&settings, &results)?;
@@ -223,7 +223,7 @@ fn note(context: &mut Context<'_>, one: &Measurement) {
 
 /// The target of the load, and the number of nodes in the cluster as far as it is known.
 async fn target(context: &Context<'_>, settings: &Settings) -> CliResult<(BenchTarget, usize)> {
-    if let Target::Endpoints(endpoints, tls) = &settings.target {
+    if let Clusters::Endpoints(endpoints, tls) = &settings.target {
         let connector = Connector::to_any_node(endpoints.clone(), tls.access()?);
         let target = BenchTarget { endpoints: endpoints.clone(), connector, processes: BTreeSet::new() };
         return Ok((target, endpoints.len()));
@@ -284,7 +284,7 @@ fn cannot(error: &ClientError) -> CliError {
     }
 }
 
-fn draw(settings: &Settings, results: &Results<'_>) -> CliResult {
+fn draw(settings: &Settings, results: &BenchResults<'_>) -> CliResult {
     let Some(file) = &settings.plot else { return Ok(()) };
     let svg = plot::svg(&results.title(), &results.summary).map_err(CliError::failed)?;
     std::fs::write(file, svg).map_err(|error| CliError::cannot("write", file, error))

@@ -6,12 +6,12 @@ use consensusctl_lab::bench::{
 };
 use serde::Serialize;
 
-use super::args::{Settings, Target};
+use super::args::{Clusters, Settings};
 use crate::{CliError, CliResult, Output};
 
 /// The results of all measurements.
 #[derive(Debug, Serialize)]
-pub(super) struct Results<'a> {
+pub(super) struct BenchResults<'a> {
     load: &'a Load,
     concurrency: &'a [usize],
     rounds: u32,
@@ -45,11 +45,11 @@ impl Machine {
     }
 }
 
-impl<'a> Results<'a> {
+impl<'a> BenchResults<'a> {
     pub(super) fn of(settings: &'a Settings, measurements: &'a [Measurement], interrupted: bool) -> Self {
         let clusters = match &settings.target {
-            Target::Temporary(clusters) => count_runs(&clusters.systems, &clusters.faults),
-            Target::Endpoints(..) | Target::Running => 1,
+            Clusters::Temporary(clusters) => count_runs(&clusters.systems, &clusters.faults),
+            Clusters::Endpoints(..) | Clusters::Running => 1,
         };
         Self {
             load: &settings.load,

@@ -1,7 +1,7 @@
 //! `consensusctl sim`: runs simulated clusters.
 
+mod causality;
 mod picture;
-mod when;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -68,8 +68,8 @@ pub(crate) struct SimArgs {
     /// repeated. `none` keeps all nodes honest. If more nodes lie than the protocol tolerates, invariants may be
     /// violated: then all seeds are run and the violations counted [default: depends on the seed, never more than
     /// tolerated]
-    #[arg(long, value_name = "ID=BEHAVIOUR", value_parser = parse_liars)]
-    malicious: Vec<Liar>,
+    #[arg(long, value_name = "ID=BEHAVIOUR", value_parser = parse_malicious)]
+    malicious: Vec<AdversaryArg>,
     /// How to sign messages, if the protocol does: `ed25519` makes real signatures, `tag` a cheap keyed hash
     #[arg(long, value_name = "SCHEME", default_value = "tag", value_parser = parse_scheme)]
     signatures: Scheme,
@@ -131,9 +131,9 @@ impl FromStr for Keep {
 }
 
 /// A node and its behaviour, or `None` for an honest cluster.
-type Liar = Option<(NodeId, String)>;
+type AdversaryArg = Option<(NodeId, String)>;
 
-fn parse_liars(text: &str) -> Result<Liar, String> {
+fn parse_malicious(text: &str) -> Result<AdversaryArg, String> {
     if text == "none" { Ok(None) } else { parse_adversary(text).map(Some) }
 }
 
@@ -147,7 +147,7 @@ fn parse_scheme(text: &str) -> Result<Scheme, String> {
 
 /// What is printed with `--output json`.
 #[derive(Debug, Serialize)]
-struct Summary<'a> {
+struct SweepSummary<'a> {
     protocol: &'a str,
     first_seed: u64,
     runs: u64,
@@ -196,7 +196,7 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
         .check_adversaries(adversaries, options.nodes)
         .map_err(|why| CliError::usage(format!("--malicious: {why}")))?;
     if args.when {
-        return when::run(&options, simulator, out);
+        return causality::run(&options, simulator, out);
     }
     let is_single = args.seed.is_some() && args.seeds.is_none();
     if args.trace || args.history.is_some() || (args.html.is_some() && is_single) {
@@ -222,7 +222,7 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
     }
     let failure = shrunk.as_ref().map(|shrunk| report_failure(program, entry.name, shrunk));
     let simulated = outcome.stats.simulated_us as f64 / 1e6;
-    let summary = Summary {
+    let summary = SweepSummary {
         protocol: entry.name,
         first_seed: sweep.options.seed,
         runs: outcome.runs,
@@ -375,7 +375,7 @@ fn report_failure(program: Program, protocol: &str, shrunk: &Shrunk) -> FailureR
     }
 }
 
-fn print(out: &mut Output, summary: &Summary<'_>) -> CliResult {
+fn print(out: &mut Output, summary: &SweepSummary<'_>) -> CliResult {
     if out.is_json() {
         return out.document(summary);
     }

@@ -60,7 +60,7 @@ pub(crate) struct TestArgs {
 
 /// The last line with `--output json`.
 #[derive(Debug, Default, Serialize)]
-struct Totals {
+struct TestTotals {
     passed: usize,
     failed: usize,
     violated: usize,
@@ -203,7 +203,7 @@ fn show(context: &mut Context<'_>, report: &Report) -> CliResult {
 /// Prints the totals; the exit code is that of the worst outcome.
 fn sum_up(context: &mut Context<'_>, outcomes: &[TestResult], seconds: f64) -> CliResult {
     let count = |which: TestResult| outcomes.iter().filter(|outcome| **outcome == which).count();
-    let totals = Totals {
+    let totals = TestTotals {
         passed: count(TestResult::Passed),
         failed: count(TestResult::Failed),
         violated: count(TestResult::Violated),

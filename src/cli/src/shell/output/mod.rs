@@ -46,14 +46,14 @@ pub(crate) struct Output {
     /// Whether results go to a terminal.
     terminal: bool,
     /// What standard error can show: progress bars need a cursor that moves, labels may have colour.
-    message_abilities: Abilities,
+    message_capabilities: Capabilities,
     /// What standard output can show.
-    result_abilities: Abilities,
+    result_capabilities: Capabilities,
 }
 
 /// What a stream can show besides plain text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Abilities {
+struct Capabilities {
     cursor: bool,
     colour: bool,
 }
@@ -62,14 +62,14 @@ impl Output {
     /// Prints to the process's own streams.
     pub(crate) fn new(format: Format) -> Self {
         let (term, no_color) = (env::var_os("TERM"), env::var_os("NO_COLOR"));
-        let abilities = |terminal| abilities(terminal, term.as_deref(), no_color.as_deref());
+        let capabilities = |terminal| capabilities(terminal, term.as_deref(), no_color.as_deref());
         Self {
             format,
             results: Box::new(io::stdout()),
             messages: Box::new(io::stderr()),
             terminal: io::stdout().is_terminal(),
-            message_abilities: abilities(io::stderr().is_terminal()),
-            result_abilities: abilities(io::stdout().is_terminal()),
+            message_capabilities: capabilities(io::stderr().is_terminal()),
+            result_capabilities: capabilities(io::stdout().is_terminal()),
         }
     }
 
@@ -80,8 +80,15 @@ impl Output {
         results: Box<dyn Write + Send>,
         messages: Box<dyn Write + Send>,
     ) -> Self {
-        let plain = Abilities::default();
-        Self { format, results, messages, terminal: false, message_abilities: plain, result_abilities: plain }
+        let plain = Capabilities::default();
+        Self {
+            format,
+            results,
+            messages,
+            terminal: false,
+            message_capabilities: plain,
+            result_capabilities: plain,
+        }
     }
 
     /// Whether results are printed as JSON.
@@ -144,7 +151,7 @@ impl Output {
 
     /// Prints a page.
     pub(crate) fn page(&mut self, page: &Page) -> CliResult {
-        self.put(&format!("{}\n", page.paint(self.result_abilities.colour)))
+        self.put(&format!("{}\n", page.paint(self.result_capabilities.colour)))
     }
 
     /// The columns and rows of the terminal that shows the results; `None` without a terminal.
@@ -155,11 +162,11 @@ impl Output {
 
     /// Clears the terminal and shows as much of a page as fits. Without a terminal, prints an empty line and the page.
     pub(crate) fn refresh(&mut self, page: Page) -> CliResult {
-        let Some((columns, rows)) = self.screen().filter(|_| self.result_abilities.cursor) else {
+        let Some((columns, rows)) = self.screen().filter(|_| self.result_capabilities.cursor) else {
             return self.put(&format!("\n{}\n", page.paint(false)));
         };
         // Leave the last row free: a line break there would scroll the first row away.
-        let text = page.cut(columns, rows.saturating_sub(1)).paint(self.result_abilities.colour);
+        let text = page.cut(columns, rows.saturating_sub(1)).paint(self.result_capabilities.colour);
         // Move the cursor home and clear the screen.
         self.put(&format!("\x1b[H\x1b[2J{text}\n"))
     }
@@ -197,7 +204,7 @@ impl Output {
     }
 
     fn label(&self, word: &str, colour: &str) -> String {
-        if self.message_abilities.colour {
+        if self.message_capabilities.colour {
             format!("\x1b[1;{colour}m{word}:\x1b[0m")
         } else {
             format!("{word}:")
@@ -257,7 +264,7 @@ impl Output {
     }
 
     fn indicator(&self, style: ProgressStyle, length: Option<u64>, text: &str) -> ProgressBar {
-        let target = if self.message_abilities.cursor {
+        let target = if self.message_capabilities.cursor {
             ProgressDrawTarget::stderr()
         } else {
             ProgressDrawTarget::hidden()
@@ -296,10 +303,10 @@ fn outlook(done: u64, all: u64, elapsed: Duration) -> String {
 }
 
 /// What a stream can show, depending on whether it is a terminal and on the variables `TERM` and `NO_COLOR`.
-fn abilities(terminal: bool, term: Option<&OsStr>, no_color: Option<&OsStr>) -> Abilities {
+fn capabilities(terminal: bool, term: Option<&OsStr>, no_color: Option<&OsStr>) -> Capabilities {
     // A terminal that cannot move its cursor shows no colour, either.
     let cursor = terminal && term.is_none_or(|term| term != "dumb");
-    Abilities { cursor, colour: cursor && no_color.is_none_or(OsStr::is_empty) }
+    Capabilities { cursor, colour: cursor && no_color.is_none_or(OsStr::is_empty) }
 }
 
 /// Escapes control characters, with which nodes and files could move the cursor, set the title or type for the user,
@@ -430,12 +437,12 @@ mod tests {
     #[test]
     fn colour_and_cursor_movement_depend_on_the_terminal_and_on_no_color() {
         let on = |terminal, term: &str, no_color: &str| {
-            abilities(terminal, Some(OsStr::new(term)), Some(OsStr::new(no_color)))
+            capabilities(terminal, Some(OsStr::new(term)), Some(OsStr::new(no_color)))
         };
-        let (all, none) = (Abilities { cursor: true, colour: true }, Abilities::default());
+        let (all, none) = (Capabilities { cursor: true, colour: true }, Capabilities::default());
         assert_eq!(on(true, "xterm", ""), all);
-        assert_eq!(abilities(true, None, None), all);
-        assert_eq!(on(true, "xterm", "1"), Abilities { cursor: true, colour: false });
+        assert_eq!(capabilities(true, None, None), all);
+        assert_eq!(on(true, "xterm", "1"), Capabilities { cursor: true, colour: false });
         assert_eq!(on(true, "dumb", ""), none);
         assert_eq!(on(false, "xterm", ""), none);
     }

@@ -13,8 +13,8 @@ use consensusctl_kv::{Command, KvError, Op, Reply, Response, SessionTag};
 use super::Kv;
 use super::requests::Requests;
 use crate::world::World;
-use crate::world::event::{Answer, SimEvent};
-use crate::world::node::{Caller, ClientRequest};
+use crate::world::event::{AttemptResult, SimEvent};
+use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::phases::SERVED_BOUND;
 
 /// The shortest time that a client waits for an attempt, in microseconds.
@@ -44,14 +44,14 @@ pub(crate) struct Client {
     /// The node that it tries first.
     node: usize,
     attempt: u64,
-    current: Option<Current>,
+    current: Option<PendingCall>,
     /// Whether it has got an answer to a call that started after the faults had ended.
     pub(crate) served: bool,
 }
 
 /// A call in progress.
 #[derive(Debug)]
-struct Current {
+struct PendingCall {
     ticket: Ticket,
     op: Op,
     tag: Option<SessionTag>,
@@ -63,7 +63,7 @@ struct Current {
     attempts: u64,
 }
 
-impl Current {
+impl PendingCall {
     fn reads(&self) -> bool {
         self.op.is_read_only() && self.tag.is_none()
     }
@@ -76,7 +76,7 @@ impl Current {
 
 impl Client {
     /// A client whose calls are `pause` microseconds apart on average.
-    pub(crate) fn new(number: usize, mut rng: Rng, pause: u64, gateways: &[usize]) -> Self {
+    pub(crate) fn new(number: usize, mut rng: Rng, pause: u64, endpoints: &[usize]) -> Self {
         Self {
             number,
             sessions: rng.chance(500),
@@ -84,7 +84,7 @@ impl Client {
             sequence: 0,
             pause,
             patience: (rng.between(SHORTEST_ATTEMPT, LONGEST_ATTEMPT), rng.between(500_000, LONGEST_CALL)),
-            node: *rng.pick(gateways),
+            node: *rng.pick(endpoints),
             attempt: 0,
             current: None,
             served: false,
@@ -99,8 +99,8 @@ impl Client {
     }
 
     /// Turns to another node, because the last one did not answer.
-    fn turn_away(&mut self, gateways: &[usize]) {
-        let others: Vec<usize> = gateways.iter().copied().filter(|node| *node != self.node).collect();
+    fn turn_away(&mut self, endpoints: &[usize]) {
+        let others: Vec<usize> = endpoints.iter().copied().filter(|node| *node != self.node).collect();
         if !others.is_empty() {
             self.node = *self.rng.pick(&others);
         }
@@ -134,7 +134,7 @@ impl<P: Simulated> World<P, Kv> {
             let ticket = self.workload.recorder.invoke(now, call);
             let until = now + client.patience.1;
             let current =
-                Current { ticket, op, tag, consistency, began: now, until, maybe: false, attempts: 0 };
+                PendingCall { ticket, op, tag, consistency, began: now, until, maybe: false, attempts: 0 };
             client.current = Some(current);
             self.observed.stats.operations += 1;
         }
@@ -165,33 +165,33 @@ impl<P: Simulated> World<P, Kv> {
             self.trace_elsewhere(format!("client {c}"), EventKind::Client, text);
         }
         let delay = self.workload.clients[c].delay();
-        let caller = Caller::Client { client: c, attempt };
+        let caller = ReplyTo::Client { client: c, attempt };
         self.queue.at(self.now + delay, SimEvent::Request { node, caller, request });
         self.queue.at(self.now + patience, SimEvent::GiveUp { client: c, attempt });
     }
 
     /// Handles an answer. Answers to earlier attempts are ignored.
-    pub(crate) fn on_answer(&mut self, c: usize, attempt: u64, node: usize, answer: Answer<Reply>) {
+    pub(crate) fn on_answer(&mut self, c: usize, attempt: u64, node: usize, answer: AttemptResult<Reply>) {
         let client = &mut self.workload.clients[c];
         if client.attempt != attempt {
             return;
         }
         let Some(current) = client.current.as_mut() else { return };
         match answer {
-            Answer::Reply(reply) => self.on_reply(c, node, reply),
-            Answer::Unreachable => self.try_elsewhere(c, "the node is down"),
-            Answer::Broken => {
+            AttemptResult::Reply(reply) => self.on_reply(c, node, reply),
+            AttemptResult::Unreachable => self.try_elsewhere(c, "the node is down"),
+            AttemptResult::Broken => {
                 current.maybe = true;
                 self.try_elsewhere(c, "the connection broke");
             }
-            Answer::Rejected(rejection) => {
+            AttemptResult::Rejected(rejection) => {
                 current.maybe |= !rejection.never_executed;
                 // The client may turn away from the leader again below, and must not miss it like this forever.
                 let is_starving =
                     !client.served && self.progress.calm.is_some_and(|calm| self.now > calm + SERVED_BOUND);
                 if let Some(leader) = rejection.leader.map(|leader| leader.prev().0 as usize)
                     && !is_starving
-                    && self.plan.gateways.contains(&leader)
+                    && self.plan.endpoints.contains(&leader)
                 {
                     client.node = leader;
                 }
@@ -249,7 +249,7 @@ impl<P: Simulated> World<P, Kv> {
 
     /// Tries another node if this is safe and there is time. Otherwise, the call ends without a reply.
     fn try_elsewhere(&mut self, c: usize, why: &str) {
-        let (gateways, now) = (&self.gateways(), self.now);
+        let (endpoints, now) = (&self.endpoints(), self.now);
         let client = &mut self.workload.clients[c];
         let Some(current) = client.current.as_ref() else { return };
         let is_unknown = current.maybe && !current.reads();
@@ -257,13 +257,13 @@ impl<P: Simulated> World<P, Kv> {
         client.attempt += 1;
         if repeats {
             if client.rng.chance(700) {
-                client.turn_away(gateways);
+                client.turn_away(endpoints);
             }
             let pause = client.rng.between(1000, 100_000);
             self.queue.at(now + pause, SimEvent::Client(c));
             return;
         }
-        client.turn_away(gateways);
+        client.turn_away(endpoints);
         if is_unknown {
             self.observed.stats.unknown += 1;
             self.end(c, None, CallOutcome::Unknown(why.to_owned()));

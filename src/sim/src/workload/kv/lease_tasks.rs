@@ -5,11 +5,11 @@ use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::{Encode as _, FaultModel};
 use consensusctl_kv::{Command, Maintenance, Op, Payload, Reply};
 
-use super::leases::finding;
+use super::leases::expiry_vote;
 use super::{Kv, Task};
 use crate::world::World;
-use crate::world::event::{Answer, Step};
-use crate::world::node::{Caller, ClientRequest};
+use crate::world::event::{AttemptResult, Step};
+use crate::world::node::{ClientRequest, ReplyTo};
 
 /// The first id in the history of the programs that hold leases.
 const HOLDERS: u64 = 1000;
@@ -47,14 +47,14 @@ impl<P: Simulated> World<P, Kv> {
             times.expiry.restart();
         }
         let mut expiry_votes = times.expiry.check(clock, &leases);
-        if node.lies {
-            expiry_votes = leases.renewed_after(0).map(finding).collect();
+        if node.byzantine {
+            expiry_votes = leases.renewed_after(0).map(expiry_vote).collect();
         } else {
             times.check(clock, &expiry_votes, &leases)?;
         }
         let found = (reports && !expiry_votes.is_empty())
             .then_some(Payload::Maintenance(Maintenance::ExpireLeases(expiry_votes)));
-        let held = if quiet || node.lies { None } else { programs.holder.next(now, &leases) };
+        let held = if quiet || node.byzantine { None } else { programs.holder.next(now, &leases) };
         if let Some(op) = held.clone().filter(|op| !matches!(op, Op::Lease(_))) {
             let client = HOLDERS + n as u64;
             let call = Call { client, session: None, op, consistency: Consistency::Linearizable };
@@ -68,9 +68,9 @@ impl<P: Simulated> World<P, Kv> {
         }
         let held = held.map(|op| Command { session: None, op }.into());
         for payload in [found, held, compacts].into_iter().flatten() {
-            self.request(n, Caller::Nobody, ClientRequest::Command(Payload::to_bytes(&payload)));
+            self.request(n, ReplyTo::Nobody, ClientRequest::Command(Payload::to_bytes(&payload)));
         }
-        if self.workload.leased_keys && !quiet && !self.nodes[n].lies {
+        if self.workload.leased_keys && !quiet && !self.nodes[n].byzantine {
             self.take_lock(n);
         }
         self.later(n, CHECK_INTERVAL, Step::Task(Task::Leases));
@@ -80,20 +80,25 @@ impl<P: Simulated> World<P, Kv> {
     fn take_lock(&mut self, n: usize) {
         if let Some((number, op)) = self.workload.programs[n].locker.next(self.now, &self.workload.recorder) {
             let command = Command { session: None, op }.to_bytes();
-            self.request(n, Caller::Program { node: n, number }, ClientRequest::Command(command));
+            self.request(n, ReplyTo::Program { node: n, number }, ClientRequest::Command(command));
         }
     }
 
     /// A program that takes locks gets an answer. While it has the lock, no other program may have it, unless a clock was
     /// wrong and ended the other one's lease early.
-    pub(crate) fn on_lock_answer(&mut self, n: usize, number: u64, answer: &Answer<Reply>) -> CheckResult {
-        let Answer::Reply(reply) = answer else { return Ok(()) };
+    pub(crate) fn on_lock_answer(
+        &mut self,
+        n: usize,
+        number: u64,
+        answer: &AttemptResult<Reply>,
+    ) -> CheckResult {
+        let AttemptResult::Reply(reply) = answer else { return Ok(()) };
         let (now, recorder) = (self.now, &self.workload.recorder);
         let got_lock = self.workload.programs[n].locker.on_reply(now, number, reply, recorder);
         let Some(held) = self.workload.programs[n].locker.held(self.now).filter(|_| got_lock) else {
             return Ok(());
         };
-        let honest = self.nodes.iter().filter(|node| !node.lies);
+        let honest = self.nodes.iter().filter(|node| !node.byzantine);
         let exact_since = honest.map(|node| node.clock.exact_since()).max().unwrap_or_default();
         let others =
             self.nodes.iter().zip(&self.workload.programs).enumerate().filter(|(other, _)| *other != n);

@@ -17,7 +17,7 @@ const KEYS: [&str; 3] = ["zz0", "zz1", "zz2"];
 /// A program at a node that keeps a lease alive for a while, then lets it expire, and begins again. In the meantime, it
 /// may attach keys to the lease, and take locks.
 #[derive(Debug)]
-pub(crate) struct Holder {
+pub(crate) struct LeaseHolder {
     rng: Rng,
     node: NodeId,
     /// Whether it attaches keys to its leases.
@@ -28,7 +28,7 @@ pub(crate) struct Holder {
     until: u64,
 }
 
-impl Holder {
+impl LeaseHolder {
     pub(crate) fn new(node: NodeId, attaches: bool, rng: Rng) -> Self {
         Self { rng, node, attaches, requested: 0, until: 0 }
     }
@@ -88,7 +88,7 @@ impl LeaseTimes {
             return;
         }
         for renewal in leases.renewed_after(self.noted) {
-            self.executed.entry(finding(renewal)).or_insert(now);
+            self.executed.entry(expiry_vote(renewal)).or_insert(now);
         }
         self.noted = leases.latest_renewal();
     }
@@ -97,10 +97,10 @@ impl LeaseTimes {
     /// last renewal.
     pub(crate) fn check(&self, now: Time, expiry_votes: &[ExpiryVote], leases: &Leases) -> CheckResult {
         for renewal in leases.renewed_after(0) {
-            let finding = finding(renewal);
-            let Some(executed) = self.executed.get(&finding) else { continue };
+            let expiry_vote = expiry_vote(renewal);
+            let Some(executed) = self.executed.get(&expiry_vote) else { continue };
             let (passed, ttl) = (now.since(*executed), Duration::from_secs(renewal.ttl.unsigned_abs()));
-            if expiry_votes.contains(&finding) && passed < ttl {
+            if expiry_votes.contains(&expiry_vote) && passed < ttl {
                 let detail = format!("lease {} is over after {passed:?}, but lasts {ttl:?}", renewal.lease);
                 return Err(Violation::new("leases-last", detail));
             }
@@ -110,19 +110,19 @@ impl LeaseTimes {
 }
 
 /// That the time of this renewal is over.
-pub(crate) fn finding(renewal: Renewal) -> ExpiryVote {
+pub(crate) fn expiry_vote(renewal: Renewal) -> ExpiryVote {
     ExpiryVote { lease: renewal.lease, renewal: renewal.number }
 }
 
 /// What was reported about leases in the agreed order.
 #[derive(Debug, Default)]
-pub(crate) struct Findings {
+pub(crate) struct ExpiryVotes {
     adversaries: BTreeSet<NodeId>,
     /// The leases that an honest node has found to be over since their last renewal.
     honest: BTreeSet<i64>,
 }
 
-impl Findings {
+impl ExpiryVotes {
     pub(crate) fn new(adversaries: BTreeSet<NodeId>) -> Self {
         Self { adversaries, honest: BTreeSet::new() }
     }
@@ -142,7 +142,7 @@ impl Findings {
         expired: &[i64],
     ) -> CheckResult {
         if !self.adversaries.contains(&by) {
-            self.honest.extend(expiry_votes.iter().map(|finding| finding.lease));
+            self.honest.extend(expiry_votes.iter().map(|expiry_vote| expiry_vote.lease));
         }
         let Some(id) = expired.iter().find(|id| !self.honest.contains(id)) else { return Ok(()) };
         let detail = format!("lease {id} has ended, but only liars have found its time to be over");

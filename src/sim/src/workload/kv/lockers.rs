@@ -72,7 +72,7 @@ struct HeldLease {
 
 /// A lock that a program relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct LockHold {
     /// When the last answered renewal of its lease was sent.
     pub(crate) since: u64,
     /// When the program stops to rely on it.
@@ -85,9 +85,9 @@ impl Locker {
     }
 
     /// The lock, if the program relies on it now.
-    pub(crate) fn held(&self, now: u64) -> Option<Held> {
+    pub(crate) fn held(&self, now: u64) -> Option<LockHold> {
         let lease = self.lease.filter(|lease| lease.has_lock && now < lease.renewed + lease.ttl)?;
-        Some(Held { since: lease.renewed, until: lease.renewed + lease.ttl })
+        Some(LockHold { since: lease.renewed, until: lease.renewed + lease.ttl })
     }
 
     /// The next request and its number, if there is one.

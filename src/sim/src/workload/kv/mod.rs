@@ -21,16 +21,16 @@ use consensusctl_kv::{
     COMPACTION_STEP, ChangeFeed, Changes, Command, Compacted, MAX_SESSIONS, Op, Payload, Reply, Store,
     StoreConfig, WATCH_RESPONSE_BYTES,
 };
-use leases::{Holder, LeaseTimes};
+use leases::{LeaseHolder, LeaseTimes};
 use lockers::Locker;
-use model::Answers;
+use model::Oracle;
 use watchers::{Expected, WatchStream, Watcher};
 
-use super::{Setup, Workload};
+use super::{Workload, WorkloadSetup};
 use crate::run::Report;
-use crate::world::event::Answer;
-use crate::world::node::Caller;
-use crate::world::{Stream, World};
+use crate::world::event::AttemptResult;
+use crate::world::node::ReplyTo;
+use crate::world::{RngStream, World};
 
 /// The effort for checking a history. It is counted in steps, so that the verdict is the same on any machine.
 const CHECK_STEPS: u64 = 3_000_000;
@@ -43,9 +43,9 @@ pub(crate) struct Kv {
     /// The store's revision after each slot, and the first node that reported it; zero if it is unknown.
     revisions: Vec<(i64, NodeId)>,
     /// How many bytes of changes a node keeps for watches, and the approximate size of its notices.
-    recent_bytes: usize,
-    notice_bytes: usize,
-    rules: StoreConfig,
+    buffer_bytes: usize,
+    response_bytes: usize,
+    config: StoreConfig,
     /// Whether programs attach keys to leases, and take locks.
     leased_keys: bool,
 }
@@ -54,7 +54,7 @@ pub(crate) struct Kv {
 #[derive(Debug)]
 struct Programs {
     watcher: Watcher,
-    holder: Holder,
+    holder: LeaseHolder,
     locker: Locker,
     leases: LeaseTimes,
     feed: ChangeFeed,
@@ -75,22 +75,24 @@ impl Workload for Kv {
     type Machine = Store;
     type Task = Task;
 
-    fn new(&Setup { options, protocol, participants, gateways, pause }: &Setup<'_>) -> Self {
-        let varied = |stream: Stream, number: u64| Rng::new(options.variant_seed(), stream as u64 + number);
-        let leased_keys = Rng::new(options.seed, Stream::Holders as u64).chance(250);
+    fn new(&WorkloadSetup { options, protocol, participants, endpoints, pause }: &WorkloadSetup<'_>) -> Self {
+        let varied =
+            |stream: RngStream, number: u64| Rng::new(options.variant_seed(), stream as u64 + number);
+        let leased_keys = Rng::new(options.seed, RngStream::Holders as u64).chance(250);
         let programs = |id: NodeId| Programs {
-            watcher: Watcher::new(varied(Stream::Watchers, id.0)),
-            holder: Holder::new(id, leased_keys, varied(Stream::Holders, id.0)),
-            locker: Locker::new(id, varied(Stream::Lockers, id.0)),
+            watcher: Watcher::new(varied(RngStream::Watchers, id.0)),
+            holder: LeaseHolder::new(id, leased_keys, varied(RngStream::Holders, id.0)),
+            locker: Locker::new(id, varied(RngStream::Lockers, id.0)),
             leases: LeaseTimes::default(),
             feed: ChangeFeed::default(),
             stream: None,
         };
-        let client = |number| Client::new(number, varied(Stream::Clients, number as u64), pause, gateways);
+        let client =
+            |number| Client::new(number, varied(RngStream::Clients, number as u64), pause, endpoints);
         let clients = counted(options.clients as u64, "client", "clients");
         let about = format!("{participants}, {clients}, faults {}", options.faults);
         let source = format!("sim --seed {}", options.seed);
-        let mut settings = Rng::new(options.seed, Stream::Watchers as u64);
+        let mut settings = Rng::new(options.seed, RngStream::Watchers as u64);
         Self {
             clients: (0..options.clients).map(client).collect(),
             programs: participants.members().into_iter().chain(participants.twins()).map(programs).collect(),
@@ -101,9 +103,9 @@ impl Workload for Kv {
                 about,
             }),
             revisions: Vec::new(),
-            recent_bytes: *settings.pick(&[1 << 10, 16 << 10, 8 << 20]),
-            notice_bytes: *settings.pick(&[1 << 10, WATCH_RESPONSE_BYTES]),
-            rules: StoreConfig {
+            buffer_bytes: *settings.pick(&[1 << 10, 16 << 10, 8 << 20]),
+            response_bytes: *settings.pick(&[1 << 10, WATCH_RESPONSE_BYTES]),
+            config: StoreConfig {
                 max_sessions: *settings.pick(&[2, MAX_SESSIONS]),
                 // A compaction is complete at once, or takes hundreds of slots.
                 compaction_step: *settings.pick(&[4, 20, COMPACTION_STEP]),
@@ -114,7 +116,7 @@ impl Workload for Kv {
     }
 
     fn machine(&self) -> Store {
-        Store::under(self.rules.clone())
+        Store::under(self.config.clone())
     }
 
     fn on_client<P: Simulated>(world: &mut World<P, Self>, client: usize) {
@@ -127,23 +129,23 @@ impl Workload for Kv {
 
     fn on_answer<P: Simulated>(
         world: &mut World<P, Self>,
-        caller: Caller,
+        caller: ReplyTo,
         node: usize,
-        answer: Answer<Reply>,
+        answer: AttemptResult<Reply>,
     ) -> CheckResult {
         match caller {
-            Caller::Client { client, attempt } => world.on_answer(client, attempt, node, answer),
-            Caller::Program { node, number } => world.on_lock_answer(node, number, &answer)?,
-            Caller::Nobody => {}
+            ReplyTo::Client { client, attempt } => world.on_answer(client, attempt, node, answer),
+            ReplyTo::Program { node, number } => world.on_lock_answer(node, number, &answer)?,
+            ReplyTo::Nobody => {}
         }
         Ok(())
     }
 
-    fn delay(&mut self, caller: Caller) -> u64 {
+    fn delay(&mut self, caller: ReplyTo) -> u64 {
         match caller {
-            Caller::Client { client, .. } => self.clients[client].delay(),
-            Caller::Program { node, .. } => self.programs[node].locker.delay(),
-            Caller::Nobody => 0,
+            ReplyTo::Client { client, .. } => self.clients[client].delay(),
+            ReplyTo::Program { node, .. } => self.programs[node].locker.delay(),
+            ReplyTo::Nobody => 0,
         }
     }
 
@@ -199,7 +201,7 @@ impl Workload for Kv {
         if !compares {
             return Ok(());
         }
-        let (id, most) = (world.nodes[node].id, world.workload.rules.max_sessions);
+        let (id, most) = (world.nodes[node].id, world.workload.config.max_sessions);
         let store = world.replica(node).executor.state();
         let (applied, revision, sessions) = (store.applied, store.revision(), store.sessions());
         world.workload.revision(id, applied, revision)?;
@@ -267,7 +269,7 @@ impl<P: Simulated> World<P, Kv> {
         let bootstrap = Configuration::without_addresses(participants.bootstrap());
         let mut store = State::new(self.workload.machine(), &bootstrap, P::FAULT_MODEL);
         let mut answers =
-            Answers::new(store.rules().clone(), participants.adversaries().into_iter().collect(), history);
+            Oracle::new(store.rules().clone(), participants.adversaries().into_iter().collect(), history);
         let mut witness = Witness::default();
         for slot in self.observed.agreement.order() {
             let executed = apply_slot(&mut store, slot, P::FAULT_MODEL, &mut ());

@@ -14,12 +14,12 @@ use consensusctl_kv::{
     SessionTag, StoreConfig,
 };
 
-use super::leases::Findings;
+use super::leases::ExpiryVotes;
 use super::watchers::Expected;
 
 /// Follows the agreed order.
 #[derive(Debug)]
-pub(crate) struct Answers<'a> {
+pub(crate) struct Oracle<'a> {
     model: Model,
     /// The sessions that the store keeps, the least recently used one first, and how many it may keep.
     kept: Vec<u64>,
@@ -29,18 +29,18 @@ pub(crate) struct Answers<'a> {
     /// The answers to reads, by the revision at which they were given.
     reads: BTreeMap<i64, Vec<(&'a Op, &'a Response)>>,
     /// What was reported about leases.
-    expiry_votes: Findings,
+    expiry_votes: ExpiryVotes,
     /// What watches must have been sent.
     expected: Expected,
 }
 
-impl<'a> Answers<'a> {
+impl<'a> Oracle<'a> {
     /// The members of the cluster have changed.
     pub(crate) fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
         self.model.change_members(members, expiry_votes);
     }
 
-    pub(crate) fn new(rules: StoreConfig, adversaries: BTreeSet<NodeId>, history: &'a History) -> Self {
+    pub(crate) fn new(config: StoreConfig, adversaries: BTreeSet<NodeId>, history: &'a History) -> Self {
         let mut reads: BTreeMap<i64, Vec<_>> = BTreeMap::new();
         for operation in &history.operations {
             if let CallOutcome::Ok(response) = &operation.outcome
@@ -52,11 +52,11 @@ impl<'a> Answers<'a> {
         let expected = Expected::default();
         Self {
             kept: Vec::new(),
-            max_sessions: rules.max_sessions,
-            model: Model::under(rules),
+            max_sessions: config.max_sessions,
+            model: Model::under(config),
             sessions: BTreeMap::new(),
             reads,
-            expiry_votes: Findings::new(adversaries),
+            expiry_votes: ExpiryVotes::new(adversaries),
             expected,
         }
     }
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn a_wrong_count_is_found() {
         let (history, mut store) = (History::default(), Store::new());
-        let mut answers = Answers::new(StoreConfig::default(), BTreeSet::new(), &history);
+        let mut answers = Oracle::new(StoreConfig::default(), BTreeSet::new(), &history);
         for op in [put("a"), put("b"), Op::Compact(CompactionRequest { revision: 3 }), all(1)] {
             let reply = store.execute(&op);
             answers.executed(&Command { session: None, op }, &reply).unwrap();
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn a_retry_gets_the_first_reply_or_none() {
         let (history, mut store) = (History::default(), Store::new());
-        let mut answers = Answers::new(StoreConfig::default(), BTreeSet::new(), &history);
+        let mut answers = Oracle::new(StoreConfig::default(), BTreeSet::new(), &history);
         let open = Command { session: None, op: Op::OpenSession };
         answers.executed(&open, &store.execute(&Op::OpenSession)).unwrap();
         let (first, second) = (store.execute(&put("a")), store.execute(&put("a")));
@@ -208,8 +208,8 @@ mod tests {
     #[test]
     fn the_least_recently_used_session_expires_and_no_other_one() {
         let history = History::default();
-        let (mut store, rules) = (Store::new(), StoreConfig { max_sessions: 1, ..StoreConfig::default() });
-        let mut answers = Answers::new(rules, BTreeSet::new(), &history);
+        let (mut store, config) = (Store::new(), StoreConfig { max_sessions: 1, ..StoreConfig::default() });
+        let mut answers = Oracle::new(config, BTreeSet::new(), &history);
         let open = Command { session: None, op: Op::OpenSession };
         answers.executed(&open, &store.execute(&Op::OpenSession)).unwrap();
         answers.executed(&open, &store.execute(&Op::OpenSession)).unwrap();

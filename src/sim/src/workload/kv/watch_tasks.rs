@@ -13,16 +13,16 @@ use crate::world::event::{SimEvent, Step};
 impl<P: Simulated> World<P, Kv> {
     /// The client of a node that has just started continues its watches there.
     pub(crate) fn open_stream(&mut self, n: usize) {
-        if self.nodes[n].lies {
+        if self.nodes[n].byzantine {
             return;
         }
         let programs = &mut self.workload.programs[n];
         let replica = self.nodes[n].replica.as_ref().expect("the node has just started");
-        let mut stream = WatchStream::new(self.workload.recent_bytes, self.workload.notice_bytes);
+        let mut stream = WatchStream::new(self.workload.buffer_bytes, self.workload.response_bytes);
         programs.feed.set_watched(true, replica.executor.state());
-        programs.feed.drain().for_each(|update| stream.recent.push(update));
+        programs.feed.drain().for_each(|update| stream.buffer.push(update));
         for request in programs.watcher.reconnect() {
-            stream.watches.create(request, &stream.recent);
+            stream.watches.create(request, &stream.buffer);
         }
         programs.stream = Some(stream);
         self.wake_stream(n, 0);
@@ -40,7 +40,7 @@ impl<P: Simulated> World<P, Kv> {
     pub(super) fn publish(&mut self, n: usize) {
         let programs = &mut self.workload.programs[n];
         let Some(stream) = &mut programs.stream else { return };
-        if programs.feed.drain().map(|update| stream.recent.push(update)).count() > 0 {
+        if programs.feed.drain().map(|update| stream.buffer.push(update)).count() > 0 {
             self.wake_stream(n, 0);
         }
     }
@@ -55,51 +55,51 @@ impl<P: Simulated> World<P, Kv> {
 
     /// Does the same as the task in production each time that it wakes up.
     pub(super) fn serve_watches(&mut self, n: usize) -> CheckResult {
-        let (is_calm, notice_bytes) = (self.progress.calm.is_some(), self.workload.notice_bytes);
+        let (is_calm, response_bytes) = (self.progress.calm.is_some(), self.workload.response_bytes);
         let (node, programs) = (&mut self.nodes[n], &mut self.workload.programs[n]);
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
         let Some(stream) = &mut programs.stream else { return Ok(()) };
         stream.is_due = false;
-        if stream.watches.are_ahead_of(&stream.recent) {
+        if stream.watches.are_ahead_of(&stream.buffer) {
             // The node's state was wrong, and so is what the client was sent. It does not come back.
             programs.stream = None;
             return Ok(());
         }
         if let Some(result) = stream.past.take() {
-            stream.watches.on_read(result, &stream.recent);
+            stream.watches.on_read(result, &stream.buffer);
         }
         if self.progress.quiet.is_none()
             && let Some(request) = programs.watcher.begin_again()
         {
             stream.watches.cancel(request.id);
-            stream.watches.create(request, &stream.recent);
+            stream.watches.create(request, &stream.buffer);
         }
         if programs.watcher.asks_for_progress() {
             stream.watches.request_progress();
         }
-        let more = stream.watches.advance(&stream.recent);
+        let more = stream.watches.advance(&stream.buffer);
         if let Some(lacking) = stream.watches.next_read() {
-            let result = replica.executor.state().changes(&lacking.keys, lacking.from, notice_bytes);
+            let result = replica.executor.state().changes(&lacking.keys, lacking.from, response_bytes);
             let at = self.now + programs.watcher.reading_time();
             let step = Step::Task(Task::PastRead(Box::new(result)));
-            self.queue.at(at, SimEvent::Node { node: n, life: node.life, step });
+            self.queue.at(at, SimEvent::Node { node: n, incarnation: node.incarnation, step });
         }
-        let notices: Vec<WatchResponse> = std::iter::from_fn(|| stream.watches.next_response()).collect();
-        if more || !notices.is_empty() {
+        let responses: Vec<WatchResponse> = std::iter::from_fn(|| stream.watches.next_response()).collect();
+        if more || !responses.is_empty() {
             let delay = programs.watcher.delay(!is_calm);
             self.wake_stream(n, delay);
         }
-        notices.into_iter().try_for_each(|notice| self.tell(n, notice))
+        responses.into_iter().try_for_each(|response| self.tell(n, response))
     }
 
     /// The client gets a notice.
-    fn tell(&mut self, n: usize, notice: WatchResponse) -> CheckResult {
-        self.trace_at(n, EventKind::Client, || describe(&notice));
-        match self.workload.programs[n].watcher.on_notice(notice) {
+    fn tell(&mut self, n: usize, response: WatchResponse) -> CheckResult {
+        self.trace_at(n, EventKind::Client, || describe(&response));
+        match self.workload.programs[n].watcher.on_response(response) {
             Ok(None) => Ok(()),
             Ok(Some(request)) => {
                 if let Some(stream) = &mut self.workload.programs[n].stream {
-                    stream.watches.create(request, &stream.recent);
+                    stream.watches.create(request, &stream.buffer);
                 }
                 Ok(())
             }
@@ -127,8 +127,8 @@ impl<P: Simulated> World<P, Kv> {
     }
 }
 
-fn describe(notice: &WatchResponse) -> String {
-    let WatchResponse { id, revision, what } = notice;
+fn describe(response: &WatchResponse) -> String {
+    let WatchResponse { id, revision, what } = response;
     let what = match what {
         WatchResponseKind::Changes { changes, .. } => {
             format!("{} up to revision {revision}", counted(changes.len() as u64, "change", "changes"))

@@ -21,7 +21,7 @@ const GOES_FORWARD: u64 = 20;
 /// The node's side of a client's stream, until the node crashes.
 #[derive(Debug)]
 pub(crate) struct WatchStream {
-    pub(crate) recent: EventBuffer,
+    pub(crate) buffer: EventBuffer,
     pub(crate) watches: Watches,
     /// Changes that were read for a watch and not handled yet.
     pub(crate) past: Option<Result<Changes, Compacted>>,
@@ -30,9 +30,9 @@ pub(crate) struct WatchStream {
 }
 
 impl WatchStream {
-    pub(crate) fn new(recent_bytes: usize, notice_bytes: usize) -> Self {
-        let (recent, watches) = (EventBuffer::new(recent_bytes), Watches::new(notice_bytes));
-        Self { recent, watches, past: None, is_due: false }
+    pub(crate) fn new(buffer_bytes: usize, response_bytes: usize) -> Self {
+        let (buffer, watches) = (EventBuffer::new(buffer_bytes), Watches::new(response_bytes));
+        Self { buffer, watches, past: None, is_due: false }
     }
 }
 
@@ -61,11 +61,11 @@ struct Watched {
     /// Whether the node has confirmed it. Until then, notices are about an earlier watch with the same id.
     is_created: bool,
     /// What it was sent, in parts without gaps. The last one continues.
-    parts: Vec<Part>,
+    parts: Vec<WatchSpan>,
 }
 
 #[derive(Debug, Default)]
-struct Part {
+struct WatchSpan {
     /// The first revision; 0 until the node has determined it.
     from: i64,
     /// Everything before this revision was sent.
@@ -74,21 +74,21 @@ struct Part {
 }
 
 impl Watched {
-    fn current(&mut self) -> &mut Part {
+    fn current(&mut self) -> &mut WatchSpan {
         self.parts.last_mut().expect("there is always a part")
     }
 
     /// Begins again at another revision, or at the next one if `from` is 0.
     fn begin(&mut self, from: i64) {
         self.is_created = false;
-        self.parts.push(Part { from, next: from, changes: Vec::new() });
+        self.parts.push(WatchSpan { from, next: from, changes: Vec::new() });
     }
 }
 
 impl Watcher {
     pub(crate) fn new(rng: Rng) -> Self {
         let range = |key, end| KeyRange { key: Bytes::from_static(key), range_end: Bytes::from_static(end) };
-        let watch = |keys| Watched { keys, is_created: false, parts: vec![Part::default()] };
+        let watch = |keys| Watched { keys, is_created: false, parts: vec![WatchSpan::default()] };
         let watches = [KeyRange::ALL, range(b"k00", b""), range(b"k01", b"k09")].map(watch).into();
         Self { rng, watches, compactions: Vec::new() }
     }
@@ -140,8 +140,8 @@ impl Watcher {
 
     /// Handles a notice. Returns a request if a watch has to be created again, because of a compaction. An error
     /// describes what is wrong.
-    pub(crate) fn on_notice(&mut self, notice: WatchResponse) -> Result<Option<WatchRequest>, String> {
-        let WatchResponse { id, revision, what } = notice;
+    pub(crate) fn on_response(&mut self, response: WatchResponse) -> Result<Option<WatchRequest>, String> {
+        let WatchResponse { id, revision, what } = response;
         if what == WatchResponseKind::Progress {
             for (position, watch) in self.watches.iter_mut().enumerate() {
                 if watch.is_created && (id == -1 || id == position as i64 + 1) {
@@ -157,7 +157,7 @@ impl Watcher {
         if !watch.is_created {
             watch.is_created = what == WatchResponseKind::Created;
             if watch.is_created && watch.current().next == 0 {
-                *watch.current() = Part { from: revision + 1, next: revision + 1, changes: Vec::new() };
+                *watch.current() = WatchSpan { from: revision + 1, next: revision + 1, changes: Vec::new() };
             }
             return Ok(None);
         }
@@ -226,7 +226,7 @@ impl Watcher {
 }
 
 impl Expected {
-    fn select<'a>(&'a self, keys: &'a KeyRange, part: &'a Part) -> impl Iterator<Item = &'a Change> {
+    fn select<'a>(&'a self, keys: &'a KeyRange, part: &'a WatchSpan) -> impl Iterator<Item = &'a Change> {
         let first = self.changes.partition_point(|change| change.revision() < part.from);
         let inside = self.changes[first..].iter().take_while(|change| change.revision() < part.next);
         inside.filter(|change| keys.contains(&change.kv.key))
@@ -250,7 +250,7 @@ mod tests {
         Change { is_deletion: false, kv: kv.clone(), prev_kv: Some(kv) }
     }
 
-    fn notice(revision: i64, what: WatchResponseKind) -> WatchResponse {
+    fn response(revision: i64, what: WatchResponseKind) -> WatchResponse {
         WatchResponse { id: 1, revision, what }
     }
 
@@ -263,7 +263,7 @@ mod tests {
     fn watcher() -> Watcher {
         let mut watcher = Watcher::new(Rng::new(1, 1));
         assert_eq!(watcher.reconnect().len(), 3);
-        assert_eq!(watcher.on_notice(notice(3, WatchResponseKind::Created)), Ok(None));
+        assert_eq!(watcher.on_response(response(3, WatchResponseKind::Created)), Ok(None));
         watcher
     }
 
@@ -273,7 +273,7 @@ mod tests {
         let expected = Expected { changes: all.clone(), compactions: BTreeSet::from([5]) };
         let sent = |sent: &[Change]| {
             let mut watcher = watcher();
-            watcher.on_notice(notice(6, changes(sent))).unwrap();
+            watcher.on_response(response(6, changes(sent))).unwrap();
             watcher.judge("n1", &expected)
         };
         sent(&all[1..]).unwrap();
@@ -286,11 +286,11 @@ mod tests {
     #[test]
     fn repeated_changes_and_invented_compactions_are_found() {
         let mut watcher = watcher();
-        watcher.on_notice(notice(5, changes(&[change(5, "a")]))).unwrap();
-        watcher.on_notice(notice(6, changes(&[change(5, "a"), change(6, "a")]))).unwrap_err();
+        watcher.on_response(response(5, changes(&[change(5, "a")]))).unwrap();
+        watcher.on_response(response(6, changes(&[change(5, "a"), change(6, "a")]))).unwrap_err();
         let compacted = |revision| WatchResponseKind::Compacted(Compacted { revision });
-        watcher.on_notice(notice(6, compacted(6))).unwrap_err();
-        let request = watcher.on_notice(notice(6, compacted(7))).unwrap().unwrap();
+        watcher.on_response(response(6, compacted(6))).unwrap_err();
+        let request = watcher.on_response(response(6, compacted(7))).unwrap().unwrap();
         assert_eq!((request.id, request.start_revision), (1, 7));
         watcher.judge("n1", &Expected::default()).unwrap_err();
     }

@@ -14,8 +14,8 @@ use crate::invariants::agreement::Agreement;
 use crate::search::coverage;
 use crate::workload::Workload;
 use crate::world::World;
-use crate::world::event::{Answer, Sent, SimEvent, Step};
-use crate::world::node::{Caller, ClientRequest};
+use crate::world::event::{AttemptResult, Sent, SimEvent, Step};
+use crate::world::node::{ClientRequest, ReplyTo};
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Checks a message that has arrived, and passes it to the core once the time for its signatures has passed. The
@@ -23,7 +23,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn deliver(&mut self, to: usize, sent: Sent, message: P::Message) -> CheckResult {
         let (from, client) = (sent.by, P::client_of(&message));
         // Liars stop with the other clients. Under load, a replica with a slow disk is always behind the others.
-        if self.progress.quiet.is_some() && self.nodes[from].lies && client.is_some() {
+        if self.progress.quiet.is_some() && self.nodes[from].byzantine && client.is_some() {
             return Ok(());
         }
         let (sender, receiver) = (self.nodes[from].id, self.nodes[to].id);
@@ -40,7 +40,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 Ok(())
             }
             Ok(message) => self.arrived(to, sender, sent, message),
-            Err(_) if self.nodes[from].lies => {
+            Err(_) if self.nodes[from].byzantine => {
                 self.observed.stats.lies_refused += 1;
                 self.note_refused(to, sender);
                 Ok(())
@@ -64,7 +64,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     ) -> CheckResult {
         let now = self.nodes[n].clock.at(self.now);
         self.replica(n).core.contact.heard.insert(from, now);
-        if !self.nodes[n].lies {
+        if !self.nodes[n].byzantine {
             self.observed.invariants.arrived(self.nodes[n].id, from, message.get());
         }
         self.trace.cause = self.trace.is_on().then(|| (sent.id, self.nodes[sent.by].name().to_owned()));
@@ -107,7 +107,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Queues a client's request. The core handles it when it wakes up, together with all others that have arrived by
     /// then.
-    pub(crate) fn request(&mut self, n: usize, caller: Caller, request: ClientRequest<W::Machine>) {
+    pub(crate) fn request(&mut self, n: usize, caller: ReplyTo, request: ClientRequest<W::Machine>) {
         let replica = self.replica(n);
         replica.core.requests.push((caller, request));
         if !std::mem::replace(&mut replica.core.waking, true) {
@@ -149,14 +149,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
         }
         for work in work {
-            self.give_store(n, work);
+            self.give_executor(n, work);
         }
-        let life = self.nodes[n].life;
+        let incarnation = self.nodes[n].incarnation;
         if !proposals.is_empty() {
             self.observed.invariants.proposed(id, &proposals);
             self.core(n, Input::Propose(proposals))?;
         }
-        if !reads.is_empty() && self.nodes[n].runs(life) {
+        if !reads.is_empty() && self.nodes[n].runs(incarnation) {
             let input = self.replica(n).sequencer.hold_reads(reads);
             self.core(n, input)?;
         }
@@ -175,7 +175,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if replica.sequencer.deadline().is_some_and(|deadline| deadline <= clock.at(now)) {
             self.core(n, Input::Timeout)?;
             let is_judged =
-                P::RESIGNS_WITHOUT_QUORUM && !self.nodes[n].lies && self.nodes[n].replica.is_some();
+                P::RESIGNS_WITHOUT_QUORUM && !self.nodes[n].byzantine && self.nodes[n].replica.is_some();
             return if is_judged { self.leads_a_quorum(n) } else { Ok(()) };
         }
         self.set_timer(n);
@@ -190,7 +190,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let at = node.clock.when(self.now, deadline);
         if replica.core.timer_at.is_none_or(|timer| timer > at) {
             replica.core.timer_at = Some(at);
-            self.queue.at(at, SimEvent::Node { node: n, life: node.life, step: Step::Timer(at) });
+            self.queue
+                .at(at, SimEvent::Node { node: n, incarnation: node.incarnation, step: Step::Timer(at) });
         }
     }
 
@@ -202,23 +203,23 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let node = &mut self.nodes[n];
         let now = node.clock.at(self.now);
-        let (id, life) = (node.id, node.life);
+        let (id, incarnation) = (node.id, node.incarnation);
         let replica = self.nodes[n].replica.as_mut().expect("steps reach only running nodes");
         let mut effects = std::mem::take(&mut replica.core.effects);
         let cause = coverage::cause(&event);
         replica.sequencer.handle(now, event, &mut effects);
         let logs = !effects.log.is_empty();
-        self.watch_records(n, &effects)?;
+        self.check_records(n, &effects)?;
         let replica = self.nodes[n].replica.as_ref().expect("the node is running");
-        if !self.nodes[n].lies {
+        if !self.nodes[n].byzantine {
             self.observed.invariants.stepped(id, replica.sequencer.protocol())?;
         }
-        if self.plan.options.coverage && !self.nodes[n].lies {
+        if self.plan.options.coverage && !self.nodes[n].byzantine {
             let before = self.observed.reported.entry(n).or_default();
             effects.trace.iter().for_each(|reported| self.observed.coverage.reached(cause, before, reported));
         }
         self.carry_out(n, &mut effects)?;
-        if self.nodes[n].runs(life) {
+        if self.nodes[n].runs(incarnation) {
             self.replica(n).core.effects = effects;
             if logs {
                 self.wake_log(n);
@@ -229,7 +230,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Record numbers are never reused. The protocol's own invariants also see every record.
-    pub(super) fn watch_records(&mut self, n: usize, effects: &Effects<P, W::Machine>) -> CheckResult {
+    pub(super) fn check_records(&mut self, n: usize, effects: &Effects<P, W::Machine>) -> CheckResult {
         if effects.log.is_empty() {
             return Ok(());
         }
@@ -257,7 +258,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             if self.trace.is_on() {
                 told.push(format!("writes {lsn}: {}", P::describe_record(&record)));
             }
-            if !node.lies {
+            if !node.byzantine {
                 self.observed.invariants.wrote(node.id, *lsn, record)?;
             }
         }
@@ -269,8 +270,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let (id, waiting) = (node.id, replica.log.undurable_bytes);
         let protocol = replica.sequencer.protocol();
-        let most =
-            protocol.most_undurable(&self.plan.settings, self.plan.participants.nodes).filter(|_| !node.lies);
+        let most = protocol
+            .most_undurable(&self.plan.settings, self.plan.participants.nodes)
+            .filter(|_| !node.byzantine);
         for what in told {
             self.trace_at(n, EventKind::Disk, || what);
         }
@@ -299,7 +301,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             if self.crash_if_due(n) {
                 return Ok(());
             }
-            if !self.nodes[n].lies {
+            if !self.nodes[n].byzantine {
                 self.observed.invariants.sent(id, to, &message)?;
             }
             self.send(n, to, &message);
@@ -308,19 +310,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
             if self.crash_if_due(n) {
                 return Ok(());
             }
-            self.watch_work(n, &work)?;
+            self.check_work(n, &work)?;
             self.trace_commit(n, &work);
-            self.give_store(n, work);
+            self.give_executor(n, work);
         }
         for work in effects.snapshot_store.drain(..) {
             if self.crash_if_due(n) {
                 return Ok(());
             }
-            self.give_archive(n, work);
+            self.give_snapshot_store(n, work);
         }
         for (ticket, reply) in effects.answered.drain(..) {
             self.no_longer_pending(n, ticket);
-            self.reply(n, ticket, Answer::Reply(reply));
+            self.reply(n, ticket, AttemptResult::Reply(reply));
         }
         for (ticket, rejection) in effects.rejected.drain(..) {
             self.observed.overload.has_begun |=
@@ -329,7 +331,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             if let Ticket::Read(id) = ticket {
                 self.replica(n).core.asked_at.remove(&id);
             }
-            self.reply(n, ticket, Answer::Rejected(rejection));
+            self.reply(n, ticket, AttemptResult::Rejected(rejection));
         }
         for event in &effects.trace {
             self.trace_decision(n, event);
@@ -337,7 +339,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         effects.trace.clear();
         let (pending, most) =
             (self.replica(n).core.pending.len(), P::most_pending(&self.plan.settings).unwrap_or(usize::MAX));
-        if pending > most && !self.nodes[n].lies {
+        if pending > most && !self.nodes[n].byzantine {
             let detail = format!(
                 "{pending} commands of its clients wait at node {id}, but at most {most} are allowed"
             );
@@ -352,10 +354,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    pub(super) fn watch_work(&mut self, n: usize, work: &ExecutorWork<W::Machine>) -> CheckResult {
-        let (node, lies) = (self.nodes[n].id, self.nodes[n].lies);
+    pub(super) fn check_work(&mut self, n: usize, work: &ExecutorWork<W::Machine>) -> CheckResult {
+        let (node, byzantine) = (self.nodes[n].id, self.nodes[n].byzantine);
         match work {
-            ExecutorWork::Commit(_) if lies => Ok(()),
+            ExecutorWork::Commit(_) if byzantine => Ok(()),
             // The protocol's own checks come first, because they describe violations better.
             ExecutorWork::Commit(slots) => slots.iter().try_for_each(|slot| {
                 for proposal in &slot.proposals {

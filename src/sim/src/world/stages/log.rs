@@ -37,7 +37,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 Ok(())
             }
             Ok(false) => {
-                self.end_of_turn(n, false);
+                self.end_of_round(n, false);
                 Ok(())
             }
             Err(error) => self.disk_failed(n, &error),
@@ -65,24 +65,24 @@ impl<P: Simulated, W: Workload> World<P, W> {
         };
         self.trace_at(n, EventKind::Disk, || format!("durable up to {}", logged.durable));
         self.mix(logged.durable.0);
-        self.observed.syncs += u64::from(!self.nodes[n].lies);
+        self.observed.syncs += u64::from(!self.nodes[n].byzantine);
         self.nodes[n].storage.highest_lsn = logged.durable;
         let replica = self.replica(n);
         while let Some((_, bytes)) = replica.log.undurable.pop_front_if(|(lsn, _)| *lsn <= logged.durable) {
             replica.log.undurable_bytes -= bytes;
         }
-        if !self.nodes[n].lies {
+        if !self.nodes[n].byzantine {
             self.observed.invariants.durable(self.nodes[n].id, logged.durable)?;
         }
         self.report(n, Input::Durable(logged.durable));
         self.report_pressure(n, logged.pressure);
-        self.end_of_turn(n, true);
+        self.end_of_round(n, true);
         Ok(())
     }
 
     /// After each turn of the log thread, a segment may have to be prepared, and more records may be waiting. Records
     /// that did not fit wait for the next segment, or until the full disk is tried again.
-    pub(super) fn end_of_turn(&mut self, n: usize, wrote: bool) {
+    pub(super) fn end_of_round(&mut self, n: usize, wrote: bool) {
         let replica = self.replica(n);
         replica.log.busy = false;
         let more = replica.log.prepared.is_some() || (wrote && !replica.logger.is_idle());
@@ -117,7 +117,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let replica = self.replica(n);
         replica.logger.retry();
         replica.snapshot_store.retry();
-        self.wake_archive(n);
+        self.wake_snapshot_store(n);
         self.wake_log(n);
     }
 }

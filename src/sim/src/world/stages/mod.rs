@@ -3,10 +3,10 @@
 //!
 //! Each result is delayed by a random time, which is often zero. The node may crash between any two effects of a stage.
 
+mod apply;
 mod core;
 mod log;
 mod snapshots;
-mod store;
 mod traces;
 
 pub(crate) use core::{RECORD_OVERHEAD, REQUEST_TIMEOUT};
@@ -14,7 +14,7 @@ pub(crate) use core::{RECORD_OVERHEAD, REQUEST_TIMEOUT};
 use consensusctl_core::simulation::{CheckResult, Simulated};
 
 use super::World;
-use super::event::{Answer, SimEvent, Step};
+use super::event::{AttemptResult, SimEvent, Step};
 use super::node::Replica;
 use crate::workload::Workload;
 
@@ -39,7 +39,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Step::Retry => self.retry(n),
             Step::Execute => self.execute(n)?,
             Step::Executed => self.executed(n)?,
-            Step::Reply(ticket, reply) => self.reply(n, ticket, Answer::Reply(reply)),
+            Step::Reply(ticket, reply) => self.reply(n, ticket, AttemptResult::Reply(reply)),
             Step::SnapshotStore => self.snapshot_store(n)?,
             Step::Task(task) => W::on_task(self, n, task)?,
         }
@@ -53,7 +53,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Passes work to the next stage, immediately or after a moment.
     fn hand_over(&mut self, n: usize, step: Step<P, W>) {
-        let what = SimEvent::Node { node: n, life: self.nodes[n].life, step };
+        let what = SimEvent::Node { node: n, incarnation: self.nodes[n].incarnation, step };
         if self.handover.chance(700) {
             self.queue.immediately(what);
         } else {
@@ -64,7 +64,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     pub(crate) fn later(&mut self, n: usize, delay: u64, step: Step<P, W>) {
-        let what = SimEvent::Node { node: n, life: self.nodes[n].life, step };
+        let what = SimEvent::Node { node: n, incarnation: self.nodes[n].incarnation, step };
         self.queue.at(self.now + delay, what);
     }
 }

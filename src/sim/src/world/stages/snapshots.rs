@@ -14,14 +14,14 @@ use crate::world::event::Step;
 const QUICK: u64 = 50;
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    pub(super) fn give_archive(&mut self, n: usize, work: SnapshotWork) {
+    pub(super) fn give_snapshot_store(&mut self, n: usize, work: SnapshotWork) {
         self.replica(n).snapshot_store.push(work);
-        self.wake_archive(n);
+        self.wake_snapshot_store(n);
     }
 
-    pub(super) fn wake_archive(&mut self, n: usize) {
+    pub(super) fn wake_snapshot_store(&mut self, n: usize) {
         let replica = self.replica(n);
-        if !std::mem::replace(&mut replica.store.archiving, true) {
+        if !std::mem::replace(&mut replica.apply.snapshotting, true) {
             let longest = if replica.snapshot_store.is_next_quick() { QUICK } else { self.plan.piece_delay };
             let delay = self.handover.between(20, longest);
             self.later(n, delay, Step::SnapshotStore);
@@ -32,19 +32,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if self.crash_if_due(n) {
             return Ok(());
         }
-        let archived = match self.replica(n).snapshot_store.step() {
-            Ok(archived) => archived,
+        let result = match self.replica(n).snapshot_store.step() {
+            Ok(result) => result,
             Err(error) => return self.disk_failed(n, &error),
         };
         self.states_are_released(n)?;
         let replica = self.replica(n);
-        replica.store.archiving = false;
+        replica.apply.snapshotting = false;
         let idle = replica.snapshot_store.is_idle();
-        if let Some(archived) = archived {
-            self.archived(n, archived);
+        if let Some(result) = result {
+            self.on_snapshot_result(n, result);
         }
         if !idle {
-            self.wake_archive(n);
+            self.wake_snapshot_store(n);
         }
         Ok(())
     }
@@ -52,7 +52,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn states_are_released(&mut self, n: usize) -> CheckResult {
         let most = P::most_states(&self.plan.settings, self.plan.participants.nodes).unwrap_or(usize::MAX);
         let states = self.replica(n).snapshot_store.kept();
-        if states <= most || self.nodes[n].lies {
+        if states <= most || self.nodes[n].byzantine {
             return Ok(());
         }
         let detail = format!(
@@ -62,12 +62,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Err(Violation::new("states-are-released", detail))
     }
 
-    pub(super) fn archived(&mut self, n: usize, archived: SnapshotResult<W::Machine>) {
+    pub(super) fn on_snapshot_result(&mut self, n: usize, result: SnapshotResult<W::Machine>) {
         let id = self.nodes[n].id;
-        match archived {
+        match result {
             SnapshotResult::Saved(meta) => {
                 self.observed.stats.snapshots += 1;
-                if !self.nodes[n].lies {
+                if !self.nodes[n].byzantine {
                     self.observed.invariants.snapshot(id, &meta);
                 }
                 self.trace_at(n, EventKind::Snapshot, || {
@@ -80,13 +80,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
             SnapshotResult::Received { meta, state, repair } => {
                 let received = self.replica(n).sequencer.status().receiving;
                 self.observed.overload.received(received.unwrap_or_default());
-                if !self.nodes[n].lies {
+                if !self.nodes[n].byzantine {
                     self.observed.invariants.snapshot(id, &meta);
                 }
                 self.trace_at(n, EventKind::Snapshot, || {
                     format!("received the snapshot of index {}", meta.index)
                 });
-                self.give_store(n, ExecutorWork::Replace { meta, state, repair });
+                self.give_executor(n, ExecutorWork::Replace { meta, state, repair });
             }
             SnapshotResult::Full => self.later(n, FULL_DISK_RETRY, Step::Retry),
         }

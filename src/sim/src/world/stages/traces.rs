@@ -10,7 +10,7 @@ use crate::nemesis::faults::Fault;
 use crate::trace::marked;
 use crate::workload::Workload;
 use crate::world::World;
-use crate::world::network::Fate;
+use crate::world::network::Delivery;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Adds a trace line for an event at a node.
@@ -23,7 +23,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Adds a trace line for a node that has just started or crashed, with its role from now on. The protocol reports only
     /// later changes.
-    pub(crate) fn trace_life(&mut self, n: usize, runs: bool, what: impl FnOnce() -> String) {
+    pub(crate) fn trace_lifecycle(&mut self, n: usize, runs: bool, what: impl FnOnce() -> String) {
         if self.trace.is_on() {
             let replica = self.nodes[n].replica.as_ref().filter(|_| runs);
             let role = replica.map_or("down", |replica| replica.sequencer.status().role.name());
@@ -37,7 +37,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let node = &self.nodes[n];
         telemetry::Event {
             node: Some(node.id.0),
-            lies: node.lies,
+            lies: node.byzantine,
             ..telemetry::Event::new(self.now, node.name(), kind, text)
         }
     }
@@ -54,19 +54,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
         to: usize,
         id: MessageId,
         message: &P::Message,
-        fate: Fate,
+        delivery: Delivery,
     ) {
         if !self.trace.is_on() {
             return;
         }
-        let (lost, end) = match fate {
-            Fate::Lost(Fault::Isolate) => (Some("the link is cut"), ", lost: the link is cut"),
-            Fate::Lost(fault) => (Some(fault.name()), ", lost"),
-            Fate::At(_) => (None, ""),
-            Fate::Twice(..) => (None, ", twice"),
+        let (lost, end) = match delivery {
+            Delivery::Lost(Fault::Isolate) => (Some("the link is cut"), ", lost: the link is cut"),
+            Delivery::Lost(fault) => (Some(fault.name()), ", lost"),
+            Delivery::At(_) => (None, ""),
+            Delivery::Twice(..) => (None, ", twice"),
         };
-        let (name, lies) = (self.nodes[to].name().to_owned(), self.nodes[to].lies);
-        let text = format!("→ {} {}{end}", marked(&name, lies), P::describe(message));
+        let (name, byzantine) = (self.nodes[to].name().to_owned(), self.nodes[to].byzantine);
+        let text = format!("→ {} {}{end}", marked(&name, byzantine), P::describe(message));
         self.trace.push(telemetry::Event {
             message: Some(message.kind().into()),
             id: Some(id),
@@ -105,8 +105,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// A node's name, with a mark if it lies.
     fn called(&self, id: NodeId) -> String {
-        let lies = self.nodes.iter().any(|node| node.id == id && node.lies);
-        marked(&format!("n{id}"), lies)
+        let byzantine = self.nodes.iter().any(|node| node.id == id && node.byzantine);
+        marked(&format!("n{id}"), byzantine)
     }
 
     pub(super) fn trace_event(&mut self, n: usize, event: &Event<P::Message>) {

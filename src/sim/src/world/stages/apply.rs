@@ -10,7 +10,7 @@ use consensusctl_engine::{Event, Executed, ExecutorWork, Query, Ticket};
 
 use crate::workload::{ReplyOf, Workload};
 use crate::world::World;
-use crate::world::event::{Answer, SimEvent, Step};
+use crate::world::event::{AttemptResult, SimEvent, Step};
 use crate::world::node::WrongState;
 
 /// The interval, in slots, at which digests are compared.
@@ -24,16 +24,16 @@ const MAX_DELAY: u64 = 100_000;
 const STEP: u64 = 500;
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    pub(super) fn give_store(&mut self, n: usize, work: ExecutorWork<W::Machine>) {
+    pub(super) fn give_executor(&mut self, n: usize, work: ExecutorWork<W::Machine>) {
         let now = self.now;
         let replica = self.replica(n);
         if let ExecutorWork::Read { id, read, .. } = &work
             && W::Machine::is_slow(read)
         {
-            replica.store.listings.insert(*id);
+            replica.apply.listings.insert(*id);
         }
-        replica.store.work.push_back((now, work));
-        if !std::mem::replace(&mut replica.store.busy, true) {
+        replica.apply.work.push_back((now, work));
+        if !std::mem::replace(&mut replica.apply.busy, true) {
             self.hand_over(n, Step::Execute);
         }
     }
@@ -44,7 +44,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Ok(());
         }
         let Some((since, work)) = self.next_work(n) else {
-            self.replica(n).store.busy = false;
+            self.replica(n).apply.busy = false;
             return Ok(());
         };
         let node = &mut self.nodes[n];
@@ -55,27 +55,27 @@ impl<P: Simulated, W: Workload> World<P, W> {
             _ => 0,
         };
         if !matches!(work, ExecutorWork::Read { .. }) {
-            let earliest = replica.store.busy_until.max(since);
+            let earliest = replica.apply.busy_until.max(since);
             let delay = self.now.saturating_sub(earliest);
-            if delay > MAX_DELAY && !node.lies {
+            if delay > MAX_DELAY && !node.byzantine {
                 let (id, ms) = (node.id, delay / 1000);
                 let detail = format!(
                     "the store of node {id} begins to execute slots {ms} ms after it was done with everything before them"
                 );
                 return Err(Violation::new("reads-delay-no-commands", detail));
             }
-            replica.store.busy_until = earliest + cost;
+            replica.apply.busy_until = earliest + cost;
         }
-        let mut done = std::mem::take(&mut replica.store.done);
+        let mut done = std::mem::take(&mut replica.apply.done);
         replica.executor.handle(work, self.workload.observer(n).unwrap_or(&mut ()), &mut done);
         for (ticket, reply) in &done.answers {
             if let Ticket::Read(id) = ticket {
-                cost += self.costs.of_read(W::work_of_read(reply), replica.store.listings.remove(id));
+                cost += self.costs.of_read(W::work_of_read(reply), replica.apply.listings.remove(id));
             }
         }
-        W::on_executed(self, n, done.applied.is_some() && !self.nodes[n].lies)?;
+        W::on_executed(self, n, done.applied.is_some() && !self.nodes[n].byzantine)?;
         self.compare_states(n, &done)?;
-        self.replica(n).store.done = done;
+        self.replica(n).apply.done = done;
         self.later(n, cost, Step::Executed);
         Ok(())
     }
@@ -84,20 +84,20 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// digests are compared.
     fn next_work(&mut self, n: usize) -> Option<(u64, ExecutorWork<W::Machine>)> {
         let replica = self.replica(n);
-        let (since, mut work) = replica.store.work.pop_front()?;
+        let (since, mut work) = replica.apply.work.pop_front()?;
         if let ExecutorWork::Commit(slots) = &mut work
             && let Some(end) = slots.iter().position(|slot| slot.index.0.is_multiple_of(DIGEST_EVERY))
             && end + 1 < slots.len()
         {
             let rest = slots.split_off(end + 1);
-            replica.store.work.push_front((since, ExecutorWork::Commit(rest)));
+            replica.apply.work.push_front((since, ExecutorWork::Commit(rest)));
         }
         Some((since, work))
     }
 
     /// After the same slot, all honest nodes have the same state.
     fn compare_states(&mut self, n: usize, done: &Executed<W::Machine>) -> CheckResult {
-        let Some(index) = done.applied.filter(|_| !self.nodes[n].lies) else { return Ok(()) };
+        let Some(index) = done.applied.filter(|_| !self.nodes[n].byzantine) else { return Ok(()) };
         let id = self.nodes[n].id;
         if !index.0.is_multiple_of(DIGEST_EVERY) {
             return Ok(());
@@ -108,39 +108,39 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// The store thread is done with a piece of work: its results leave, and it begins the next one.
     pub(super) fn executed(&mut self, n: usize) -> CheckResult {
-        let mut done = std::mem::take(&mut self.replica(n).store.done);
+        let mut done = std::mem::take(&mut self.replica(n).apply.done);
         for (ticket, reply) in done.answers.drain(..) {
-            self.reply(n, ticket, Answer::Reply(reply));
+            self.reply(n, ticket, AttemptResult::Reply(reply));
         }
         for query in done.queries.drain(..) {
             self.begin_query(n, &query);
         }
         for ticket in done.unanswered.drain(..) {
             let unknown = Rejection { reason: RejectReason::TimedOut, never_executed: false, leader: None };
-            self.reply(n, ticket, Answer::Rejected(unknown));
+            self.reply(n, ticket, AttemptResult::Rejected(unknown));
         }
         for work in done.snapshot_store.drain(..) {
-            self.give_archive(n, work);
+            self.give_snapshot_store(n, work);
         }
         if std::mem::take(&mut done.unfinished) {
-            self.give_store(n, ExecutorWork::Continue);
+            self.give_executor(n, ExecutorWork::Continue);
         }
         W::on_results(self, n);
         self.report_executed(n, &mut done)?;
-        self.replica(n).store.done = done;
+        self.replica(n).apply.done = done;
         self.execute(n)
     }
 
     /// Reports to the core in the same order as in production.
     fn report_executed(&mut self, n: usize, done: &mut Executed<W::Machine>) -> CheckResult {
-        let (id, lies) = (self.nodes[n].id, self.nodes[n].lies);
+        let (id, byzantine) = (self.nodes[n].id, self.nodes[n].byzantine);
         if let Some(installed) = done.installed.take() {
             self.observed.stats.installs += 1;
             self.report(n, Event::Installed(installed));
         }
         if let Some(index) = done.applied.take() {
             let outcomes = std::mem::take(&mut done.outcomes);
-            if !lies {
+            if !byzantine {
                 self.observed.invariants.executed(id, &outcomes)?;
             }
             self.report(n, Input::Applied { index, outcomes });
@@ -149,7 +149,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.report(n, Input::RequestStatuses(std::mem::take(&mut done.request_statuses)));
         }
         if let Some((index, digest)) = done.checkpointed.take() {
-            if !lies {
+            if !byzantine {
                 self.observed.agreement.digest(id, index, digest)?;
             }
             let digest = self.damaged(n, index, digest);
@@ -163,14 +163,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let reply = query.answer();
         let (now, cost) = (self.now, self.costs.of_read(W::work_of_read(&reply), true));
         let replica = self.replica(n);
-        replica.store.listings.remove(&query.id);
-        replica.store.queries_busy_until = replica.store.queries_busy_until.max(now) + cost;
-        let delay = replica.store.queries_busy_until - now;
+        replica.apply.listings.remove(&query.id);
+        replica.apply.queries_busy_until = replica.apply.queries_busy_until.max(now) + cost;
+        let delay = replica.apply.queries_busy_until - now;
         self.later(n, delay, Step::Reply(Ticket::Read(query.id), reply));
     }
 
     /// Answers the caller that waits for this ticket, if there still is one.
-    pub(super) fn reply(&mut self, n: usize, ticket: Ticket, answer: Answer<ReplyOf<W>>) {
+    pub(super) fn reply(&mut self, n: usize, ticket: Ticket, answer: AttemptResult<ReplyOf<W>>) {
         if let Some(caller) = self.replica(n).core.waiting.remove(&ticket) {
             self.answer(n, caller, answer);
         }
@@ -190,9 +190,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// through a channel.
     pub(super) fn report(&mut self, n: usize, event: impl Into<Event<P::Message>>) {
         let delay = if self.handover.chance(700) { 0 } else { self.handover.between(1, 300) };
-        let (now, life) = (self.now, self.nodes[n].life);
+        let (now, incarnation) = (self.now, self.nodes[n].incarnation);
         let replica = self.replica(n);
-        let event = SimEvent::Node { node: n, life, step: Step::Core(event.into()) };
+        let event = SimEvent::Node { node: n, incarnation, step: Step::Core(event.into()) };
         if delay == 0 && replica.core.reports_at < now {
             self.queue.immediately(event);
         } else {

@@ -1,4 +1,4 @@
-//! `sim --when`: when a failure became inevitable.
+//! `sim --analyze_causality`: when a failure became inevitable.
 
 use consensusctl_core::text::counted;
 use consensusctl_engine::telemetry::Event;
@@ -33,14 +33,15 @@ pub(super) fn run(options: &RunOptions, simulator: Simulator, out: &mut Output) 
             .hint("`sim` prints the command that repeats a failed run: add --when to that"));
     };
     let progress = out.progress(MOST_RUNS, "repeating the run");
-    let chances = consensusctl_sim::when(simulator, options, &report, failure, &|| progress.inc(1));
+    let chances =
+        consensusctl_sim::analyze_causality(simulator, options, &report, failure, &|| progress.inc(1));
     progress.finish_and_clear();
     if out.is_json() {
         return out.document(&Document {
             invariant: failure.invariant,
             at_us: failure.at,
             moments: &chances.moments,
-            turn_us: chances.turn(),
+            turn_us: chances.turning_point(),
             events: &chances.events,
         });
     }
@@ -51,7 +52,7 @@ pub(super) fn run(options: &RunOptions, simulator: Simulator, out: &mut Output) 
         vec![seconds(chance.at), format!("{} of {}", chance.failed, chance.of), bar]
     };
     out.table(&["from", "failed", ""], chances.moments.iter().map(row).collect())?;
-    let Some((from, to)) = chances.turn() else {
+    let Some((from, to)) = chances.turning_point() else {
         let is_certain = chances.moments.iter().all(|chance| chance.failed * 2 > chance.of);
         return out.line(if is_certain {
             "\nit was inevitable from the start: it does not depend on delays"
