@@ -297,6 +297,7 @@ fn ctrl_c_prints_the_results_so_far_and_leaves_nothing_behind() {
 /// The figures in the documents are the output of their commands, so these commands must be valid.
 #[test]
 fn the_commands_in_the_documents_are_valid() {
+    consensusctl_protocols::register();
     let text = ["docs/raft-vs-pbft.md", "docs/performance.md"].map(|file| fs::read_to_string(file).unwrap());
     let commands = text.iter().flat_map(|text| text.lines()).filter_map(|line| line.strip_prefix("$ "));
     let commands: Vec<&str> = commands.filter(|command| command.starts_with("consensusctl bench")).collect();

@@ -1,4 +1,4 @@
-//! The built-in lessons on real clusters: all commands do what the words say, and all questions have an answer.
+//! The built-in lessons on real clusters: all commands do what the text says, and all questions have an answer.
 
 use clap::Parser as _;
 use consensusctl_cli::Cli;
@@ -19,6 +19,7 @@ fn all_lessons_can_be_carried_out() {
 
 #[test]
 fn commands_in_lessons_are_valid() {
+    consensusctl_protocols::register();
     let words = |command: &str| command.replace("{node 3}", "127.0.0.1:1");
     for command in built_in().flat_map(|(_, lesson)| lesson.steps).flat_map(|step| step.run) {
         let parsed =

@@ -1,4 +1,4 @@
-//! The command lines that the page shows for what it does.
+//! The command lines that the web UI shows for its actions.
 
 use std::collections::BTreeSet;
 
@@ -10,6 +10,7 @@ use consensusctl_cluster::{
 
 #[test]
 fn every_command_is_understood_by_the_command_line() {
+    consensusctl_protocols::register();
     let dir = StateDir::new(Some("/x".into())).unwrap().cluster("lab").unwrap();
     let ids = BTreeSet::from([1, 3]);
     let link = |effect| {

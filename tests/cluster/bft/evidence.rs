@@ -1,4 +1,4 @@
-//! Evidence of lies: a running cluster finds it, a file carries it elsewhere, and a change of any byte is detected.
+//! Evidence of attacks: a running cluster finds it, a file carries it elsewhere, and a change of any byte is detected.
 
 use std::path::Path;
 
@@ -17,6 +17,7 @@ fn secret(id: u64) -> SecretKey {
 
 /// A configuration with the public keys of four members, and a piece of evidence against the fourth.
 fn sample() -> (ClusterConfig, VerifiedEvidence) {
+    consensusctl_protocols::register();
     let member = |id: u64| {
         let key = secret(id).public();
         format!("[[member]]\nid = {id}\naddress = \"127.0.0.1:{}\"\npublic_key = \"{key}\"\n", 6000 + id)
@@ -130,7 +131,7 @@ fn a_cluster_proves_which_replica_lies_and_the_proof_can_be_verified_elsewhere()
     }
 }
 
-/// The configuration knows only the keys of the members that the cluster started with.
+/// The configuration knows only the keys of the bootstrap members.
 #[test]
 fn a_replica_that_joined_later_can_be_convicted_by_its_own_key() {
     let lab = Lab::new(4, Mode::InProcess);

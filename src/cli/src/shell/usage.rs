@@ -80,6 +80,7 @@ mod tests {
     use crate::Cli;
 
     fn explained(line: &str) -> (String, Option<String>) {
+        consensusctl_protocols::register();
         let mut error = Cli::try_parse_from(line.split(' ')).unwrap_err();
         suggest(&mut error);
         let error = explain(&error);
