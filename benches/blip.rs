@@ -4,9 +4,9 @@
 //! cargo bench --bench blip [-- ROUNDS]
 //! ```
 //!
-//! Some callers write continuously. The cluster has recovered when the median latency of their writes, in each tenth of a
-//! second, is at most twice that before the pause, for a second. The command fails if this takes a second or longer in the
-//! median of the rounds.
+//! Some callers write continuously. The cluster has recovered when the median latency of their writes, in each tenth of
+//! a second, is at most twice that before the pause, for a second. The command fails if this takes a second or longer
+//! in the median of the rounds.
 
 #![expect(clippy::print_stdout, reason = "the output of a benchmark is its result")]
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures time")]

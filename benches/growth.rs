@@ -4,9 +4,9 @@
 //! cargo bench --bench growth [-- KEYS [NODES]]
 //! ```
 //!
-//! The defaults are a million keys and three nodes. Values have 256 bytes. With more keys, the limits of the log grow in
-//! proportion, as `docs/performance.md` recommends. The command fails if an answer is wrong, or if a writer waits longer than
-//! the shortest election timeout for each million keys.
+//! The defaults are a million keys and three nodes. Values have 256 bytes. With more keys, the limits of the log grow
+//! in proportion, as `docs/performance.md` recommends. The command fails if an answer is wrong, or if a writer waits
+//! longer than the shortest election timeout for each million keys.
 
 #![expect(clippy::print_stdout, reason = "the output of a benchmark is its result")]
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures time")]
@@ -43,8 +43,8 @@ const BATCH: usize = 100;
 const FILLERS: usize = 4;
 /// The number of keys that the default limits of the log are meant for.
 const MILLION: usize = 1_000_000;
-/// How many callers overwrite keys. With these limits, the first number of puts is too small for a snapshot, and the second
-/// one is enough.
+/// How many callers overwrite keys. With these limits, the first number of puts is too small for a snapshot, and the
+/// second one is enough.
 const CALLERS: usize = 64;
 const FEW_PUTS: usize = 32_000;
 const MANY_PUTS: usize = 64_000;

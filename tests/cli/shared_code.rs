@@ -19,8 +19,8 @@ fn sources(dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Whether a line contains a name. A name that is an ordinary word counts only as a whole string, or as a whole alternative of a
-/// regular expression.
+/// Whether a line contains a name. A name that is an ordinary word counts only as a whole string, or as a whole
+/// alternative of a regular expression.
 fn contains_name(line: &str, name: &str) -> bool {
     let is_compound = name.chars().filter(char::is_ascii_uppercase).count() > 1;
     let delimits = |c: char| if is_compound { !c.is_alphanumeric() } else { "\"'`|^$".contains(c) };

@@ -1,7 +1,7 @@
-//! Nodes get another program while clients write.
+//! Nodes are upgraded to another binary while clients write.
 //!
-//! `OLD_CONSENSUSCTL` names the program of an earlier release, which `tests/versions/run` builds. Without it, the nodes are
-//! upgraded to the version that they have.
+//! `OLD_CONSENSUSCTL` names the program of an earlier release, which `tests/versions/run` builds. Without it, the nodes
+//! are upgraded to the version that they have.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;

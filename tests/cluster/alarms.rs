@@ -81,7 +81,8 @@ fn a_node_lists_an_alarm_while_its_disk_is_full() {
     eventually("the alarm has ended", || alarms().is_empty().then_some(()));
 }
 
-/// Replaces a value in the log of a node that is down. The checksums are right, as if the node had received it like this.
+/// Replaces a value in the log of a node that is down. The checksums are right, as if the node had received it like
+/// this.
 fn change_log(lab: &Lab, node: u64, from: &str, to: &str) {
     let crc32c = |parts: &[&[u8]]| {
         let mut digest = crc_fast::Digest::new(crc_fast::CrcAlgorithm::Crc32Iscsi);

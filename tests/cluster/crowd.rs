@@ -1,7 +1,7 @@
 //! Large numbers of clients. The tests take several minutes, so they only run on request:
 //!
 //! ```text
-//! cargo test --release --test crowd -- --ignored --nocapture --test-threads 1
+//! cargo test --release --test cluster crowd:: -- --ignored --nocapture --test-threads 1
 //! ```
 
 #![expect(clippy::print_stdout, reason = "says how large the crowd was")]
@@ -21,8 +21,8 @@ use tokio::time::Instant;
 
 use crate::support::{Gateway, Lab, Mode};
 
-/// A thousand watches and two hundred writers, while leaders are killed or replicas lie: each watch must return every change
-/// once, in order.
+/// A thousand watches and two hundred writers, while leaders are killed or replicas are Byzantine: each watch must
+/// return every change once, in order.
 const WATCHES: usize = 1000;
 const WRITERS: usize = 200;
 /// How many watches or writers share a client, and with it the connections.
@@ -157,8 +157,8 @@ const LEASE_TTL: Duration = Duration::from_secs(10);
 /// How many seconds the leases are kept alive.
 const SECONDS: u32 = 30;
 
-/// Ten thousand leases are kept alive every second. This causes no election. When nobody keeps them alive any more, each
-/// ends after its time to live, and at most two seconds later.
+/// Ten thousand leases are kept alive every second. This causes no election. When nobody keeps them alive any more,
+/// each ends after its time to live, and at most two seconds later.
 #[test]
 #[ignore = "takes a minute"]
 fn ten_thousand_leases_last_while_they_are_kept_alive() {

@@ -17,7 +17,7 @@ impl Hosts {
         Self::of_authority(None, count, more)
     }
 
-    /// The same with certificates of the authority of another cluster.
+    /// The same with certificates from the CA of another cluster.
     fn of_authority(authority: Option<&Self>, count: usize, more: &[&str]) -> Self {
         let hosts = Self { lab: Lab::new(count, Mode::Processes), nodes: Vec::new() };
         if let Some(other) = authority {

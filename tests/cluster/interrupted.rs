@@ -1,6 +1,6 @@
-//! Changes of the members that are interrupted by SIGKILL. Not part of the usual tests, because it takes minutes:
+//! Membership changes that are interrupted by SIGKILL. Not part of the usual tests, because it takes minutes:
 //!
-//! cargo test --release --test interrupted -- --ignored --nocapture --test-threads 1
+//! cargo test --release --test cluster interrupted:: -- --ignored --nocapture --test-threads 1
 //!
 //! `INTERRUPTED_ROUNDS` sets the number of interruptions for each protocol; the default is 150.
 
@@ -28,7 +28,7 @@ enum Victim {
     NewestMember,
 }
 
-/// The members, if nothing about them is about to change, all nodes agree, and those that have left are gone.
+/// The members, if no change is in progress, all nodes agree, and the removed ones are gone.
 fn settled(lab: &Lab) -> Option<BTreeSet<u64>> {
     let listed = lab.run(&["member", "list", "--output", "json"]);
     let listed: Value = serde_json::from_str(&listed.stdout).ok()?;
@@ -86,7 +86,7 @@ fn interrupt(protocol: &'static str, nodes: usize) {
             Victim::NewestMember => drop(lab.run(&["kill", &wanted.last().unwrap_or(&0).to_string()])),
         }
         if victim != Victim::Command {
-            // Where the operator has to sign, the command may wait for the node that was killed.
+            // Under BFT, where the operator signs each step, the command may wait for the node that was killed.
             std::thread::sleep(Duration::from_millis(300));
             let _ = command.kill();
         }

@@ -1,4 +1,4 @@
-//! Leases and locks on running clusters, also while nodes fail or lie.
+//! Leases and locks on running clusters, also while nodes crash or are Byzantine.
 
 use std::fs;
 use std::io::Write as _;

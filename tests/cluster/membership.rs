@@ -1,4 +1,4 @@
-//! Changes of the members as an operator makes them; the scenarios of the suite `members` make them under load.
+//! Membership changes as an operator makes them; the scenarios of the suite `members` make them under load.
 
 use consensusctl_cluster::free_ports;
 

@@ -1,5 +1,5 @@
-//! Years in the life of a cluster on several hosts: new members, old data, new keys and certificates. Each host has only a copy
-//! of its own folder, and no anchor.
+//! Years in the life of a cluster on several hosts: new members, old data, new keys and certificates. Each host has
+//! only a copy of its own folder, and no rollback marker.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -118,7 +118,7 @@ impl Hosts {
         log.rsplit_once("starts (incarnation ").unwrap().1.split(')').next().unwrap().parse().unwrap()
     }
 
-    /// Waits until node `witness` has written down the present run of node `id`.
+    /// Waits until node `witness` has recorded the current incarnation of node `id`.
     fn remembers(&self, witness: u64, id: u64) {
         let run = self.incarnation(id);
         eventually("the witness remembers the run", || {
@@ -267,7 +267,7 @@ fn a_backup_is_restored_to_several_hosts() {
         assert_eq!(hosts.get(), "1");
         hosts.wait_until_healthy();
         let members = hosts.run(&["member", "list", "--output", "json"]).ok().json();
-        // Raft's first leader writes the founding members into its log.
+        // Raft's first leader writes the bootstrap members into its log.
         let bootstrap = if protocol == "raft" { 2 } else { 0 };
         assert_eq!(members["index"], bootstrap, "{protocol}: the members have never changed");
         hosts.nodes.remove(&1);
@@ -308,7 +308,7 @@ fn a_raft_node_learns_from_a_peer_that_its_data_is_old() {
 #[test]
 fn a_node_whose_clock_was_ahead_writes_again_after_it_has_lost_its_data() {
     let mut hosts = Hosts::new("raft", 3);
-    // An anchor gives it the incarnation that it would get in the year 2100.
+    // A rollback marker gives it the incarnation that it would get in the year 2100.
     let (marker, incarnation) = (hosts.path(3, "anchor"), 4_102_444_800_000);
     hosts.nodes.remove(&3);
     fs::remove_dir_all(hosts.path(3, "data")).unwrap();
@@ -347,7 +347,7 @@ fn a_copy_from_when_a_node_was_alone_keeps_nothing_that_it_wrote_meanwhile() {
     hosts.put_back(1, "alone");
     hosts.start(1, &[]);
     hosts.put_at(1, "meanwhile");
-    // The copy gets a longer log than the original had, and a later run.
+    // The copy gets a longer log than the original had, and a later incarnation.
     (0..30).for_each(|round| hosts.put_at(1, &format!("more {round}")));
     hosts.start(1, &[]);
     hosts.put_at(1, "after a restart");
@@ -477,7 +477,7 @@ fn certificates_are_renewed_over_the_network_and_expired_ones_are_refused() {
     hosts.logs(3, "the certificate of this end has expired");
     hosts
         .issue(&["renew"])
-        .fails(6, "error: node 3 has not got its certificate: …\nhint: repeat the command, or copy …");
+        .fails(6, "error: node 3 has not received its certificate: …\nhint: repeat the command, or copy …");
     fs::copy(&issued, &installed).unwrap();
     hosts.wait_until_healthy();
 }

@@ -1,4 +1,4 @@
-//! Data that is damaged, old, or left over from a lost cluster, and data that comes from an etcd.
+//! Data that is damaged, old, or left over from a lost cluster, and data that is imported from etcd.
 
 use std::fs;
 use std::mem::ManuallyDrop;
@@ -117,7 +117,7 @@ fn a_damaged_log_is_repaired_only_if_the_others_have_everything() {
     lab.run(&["kill", "1"]).ok();
     repair(&[]).fails(
         1,
-        "error: the other nodes are no quorum without node 2, so its log may be the only copy of some writes; nothing was \
+        "error: the remaining nodes cannot form a quorum without node 2, so its log may be the only copy of some writes; nothing was \
          changed\nhint: start the others first; …",
     );
     lab.run(&["cluster", "restart", "1"]).ok();

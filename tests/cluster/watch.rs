@@ -1,4 +1,4 @@
-//! Watches of a cluster whose nodes fail or lie: every watcher is sent every change once, in order.
+//! Watches of a cluster whose nodes crash or are Byzantine: every watcher is sent every change once, in order.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;

@@ -1,4 +1,5 @@
-//! Metrics, as a real Prometheus sees them: everything that the dashboard and the alerts in `deploy/prometheus` ask for exists.
+//! Metrics, as a real Prometheus sees them: everything that the dashboard and the alerts in `deploy/prometheus` ask for
+//! exists.
 
 use std::process::{Command, Stdio};
 

@@ -1,4 +1,4 @@
-//! The page in a real browser, and what it refuses to everyone else.
+//! The web UI in a real browser, and what it refuses to everyone else.
 
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt as _;
@@ -15,7 +15,7 @@ use nix::unistd::{Pid, geteuid};
 
 use crate::support::{Lab, Mode, Running, TIMEOUT, eventually, http, is_installed};
 
-/// The address of the page.
+/// The address of the web UI.
 fn page_of(lab: &Lab) -> String {
     lab.run(&["ui", "--no-open"]).ok().stdout.trim().to_owned()
 }
@@ -55,7 +55,7 @@ fn only_the_web_ui_itself_is_served() {
     assert_eq!(lab.status()["nodes"][0]["state"], "stopped");
 }
 
-/// A browser that shows the page of a cluster.
+/// A browser that shows the web UI of a cluster.
 struct Browser {
     client: Client,
     driver: Running,

@@ -59,11 +59,11 @@ impl Etcd {
     }
 }
 
-/// The error for raft nodes that are to lie.
+/// The error for an attack on a Raft node.
 pub(crate) const ONLY_CRASHES: &str = "error: raft tolerates crashes only: its nodes cannot be made to lie\n\
                                        hint: protocols whose nodes can lie: pbft";
 
-/// The error for a behaviour that the protocol does not have.
+/// The error for an attack that the protocol does not have.
 pub(crate) fn unknown_attack(name: &str, entry: &Entry) -> String {
     let names: Vec<&str> = entry.attacks.iter().map(|known| known.name).collect();
     let known = entry.attacks.iter().map(|known| format!("  {}: {}…", known.name, known.summary));
@@ -149,8 +149,9 @@ impl From<Output> for CommandOutput {
 }
 
 impl Lab {
-    /// A lab with ports for `nodes` nodes; the cluster is not started.
+    /// A lab with ports for `nodes` nodes; the cluster is not started. Registers the protocols in this process.
     pub(crate) fn new(nodes: usize, mode: Mode) -> Self {
+        consensusctl_protocols::register();
         let dir = tempfile::Builder::new().prefix("cctl-test-").tempdir().unwrap();
         let reserved = free_ports(nodes as u16).unwrap();
         let ports = reserved.ports().collect();
@@ -247,7 +248,7 @@ impl Lab {
     pub(crate) fn quorum_hint(&self) -> String {
         format!(
             "hint: enough nodes must be running and able to reach each other: more than half of them, or at least two \
-             thirds if nodes may lie; see: consensusctl status {}",
+             thirds under BFT; see: consensusctl status {}",
             self.choice()
         )
     }

@@ -1,8 +1,28 @@
-//! The command line, one file per subcommand.
+//! The command line of `consensusctl`: [`run`] parses the arguments of the process and executes the subcommand.
 //!
-//! Results go to standard output and messages to standard error; only [`Output`] prints. A command returns a
-//! [`CliError`] that says what went wrong, where, and what to do next, with an exit code that scripts rely on
-//! ([`Exit`]).
+//! Results go to standard output and messages to standard error; only `Output` prints. A command returns a
+//! `CliError` that says what went wrong, where, and what to do next, with an exit code that scripts rely on
+//! (`Exit`).
+//!
+//! ```
+//! use std::process::ExitCode;
+//!
+//! use clap::Parser as _;
+//! use consensusctl_cli::{Cli, Program};
+//!
+//! // The whole `main` of a binary, which may also list protocols of its own.
+//! fn program_main() -> ExitCode {
+//!     consensusctl_cli::run(Program { protocols: &consensusctl_protocols::BUILT_IN, commit: None })
+//! }
+//!
+//! // `Cli` only checks a command line. `run` registers the protocols; without it, the caller must.
+//! consensusctl_protocols::register();
+//! assert!(Cli::try_parse_from(["consensusctl", "kv", "put", "colour", "blue"]).is_ok());
+//! assert!(Cli::try_parse_from(["consensusctl", "kill"]).is_err());
+//! ```
+//!
+//! The subcommands are grouped in `cluster`, `fault`, `inspect`, `kv`, `lab` and `security`; `shell` has what they
+//! share.
 
 mod cluster;
 mod fault;
@@ -112,7 +132,7 @@ fn execute(cli: Cli, program: Program, output: &mut Output) -> CliResult {
 fn raise_descriptor_limit() {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return };
     if soft < hard {
-        // If that fails, the program works with fewer descriptors: see `api::server`.
+        // If that fails, the program works with fewer descriptors: the server limits its connections to fit.
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
     }
 }

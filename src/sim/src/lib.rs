@@ -2,26 +2,42 @@
 //!
 //! # The idea
 //!
-//! The engine's four stages ([`consensusctl_engine`]) are plain structs, and so are the protocols. In production, a task and
-//! three threads carry the results of one stage to the next. Here, an event queue does so. Every hand-over, message,
-//! sync and request is an event at a random time, and a node may crash between any two effects of a stage. So the
-//! simulated code is the code of real nodes. The disk ([`consensusctl_wal::FaultyDisk`]) loses and tears data and fails, and
-//! the network and the clocks do everything that they may do.
+//! The engine's four stages ([`consensusctl_engine`]) are plain structs, and so are the protocols. In production, a
+//! task and three threads carry the results of one stage to the next. Here, an event queue does so. Every hand-over,
+//! message, sync and request is an event at a random time, and a node may crash between any two effects of a stage. So
+//! the simulated code is the code of real nodes. The disk ([`consensusctl_wal::FaultyDisk`]) loses and tears data and
+//! fails, and the network and the clocks do everything that they may do.
 //!
 //! Equal [`RunOptions`] give exactly equal runs, on any machine and with any number of jobs. A [`Report`] contains a
 //! digest of everything that happened.
 //!
-//! | part | module |
+//! ```
+//! use consensusctl_raft::Raft;
+//! use consensusctl_sim::{RunOptions, Simulator};
+//!
+//! let simulator = Simulator::of::<Raft>();
+//! let options = RunOptions { seed: 7, nodes: Some(3), time_us: 3_000_000, ..RunOptions::default() };
+//! let report = simulator.run(&options);
+//! assert_eq!(report.failure, None);
+//! assert_eq!(simulator.run(&options).digest, report.digest);
+//! ```
+//!
+//! [`Simulator::with_machine`] runs any [`SimulatedMachine`] instead of the key-value store.
+//!
+//! | module | contents |
 //! |---|---|
-//! | the nodes, and which of them lie | `participants` |
-//! | the event queue and the loop | `event`, `world` |
-//! | carrying results between stages | `stages` |
-//! | how long execution takes | `costs` |
-//! | the kinds of faults, a run's schedule, and their effects | `faults`, `schedule`, `chaos`, `network` |
-//! | the clients and their requests | `client`, `workload`, `watchers` |
-//! | the invariants of any protocol | `agreement`, `stages`, `answers`, `watchers`, `overhead`; those of one protocol are in its own folder ([`InvariantChecker`]) |
-//! | single runs, sweeps, and reducing a failure | `run`, `sweep`, `shrink` |
-//! | which situations runs reach, and sweeps that look for new ones | `coverage`, `guided` |
+//! | `simulator`, `run`, `stats`, `trace` | a single run, from its options to its report |
+//! | `world` | the event loop, the nodes and their stages, the network, and the phases |
+//! | `nemesis` | the kinds of faults, a run's schedule, and their effects |
+//! | `workload` | the state machine, its clients and its invariants: `kv` for the store, `simple` for any other |
+//! | `invariants` | agreement and overhead; each protocol adds its own [`InvariantChecker`] |
+//! | `search` | sweeps, coverage guidance, shrinking, and causality analysis |
+//!
+//! `world`, `nemesis`, `workload` and `invariants` import each other. The cycle stays because they are one event loop:
+//! it dispatches events to faults, clients and checks, and each of these needs the whole `World` to act and to schedule
+//! more.
+//!
+//! [`InvariantChecker`]: consensusctl_core::simulation::InvariantChecker
 //!
 //! # Phases
 //!
@@ -42,18 +58,19 @@
 //! 4. `promises-survive`: nothing that was durable is missing after a restart.
 //! 5. `honest-messages-pass`, `records-decode`: no message or record of an honest node is refused.
 //! 6. `restart`, `disk-errors-have-causes`: a node starts after any crash, and stops only for a reason.
-//! 7. `reads-delay-no-commands`: the store does not wait for long reads.
+//! 7. `reads-delay-no-commands`: the apply thread does not wait for long reads.
 //! 8. `undurable-is-bounded`, `pending-is-bounded`, `states-are-released`, `records-are-released`,
 //!    `snapshots-are-deleted`, `segments-are-deleted`: what a node keeps stays within its limits.
 //! 9. `answers-are-right`: the store's answers equal those of a second implementation, [`consensusctl_kv::Model`].
 //! 10. `watches-miss-nothing`: each watch is sent all changes to its keys, once and in order.
-//! 11. `leases-last`, `leases-end`: a lease ends after its time, not before, and never because of liars alone.
+//! 11. `leases-last`, `leases-end`: a lease ends after its time, not before, and never because of adversaries alone.
 //! 12. `locks-exclude`: no two programs have the same lock at the same time.
-//! 13. `elections-end`, `messages-are-needed`, `syncs-are-needed`: without faults, the nodes do not do much more than the
-//!     calls need.
+//! 13. `elections-end`, `messages-are-needed`, `bytes-are-needed`, `syncs-are-needed`: without faults, the nodes do not
+//!     do much more than the calls need.
 //! 14. `panic`: no assertion fails.
 //!
-//! Each protocol's own invariants are documented in its `simulated` module, and all of them in `docs/simulator.md`.
+//! Numbers 9 to 12, and the comparison of revisions, apply only to the key-value store. Each protocol's own invariants
+//! are documented in its `simulated` module, and all of them in `docs/simulator.md`.
 //!
 //! # Limits
 //!

@@ -28,7 +28,7 @@ pub struct RunOptions {
     pub variant: u64,
     /// The number of nodes; determined by the seed if it is `None`.
     pub nodes: Option<usize>,
-    /// The lying nodes and their behaviours; determined by the seed if it is `None`.
+    /// The Byzantine nodes and their attacks; determined by the seed if it is `None`.
     pub malicious: Option<Vec<(NodeId, String)>>,
     /// The signature scheme, if the protocol uses signatures.
     pub signatures: Scheme,
@@ -42,8 +42,8 @@ pub struct RunOptions {
     pub faults: FaultMix,
     /// Inject only the faults with these numbers; `None` for all.
     pub keep: Option<Vec<usize>>,
-    /// From this time on, in microseconds, the network, the disks and the processors take other random times, which the number
-    /// selects.
+    /// A time in microseconds, and a number. From that time on, the number reseeds the delays of the network, the disks
+    /// and the processors.
     pub fork: Option<(u64, u64)>,
     /// How much of the run to trace.
     pub tracing: Tracing,
@@ -141,11 +141,11 @@ impl RunOptions {
 /// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Its seed.
+    /// The value of [`RunOptions::seed`].
     pub seed: u64,
-    /// Its variant.
+    /// The value of [`RunOptions::variant`].
     pub variant: u64,
-    /// Its nodes.
+    /// The size of the cluster and its adversaries, as chosen by the options or the seed.
     pub participants: Participants,
     /// A digest of everything that happened: equal for equal runs, on any machine.
     pub digest: u64,

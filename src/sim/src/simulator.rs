@@ -8,7 +8,7 @@ use crate::workload::kv::Kv;
 use crate::workload::simple::{Simple, SimulatedMachine};
 use crate::world::participants::check_adversaries;
 
-/// The lying nodes and their behaviours.
+/// The Byzantine nodes and their attacks.
 type Adversaries = [(NodeId, String)];
 
 /// Runs one protocol with one state machine.
@@ -34,7 +34,7 @@ impl Simulator {
         (self.run)(options)
     }
 
-    /// Checks a choice of lying nodes and their behaviours. The number of nodes is given if it is known.
+    /// Checks a choice of Byzantine nodes and their attacks. The number of nodes is given if it is known.
     pub fn check_adversaries(self, adversaries: &Adversaries, nodes: Option<usize>) -> Result<(), String> {
         (self.check_adversaries)(adversaries, nodes)
     }

@@ -9,7 +9,7 @@ use serde::Serialize;
 pub struct Stats {
     /// Simulated time, in microseconds.
     pub simulated_us: u64,
-    /// Steps of the simulation.
+    /// Events that the simulator has dispatched.
     pub steps: u64,
     /// Leaders that were elected.
     pub elections: u64,
@@ -17,7 +17,7 @@ pub struct Stats {
     pub crashes: u64,
     /// Crashes between two effects of one step.
     pub crashes_between_effects: u64,
-    /// Restarts of nodes.
+    /// Successful starts after a crash.
     pub restarts: u64,
     /// Nodes that correctly refused to start because their disk was damaged.
     pub rot_detected: u64,
@@ -31,9 +31,9 @@ pub struct Stats {
     pub messages_delayed: u64,
     /// Messages that arrived out of order.
     pub messages_reordered: u64,
-    /// Messages of lying nodes that failed the checks.
+    /// Messages of Byzantine nodes that failed the checks.
     pub lies_refused: u64,
-    /// Links that strangers tried to open.
+    /// Links that unauthenticated peers tried to open; all were refused.
     pub strangers_refused: u64,
     /// Nodes that noticed that their disk was replaced by an older copy.
     pub old_copies: u64,
@@ -47,7 +47,7 @@ pub struct Stats {
     pub installs: u64,
     /// Calls that clients started.
     pub operations: u64,
-    /// Calls that the store answered.
+    /// Calls that the state machine answered.
     pub answered: u64,
     /// Calls that were refused and certainly not executed.
     pub refused: u64,
@@ -59,7 +59,7 @@ pub struct Stats {
     pub digests_compared: u64,
     /// Changes that were sent to watches.
     pub changes_watched: u64,
-    /// Locks that programs got.
+    /// Locks that programs acquired.
     pub locks_taken: u64,
     /// Injected faults, by name.
     pub injected: BTreeMap<&'static str, u64>,

@@ -142,7 +142,8 @@ fn a_byzantine_primary_causes_at_most_two_view_changes() {
         for attack in ["silent", "equivocate", "wrong-digest"] {
             let nodes = Some(4 + seed as usize % 4);
             let options = RunOptions { nodes, ..with_adversaries(seed, &[(1, attack)]) };
-            // Later, a command that takes long to execute may fill the small pools, so that honest primaries are replaced.
+            // Later, a command that takes long to execute may fill the small pools, so that honest primaries are
+            // replaced.
             let options = RunOptions { time_us: 5_000_000, ..options };
             let report = pbft_passes(&RunOptions { faults: FaultMix::none(), ..options });
             assert!(report.stats.elections <= 2, "seed {seed}, {attack}: {}", report.stats.elections);

@@ -16,7 +16,7 @@ pub enum Tracing {
     All,
 }
 
-/// A node's name in a trace. Lying nodes are marked.
+/// A node's name in a trace. Byzantine nodes are marked.
 pub(crate) fn marked(name: &str, byzantine: bool) -> String {
     format!("{name}{}", if byzantine { " (lies)" } else { "" })
 }
@@ -41,7 +41,6 @@ impl Trace {
         self.tracing != Tracing::Off
     }
 
-    /// Adds a line.
     pub(crate) fn push(&mut self, line: Event) {
         if let Tracing::Last(limit) = self.tracing
             && self.lines.len() == limit

@@ -1,4 +1,4 @@
-//! `consensusctl byzantine`: nodes that lie on demand.
+//! `consensusctl byzantine`: attacks on running replicas.
 
 use consensusctl_protocols::pbft;
 use consensusctl_server::registry::Entry;
@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::support::{Lab, Mode, ONLY_CRASHES, eventually, unknown_attack};
 
-/// The protocol whose nodes can be made to lie.
+/// The protocol that has attacks.
 fn lying() -> &'static Entry {
     pbft()
 }
@@ -17,7 +17,7 @@ fn lab(mode: Mode) -> Lab {
     lab
 }
 
-/// How each node lies, according to `status`.
+/// Each node's attack, according to `status`.
 fn lies(lab: &Lab) -> Vec<Value> {
     lab.status()["nodes"].as_array().unwrap().iter().map(|node| node["misbehaviour"].clone()).collect()
 }
@@ -87,7 +87,7 @@ fn the_primary_can_be_byzantine_and_too_many_adversaries_cause_a_warning() {
     let warning = "3 of 4 replicas lie: outside the fault model, which tolerates 1";
     assert_eq!(more.stderr, format!("warning: {warning}\n"));
     assert_eq!(lab.status()["warnings"][0], warning);
-    // A new behaviour replaces the previous one.
+    // A new attack replaces the previous one.
     let first = lying().attacks[0].name;
     lab.run(&["byzantine", "set", "4"]).ok();
     assert_eq!(lies(&lab)[3]["behaviour"], first);

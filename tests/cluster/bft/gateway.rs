@@ -51,8 +51,8 @@ async fn write_concurrently(gateway: &Gateway, callers: usize, each: usize) -> i
     new.kvs[0].version
 }
 
-/// Tests behaviours that affect the replies to clients, on a backup and on the first primary. The scenario `gateway`
-/// tests all behaviours.
+/// Tests attacks that affect the replies to clients, on a backup and on the first primary. The scenario `gateway`
+/// tests all attacks.
 #[test]
 fn a_caller_gets_correct_answers_whichever_replica_lies() {
     let known = consensusctl_protocols::pbft().attacks.iter().map(|attack_kind| attack_kind.name);

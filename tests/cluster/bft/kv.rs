@@ -1,4 +1,4 @@
-//! `kv` and the library's client on a cluster whose replicas may lie: their answers, whom they trust, and their errors.
+//! `kv` and the library's client under BFT: their answers, whom they trust, and their errors.
 
 use std::path::{Path, PathBuf};
 
@@ -66,13 +66,13 @@ fn kv_acts_as_the_client_whose_key_it_has() {
     assert_eq!(believed.stdout, "1\n");
     assert_eq!(
         believed.stderr,
-        "note: nodes of this cluster may lie, and --endpoints trusts whichever answers; use --config and --key to \
+        "note: this is a BFT cluster, but --endpoints trusts any node that answers; use --config and --key to \
          accept only answers that enough nodes agree on\n"
     );
     let one = lab.run(&["kv", "get", "a", "--serializable"]).ok();
     assert_eq!(
         one.stderr,
-        "note: a serializable read is one replica's word, which may be outdated or a lie\n"
+        "note: a serializable read trusts a single replica, whose answer may be stale or false\n"
     );
 }
 
@@ -138,7 +138,7 @@ fn faketime() -> Option<String> {
     found
 }
 
-/// More processes than replicas remember of one key, on a host whose clock is a year ahead.
+/// More incarnations of one client than the reply cache holds, on a host whose clock is a year ahead.
 #[test]
 fn a_host_whose_clock_is_ahead_locks_no_other_out() {
     let Some(library) = faketime() else { return };

@@ -1,5 +1,5 @@
-//! Who may do what while auth is enabled: each call, by each principal, on each path and protocol, compared with the table
-//! in `docs/security.md`.
+//! Authorization while auth is enabled: each call, by each principal, on each path and protocol, compared with the
+//! table in `docs/security.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -112,7 +112,7 @@ fn table() -> BTreeMap<String, (String, String)> {
     table
 }
 
-/// Who makes a call. `alice` has the permissions that the calls need, and `eve` has none.
+/// The principals. `alice` has the permissions that the calls need, and `eve` has none.
 const PRINCIPALS: [&str; 7] = ["anonymous", "forger", "eve", "alice", "root", "node-2", "operator"];
 
 fn may((users, others): &(String, String), principal: &str, protocol: &str) -> bool {
@@ -266,7 +266,8 @@ fn log_in(address: &str, name: &str) -> String {
     response["token"].as_str().unwrap().to_owned()
 }
 
-/// Starts a cluster with the users, whose passwords are their names, and with the keys and the lease that the calls need.
+/// Starts a cluster with the users, whose passwords are their names, and with the keys and the lease that the calls
+/// need.
 fn prepared(protocol: &'static str) -> Lab {
     let lab = Lab::of(protocol, if protocol == "raft" { 3 } else { 4 }, Mode::InProcess);
     lab.start().ok();

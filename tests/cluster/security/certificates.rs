@@ -1,4 +1,4 @@
-//! Nodes recognize each other by certificates, and clients may use TLS.
+//! Nodes authenticate each other with certificates, and clients may use TLS.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -53,8 +53,8 @@ fn a_node_needs_its_own_certificate_and_errors_say_how_to_get_it() {
     lab.run(&certify).fails(
         1,
         &format!(
-            "error: {} exists, but not the key of its authority\n\
-             hint: issue certificates where the authority's key is, or remove all old ones first",
+            "error: {} exists, but not the key of its CA\n\
+             hint: issue certificates on the host that has the CA's key, or remove all old ones first",
             other.display()
         ),
     );
@@ -66,7 +66,7 @@ fn a_node_needs_its_own_certificate_and_errors_say_how_to_get_it() {
         format!("issued 2 certificates in {}: copy each node-N.pem to the host of node N\n", keys.display())
     );
     assert_ne!(fs::read(&own).unwrap(), issued);
-    // A new certificate and an old one of the same authority fit together.
+    // A new certificate and an old one from the same CA work together.
     fs::write(&own, issued).unwrap();
     let nodes = [1, 2].map(|id| {
         let data = lab.dir.path().join(format!("host-{id}"));
@@ -159,7 +159,7 @@ fn a_supervisor_renews_certificates_long_before_they_expire() {
     assert!(renewed.hosts.contains(&"store.example.org".to_owned()), "{renewed:?}");
 }
 
-/// A leaked authority must not stay in use because the command that replaces it was interrupted.
+/// A leaked CA key must not stay in use because the command that replaces it was interrupted.
 #[test]
 fn an_interrupted_ca_rotation_is_repeated() {
     let lab = Lab::new(1, Mode::Processes);
@@ -173,7 +173,7 @@ fn an_interrupted_ca_rotation_is_repeated() {
     let old = fs::read(keys.join("authority.key")).unwrap();
     rotate(1);
     lab.run(&["keys", "rotate", config.to_str().unwrap()])
-        .fails(1, "error: node 1 has not got its certificate: …\nhint: the next step was not taken: …");
+        .fails(1, "error: node 1 has not received its certificate: …\nhint: the next step was not taken: …");
     // The second step writes this file first.
     fs::copy(keys.join("authority.crt"), keys.join("previous-authority.crt")).unwrap();
     rotate(2);

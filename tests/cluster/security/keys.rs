@@ -1,4 +1,4 @@
-//! Keys and liars on the command line: how they are made, and when they are refused.
+//! Keys and adversaries on the command line: how they are made, and when they are refused.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -55,7 +55,7 @@ fn a_protocol_without_signatures_refuses_keys_and_adversaries() {
     lab.start_with(&["--malicious", "3"]).fails(2, ONLY_CRASHES);
     lab.start_with(&["--malicious", "x=silent"]).fails(
         2,
-        "error: invalid value 'x=silent' for '--malicious <ID[=BEHAVIOUR]>': use ID or ID=BEHAVIOUR, for example 4 or \
+        "error: invalid value 'x=silent' for '--malicious <ID[=ATTACK]>': use ID or ID=BEHAVIOUR, for example 4 or \
          4=equivocate, or `none`",
     );
     let config = lab.config();
@@ -253,7 +253,7 @@ fn adversaries_are_shown_and_kept_until_they_are_changed() {
              a cluster of 4 nodes tolerates 1 fault (fewer than a third of the nodes may lie or crash)\n\
              node 4 lies: {first}\n"
         );
-        // With a liar, the status at that moment may be unhealthy. That it becomes healthy is checked below.
+        // With an adversary, the status at that moment may be unhealthy. That it becomes healthy is checked below.
         assert_eq!(up.stderr.split("warning: the cluster is not healthy").next(), Some(&*summary));
         assert_eq!(lies(), [honest.clone(), honest.clone(), honest.clone(), first.into()]);
         let table = lab.run(&["status"]).ok().stdout;

@@ -1,4 +1,4 @@
-//! Who may do what: certificates, keys, users and identities.
+//! Authentication and authorization: certificates, keys, users and identities.
 
 mod access;
 mod certificates;

@@ -85,7 +85,8 @@ pub(crate) fn post_as(
     // In this version of HTTP, the response is not divided into chunks, and ends with the connection.
     let length = body.len();
     let request = format!("POST {path} HTTP/1.0\r\n{authorization}Content-Length: {length}\r\n\r\n{body}");
-    // In one piece: a server that refuses the call may close the connection before the rest arrives, and that resets it.
+    // In one piece: a server that refuses the call may close the connection before the rest arrives, and that resets
+    // it.
     stream.write_all(request.as_bytes()).unwrap();
     let mut response = BufReader::new(stream);
     let mut first = String::new();

@@ -1,11 +1,13 @@
-//! Users, roles and permissions: the same calls as JSON to etcd, a node, and a gateway to replicas of which one lies.
+//! Users, roles and permissions: the same calls as JSON to etcd, a node, and a gateway to replicas of which one is
+//! Byzantine.
 
 use serde_json::Value;
 
 use super::beside_etcd;
 use super::json::{HttpResponse, post_as, wait_until_served};
 
-/// Who makes a call, its path and its body, in their order. Keys are in base64: `a` is `YQ==`, `b` is `Yg==`, `c` is `Yw==`.
+/// The principal of each call, its path and its body, in their order. Keys are in base64: `a` is `YQ==`, `b` is `Yg==`,
+/// `c` is `Yw==`.
 const CALLS: &[(&str, &str, &str)] = &[
     ("", "auth/authenticate", r#"{"name":"root","password":"r"}"#),
     ("", "auth/enable", "{}"),
@@ -41,7 +43,7 @@ const CALLS: &[(&str, &str, &str)] = &[
     ("", "auth/user/list", "{}"),
     ("", "kv/put", r#"{"key":"YQ==","value":"MQ=="}"#),
     ("", "auth/enable", "{}"),
-    // From now on, everyone needs permissions.
+    // Authentication is enabled from here on.
     ("", "kv/range", r#"{"key":"YQ=="}"#),
     ("", "kv/put", r#"{"key":"YQ==","value":"Mg=="}"#),
     ("", "auth/user/list", "{}"),
@@ -90,8 +92,8 @@ const CALLS: &[(&str, &str, &str)] = &[
     ("", "auth/disable", "{}"),
 ];
 
-/// Logs in to a server, and returns the token. A change of the users makes some tokens of etcd invalid, so this is done for
-/// each call.
+/// Logs in to a server, and returns the token. A change of the users makes some tokens of etcd invalid, so this is done
+/// for each call.
 fn log_in(address: &str, name: &str) -> Option<String> {
     if name.is_empty() || name == "nonsense" {
         return Some(name.to_owned()).filter(|name| !name.is_empty());

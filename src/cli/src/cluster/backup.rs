@@ -37,32 +37,32 @@ A backup contains everything in the store at one revision: keys with their histo
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum BackupCommand {
-    /// Save everything in the store to a new file, while the cluster serves
+    /// Save everything in the store to a new file, without downtime
     Save {
         #[command(flatten)]
         connect: ConnectArgs,
         /// How long to look for a node that can answer
         #[arg(long, value_name = "TIME", default_value = "5s", value_parser = positive_duration)]
         timeout: Duration,
-        /// The file, which must not exist yet
+        /// The backup file to write; it must not exist yet
         file: PathBuf,
     },
-    /// Check a backup, and say what is in it
+    /// Verify a backup, and summarize its contents
     Verify {
-        /// Also check its signatures, with the public keys in this configuration of the cluster that it is from
+        /// Also verify its attestation, with the public keys in this configuration of the source cluster
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
-        /// The file
+        /// The backup file to verify
         file: PathBuf,
     },
     /// Start a new cluster on this machine with the data of a backup
     Restore {
         #[command(flatten)]
         new: NewClusterArgs,
-        /// Let the revisions begin anew, and leave out the history, the leases and the keys that are attached to them
+        /// Restart the revision numbers, and drop the history, the leases and the keys attached to them
         #[arg(long)]
         anew: bool,
-        /// The file
+        /// The backup file to restore
         file: PathBuf,
     },
 }
@@ -94,8 +94,8 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
     }
 }
 
-/// Downloads to a temporary file of its own, checks it, and only then gives it its name, unless another file has taken that
-/// name in the meantime.
+/// Downloads to a temporary file of its own, checks it, and only then gives it its name, unless another file has taken
+/// that name in the meantime.
 async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duration, file: &Path) -> CliResult {
     let exists = || CliError::usage(format!("{} exists already", file.display())).hint("choose another name");
     if file.symlink_metadata().is_ok() {
@@ -105,8 +105,8 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut prefix = file.file_name().unwrap_or_default().to_owned();
     prefix.push(".");
-    // Only its owner may read it: it contains everything in the store, and the users' password hashes. It is removed when it
-    // is dropped.
+    // Only its owner may read it: it contains everything in the store, and the users' password hashes. It is removed
+    // when it is dropped.
     let part = tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(dir);
     let part = part.map_err(|error| CliError::cannot("write", file, error))?;
     let bar = context.out.byte_progress(0, "saving");

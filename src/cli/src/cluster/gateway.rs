@@ -32,7 +32,7 @@ Examples:
   consensusctl gateway --config cluster.toml --key client-1002.key
                                               for a cluster on other hosts
 
-If nodes may lie, as in PBFT, the gateway signs each request with a client's key and returns only answers that f + 1 \
+Under BFT, the gateway signs each request with a client's key and returns only answers that f + 1 \
 nodes agree on, where f is the number of faults that the cluster tolerates. Callers trust the gateway instead of a \
 node. Concurrent calls share a signed request. Reads are always linearizable. Each gateway needs its own key: `cluster \
 up` makes four for this machine, and docs/hosts.md shows how to make one for a cluster on several hosts.
@@ -59,13 +59,13 @@ pub(crate) struct GatewayArgs {
     key: Option<PathBuf>,
     #[command(flatten)]
     tls: TlsArgs,
-    /// Read changes for watches as this user, if everyone needs permissions; the user must be allowed to read all keys
+    /// Read changes for watches as this user, if authentication is enabled; the user must be allowed to read all keys
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
     /// A private key and its certificates, so that callers can also use TLS; `keys certify --client` issues one
     #[arg(long, value_name = "FILE")]
     certificate: Option<PathBuf>,
-    /// The time limit of a call; keep it below the 5 s of etcd's tools, so that they see why a call failed
+    /// Timeout of a call; keep it below the 5 s timeout of etcd's tools, so that they see why a call failed
     #[arg(long, value_name = "TIME", default_value = "4s", value_parser = positive_duration)]
     timeout: Duration,
 }

@@ -1,4 +1,4 @@
-//! `import`: a new cluster with the data of an etcd.
+//! `import`: a new cluster with the data of an etcd cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -25,24 +25,24 @@ Examples:
   consensusctl import --from-etcd 10.0.0.1:2379 --cacert ca.crt --user root:secret
 
 The new cluster has all keys with their revisions and leases. Older versions of keys, users and roles are not imported. \
-Stop the programs that write to the etcd first: later changes are missing in the new cluster.";
+First stop the programs that write to etcd: later changes will be missing from the new cluster.";
 
-/// How long a single request to the etcd may take.
+/// How long a single request to etcd may take.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ImportArgs {
-    /// Members of the etcd, as host:port, separated by commas
+    /// The etcd endpoints, as host:port, separated by commas
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', required = true)]
     from_etcd: Vec<String>,
-    /// Log in as this user. Without a password, it is taken from `$CONSENSUSCTL_PASSWORD`, or asked for
+    /// Log in as this user. If the password is omitted, it is read from `$CONSENSUSCTL_PASSWORD` or prompted for
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
-    /// The certificate of the authority that signed the etcd's certificates, to connect with TLS
+    /// Connect with TLS, and verify etcd's certificates with this CA certificate
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
-    /// A private key and its certificate in one file, if the etcd asks clients for one
+    /// A private key and its certificate in one file, if etcd requires client certificates
     #[arg(long, value_name = "FILE")]
     cert: Option<PathBuf>,
     #[command(flatten)]
@@ -75,10 +75,10 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResu
     match read_revision(&etcd).await {
         Ok(now) if now <= *revision => {}
         Ok(now) => context.out.warn(&format!(
-            "the etcd has changed in the meantime: it is at revision {now}, and the changes after {revision} are missing"
+            "etcd has changed in the meantime: it is at revision {now}, and the changes after {revision} are missing"
         )),
         Err(error) => context.out.warn(&format!(
-            "nobody knows whether the etcd has changed after revision {revision}, because it no longer answers: {}",
+            "it is unknown whether etcd has changed after revision {revision}, because it no longer answers: {}",
             error.message
         )),
     }
@@ -164,7 +164,7 @@ async fn check(context: &mut Context<'_>, imported: &Contents) -> CliResult {
     let equal = found.keys.len() == expected.len() && found.keys.iter().zip(&expected).all(same);
     let lease = |id| imported.leases.get(id).map(|ttl| (*ttl).max(MIN_LEASE_TTL));
     if !equal || found.leases.iter().any(|(id, ttl)| lease(id) != Some(*ttl)) {
-        return Err(CliError::failed("the new cluster does not have the same data as the etcd")
+        return Err(CliError::failed("the new cluster does not have the same data as etcd")
             .hint("delete it with `cluster down --wipe`, and please report this"));
     }
     let (keys, leases) = (expected.len() as u64, found.leases.len() as u64);

@@ -1,4 +1,4 @@
-//! `member` and `cluster scale`: change the members of a running cluster.
+//! `member` and `cluster scale`: membership changes on a running cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,13 +21,13 @@ Examples:
   consensusctl member add             start another node on this machine, and let it vote
   consensusctl member remove 2
   consensusctl member replace 2       start a new node, and remove node 2 once the new one votes
-  consensusctl member set 1,4,5       exactly these nodes should vote
+  consensusctl member set 1,4,5       make exactly these nodes the voters
   consensusctl member recover 3       node 3 has lost its data, or its data is damaged
   consensusctl member add 4=host4:5001 --config cluster.toml
                                       a cluster on several hosts: see docs/hosts.md
 
-New nodes get all data before they vote. The cluster serves its clients in the meantime. If a command is interrupted, the \
-same command can be given again. On Raft, the cluster completes the change by itself.";
+New nodes catch up before they vote, and the cluster keeps serving clients. If a command is interrupted, repeat \
+it. On Raft, the cluster completes the change by itself.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -40,73 +40,73 @@ pub(crate) struct MemberArgs {
     options: ChangeOptions,
 }
 
-/// Options of all changes of the members.
+/// Options of all membership changes.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct ChangeOptions {
-    /// Make the change although nodes are down, and no further one may fail afterwards. A change that would lose the quorum is
-    /// always refused
+    /// Make the change even if nodes are down and no further failure can be tolerated afterwards. A change that would
+    /// lose the quorum is always refused
     #[arg(long, global = true)]
     force: bool,
-    /// Refuse the change unless the configuration of the members still has this index (see `member list`)
+    /// Refuse the change unless the current configuration has this index (see `member list`)
     #[arg(long, value_name = "INDEX", global = true)]
     if_config: Option<u64>,
-    /// How long to wait for the change to be completed; it goes on after that [default: no limit]
+    /// How long to wait for the change to complete; it continues after the timeout [default: no limit]
     #[arg(long, value_name = "TIME", global = true, value_parser = parse::duration)]
     timeout: Option<Duration>,
 }
 
 #[derive(Debug, Subcommand)]
 enum MemberCommand {
-    /// List the members, and what each of them is
+    /// List the members and their roles
     List,
-    /// Add members; without an id, the next free one
+    /// Add members; by default one, with the next free id
     Add {
         /// The new members, as ID, ID=HOST:PORT or HOST:PORT
         #[arg(value_name = "MEMBER", value_parser = new_member)]
         members: Vec<NewMember>,
-        /// Let them only receive the data, without a vote
+        /// Add them as learners, which replicate the data but do not vote
         #[arg(long)]
         learner: bool,
     },
     /// Remove members
     Remove {
-        /// Their ids
+        /// The members to remove
         #[arg(value_name = "ID", required = true, value_delimiter = ',', value_parser = parse::member)]
         ids: Vec<u64>,
     },
-    /// Replace a member by a new one
+    /// Replace a member with a new one
     Replace {
-        /// The id of the member that leaves
+        /// The member to replace
         #[arg(value_name = "ID", value_parser = parse::member)]
         old: u64,
         /// The new member, as ID, ID=HOST:PORT or HOST:PORT [default: the next free id, on this machine]
         #[arg(value_name = "MEMBER", value_parser = new_member)]
         new: Option<NewMember>,
     },
-    /// Give a member on another host a new address
+    /// Change the address of a member that runs on another host
     Move {
-        /// Its id
+        /// The member to move
         #[arg(value_name = "ID", value_parser = parse::member)]
         id: u64,
         /// Its new address
         #[arg(value_name = "HOST:PORT", value_parser = parse::address)]
         address: String,
     },
-    /// Let learners vote once they have caught up
+    /// Promote learners to voters once they have caught up
     Promote {
-        /// Their ids
+        /// The learners to promote
         #[arg(value_name = "ID", required = true, value_delimiter = ',', value_parser = parse::member)]
         ids: Vec<u64>,
     },
-    /// Choose which nodes vote; others are added or removed
+    /// Set the voters, adding and removing members as needed
     Set {
-        /// Their ids
+        /// All desired voters
         #[arg(value_name = "ID", required = true, value_delimiter = ',', value_parser = parse::member)]
         ids: Vec<u64>,
     },
     /// Bring back a member that has lost its data, or whose data is damaged
     Recover {
-        /// Its id
+        /// The member to recover
         #[arg(value_name = "ID", value_parser = parse::member)]
         id: u64,
     },
@@ -145,7 +145,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: MemberArgs) -> CliResul
     }
 }
 
-/// The members that a command wants. `leftovers` are in the configuration file, but are no members.
+/// The desired members after a command. `leftovers` are in the configuration file, but are not members.
 fn plan(
     command: MemberCommand,
     now: &ConfigurationReport,
@@ -200,7 +200,7 @@ pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: Chan
     change(context, cluster, &format!("scale {nodes}"), options, plan).await
 }
 
-/// Changes the members as planned, or continues if the same `command` was interrupted.
+/// Makes the planned membership change, or continues if the same `command` was interrupted.
 async fn change(
     context: &mut Context<'_>,
     mut cluster: AnyCluster,
@@ -232,7 +232,7 @@ async fn change(
         context.out.note(&quorums(entry, now, &desired.voters()));
     }
     file.iter().try_for_each(|file| PendingChange::begin(file, command, now, desired))?;
-    let spinner = context.out.spinner("changing the members");
+    let spinner = context.out.spinner("changing the membership");
     let mut progress = |progress| show(&spinner, context.out, progress);
     let changed = Box::pin(cluster.change_members(now, desired, if_config.map(Index), &mut progress));
     let ended = within(timeout, entry, async { Ok(changed.await?) }).await;
@@ -258,9 +258,9 @@ async fn within(
 ) -> CliResult {
     let time = tokio::time::sleep(timeout.unwrap_or(Duration::MAX));
     let hint = if entry.signs {
-        "to complete it, give the same command again"
+        "to complete it, repeat the command"
     } else {
-        "the cluster completes the change by itself; to wait for it, give the same command again"
+        "the cluster completes the change by itself; to wait for it, repeat the command"
     };
     tokio::select! {
         changed = changed => changed,

@@ -1,4 +1,4 @@
-//! `cluster up`, `down`, `restart`, `list`.
+//! Commands that start, stop and change clusters. This file has `cluster up`, `down`, `restart` and `list`.
 
 pub(crate) mod backup;
 pub(crate) mod gateway;
@@ -43,7 +43,7 @@ Examples:
   consensusctl cluster up --protocol pbft --malicious 4
                                          four PBFT replicas on ports 6001-6004, one of which lies
 
-A stopped cluster starts again with its data, keys and lying nodes; a running one is left unchanged. If some nodes \
+A stopped cluster starts again with its data, keys and Byzantine replicas; a running one is left unchanged. If some nodes \
 cannot start, the cluster runs without them as long as the others form a quorum, and the exit code is 6.";
 
 const RESTART_EXAMPLES: &str = "\
@@ -54,7 +54,7 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Start a cluster, and return once it is ready
+    /// Start a cluster, and wait until it is ready
     #[command(after_help = UP_EXAMPLES)]
     Up(UpArgs),
     /// Stop a cluster; its data is kept
@@ -66,9 +66,9 @@ pub(crate) enum ClusterCommand {
     /// Restart nodes; nodes that are down are started
     #[command(after_help = RESTART_EXAMPLES)]
     Restart(RestartArgs),
-    /// Let the nodes of a running cluster run another version of consensusctl
+    /// Upgrade or downgrade the nodes of a running cluster to another version of consensusctl
     Upgrade(UpgradeArgs),
-    /// Add or remove nodes of a running cluster until it has this many
+    /// Add or remove nodes of a running cluster until it has N voters
     Scale {
         /// The number of voting nodes; see `member` for other membership changes
         #[arg(value_name = "N")]
@@ -78,7 +78,7 @@ pub(crate) enum ClusterCommand {
     },
     /// List all clusters in the state directory
     List,
-    /// Start a new cluster with the data of one that has lost its quorum for good
+    /// Start a new cluster with the data of one that has permanently lost its quorum
     Recover(RecoverArgs),
     /// Write the configuration of a cluster that spans several hosts, or give an existing one an id
     New(NewArgs),
@@ -88,7 +88,7 @@ pub(crate) enum ClusterCommand {
 /// defaults.
 #[derive(Clone, Debug, Args)]
 struct LaunchArgs {
-    /// The protocol: raft, which tolerates crashes, or pbft, which also tolerates lies [default: raft]
+    /// The protocol: raft, which tolerates crashes, or pbft, which also tolerates Byzantine faults [default: raft]
     #[arg(long)]
     protocol: Option<String>,
     /// The number of nodes [default: 5 for raft, 4 for pbft]
@@ -100,9 +100,9 @@ struct LaunchArgs {
     /// A configuration file; the project's cluster.toml documents all settings
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Make a node lie to the others, for example 4 or 4=equivocate (see `byzantine list`), until `byzantine clear` or
-    /// --malicious none
-    #[arg(long, value_name = "ID[=BEHAVIOUR]", value_delimiter = ',')]
+    /// Make a node Byzantine, for example 4 or 4=equivocate (see `byzantine list`); this lasts until `byzantine clear`
+    /// or --malicious none
+    #[arg(long, value_name = "ID[=ATTACK]", value_delimiter = ',')]
     malicious: Vec<AdversaryChoice>,
     /// Run all nodes in a single process, instead of one process for each
     #[arg(long)]
@@ -160,7 +160,7 @@ pub(crate) struct UpArgs {
     /// Stay attached, and stop the cluster on Ctrl-C
     #[arg(long)]
     foreground: bool,
-    /// Show the cluster in the browser; see `ui`
+    /// Also open the web UI; see `ui`
     #[arg(long)]
     ui: bool,
 }
@@ -170,7 +170,7 @@ pub(crate) struct RestartArgs {
     /// The nodes: ids, `leader` or `primary`, `follower` or `backup` (picks one), `all`, or a comma-separated list
     #[arg(value_name = "TARGET", value_parser = Target::parse_list, default_value = "all")]
     targets: Vec<Vec<Target>>,
-    /// Restart one node at a time, each only after the previous one is healthy; a Raft leader hands over its leadership
+    /// Restart one node at a time, each only after the previous one is healthy; a Raft leader transfers leadership
     /// first
     #[arg(long)]
     rolling: bool,
@@ -211,13 +211,13 @@ async fn up(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
             context.out.note(&format!("the cluster {name} is already up; nothing was changed"));
             let ignored = launch.ignored(&running);
             if !ignored.is_empty() {
-                let lies = if ignored.contains(&"--malicious") {
+                let hint = if ignored.contains(&"--malicious") {
                     "; to change which nodes lie now, use `byzantine set` and `byzantine clear`"
                 } else {
                     ""
                 };
                 context.out.warn(&format!(
-                    "{} had no effect, because the cluster is running: take it down first{lies}",
+                    "{} had no effect, because the cluster is running: take it down first{hint}",
                     ignored.join(", ")
                 ));
             }

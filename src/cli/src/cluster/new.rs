@@ -26,12 +26,12 @@ Examples:
   consensusctl cluster new cluster.toml --replace-id                to start over: see docs/hosts.md
 
 The id distinguishes this cluster from all others, even from one with the same members: nodes refuse data, links and \
-signatures with a different id. Every host needs the same file, and the files keys/node-N.* of its own node, with \
-which the nodes recognize each other: the folder hosts/node-N has links to them. A cluster on a single machine needs none: see `cluster up`.")]
+signatures with a different id. Every host needs the same file, and the files keys/node-N.* of its own node, with which the nodes authenticate each other; the folder hosts/node-N has links to them. For a cluster on a \
+single machine, use `cluster up` instead.")]
 pub(crate) struct NewArgs {
     /// The configuration file to write, or to add an id to
     file: PathBuf,
-    /// The protocol: raft, which tolerates crashes, or pbft, which also tolerates lies [default: raft]
+    /// The protocol: raft, which tolerates crashes, or pbft, which also tolerates Byzantine faults [default: raft]
     #[arg(long)]
     protocol: Option<String>,
     /// The addresses of members 1, 2, and so on, as host:port, separated by commas
@@ -169,8 +169,8 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
     Ok(Written { id, protocol: entry.name, members: count, message })
 }
 
-/// Checks that there are no certificates of another cluster next to the configuration. They would be replaced, and nodes
-/// of both clusters would trust each other.
+/// Checks that there are no certificates of another cluster next to the configuration. They would be replaced, and
+/// nodes of both clusters would trust each other.
 fn check_directory(path: &Path) -> CliResult {
     let keys = path.parent().unwrap_or(Path::new("")).join(KEYS);
     if !keys.join(AUTHORITY_KEY).exists() {

@@ -28,7 +28,7 @@ Example, on the host of member 2:
   consensusctl node --id 2 --config cluster.toml            from then on
   consensusctl node --id 2 --config cluster.toml --join     after its data was lost
 
-The node proves to the others who it is with a certificate. If the protocol signs messages, as PBFT does, it also \
+The node authenticates to its peers with a certificate. If the protocol signs messages, as PBFT does, it also \
 needs a private key. `consensusctl cluster new` makes both for each node.
 
 SIGTERM and Ctrl-C stop the node gracefully. A node that was removed from the cluster exits with 7. Logs go to standard \
@@ -52,15 +52,15 @@ pub(crate) struct NodeArgs {
     /// The file with the node's private key [default: the member's `key_file` in the configuration]
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
-    /// A file outside the data directory in which the node writes down how far it is. If the directory is replaced by an
-    /// older copy, the node notices it, and catches up before it votes again
+    /// The rollback marker: a file outside the data directory in which the node records its durable position. If the
+    /// directory is replaced with an older copy, the node detects this and catches up before it votes again
     #[arg(long, alias = "anchor", value_name = "FILE")]
     marker: Option<PathBuf>,
     /// Allow faults to be injected into the node
     #[arg(long)]
     laboratory: bool,
-    /// Make the node lie to the others with this behaviour; requires --laboratory
-    #[arg(long, value_name = "BEHAVIOUR")]
+    /// Make the node Byzantine, with this attack; requires --laboratory
+    #[arg(long, value_name = "ATTACK")]
     malicious: Option<String>,
     /// Create the data directory, on the first start of a new cluster only: a node that has lost its data has forgotten
     /// what it promised to the others, and needs --join instead
@@ -117,10 +117,10 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
 /// The id with which the data directory may be created.
 fn data_id(args: &NodeArgs, config: &ClusterConfig, data_dir: &Path) -> CliResult<Option<DataId>> {
     let has_data = || list_data_dir(&RealDisk, data_dir).is_ok_and(|found| found.identity.is_some());
-    // Nodes that were added later could otherwise found the cluster a second time.
+    // Nodes that were added later could otherwise bootstrap the cluster a second time.
     if args.create && !config.bootstrap_members.is_empty() && !has_data() {
         return Err(CliError::usage(
-            "--create is only for a new cluster, but the members of this one have changed",
+            "--create is only for a new cluster, but this one has been reconfigured",
         )
         .hint("start a new member, or one that has lost its data, with --join"));
     }
@@ -173,10 +173,9 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Tells systemd that the node serves, if systemd has started it. If systemd wants to know, this also tells it regularly
-/// that the node still responds.
+/// Notifies systemd that the node is ready, and pings its watchdog, if enabled, while the node responds.
 async fn inform_systemd(node: Handle) -> Infallible {
-    // This fails only if there is no systemd, which then does not miss it.
+    // This fails only if there is no systemd to notify.
     let _ = sd_notify::notify(&[NotifyState::Ready]);
     let Some(limit) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     loop {
@@ -207,7 +206,7 @@ fn key_file(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<PathBuf
     Ok(Some(file.clone()))
 }
 
-/// How the node should lie, if at all. Refuses unknown behaviours, and any behaviour on a node that does not allow
+/// The node's attack, if any. Refuses unknown attacks, and any attack on a node that does not allow
 /// faults.
 fn attack(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<Attack>> {
     let Some(name) = &args.malicious else { return Ok(None) };

@@ -1,4 +1,4 @@
-//! `cluster recover`: a new cluster with the data of one that has lost its quorum for good.
+//! `cluster recover`: a new cluster with the data of one that has permanently lost its quorum.
 
 use std::fmt::Write as _;
 
@@ -120,7 +120,7 @@ fn what_may_be_missing(config: &ClusterConfig, found: &Salvage<Store>) -> String
         ),
     };
     let mut text = format!("using the data of node {}{missing}", found.id);
-    // A liar's data may name fewer members than there were.
+    // A Byzantine replica's data may name fewer members than there were.
     let members = found.configuration.ids().count().max(config.members.len());
     if entry.signs && found.agree as u64 <= entry.max_faults(members as u64) {
         text += "; too few other nodes have the same data, so it is wrong if this one has lied";

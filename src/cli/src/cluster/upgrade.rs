@@ -15,19 +15,18 @@ Examples:
   consensusctl cluster upgrade --rolling ./consensusctl-new     one node at a time, without downtime
   consensusctl cluster upgrade --rolling ./consensusctl-new 3   try it on one node first
 
-The new program may also be an older one. It is refused if it cannot read the nodes' data, or cannot talk to them: compare \
-what `consensusctl version` prints. A node that does not come up with it gets its old program back.
-
-The supervisor keeps its program. After `cluster down`, all nodes run the program with which you call `cluster up`.")]
+The new binary may also be an older version. It is refused if it cannot read the nodes' data or talk to them: \
+compare the output of `consensusctl version`. A node that fails to start with it is rolled back to its old binary.
+The supervisor is not upgraded. After `cluster down`, all nodes run the binary that runs `cluster up`.")]
 pub(crate) struct UpgradeArgs {
-    /// The consensusctl that the nodes should run
+    /// The consensusctl binary that the nodes should run
     #[arg(value_name = "BINARY")]
     program: PathBuf,
     /// The nodes, as for `cluster restart`
     #[arg(value_name = "TARGET", value_parser = Target::parse_list, default_value = "all")]
     targets: Vec<Vec<Target>>,
-    /// Restart one node at a time, each only after the previous one is healthy; the leader comes last, and on Raft hands over its
-    /// leadership first
+    /// Restart one node at a time, each only after the previous one is healthy; the leader comes last, and on Raft
+    /// transfers leadership first
     #[arg(long)]
     rolling: bool,
 }

@@ -1,4 +1,4 @@
-//! `byzantine`: makes nodes lie on demand.
+//! `byzantine`: starts and stops attacks on running replicas.
 
 use clap::{Args, Subcommand};
 use consensusctl_cluster::{AttackSpec, ObservedNode, Target, per_mille};
@@ -14,22 +14,22 @@ use crate::{CliError, CliResult, Context};
 
 const SET_EXAMPLES: &str = "\
 Examples:
-  consensusctl byzantine set 4   the default behaviour
+  consensusctl byzantine set 4   the default attack
   consensusctl byzantine set primary equivocate
   consensusctl byzantine set 1 equivocate --probability 0.2 --from-view 3 --seed 7
 
-The node must be running. Once the command returns, the node lies, and it continues to lie after kills, restarts, \
-`cluster down` and `cluster up`, until `byzantine clear`. A new behaviour replaces the previous one.";
+The node must be running. The attack is active when the command returns, and survives kills, restarts, \
+`cluster down` and `cluster up`, until `byzantine clear`. A new attack replaces the previous one.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ByzantineCommand {
-    /// List the behaviours of lying nodes, and whether each can be proved; needs no cluster
+    /// List the attacks, and whether each leaves evidence; needs no cluster
     List {
         /// Show only this protocol [default: all BFT protocols]
         #[arg(long)]
         protocol: Option<String>,
     },
-    /// Make running nodes lie to the others
+    /// Make running nodes Byzantine
     #[command(after_help = SET_EXAMPLES)]
     Set(SetArgs),
     /// Make nodes honest again
@@ -41,10 +41,10 @@ pub(crate) struct SetArgs {
     /// The nodes: ids, `primary`, `backup` (picks one), `all`, or a comma-separated list
     #[arg(value_name = "TARGET", value_parser = Target::parse_list, add = candidates::target())]
     nodes: Targets,
-    /// The behaviour, from `byzantine list` [default: the first one there]
-    #[arg(value_name = "BEHAVIOUR", add = candidates::attack_kind())]
+    /// The attack, from `byzantine list` [default: the first one there]
+    #[arg(value_name = "ATTACK", add = candidates::attack_kind())]
     attack_kind: Option<String>,
-    /// The client or key to target, as client=ID or key=PREFIX, for behaviours that accept one: see `byzantine list`
+    /// The client or key to target, as client=ID or key=PREFIX, for attacks that accept one: see `byzantine list`
     #[arg(long, value_name = "AIM")]
     aim: Option<String>,
     /// Short for --aim client=ID
@@ -53,10 +53,10 @@ pub(crate) struct SetArgs {
     /// Short for --aim key=PREFIX
     #[arg(long, value_name = "PREFIX", conflicts_with_all = ["aim", "client"])]
     key: Option<String>,
-    /// The probability of lying on each occasion, above 0 and up to 1
+    /// The probability of attacking at each opportunity, above 0 and up to 1
     #[arg(long, value_name = "P", default_value = "1", value_parser = per_mille)]
     probability: u16,
-    /// Lie only from this view on; every change of the primary begins a new view
+    /// Attack only from this view on; each view change begins a new view
     #[arg(long, value_name = "V", default_value_t = 0)]
     from_view: u64,
     /// The seed for random choices; equal seeds give equal choices [default: a different one for each node]
@@ -75,7 +75,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: ByzantineCommand) ->
     }
 }
 
-/// A behaviour in the output of `list`.
+/// An attack in the output of `list`.
 #[derive(Debug, Serialize)]
 struct AttackRow {
     protocol: &'static str,
@@ -116,14 +116,14 @@ fn list(context: &mut Context<'_>, protocol: Option<&str>) -> CliResult {
             format!("{}{aim}", one.summary),
         ]
     };
-    let header = ["protocol", "behaviour", "proof", "what it does"];
+    let header = ["protocol", "attack", "proof", "what it does"];
     context.out.table(&header, rows.into_iter().map(cells).collect())
 }
 
-/// Finds a protocol by name, and refuses one whose nodes cannot be made to lie.
+/// Finds a protocol by name, and refuses one without attacks.
 fn byzantine_protocol(name: &str) -> CliResult<&'static Entry> {
     let entry = registry::named(name).map_err(CliError::usage)?;
-    // Called only for its error, which is the same as when a node is made to lie.
+    // Called only for its error, which is the same as when an attack is set.
     AttackSpec::always(None).for_node(entry, 0, 0)?;
     Ok(entry)
 }
@@ -133,15 +133,15 @@ async fn set(context: &mut Context<'_>, args: SetArgs) -> CliResult {
     let client = client.map(|id| format!("client={id}"));
     let key = key.map(|prefix| format!("key={prefix}"));
     let aim = aim.or(client).or(key);
-    let lie = AttackSpec { attack_kind, aim, per_mille: probability, from_epoch: from_view, seed };
-    apply(context, nodes, Some(lie)).await
+    let attack = AttackSpec { attack_kind, aim, per_mille: probability, from_epoch: from_view, seed };
+    apply(context, nodes, Some(attack)).await
 }
 
-/// Makes nodes lie, or honest again without `lie`, and prints their new state.
-async fn apply(context: &mut Context<'_>, targets: Vec<Target>, lie: Option<AttackSpec>) -> CliResult {
+/// Sets the attack of these nodes, or clears it, and prints their new state.
+async fn apply(context: &mut Context<'_>, targets: Vec<Target>, attack: Option<AttackSpec>) -> CliResult {
     let mut cluster = context.cluster().await?;
     let ids = cluster.resolve(&targets).await?;
-    cluster.lie(ids.clone(), lie).await?;
+    cluster.lie(ids.clone(), attack).await?;
     let status = cluster.status(false).await?;
     for warning in &status.warnings {
         context.out.warn(warning);

@@ -54,7 +54,7 @@ pub(crate) struct SetArgs {
     /// With --delay: a random extra delay of up to this time
     #[arg(long, value_name = "TIME", conflicts_with_all = ["cut", "lose", "duplicate", "reorder", "throttle"], value_parser = positive_duration)]
     jitter: Option<Duration>,
-    /// With --reorder: the time that a message is held back
+    /// With --reorder: how long a message is held back
     #[arg(long, value_name = "TIME", conflicts_with_all = ["cut", "lose", "delay", "duplicate", "throttle"], default_value = "20ms", value_parser = positive_duration)]
     by: Duration,
 }

@@ -1,4 +1,4 @@
-//! `kill`, `pause`, `resume`, `partition`, `disk`: breaking a cluster on purpose.
+//! `kill`, `pause`, `resume`, `partition`, `disk`, `link` and `byzantine`: fault injection.
 
 pub(crate) mod byzantine;
 pub(crate) mod link;

@@ -1,4 +1,4 @@
-//! `evidence`: lists proofs that nodes lied, shows them, and verifies them anywhere.
+//! `evidence`: lists and shows evidence against Byzantine replicas, and verifies it offline.
 
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use crate::{CliError, CliResult, Context, Exit};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum EvidenceCommand {
-    /// List the lies that the nodes of the cluster can prove, and separately those that they only suspect
+    /// List the evidence that the nodes hold, and separately their unproven suspicions
     #[command(after_help = "\
 Each piece of evidence is verified with the cluster's public keys before it is shown, so you need not trust any node.
 
@@ -64,7 +64,7 @@ pub(crate) struct ListArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct ShowArgs {
-    /// A number from `evidence list`, an id or its beginning, or a file
+    /// A number from `evidence list`, an id or a prefix of one, or a file
     #[arg(value_name = "N|ID|FILE")]
     which: String,
     /// Also write it to this file
@@ -104,7 +104,7 @@ struct List<'a> {
     unseen: Vec<UndetectedAdversary<'a>>,
 }
 
-/// A node that was made to lie, but that no other node has detected: it may not have had an opportunity yet.
+/// A Byzantine replica that no other node has detected: it may not have had an opportunity yet.
 #[derive(Serialize)]
 struct UndetectedAdversary<'a> {
     id: u64,

@@ -1,4 +1,4 @@
-//! Commands that show a cluster.
+//! Commands that inspect a cluster: its status, logs, traces, evidence and data on disk.
 
 pub(crate) mod evidence;
 pub(crate) mod logs;

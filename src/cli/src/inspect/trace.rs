@@ -1,4 +1,4 @@
-//! `trace`: what happens between the nodes, as files and pictures.
+//! `trace`: what happens between the nodes, as files and diagrams.
 
 use std::fs::OpenOptions;
 use std::path::{Path, PathBuf};
@@ -19,10 +19,10 @@ use crate::shell::parse;
 use crate::shell::select::SelectArgs;
 use crate::{CliError, CliResult, Context, interrupted};
 
-/// How often the nodes are asked. They remember far more than happens in this time.
+/// Polling interval. The nodes buffer far more events than occur in this time.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Everything that a node remembers, but not more than fits into a response.
+/// All events that a node has buffered, but not more than fits into a response.
 const EVENTS: EventLimits = EventLimits { first: 1, later: 4096 };
 
 #[derive(Debug, Subcommand)]
@@ -34,7 +34,7 @@ Examples:
   consensusctl trace record run.jsonl --time 10s   one JSON object for each event, for `trace export` and jq
   consensusctl trace record run.json               for https://ui.perfetto.dev")]
     Record(RecordArgs),
-    /// Turn a recorded run into a picture, or into a file for another program
+    /// Convert a recorded run to a diagram, or to another program's format
     #[command(after_help = "\
 Examples:
   consensusctl trace export run.jsonl run.html
@@ -51,7 +51,7 @@ pub(crate) struct RecordArgs {
     /// How long to record [default: until Ctrl-C]
     #[arg(long, value_name = "TIME", value_parser = parse::positive_duration)]
     time: Option<Duration>,
-    /// The format, if the extension does not say it
+    /// The format [default: from the file's extension]
     #[arg(long, value_enum)]
     format: Option<TraceFormat>,
     #[command(flatten)]
@@ -66,13 +66,13 @@ pub(crate) struct ExportArgs {
     /// The file to write; its extension chooses the format
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// The format, if the extension does not say it
+    /// The format [default: from the file's extension]
     #[arg(long, value_enum)]
     format: Option<TraceFormat>,
-    /// Leave out what happened before this time, counted from the first event
+    /// Omit events before this time, relative to the first event
     #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     from: Option<Duration>,
-    /// Leave out what happened after this time, counted from the first event
+    /// Omit events after this time, relative to the first event
     #[arg(long, value_name = "TIME", value_parser = parse::duration)]
     to: Option<Duration>,
 }
@@ -82,13 +82,13 @@ pub(crate) struct ExportArgs {
 pub(crate) enum TraceFormat {
     /// A page with an interactive diagram (.html)
     Html,
-    /// A drawing (.svg)
+    /// A static diagram (.svg)
     Svg,
     /// For Perfetto's viewer (.json)
     Perfetto,
     /// A sequence diagram for Markdown (.mmd)
     Mermaid,
-    /// JSON, one event a line (.jsonl)
+    /// JSON, one event per line (.jsonl)
     Jsonl,
 }
 
@@ -173,7 +173,7 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
     }
     let caption = Caption { title: format!("The cluster {name}"), ..Caption::default() };
     let Err(error) = write(context, &args.file, format, &caption, &events, kinds) else { return Ok(()) };
-    // What was recorded must not be lost because it does not fit into a picture.
+    // What was recorded must not be lost because it does not fit into a diagram.
     let kept = args.file.with_extension("jsonl");
     write(context, &kept, TraceFormat::Jsonl, &caption, &events, kinds)?;
     let command =

@@ -1,4 +1,4 @@
-//! `ui`: a cluster in the browser.
+//! `ui`: opens the web UI.
 
 use std::pin::Pin;
 
@@ -14,14 +14,14 @@ Examples:
   consensusctl ui
   consensusctl ui --no-open --port 8080    for a browser on another machine: ssh -L 8080:127.0.0.1:8080 HOST
 
-The page shows the nodes, every message between them, the log, and why things are as they are. It can also break and heal \
-the cluster. The cluster's supervisor serves it until the cluster is taken down, on a port that only this machine can reach. \
-Only the user who started the cluster, and root, can use the page. Do not share its address.")]
+The web UI shows the nodes, every message between them, the log, and the reasons for their state. It can also \
+inject and heal faults. The cluster's supervisor serves it on a loopback port until the cluster is taken down. Only \
+root and the user who started the cluster can use it. Do not share its address.")]
 pub(crate) struct UiArgs {
     /// Only print the address, and do not open it in the browser
     #[arg(long)]
     no_open: bool,
-    /// The port of the page [default: any free port]
+    /// The port of the web UI [default: any free port]
     #[arg(long, value_name = "PORT", default_value_t = 0, hide_default_value = true)]
     port: u16,
 }
@@ -31,7 +31,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: UiArgs) -> CliResult {
     show(context, &cluster, args.port, !args.no_open).await
 }
 
-/// Opens the page with this cluster, and prints its address.
+/// Opens the web UI with this cluster, and prints its address.
 pub(crate) async fn show(
     context: &mut Context<'_>,
     cluster: &Cluster,
@@ -47,7 +47,7 @@ pub(crate) async fn show(
     Ok(())
 }
 
-/// The chosen cluster. Without a choice, any running one will do, because the page shows all of them.
+/// The chosen cluster. Without a choice, any running one will do, because the web UI shows all of them.
 async fn choose(context: &Context<'_>) -> CliResult<Cluster> {
     if context.name.is_none() {
         for dir in context.state()?.clusters()? {
@@ -61,7 +61,7 @@ async fn choose(context: &Context<'_>) -> CliResult<Cluster> {
     context.cluster().await
 }
 
-/// Serves the page, for supervisors.
+/// Serves the web UI, for supervisors.
 pub(crate) fn serve_page(
     dir: ClusterDir,
     port: u16,

@@ -25,7 +25,7 @@ pub(super) async fn run(command: AlarmCommand, client: &Client, out: &mut Output
         }
         AlarmCommand::Disarm => {
             let mut disarmed = Vec::new();
-            // The alarm of a full disk is only listed. It ends when there is space again.
+            // The alarm of a full disk cannot be disarmed. It clears when there is space again.
             for alarm in alarms {
                 disarmed.extend(client.alarm(AlarmOp::Disarm(alarm)).await?);
             }

@@ -16,8 +16,8 @@ use crate::{CliError, CliResult, Context, Output};
 /// How long to wait for nodes to name their protocol. Only a note to the user depends on it.
 const PROTOCOL_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Printed when nodes that may lie are asked without a key.
-const ANY_NODE_IS_TRUSTED: &str = "note: nodes of this cluster may lie, and --endpoints trusts whichever answers; use \
+/// Printed when a BFT cluster is used without a key.
+const ANY_NODE_IS_TRUSTED: &str = "note: this is a BFT cluster, but --endpoints trusts any node that answers; use \
                                    --config and --key to accept only answers that enough nodes agree on";
 
 /// The options that choose a cluster.
@@ -42,13 +42,13 @@ pub(crate) struct ConnectArgs {
     key: Option<PathBuf>,
     #[command(flatten)]
     tls: TlsArgs,
-    /// Log in as this user. Without a password, it is taken from `$CONSENSUSCTL_PASSWORD`, or asked for
+    /// Log in as this user. If the password is omitted, it is read from `$CONSENSUSCTL_PASSWORD` or prompted for
     #[arg(long, global = true, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
 }
 
 impl ConnectArgs {
-    /// The connector to the chosen cluster. Prints a note if it trusts nodes that may lie.
+    /// The connector to the chosen cluster. Prints a note if it trusts single replicas of a BFT cluster.
     pub(crate) async fn connector(&self, context: &mut Context<'_>) -> CliResult<Connector> {
         let user = self.user.as_deref().map(log_in_as).transpose()?;
         Ok(self.cluster(context).await?.as_user(user))
@@ -78,7 +78,7 @@ impl ConnectArgs {
     }
 }
 
-/// A connector that trusts each of these nodes. Prints a note if they may lie.
+/// A connector that trusts each of these nodes. Prints a note under BFT.
 pub(crate) async fn to_endpoints(endpoints: &[String], access: Access, out: &mut Output) -> Connector {
     if is_bft(endpoints, &access).await {
         out.note(ANY_NODE_IS_TRUSTED);
@@ -125,7 +125,7 @@ fn with_named_key(config: &ClusterConfig, access: Access) -> CliResult<Connector
     Ok(Connector::open(config, id, file, access)?)
 }
 
-/// Whether nodes of this cluster may lie, by the protocol of the first node that answers. False if none answers in
+/// Whether this is a BFT cluster, judging by the protocol of the first node that answers. False if none answers in
 /// time.
 async fn is_bft(endpoints: &[String], access: &Access) -> bool {
     let mut asked = JoinSet::new();

@@ -16,7 +16,7 @@ const REASON_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The hint when there is no quorum.
 const QUORUM: &str = "enough nodes must be running and able to reach each other: more than half of them, or at least \
-                      two thirds if nodes may lie";
+                      two thirds under BFT";
 
 /// The hint for a full disk.
 const ROOM: &str = "free some space on the nodes' disks; they then continue by themselves";

@@ -4,8 +4,8 @@
 //!
 //! # Invariants
 //!
-//! 1. The job does not outlive this process. Nothing can react to its own SIGKILL, so a [`Guard`] process waits for the end of
-//!    a pipe from this one, and then kills the group.
+//! 1. The job does not outlive this process. Nothing can react to its own SIGKILL, so a [`Guard`] process waits for the
+//!    end of a pipe from this one, and then kills the group.
 //! 2. The terminal never stops this process, because the job might go on without it. So Ctrl-Z has no lasting effect.
 //! 3. The job gets the terminal when it needs it, whenever this process has it, as from a shell.
 
@@ -25,7 +25,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{CliError, CliResult, Exit};
 
-/// How often to poll for what no signal announces: the end of a process group, and a change of the terminal's foreground.
+/// How often to poll for what no signal announces: the end of a process group, and a change of the terminal's
+/// foreground.
 const POLL: Duration = Duration::from_millis(20);
 
 /// How long to wait for killed processes. One that no parent reaps stays in its group for ever, but does nothing.
@@ -68,7 +69,7 @@ pub(super) struct Job {
     is_gone: bool,
     /// Whether the program is stopped until it gets the terminal.
     needs_terminal: bool,
-    /// Who has sent SIGINT to the job, as far as is known.
+    /// The sender of a SIGINT to the job, if known.
     interrupter: Option<Interrupter>,
     terminal: Option<File>,
     children: unix::Signal,
@@ -156,7 +157,8 @@ impl Job {
         }
     }
 
-    /// Ends the whole job: with SIGTERM if there is time until the deadline, and then with SIGKILL. This can be cancelled.
+    /// Ends the whole job: with SIGTERM if there is time until the deadline, and then with SIGKILL. This can be
+    /// cancelled.
     pub(super) async fn end(&mut self, deadline: Instant) {
         if Instant::now() < deadline {
             self.signal(Signal::SIGTERM);

@@ -18,22 +18,22 @@ use crate::{CliError, Output};
 pub(super) enum LeaseCommand {
     /// Create a lease, and print its id
     Grant {
-        /// How long the lease lasts without a keep-alive, in whole seconds; at least 2 s
+        /// The time to live (TTL), in whole seconds; at least 2 s
         #[arg(value_name = "TIME", value_parser = positive_duration)]
         ttl: Duration,
         /// Use this id [default: a random one]
         #[arg(long, value_name = "LEASE", value_parser = lease_id)]
         id: Option<i64>,
     },
-    /// End a lease, and delete all keys that are attached to it
+    /// Revoke a lease, and delete all keys that are attached to it
     Revoke {
-        /// The lease
+        /// The lease's id, in hexadecimal
         #[arg(value_name = "LEASE", value_parser = lease_id)]
         id: i64,
     },
     /// Keep a lease alive until this command is interrupted
     KeepAlive {
-        /// The lease
+        /// The lease's id, in hexadecimal
         #[arg(value_name = "LEASE", value_parser = lease_id)]
         id: i64,
         /// Renew the lease once, and exit
@@ -44,7 +44,7 @@ pub(super) enum LeaseCommand {
     List,
     /// Print the remaining time of a lease, and its keys
     Show {
-        /// The lease
+        /// The lease's id, in hexadecimal
         #[arg(value_name = "LEASE", value_parser = lease_id)]
         id: i64,
     },
@@ -138,8 +138,8 @@ impl Lapse {
     }
 }
 
-/// Keeps alive a lease that a call at `renewed` has renewed. Returns only if the lease has ended, or may end within `margin`
-/// because no keep-alive has succeeded.
+/// Keeps alive a lease that a call at `renewed` has renewed. Returns only if the lease has ended, or may end within
+/// `margin` because no keep-alive has succeeded.
 pub(super) async fn keep_alive_forever(
     client: &Client,
     id: i64,

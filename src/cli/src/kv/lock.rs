@@ -10,7 +10,7 @@
 //! | the lease cannot be renewed | gets SIGTERM, and SIGKILL before the lease can end | ends with its lease |
 //! | the lease is revoked, or the key deleted | gets SIGKILL at once, because the next holder may be running | is lost |
 //!
-//! No process can exclude that it is paused, or that it hears of a revocation late. So the job gets a fencing token.
+//! Any process may be paused, or learn of a revocation late, so the job gets a fencing token.
 
 use std::ffi::{OsStr, OsString};
 use std::future::poll_fn;

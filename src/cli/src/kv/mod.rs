@@ -1,5 +1,5 @@
-//! `kv put`, `kv get`, `kv del`, `kv watch`, `kv txn`, `kv lease`, `kv lock`, `kv compact`, `kv alarm`: the store, from the
-//! shell.
+//! `kv put`, `kv get`, `kv del`, `kv watch`, `kv txn`, `kv lease`, `kv lock`, `kv compact`, `kv alarm`: the store, from
+//! the shell.
 //!
 //! Keys and values are bytes, taken from the command line as they are. A value is printed as it is, followed by a
 //! newline. In JSON, `key` and `value` hold text; bytes that are not UTF-8 are in `key_base64` and `value_base64`
@@ -43,9 +43,9 @@ use crate::{CliError, CliResult, Output};
 /// The maximum size of a file or standard input: more than the largest request, even with every byte escaped.
 const MAX_INPUT: u64 = 8 << 20;
 
-/// Printed for an answer from a single node, in a cluster whose nodes may lie.
+/// Printed for an answer from a single node, under BFT.
 const SERIALIZABLE_READ_NOTE: &str =
-    "note: a serializable read is one replica's word, which may be outdated or a lie";
+    "note: a serializable read trusts a single replica, whose answer may be stale or false";
 
 #[derive(Args, Clone, Debug)]
 #[command(
@@ -70,10 +70,10 @@ enum KvCommand {
                             consensusctl kv put photo @photo.jpg\n  date | consensusctl kv put now"
     )]
     Put {
-        /// The key
+        /// The key to write
         key: OsString,
-        /// The new value. `@FILE` reads it from a file; `@-`, or no value, from standard input. For a value that begins
-        /// with `@`, write `@@`
+        /// The value to write. `@FILE` reads it from a file; `@-`, or no value, from standard input. For a value that
+        /// begins with `@`, write `@@`
         value: Option<OsString>,
         /// Delete the key when this lease ends
         #[arg(long, value_name = "LEASE", value_parser = lease::lease_id)]
@@ -88,15 +88,15 @@ enum KvCommand {
                             number of them. The result of a single request is limited to 60 MiB."
     )]
     Get {
-        /// The key
+        /// The key to read, or with --prefix the prefix
         key: OsString,
         /// Print all keys that begin with KEY, in order, with their values
         #[arg(long)]
         prefix: bool,
-        /// Read from a single node, whose data may be outdated; works without a leader
+        /// Read from a single node, whose data may be stale; works without a leader
         #[arg(long)]
         serializable: bool,
-        /// Read the state as of this revision
+        /// Read the keys as of this revision
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
         revision: Option<i64>,
         /// Print at most this many keys
@@ -112,7 +112,7 @@ enum KvCommand {
     /// Delete a key, or all keys with a prefix, and print how many were deleted
     #[command(after_help = "Examples:\n  consensusctl kv del colour\n  consensusctl kv del --prefix users/")]
     Del {
-        /// The key
+        /// The key to delete, or with --prefix the prefix
         key: OsString,
         /// Delete all keys that begin with KEY
         #[arg(long)]
@@ -127,12 +127,12 @@ enum KvCommand {
                             --revision."
     )]
     Watch {
-        /// The key
+        /// The key to watch, or with --prefix the prefix
         key: OsString,
         /// Watch all keys that begin with KEY
         #[arg(long)]
         prefix: bool,
-        /// Begin with the changes made at this revision
+        /// Start at this revision
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
         revision: Option<i64>,
         /// Print the previous value before each change, as `was KEY VALUE`
@@ -142,7 +142,7 @@ enum KvCommand {
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         limit: Option<u64>,
     },
-    /// Execute a transaction from standard input: compare, then run one of two lists of operations, all in one step
+    /// Execute a transaction from standard input: compare, then run one of two lists of operations, atomically
     #[command(after_help = txn_text::HELP)]
     Txn,
     /// Manage leases: the keys of a lease are deleted when it expires or is revoked
@@ -158,7 +158,7 @@ enum KvCommand {
                             Keys keep their current values. Earlier revisions can no longer be read, and watches can no \
                             longer begin there.")]
     Compact {
-        /// The oldest revision that can still be read [default: the current one]
+        /// The oldest revision to keep [default: the current one]
         #[arg(value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
         revision: Option<i64>,
     },
@@ -183,7 +183,7 @@ enum KvCommand {
     Lock {
         /// The name of the lock
         name: OsString,
-        /// How long the lock lasts if this command is killed or loses its connection
+        /// The TTL of the lock's lease: how long the lock lasts if this command is killed or loses its connection
         #[arg(long, value_name = "TIME", default_value = "10s", value_parser = positive_duration)]
         ttl: Duration,
         /// The program and its arguments

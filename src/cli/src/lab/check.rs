@@ -26,10 +26,10 @@ verdict.";
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct CheckArgs {
-    /// The histories
+    /// The history files to check
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// How long to search, for each history, before giving up without a verdict
+    /// Time limit for each history; after it, the check ends without a verdict
     #[arg(long, default_value = "60s", value_parser = parse::duration)]
     time: Duration,
 }

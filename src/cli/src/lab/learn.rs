@@ -30,7 +30,7 @@ pub(crate) struct LearnArgs {
     /// Do not wait or ask, and show the right answers
     #[arg(long, requires = "lesson")]
     demo: bool,
-    /// Show the cluster in the browser
+    /// Also open the web UI
     #[arg(long, requires = "lesson")]
     ui: bool,
 }
@@ -86,12 +86,12 @@ async fn teach(context: &mut Context<'_>, class: &Class, lesson: &Lesson, args: 
     for (number, step) in lesson.steps.iter().enumerate() {
         context.out.line(&format!("\n{}/{}", number + 1, lesson.steps.len()))?;
         take(context, class, step, args.demo).await?;
-        // What comes from a file are only answers.
+        // Redirected input contains only answers.
         if !args.demo && stdin().is_terminal() && number + 1 < lesson.steps.len() {
-            read_line(context, "press Enter to go on").await?;
+            read_line(context, "press Enter to continue").await?;
         }
     }
-    say(context, "\nThat was the lesson. Its cluster is removed now.", Tone::Good)
+    say(context, "\nThe lesson is over. Its cluster will now be removed.", Tone::Good)
 }
 
 async fn take(context: &mut Context<'_>, class: &Class, step: &Step, is_demo: bool) -> CliResult {
@@ -121,7 +121,7 @@ async fn ask(context: &mut Context<'_>, class: &Class, question: &Question, is_d
     for (number, choice) in question.choices.iter().enumerate() {
         say(context, &format!("  {}. {choice}", number + 1), Tone::Plain)?;
     }
-    // Before the answer, because the cluster goes on.
+    // Determine the right answer first, because the cluster keeps changing.
     let right = class.answer(question).await?;
     let given = if is_demo { None } else { read_line(context, "your answer").await? };
     match given {

@@ -21,10 +21,10 @@ use crate::{CliError, CliResult, Context, Exit};
 pub(crate) struct IssueArgs {
     /// The configuration of the cluster [default: that of the cluster on this machine]
     file: Option<PathBuf>,
-    /// A further name or address under which clients reach all members, or the client if it is a gateway
+    /// An additional host name or address for the certificates of all members, or with --client for that of a gateway
     #[arg(long, value_name = "HOST")]
     host: Vec<String>,
-    /// For how long the certificates are valid, for example 90days [default: 5years]
+    /// The validity period of the certificates, for example 90days [default: 5years]
     #[arg(long, value_name = "TIME", value_parser = parse::positive_duration)]
     valid_for: Option<Duration>,
 }
@@ -42,7 +42,8 @@ pub(crate) struct CertifyArgs {
 pub(crate) struct RotateArgs {
     #[command(flatten)]
     issue: IssueArgs,
-    /// Only write the files, for nodes that cannot replace their own: copy each node-N.pem to its host before the next step
+    /// Only write the files, for nodes that cannot replace their own: copy each node-N.pem to its host before the next
+    /// step
     #[arg(long)]
     offline: bool,
 }
@@ -81,14 +82,14 @@ pub(crate) fn certify(context: &mut Context<'_>, CertifyArgs { issue, client }: 
         let text = format!("issued {} for {name}: copy it to the client's host", file.display());
         return context.out.result(&json!({ "client": name, "certificate": file }), &text);
     }
-    // A new authority would make the nodes' present certificates useless.
+    // A new CA would invalidate the nodes' current certificates.
     let mut issued = config.members.iter().map(|member| certificate_file(dir, member.id));
     if !dir.join(KEYS).join(AUTHORITY_KEY).exists()
         && let Some(issued) = issued.find(|file| file.exists())
     {
-        let message = format!("{} exists, but not the key of its authority", issued.display());
+        let message = format!("{} exists, but not the key of its CA", issued.display());
         return Err(CliError::failed(message)
-            .hint("issue certificates where the authority's key is, or remove all old ones first"));
+            .hint("issue certificates on the host that has the CA's key, or remove all old ones first"));
     }
     cluster::certify(&config, dir, &terms)?;
     if context.out.is_json() {
@@ -109,7 +110,7 @@ pub(crate) async fn renew(context: &mut Context<'_>, args: &IssueArgs) -> CliRes
     let (dir, keys) = (dir_of(&file), dir_of(&file).join(KEYS));
     if !keys.join(AUTHORITY_KEY).exists() {
         return Err(CliError::usage(format!("there is no {}", keys.join(AUTHORITY_KEY).display()))
-            .hint("run this where the key of the cluster's authority is"));
+            .hint("run this on the host that has the key of the cluster's CA"));
     }
     cluster::certify(&config, dir, &args.terms(true))?;
     let failed = hand_out_certificates(&config, dir).await?;
@@ -126,7 +127,7 @@ fn all_handed_out(failed: &BTreeMap<u64, String>, config: &ClusterConfig, dir: &
         return Ok(());
     }
     let reasons: Vec<String> =
-        failed.iter().map(|(id, why)| format!("node {id} has not got its certificate: {why}")).collect();
+        failed.iter().map(|(id, why)| format!("node {id} has not received its certificate: {why}")).collect();
     let exit = if failed.len() == config.members.len() { Exit::Failed } else { Exit::Partial };
     Err(CliError::new(exit, reasons.join("; ")).hint(format!(
         "repeat the command, or copy {}/node-N.pem to the host of node N",
@@ -150,9 +151,9 @@ pub(crate) async fn rotate(
         hand_out("the next step was not taken: start all nodes first, or see --offline").await?;
     }
     let (number, done) = match cluster::rotate(&config, dir, &terms)? {
-        Rotation::Introduced => (1, "the nodes trust a new authority"),
-        Rotation::Switched => (2, "the nodes have certificates from the new authority"),
-        Rotation::Completed => (3, "the nodes no longer trust the old authority"),
+        Rotation::Introduced => (1, "the nodes trust a new CA"),
+        Rotation::Switched => (2, "the nodes have certificates from the new CA"),
+        Rotation::Completed => (3, "the nodes no longer trust the old CA"),
     };
     if !offline {
         hand_out(&format!("once all nodes run, complete step {number} of 3 with `consensusctl keys renew`"))

@@ -45,8 +45,8 @@ Examples:
   consensusctl keys certify cluster.toml --client alice
   consensusctl keys certify cluster.toml --client shop --host shop.example.org   for a gateway that serves other hosts
 
-The certificates are written to the directory `keys` next to the configuration. Run this where the key of the cluster's \
-authority is, `keys/authority.key`; without any certificates, a new authority is created. Then copy each file \
+The certificates are written to the directory `keys` next to the configuration. Run this on the host that has the CA's \
+key, `keys/authority.key`; if there are no certificates yet, a new CA is created. Then copy each file \
 `keys/node-N.pem` to the host of node N; a running node reads it within a second. The old certificates remain valid.
 
 A client's certificate is written to `keys/client-NAME.pem`, and works for `etcdctl --cert FILE --key FILE`, too. Clients \
@@ -59,19 +59,20 @@ need one only if the configuration says so; see [client_tls] in cluster.toml.
 Example:
   consensusctl keys renew cluster.toml
 
-Run this where the key of the cluster's authority is. Each node replaces its own file. `status` warns half a year before a \
+Run this on the host that has the CA's key. Each node replaces its own file. `status` warns half a year before a \
 certificate expires; the supervisor of a cluster on this machine renews them by itself.")]
     Renew(IssueArgs),
-    /// Replace the authority and all certificates of a running cluster, in three steps
+    /// Rotate the CA and all certificates of a running cluster, in three steps
     #[command(after_help = "\
-Run this three times. Each step hands new certificates to all nodes, and is taken only if all have got those of the step \
-before. The cluster serves its clients all the time.
+Run this three times. Each step sends new certificates to all nodes, and runs only if all have received those of the \
+previous step. The cluster keeps serving clients.
 
-  1. The nodes begin to trust a new authority.
+  1. The nodes begin to trust a new CA.
   2. They get certificates from it.
-  3. They no longer trust the old one, so that all older certificates are useless.
+  3. They no longer trust the old one, which invalidates all older certificates.
 
-Clients need the new `keys/authority.crt` after the first step, and those with a certificate a new one after the second.")]
+Clients need the new `keys/authority.crt` after the first step, and a new certificate, if they use one, after \
+the second.")]
     Rotate(RotateArgs),
     /// Add a client with its own signing key to a running PBFT cluster
     #[command(after_help = "\
@@ -82,12 +83,12 @@ Example:
     #[command(after_help = "\
 Examples:
   consensusctl keys replace 1001      the key with which `kv` signs
-  consensusctl keys replace operator  the key that signs changes of members and keys
+  consensusctl keys replace operator  the key that signs membership and key changes
 
-The old key becomes void at the same point on all replicas, and none of them is restarted. For the key of a replica, see \
+The old key is revoked at the same point in the log on all replicas, without a restart. For the key of a replica, see \
 `member recover` and `member replace`.")]
     Replace(RekeyArgs),
-    /// Make the signing key of a client void on a running PBFT cluster
+    /// Revoke the signing key of a client on a running PBFT cluster
     Revoke(RekeyArgs),
 }
 
@@ -129,8 +130,8 @@ pub(crate) struct KeyPairs {
 }
 
 impl KeyPairs {
-    /// Generates pairs for these members, a number of clients and the operator, and writes the private keys to `dir`. Overwrites
-    /// nothing.
+    /// Generates pairs for these members, a number of clients and the operator, and writes the private keys to `dir`.
+    /// Overwrites nothing.
     pub(crate) fn generate(dir: &Path, members: Addresses, clients: u64) -> CliResult<Self> {
         let members: Vec<_> = members.into_iter().map(|(id, address)| (id, Some(address))).collect();
         let clients: Vec<_> = (FIRST_CLIENT..FIRST_CLIENT + clients).map(|id| (id, None)).collect();
@@ -186,9 +187,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: &KeysCommand) -> Cli
     }
     context.out.line(&pairs.sections(Path::new("")))?;
     let keys = counted((pairs.members.len() + pairs.clients.len() + 1) as u64, "private key", "private keys");
-    context
-        .out
-        .note(&format!("wrote {keys} to {}: give each host only that of its own node", args.out.display()));
+    context.out.note(&format!("wrote {keys} to {}: give each host only its own key", args.out.display()));
     Ok(())
 }
 

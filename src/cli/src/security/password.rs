@@ -22,7 +22,7 @@ pub(crate) fn log_in_as(text: &str) -> CliResult<User> {
     Ok(User { name: name.to_owned(), password })
 }
 
-/// Asks for a password on the terminal, or reads a line from standard input if that is none.
+/// Asks for a password on the terminal, or reads a line from standard input if there is no terminal.
 fn ask_password(name: &str) -> CliResult<String> {
     let read = if std::io::stdin().is_terminal() {
         rpassword::prompt_password(format!("password of {}: ", one_line(name)))

@@ -13,7 +13,7 @@ use crate::{CliResult, Context};
 /// Arguments of `keys add`, `keys replace` and `keys revoke`.
 #[derive(Debug, Args)]
 pub(crate) struct RekeyArgs {
-    /// Whose key: the id of a client, or `operator`
+    /// The key's owner: the id of a client, or `operator`
     #[arg(value_parser = parse_key_owner)]
     owner: u64,
     #[command(flatten)]
@@ -27,7 +27,7 @@ pub(crate) async fn add(context: &mut Context<'_>, args: &RekeyArgs) -> CliResul
 
 pub(crate) async fn replace(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
     let file = args.select.cluster(context).await?.replace_key(args.owner).await?;
-    report(context, args.owner, &file, "the old key is void, and the new one")
+    report(context, args.owner, &file, "the old key is revoked, and the new one")
 }
 
 fn report(context: &mut Context<'_>, id: u64, file: &Path, key: &str) -> CliResult {
@@ -43,5 +43,5 @@ fn report(context: &mut Context<'_>, id: u64, file: &Path, key: &str) -> CliResu
 pub(crate) async fn revoke(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
     args.select.cluster(context).await?.revoke_key(args.owner).await?;
     let owner = owner(args.owner);
-    context.out.result(&json!({ "owner": owner, "revoked": true }), &format!("{owner}: the key is void"))
+    context.out.result(&json!({ "owner": owner, "revoked": true }), &format!("{owner}: the key is revoked"))
 }

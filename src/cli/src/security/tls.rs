@@ -8,14 +8,14 @@ use consensusctl_cluster::config::ClusterConfig;
 
 use crate::CliResult;
 
-/// The files with which a client checks nodes, and proves who it is.
+/// The files with which a client verifies nodes and authenticates itself.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct TlsArgs {
-    /// The certificate of the cluster's authority, to connect with TLS [default: keys/authority.crt next to the
+    /// Connect with TLS, and verify nodes with this CA certificate [default: keys/authority.crt next to the
     /// configuration, if the cluster needs it]
     #[arg(long, global = true, value_name = "FILE")]
     cacert: Option<PathBuf>,
-    /// A private key and its certificate, issued by `keys certify`, if the cluster asks clients for one
+    /// A private key and its certificate, issued by `keys certify`, if the cluster requires client certificates
     #[arg(long, global = true, value_name = "FILE")]
     cert: Option<PathBuf>,
 }

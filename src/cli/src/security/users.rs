@@ -1,4 +1,4 @@
-//! `user`, `role` and `auth`: who may do what.
+//! `user`, `role` and `auth`: authentication and role-based access control.
 
 use std::time::Duration;
 
@@ -33,39 +33,39 @@ pub(crate) struct AuthArgs<C: Subcommand> {
 pub(crate) enum UserCommand {
     /// Create a user; asks for the password, or reads it from standard input
     Add {
-        /// The name
+        /// The name of the new user
         name: String,
-        /// The user has no password, and is known only by the name in their certificate
+        /// Set no password; the user authenticates only with a certificate
         #[arg(long)]
         no_password: bool,
     },
     /// Delete a user
     Delete {
-        /// The name
+        /// The user to delete
         name: String,
     },
-    /// Replace a user's password; everyone who has logged in with the old one has to log in again
+    /// Change a user's password; clients that logged in with the old one must log in again
     Passwd {
-        /// The name
+        /// The user whose password to change
         name: String,
     },
-    /// Give a role to a user
+    /// Grant a role to a user
     Grant {
-        /// The user
+        /// The user's name
         name: String,
-        /// The role
+        /// The role to grant
         role: String,
     },
-    /// Take a role from a user
+    /// Revoke a role from a user
     Revoke {
-        /// The user
+        /// The user's name
         name: String,
-        /// The role
+        /// The role to revoke
         role: String,
     },
     /// Print a user's roles
     Show {
-        /// The name
+        /// The user to show
         name: String,
     },
     /// Print the names of all users
@@ -76,33 +76,33 @@ pub(crate) enum UserCommand {
 pub(crate) enum RoleCommand {
     /// Create a role
     Add {
-        /// The name
+        /// The name of the new role
         name: String,
     },
-    /// Delete a role, and take it from all users
+    /// Delete a role, and revoke it from all users
     Delete {
-        /// The name
+        /// The role to delete
         name: String,
     },
     /// Allow a role to use a key, or all keys with a prefix
     #[command(after_help = "Examples:\n  consensusctl role grant editor read-write colour\n  \
                             consensusctl role grant shop read --prefix shop/")]
     Grant {
-        /// The role
+        /// The role's name
         name: String,
-        /// What is allowed
+        /// The kind of access to allow
         access: AccessArg,
-        /// The key
+        /// The key, or with --prefix the prefix
         key: String,
         /// All keys that begin with KEY; an empty KEY stands for all keys
         #[arg(long)]
         prefix: bool,
     },
-    /// Take such a permission from a role
+    /// Revoke a permission from a role
     Revoke {
-        /// The role
+        /// The role's name
         name: String,
-        /// The key
+        /// The key, or with --prefix the prefix
         key: String,
         /// All keys that begin with KEY, as when the permission was granted
         #[arg(long)]
@@ -110,7 +110,7 @@ pub(crate) enum RoleCommand {
     },
     /// Print the permissions of a role
     Show {
-        /// The name
+        /// The role to show
         name: String,
     },
     /// Print the names of all roles
@@ -121,18 +121,18 @@ pub(crate) enum RoleCommand {
 #[command(after_help = "\
 Example:
   consensusctl user add root                 asks for a password
-  consensusctl auth enable                   from now on, everyone needs a permission
+  consensusctl auth enable                   from now on, every request needs a permission
   consensusctl role add shop --user root
   consensusctl role grant shop read-write --prefix shop/ --user root
   consensusctl user add alice --user root
   consensusctl user grant alice shop --user root
   consensusctl kv put shop/open yes --user alice")]
 pub(crate) enum AuthCommand {
-    /// From now on, everyone needs permissions; needs a user `root`, who gets the role `root`
+    /// Enable authentication; requires a user `root`, who is granted the role `root`
     Enable,
-    /// Allow everyone everything again
+    /// Disable authentication, and allow all requests
     Disable,
-    /// Print whether permissions are needed
+    /// Print whether authentication is enabled
     Status,
 }
 
@@ -273,7 +273,7 @@ fn print(out: &mut Output, result: AuthResult) -> CliResult {
     }
 }
 
-/// A key for people: control characters are escaped.
+/// A key for display: control characters are escaped.
 fn text_of(key: &[u8]) -> String {
     one_line(&String::from_utf8_lossy(key))
 }

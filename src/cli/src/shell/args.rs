@@ -46,12 +46,12 @@ pub(crate) enum Command {
     /// Start, stop and list clusters
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Add, remove and recover nodes of a running cluster
+    /// Change the membership of a running cluster: add, remove, replace and recover nodes
     Member(member::MemberArgs),
     /// Save the whole store to a file, and start a cluster from it
     #[command(subcommand)]
     Backup(backup::BackupCommand),
-    /// Start a new cluster with the data of an etcd
+    /// Start a new cluster with the data of an etcd cluster
     Import(import::ImportArgs),
     /// Run one node in the foreground, for a cluster that spans several hosts
     Node(node::NodeArgs),
@@ -74,24 +74,24 @@ pub(crate) enum Command {
     Kv(kv::KvArgs),
     /// Manage the store's users, who log in with a password or a certificate
     User(users::AuthArgs<users::UserCommand>),
-    /// Manage roles, which say what users may do
+    /// Manage roles and their permissions
     Role(users::AuthArgs<users::RoleCommand>),
-    /// Choose whether everyone needs permissions
+    /// Enable or disable authentication
     Auth(users::AuthArgs<users::AuthCommand>),
     /// Serve the etcd API next to an application, which then need not trust any single node
     Gateway(gateway::GatewayArgs),
-    /// Show the state of a cluster, with reasons
+    /// Show the state of a cluster, and why nodes are unhealthy
     Status(status::StatusArgs),
-    /// Show a cluster in the browser: nodes, messages, logs and reasons, live
+    /// Open the web UI, a live view of nodes, messages and logs
     Ui(ui::UiArgs),
-    /// Show a cluster in the terminal, live, and break it with single keys
+    /// Show a cluster in the terminal, live, and inject faults with single keys
     Top(top::TopArgs),
     /// Learn how consensus works, step by step on a real cluster
     Learn(learn::LearnArgs),
-    /// Record the messages and decisions of a cluster, and turn them into pictures
+    /// Record the messages and decisions of a cluster, and turn them into diagrams
     #[command(subcommand)]
     Trace(trace::TraceCommand),
-    /// Show which nodes provably lied, and verify the proofs
+    /// List, show and verify evidence against Byzantine replicas
     #[command(subcommand)]
     Evidence(evidence::EvidenceCommand),
     /// Wait until a condition holds
@@ -111,7 +111,7 @@ pub(crate) enum Command {
     Link(link::LinkCommand),
     /// Make the disks of nodes slow, stuck, faulty or full
     Disk(fault::DiskArgs),
-    /// Make nodes lie to the others
+    /// Make replicas Byzantine, or honest again
     #[command(subcommand)]
     Byzantine(byzantine::ByzantineCommand),
     /// Inspect, verify, repair and remove the write-ahead logs on disk
@@ -126,7 +126,7 @@ pub(crate) enum Command {
     /// Measure the throughput, latency and costs of clusters; compare protocols
     #[command(subcommand)]
     Bench(bench::BenchCommand),
-    /// Print the release, and the versions of the messages and files that it understands
+    /// Print the release, and the wire protocol and file format versions that it supports
     Version,
     /// Print completions for a shell
     Completions(complete::CompletionsArgs),

@@ -1,4 +1,4 @@
-//! What shells can complete: the clusters on this machine, their nodes, and the ways in which nodes can lie.
+//! What shells can complete: the clusters on this machine, their nodes, and the attacks.
 
 use std::ffi::OsStr;
 
@@ -29,7 +29,7 @@ pub(crate) fn target() -> ArgValueCompleter {
     })
 }
 
-/// Completes a way to lie.
+/// Completes the name of an attack.
 pub(crate) fn attack_kind() -> ArgValueCompleter {
     ArgValueCompleter::new(|current: &OsStr| {
         let all = protocols().flat_map(|entry| entry.attacks);

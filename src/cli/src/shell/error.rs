@@ -21,7 +21,6 @@ pub(crate) struct CliError {
 }
 
 impl CliError {
-    /// An error with the given exit code.
     pub(crate) fn new(exit: Exit, message: impl Into<String>) -> Self {
         Self { message: message.into(), hint: None, exit }
     }

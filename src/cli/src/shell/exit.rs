@@ -26,7 +26,6 @@ pub(crate) enum Exit {
 }
 
 impl Exit {
-    /// The exit code.
     pub(crate) fn code(self) -> u8 {
         match self {
             Self::Done => 0,

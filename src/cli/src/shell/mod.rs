@@ -1,4 +1,6 @@
 //! What all commands share: arguments, output, errors, logging and completions.
+//!
+//! `args` lists the subcommands, so it imports the folders that import the rest of this one.
 
 pub(crate) mod args;
 pub(crate) mod candidates;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use consensusctl_cluster::config::{FIRST_CLIENT, check_address};
 use serde::de::DeserializeOwned;
 
-/// Parses a duration.
+/// Parses a duration with a unit, such as `50ms`.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let is_number = text.chars().all(|c| c.is_ascii_digit() || c == '.') && text.parse::<f64>().is_ok();
     humantime::parse_duration(text).map_err(|error| {
@@ -19,7 +19,6 @@ pub(crate) fn address(text: &str) -> Result<String, String> {
     check_address(text).map(|()| text.to_owned())
 }
 
-/// Parses a port.
 pub(crate) fn port(text: &str) -> Result<u16, String> {
     let port = text.parse::<NonZeroU16>();
     port.map(NonZeroU16::get).map_err(|_| "a port is a number from 1 to 65535".to_owned())

@@ -1,4 +1,4 @@
-//! The invariants of any protocol: the order of slots, the states of the stores, and read points.
+//! The invariants of any protocol: the order of slots, the replicas' states, and read points.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +54,7 @@ impl Agreement {
         Index(self.slots.len() as u64)
     }
 
-    /// The slots so far.
+    /// The agreed slots, from index 1 on.
     pub(crate) fn order(&self) -> &[Committed] {
         &self.order
     }

@@ -1,4 +1,4 @@
-//! What the calm phase may cost. A cluster that does far more than necessary can still give the right answers.
+//! Limits on overhead in the calm phase. A cluster that does far more than necessary can still give the right answers.
 //!
 //! The limits are about twice the highest values that were measured; `docs/simulator.md` lists these.
 
@@ -32,8 +32,8 @@ pub(crate) struct Overhead {
     syncs: u64,
 }
 
-/// If the clients write more during one snapshot than the log may hold, a node that is behind needs one snapshot after another.
-/// This is no waste, as long as each of them arrives completely.
+/// If the clients write more during one snapshot than the log may hold, a node that is behind needs one snapshot after
+/// another. This does not count as overhead, as long as each of them arrives completely.
 #[derive(Debug, Default)]
 pub(crate) struct Overload {
     /// Whether a request was refused for lack of room since the faults ended.

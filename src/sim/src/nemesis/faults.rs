@@ -2,7 +2,7 @@
 
 use consensusctl_core::text::joined;
 
-/// A fault.
+/// A kind of fault that the simulator can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// Links lose messages.
@@ -55,16 +55,16 @@ pub enum Fault {
     FullDisk,
     /// A durable byte changes. The node notices this when it restarts, and is lost permanently.
     Rot,
-    /// The operator requests another leader.
+    /// The operator requests a leadership transfer.
     Transfer,
-    /// The operator requests other members. Only for protocols whose members can change.
+    /// The operator requests a membership change. Only for reconfigurable protocols.
     Members,
-    /// A node loses its data, and comes back with an empty disk. Only for protocols whose members can change.
+    /// A node loses its data, and comes back with an empty disk. Only for reconfigurable protocols.
     Wipe,
-    /// A node's disk is replaced by an older copy. Only for protocols whose members can change.
+    /// A node's disk is replaced by an older copy. Only for reconfigurable protocols.
     OldCopy,
-    /// The digest of a node's state at one checkpoint is wrong, as if the state were damaged in memory. Only for
-    /// protocols that tolerate lies: the other nodes can tell, and the node must notice and repair itself.
+    /// The digest of a node's state at one checkpoint is wrong, as if the state were damaged in memory. Only under BFT:
+    /// the other nodes can tell, and the node must notice and repair itself.
     WrongState,
 }
 
@@ -168,8 +168,8 @@ impl FaultMix {
         self.weights[fault as usize] > 0
     }
 
-    /// The faults that make sense for a protocol, and their weights. `byzantine` is whether it tolerates lies, and `changes`
-    /// whether its members can change.
+    /// The faults that make sense for a protocol, and their weights. `byzantine` is whether it is a BFT protocol, and
+    /// `changes` whether it is reconfigurable.
     pub(crate) fn applicable(&self, byzantine: bool, changes: bool) -> Vec<(Fault, u32)> {
         let weighted = FAULTS.into_iter().map(|(fault, ..)| fault).zip(self.weights);
         let makes_sense = |fault: &Fault| match fault {

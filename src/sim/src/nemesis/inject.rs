@@ -194,8 +194,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         true
     }
 
-    /// Damages the state in memory, unless too many nodes are faulty already. The protocol must tolerate lies, so that
-    /// the other nodes can tell.
+    /// Damages the state in memory, unless too many nodes are faulty already. Only under BFT, where the other nodes can
+    /// tell.
     fn begin_wrong_state(&mut self, n: usize) -> bool {
         if P::TOLERATED_ATTACKS.is_empty() || self.spare() == 0 || self.nodes[n].is_faulty() {
             return false;
@@ -291,7 +291,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         node.pause.faults = node.pause.faults.saturating_sub(1);
         if node.pause.faults == 0 {
             if let Some(replica) = &mut node.replica {
-                // The store could not begin anything earlier.
+                // The apply thread could not begin anything earlier.
                 replica.apply.busy_until = replica.apply.busy_until.max(self.now);
             }
             for what in std::mem::take(&mut node.pause.events) {
@@ -375,8 +375,8 @@ const PARTIAL: [Fault; 4] = [Fault::Bridge, Fault::Ring, Fault::OneWay, Fault::S
 const STAYS: usize = usize::MAX;
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// In some runs, a partial partition, a slow disk and different clocks stay to the end. A quorum is still connected,
-    /// so it must work.
+    /// In some runs, a partial partition, a slow disk and different clocks stay to the end. A quorum is still
+    /// connected, so it must work.
     fn leave_some_faults(&mut self, rng: &mut Rng) {
         if !rng.chance(400) {
             return;

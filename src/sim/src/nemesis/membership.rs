@@ -1,4 +1,4 @@
-//! Changes of the members as faults: who counts, and how many nodes may fail in the meantime.
+//! Membership changes as faults: which nodes count towards a quorum, and how many nodes may fail in the meantime.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::workload::Workload;
 use crate::world::node::{ClientRequest, KeyState, ReplyTo, Storage};
 use crate::world::{CLUSTER_ID, World};
 
-/// The client for whom someone requests a key, with a key of the operator that is void.
+/// The client whose key a forged change adds. That change is signed with a revoked operator key.
 const THIEF: NodeId = NodeId(6666);
 
 /// What was observed about the members so far.
@@ -20,7 +20,7 @@ const THIEF: NodeId = NodeId(6666);
 pub(crate) struct Members {
     /// The newest configuration that any node has committed.
     pub(crate) committed: Configuration,
-    /// The last change that was requested: which configuration it began with, and who should vote.
+    /// The last change that was requested: its base configuration and its desired voters.
     requested: Option<(Index, BTreeSet<NodeId>)>,
     /// The nodes that have got a new key.
     pub(crate) rekeyed: BTreeSet<NodeId>,
@@ -55,7 +55,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn note_configuration(&mut self, configuration: &Configuration) -> CheckResult {
         if configuration.keys.contains_key(&THIEF) {
             let detail = format!(
-                "configuration {} was not signed with the operator's present key",
+                "configuration {} was not signed with the operator's current key",
                 configuration.index
             );
             return Err(Violation::new("only-the-operator-changes", detail));
@@ -79,8 +79,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.plan.endpoints.iter().copied().filter(is_member).collect()
     }
 
-    /// How many more nodes may become faulty permanently. A node that has lost its data counts as faulty until the others
-    /// count it again.
+    /// How many more nodes may become faulty permanently. A node that has lost its data counts as faulty until the
+    /// others count it again.
     pub(crate) fn spare(&self) -> usize {
         let fails = |id: &NodeId| {
             let n = id.prev().0 as usize;
@@ -92,7 +92,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.members.groups().into_iter().map(spare).min().unwrap_or(0)
     }
 
-    /// Whether the others count a node. If not, it has lost its data or is new.
+    /// Whether a node counts towards quorums. If not, it has lost its data or is new.
     fn is_trusted(&self, id: NodeId) -> bool {
         let n = id.prev().0 as usize;
         if P::FAULT_MODEL == FaultModel::Byzantine {
@@ -101,14 +101,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.members.committed.trusts(id, self.nodes[n].storage.data)
     }
 
-    /// Whether a disk may be replaced by an older copy. If nobody notices it, this may happen to only one node at a time.
+    /// Whether a disk may be replaced by an older copy. If nobody notices it, this may happen to only one node at a
+    /// time.
     pub(crate) fn may_get_old_copy(&self) -> bool {
         let is_first = !self.restarts_in_doubt() || !(0..self.nodes.len()).any(|n| self.is_behind(n));
         is_first && self.may_lose_data()
     }
 
-    /// Whether another node may lose data. Where a change of the members applies at once, the former ones are needed until the
-    /// present ones have the state.
+    /// Whether another node may lose data. If membership changes take effect at once, the old members are needed until
+    /// the new ones have the state.
     pub(crate) fn may_lose_data(&self) -> bool {
         let voters = self.observed.members.committed.voters().swap_remove(0);
         let is_ready = |id: &NodeId| self.nodes[id.prev().0 as usize].is_faulty() || self.has_taken_over(*id);
@@ -126,8 +127,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             })
     }
 
-    /// Whether a node knows that it is a member, and that others vote. With a copy from before that, it would not know whom to
-    /// ask, so this is outside the fault model of protocols that restart in doubt.
+    /// Whether a node knows that it is a member, and that others vote. With a copy from before that, it would not know
+    /// whom to ask, so this is outside the fault model of protocols that restart in doubt.
     pub(crate) fn knows_its_place(&mut self, n: usize) -> bool {
         let node = &mut self.nodes[n];
         let Some(replica) = &mut node.replica else { return false };
@@ -137,8 +138,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         latest.trusts(node.id, node.storage.data) && others_vote(latest) && others_vote(&applied)
     }
 
-    /// Whether a node lacks something that it had before its disk was replaced by an older copy. Until then, the others must
-    /// not forget it, too.
+    /// Whether a node lacks something that it had before its disk was replaced by an older copy. Until then, the others
+    /// must not forget it, too.
     fn is_behind(&self, n: usize) -> bool {
         let applied = self.nodes[n].replica.as_ref().map(|replica| replica.executor.state().applied);
         self.nodes[n].storage.had.is_some_and(|had| applied.is_none_or(|applied| applied < had))
@@ -152,7 +153,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Whether these nodes are enough for the cluster to work now.
     pub(crate) fn suffice(&self, nodes: &[usize]) -> bool {
         let mut groups = self.observed.members.committed.voters();
-        // The last group does not decide yet: its members may be unable to catch up, because the leader cannot reach them.
+        // The last group does not decide yet: its members may be unable to catch up, because the leader cannot reach
+        // them.
         groups.pop();
         self.are_quorum(nodes, &groups)
     }
@@ -164,7 +166,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         })
     }
 
-    /// An operator requests other voters, or without `rng` the same ones with their present keys.
+    /// An operator requests other voters, or without `rng` the same ones with their current keys.
     /// Enough of them must work. Until it is known what became of a request, only the
     /// same one is repeated.
     pub(crate) fn request_members(&mut self, n: usize, rng: Option<&mut Rng>) -> bool {
@@ -213,7 +215,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.request(n, ReplyTo::Nobody, ClientRequest::Command(command));
     }
 
-    /// The operator's present key, and another one. Where nodes may lie, they swap places with each change.
+    /// The operator's current key, and a revoked one. Under BFT, they swap places with each change.
     fn operator_keys(&self) -> [SecretKey; 2] {
         let first = self.plan.keys[&NodeId::OPERATOR].secret().expect("the operator has a key").clone();
         let second = SecretKey::from_seed(Scheme::Tag, first.seed().map(|byte| !byte));
@@ -221,8 +223,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if current == Some(&Some(second.public())) { [second, first] } else { [first, second] }
     }
 
-    /// The members that stop voting. Where a change applies at once, they remain for a while, because the new ones may need
-    /// the data that they have: until those who vote now have all of it.
+    /// The members that stop voting. Where a change applies at once, they remain for a while, because the new ones may
+    /// need the data that they have: until the current voters have all of it.
     fn leaving(&self, voters: &BTreeSet<NodeId>) -> impl Iterator<Item = (NodeId, bool)> + use<P, W> {
         let committed = &self.observed.members.committed;
         let is_up_to_date = |id: &NodeId| {
@@ -236,7 +238,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         committed.ids().filter(stays).map(|id| (id, false)).collect::<Vec<_>>().into_iter()
     }
 
-    /// Half of the time, one node more or less. Otherwise, any others. Nodes that were removed keep running, but never return.
+    /// Half of the time, one node more or less. Otherwise, any others. Nodes that were removed keep running, but never
+    /// return.
     fn draw_voters(&self, rng: &mut Rng) -> BTreeSet<NodeId> {
         let all = self.plan.participants.nodes as u64;
         let mut voters: BTreeSet<NodeId> = self.observed.members.committed.voters().swap_remove(0);

@@ -1,7 +1,7 @@
-//! Strangers: callers without the right credentials, who try to open links to the nodes all the time.
+//! Unauthenticated peers: they lack the right credentials, and try to open links to the nodes all the time.
 //!
-//! A stranger knows everything except private keys: the cluster's id and members, and each [`Introduction`] that was
-//! ever sent. A stranger may also be a member of another cluster, the operator, or a member that claims to be another
+//! Such a peer knows everything except private keys: the cluster's id and members, and each [`Introduction`] that was
+//! ever sent. It may also be a member of another cluster, the operator, or a member that claims to be another
 //! one. No node may accept a link from any of them, so no message of theirs can have an effect. Nodes decide this with
 //! the same code as in production.
 
@@ -16,7 +16,7 @@ use crate::world::{CLUSTER_ID, World};
 /// The longest time between two attempts, in microseconds.
 const PAUSE_US: u64 = 1_000_000;
 
-/// What is wrong with a stranger's attempt.
+/// What is wrong with an unauthenticated peer's handshake.
 #[derive(Clone, Copy, Debug)]
 enum Flaw {
     NoCertificate,
@@ -31,7 +31,7 @@ enum Flaw {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// What identifies a node, as in production: only protocols that tolerate lies have keys.
+    /// What identifies a node, as in production: only BFT protocols have keys.
     fn identity(&self, n: usize) -> Identity {
         let node = &self.nodes[n];
         let keys =
@@ -59,7 +59,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// A stranger tries to open a link.
+    /// An unauthenticated peer tries to open a link.
     pub(crate) fn on_unauthenticated(&mut self) -> CheckResult {
         let rng = &mut self.unauthenticated;
         let nodes = self.plan.participants.nodes as u64;
@@ -76,7 +76,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Flaw::OtherProtocol,
             Flaw::OtherCallee,
         ];
-        // Everyone knows the keys of the founding members, so these can stand for clients.
+        // Everyone knows the keys of the bootstrap members, so these can stand for clients.
         if !P::TOLERATED_ATTACKS.is_empty() && claimed < self.plan.participants.bootstrap().len() {
             flaws.push(Flaw::WrongSignature);
         }
@@ -88,7 +88,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let is_member = !matches!(flaw, Flaw::WrongSignature);
         if callee.admit(&said, proved, is_member).is_ok() {
             let detail = format!(
-                "node {} accepts a link from a stranger as node {}: {flaw:?}",
+                "node {} accepts a link from an unauthenticated peer as node {}: {flaw:?}",
                 callee.me, said.caller
             );
             return Err(Violation::new("strangers-are-refused", detail));
@@ -98,7 +98,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 }
 
-/// What a stranger says and proves. Everything is as the real member would do it, except for the flaw.
+/// The peer's introduction, and the subject of its certificate. Everything is as the real member would do it, except
+/// for the flaw.
 fn attempt(flaw: Flaw, claimed: &Identity, callee: NodeId, rng: &mut Rng) -> (Introduction, Option<Subject>) {
     let mut said = claimed.introduce(callee);
     let mut proved = Some(Subject::Node(claimed.me));

@@ -1,7 +1,8 @@
-//! When a failure became inevitable: repeats a failed run up to some moment, and continues it with other randomness.
+//! Causality analysis finds when a failure became inevitable. It repeats a failed run up to some moment, and continues
+//! it with other randomness.
 //!
-//! From early moments, only a few of these continuations fail, because the failure needs some bad luck. From the moment at
-//! which it is inevitable, all of them do. What happened in between is usually the cause.
+//! From early moments, only a few of these continuations fail, because the failure needs some bad luck. From the moment
+//! at which it is inevitable, all of them do. What happened in between is usually the cause.
 
 use consensusctl_engine::telemetry::Event;
 use serde::Serialize;
@@ -14,7 +15,8 @@ use crate::trace::Tracing;
 /// How many times a run is continued from each moment.
 const CONTINUATIONS: u64 = 20;
 
-/// The share of continuations that must fail for a failure to count as inevitable, in percent. Some get around it by chance.
+/// The share of continuations that must fail for a failure to count as inevitable, in percent. Some get around it by
+/// chance.
 const INEVITABLE: u64 = 95;
 
 /// How many times the interval in which it becomes inevitable is halved.
@@ -31,7 +33,7 @@ pub struct Chance {
     pub at: u64,
     /// How many of the continuations failed.
     pub failed: u64,
-    /// How many there were.
+    /// The number of continuations that were run.
     pub of: u64,
 }
 
@@ -51,8 +53,8 @@ pub struct Chances {
 }
 
 impl Chances {
-    /// The last moment at which the failure could still be avoided, and the first one at which it could not; `None` if it was
-    /// inevitable from the start, or never.
+    /// The last moment at which the failure could still be avoided, and the first one at which it could not; `None` if
+    /// it was inevitable from the start, or never.
     pub fn turning_point(&self) -> Option<(u64, u64)> {
         let avoidable = self.moments.iter().rposition(|chance| !chance.is_inevitable())?;
         Some((self.moments[avoidable].at, self.moments.get(avoidable + 1)?.at))

@@ -1,8 +1,8 @@
 //! [`Guide`]: which runs a guided sweep makes next.
 //!
 //! Half of the runs are the next seeds. The others are variants of earlier seeds that reached new situations: the same
-//! cluster, settings and faults, with other timing and requests. A seed that brings nothing new any more is left for
-//! more promising ones.
+//! cluster, settings and faults, with other timing and requests. A seed that no longer adds coverage is dropped in
+//! favour of more promising ones.
 
 use super::coverage::Coverage;
 use crate::run::{Report, RunOptions};

@@ -9,8 +9,8 @@ use crate::Simulator;
 use crate::run::{Report, RunOptions};
 use crate::stats::Stats;
 
-/// The number of runs after which a guided sweep looks at the coverage. It does not depend on the number of threads, and
-/// so the results do not, either.
+/// The number of runs after which a guided sweep looks at the coverage. It does not depend on the number of threads,
+/// and so the results do not, either.
 const ROUND: u64 = 16;
 
 /// Selects the runs.
@@ -41,7 +41,7 @@ pub struct SweepReport {
     pub unknown: Vec<(u64, String)>,
 }
 
-/// Runs the seeds in ascending order until one fails. If more nodes lie than the protocol tolerates, failures are
+/// Runs the seeds in ascending order until one fails. With more adversaries than the protocol tolerates, failures are
 /// expected: then it runs all seeds and counts them. `progress` is called after each run.
 pub fn sweep(simulator: Simulator, sweep: &Sweep, progress: &(dyn Fn(u64) + Sync)) -> SweepReport {
     if sweep.guided {

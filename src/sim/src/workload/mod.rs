@@ -27,7 +27,8 @@ pub(crate) struct WorkloadSetup<'a> {
     pub(crate) pause: u64,
 }
 
-/// Everything in a run that depends on its state machine. The world calls it, and names nodes and clients by their positions.
+/// Everything in a run that depends on its state machine. The world calls it, and names nodes and clients by their
+/// positions.
 pub(crate) trait Workload: Sized {
     type Machine: StateMachine;
     /// The next step of one of its tasks at a node.
@@ -79,7 +80,8 @@ pub(crate) trait Workload: Sized {
         None
     }
 
-    /// A node's store thread has done a piece of work. `compares` is whether it is an honest node that has applied slots.
+    /// A node's apply thread has done a piece of work. `compares` is whether it is an honest node that has applied
+    /// slots.
     fn on_executed<P: Simulated>(_world: &mut World<P, Self>, _node: usize, _compares: bool) -> CheckResult {
         Ok(())
     }

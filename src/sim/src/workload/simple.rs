@@ -20,8 +20,8 @@ const LONGEST_CALL: u64 = 6_000_000;
 
 /// A state machine that the simulator can run: it says which requests its clients make.
 ///
-/// The run fails if replicas reach different states, as they do if the state machine is not deterministic or its encoding is
-/// incomplete; if it panics; or if a reply is not one that a single copy could have given during the call.
+/// The run fails if replicas reach different states, as they do if the state machine is not deterministic or its
+/// encoding is incomplete; if it panics; or if a reply is not one that a single copy could have given during the call.
 pub trait SimulatedMachine: SimpleStateMachine {
     /// A random command.
     fn draw_command(rng: &mut Rng) -> Self::Command;
@@ -129,8 +129,8 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
         self.clients[client].served
     }
 
-    /// Applies the agreed slots to a single copy. Each reply must be that of its command in a slot that was committed during the
-    /// call, or that of its query in a state of that time. No execution explains two calls.
+    /// Applies the agreed slots to a single copy. Each reply must be that of its command in a slot that was committed
+    /// during the call, or that of its query in a state of that time. No execution explains two calls.
     fn judge<P: Simulated>(world: &World<P, Self>, _: &mut Report) -> CheckResult {
         let mut state = State::new(M::default(), &Configuration::default(), P::FAULT_MODEL);
         let (mut states, mut executions) = (vec![M::default()], BTreeMap::<_, Vec<Index>>::new());

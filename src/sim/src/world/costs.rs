@@ -1,8 +1,8 @@
-//! How long the store and the checks of signatures take, in simulated time.
+//! How long execution and signature verification take, in simulated time.
 //!
-//! A slot takes equally long on all nodes. In most runs execution is fast. In some runs each key that is read or written
-//! is expensive, so that listings and range deletions take a long time. In others, a few commands and listings take 50
-//! ms to several seconds, and everything behind them has to wait.
+//! A slot takes equally long on all nodes. In most runs execution is fast. In some runs each key that is read or
+//! written is expensive, so that listings and range deletions take a long time. In others, a few commands and listings
+//! take 50 ms to several seconds, and everything behind them has to wait.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use consensusctl_core::{Committed, Index, State};
 
 use crate::workload::Workload;
 
-/// How expensive the store's work is in a run. All times are in microseconds.
+/// How expensive the state machine's work is in a run. All times are in microseconds.
 #[derive(Clone, Copy, Debug)]
 struct Prices {
     command: u64,
@@ -25,7 +25,7 @@ struct Prices {
     apart: u64,
 }
 
-/// Heavy commands keep the store busy for less than a quarter of the time.
+/// Heavy commands keep the apply thread busy for less than a quarter of the time.
 const PRICES: [Prices; 5] = [
     Prices { command: 5, key: 1, heavy_per_mille: 0, heavy: (0, 0), apart: 0 },
     Prices { command: 20, key: 5, heavy_per_mille: 0, heavy: (0, 0), apart: 0 },
@@ -37,7 +37,7 @@ const PRICES: [Prices; 5] = [
 /// How long it may take to verify a signature, in microseconds. The last one is that of a very slow machine.
 const SIGNATURES: [u64; 4] = [0, 0, 50, 200];
 
-/// How long the work of all stores and the checks of signatures take.
+/// The simulated cost of execution and signature verification, for all nodes.
 #[derive(Debug)]
 pub(crate) struct Costs {
     rng: Rng,
@@ -66,7 +66,7 @@ impl Costs {
         count * self.signature
     }
 
-    /// How long it takes to execute these slots on a store in this state. Slots that it has executed before take no
+    /// How long it takes to execute these slots in this state. Slots that were applied before take no
     /// time.
     pub(crate) fn of_slots<W: Workload>(&mut self, slots: &[Committed], state: &State<W::Machine>) -> u64 {
         let new = slots.iter().filter(|slot| slot.index > state.applied);
@@ -94,7 +94,7 @@ impl Costs {
         let Prices { command, key, heavy_per_mille, heavy: (low, high), apart } = self.prices;
         self.light += 1;
         let mut cost = command + keys * key;
-        // Several in a row would keep the store busy for longer than clients can wait.
+        // Several in a row would keep the apply thread busy for longer than clients can wait.
         if self.rng.chance(heavy_per_mille) && self.light > apart {
             cost += self.rng.between(low, high);
             self.light = 0;

@@ -13,7 +13,6 @@ use consensusctl_wal::{Preparation, Prepared};
 use super::node::{ClientRequest, ReplyTo};
 use crate::workload::{ReplyOf, Workload};
 
-/// An event.
 pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     /// For a node, if it has not crashed since.
     Node {
@@ -57,7 +56,7 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     },
     /// The operator attends to a node that needs a new key.
     Recover(usize),
-    /// Someone without the right credentials tries to open a link.
+    /// An unauthenticated peer tries to open a link.
     Unauthenticated,
     /// The run enters its next phase.
     Phase(Phase),
@@ -83,13 +82,13 @@ pub(crate) enum Step<P: Simulated, W: Workload> {
     Prepared(Box<Prepared>),
     /// Operations that failed because the disk was full are tried again.
     Retry,
-    /// The store thread begins its next piece of work.
+    /// The apply thread begins its next piece of work.
     Execute,
-    /// The store thread has finished its current piece of work.
+    /// The apply thread has finished its current piece of work.
     Executed,
     /// The query thread has finished a read.
     Reply(Ticket, ReplyOf<W>),
-    /// The archive does one piece of work.
+    /// The snapshot store does one piece of work.
     SnapshotStore,
     /// A task of the workload continues.
     Task(W::Task),
@@ -105,9 +104,9 @@ pub(crate) struct Sent {
 /// What a client learns about an attempt.
 #[derive(Clone, Debug)]
 pub(crate) enum AttemptResult<R> {
-    /// The store's reply.
+    /// The state machine's reply.
     Reply(R),
-    /// The store will not reply to this attempt.
+    /// The state machine will not reply to this attempt.
     Rejected(Rejection),
     /// The node is down, so the attempt was never started.
     Unreachable,

@@ -29,7 +29,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         salt.mix(node.id.0);
         salt.mix(node.incarnation.into());
         if n >= self.plan.participants.nodes {
-            salt.mix(n as u64); // A twin has other dice.
+            salt.mix(n as u64); // A twin has its own random choices.
         }
         let known = node.storage.known().filter(|_| !self.restarts_in_doubt());
         let config = EngineConfig::<P> {
@@ -67,7 +67,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         node.storage.rotten = false;
         let (recovery, snapshot) = (opened.recovery.clone(), opened.snapshot_store.newest());
         let last_lsn = recovery.last_lsn;
-        // A node that has lost records by its own fault takes its disk for an older copy, too. That is no excuse.
+        // A node that has lost records by its own fault also mistakes its disk for an older copy, but must still fail
+        // this check.
         if std::mem::take(&mut node.storage.rolled_back) && (recovery.is_old_copy || in_doubt) {
             self.observed.stats.old_copies += 1;
             let protocol = opened.sequencer.protocol();
@@ -187,8 +188,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         node.pending_crash = None;
         node.incarnation += 1;
         node.pause.events.clear();
-        // A pending failure of the disk was meant for this life, so the next life gets a healthy disk with the same
-        // contents.
+        // A pending failure of the disk was meant for this incarnation, so the next one gets a healthy disk with the
+        // same contents.
         let armed = node.storage.armed.take().map(|_| Crash::Keep);
         if let Some(crash) = crash.disk.as_ref().or(armed.as_ref()) {
             self.observed.stats.lost_writes += u64::from(unsynced);

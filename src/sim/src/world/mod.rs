@@ -1,4 +1,7 @@
 //! The simulated world: all nodes, the network, the clients, and the event queue.
+//!
+//! Most files here extend [`World`] with the methods for one concern, so they import it and it imports their types. For
+//! the cycle with the other folders, see the crate's documentation.
 
 mod costs;
 pub(crate) mod event;
@@ -48,7 +51,7 @@ pub(crate) const DATA_DIR: &str = "/data";
 /// The id of the simulated cluster.
 pub(crate) const CLUSTER_ID: u64 = 1;
 
-/// The streams of a run's seed.
+/// The independent RNG streams of a run's seed.
 #[derive(Clone, Copy)]
 pub(crate) enum RngStream {
     Faults = 1,
@@ -59,7 +62,7 @@ pub(crate) enum RngStream {
     Calm,
     Twins,
     Execution,
-    Strangers,
+    Unauthenticated,
     Clients = 1000,
     Watchers = 2000,
     Holders = 3000,
@@ -93,13 +96,13 @@ pub(crate) struct RunPlan<P: Simulated> {
     pub(crate) schedule: Vec<Injection>,
     pub(crate) settings: P::Options,
     pub(crate) wal: WalOptions,
-    /// The longest time that the archive needs for a piece of a snapshot, in microseconds.
+    /// The longest time that the snapshot store needs for a piece of a snapshot, in microseconds.
     pub(crate) piece_delay: u64,
     /// The approximate size of these pieces. If they are small, a state has many.
     pub(crate) piece_bytes: usize,
 }
 
-/// How far a run is.
+/// When the run reached each phase.
 #[derive(Debug, Default)]
 pub(crate) struct RunProgress {
     /// When the faults ended.
@@ -209,7 +212,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             workload,
             trace,
             handover: varied(RngStream::Handover),
-            unauthenticated: varied(RngStream::Strangers),
+            unauthenticated: varied(RngStream::Unauthenticated),
             costs: Costs::new(varied(RngStream::Execution)),
         }
     }

@@ -69,14 +69,14 @@ pub(crate) enum ClientRequest<M: StateMachine> {
     Serializable(M::Query),
 }
 
-/// Who waits for the answer to a request, and which request it is.
+/// Where the answer to a request goes, and which request it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplyTo {
     /// A client, with one of its attempts.
     Client { client: usize, attempt: u64 },
     /// A program at a node, with one of its calls.
     Program { node: usize, number: u64 },
-    /// Nobody.
+    /// Nobody waits for the answer.
     Nobody,
 }
 
@@ -139,13 +139,13 @@ pub(crate) struct NodeCrash {
 pub(crate) struct Node<P: Simulated, W: Workload> {
     pub(crate) id: NodeId,
     name: String,
-    /// Whether it was told to lie. Then no invariant applies to it.
+    /// Whether it is an adversary, to which no invariant applies.
     pub(crate) byzantine: bool,
     pub(crate) disk: FaultyDisk,
     pub(crate) storage: Storage,
     pub(crate) key: KeyState,
     pub(crate) clock: SimClock,
-    /// The number of its crashes. Events of an earlier life are dropped.
+    /// The number of its crashes. Events of an earlier incarnation are dropped.
     pub(crate) incarnation: u32,
     pub(crate) replica: Option<Box<Replica<P, W>>>,
     pub(crate) availability: Availability,
@@ -159,12 +159,12 @@ pub(crate) struct Node<P: Simulated, W: Workload> {
 #[derive(Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Storage {
-    /// The id of its data directory. If its disk was replaced by an older copy, the id that the directory gets when the node
-    /// notices it.
+    /// The id of its data directory. If its disk was replaced by an older copy, the id that the directory gets when the
+    /// node notices it.
     pub(crate) data: DataId,
-    /// How far the node was in its last life.
+    /// The rollback marker of its last incarnation.
     pub(crate) marker: Option<RollbackMarker>,
-    /// What it knew to be committed in earlier lives.
+    /// What it knew to be committed in earlier incarnations.
     pub(crate) committed: Option<CommitPoint>,
     /// An older copy of its disk.
     pub(crate) copy: Option<FaultyDisk>,
@@ -185,12 +185,12 @@ pub(crate) struct Storage {
     pub(crate) slow_sync: u64,
     /// The number of faults that stall its syncs.
     pub(crate) stalled: u32,
-    /// The highest record number that was durable in any life.
+    /// The highest record number that was durable in any incarnation.
     pub(crate) highest_lsn: Lsn,
 }
 
 impl Storage {
-    /// How far the node was, as it is known outside its disk.
+    /// The node's durable position, as recorded outside its disk.
     pub(crate) fn known(&self) -> Option<RollbackMarker> {
         self.marker.map(|marker| RollbackMarker { last_lsn: self.highest_lsn, ..marker })
     }
@@ -198,7 +198,6 @@ impl Storage {
 
 /// The faults that pause a node.
 pub(crate) struct Pause<P: Simulated, W: Workload> {
-    /// Their number.
     pub(crate) faults: u32,
     /// The events that arrived in the meantime.
     pub(crate) events: Vec<SimEvent<P, W>>,
@@ -224,7 +223,7 @@ impl<P: Simulated, W: Workload> Node<P, W> {
     }
 
     /// A second replica with the same id and key, but with its own disk. The two do not know about each other, and
-    /// together they lie.
+    /// together they equivocate.
     pub(crate) fn twin(id: NodeId, shows: u64) -> Self {
         Self { name: format!("n{id}'"), ..Self::new(id, shows, true) }
     }
@@ -234,7 +233,8 @@ impl<P: Simulated, W: Workload> Node<P, W> {
         &self.name
     }
 
-    /// Whether it is one of the faulty nodes that the protocol must tolerate: until the end of the run, or until it has a new key.
+    /// Whether it is one of the faulty nodes that the protocol must tolerate: until the end of the run, or until it has
+    /// a new key.
     pub(crate) fn is_faulty(&self) -> bool {
         self.byzantine
             || self.is_lost()
@@ -247,7 +247,7 @@ impl<P: Simulated, W: Workload> Node<P, W> {
         self.availability != Availability::InService || self.storage.rot.is_some()
     }
 
-    /// Whether it is running and has not crashed since this life started.
+    /// Whether it is running and has not crashed since this incarnation started.
     pub(crate) fn runs(&self, incarnation: u32) -> bool {
         self.incarnation == incarnation && self.replica.is_some()
     }
@@ -298,7 +298,7 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     pub(crate) requests: Vec<(ReplyTo, ClientRequest<W::Machine>)>,
     pub(crate) waking: bool,
     pub(crate) waiting: BTreeMap<Ticket, ReplyTo>,
-    /// The commands of this node's clients that are neither rejected nor handed to the store.
+    /// The commands of this node's clients that are neither rejected nor handed to the apply thread.
     pub(crate) pending: BTreeSet<RequestId>,
     pub(crate) commands: u64,
     pub(crate) reads: u64,
@@ -346,10 +346,10 @@ pub(crate) struct LogThread {
     /// The records that are not durable yet as far as the log thread has reported, and their bytes.
     pub(crate) undurable: VecDeque<(Lsn, usize)>,
     pub(crate) undurable_bytes: usize,
-    /// The records of this life that the protocol still needs, with the bytes that they take in the log.
+    /// The records of this incarnation that the protocol still needs, with the bytes that they take in the log.
     pub(crate) logged: VecDeque<(Lsn, usize)>,
     pub(crate) logged_bytes: usize,
-    /// The number of segments that earlier lives left, until the protocol needs none of their records.
+    /// The number of segments that earlier incarnations left, until the protocol needs none of their records.
     pub(crate) old_segments: usize,
     /// Whether a write is due, or a sync is in progress.
     pub(crate) busy: bool,
@@ -370,7 +370,7 @@ pub(crate) struct ApplyThread<M: StateMachine> {
     /// The work, and when it was handed over.
     pub(crate) work: VecDeque<(u64, ExecutorWork<M>)>,
     pub(crate) busy: bool,
-    /// When the store would have been done with all slots so far if it had executed nothing else.
+    /// When the apply thread would have been done with all slots so far if it had executed nothing else.
     pub(crate) busy_until: u64,
     /// The reads of several keys that have not been served yet.
     pub(crate) listings: BTreeSet<ReadId>,

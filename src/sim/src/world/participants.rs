@@ -1,10 +1,10 @@
-//! The nodes of a run, and which of them lie.
+//! The nodes of a run, and which of them are Byzantine.
 //!
-//! In addition to the protocol's own behaviours, there are **twins**: a node that runs twice with the same id and key.
+//! In addition to the protocol's own attacks, there are **twins**: a node that runs twice with the same id and key.
 //! Each twin is honest as far as it knows, but together they contradict each other (Twins, OPODIS'21).
 //!
-//! For protocols that tolerate lies, the size of the cluster, the behaviour and the liar's place follow from the seed's
-//! number by rotation. So every few dozen seeds in a row contain each behaviour, and a few hundred contain it at each
+//! Under BFT, the size of the cluster, the attack and the adversary's place follow from the seed's
+//! number by rotation. So every few dozen seeds in a row contain each attack, and a few hundred contain it at each
 //! place and in clusters of different sizes.
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ const WITH_ADVERSARY: u64 = 7;
 /// How many runs in a thousand have several adversaries, if the cluster tolerates that.
 const SEVERAL_PER_MILLE: u64 = 400;
 
-/// The behaviour of a node that runs twice.
+/// The name of the attack in which a node runs twice.
 pub(crate) const TWIN: &str = "twin";
 
 /// The streams of a run's seed that determine the participants. They are separate from the others, so that naming an
@@ -41,7 +41,7 @@ enum ParticipantStream {
 pub struct Participants {
     /// The number of nodes.
     pub nodes: usize,
-    /// The lying ones and their behaviours, in ascending order of ids.
+    /// The Byzantine nodes and their attacks, in ascending order of ids.
     pub malicious: Vec<(NodeId, String)>,
     /// How many nodes join only later. The cluster starts with the others.
     pub late: usize,
@@ -85,7 +85,7 @@ impl Participants {
         (1..=self.nodes as u64).map(NodeId).collect()
     }
 
-    /// The ids of the lying nodes.
+    /// The ids of the Byzantine nodes.
     pub(crate) fn adversaries(&self) -> Vec<NodeId> {
         self.malicious.iter().map(|(id, _)| *id).collect()
     }
@@ -95,7 +95,7 @@ impl Participants {
         self.malicious.iter().filter(|(_, attack_kind)| attack_kind == TWIN).map(|(id, _)| *id)
     }
 
-    /// The node's misbehaviour. Twins have none.
+    /// The node's attack. Twins have none.
     pub(crate) fn attack(&self, id: NodeId, seed: u64) -> Option<Attack> {
         let mut adversaries = self.malicious.iter().filter(|(_, attack_kind)| attack_kind != TWIN);
         let (_, attack_kind) = adversaries.find(|(adversary, _)| *adversary == id)?;
@@ -136,12 +136,12 @@ enum AdversaryPlace {
 struct SeedRotation {
     /// The position of the cluster's size among the possible ones.
     size: usize,
-    /// The position of the behaviour, and the place; `None` if all nodes are honest.
+    /// The position of the attack, and the place; `None` if all nodes are honest.
     adversary: Option<(usize, AdversaryPlace)>,
 }
 
 impl SeedRotation {
-    /// Behaviours change with each seed, and places once all behaviours have had their turn. The sizes advance by a step
+    /// Attacks change with each seed, and places once all attacks have had their turn. The sizes advance by a step
     /// that has no divisor in common with their number, and by one more when all combinations have had their turn.
     fn of(seed: u64, sizes: usize, attacks: usize) -> Self {
         const SIZE_STEP: usize = 7;
@@ -186,14 +186,15 @@ fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &SeedRotation) -
     adversaries
 }
 
-/// Parses an adversary as given on the command line: `ID=BEHAVIOUR`. [`check_adversaries`] checks both.
+/// Parses an adversary as given on the command line: `ID=ATTACK`.
+/// [`Simulator::check_adversaries`](crate::Simulator::check_adversaries) checks both.
 pub fn parse_adversary(text: &str) -> Result<(NodeId, String), String> {
-    let (id, attack_kind) = text.split_once('=').ok_or("expected ID=BEHAVIOUR, such as 1=equivocate")?;
+    let (id, attack_kind) = text.split_once('=').ok_or("expected ID=ATTACK, such as 1=equivocate")?;
     let id = id.parse().ok().filter(|id| *id > 0).ok_or("the id must be a number from 1 on")?;
     Ok((NodeId(id), attack_kind.to_owned()))
 }
 
-/// Refuses liars that are not nodes of the cluster, are named twice, or have an unknown behaviour. At least one node
+/// Refuses adversaries that are not nodes of the cluster, are named twice, or have an unknown attack. At least one node
 /// must be honest. If the number of nodes is open, this checks against the smallest possible cluster.
 pub(crate) fn check_adversaries<P: Simulated>(
     adversaries: &[(NodeId, String)],
@@ -217,8 +218,8 @@ fn check(adversaries: &[(NodeId, String)], nodes: usize, attacks: &[AttackKind])
     if adversaries.len() >= nodes { Err("at least one node must be honest".to_owned()) } else { Ok(()) }
 }
 
-/// The keys of all nodes and of the operator, each with its own secret key. Everyone knows the public ones of the founding
-/// members and the operator.
+/// The keys of all nodes and of the operator, each with its own secret key. Everyone knows the public ones of the
+/// bootstrap members and the operator.
 pub(crate) fn keys(seed: u64, scheme: Scheme, all: &[NodeId], bootstrap: usize) -> BTreeMap<NodeId, Keys> {
     let mut rng = Rng::new(seed, ParticipantStream::Keys as u64);
     let secrets: BTreeMap<NodeId, SecretKey> = all
@@ -251,7 +252,7 @@ mod tests {
         assert_eq!(check(&[adversary(1), adversary(2)], 4, &[silent]), Ok(()));
         let twin = (NodeId(1), TWIN.to_owned());
         assert_eq!(check(std::slice::from_ref(&twin), 4, &[silent]), Ok(()));
-        assert!(check(&[twin], 4, &[]).is_err(), "twins need a protocol that tolerates lies");
+        assert!(check(&[twin], 4, &[]).is_err(), "twins need a BFT protocol");
         assert!(check(&[adversary(5)], 4, &[silent]).unwrap_err().contains("no node 5"));
         assert!(check(&[adversary(1), adversary(1)], 4, &[silent]).unwrap_err().contains("twice"));
         assert!(check(&[adversary(1)], 4, &[]).unwrap_err().contains("no behaviour `silent`"));

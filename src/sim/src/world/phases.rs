@@ -11,21 +11,22 @@ use super::{DATA_DIR, RngStream, World};
 use crate::workload::Workload;
 
 /// How long it may take, in microseconds, until every client is served after the faults have ended. This is enough for
-/// several election timeouts, client timeouts, and the transfer of a snapshot. With slow disks, it may take twice as long,
-/// and faulty nodes may lead first, one after another.
+/// several election timeouts, client timeouts, and the transfer of a snapshot. With slow disks, it may take twice as
+/// long, and faulty nodes may lead first, one after another.
 pub(crate) const SERVED_BOUND: u64 = 15_000_000;
 
 /// How long it may take, in microseconds, until all connected replicas have the same state once the clients stop.
 const CONVERGED_BOUND: u64 = 30_000_000;
 
-/// How long a compaction may continue after that, in microseconds: two steps per second, and one for each of 4096 buckets.
+/// How long a compaction may continue after that, in microseconds: two steps per second, and one for each of 4096
+/// buckets.
 const COMPACTED_BOUND: u64 = 2_048_000_000;
 
 /// How often convergence is checked, in microseconds.
 const CONVERGE_EVERY: u64 = 50_000;
 
-/// How many segments a log may have in addition to those that its records fill: the current one, the next one, and those
-/// at both ends of what was deleted.
+/// How many segments a log may have in addition to those that its records fill: the current one, the next one, and
+/// those at both ends of what was deleted.
 const SPARE_SEGMENTS: usize = 4;
 
 /// How many snapshots a node may have on its disk: the newest one, its next one and a received one.
@@ -78,7 +79,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn served_by(&self) -> u64 {
         let bound = if self.has_slow_disks() { 2 * SERVED_BOUND } else { SERVED_BOUND };
         let faulty = P::FAULT_MODEL.max_faulty(self.plan.participants.nodes) as u64;
-        // A leader whose log is full refuses clients until it has saved a snapshot, while it may read one for each follower.
+        // A leader whose log is full refuses clients until it has saved a snapshot, while it may read one for each
+        // follower.
         let snapshots = if self.observed.overload.has_begun { self.nodes.len() as u64 } else { 1 };
         self.plan.options.calm_at()
             + bound
@@ -102,8 +104,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         (0..self.plan.options.clients).filter(|client| !self.workload.is_served(*client)).collect()
     }
 
-    /// Convergence: all connected replicas have executed the same, with the same result, and none of them was left behind
-    /// in an earlier epoch.
+    /// Convergence: all connected replicas have executed the same, with the same result, and none of them was left
+    /// behind in an earlier epoch.
     fn converge(&mut self) -> CheckResult {
         let able = self.able_to_converge();
         let mut states = Vec::new();

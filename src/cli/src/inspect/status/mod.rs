@@ -27,7 +27,7 @@ pub(crate) struct StatusArgs {
     /// Show all columns, not only those that fit the terminal or, without one, a width of 80
     #[arg(long, short)]
     wide: bool,
-    /// With --watch: the time between two updates
+    /// With --watch: the refresh interval
     #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = parse::duration)]
     interval: Duration,
 }
@@ -40,7 +40,7 @@ Conditions:
   converged    all nodes have executed the same commands, with equal digests
   applied>=N   all nodes have executed everything up to index N
 
-`wait` ignores nodes that were stopped with `kill` or made to lie. It does not ignore paused or failed nodes.
+`wait` ignores nodes that were stopped with `kill` or made Byzantine. It does not ignore paused or failed nodes.
 
 Examples:
   consensusctl wait --until converged
@@ -261,7 +261,7 @@ fn tone(node: &ObservedNode) -> Tone {
     }
 }
 
-/// Whether a node lies, and how.
+/// Whether a node is honest, or else its attack, as a sentence.
 pub(crate) fn honesty(node: &ObservedNode) -> String {
     match &node.attack {
         Some(attack) => format!("node {} lies: {attack}", node.id),

@@ -22,10 +22,10 @@ use crate::{CliError, CliResult, Context, interrupted};
 /// How often the screen is updated.
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// How many events of a node are wanted at once: only the last ones fit on a screen.
+/// How many events to fetch from a node at once: only the last ones fit on a screen.
 const EVENTS: EventLimits = EventLimits { first: 100, later: 200 };
 
-/// How often to look for a pressed key.
+/// Keyboard polling interval.
 const KEYS: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
@@ -34,12 +34,12 @@ Keys:
   up, down     choose a node
   k, r, p      kill it, restart it, pause or resume it
   c            cut it off from all others
-  l            make it lie, or honest again (PBFT)
-  h            heal everything: partitions, links, disks, lies, nodes that are down
+  l            make it Byzantine, or honest again (PBFT)
+  h            heal everything: partitions, links, disks, attacks, nodes that are down
   f            choose which events to show
-  q            leave
+  q            quit
 
-Keys that break something work only for clusters on this machine.")]
+Keys that inject faults work only for clusters on this machine.")]
 pub(crate) struct TopArgs {
     #[command(flatten)]
     select: SelectArgs,
@@ -52,7 +52,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: TopArgs) -> CliResult {
     let mut cluster = args.select.cluster(context).await?;
     // Fails here if nothing answers, while the terminal still shows it.
     let mut screen = Screen::new(cluster.status(false).await?);
-    // A signal must not end the program before the terminal is as it was.
+    // A signal must not end the program before the terminal is restored.
     let interrupted = interrupted()?;
     let mut terminal =
         ratatui::try_init().map_err(|error| CliError::failed(format!("cannot use the terminal: {error}")))?;
@@ -99,7 +99,7 @@ async fn watch(
     }
 }
 
-/// Reads keys on a thread of its own, because the terminal has no other way.
+/// Reads keys on a thread of its own, because the terminal can only be read by blocking.
 fn read_keys() -> mpsc::UnboundedReceiver<Input> {
     let (keys, receiver) = mpsc::unbounded_channel();
     thread::spawn(move || {
@@ -114,7 +114,7 @@ fn read_keys() -> mpsc::UnboundedReceiver<Input> {
     receiver
 }
 
-/// Does what a key stands for. Returns whether to leave.
+/// Does what a key stands for. Returns whether to quit.
 async fn press(cluster: &mut AnyCluster, screen: &mut Screen, key: KeyEvent) -> bool {
     match key.code {
         KeyCode::Char('q') | KeyCode::Esc => return true,
@@ -141,7 +141,7 @@ async fn press(cluster: &mut AnyCluster, screen: &mut Screen, key: KeyEvent) -> 
     false
 }
 
-/// What a key asks of the supervisor; `None` as an answer to a key without a meaning. `Ok(None)` heals everything.
+/// What a key asks of the supervisor; `None` for an unbound key. `Ok(None)` heals everything.
 fn request_for(screen: &Screen, key: char) -> Option<Result<Option<Request>, Error>> {
     let node = screen.chosen()?;
     let ids = [node.id].into();

@@ -33,14 +33,14 @@ Examples:
     Inspect(InspectArgs),
     /// Check all data; the exit code is 1 if anything is damaged
     Verify(DirArgs),
-    /// Cut off a damaged log, so that its node can catch up from the others
+    /// Truncate a damaged log, so that its node can catch up from the others
     #[command(after_help = "\
 Examples:
   consensusctl wal repair 3 --dry-run   show what is damaged, and what would be lost
   consensusctl wal repair 3
   consensusctl wal repair 3 --config cluster.toml   a node that was started with `node` on this host
 
-A repair must not lose a write that was acknowledged. So it is refused unless the other nodes form a quorum.")]
+A repair must not lose an acknowledged write, so it is refused unless the other nodes form a quorum.")]
     Repair(RepairArgs),
     /// Remove the data of a stopped cluster
     #[command(after_help = "\

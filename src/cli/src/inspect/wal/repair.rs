@@ -1,4 +1,4 @@
-//! `wal repair`: cuts off a damaged log, so that its node can catch up from the others.
+//! `wal repair`: truncates a damaged log, so that its node can catch up from the others.
 
 use std::path::{Path, PathBuf};
 
@@ -23,10 +23,10 @@ const SHOWN: usize = 200;
 
 #[derive(Debug, Args)]
 pub(crate) struct RepairArgs {
-    /// The id of the node
+    /// The node whose log to repair
     #[arg(value_name = "NODE")]
     id: u64,
-    /// Its data directory [default: the one of this node on this machine]
+    /// The node's data directory [default: its directory on this machine]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Only print what is damaged and would be lost
@@ -89,7 +89,7 @@ async fn signing_key(cluster: &mut AnyCluster, id: u64) -> CliResult<Option<Publ
     let in_force = cluster.members().await?.keys.remove(&id).flatten();
     key.filter(|key| in_force.is_none_or(|in_force| in_force == key.to_string())).map(Some).ok_or_else(|| {
         CliError::usage(format!(
-            "the configuration does not have the present key of node {id}; nothing was changed"
+            "the configuration does not have the current key of node {id}; nothing was changed"
         ))
         .hint("use the newest copy of the file")
     })
@@ -108,7 +108,7 @@ fn data_dir(context: &Context<'_>, args: &RepairArgs) -> CliResult<PathBuf> {
 fn start_empty(context: &Context<'_>, args: &RepairArgs) -> CliResult<String> {
     let Some(file) = &args.select.config else {
         let recover = context.dir()?.command(format!("member recover {}", args.id));
-        return Ok(format!("let it start without its data: {recover}"));
+        return Ok(format!("start it empty: {recover}"));
     };
     if ClusterConfig::load(file)?.entry().signs {
         return Ok(format!(
@@ -117,7 +117,7 @@ fn start_empty(context: &Context<'_>, args: &RepairArgs) -> CliResult<String> {
         ));
     }
     Ok(format!(
-        "move its data away, and let it start without: consensusctl node --id {} --config {} --join",
+        "move its data aside and start it empty: consensusctl node --id {} --config {} --join",
         args.id,
         shell_path(file)
     ))
@@ -195,14 +195,15 @@ async fn require_quorum_without(cluster: &mut AnyCluster, id: u64) -> CliResult 
         return Ok(());
     }
     Err(CliError::failed(format!(
-        "the other nodes are no quorum without node {id}, so its log may be the only copy of some writes; nothing was \
+        "the remaining nodes cannot form a quorum without node {id}, so its log may be the only copy of some writes; nothing was \
          changed"
     ))
     .hint("start the others first; if they run, name the operator's certificate with --cert, so that they answer; if a quorum \
          is lost for good, use `cluster recover`"))
 }
 
-/// Where the changed files are kept: next to the data directory, like what `member recover` moves away. Older copies stay.
+/// Where the changed files are kept: next to the data directory, like what `member recover` moves aside. Older copies
+/// stay.
 fn keep_in(dir: &Path, id: u64) -> CliResult<PathBuf> {
     let mut lost = dir.with_file_name(format!("node-{id}-lost"));
     for number in 2.. {

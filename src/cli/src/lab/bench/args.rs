@@ -32,7 +32,7 @@ pub(crate) struct LoadArgs {
     #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "bench_endpoints")]
     protocol: Vec<String>,
     /// Compare the protocols [default: raft] with other systems: `etcd`, the path of another etcd program, or `echo`, a
-    /// server that only answers, which shows the limits of the machine
+    /// server that does no work, which shows the limits of the machine
     #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "bench_endpoints")]
     compare: Vec<String>,
     /// Measure the cluster at these addresses, as host:port, separated by commas
@@ -43,8 +43,8 @@ pub(crate) struct LoadArgs {
     /// The number of concurrent callers; several numbers are measured one after another
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "64", value_parser = callers)]
     concurrency: Vec<usize>,
-    /// Make this many calls per second, whether the last ones have been answered or not, as long as a caller is free. The
-    /// latency then counts from the time at which a call was due [default: each caller calls again after each answer]
+    /// Make this many calls per second, without waiting for earlier ones (open loop), as long as a caller is free.
+    /// Latency then counts from when a call was due [default: closed loop]
     #[arg(long, value_name = "CALLS", value_parser = rate)]
     rate: Option<f64>,
     /// The number of connections (with `--api client`, of clients) that callers share [default: 8, but at most one per
@@ -57,7 +57,7 @@ pub(crate) struct LoadArgs {
     /// Warm-up before each measurement window, in seconds
     #[arg(long, value_name = "S", default_value = "1", value_parser = warm_up)]
     warm_up: f64,
-    /// The size of values
+    /// The size of each value
     #[arg(long, value_name = "BYTES", default_value = "256", value_parser = value_size)]
     value_size: usize,
     /// The number of keys
@@ -265,7 +265,7 @@ impl LoadArgs {
     }
 }
 
-/// A system that is no cluster of this program.
+/// A system to compare with: etcd, or the echo server.
 fn other(name: String) -> CliResult<System> {
     if registry::named(&name).is_ok() {
         return Err(CliError::usage(format!("--compare {name}: this is a protocol"))
@@ -340,8 +340,7 @@ fn value_size(text: &str) -> Result<usize, String> {
     }
 }
 
-/// Replicas remember their replies to only a limited number of clients with the same key, so no more may be used at a
-/// time.
+/// The reply cache holds only a limited number of incarnations per key, so no more may be used at a time.
 pub(super) fn check_connections(api: Api, connections: usize, counts_votes: bool) -> CliResult {
     if api == Api::Client && counts_votes && connections > MAX_INCARNATIONS {
         let message =

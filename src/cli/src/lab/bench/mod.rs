@@ -52,7 +52,7 @@ pub(crate) enum BenchCommand {
     Put {
         #[command(flatten)]
         load: LoadArgs,
-        /// Watch all keys this many times meanwhile, and measure how quickly changes arrive
+        /// Also run N watches on all keys, and measure how quickly changes arrive
         #[arg(long, value_name = "N", default_value = "0", value_parser = args::watchers)]
         watchers: usize,
         /// Send this many puts in each call; needs `--api client`
@@ -64,17 +64,17 @@ pub(crate) enum BenchCommand {
     Get {
         #[command(flatten)]
         load: LoadArgs,
-        /// Read from a single node, whose data may be outdated
+        /// Read from a single node, whose data may be stale
         #[arg(long)]
         serializable: bool,
     },
-    /// Write and read keys in turn
+    /// Alternate writes and reads
     #[command(after_help = EXAMPLES)]
     Mixed {
         #[command(flatten)]
         load: LoadArgs,
     },
-    /// Write keys in transactions that also look whether they exist
+    /// Write keys in transactions that also check whether they exist
     #[command(after_help = EXAMPLES)]
     Txn {
         #[command(flatten)]

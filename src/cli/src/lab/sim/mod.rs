@@ -58,17 +58,17 @@ pub(crate) struct SimArgs {
     /// Keep the cluster and the faults of `--seed`, but change the timing and the requests
     #[arg(long, value_name = "N", requires = "seed")]
     variant: Option<u64>,
-    /// Use half of the runs for variants of the seeds that reached new situations
+    /// Use half of the runs for variants of the seeds that reached new coverage
     #[arg(long, conflicts_with_all = ["trace", "history", "variant"])]
     guided: bool,
     /// The number of nodes in a cluster [default: 1 to 9 for raft and 4 to 13 for pbft, depending on the seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=15))]
     nodes: Option<u8>,
-    /// A node that lies, as `ID=BEHAVIOUR`, or as `ID=twin` for a node that runs twice with the same key; can be
-    /// repeated. `none` keeps all nodes honest. If more nodes lie than the protocol tolerates, invariants may be
-    /// violated: then all seeds are run and the violations counted [default: depends on the seed, never more than
+    /// A Byzantine node, as `ID=ATTACK`, or as `ID=twin` for a node that runs twice with the same key; can be
+    /// repeated. `none` keeps all nodes honest. With more Byzantine nodes than the protocol tolerates, invariants may
+    /// be violated: then all seeds are run and the violations counted [default: depends on the seed, never more than
     /// tolerated]
-    #[arg(long, value_name = "ID=BEHAVIOUR", value_parser = parse_malicious)]
+    #[arg(long, value_name = "ID=ATTACK", value_parser = parse_malicious)]
     malicious: Vec<AdversaryArg>,
     /// How to sign messages, if the protocol does: `ed25519` makes real signatures, `tag` a cheap keyed hash
     #[arg(long, value_name = "SCHEME", default_value = "tag", value_parser = parse_scheme)]
@@ -105,8 +105,8 @@ pub(crate) struct SimArgs {
     /// Write a page with a diagram of the run of `--seed`, or of the run that failed
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Find out when the failure of `--seed` became inevitable, and by which event: repeats the run up to many moments, and
-    /// continues it with other delays
+    /// Find out when the failure of `--seed` became inevitable, and by which event: replays the run up to various
+    /// points, and continues it with other delays
     #[arg(long, requires = "seed", conflicts_with_all = ["trace", "history", "html", "guided"])]
     when: bool,
     /// Write the clients' history in the run of `--seed` to this file, for `consensusctl check`
@@ -130,7 +130,7 @@ impl FromStr for Keep {
     }
 }
 
-/// A node and its behaviour, or `None` for an honest cluster.
+/// A node and its attack, or `None` for an honest cluster.
 type AdversaryArg = Option<(NodeId, String)>;
 
 fn parse_malicious(text: &str) -> Result<AdversaryArg, String> {
@@ -156,7 +156,7 @@ struct SweepSummary<'a> {
     factor: f64,
     jobs: usize,
     stats: &'a Stats,
-    /// The number of runs that violated each invariant. It exceeds 1 only if more nodes lie than the protocol
+    /// The number of runs that violated each invariant. It exceeds 1 only with more adversaries than the protocol
     /// tolerates.
     violations: &'a BTreeMap<&'static str, u64>,
     unknown: &'a [(u64, String)],
@@ -167,7 +167,7 @@ struct SweepSummary<'a> {
 #[derive(Debug, Serialize)]
 struct FailureReport {
     seed: u64,
-    /// The nodes and clients of the run, and which of the nodes lied.
+    /// The nodes and clients of the run, and which nodes are Byzantine.
     cast: String,
     outside_the_fault_model: bool,
     /// The commit that this binary was built from, if it was built in a checkout.
@@ -247,7 +247,7 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
     )))
 }
 
-/// The error for a failure: which invariant was violated, and whether that may happen with these liars.
+/// The error for a failure: which invariant was violated, and whether that may happen with these adversaries.
 fn violation_message(failure: &FailureReport, outcome: &SweepReport) -> String {
     if !failure.outside_the_fault_model {
         return format!("seed {} violated an invariant: {}", failure.seed, failure.invariant);
@@ -420,8 +420,8 @@ fn print(out: &mut Output, summary: &SweepSummary<'_>) -> CliResult {
         ("  duplicated", stats.messages_duplicated),
         ("  delayed", stats.messages_delayed),
         ("  reordered", stats.messages_reordered),
-        ("  lies refused", stats.lies_refused),
-        ("links of strangers refused", stats.strangers_refused),
+        ("  invalid ones refused", stats.lies_refused),
+        ("unauthenticated links refused", stats.strangers_refused),
         ("old copies of disks noticed", stats.old_copies),
         ("snapshots", stats.snapshots),
         ("  installed", stats.installs),

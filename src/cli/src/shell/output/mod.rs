@@ -149,7 +149,6 @@ impl Output {
         self.page(&page)
     }
 
-    /// Prints a page.
     pub(crate) fn page(&mut self, page: &Page) -> CliResult {
         self.put(&format!("{}\n", page.paint(self.result_capabilities.colour)))
     }
@@ -177,7 +176,6 @@ impl Output {
         let _ = writeln!(self.messages, "{}", visible(text));
     }
 
-    /// Prints a warning.
     pub(crate) fn warn(&mut self, text: &str) {
         let label = self.label("warning", "33");
         let _ = writeln!(self.messages, "{label} {}", visible(text));
@@ -211,7 +209,8 @@ impl Output {
         }
     }
 
-    /// A spinner for work of unknown size, with the time so far. Shown only on a terminal, until it is finished or dropped.
+    /// A spinner for work of unknown size, with the time so far. Shown only on a terminal, until it is finished or
+    /// dropped.
     pub(crate) fn spinner(&self, text: &str) -> ProgressBar {
         self.indicator(style("{spinner} {elapsed} {msg}"), None, text)
     }
@@ -235,7 +234,8 @@ impl Output {
         self.planned_progress(length, 0.0, text)
     }
 
-    /// The same for steps that each take at least this many seconds, so that the time left is known during the first one.
+    /// The same for steps that each take at least this many seconds, so that the time left is known during the first
+    /// one.
     pub(crate) fn planned_progress(&self, length: u64, step_seconds: f64, text: &str) -> ProgressBar {
         let style = style("[{bar:20}] {pos}/{len} {elapsed}{outlook} {wide_msg}").with_key(
             "outlook",

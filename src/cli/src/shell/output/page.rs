@@ -42,7 +42,6 @@ pub(crate) struct Span {
 }
 
 impl Span {
-    /// Text with this tone.
     pub(crate) fn new(text: &str, tone: Tone) -> Self {
         Self { text: cell_visible(text).into_owned(), tone }
     }
@@ -58,7 +57,6 @@ impl Span {
     }
 }
 
-/// A line of spans.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Line(Vec<Span>);
 
@@ -91,7 +89,6 @@ impl Line {
     }
 }
 
-/// A list of lines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Page(Vec<Line>);
 

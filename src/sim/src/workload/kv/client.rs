@@ -21,13 +21,12 @@ use crate::world::phases::SERVED_BOUND;
 const SHORTEST_ATTEMPT: u64 = 150_000;
 /// The longest time that a client waits for an attempt, in microseconds.
 const LONGEST_ATTEMPT: u64 = 1_500_000;
-/// The longest time that a client waits for an attempt if disks are slow once the faults have ended, in microseconds. The
-/// cluster is slow, too, but still serves everyone who waits.
+/// The longest time that a client waits for an attempt if disks are slow once the faults have ended, in microseconds.
+/// The cluster is slow, too, but still serves everyone who waits.
 const LONGEST_SLOW_ATTEMPT: u64 = 6_000_000;
 /// A client makes no new attempt at a call once this much time has passed, in microseconds.
 const LONGEST_CALL: u64 = 4_000_000;
 
-/// A client.
 #[derive(Debug)]
 pub(crate) struct Client {
     number: usize,
@@ -98,7 +97,7 @@ impl Client {
         longest.map_or(self.patience.0, |longest| self.rng.between(SHORTEST_ATTEMPT, longest))
     }
 
-    /// Turns to another node, because the last one did not answer.
+    /// Switches to another node, because the last one did not answer.
     fn turn_away(&mut self, endpoints: &[usize]) {
         let others: Vec<usize> = endpoints.iter().copied().filter(|node| *node != self.node).collect();
         if !others.is_empty() {
@@ -153,7 +152,7 @@ impl<P: Simulated> World<P, Kv> {
         let attempt = client.attempt;
         let request = match (current.consistency, current.reads()) {
             (Consistency::Serializable, _) => ClientRequest::Serializable(current.op.clone().into()),
-            // A few reads are sent as commands, as some clients do. If clients count votes, all reads are.
+            // A few reads are sent as commands, as some clients do. Under BFT, all reads are.
             (_, true) if P::FAULT_MODEL == FaultModel::Crash && !client.rng.chance(50) => {
                 ClientRequest::Linearizable(current.op.clone().into())
             }
@@ -186,7 +185,7 @@ impl<P: Simulated> World<P, Kv> {
             }
             AttemptResult::Rejected(rejection) => {
                 current.maybe |= !rejection.never_executed;
-                // The client may turn away from the leader again below, and must not miss it like this forever.
+                // The client may switch away from the leader again below, so a starving client ignores the hint.
                 let is_starving =
                     !client.served && self.progress.calm.is_some_and(|calm| self.now > calm + SERVED_BOUND);
                 if let Some(leader) = rejection.leader.map(|leader| leader.prev().0 as usize)

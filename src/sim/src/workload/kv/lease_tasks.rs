@@ -14,7 +14,7 @@ use crate::world::node::{ClientRequest, ReplyTo};
 /// The first id in the history of the programs that hold leases.
 const HOLDERS: u64 = 1000;
 
-/// How often to look for leases whose time is over, in microseconds; the same as in production.
+/// How often to check for expired leases, in microseconds; the same as in production.
 const CHECK_INTERVAL: u64 = 500_000;
 
 impl<P: Simulated> World<P, Kv> {
@@ -31,7 +31,7 @@ impl<P: Simulated> World<P, Kv> {
         self.workload.programs[n].leases.note(now, replica.executor.state().leases());
     }
 
-    /// Does the same as the task in production. A lying node reports all leases at once.
+    /// Does the same as the task in production. A Byzantine node votes to expire all leases at once.
     pub(super) fn check_leases(&mut self, n: usize) -> CheckResult {
         let (now, quiet) = (self.now, self.progress.quiet.is_some());
         let (node, programs) = (&mut self.nodes[n], &mut self.workload.programs[n]);
@@ -84,8 +84,8 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// A program that takes locks gets an answer. While it has the lock, no other program may have it, unless a clock was
-    /// wrong and ended the other one's lease early.
+    /// A program that takes locks gets an answer. While it has the lock, no other program may have it, unless a clock
+    /// was wrong and ended the other one's lease early.
     pub(crate) fn on_lock_answer(
         &mut self,
         n: usize,

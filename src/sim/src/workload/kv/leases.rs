@@ -68,7 +68,7 @@ impl LeaseHolder {
     }
 }
 
-/// A node's measure of leases, and the simulator's own.
+/// A node's lease timers, and the simulator's own.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTimes {
     pub(crate) expiry: Expiry,
@@ -93,7 +93,7 @@ impl LeaseTimes {
         self.noted = leases.latest_renewal();
     }
 
-    /// An honest node finds that the time of a lease is over only after this time has passed since it first executed the
+    /// An honest node votes to expire a lease only after its TTL has passed since it first executed the
     /// last renewal.
     pub(crate) fn check(&self, now: Time, expiry_votes: &[ExpiryVote], leases: &Leases) -> CheckResult {
         for renewal in leases.renewed_after(0) {
@@ -109,16 +109,16 @@ impl LeaseTimes {
     }
 }
 
-/// That the time of this renewal is over.
+/// The vote to expire this renewal.
 pub(crate) fn expiry_vote(renewal: Renewal) -> ExpiryVote {
     ExpiryVote { lease: renewal.lease, renewal: renewal.number }
 }
 
-/// What was reported about leases in the agreed order.
+/// The expiry votes in the agreed order.
 #[derive(Debug, Default)]
 pub(crate) struct ExpiryVotes {
     adversaries: BTreeSet<NodeId>,
-    /// The leases that an honest node has found to be over since their last renewal.
+    /// The leases that an honest node has voted to expire since their last renewal.
     honest: BTreeSet<i64>,
 }
 
@@ -134,7 +134,7 @@ impl ExpiryVotes {
         }
     }
 
-    /// Liars alone cannot end a lease.
+    /// Adversaries alone cannot end a lease.
     pub(crate) fn reported(
         &mut self,
         by: NodeId,
@@ -145,7 +145,7 @@ impl ExpiryVotes {
             self.honest.extend(expiry_votes.iter().map(|expiry_vote| expiry_vote.lease));
         }
         let Some(id) = expired.iter().find(|id| !self.honest.contains(id)) else { return Ok(()) };
-        let detail = format!("lease {id} has ended, but only liars have found its time to be over");
+        let detail = format!("lease {id} has ended, but only adversaries have voted to expire it");
         Err(Violation::new("leases-last", detail))
     }
 }

@@ -1,4 +1,4 @@
-//! Programs that take a lock in turns, as `consensusctl kv lock` does, and what must hold: no two of them have it at the
+//! Programs that compete for a lock, as `consensusctl kv lock` does, and what must hold: no two of them have it at the
 //! same time.
 //!
 //! A program believes only the answers that it gets. It relies on its lease for the lease's time to live, measured from
@@ -40,7 +40,7 @@ pub(crate) struct Locker {
     pub(crate) taken: u64,
 }
 
-/// A request.
+/// A request that waits for its answer.
 #[derive(Debug)]
 struct Asked {
     what: Ask,
@@ -75,7 +75,7 @@ struct HeldLease {
 pub(crate) struct LockHold {
     /// When the last answered renewal of its lease was sent.
     pub(crate) since: u64,
-    /// When the program stops to rely on it.
+    /// When the program stops relying on it.
     pub(crate) until: u64,
 }
 
@@ -105,7 +105,7 @@ impl Locker {
                 (Ask::Grant, Op::Lease(LeaseOp::Grant { id, ttl }))
             }
             Some(lease) => match self.rng.below(10) {
-                // It may also stop without a word. Then the lock is free when the lease ends.
+                // It may also stop without unlocking. Then the lock is free when the lease ends.
                 0 => {
                     self.lease = None;
                     return None;

@@ -32,7 +32,7 @@ use crate::world::event::AttemptResult;
 use crate::world::node::ReplyTo;
 use crate::world::{RngStream, World};
 
-/// The effort for checking a history. It is counted in steps, so that the verdict is the same on any machine.
+/// The budget for checking a history. It is counted in steps, so that the verdict is the same on any machine.
 const CHECK_STEPS: u64 = 3_000_000;
 
 pub(crate) struct Kv {
@@ -42,7 +42,7 @@ pub(crate) struct Kv {
     recorder: Recorder,
     /// The store's revision after each slot, and the first node that reported it; zero if it is unknown.
     revisions: Vec<(i64, NodeId)>,
-    /// How many bytes of changes a node keeps for watches, and the approximate size of its notices.
+    /// How many bytes of changes a node keeps for watches, and the approximate size of its watch responses.
     buffer_bytes: usize,
     response_bytes: usize,
     config: StoreConfig,
@@ -58,12 +58,12 @@ struct Programs {
     locker: Locker,
     leases: LeaseTimes,
     feed: ChangeFeed,
-    /// The watcher's stream, unless the node lies.
+    /// The watcher's stream, unless the node is Byzantine.
     stream: Option<WatchStream>,
 }
 
 pub(crate) enum Task {
-    /// The task that ends leases looks at them.
+    /// The expiry task checks the leases.
     Leases,
     /// The client that watches keys is served.
     Watches,

@@ -1,8 +1,8 @@
 //! Judges the answers of the store by the [`Model`], a second implementation of its rules.
 //!
-//! The checker replays a history with the store itself, so it takes an answer for right that all replicas got wrong.
-//! This judge follows the order that the nodes agreed on. It sees the answers to all commands, including errors and
-//! retries in sessions, and what the clients were answered to reads outside the order.
+//! The checker replays a history with the store itself, so it accepts an answer that all replicas got wrong.
+//! This oracle follows the order that the nodes agreed on. It sees the answers to all commands, including errors and
+//! retries in sessions, and the answers to reads that bypass the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,14 +28,13 @@ pub(crate) struct Oracle<'a> {
     sessions: BTreeMap<SessionTag, Reply>,
     /// The answers to reads, by the revision at which they were given.
     reads: BTreeMap<i64, Vec<(&'a Op, &'a Response)>>,
-    /// What was reported about leases.
     expiry_votes: ExpiryVotes,
     /// What watches must have been sent.
     expected: Expected,
 }
 
 impl<'a> Oracle<'a> {
-    /// The members of the cluster have changed.
+    /// Applies a membership change.
     pub(crate) fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
         self.model.change_members(members, expiry_votes);
     }
@@ -112,7 +111,7 @@ impl<'a> Oracle<'a> {
     }
 
     /// The store has executed the next request of a member. Honest members only report leases and continue compactions,
-    /// so the model ignores all votes: if those of liars had any effect, later answers would be wrong.
+    /// so the model ignores all votes: if those of adversaries had any effect, later answers would be wrong.
     pub(crate) fn maintained(&mut self, by: NodeId, maintenance: &Maintenance, reply: &Reply) -> CheckResult {
         self.judge_reads()?;
         let expiry_votes =

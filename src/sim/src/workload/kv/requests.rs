@@ -160,7 +160,6 @@ impl Requests {
         self.revision = self.seen.as_ref().map_or(1, |(_, revision, _)| (*revision).max(1));
     }
 
-    /// Describes an operation.
     pub(crate) fn describe(op: &Op, tag: Option<SessionTag>) -> String {
         match tag {
             Some(tag) => format!("{op} (session {}, number {})", tag.session, tag.sequence),

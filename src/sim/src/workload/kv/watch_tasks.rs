@@ -92,7 +92,7 @@ impl<P: Simulated> World<P, Kv> {
         responses.into_iter().try_for_each(|response| self.tell(n, response))
     }
 
-    /// The client gets a notice.
+    /// Delivers a watch response to the client.
     fn tell(&mut self, n: usize, response: WatchResponse) -> CheckResult {
         self.trace_at(n, EventKind::Client, || describe(&response));
         match self.workload.programs[n].watcher.on_response(response) {

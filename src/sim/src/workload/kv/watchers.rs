@@ -1,6 +1,6 @@
 //! Clients that watch keys, and what they must have been sent at the end of a run.
 //!
-//! Each honest node serves one such client, with the engine's [`Watches`]. Now and then, the client cancels a watch and
+//! Each honest node serves one such client, with the store's [`Watches`]. Now and then, the client cancels a watch and
 //! creates it again at an earlier or a later revision. If the node crashes, the client continues where it left off.
 
 use std::collections::BTreeSet;
@@ -58,7 +58,7 @@ pub(crate) struct Watcher {
 #[derive(Debug)]
 struct Watched {
     keys: KeyRange,
-    /// Whether the node has confirmed it. Until then, notices are about an earlier watch with the same id.
+    /// Whether the node has confirmed it. Until then, responses are about an earlier watch with the same id.
     is_created: bool,
     /// What it was sent, in parts without gaps. The last one continues.
     parts: Vec<WatchSpan>,
@@ -138,8 +138,8 @@ impl Watcher {
         Some(self.request(position))
     }
 
-    /// Handles a notice. Returns a request if a watch has to be created again, because of a compaction. An error
-    /// describes what is wrong.
+    /// Handles a watch response. Returns a request if a watch has to be created again, because of a compaction. An
+    /// error describes what is wrong.
     pub(crate) fn on_response(&mut self, response: WatchResponse) -> Result<Option<WatchRequest>, String> {
         let WatchResponse { id, revision, what } = response;
         if what == WatchResponseKind::Progress {
@@ -171,7 +171,7 @@ impl Watcher {
                 {
                     let next = part.next;
                     return Err(format!(
-                        "watch {id} was sent changes at revisions {revisions:?} in a notice up to {revision}, but \
+                        "watch {id} was sent changes at revisions {revisions:?} in a response up to {revision}, but \
                          revision {next} comes next"
                     ));
                 }

@@ -1,6 +1,6 @@
-//! The store thread, and the query thread next to it.
+//! The apply thread, and the query thread next to it.
 //!
-//! The store thread does one piece of work at a time. Its results leave once the time that the work takes has passed,
+//! The apply thread does one piece of work at a time. Its results leave once the time that the work takes has passed,
 //! and everything behind it waits. Reads that may take a long time are served by the query thread.
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
@@ -16,8 +16,8 @@ use crate::world::node::WrongState;
 /// The interval, in slots, at which digests are compared.
 const DIGEST_EVERY: u64 = 64;
 
-/// How much later than necessary the store may begin to execute a slot, in microseconds. This allows for the hand-over
-/// and for reads of single keys.
+/// How much later than necessary the apply thread may begin to execute a slot, in microseconds. This allows for the
+/// hand-over and for reads of single keys.
 const MAX_DELAY: u64 = 100_000;
 
 /// How long a step of unfinished work takes, in microseconds: long enough for slots to overtake a checkpoint.
@@ -38,7 +38,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The store thread begins its next piece of work.
+    /// The apply thread begins its next piece of work.
     pub(super) fn execute(&mut self, n: usize) -> CheckResult {
         if self.crash_if_due(n) {
             return Ok(());
@@ -60,7 +60,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             if delay > MAX_DELAY && !node.byzantine {
                 let (id, ms) = (node.id, delay / 1000);
                 let detail = format!(
-                    "the store of node {id} begins to execute slots {ms} ms after it was done with everything before them"
+                    "the apply thread of node {id} begins to execute slots {ms} ms after it was done with everything before them"
                 );
                 return Err(Violation::new("reads-delay-no-commands", detail));
             }
@@ -106,7 +106,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.agreement.digest(id, index, digest)
     }
 
-    /// The store thread is done with a piece of work: its results leave, and it begins the next one.
+    /// The apply thread is done with a piece of work: its results leave, and it begins the next one.
     pub(super) fn executed(&mut self, n: usize) -> CheckResult {
         let mut done = std::mem::take(&mut self.replica(n).apply.done);
         for (ticket, reply) in done.answers.drain(..) {
@@ -186,8 +186,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         digest
     }
 
-    /// Sends a report to the core, immediately or after a moment. Reports arrive in the order in which they were sent, as
-    /// through a channel.
+    /// Sends a report to the core, immediately or after a moment. Reports arrive in the order in which they were sent,
+    /// as through a channel.
     pub(super) fn report(&mut self, n: usize, event: impl Into<Event<P::Message>>) {
         let delay = if self.handover.chance(700) { 0 } else { self.handover.between(1, 300) };
         let (now, incarnation) = (self.now, self.nodes[n].incarnation);

@@ -22,7 +22,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// messages of one sender are checked one after another.
     pub(crate) fn deliver(&mut self, to: usize, sent: Sent, message: P::Message) -> CheckResult {
         let (from, client) = (sent.by, P::client_of(&message));
-        // Liars stop with the other clients. Under load, a replica with a slow disk is always behind the others.
+        // Adversaries stop with the other clients. Under load, a replica with a slow disk is always behind the others.
         if self.progress.quiet.is_some() && self.nodes[from].byzantine && client.is_some() {
             return Ok(());
         }

@@ -80,7 +80,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// After each turn of the log thread, a segment may have to be prepared, and more records may be waiting. Records
+    /// After each round of the log thread, a segment may have to be prepared, and more records may be waiting. Records
     /// that did not fit wait for the next segment, or until the full disk is tried again.
     pub(super) fn end_of_round(&mut self, n: usize, wrote: bool) {
         let replica = self.replica(n);

@@ -18,7 +18,7 @@ use super::event::{AttemptResult, SimEvent, Step};
 use super::node::Replica;
 use crate::workload::Workload;
 
-/// How long the archive waits before it tries a full disk again, in microseconds; the same as in production.
+/// How long the snapshot store waits before it tries a full disk again, in microseconds; the same as in production.
 const FULL_DISK_RETRY: u64 = 500_000;
 
 impl<P: Simulated, W: Workload> World<P, W> {

@@ -1,4 +1,4 @@
-//! The archive thread.
+//! The thread of the snapshot store.
 
 use consensusctl_core::Input;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
@@ -10,7 +10,7 @@ use crate::workload::Workload;
 use crate::world::World;
 use crate::world::event::Step;
 
-/// How long work may take that concerns no piece, in microseconds.
+/// The longest time for work that reads or writes no piece, in microseconds.
 const QUICK: u64 = 50;
 
 impl<P: Simulated, W: Workload> World<P, W> {

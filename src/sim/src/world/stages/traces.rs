@@ -21,8 +21,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Adds a trace line for a node that has just started or crashed, with its role from now on. The protocol reports only
-    /// later changes.
+    /// Adds a trace line for a node that has just started or crashed, with its role from now on. The protocol reports
+    /// only later changes.
     pub(crate) fn trace_lifecycle(&mut self, n: usize, runs: bool, what: impl FnOnce() -> String) {
         if self.trace.is_on() {
             let replica = self.nodes[n].replica.as_ref().filter(|_| runs);
@@ -103,7 +103,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// A node's name, with a mark if it lies.
+    /// A node's name, with a mark if it is Byzantine.
     fn called(&self, id: NodeId) -> String {
         let byzantine = self.nodes.iter().any(|node| node.id == id && node.byzantine);
         marked(&format!("n{id}"), byzantine)
