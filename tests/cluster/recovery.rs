@@ -1,4 +1,4 @@
-//! Data that is damaged, old, or left over from a lost cluster, and data that comes from an etcd.
+//! Data that is damaged, old, or left over from a lost cluster, and data that is imported from etcd.
 
 use std::fs;
 use std::mem::ManuallyDrop;
@@ -60,7 +60,7 @@ fn a_cluster_that_lost_its_quorum_goes_on_with_the_data_of_a_survivor() {
 }
 
 #[test]
-fn a_recovered_pbft_cluster_has_the_state_of_members_that_were_not_its_founders() {
+fn a_recovered_pbft_cluster_has_the_state_of_members_that_joined_after_bootstrap() {
     let lab = Lab::of("pbft", 1, Mode::InProcess);
     lab.start().ok();
     lab.run(&["member", "replace", "1"]).ok();
@@ -117,7 +117,7 @@ fn a_damaged_log_is_repaired_only_if_the_others_have_everything() {
     lab.run(&["kill", "1"]).ok();
     repair(&[]).fails(
         1,
-        "error: the other nodes are no quorum without node 2, so its log may be the only copy of some writes; nothing was \
+        "error: the remaining nodes cannot form a quorum without node 2, so its log may be the only copy of some writes; nothing was \
          changed\nhint: start the others first; …",
     );
     lab.run(&["cluster", "restart", "1"]).ok();

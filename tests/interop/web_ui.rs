@@ -1,4 +1,4 @@
-//! The page in a real browser, and what it refuses to everyone else.
+//! The web UI in a real browser, and what it refuses to everyone else.
 
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt as _;
@@ -15,13 +15,13 @@ use nix::unistd::{Pid, geteuid};
 
 use crate::support::{Lab, Mode, Running, TIMEOUT, eventually, http, is_installed};
 
-/// The address of the page.
+/// The address of the web UI.
 fn page_of(lab: &Lab) -> String {
     lab.run(&["ui", "--no-open"]).ok().stdout.trim().to_owned()
 }
 
 #[test]
-fn only_the_page_itself_is_served() {
+fn only_the_web_ui_itself_is_served() {
     let lab = Lab::up(1, Mode::InProcess);
     let page = page_of(&lab);
     assert_eq!(page_of(&lab), page, "the page is served only once");
@@ -55,7 +55,7 @@ fn only_the_page_itself_is_served() {
     assert_eq!(lab.status()["nodes"][0]["state"], "stopped");
 }
 
-/// A browser that shows the page of a cluster.
+/// A browser that shows the web UI of a cluster.
 struct Browser {
     client: Client,
     driver: Running,
@@ -214,7 +214,7 @@ fn leader(headline: &str) -> Option<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_sees_and_breaks_a_cluster_in_the_browser() {
+async fn a_cluster_can_be_watched_and_broken_in_the_browser() {
     if !is_installed("chromedriver", "chromium-driver") {
         return;
     }
@@ -321,7 +321,7 @@ async fn links_get_every_fault_that_the_command_line_has() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_finds_a_new_cluster_and_shows_its_checkpoints() {
+async fn the_web_ui_finds_a_new_cluster_and_shows_its_checkpoints() {
     if !is_installed("chromedriver", "chromium-driver") {
         return;
     }
@@ -368,7 +368,7 @@ const NOTE_HEADLINES: &str = "
 
 /// The delay depends on the load of the machine, so only `tests/browser/run` limits it.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_shows_the_winner_of_an_election() {
+async fn the_web_ui_shows_the_winner_of_an_election() {
     if !is_installed("chromedriver", "chromium-driver") {
         return;
     }

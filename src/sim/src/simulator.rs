@@ -8,14 +8,14 @@ use crate::workload::kv::Kv;
 use crate::workload::simple::{Simple, SimulatedMachine};
 use crate::world::participants::check_adversaries;
 
-/// The lying nodes and their behaviours.
-type Liars = [(NodeId, String)];
+/// The Byzantine nodes and their attacks.
+type Adversaries = [(NodeId, String)];
 
 /// Runs one protocol with one state machine.
 #[derive(Clone, Copy, Debug)]
 pub struct Simulator {
     run: fn(&RunOptions) -> Report,
-    check_adversaries: fn(&Liars, Option<usize>) -> Result<(), String>,
+    check_adversaries: fn(&Adversaries, Option<usize>) -> Result<(), String>,
 }
 
 impl Simulator {
@@ -34,8 +34,8 @@ impl Simulator {
         (self.run)(options)
     }
 
-    /// Checks a choice of lying nodes and their behaviours. The number of nodes is given if it is known.
-    pub fn check_adversaries(self, adversaries: &Liars, nodes: Option<usize>) -> Result<(), String> {
+    /// Checks a choice of Byzantine nodes and their attacks. The number of nodes is given if it is known.
+    pub fn check_adversaries(self, adversaries: &Adversaries, nodes: Option<usize>) -> Result<(), String> {
         (self.check_adversaries)(adversaries, nodes)
     }
 }

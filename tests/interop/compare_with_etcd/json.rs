@@ -64,22 +64,29 @@ const INVALID: &[&str] = &[
 ];
 
 /// The HTTP status of a response, and the lines of its body.
-pub(crate) type Answer = (u16, Vec<Value>);
+pub(crate) type HttpResponse = (u16, Vec<Value>);
 
 /// Calls a path. If the response is a stream that does not end by itself, only its first lines are read.
-fn post(address: &str, path: &str, body: &str, lines: usize) -> Answer {
+fn post(address: &str, path: &str, body: &str, lines: usize) -> HttpResponse {
     post_as(None, address, path, body, lines)
 }
 
 /// The same with a user's token.
-pub(crate) fn post_as(token: Option<&str>, address: &str, path: &str, body: &str, lines: usize) -> Answer {
+pub(crate) fn post_as(
+    token: Option<&str>,
+    address: &str,
+    path: &str,
+    body: &str,
+    lines: usize,
+) -> HttpResponse {
     let authorization = token.map_or(String::new(), |token| format!("Authorization: {token}\r\n"));
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     // In this version of HTTP, the response is not divided into chunks, and ends with the connection.
     let length = body.len();
     let request = format!("POST {path} HTTP/1.0\r\n{authorization}Content-Length: {length}\r\n\r\n{body}");
-    // In one piece: a server that refuses the call may close the connection before the rest arrives, and that resets it.
+    // In one piece: a server that refuses the call may close the connection before the rest arrives, and that resets
+    // it.
     stream.write_all(request.as_bytes()).unwrap();
     let mut response = BufReader::new(stream);
     let mut first = String::new();

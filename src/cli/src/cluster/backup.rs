@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use consensusctl_client::{Download, Options};
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Connector, check_attestation, collect_attestation, node_list, read_backup};
@@ -19,7 +19,7 @@ use tempfile::NamedTempFile;
 
 use super::launch::{NewClusterArgs, write_temporary};
 use crate::kv::connect::ConnectArgs;
-use crate::kv::failure::{Failure, explained};
+use crate::kv::failure::{KvFailure, explained};
 use crate::shell::parse::positive_duration;
 use crate::{CliError, CliResult, Context, interrupted};
 
@@ -34,48 +34,41 @@ Examples:
 
 A backup contains everything in the store at one revision: keys with their history, leases, users and roles.";
 
-/// Arguments of `backup`.
-#[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
-pub struct BackupArgs {
-    #[command(subcommand)]
-    command: BackupCommand,
-}
-
 #[derive(Debug, Subcommand)]
-enum BackupCommand {
-    /// Save everything in the store to a new file, while the cluster serves
+#[command(after_help = EXAMPLES)]
+pub(crate) enum BackupCommand {
+    /// Save everything in the store to a new file, without downtime
     Save {
         #[command(flatten)]
         connect: ConnectArgs,
         /// How long to look for a node that can answer
         #[arg(long, value_name = "TIME", default_value = "5s", value_parser = positive_duration)]
         timeout: Duration,
-        /// The file, which must not exist yet
+        /// The backup file to write; it must not exist yet
         file: PathBuf,
     },
-    /// Check a backup, and say what is in it
+    /// Verify a backup, and summarize its contents
     Verify {
-        /// Also check its signatures, with the public keys in this configuration of the cluster that it is from
+        /// Also verify its attestation, with the public keys in this configuration of the source cluster
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
-        /// The file
+        /// The backup file to verify
         file: PathBuf,
     },
     /// Start a new cluster on this machine with the data of a backup
     Restore {
         #[command(flatten)]
         new: NewClusterArgs,
-        /// Let the revisions begin anew, and leave out the history, the leases and the keys that are attached to them
+        /// Restart the revision numbers, and drop the history, the leases and the keys attached to them
         #[arg(long)]
         anew: bool,
-        /// The file
+        /// The backup file to restore
         file: PathBuf,
     },
 }
 
-pub(crate) async fn run(context: &mut Context<'_>, args: BackupArgs) -> CliResult {
-    match args.command {
+pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> CliResult {
+    match command {
         BackupCommand::Save { connect, timeout, file } => {
             let connector = connect.connector(context).await?;
             save(context, &connector, timeout, &file).await
@@ -101,8 +94,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: BackupArgs) -> CliResul
     }
 }
 
-/// Downloads to a temporary file of its own, checks it, and only then gives it its name, unless another file has taken that
-/// name in the meantime.
+/// Downloads to a temporary file of its own, checks it, and only then gives it its name, unless another file has taken
+/// that name in the meantime.
 async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duration, file: &Path) -> CliResult {
     let exists = || CliError::usage(format!("{} exists already", file.display())).hint("choose another name");
     if file.symlink_metadata().is_ok() {
@@ -112,8 +105,8 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut prefix = file.file_name().unwrap_or_default().to_owned();
     prefix.push(".");
-    // Only its owner may read it: it contains everything in the store, and the users' password hashes. It is removed when it
-    // is dropped.
+    // Only its owner may read it: it contains everything in the store, and the users' password hashes. It is removed
+    // when it is dropped.
     let part = tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(dir);
     let part = part.map_err(|error| CliError::cannot("write", file, error))?;
     let bar = context.out.byte_progress(0, "saving");
@@ -159,7 +152,7 @@ async fn download(
     timeout: Duration,
     part: &NamedTempFile,
     bar: &ProgressBar,
-) -> Result<Result<Backup<Store>, Failure>, Failure> {
+) -> Result<Result<Backup<Store>, KvFailure>, KvFailure> {
     let client = connector.connect(Options { timeout, ..Options::default() }).await?;
     let mut sources = client.download().await?;
     let attestation = match sources.agreed_digest() {
@@ -193,7 +186,7 @@ async fn fetch(
     attestation: Option<&Attestation>,
     part: &NamedTempFile,
     bar: &ProgressBar,
-) -> Result<Backup<Store>, Failure> {
+) -> Result<Backup<Store>, KvFailure> {
     let cannot = |error| CliError::cannot("write", part.path(), error);
     // It may contain what another node has sent.
     let mut output = part.as_file();

@@ -10,7 +10,6 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::config::key_file::read_private;
 use consensusctl_cluster::keys::Claim;
 use consensusctl_cluster::{ClusterDir, Connector, gateway_connector, keys, listen, serve_gateway};
-use consensusctl_net::spans::SpanExport;
 use consensusctl_net::tls::ServerTls;
 use serde_json::json;
 
@@ -25,7 +24,6 @@ use crate::{CliError, CliResult, Context, interrupted};
 /// The default log filter: a gateway logs little.
 const LOG: &str = "info";
 
-/// Arguments of `gateway`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -34,7 +32,7 @@ Examples:
   consensusctl gateway --config cluster.toml --key client-1002.key
                                               for a cluster on other hosts
 
-If nodes may lie, as in PBFT, the gateway signs each request with a client's key and returns only answers that f + 1 \
+Under BFT, the gateway signs each request with a client's key and returns only answers that f + 1 \
 nodes agree on, where f is the number of faults that the cluster tolerates. Callers trust the gateway instead of a \
 node. Concurrent calls share a signed request. Reads are always linearizable. Each gateway needs its own key: `cluster \
 up` makes four for this machine, and docs/hosts.md shows how to make one for a cluster on several hosts.
@@ -44,7 +42,7 @@ unknown, it says so, and never repeats the write in a way that could execute it 
 can use its key, so let it listen only on a loopback address.
 
 SIGTERM and Ctrl-C stop it once the calls in progress have ended. Logs go to standard error.")]
-pub struct GatewayArgs {
+pub(crate) struct GatewayArgs {
     /// The address to listen on, as host:port; port 0 picks a free port
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:2379", value_parser = address)]
     listen: String,
@@ -61,13 +59,13 @@ pub struct GatewayArgs {
     key: Option<PathBuf>,
     #[command(flatten)]
     tls: TlsArgs,
-    /// Read changes for watches as this user, if everyone needs permissions; the user must be allowed to read all keys
+    /// Read changes for watches as this user, if authentication is enabled; the user must be allowed to read all keys
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
     /// A private key and its certificates, so that callers can also use TLS; `keys certify --client` issues one
     #[arg(long, value_name = "FILE")]
     certificate: Option<PathBuf>,
-    /// The time limit of a call; keep it below the 5 s of etcd's tools, so that they see why a call failed
+    /// Timeout of a call; keep it below the 5 s timeout of etcd's tools, so that they see why a call failed
     #[arg(long, value_name = "TIME", default_value = "4s", value_parser = positive_duration)]
     timeout: Duration,
 }
@@ -84,7 +82,6 @@ struct Upstream {
 pub(crate) async fn run(context: &mut Context<'_>, args: GatewayArgs) -> CliResult {
     let interrupted = interrupted()?;
     let _log = logging::start(context.log.as_deref(), LOG, None)?;
-    let _spans = SpanExport::from_environment();
     let upstream = args.upstream(context).await?;
     let tls = args.certificate.as_deref().map(server_tls).transpose()?;
     let listener = listen("the gateway", &args.listen, "--listen ADDRESS")?;

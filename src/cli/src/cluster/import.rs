@@ -1,4 +1,4 @@
-//! `import`: a new cluster with the data of an etcd.
+//! `import`: a new cluster with the data of an etcd cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use consensusctl_server::registry;
 use indicatif::ProgressBar;
 
 use super::launch::{NewClusterArgs, write_temporary};
-use crate::kv::failure::{Failure, explained};
+use crate::kv::failure::{KvFailure, explained};
 use crate::kv::pages::each_page;
 use crate::security::password::log_in_as;
 use crate::{CliError, CliResult, Context};
@@ -25,25 +25,24 @@ Examples:
   consensusctl import --from-etcd 10.0.0.1:2379 --cacert ca.crt --user root:secret
 
 The new cluster has all keys with their revisions and leases. Older versions of keys, users and roles are not imported. \
-Stop the programs that write to the etcd first: later changes are missing in the new cluster.";
+First stop the programs that write to etcd: later changes will be missing from the new cluster.";
 
-/// How long a single request to the etcd may take.
+/// How long a single request to etcd may take.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Arguments of `import`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub struct ImportArgs {
-    /// Members of the etcd, as host:port, separated by commas
+pub(crate) struct ImportArgs {
+    /// The etcd endpoints, as host:port, separated by commas
     #[arg(long, value_name = "ADDRESS", value_delimiter = ',', required = true)]
     from_etcd: Vec<String>,
-    /// Log in as this user. Without a password, it is taken from `$CONSENSUSCTL_PASSWORD`, or asked for
+    /// Log in as this user. If the password is omitted, it is read from `$CONSENSUSCTL_PASSWORD` or prompted for
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
-    /// The certificate of the authority that signed the etcd's certificates, to connect with TLS
+    /// Connect with TLS, and verify etcd's certificates with this CA certificate
     #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
-    /// A private key and its certificate in one file, if the etcd asks clients for one
+    /// A private key and its certificate in one file, if etcd requires client certificates
     #[arg(long, value_name = "FILE")]
     cert: Option<PathBuf>,
     #[command(flatten)]
@@ -76,10 +75,10 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResu
     match read_revision(&etcd).await {
         Ok(now) if now <= *revision => {}
         Ok(now) => context.out.warn(&format!(
-            "the etcd has changed in the meantime: it is at revision {now}, and the changes after {revision} are missing"
+            "etcd has changed in the meantime: it is at revision {now}, and the changes after {revision} are missing"
         )),
         Err(error) => context.out.warn(&format!(
-            "nobody knows whether the etcd has changed after revision {revision}, because it no longer answers: {}",
+            "it is unknown whether etcd has changed after revision {revision}, because it no longer answers: {}",
             error.message
         )),
     }
@@ -91,7 +90,7 @@ async fn read(connector: &Connector, revision: Option<i64>, bar: ProgressBar) ->
     explained(read_from(connector, revision, &bar).await, connector).await
 }
 
-async fn connect(connector: &Connector) -> Result<Client, Failure> {
+async fn connect(connector: &Connector) -> Result<Client, KvFailure> {
     // A slow answer is no reason to ask another member for the same page.
     let options = Options { timeout: TIMEOUT, attempt_timeout: TIMEOUT / 2, ..Options::default() };
     Ok(connector.connect(options).await?)
@@ -101,7 +100,7 @@ async fn read_from(
     connector: &Connector,
     revision: Option<i64>,
     bar: &ProgressBar,
-) -> Result<Contents, Failure> {
+) -> Result<Contents, KvFailure> {
     let client = connect(connector).await?;
     let mut contents = Contents::default();
     let all = RangeRequest {
@@ -130,7 +129,7 @@ async fn read_from(
     Ok(contents)
 }
 
-async fn leases(client: &Client, bar: &ProgressBar) -> Result<BTreeMap<i64, i64>, Failure> {
+async fn leases(client: &Client, bar: &ProgressBar) -> Result<BTreeMap<i64, i64>, KvFailure> {
     let unexpected = || CliError::failed("unexpected answer to a question about leases");
     let LeaseResult::Listed(ids) = client.lease(LeaseOp::List).await? else {
         return Err(unexpected().into());
@@ -150,7 +149,7 @@ async fn leases(client: &Client, bar: &ProgressBar) -> Result<BTreeMap<i64, i64>
 }
 
 async fn read_revision(connector: &Connector) -> CliResult<i64> {
-    let read = async { Ok::<i64, Failure>(connect(connector).await?.revision().await?) };
+    let read = async { Ok::<i64, KvFailure>(connect(connector).await?.revision().await?) };
     explained(read.await, connector).await
 }
 
@@ -165,7 +164,7 @@ async fn check(context: &mut Context<'_>, imported: &Contents) -> CliResult {
     let equal = found.keys.len() == expected.len() && found.keys.iter().zip(&expected).all(same);
     let lease = |id| imported.leases.get(id).map(|ttl| (*ttl).max(MIN_LEASE_TTL));
     if !equal || found.leases.iter().any(|(id, ttl)| lease(id) != Some(*ttl)) {
-        return Err(CliError::failed("the new cluster does not have the same data as the etcd")
+        return Err(CliError::failed("the new cluster does not have the same data as etcd")
             .hint("delete it with `cluster down --wipe`, and please report this"));
     }
     let (keys, leases) = (expected.len() as u64, found.leases.len() as u64);

@@ -1,4 +1,4 @@
-//! `member` and `cluster scale`: change the members of a running cluster.
+//! `member` and `cluster scale`: membership changes on a running cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,18 +21,17 @@ Examples:
   consensusctl member add             start another node on this machine, and let it vote
   consensusctl member remove 2
   consensusctl member replace 2       start a new node, and remove node 2 once the new one votes
-  consensusctl member set 1,4,5       exactly these nodes should vote
+  consensusctl member set 1,4,5       make exactly these nodes the voters
   consensusctl member recover 3       node 3 has lost its data, or its data is damaged
   consensusctl member add 4=host4:5001 --config cluster.toml
                                       a cluster on several hosts: see docs/hosts.md
 
-New nodes get all data before they vote. The cluster serves its clients in the meantime. If a command is interrupted, the \
-same command can be given again. On Raft, the cluster completes the change by itself.";
+New nodes catch up before they vote, and the cluster keeps serving clients. If a command is interrupted, repeat \
+it. On Raft, the cluster completes the change by itself.";
 
-/// Subcommands of `member`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub struct MemberArgs {
+pub(crate) struct MemberArgs {
     #[command(subcommand)]
     command: MemberCommand,
     #[command(flatten)]
@@ -41,73 +40,73 @@ pub struct MemberArgs {
     options: ChangeOptions,
 }
 
-/// Options of all changes of the members.
+/// Options of all membership changes.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct ChangeOptions {
-    /// Make the change although nodes are down, and no further one may fail afterwards. A change that would lose the quorum is
-    /// always refused
+    /// Make the change even if nodes are down and no further failure can be tolerated afterwards. A change that would
+    /// lose the quorum is always refused
     #[arg(long, global = true)]
     force: bool,
-    /// Refuse the change unless the configuration of the members still has this index (see `member list`)
+    /// Refuse the change unless the current configuration has this index (see `member list`)
     #[arg(long, value_name = "INDEX", global = true)]
     if_config: Option<u64>,
-    /// How long to wait for the change to be completed; it goes on after that [default: no limit]
+    /// How long to wait for the change to complete; it continues after the timeout [default: no limit]
     #[arg(long, value_name = "TIME", global = true, value_parser = parse::duration)]
     timeout: Option<Duration>,
 }
 
 #[derive(Debug, Subcommand)]
 enum MemberCommand {
-    /// List the members, and what each of them is
+    /// List the members and their roles
     List,
-    /// Add members; without an id, the next free one
+    /// Add members; by default one, with the next free id
     Add {
         /// The new members, as ID, ID=HOST:PORT or HOST:PORT
         #[arg(value_name = "MEMBER", value_parser = new_member)]
         members: Vec<NewMember>,
-        /// Let them only receive the data, without a vote
+        /// Add them as learners, which replicate the data but do not vote
         #[arg(long)]
         learner: bool,
     },
     /// Remove members
     Remove {
-        /// Their ids
+        /// The members to remove
         #[arg(value_name = "ID", required = true, value_delimiter = ',', value_parser = parse::member)]
         ids: Vec<u64>,
     },
-    /// Replace a member by a new one
+    /// Replace a member with a new one
     Replace {
-        /// The id of the member that leaves
+        /// The member to replace
         #[arg(value_name = "ID", value_parser = parse::member)]
         old: u64,
         /// The new member, as ID, ID=HOST:PORT or HOST:PORT [default: the next free id, on this machine]
         #[arg(value_name = "MEMBER", value_parser = new_member)]
         new: Option<NewMember>,
     },
-    /// Give a member on another host a new address
+    /// Change the address of a member that runs on another host
     Move {
-        /// Its id
+        /// The member to move
         #[arg(value_name = "ID", value_parser = parse::member)]
         id: u64,
         /// Its new address
         #[arg(value_name = "HOST:PORT", value_parser = parse::address)]
         address: String,
     },
-    /// Let learners vote once they have caught up
+    /// Promote learners to voters once they have caught up
     Promote {
-        /// Their ids
+        /// The learners to promote
         #[arg(value_name = "ID", required = true, value_delimiter = ',', value_parser = parse::member)]
         ids: Vec<u64>,
     },
-    /// Choose which nodes vote; others are added or removed
+    /// Set the voters, adding and removing members as needed
     Set {
-        /// Their ids
+        /// All desired voters
         #[arg(value_name = "ID", required = true, value_delimiter = ',', value_parser = parse::member)]
         ids: Vec<u64>,
     },
     /// Bring back a member that has lost its data, or whose data is damaged
     Recover {
-        /// Its id
+        /// The member to recover
         #[arg(value_name = "ID", value_parser = parse::member)]
         id: u64,
     },
@@ -146,63 +145,62 @@ pub(crate) async fn run(context: &mut Context<'_>, args: MemberArgs) -> CliResul
     }
 }
 
-/// The members that a command wants. `leftovers` are in the configuration file, but are no members.
+/// The desired members after a command. `leftovers` are in the configuration file, but are not members.
 fn plan(
     command: MemberCommand,
     now: &ConfigurationReport,
     leftovers: &BTreeSet<u64>,
 ) -> CliResult<DesiredMembers> {
-    let mut wanted = DesiredMembers::from(now);
+    let mut desired = DesiredMembers::from(now);
     match command {
         MemberCommand::List | MemberCommand::Recover { .. } => {}
         MemberCommand::Add { members, learner } => {
             let members = if members.is_empty() { vec![NewMember::default()] } else { members };
             for NewMember { id, address } in members {
-                wanted.add(id, address, !learner, now)?;
+                desired.add(id, address, !learner, now)?;
             }
         }
         MemberCommand::Remove { ids } => {
-            wanted.removed.extend(&ids);
+            desired.removed.extend(&ids);
             ids.into_iter()
                 .filter(|id| !leftovers.contains(id))
-                .try_for_each(|id| wanted.remove(id).map(drop))?;
+                .try_for_each(|id| desired.remove(id).map(drop))?;
         }
         MemberCommand::Move { id, address } => {
-            let votes = wanted.remove(id)?;
-            wanted.members.insert(id, (Some(address), votes));
+            let votes = desired.remove(id)?;
+            desired.members.insert(id, (Some(address), votes));
         }
         MemberCommand::Replace { old, new } => {
-            let votes = wanted.remove(old)?;
+            let votes = desired.remove(old)?;
             let NewMember { id, address } = new.unwrap_or_default();
-            wanted.add(id, address, votes, now)?;
+            desired.add(id, address, votes, now)?;
         }
         MemberCommand::Promote { ids } => {
             for id in ids {
-                wanted.remove(id)?;
-                wanted.members.insert(id, (None, true));
+                desired.remove(id)?;
+                desired.members.insert(id, (None, true));
             }
         }
         MemberCommand::Set { ids } => {
-            wanted.members.retain(|id, (_, votes)| !*votes || ids.contains(id));
-            wanted.members.extend(ids.into_iter().map(|id| (id, (None, true))));
+            desired.members.retain(|id, (_, votes)| !*votes || ids.contains(id));
+            desired.members.extend(ids.into_iter().map(|id| (id, (None, true))));
         }
     }
-    Ok(wanted)
+    Ok(desired)
 }
 
 /// `cluster scale`: adds or removes nodes until this many vote.
 pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
     let cluster = AnyCluster::Supervised(context.cluster().await?);
-    change(context, cluster, &format!("scale {nodes}"), options, |now, _| scaled(now, nodes)).await
+    let plan = |now: &ConfigurationReport, _: &BTreeSet<u64>| {
+        let mut desired = DesiredMembers::from(now);
+        desired.scale(nodes, now)?;
+        Ok(desired)
+    };
+    change(context, cluster, &format!("scale {nodes}"), options, plan).await
 }
 
-fn scaled(now: &ConfigurationReport, nodes: usize) -> CliResult<DesiredMembers> {
-    let mut wanted = DesiredMembers::from(now);
-    wanted.scale(nodes, now)?;
-    Ok(wanted)
-}
-
-/// Changes the members as planned, or continues if the same `command` was interrupted.
+/// Makes the planned membership change, or continues if the same `command` was interrupted.
 async fn change(
     context: &mut Context<'_>,
     mut cluster: AnyCluster,
@@ -211,11 +209,11 @@ async fn change(
     plan: impl FnOnce(&ConfigurationReport, &BTreeSet<u64>) -> CliResult<DesiredMembers>,
 ) -> CliResult {
     let (now, file) = (&cluster.members().await?, cluster.file());
-    let wanted = &match file.as_ref().and_then(|file| PendingChange::resume(file, command, now)) {
-        Some(wanted) => wanted,
+    let desired = &match file.as_ref().and_then(|file| PendingChange::resume(file, command, now)) {
+        Some(desired) => desired,
         None => plan(now, &cluster.leftovers(now).await?)?,
     };
-    if wanted.voters().is_empty() {
+    if desired.voters().is_empty() {
         let error = CliError::usage("a cluster needs at least one member that votes");
         return Err(match &cluster {
             AnyCluster::Supervised(cluster) => error.hint(format!(
@@ -226,17 +224,17 @@ async fn change(
         });
     }
     let status = cluster.status(false).await?;
-    wanted.check(&status, now, force)?;
+    desired.check(&status, now, force)?;
     let entry = status.entry();
-    if wanted.members == DesiredMembers::from(now).members && now.is_settled() {
+    if desired.members == DesiredMembers::from(now).members && now.is_settled() {
         context.out.note("the members are already as requested");
     } else {
-        context.out.note(&quorums(entry, now, &wanted.voters()));
+        context.out.note(&quorums(entry, now, &desired.voters()));
     }
-    file.iter().try_for_each(|file| PendingChange::begin(file, command, now, wanted))?;
-    let spinner = context.out.spinner("changing the members");
+    file.iter().try_for_each(|file| PendingChange::begin(file, command, now, desired))?;
+    let spinner = context.out.spinner("changing the membership");
     let mut progress = |progress| show(&spinner, context.out, progress);
-    let changed = Box::pin(cluster.change_members(now, wanted, if_config.map(Index), &mut progress));
+    let changed = Box::pin(cluster.change_members(now, desired, if_config.map(Index), &mut progress));
     let ended = within(timeout, entry, async { Ok(changed.await?) }).await;
     spinner.finish_and_clear();
     ended?;
@@ -260,9 +258,9 @@ async fn within(
 ) -> CliResult {
     let time = tokio::time::sleep(timeout.unwrap_or(Duration::MAX));
     let hint = if entry.signs {
-        "to complete it, give the same command again"
+        "to complete it, repeat the command"
     } else {
-        "the cluster completes the change by itself; to wait for it, give the same command again"
+        "the cluster completes the change by itself; to wait for it, repeat the command"
     };
     tokio::select! {
         changed = changed => changed,
@@ -272,20 +270,20 @@ async fn within(
 }
 
 /// The quorums before, during and after a change of the voters.
-fn quorums(entry: &Entry, now: &ConfigurationReport, wanted: &BTreeSet<u64>) -> String {
+fn quorums(entry: &Entry, now: &ConfigurationReport, desired: &BTreeSet<u64>) -> String {
     let size = |voters: usize| {
         let voters = voters as u64;
         let faults = counted(entry.max_faults(voters), "fault", "faults");
         format!("{} of {voters} ({faults} tolerated)", entry.quorum(voters))
     };
     let before: BTreeSet<u64> = now.voters().collect();
-    if before == *wanted {
+    if before == *desired {
         return format!("the voters stay the same; a quorum is {}", size(before.len()));
     }
     if entry.signs {
-        return format!("a quorum is {} now, and will be {}", size(before.len()), size(wanted.len()));
+        return format!("a quorum is {} now, and will be {}", size(before.len()), size(desired.len()));
     }
-    if before.len() == wanted.len() {
+    if before.len() == desired.len() {
         let size = size(before.len());
         return format!(
             "a quorum stays {size}; for a moment, one of the old and one of the new voters are needed"
@@ -294,7 +292,7 @@ fn quorums(entry: &Entry, now: &ConfigurationReport, wanted: &BTreeSet<u64>) -> 
     format!(
         "a quorum is {} now, and will be {}; for a moment in between, both are needed",
         size(before.len()),
-        size(wanted.len())
+        size(desired.len())
     )
 }
 

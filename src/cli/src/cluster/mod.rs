@@ -1,4 +1,4 @@
-//! `cluster up`, `down`, `restart`, `list`.
+//! Commands that start, stop and change clusters. This file has `cluster up`, `down`, `restart` and `list`.
 
 pub(crate) mod backup;
 pub(crate) mod gateway;
@@ -22,14 +22,13 @@ use consensusctl_cluster::{
     NodeState, ObservedNode, Request, Target, UpOutcome, remove,
 };
 use consensusctl_core::Role;
-use consensusctl_net::spans::SpanExport;
+use consensusctl_core::text::joined;
 use launch::{boot, start};
 use new::NewArgs;
 use recover::RecoverArgs;
 use serde::Serialize;
 use upgrade::UpgradeArgs;
 
-use crate::fault::targets;
 use crate::inspect::{status, ui};
 use crate::shell::{logging, parse};
 use crate::{CliError, CliResult, Context, Exit, interrupted};
@@ -44,7 +43,7 @@ Examples:
   consensusctl cluster up --protocol pbft --malicious 4
                                          four PBFT replicas on ports 6001-6004, one of which lies
 
-A stopped cluster starts again with its data, keys and lying nodes; a running one is left unchanged. If some nodes \
+A stopped cluster starts again with its data, keys and Byzantine replicas; a running one is left unchanged. If some nodes \
 cannot start, the cluster runs without them as long as the others form a quorum, and the exit code is 6.";
 
 const RESTART_EXAMPLES: &str = "\
@@ -53,24 +52,33 @@ Examples:
   consensusctl cluster restart 3,4
   consensusctl cluster restart --rolling   one node at a time, without downtime";
 
-/// Subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
-pub enum ClusterCommand {
-    /// Start a cluster, and return once it is ready
+pub(crate) enum ClusterCommand {
+    /// Start a cluster, and wait until it is ready
     #[command(after_help = UP_EXAMPLES)]
     Up(UpArgs),
     /// Stop a cluster; its data is kept
-    Down(DownArgs),
+    Down {
+        /// Also remove the cluster's data
+        #[arg(long)]
+        wipe: bool,
+    },
     /// Restart nodes; nodes that are down are started
     #[command(after_help = RESTART_EXAMPLES)]
     Restart(RestartArgs),
-    /// Let the nodes of a running cluster run another version of consensusctl
+    /// Upgrade or downgrade the nodes of a running cluster to another version of consensusctl
     Upgrade(UpgradeArgs),
-    /// Add or remove nodes of a running cluster until it has this many
-    Scale(ScaleArgs),
+    /// Add or remove nodes of a running cluster until it has N voters
+    Scale {
+        /// The number of voting nodes; see `member` for other membership changes
+        #[arg(value_name = "N")]
+        nodes: usize,
+        #[command(flatten)]
+        options: member::ChangeOptions,
+    },
     /// List all clusters in the state directory
     List,
-    /// Start a new cluster with the data of one that has lost its quorum for good
+    /// Start a new cluster with the data of one that has permanently lost its quorum
     Recover(RecoverArgs),
     /// Write the configuration of a cluster that spans several hosts, or give an existing one an id
     New(NewArgs),
@@ -80,7 +88,7 @@ pub enum ClusterCommand {
 /// defaults.
 #[derive(Clone, Debug, Args)]
 struct LaunchArgs {
-    /// The protocol: raft, which tolerates crashes, or pbft, which also tolerates lies [default: raft]
+    /// The protocol: raft, which tolerates crashes, or pbft, which also tolerates Byzantine faults [default: raft]
     #[arg(long)]
     protocol: Option<String>,
     /// The number of nodes [default: 5 for raft, 4 for pbft]
@@ -92,9 +100,9 @@ struct LaunchArgs {
     /// A configuration file; the project's cluster.toml documents all settings
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Make a node lie to the others, for example 4 or 4=equivocate (see `byzantine list`), until `byzantine clear` or
-    /// --malicious none
-    #[arg(long, value_name = "ID[=BEHAVIOUR]", value_delimiter = ',')]
+    /// Make a node Byzantine, for example 4 or 4=equivocate (see `byzantine list`); this lasts until `byzantine clear`
+    /// or --malicious none
+    #[arg(long, value_name = "ID[=ATTACK]", value_delimiter = ',')]
     malicious: Vec<AdversaryChoice>,
     /// Run all nodes in a single process, instead of one process for each
     #[arg(long)]
@@ -145,45 +153,24 @@ impl LaunchArgs {
     }
 }
 
-/// Arguments of `cluster up`.
 #[derive(Debug, Args)]
-pub struct UpArgs {
+pub(crate) struct UpArgs {
     #[command(flatten)]
     launch: LaunchArgs,
     /// Stay attached, and stop the cluster on Ctrl-C
     #[arg(long)]
     foreground: bool,
-    /// Show the cluster in the browser; see `ui`
+    /// Also open the web UI; see `ui`
     #[arg(long)]
     ui: bool,
 }
 
-/// Arguments of `cluster down`.
 #[derive(Debug, Args)]
-pub struct DownArgs {
-    /// Also remove the cluster's data
-    #[arg(long)]
-    wipe: bool,
-}
-
-/// Arguments of `cluster scale`.
-#[derive(Debug, Args)]
-pub struct ScaleArgs {
-    /// The number of nodes that vote; see `member` for other changes
-    #[arg(value_name = "N")]
-    nodes: usize,
-    #[command(flatten)]
-    options: member::ChangeOptions,
-}
-
-/// Arguments of `cluster restart`.
-#[derive(Debug, Args)]
-pub struct RestartArgs {
+pub(crate) struct RestartArgs {
     /// The nodes: ids, `leader` or `primary`, `follower` or `backup` (picks one), `all`, or a comma-separated list
-    /// [default: all]
-    #[arg(value_name = "TARGET", value_parser = targets)]
+    #[arg(value_name = "TARGET", value_parser = Target::parse_list, default_value = "all")]
     targets: Vec<Vec<Target>>,
-    /// Restart one node at a time, each only after the previous one is healthy; a Raft leader hands over its leadership
+    /// Restart one node at a time, each only after the previous one is healthy; a Raft leader transfers leadership
     /// first
     #[arg(long)]
     rolling: bool,
@@ -193,9 +180,9 @@ pub(crate) async fn run(context: &mut Context<'_>, command: ClusterCommand) -> C
     match command {
         ClusterCommand::Up(args) if args.foreground => foreground(context, &args).await,
         ClusterCommand::Up(args) => up(context, &args).await,
-        ClusterCommand::Down(args) => down(context, &args).await,
+        ClusterCommand::Down { wipe } => down(context, wipe).await,
         ClusterCommand::Restart(args) => restart(context, args).await,
-        ClusterCommand::Scale(args) => member::scale(context, args.nodes, args.options).await,
+        ClusterCommand::Scale { nodes, options } => member::scale(context, nodes, options).await,
         ClusterCommand::Upgrade(args) => upgrade::run(context, args).await,
         ClusterCommand::List => list(context).await,
         ClusterCommand::Recover(args) => recover::run(context, &args).await,
@@ -224,13 +211,13 @@ async fn up(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
             context.out.note(&format!("the cluster {name} is already up; nothing was changed"));
             let ignored = launch.ignored(&running);
             if !ignored.is_empty() {
-                let lies = if ignored.contains(&"--malicious") {
+                let hint = if ignored.contains(&"--malicious") {
                     "; to change which nodes lie now, use `byzantine set` and `byzantine clear`"
                 } else {
                     ""
                 };
                 context.out.warn(&format!(
-                    "{} had no effect, because the cluster is running: take it down first{lies}",
+                    "{} had no effect, because the cluster is running: take it down first{hint}",
                     ignored.join(", ")
                 ));
             }
@@ -269,7 +256,7 @@ fn show_up(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
     if context.out.is_json() {
         return context.out.document(status);
     }
-    let words = status.entry().vocabulary;
+    let vocabulary = status.entry().vocabulary;
     let header = ["id", "address", "pid", "state", "role", "log"];
     let rows = status.nodes.iter().map(|node| {
         vec![
@@ -277,12 +264,11 @@ fn show_up(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
             node.address.clone(),
             status::or_dash(node.pid.as_ref()),
             node.state.name().to_owned(),
-            status::or_dash(node.role().map(Role::name).map(|role| words.role(role)).as_ref()),
+            status::or_dash(node.role().map(Role::name).map(|role| vocabulary.role(role)).as_ref()),
             status::or_dash(node.log.as_ref().map(|log| log.display()).as_ref()),
         ]
     });
-    let rows = rows.collect();
-    context.out.table(&header, rows)?;
+    context.out.table(&header, rows.collect())?;
     note_faults(context, status);
     Ok(())
 }
@@ -312,10 +298,8 @@ async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
     let interrupted = interrupted()?;
     let boot = args.launch.to_boot(context)?;
     boot.create_dir()?;
-    let path = boot.dir.supervisor_log();
-    let log = cluster::open_log(&path)?;
+    let log = cluster::open_log(&boot.dir.supervisor_log())?;
     let _log = logging::start(context.log.as_deref(), "info", Some(log))?;
-    let _spans = SpanExport::from_environment();
     let dir = boot.dir.clone();
     let (serves, serving) = tokio::sync::oneshot::channel();
     let notes = std::sync::Mutex::new(Vec::new());
@@ -348,7 +332,7 @@ async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
     shown
 }
 
-async fn down(context: &mut Context<'_>, args: &DownArgs) -> CliResult {
+async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
     // Ctrl-C ends only this command; the supervisor finishes what it has begun.
     let dir = match context.dir() {
         Ok(dir) => dir,
@@ -362,16 +346,16 @@ async fn down(context: &mut Context<'_>, args: &DownArgs) -> CliResult {
     let was_up = dir.down().await;
     spinner.finish_and_clear();
     let was_up = was_up?;
-    if args.wipe {
+    if wipe {
         remove(&dir).await?;
     }
     if context.out.is_json() {
         return context.out.document(&serde_json::json!({
-            "name": dir.name(), "was_up": was_up, "wiped": args.wipe, "directory": dir.path(),
+            "name": dir.name(), "was_up": was_up, "wiped": wipe, "directory": dir.path(),
         }));
     }
     let what = if was_up { "is down" } else { "was already down" };
-    let rest = if args.wipe {
+    let rest = if wipe {
         "its data was removed".to_owned()
     } else {
         format!("its data is kept in {}", dir.path().display())
@@ -382,11 +366,7 @@ async fn down(context: &mut Context<'_>, args: &DownArgs) -> CliResult {
 
 async fn restart(context: &mut Context<'_>, args: RestartArgs) -> CliResult {
     let mut cluster = context.cluster().await?;
-    let mut wanted: Vec<Target> = args.targets.into_iter().flatten().collect();
-    if wanted.is_empty() {
-        wanted.push(Target::All);
-    }
-    let ids = cluster.resolve(&wanted).await?;
+    let ids = cluster.resolve(&args.targets.concat()).await?;
     upgrade::restart(context, cluster, ids.len(), Request::Restart { ids, rolling: args.rolling }).await
 }
 
@@ -419,25 +399,20 @@ async fn list(context: &mut Context<'_>) -> CliResult {
     }
     let header = ["name", "state", "protocol", "nodes", "tolerates", "malicious", "supervisor", "directory"];
     let rows = clusters.into_iter().map(|cluster| {
+        // In the form that `--malicious` takes.
+        let attacks = joined(cluster.malicious.iter().map(|(id, name)| format!("{id}={name}")));
         vec![
             cluster.name,
             cluster.state.to_owned(),
             cluster.protocol,
             cluster.nodes.to_string(),
             cluster.tolerates.to_string(),
-            status::or_dash(in_words(&cluster.malicious).as_ref()),
+            if attacks.is_empty() { "-".to_owned() } else { attacks },
             status::or_dash(cluster.supervisor.as_ref()),
             cluster.directory.display().to_string(),
         ]
     });
-    let rows = rows.collect();
-    context.out.table(&header, rows)
-}
-
-/// The liars, in the form that `--malicious` takes; `None` if there are none.
-fn in_words(malicious: &BTreeMap<u64, String>) -> Option<String> {
-    let all: Vec<String> = malicious.iter().map(|(id, name)| format!("{id}={name}")).collect();
-    (!all.is_empty()).then(|| all.join(", "))
+    context.out.table(&header, rows.collect())
 }
 
 async fn describe(dir: ClusterDir) -> ClusterRow {

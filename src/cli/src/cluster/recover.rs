@@ -1,4 +1,4 @@
-//! `cluster recover`: a new cluster with the data of one that has lost its quorum for good.
+//! `cluster recover`: a new cluster with the data of one that has permanently lost its quorum.
 
 use std::fmt::Write as _;
 
@@ -21,10 +21,9 @@ Examples:
 The new cluster has its own id and keys. The old one is not changed. Use this only if a quorum of the old nodes is lost: \
 otherwise, start them again, and use `member recover` for the others.";
 
-/// Arguments of `cluster recover`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub struct RecoverArgs {
+pub(crate) struct RecoverArgs {
     /// Use only the data of this node [default: that of all nodes]
     #[arg(long, value_name = "NODE")]
     from: Option<u64>,
@@ -87,12 +86,12 @@ fn candidates(dir: &ClusterDir, config: &ClusterConfig, from: Option<u64>) -> Cl
 
 fn describe(config: &ClusterConfig, data: &Salvage<Store>) -> String {
     let (entry, (epoch, index)) = (config.entry(), data.last);
-    let words = entry.vocabulary;
+    let vocabulary = entry.vocabulary;
     let mut text = format!(
         "the data of node {} leads to {} {index} of {} {}, revision {}",
         data.id,
-        words.index,
-        words.epoch,
+        vocabulary.index,
+        vocabulary.epoch,
         (entry.show_epoch)(epoch.0),
         data.state.revision()
     );
@@ -121,7 +120,7 @@ fn what_may_be_missing(config: &ClusterConfig, found: &Salvage<Store>) -> String
         ),
     };
     let mut text = format!("using the data of node {}{missing}", found.id);
-    // A liar's data may name fewer members than there were.
+    // A Byzantine replica's data may name fewer members than there were.
     let members = found.configuration.ids().count().max(config.members.len());
     if entry.signs && found.agree as u64 <= entry.max_faults(members as u64) {
         text += "; too few other nodes have the same data, so it is wrong if this one has lied";

@@ -6,10 +6,9 @@ use consensusctl_core::NodeId;
 use consensusctl_kv::{Alarm, AlarmKind, AlarmOp};
 use serde_json::json;
 
-use super::failure::Failure;
+use super::failure::KvFailure;
 use crate::{CliResult, Output};
 
-/// `kv alarm …`.
 #[derive(Subcommand, Clone, Copy, Debug)]
 pub(super) enum AlarmCommand {
     /// Print all alarms
@@ -18,8 +17,7 @@ pub(super) enum AlarmCommand {
     Disarm,
 }
 
-/// Runs the command.
-pub(super) async fn run(command: AlarmCommand, client: &Client, out: &mut Output) -> Result<(), Failure> {
+pub(super) async fn run(command: AlarmCommand, client: &Client, out: &mut Output) -> Result<(), KvFailure> {
     let alarms = client.alarm(AlarmOp::List).await?;
     match command {
         AlarmCommand::List => {
@@ -27,7 +25,7 @@ pub(super) async fn run(command: AlarmCommand, client: &Client, out: &mut Output
         }
         AlarmCommand::Disarm => {
             let mut disarmed = Vec::new();
-            // The alarm of a full disk is only listed. It ends when there is space again.
+            // The alarm of a full disk cannot be disarmed. It clears when there is space again.
             for alarm in alarms {
                 disarmed.extend(client.alarm(AlarmOp::Disarm(alarm)).await?);
             }

@@ -1,4 +1,4 @@
-//! [`Failure`]: why a command on the store failed, and what the user is told about it.
+//! [`KvFailure`]: why a command on the store failed, and what the user is told about it.
 
 use std::time::Duration;
 
@@ -16,14 +16,14 @@ const REASON_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The hint when there is no quorum.
 const QUORUM: &str = "enough nodes must be running and able to reach each other: more than half of them, or at least \
-                      two thirds if nodes may lie";
+                      two thirds under BFT";
 
 /// The hint for a full disk.
 const ROOM: &str = "free some space on the nodes' disks; they then continue by themselves";
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum KvFailure {
     /// An error that is ready to be printed.
     #[error(transparent)]
     Explained(#[from] CliError),
@@ -32,7 +32,7 @@ pub(crate) enum Failure {
     Call(#[from] Error),
 }
 
-impl Failure {
+impl KvFailure {
     /// The same for a read: one without an answer has changed nothing, so its outcome is not unknown.
     pub(super) fn of_read(self) -> Self {
         match self {
@@ -40,27 +40,20 @@ impl Failure {
             other => other,
         }
     }
-
-    /// Turns it into an error for the user. If the cluster did not answer, asks the nodes for the reason.
-    pub(crate) async fn explain(self, connector: &Connector) -> CliError {
-        let error = match self {
-            Self::Explained(error) => return error,
-            Self::Call(error) => error,
-        };
-        let reports = match error {
-            Error::Refused { .. } => Vec::new(),
-            Error::Unknown { .. } | Error::Unreachable { .. } => reports(connector).await,
-        };
-        explain(&error, &reports, connector.local())
-    }
 }
 
-/// The result of a call, with its failure [explained](Failure::explain).
-pub(crate) async fn explained<T>(result: Result<T, Failure>, connector: &Connector) -> CliResult<T> {
-    match result {
-        Ok(value) => Ok(value),
-        Err(failure) => Err(failure.explain(connector).await),
-    }
+/// Turns a failure into an error for the user. If the cluster did not answer, asks the nodes for the reason.
+pub(crate) async fn explained<T>(result: Result<T, KvFailure>, connector: &Connector) -> CliResult<T> {
+    let error = match result {
+        Ok(value) => return Ok(value),
+        Err(KvFailure::Explained(error)) => return Err(error),
+        Err(KvFailure::Call(error)) => error,
+    };
+    let reports = match error {
+        Error::Refused { .. } => Vec::new(),
+        Error::Unknown { .. } | Error::Unreachable { .. } => reports(connector).await,
+    };
+    Err(explain(&error, &reports, connector.local()))
 }
 
 /// The reports of the nodes that answer.

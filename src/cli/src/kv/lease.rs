@@ -10,31 +10,30 @@ use consensusctl_kv::{LeaseInfo, LeaseOp, LeaseResult, Renewal};
 use serde_json::json;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
-use super::failure::Failure;
+use super::failure::KvFailure;
 use crate::shell::parse::positive_duration;
-use crate::{CliError, CliResult, Output};
+use crate::{CliError, Output};
 
-/// `kv lease …`.
 #[derive(Subcommand, Clone, Debug)]
 pub(super) enum LeaseCommand {
     /// Create a lease, and print its id
     Grant {
-        /// How long the lease lasts without a keep-alive, in whole seconds; at least 2 s
+        /// The time to live (TTL), in whole seconds; at least 2 s
         #[arg(value_name = "TIME", value_parser = positive_duration)]
         ttl: Duration,
         /// Use this id [default: a random one]
         #[arg(long, value_name = "LEASE", value_parser = lease_id)]
         id: Option<i64>,
     },
-    /// End a lease, and delete all keys that are attached to it
+    /// Revoke a lease, and delete all keys that are attached to it
     Revoke {
-        /// The lease
+        /// The lease's id, in hexadecimal
         #[arg(value_name = "LEASE", value_parser = lease_id)]
         id: i64,
     },
     /// Keep a lease alive until this command is interrupted
     KeepAlive {
-        /// The lease
+        /// The lease's id, in hexadecimal
         #[arg(value_name = "LEASE", value_parser = lease_id)]
         id: i64,
         /// Renew the lease once, and exit
@@ -45,7 +44,7 @@ pub(super) enum LeaseCommand {
     List,
     /// Print the remaining time of a lease, and its keys
     Show {
-        /// The lease
+        /// The lease's id, in hexadecimal
         #[arg(value_name = "LEASE", value_parser = lease_id)]
         id: i64,
     },
@@ -59,27 +58,20 @@ pub(super) fn lease_id(text: &str) -> Result<i64, String> {
     }
 }
 
-/// Runs the command.
-pub(super) async fn run(command: LeaseCommand, client: &Client, out: &mut Output) -> Result<(), Failure> {
+pub(super) async fn run(command: LeaseCommand, client: &Client, out: &mut Output) -> Result<(), KvFailure> {
     match command {
         LeaseCommand::Grant { ttl, id } => {
             let (id, ttl) = grant(client, id, ttl).await?;
-            if out.is_json() {
-                return Ok(out.document(&json!({ "lease": lease_name(id), "ttl": ttl }))?);
-            }
-            out.line(&lease_name(id))?;
+            out.result(&json!({ "lease": lease_name(id), "ttl": ttl }), &lease_name(id))?;
         }
         LeaseCommand::Revoke { id } => {
             client.lease(LeaseOp::Revoke(id)).await?;
-            if out.is_json() {
-                return Ok(out.document(&json!({ "lease": lease_name(id) }))?);
-            }
-            out.line("OK")?;
+            out.result(&json!({ "lease": lease_name(id) }), "OK")?;
         }
         LeaseCommand::KeepAlive { id, once } => {
             let asked = Instant::now();
             let ttl = keep_alive(client, id).await?;
-            print_ttl(out, id, ttl)?;
+            out.result(&json!({ "lease": lease_name(id), "ttl": ttl }), &format!("{ttl} s"))?;
             if !once {
                 return Err(keep_alive_forever(client, id, ttl, asked, Duration::ZERO).await.failure);
             }
@@ -115,7 +107,7 @@ pub(super) async fn run(command: LeaseCommand, client: &Client, out: &mut Output
 }
 
 /// Creates a lease, and returns its id and its time to live in seconds.
-pub(super) async fn grant(client: &Client, id: Option<i64>, ttl: Duration) -> Result<(i64, i64), Failure> {
+pub(super) async fn grant(client: &Client, id: Option<i64>, ttl: Duration) -> Result<(i64, i64), KvFailure> {
     let id = id.unwrap_or_else(|| rand::random_range(1..=i64::MAX));
     let ttl = i64::try_from(ttl.as_millis().div_ceil(1000)).unwrap_or(i64::MAX);
     match client.lease(LeaseOp::Grant { id, ttl }).await? {
@@ -125,7 +117,7 @@ pub(super) async fn grant(client: &Client, id: Option<i64>, ttl: Duration) -> Re
 }
 
 /// Renews a lease, and returns its time to live in seconds.
-async fn keep_alive(client: &Client, id: i64) -> Result<i64, Failure> {
+async fn keep_alive(client: &Client, id: i64) -> Result<i64, KvFailure> {
     let LeaseResult::KeptAlive(ttls) = client.lease(LeaseOp::KeepAlive(vec![id])).await? else {
         return Err(unexpected());
     };
@@ -134,20 +126,20 @@ async fn keep_alive(client: &Client, id: i64) -> Result<i64, Failure> {
 
 /// Why a lease is no longer kept alive.
 pub(super) struct Lapse {
-    pub(super) failure: Failure,
+    pub(super) failure: KvFailure,
     /// The lease can be relied on until then.
     pub(super) lasts_until: Instant,
 }
 
 impl Lapse {
     /// The lease can no longer be relied on.
-    pub(super) fn now(failure: Failure) -> Self {
+    pub(super) fn now(failure: KvFailure) -> Self {
         Self { failure, lasts_until: Instant::now() }
     }
 }
 
-/// Keeps alive a lease that a call at `renewed` has renewed. Returns only if the lease has ended, or may end within `margin`
-/// because no keep-alive has succeeded.
+/// Keeps alive a lease that a call at `renewed` has renewed. Returns only if the lease has ended, or may end within
+/// `margin` because no keep-alive has succeeded.
 pub(super) async fn keep_alive_forever(
     client: &Client,
     id: i64,
@@ -168,7 +160,7 @@ pub(super) async fn keep_alive_forever(
         };
         match timeout_at(lasts_until - margin, renew).await {
             Ok(Ok(asked)) => lasts_until = asked + ttl,
-            Ok(Err(Failure::Call(error))) if !is_refused_by_store(&error) => {}
+            Ok(Err(KvFailure::Call(error))) if !is_refused_by_store(&error) => {}
             Ok(Err(failure)) => return Lapse::now(failure),
             Err(_) => {
                 let message =
@@ -184,17 +176,10 @@ fn is_refused_by_store(error: &Error) -> bool {
     matches!(error, Error::Refused { reason: Some(Reason::Store(_)), .. })
 }
 
-fn print_ttl(out: &mut Output, id: i64, ttl: i64) -> CliResult {
-    if out.is_json() {
-        return out.document(&json!({ "lease": lease_name(id), "ttl": ttl }));
-    }
-    out.line(&format!("{ttl} s"))
-}
-
 fn no_lease(id: i64) -> CliError {
     CliError::failed(format!("there is no lease {}: it has ended or was never granted", lease_name(id)))
 }
 
-fn unexpected() -> Failure {
+fn unexpected() -> KvFailure {
     CliError::unknown("the answer is for another kind of request").into()
 }

@@ -1,5 +1,5 @@
-//! `kv put`, `kv get`, `kv del`, `kv watch`, `kv txn`, `kv lease`, `kv lock`, `kv compact`, `kv alarm`: the store, from the
-//! shell.
+//! `kv put`, `kv get`, `kv del`, `kv watch`, `kv txn`, `kv lease`, `kv lock`, `kv compact`, `kv alarm`: the store, from
+//! the shell.
 //!
 //! Keys and values are bytes, taken from the command line as they are. A value is printed as it is, followed by a
 //! newline. In JSON, `key` and `value` hold text; bytes that are not UTF-8 are in `key_base64` and `value_base64`
@@ -33,29 +33,28 @@ use consensusctl_client::proto::Reason;
 use consensusctl_client::{Client, Consistency, Error, Options};
 use consensusctl_cluster::Connector;
 use consensusctl_kv::{CompactionRequest, DeleteRangeRequest, KeyRange, KvError, PutRequest, RangeRequest};
-use failure::Failure;
+use failure::KvFailure;
 use lease::LeaseCommand;
 use span::span;
 
 use crate::shell::parse::positive_duration;
-use crate::{CliError, CliResult, Context, Output};
+use crate::{CliError, CliResult, Output};
 
 /// The maximum size of a file or standard input: more than the largest request, even with every byte escaped.
 const MAX_INPUT: u64 = 8 << 20;
 
-/// Printed for an answer from a single node, in a cluster whose nodes may lie.
-const ONE_REPLICAS_WORD: &str =
-    "note: a serializable read is one replica's word, which may be outdated or a lie";
+/// Printed for an answer from a single node, under BFT.
+const SERIALIZABLE_READ_NOTE: &str =
+    "note: a serializable read trusts a single replica, whose answer may be stale or false";
 
-/// `kv …`.
 #[derive(Args, Clone, Debug)]
 #[command(
     after_help = "Exit codes: 0 done; 1 refused, or no such key; 2 wrong usage; 4 the outcome is unknown; \
                         5 no node could be reached."
 )]
-pub struct KvArgs {
+pub(crate) struct KvArgs {
     #[command(flatten)]
-    connect: ConnectArgs,
+    pub(crate) connect: ConnectArgs,
     /// How long to try before giving up
     #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = positive_duration)]
     timeout: Duration,
@@ -71,10 +70,10 @@ enum KvCommand {
                             consensusctl kv put photo @photo.jpg\n  date | consensusctl kv put now"
     )]
     Put {
-        /// The key
+        /// The key to write
         key: OsString,
-        /// The new value. `@FILE` reads it from a file; `@-`, or no value, from standard input. For a value that begins
-        /// with `@`, write `@@`
+        /// The value to write. `@FILE` reads it from a file; `@-`, or no value, from standard input. For a value that
+        /// begins with `@`, write `@@`
         value: Option<OsString>,
         /// Delete the key when this lease ends
         #[arg(long, value_name = "LEASE", value_parser = lease::lease_id)]
@@ -89,15 +88,15 @@ enum KvCommand {
                             number of them. The result of a single request is limited to 60 MiB."
     )]
     Get {
-        /// The key
+        /// The key to read, or with --prefix the prefix
         key: OsString,
         /// Print all keys that begin with KEY, in order, with their values
         #[arg(long)]
         prefix: bool,
-        /// Read from a single node, whose data may be outdated; works without a leader
+        /// Read from a single node, whose data may be stale; works without a leader
         #[arg(long)]
         serializable: bool,
-        /// Read the state as of this revision
+        /// Read the keys as of this revision
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
         revision: Option<i64>,
         /// Print at most this many keys
@@ -113,7 +112,7 @@ enum KvCommand {
     /// Delete a key, or all keys with a prefix, and print how many were deleted
     #[command(after_help = "Examples:\n  consensusctl kv del colour\n  consensusctl kv del --prefix users/")]
     Del {
-        /// The key
+        /// The key to delete, or with --prefix the prefix
         key: OsString,
         /// Delete all keys that begin with KEY
         #[arg(long)]
@@ -128,12 +127,12 @@ enum KvCommand {
                             --revision."
     )]
     Watch {
-        /// The key
+        /// The key to watch, or with --prefix the prefix
         key: OsString,
         /// Watch all keys that begin with KEY
         #[arg(long)]
         prefix: bool,
-        /// Begin with the changes made at this revision
+        /// Start at this revision
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
         revision: Option<i64>,
         /// Print the previous value before each change, as `was KEY VALUE`
@@ -143,7 +142,7 @@ enum KvCommand {
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
         limit: Option<u64>,
     },
-    /// Execute a transaction from standard input: compare, then run one of two lists of operations, all in one step
+    /// Execute a transaction from standard input: compare, then run one of two lists of operations, atomically
     #[command(after_help = txn_text::HELP)]
     Txn,
     /// Manage leases: the keys of a lease are deleted when it expires or is revoked
@@ -159,7 +158,7 @@ enum KvCommand {
                             Keys keep their current values. Earlier revisions can no longer be read, and watches can no \
                             longer begin there.")]
     Compact {
-        /// The oldest revision that can still be read [default: the current one]
+        /// The oldest revision to keep [default: the current one]
         #[arg(value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
         revision: Option<i64>,
     },
@@ -184,7 +183,7 @@ enum KvCommand {
     Lock {
         /// The name of the lock
         name: OsString,
-        /// How long the lock lasts if this command is killed or loses its connection
+        /// The TTL of the lock's lease: how long the lock lasts if this command is killed or loses its connection
         #[arg(long, value_name = "TIME", default_value = "10s", value_parser = positive_duration)]
         ttl: Duration,
         /// The program and its arguments
@@ -194,17 +193,12 @@ enum KvCommand {
 }
 
 impl KvArgs {
-    /// The connector to the chosen cluster.
-    pub async fn connector(&self, context: &mut Context<'_>) -> CliResult<Connector> {
-        self.connect.connector(context).await
-    }
-
     /// Runs the command on the cluster that `connector` leads to.
-    pub async fn run(self, connector: &Connector, out: &mut Output) -> CliResult {
+    pub(crate) async fn run(self, connector: &Connector, out: &mut Output) -> CliResult {
         failure::explained(self.attempt(connector, out).await, connector).await
     }
 
-    async fn attempt(self, connector: &Connector, out: &mut Output) -> Result<(), Failure> {
+    async fn attempt(self, connector: &Connector, out: &mut Output) -> Result<(), KvFailure> {
         match self.command {
             KvCommand::Put { key, value, lease } => {
                 let value = value_of(value, std::io::stdin())?;
@@ -230,7 +224,7 @@ impl KvArgs {
                     ..Default::default()
                 };
                 if serializable && connector.counts_votes() {
-                    out.note(ONE_REPLICAS_WORD);
+                    out.note(SERIALIZABLE_READ_NOTE);
                 }
                 if prefix && !count_only {
                     let mut listing = print::Listing::new(out, keys_only, limit);
@@ -238,11 +232,11 @@ impl KvArgs {
                         let get = async |range| client.get(range, consistency).await;
                         pages::each_page(range, get, |page| listing.add(page)).await
                     };
-                    once(connector, self.timeout, read).await.map_err(Failure::of_read)??;
+                    once(connector, self.timeout, read).await.map_err(KvFailure::of_read)??;
                     return Ok(listing.finish()?);
                 }
                 let get = async |client: &Client| client.get(range, consistency).await;
-                let found = once(connector, self.timeout, get).await.map_err(Failure::of_read)?;
+                let found = once(connector, self.timeout, get).await.map_err(KvFailure::of_read)?;
                 if count_only {
                     return Ok(print::count(out, &found)?);
                 }
@@ -261,7 +255,7 @@ impl KvArgs {
                 let (key, range_end) = span(bytes(key), prefix);
                 let client = connect(connector, self.timeout).await?;
                 // This fails if the cluster does not respond, while the watch itself would wait.
-                let now = client.revision().await.map_err(|error| Failure::from(error).of_read())?;
+                let now = client.revision().await.map_err(|error| KvFailure::from(error).of_read())?;
                 let watch = client.watch(&KeyRange { key, range_end }, revision.unwrap_or(now + 1));
                 watch::print_changes(watch, prev, limit, out).await?;
             }
@@ -314,14 +308,14 @@ async fn once<T>(
     connector: &Connector,
     timeout: Duration,
     call: impl AsyncFnOnce(&Client) -> Result<T, Error>,
-) -> Result<T, Failure> {
+) -> Result<T, KvFailure> {
     let client = connect(connector, timeout).await?;
     let answer = call(&client).await;
     client.close().await;
     Ok(answer?)
 }
 
-async fn connect(connector: &Connector, timeout: Duration) -> Result<Client, Failure> {
+async fn connect(connector: &Connector, timeout: Duration) -> Result<Client, KvFailure> {
     let options = Options { timeout, ..Default::default() };
     connector.connect(options).await.map_err(|error| match error {
         // An invalid address. With a reason, the cluster has refused the user.

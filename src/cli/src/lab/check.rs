@@ -23,21 +23,20 @@ these replies. `test` and `sim` write histories, as files of JSON lines; docs/hi
 Exit codes: 0 all passed, 1 a file cannot be read, 2 a file is not a history, 3 a history violates a guarantee, 4 no \
 verdict.";
 
-/// Arguments of `check`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub struct CheckArgs {
-    /// The histories
+pub(crate) struct CheckArgs {
+    /// The history files to check
     #[arg(required = true, value_name = "FILE")]
-    pub files: Vec<PathBuf>,
-    /// How long to search, for each history, before giving up without a verdict
+    files: Vec<PathBuf>,
+    /// Time limit for each history; after it, the check ends without a verdict
     #[arg(long, default_value = "60s", value_parser = parse::duration)]
-    pub time: Duration,
+    time: Duration,
 }
 
 /// The result for one file with `--output json`, printed as one object per line.
 #[derive(Debug, Serialize)]
-struct Report<'a> {
+struct VerdictRow<'a> {
     file: String,
     verdict: &'static str,
     facts: usize,
@@ -90,7 +89,7 @@ fn judge(history: &History, time: Duration) -> Verdict {
 fn print(out: &mut Output, file: &Path, history: &History, verdict: &Verdict) -> CliResult {
     let name = file.display().to_string();
     if out.is_json() {
-        let report = Report {
+        let report = VerdictRow {
             file: name,
             verdict: match verdict {
                 Verdict::Passed(_) => "passed",

@@ -1,4 +1,4 @@
-//! `user`, `role` and `auth`: who may do what.
+//! `user`, `role` and `auth`: authentication and role-based access control.
 
 use std::time::Duration;
 
@@ -12,113 +12,97 @@ use serde_json::json;
 
 use super::password::new_password;
 use crate::kv::connect::ConnectArgs;
-use crate::kv::failure::{Failure, explained};
+use crate::kv::failure::{KvFailure, explained};
 use crate::kv::span::span;
 use crate::shell::parse::positive_duration;
 use crate::{CliResult, Context, Output};
 
-/// Options of all these commands.
+/// The options that these commands share, and the subcommand of one of them.
 #[derive(Args, Clone, Debug)]
-struct CommonArgs {
+pub(crate) struct AuthArgs<C: Subcommand> {
     #[command(flatten)]
     connect: ConnectArgs,
     /// How long to try before giving up
     #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = positive_duration)]
     timeout: Duration,
-}
-
-/// `user …`.
-#[derive(Args, Clone, Debug)]
-pub struct UserArgs {
-    #[command(flatten)]
-    common: CommonArgs,
     #[command(subcommand)]
-    command: UserCommand,
+    command: C,
 }
 
 #[derive(Subcommand, Clone, Debug)]
-enum UserCommand {
+pub(crate) enum UserCommand {
     /// Create a user; asks for the password, or reads it from standard input
     Add {
-        /// The name
+        /// The name of the new user
         name: String,
-        /// The user has no password, and is known only by the name in their certificate
+        /// Set no password; the user authenticates only with a certificate
         #[arg(long)]
         no_password: bool,
     },
     /// Delete a user
     Delete {
-        /// The name
+        /// The user to delete
         name: String,
     },
-    /// Replace a user's password; everyone who has logged in with the old one has to log in again
+    /// Change a user's password; clients that logged in with the old one must log in again
     Passwd {
-        /// The name
+        /// The user whose password to change
         name: String,
     },
-    /// Give a role to a user
+    /// Grant a role to a user
     Grant {
-        /// The user
+        /// The user's name
         name: String,
-        /// The role
+        /// The role to grant
         role: String,
     },
-    /// Take a role from a user
+    /// Revoke a role from a user
     Revoke {
-        /// The user
+        /// The user's name
         name: String,
-        /// The role
+        /// The role to revoke
         role: String,
     },
     /// Print a user's roles
     Show {
-        /// The name
+        /// The user to show
         name: String,
     },
     /// Print the names of all users
     List,
 }
 
-/// `role …`.
-#[derive(Args, Clone, Debug)]
-pub struct RoleArgs {
-    #[command(flatten)]
-    common: CommonArgs,
-    #[command(subcommand)]
-    command: RoleCommand,
-}
-
 #[derive(Subcommand, Clone, Debug)]
-enum RoleCommand {
+pub(crate) enum RoleCommand {
     /// Create a role
     Add {
-        /// The name
+        /// The name of the new role
         name: String,
     },
-    /// Delete a role, and take it from all users
+    /// Delete a role, and revoke it from all users
     Delete {
-        /// The name
+        /// The role to delete
         name: String,
     },
     /// Allow a role to use a key, or all keys with a prefix
     #[command(after_help = "Examples:\n  consensusctl role grant editor read-write colour\n  \
                             consensusctl role grant shop read --prefix shop/")]
     Grant {
-        /// The role
+        /// The role's name
         name: String,
-        /// What is allowed
+        /// The kind of access to allow
         access: AccessArg,
-        /// The key
+        /// The key, or with --prefix the prefix
         key: String,
         /// All keys that begin with KEY; an empty KEY stands for all keys
         #[arg(long)]
         prefix: bool,
     },
-    /// Take such a permission from a role
+    /// Revoke a permission from a role
     Revoke {
-        /// The role
+        /// The role's name
         name: String,
-        /// The key
+        /// The key, or with --prefix the prefix
         key: String,
         /// All keys that begin with KEY, as when the permission was granted
         #[arg(long)]
@@ -126,43 +110,34 @@ enum RoleCommand {
     },
     /// Print the permissions of a role
     Show {
-        /// The name
+        /// The role to show
         name: String,
     },
     /// Print the names of all roles
     List,
 }
 
-/// `auth …`.
-#[derive(Args, Clone, Debug)]
+#[derive(Subcommand, Clone, Debug)]
 #[command(after_help = "\
 Example:
   consensusctl user add root                 asks for a password
-  consensusctl auth enable                   from now on, everyone needs a permission
+  consensusctl auth enable                   from now on, every request needs a permission
   consensusctl role add shop --user root
   consensusctl role grant shop read-write --prefix shop/ --user root
   consensusctl user add alice --user root
   consensusctl user grant alice shop --user root
   consensusctl kv put shop/open yes --user alice")]
-pub struct AuthArgs {
-    #[command(flatten)]
-    common: CommonArgs,
-    #[command(subcommand)]
-    command: AuthCommand,
-}
-
-#[derive(Subcommand, Clone, Debug)]
-enum AuthCommand {
-    /// From now on, everyone needs permissions; needs a user `root`, who gets the role `root`
+pub(crate) enum AuthCommand {
+    /// Enable authentication; requires a user `root`, who is granted the role `root`
     Enable,
-    /// Allow everyone everything again
+    /// Disable authentication, and allow all requests
     Disable,
-    /// Print whether permissions are needed
+    /// Print whether authentication is enabled
     Status,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum AccessArg {
+pub(crate) enum AccessArg {
     Read,
     Write,
     ReadWrite,
@@ -178,9 +153,8 @@ impl From<AccessArg> for Access {
     }
 }
 
-pub(crate) async fn user(context: &mut Context<'_>, args: UserArgs) -> CliResult {
-    let UserArgs { common, command } = args;
-    let op = match command {
+pub(crate) async fn user(context: &mut Context<'_>, args: AuthArgs<UserCommand>) -> CliResult {
+    let op = match args.command {
         UserCommand::Add { name, no_password: true } => AuthOp::AddUser { name, password: None },
         UserCommand::Add { name, .. } => {
             let password = Some(hash_password(new_password(&name)?).await);
@@ -196,16 +170,15 @@ pub(crate) async fn user(context: &mut Context<'_>, args: UserArgs) -> CliResult
         UserCommand::Show { name } => AuthOp::ShowUser(name),
         UserCommand::List => AuthOp::ListUsers,
     };
-    execute(context, &common, op).await
+    execute(context, &args.connect, args.timeout, op).await
 }
 
-pub(crate) async fn role(context: &mut Context<'_>, args: RoleArgs) -> CliResult {
-    let RoleArgs { common, command } = args;
+pub(crate) async fn role(context: &mut Context<'_>, args: AuthArgs<RoleCommand>) -> CliResult {
     let keys = |key: String, prefix| {
         let (key, range_end) = span(key.into_bytes().into(), prefix);
         KeyRange { key, range_end }
     };
-    let op = match command {
+    let op = match args.command {
         RoleCommand::Add { name } => AuthOp::AddRole(name),
         RoleCommand::Delete { name } => AuthOp::DeleteRole(name),
         RoleCommand::Grant { name: role, access, key, prefix } => {
@@ -218,23 +191,27 @@ pub(crate) async fn role(context: &mut Context<'_>, args: RoleArgs) -> CliResult
         RoleCommand::Show { name } => AuthOp::ShowRole(name),
         RoleCommand::List => AuthOp::ListRoles,
     };
-    execute(context, &common, op).await
+    execute(context, &args.connect, args.timeout, op).await
 }
 
-pub(crate) async fn auth(context: &mut Context<'_>, args: AuthArgs) -> CliResult {
-    let AuthArgs { common, command } = args;
-    let op = match command {
+pub(crate) async fn auth(context: &mut Context<'_>, args: AuthArgs<AuthCommand>) -> CliResult {
+    let op = match args.command {
         AuthCommand::Enable => AuthOp::Enable,
         AuthCommand::Disable => AuthOp::Disable,
         AuthCommand::Status => AuthOp::Status,
     };
-    execute(context, &common, op).await
+    execute(context, &args.connect, args.timeout, op).await
 }
 
-async fn execute(context: &mut Context<'_>, common: &CommonArgs, op: AuthOp) -> CliResult {
-    let connector = common.connect.connector(context).await?;
-    let result = call(&connector, common.timeout, &op).await;
-    print(context.out, explained(result.map_err(Failure::from), &connector).await?)
+async fn execute(
+    context: &mut Context<'_>,
+    connect: &ConnectArgs,
+    timeout: Duration,
+    op: AuthOp,
+) -> CliResult {
+    let connector = connect.connector(context).await?;
+    let result = call(&connector, timeout, &op).await;
+    print(context.out, explained(result.map_err(KvFailure::from), &connector).await?)
 }
 
 async fn call(connector: &Connector, timeout: Duration, op: &AuthOp) -> Result<AuthResult, Error> {
@@ -296,7 +273,7 @@ fn print(out: &mut Output, result: AuthResult) -> CliResult {
     }
 }
 
-/// A key for people: control characters are escaped.
+/// A key for display: control characters are escaped.
 fn text_of(key: &[u8]) -> String {
     one_line(&String::from_utf8_lossy(key))
 }

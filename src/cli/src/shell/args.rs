@@ -1,10 +1,13 @@
 //! The subcommands and the global options.
 
-use clap::{Parser, Subcommand};
+use std::path::PathBuf;
 
-use super::context::Global;
-use super::{complete, man};
-use crate::cluster::{backup, gateway, import, member, node, supervisor};
+use clap::{Parser, Subcommand};
+use consensusctl_cluster::{Boot, SupervisedNode};
+
+use super::context::GlobalArgs;
+use super::{complete, parse};
+use crate::cluster::{backup, gateway, import, member, node};
 use crate::fault::{byzantine, link};
 use crate::inspect::{evidence, logs, status, top, trace, ui, wal};
 use crate::lab::{bench, check, learn, sim, test};
@@ -32,59 +35,63 @@ not reachable, 6 partly done: some nodes could not be started, 7 this node was r
 #[derive(Debug, Parser)]
 #[command(name = "consensusctl", version, after_help = TOUR, max_term_width = 110)]
 pub struct Cli {
-    /// Options of all subcommands.
     #[command(flatten)]
-    pub(crate) global: Global,
-    /// The subcommand.
+    pub(crate) global: GlobalArgs,
     #[command(subcommand)]
-    pub command: Command,
+    pub(crate) command: Command,
 }
 
-/// The subcommands.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Start, stop and list clusters
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Add, remove and recover nodes of a running cluster
+    /// Change the membership of a running cluster: add, remove, replace and recover nodes
     Member(member::MemberArgs),
     /// Save the whole store to a file, and start a cluster from it
-    Backup(backup::BackupArgs),
-    /// Start a new cluster with the data of an etcd
+    #[command(subcommand)]
+    Backup(backup::BackupCommand),
+    /// Start a new cluster with the data of an etcd cluster
     Import(import::ImportArgs),
     /// Run one node in the foreground, for a cluster that spans several hosts
     Node(node::NodeArgs),
     /// Run a cluster's supervisor; `cluster up` starts it
     #[command(hide = true)]
-    Supervisor(supervisor::SupervisorArgs),
+    Supervisor {
+        #[arg(value_name = "JSON", value_parser = parse::json::<Boot>)]
+        boot: Boot,
+    },
     /// Run a node for a supervisor, which starts it
     #[command(hide = true)]
-    SupervisedNode(supervisor::SupervisedNodeArgs),
+    SupervisedNode {
+        #[arg(value_name = "JSON", value_parser = parse::json::<SupervisedNode>)]
+        node: SupervisedNode,
+    },
     /// Create, renew, replace and revoke certificates and keys
     #[command(subcommand)]
     Keys(keys::KeysCommand),
     /// Read and write the store
     Kv(kv::KvArgs),
     /// Manage the store's users, who log in with a password or a certificate
-    User(users::UserArgs),
-    /// Manage roles, which say what users may do
-    Role(users::RoleArgs),
-    /// Choose whether everyone needs permissions
-    Auth(users::AuthArgs),
+    User(users::AuthArgs<users::UserCommand>),
+    /// Manage roles and their permissions
+    Role(users::AuthArgs<users::RoleCommand>),
+    /// Enable or disable authentication
+    Auth(users::AuthArgs<users::AuthCommand>),
     /// Serve the etcd API next to an application, which then need not trust any single node
     Gateway(gateway::GatewayArgs),
-    /// Show the state of a cluster, with reasons
+    /// Show the state of a cluster, and why nodes are unhealthy
     Status(status::StatusArgs),
-    /// Show a cluster in the browser: nodes, messages, logs and reasons, live
+    /// Open the web UI, a live view of nodes, messages and logs
     Ui(ui::UiArgs),
-    /// Show a cluster in the terminal, live, and break it with single keys
+    /// Show a cluster in the terminal, live, and inject faults with single keys
     Top(top::TopArgs),
     /// Learn how consensus works, step by step on a real cluster
     Learn(learn::LearnArgs),
-    /// Record the messages and decisions of a cluster, and turn them into pictures
+    /// Record the messages and decisions of a cluster, and turn them into diagrams
     #[command(subcommand)]
     Trace(trace::TraceCommand),
-    /// Show which nodes provably lied, and verify the proofs
+    /// List, show and verify evidence against Byzantine replicas
     #[command(subcommand)]
     Evidence(evidence::EvidenceCommand),
     /// Wait until a condition holds
@@ -104,7 +111,7 @@ pub enum Command {
     Link(link::LinkCommand),
     /// Make the disks of nodes slow, stuck, faulty or full
     Disk(fault::DiskArgs),
-    /// Make nodes lie to the others
+    /// Make replicas Byzantine, or honest again
     #[command(subcommand)]
     Byzantine(byzantine::ByzantineCommand),
     /// Inspect, verify, repair and remove the write-ahead logs on disk
@@ -117,12 +124,17 @@ pub enum Command {
     /// Run simulated clusters and check their guarantees
     Sim(sim::SimArgs),
     /// Measure the throughput, latency and costs of clusters; compare protocols
-    Bench(bench::BenchArgs),
-    /// Print the release, and the versions of the messages and files that it understands
+    #[command(subcommand)]
+    Bench(bench::BenchCommand),
+    /// Print the release, and the wire protocol and file format versions that it supports
     Version,
     /// Print completions for a shell
     Completions(complete::CompletionsArgs),
     /// Write a man page for each command, for packages
     #[command(hide = true)]
-    Man(man::ManArgs),
+    Man {
+        /// The directory for the pages; created if it does not exist
+        #[arg(value_name = "DIR")]
+        dir: PathBuf,
+    },
 }

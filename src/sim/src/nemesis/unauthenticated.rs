@@ -1,7 +1,7 @@
-//! Strangers: callers without the right credentials, who try to open links to the nodes all the time.
+//! Unauthenticated peers: they lack the right credentials, and try to open links to the nodes all the time.
 //!
-//! A stranger knows everything except private keys: the cluster's id and members, and each [`Introduction`] that was
-//! ever sent. A stranger may also be a member of another cluster, the operator, or a member that claims to be another
+//! Such a peer knows everything except private keys: the cluster's id and members, and each [`Introduction`] that was
+//! ever sent. It may also be a member of another cluster, the operator, or a member that claims to be another
 //! one. No node may accept a link from any of them, so no message of theirs can have an effect. Nodes decide this with
 //! the same code as in production.
 
@@ -16,7 +16,7 @@ use crate::world::{CLUSTER_ID, World};
 /// The longest time between two attempts, in microseconds.
 const PAUSE_US: u64 = 1_000_000;
 
-/// What is wrong with a stranger's attempt.
+/// What is wrong with an unauthenticated peer's handshake.
 #[derive(Clone, Copy, Debug)]
 enum Flaw {
     NoCertificate,
@@ -31,12 +31,18 @@ enum Flaw {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// What identifies a node, as in production: only protocols that tolerate lies have keys.
+    /// What identifies a node, as in production: only BFT protocols have keys.
     fn identity(&self, n: usize) -> Identity {
         let node = &self.nodes[n];
         let keys =
             if P::TOLERATED_ATTACKS.is_empty() { Keys::default() } else { self.plan.keys[&node.id].clone() };
-        Identity { cluster_id: CLUSTER_ID, me: node.id, protocol: P::NAME, instance: node.life.into(), keys }
+        Identity {
+            cluster_id: CLUSTER_ID,
+            me: node.id,
+            protocol: P::NAME,
+            instance: node.incarnation.into(),
+            keys,
+        }
     }
 
     /// A node that has started can open links to all others.
@@ -53,9 +59,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// A stranger tries to open a link.
-    pub(crate) fn on_stranger(&mut self) -> CheckResult {
-        let rng = &mut self.strangers;
+    /// An unauthenticated peer tries to open a link.
+    pub(crate) fn on_unauthenticated(&mut self) -> CheckResult {
+        let rng = &mut self.unauthenticated;
         let nodes = self.plan.participants.nodes as u64;
         if nodes < 2 {
             return Ok(());
@@ -70,19 +76,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Flaw::OtherProtocol,
             Flaw::OtherCallee,
         ];
-        // Everyone knows the keys of the founding members, so these can stand for clients.
+        // Everyone knows the keys of the bootstrap members, so these can stand for clients.
         if !P::TOLERATED_ATTACKS.is_empty() && claimed < self.plan.participants.bootstrap().len() {
             flaws.push(Flaw::WrongSignature);
         }
         let flaw = *rng.pick(&flaws);
         let next = self.now + rng.between(1, PAUSE_US);
-        self.queue.at(next, SimEvent::Stranger);
+        self.queue.at(next, SimEvent::Unauthenticated);
         let (callee, claimed) = (self.identity(callee), self.identity(claimed));
-        let (said, proved) = attempt(flaw, &claimed, callee.me, &mut self.strangers);
+        let (said, proved) = attempt(flaw, &claimed, callee.me, &mut self.unauthenticated);
         let is_member = !matches!(flaw, Flaw::WrongSignature);
         if callee.admit(&said, proved, is_member).is_ok() {
             let detail = format!(
-                "node {} accepts a link from a stranger as node {}: {flaw:?}",
+                "node {} accepts a link from an unauthenticated peer as node {}: {flaw:?}",
                 callee.me, said.caller
             );
             return Err(Violation::new("strangers-are-refused", detail));
@@ -92,7 +98,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 }
 
-/// What a stranger says and proves. Everything is as the real member would do it, except for the flaw.
+/// The peer's introduction, and the subject of its certificate. Everything is as the real member would do it, except
+/// for the flaw.
 fn attempt(flaw: Flaw, claimed: &Identity, callee: NodeId, rng: &mut Rng) -> (Introduction, Option<Subject>) {
     let mut said = claimed.introduce(callee);
     let mut proved = Some(Subject::Node(claimed.me));

@@ -1,13 +1,13 @@
-//! When a failure became inevitable: repeats a failed run up to some moment, and continues it with other randomness.
+//! Causality analysis finds when a failure became inevitable. It repeats a failed run up to some moment, and continues
+//! it with other randomness.
 //!
-//! From early moments, only a few of these continuations fail, because the failure needs some bad luck. From the moment at
-//! which it is inevitable, all of them do. What happened in between is usually the cause.
-
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+//! From early moments, only a few of these continuations fail, because the failure needs some bad luck. From the moment
+//! at which it is inevitable, all of them do. What happened in between is usually the cause.
 
 use consensusctl_engine::telemetry::Event;
+use serde::Serialize;
 
+use super::sweep::run_all;
 use crate::Simulator;
 use crate::run::{Failure, Report, RunOptions};
 use crate::trace::Tracing;
@@ -15,7 +15,8 @@ use crate::trace::Tracing;
 /// How many times a run is continued from each moment.
 const CONTINUATIONS: u64 = 20;
 
-/// The share of continuations that must fail for a failure to count as inevitable, in percent. Some get around it by chance.
+/// The share of continuations that must fail for a failure to count as inevitable, in percent. Some get around it by
+/// chance.
 const INEVITABLE: u64 = 95;
 
 /// How many times the interval in which it becomes inevitable is halved.
@@ -25,13 +26,14 @@ const HALVINGS: usize = 12;
 const SHORTEST: u64 = 100;
 
 /// How often a run fails in the same way if it continues differently from some moment on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Chance {
     /// The moment, in microseconds of the run.
+    #[serde(rename = "at_us")]
     pub at: u64,
     /// How many of the continuations failed.
     pub failed: u64,
-    /// How many there were.
+    /// The number of continuations that were run.
     pub of: u64,
 }
 
@@ -51,16 +53,16 @@ pub struct Chances {
 }
 
 impl Chances {
-    /// The last moment at which the failure could still be avoided, and the first one at which it could not; `None` if it was
-    /// inevitable from the start, or never.
-    pub fn turn(&self) -> Option<(u64, u64)> {
+    /// The last moment at which the failure could still be avoided, and the first one at which it could not; `None` if
+    /// it was inevitable from the start, or never.
+    pub fn turning_point(&self) -> Option<(u64, u64)> {
         let avoidable = self.moments.iter().rposition(|chance| !chance.is_inevitable())?;
         Some((self.moments[avoidable].at, self.moments.get(avoidable + 1)?.at))
     }
 }
 
 /// Finds out when the failure of a run became inevitable. `progress` is called after each run.
-pub fn when(
+pub fn analyze_causality(
     simulator: Simulator,
     options: &RunOptions,
     failing: &Report,
@@ -76,12 +78,14 @@ pub fn when(
     moments.dedup();
     let mut chances = Chances { moments: moments.into_iter().map(chance).collect(), events: Vec::new() };
     for _ in 0..HALVINGS {
-        let Some((from, to)) = chances.turn().filter(|(from, to)| to - from > SHORTEST) else { break };
+        let Some((from, to)) = chances.turning_point().filter(|(from, to)| to - from > SHORTEST) else {
+            break;
+        };
         let middle = chance(from.midpoint(to));
         let place = chances.moments.partition_point(|known| known.at < middle.at);
         chances.moments.insert(place, middle);
     }
-    if let Some((from, to)) = chances.turn() {
+    if let Some((from, to)) = chances.turning_point() {
         let traced = simulator.run(&RunOptions { tracing: Tracing::All, ..options.clone() });
         chances.events =
             traced.trace.into_iter().filter(|event| (from..=to).contains(&event.at_us)).collect();
@@ -97,28 +101,16 @@ fn chance(
     at: u64,
     progress: &(dyn Fn() + Sync),
 ) -> Chance {
-    let (next, failed) = (AtomicU64::new(0), Mutex::new(0));
-    std::thread::scope(|scope| {
-        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
-            scope.spawn(|| {
-                loop {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
-                    if number >= CONTINUATIONS {
-                        return;
-                    }
-                    let report =
-                        simulator.run(&RunOptions { fork: Some((at, number + 1)), ..options.clone() });
-                    let fails = report.failure.is_some_and(|failure| failure.invariant == invariant);
-                    *failed.lock().unwrap_or_else(PoisonError::into_inner) += u64::from(fails);
-                    progress();
-                }
-            });
-        }
-    });
-    Chance { at, failed: failed.into_inner().unwrap_or_else(PoisonError::into_inner), of: CONTINUATIONS }
+    let fork = |number| RunOptions { fork: Some((at, number)), ..options.clone() };
+    let forks: Vec<RunOptions> = (1..=CONTINUATIONS).map(fork).collect();
+    let jobs = std::thread::available_parallelism().map_or(1, usize::from);
+    let failures =
+        run_all(simulator, &forks, jobs, &|_| progress()).into_iter().filter_map(|report| report.failure);
+    let failed = failures.filter(|failure| failure.invariant == invariant).count() as u64;
+    Chance { at, failed, of: CONTINUATIONS }
 }
 
-/// The number of runs that [`when`] needs at most.
+/// The number of runs that [`analyze_causality`] needs at most.
 pub const MOST_RUNS: u64 = CONTINUATIONS * (15 + HALVINGS as u64);
 
 #[cfg(test)]
@@ -135,8 +127,8 @@ mod tests {
                 .collect(),
             events: Vec::new(),
         };
-        assert_eq!(chances(&[2, 0, 20, 9, 19, 20]).turn(), Some((3, 4)));
-        assert_eq!(chances(&[20, 20]).turn(), None, "from the start");
-        assert_eq!(chances(&[0, 3]).turn(), None, "never");
+        assert_eq!(chances(&[2, 0, 20, 9, 19, 20]).turning_point(), Some((3, 4)));
+        assert_eq!(chances(&[20, 20]).turning_point(), None, "from the start");
+        assert_eq!(chances(&[0, 3]).turning_point(), None, "never");
     }
 }

@@ -18,15 +18,15 @@ use crate::workload::Workload;
 
 /// A node's clock. It has its own rate and can jump forward.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Clock {
+pub(crate) struct SimClock {
     /// When it was last set, in microseconds of the run, and the time that it showed then.
     set_at: u64,
     showed: u64,
     /// Its rate, in thousandths of the simulated time.
-    rate: u64,
+    pub(crate) rate: u64,
 }
 
-impl Clock {
+impl SimClock {
     pub(crate) fn new(showed: u64) -> Self {
         Self { set_at: 0, showed, rate: 1000 }
     }
@@ -56,11 +56,6 @@ impl Clock {
     pub(crate) fn exact_since(&self) -> u64 {
         if self.rate == 1000 { self.set_at } else { u64::MAX }
     }
-
-    /// Its rate, in thousandths.
-    pub(crate) fn rate(&self) -> u64 {
-        self.rate
-    }
 }
 
 /// A client's request to a node.
@@ -74,14 +69,14 @@ pub(crate) enum ClientRequest<M: StateMachine> {
     Serializable(M::Query),
 }
 
-/// Who waits for the answer to a request, and which request it is.
+/// Where the answer to a request goes, and which request it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Caller {
+pub(crate) enum ReplyTo {
     /// A client, with one of its attempts.
     Client { client: usize, attempt: u64 },
     /// A program at a node, with one of its calls.
     Program { node: usize, number: u64 },
-    /// Nobody.
+    /// Nobody waits for the answer.
     Nobody,
 }
 
@@ -144,14 +139,14 @@ pub(crate) struct NodeCrash {
 pub(crate) struct Node<P: Simulated, W: Workload> {
     pub(crate) id: NodeId,
     name: String,
-    /// Whether it was told to lie. Then no invariant applies to it.
-    pub(crate) lies: bool,
+    /// Whether it is an adversary, to which no invariant applies.
+    pub(crate) byzantine: bool,
     pub(crate) disk: FaultyDisk,
     pub(crate) storage: Storage,
     pub(crate) key: KeyState,
-    pub(crate) clock: Clock,
-    /// The number of its crashes. Events of an earlier life are dropped.
-    pub(crate) life: u32,
+    pub(crate) clock: SimClock,
+    /// The number of its crashes. Events of an earlier incarnation are dropped.
+    pub(crate) incarnation: u32,
     pub(crate) replica: Option<Box<Replica<P, W>>>,
     pub(crate) availability: Availability,
     /// Whether a digest of its state is wrong.
@@ -164,12 +159,12 @@ pub(crate) struct Node<P: Simulated, W: Workload> {
 #[derive(Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Storage {
-    /// The id of its data directory. If its disk was replaced by an older copy, the id that the directory gets when the node
-    /// notices it.
+    /// The id of its data directory. If its disk was replaced by an older copy, the id that the directory gets when the
+    /// node notices it.
     pub(crate) data: DataId,
-    /// How far the node was in its last life.
+    /// The rollback marker of its last incarnation.
     pub(crate) marker: Option<RollbackMarker>,
-    /// What it knew to be committed in earlier lives.
+    /// What it knew to be committed in earlier incarnations.
     pub(crate) committed: Option<CommitPoint>,
     /// An older copy of its disk.
     pub(crate) copy: Option<FaultyDisk>,
@@ -190,12 +185,12 @@ pub(crate) struct Storage {
     pub(crate) slow_sync: u64,
     /// The number of faults that stall its syncs.
     pub(crate) stalled: u32,
-    /// The highest record number that was durable in any life.
+    /// The highest record number that was durable in any incarnation.
     pub(crate) highest_lsn: Lsn,
 }
 
 impl Storage {
-    /// How far the node was, as it is known outside its disk.
+    /// The node's durable position, as recorded outside its disk.
     pub(crate) fn known(&self) -> Option<RollbackMarker> {
         self.marker.map(|marker| RollbackMarker { last_lsn: self.highest_lsn, ..marker })
     }
@@ -203,23 +198,22 @@ impl Storage {
 
 /// The faults that pause a node.
 pub(crate) struct Pause<P: Simulated, W: Workload> {
-    /// Their number.
     pub(crate) faults: u32,
     /// The events that arrived in the meantime.
     pub(crate) events: Vec<SimEvent<P, W>>,
 }
 
 impl<P: Simulated, W: Workload> Node<P, W> {
-    pub(crate) fn new(id: NodeId, shows: u64, lies: bool) -> Self {
+    pub(crate) fn new(id: NodeId, shows: u64, byzantine: bool) -> Self {
         Self {
             id,
             name: format!("n{id}"),
-            lies,
+            byzantine,
             disk: FaultyDisk::new(),
             storage: Storage::default(),
             key: KeyState::Valid,
-            clock: Clock::new(shows),
-            life: 0,
+            clock: SimClock::new(shows),
+            incarnation: 0,
             replica: None,
             availability: Availability::InService,
             wrong_state: WrongState::Correct,
@@ -229,7 +223,7 @@ impl<P: Simulated, W: Workload> Node<P, W> {
     }
 
     /// A second replica with the same id and key, but with its own disk. The two do not know about each other, and
-    /// together they lie.
+    /// together they equivocate.
     pub(crate) fn twin(id: NodeId, shows: u64) -> Self {
         Self { name: format!("n{id}'"), ..Self::new(id, shows, true) }
     }
@@ -239,9 +233,13 @@ impl<P: Simulated, W: Workload> Node<P, W> {
         &self.name
     }
 
-    /// Whether it is one of the faulty nodes that the protocol must tolerate: until the end of the run, or until it has a new key.
+    /// Whether it is one of the faulty nodes that the protocol must tolerate: until the end of the run, or until it has
+    /// a new key.
     pub(crate) fn is_faulty(&self) -> bool {
-        self.lies || self.is_lost() || self.key != KeyState::Valid || self.wrong_state != WrongState::Correct
+        self.byzantine
+            || self.is_lost()
+            || self.key != KeyState::Valid
+            || self.wrong_state != WrongState::Correct
     }
 
     /// Whether it is lost permanently, or will be when it tries to start.
@@ -249,9 +247,9 @@ impl<P: Simulated, W: Workload> Node<P, W> {
         self.availability != Availability::InService || self.storage.rot.is_some()
     }
 
-    /// Whether it is running and has not crashed since this life started.
-    pub(crate) fn runs(&self, life: u32) -> bool {
-        self.life == life && self.replica.is_some()
+    /// Whether it is running and has not crashed since this incarnation started.
+    pub(crate) fn runs(&self, incarnation: u32) -> bool {
+        self.incarnation == incarnation && self.replica.is_some()
     }
 }
 
@@ -264,14 +262,14 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
     pub(crate) checker: P::Checker,
     pub(crate) core: CoreThread<P, W>,
     pub(crate) log: LogThread,
-    pub(crate) store: StoreThread<W::Machine>,
+    pub(crate) apply: ApplyThread<W::Machine>,
     /// Keeps the directory locked.
     _data_dir: DataDir,
 }
 
 impl<P: Simulated, W: Workload> Replica<P, W> {
     /// A node that has just started. Its log has this many segments.
-    pub(crate) fn new(opened: Opened<P, W::Machine>, segments: usize) -> Self {
+    pub(crate) fn new(opened: Opened<P, W::Machine>, old_segments: usize) -> Self {
         let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, recovery } = opened;
         Self {
             sequencer,
@@ -280,8 +278,9 @@ impl<P: Simulated, W: Workload> Replica<P, W> {
             snapshot_store,
             checker,
             core: CoreThread::new(recovery.incarnation),
-            log: LogThread::new(recovery.last_lsn, segments),
-            store: StoreThread::default(),
+            // It is busy at first, because it prepares the next segment.
+            log: LogThread { last_lsn: recovery.last_lsn, old_segments, busy: true, ..LogThread::default() },
+            apply: ApplyThread::default(),
             _data_dir: data_dir,
         }
     }
@@ -296,10 +295,10 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     /// When the last delayed report to the core arrives.
     pub(crate) reports_at: u64,
     /// The requests that wait until the core wakes up.
-    pub(crate) requests: Vec<(Caller, ClientRequest<W::Machine>)>,
+    pub(crate) requests: Vec<(ReplyTo, ClientRequest<W::Machine>)>,
     pub(crate) waking: bool,
-    pub(crate) waiting: BTreeMap<Ticket, Caller>,
-    /// The commands of this node's clients that are neither rejected nor handed to the store.
+    pub(crate) waiting: BTreeMap<Ticket, ReplyTo>,
+    /// The commands of this node's clients that are neither rejected nor handed to the apply thread.
     pub(crate) pending: BTreeSet<RequestId>,
     pub(crate) commands: u64,
     pub(crate) reads: u64,
@@ -340,16 +339,17 @@ impl<P: Simulated, W: Workload> CoreThread<P, W> {
 }
 
 /// The thread that writes the log.
+#[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct LogThread {
     pub(crate) last_lsn: Lsn,
     /// The records that are not durable yet as far as the log thread has reported, and their bytes.
     pub(crate) undurable: VecDeque<(Lsn, usize)>,
     pub(crate) undurable_bytes: usize,
-    /// The records of this life that the protocol still needs, with the bytes that they take in the log.
+    /// The records of this incarnation that the protocol still needs, with the bytes that they take in the log.
     pub(crate) logged: VecDeque<(Lsn, usize)>,
     pub(crate) logged_bytes: usize,
-    /// The number of segments that earlier lives left, until the protocol needs none of their records.
+    /// The number of segments that earlier incarnations left, until the protocol needs none of their records.
     pub(crate) old_segments: usize,
     /// Whether a write is due, or a sync is in progress.
     pub(crate) busy: bool,
@@ -363,40 +363,20 @@ pub(crate) struct LogThread {
     pub(crate) sync_waits: bool,
 }
 
-impl LogThread {
-    /// It is busy at first, because it prepares the next segment.
-    fn new(last_lsn: Lsn, old_segments: usize) -> Self {
-        Self {
-            last_lsn,
-            undurable: VecDeque::new(),
-            undurable_bytes: 0,
-            logged: VecDeque::new(),
-            logged_bytes: 0,
-            old_segments,
-            busy: true,
-            preparing: false,
-            prepared: None,
-            pressure: Pressure::Ok,
-            syncing: false,
-            sync_waits: false,
-        }
-    }
-}
-
 /// The threads that execute commands, serve reads and save snapshots.
 #[derive(Default)]
-pub(crate) struct StoreThread<M: StateMachine> {
+pub(crate) struct ApplyThread<M: StateMachine> {
     pub(crate) done: Executed<M>,
     /// The work, and when it was handed over.
     pub(crate) work: VecDeque<(u64, ExecutorWork<M>)>,
     pub(crate) busy: bool,
-    /// When the store would have been done with all slots so far if it had executed nothing else.
+    /// When the apply thread would have been done with all slots so far if it had executed nothing else.
     pub(crate) busy_until: u64,
     /// The reads of several keys that have not been served yet.
     pub(crate) listings: BTreeSet<ReadId>,
     /// When the query thread will be done with all its reads.
     pub(crate) queries_busy_until: u64,
-    pub(crate) archiving: bool,
+    pub(crate) snapshotting: bool,
 }
 
 #[cfg(test)]
@@ -405,7 +385,7 @@ mod tests {
 
     #[test]
     fn a_clock_keeps_its_rate_and_never_goes_back() {
-        let mut clock = Clock::new(100);
+        let mut clock = SimClock::new(100);
         assert_eq!(clock.at(50), Time::from_origin(Duration::from_micros(150)));
         clock.set(50, 2000, 1000);
         assert_eq!(clock.at(50), Time::from_origin(Duration::from_micros(1150)));

@@ -7,25 +7,26 @@ use consensusctl_wal::Disk as _;
 
 use super::event::{Phase, SimEvent};
 use super::stages::RECORD_OVERHEAD;
-use super::{DATA_DIR, Stream, World};
+use super::{DATA_DIR, RngStream, World};
 use crate::workload::Workload;
 
 /// How long it may take, in microseconds, until every client is served after the faults have ended. This is enough for
-/// several election timeouts, client timeouts, and the transfer of a snapshot. With slow disks, it may take twice as long,
-/// and faulty nodes may lead first, one after another.
+/// several election timeouts, client timeouts, and the transfer of a snapshot. With slow disks, it may take twice as
+/// long, and faulty nodes may lead first, one after another.
 pub(crate) const SERVED_BOUND: u64 = 15_000_000;
 
 /// How long it may take, in microseconds, until all connected replicas have the same state once the clients stop.
 const CONVERGED_BOUND: u64 = 30_000_000;
 
-/// How long a compaction may continue after that, in microseconds: two steps per second, and one for each of 4096 buckets.
+/// How long a compaction may continue after that, in microseconds: two steps per second, and one for each of 4096
+/// buckets.
 const COMPACTED_BOUND: u64 = 2_048_000_000;
 
 /// How often convergence is checked, in microseconds.
 const CONVERGE_EVERY: u64 = 50_000;
 
-/// How many segments a log may have in addition to those that its records fill: the current one, the next one, and those
-/// at both ends of what was deleted.
+/// How many segments a log may have in addition to those that its records fill: the current one, the next one, and
+/// those at both ends of what was deleted.
 const SPARE_SEGMENTS: usize = 4;
 
 /// How many snapshots a node may have on its disk: the newest one, its next one and a received one.
@@ -37,8 +38,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         match phase {
             Phase::Calm => {
                 self.progress.calm = Some(self.now);
-                self.progress.effort_until_calm = Some(self.effort());
-                let rng = Rng::new(self.plan.options.seed, Stream::Calm as u64);
+                self.progress.overhead_until_calm = Some(self.overhead());
+                let rng = Rng::new(self.plan.options.seed, RngStream::Calm as u64);
                 self.calm_down(rng);
                 Ok(())
             }
@@ -78,7 +79,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn served_by(&self) -> u64 {
         let bound = if self.has_slow_disks() { 2 * SERVED_BOUND } else { SERVED_BOUND };
         let faulty = P::FAULT_MODEL.max_faulty(self.plan.participants.nodes) as u64;
-        // A leader whose log is full refuses clients until it has saved a snapshot, while it may read one for each follower.
+        // A leader whose log is full refuses clients until it has saved a snapshot, while it may read one for each
+        // follower.
         let snapshots = if self.observed.overload.has_begun { self.nodes.len() as u64 } else { 1 };
         self.plan.options.calm_at()
             + bound
@@ -102,8 +104,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         (0..self.plan.options.clients).filter(|client| !self.workload.is_served(*client)).collect()
     }
 
-    /// Convergence: all connected replicas have executed the same, with the same result, and none of them was left behind
-    /// in an earlier epoch.
+    /// Convergence: all connected replicas have executed the same, with the same result, and none of them was left
+    /// behind in an earlier epoch.
     fn converge(&mut self) -> CheckResult {
         let able = self.able_to_converge();
         let mut states = Vec::new();
@@ -125,7 +127,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.observed.digest.mix(applied.0);
             self.observed.digest.bytes(&digest.0);
             self.progress.done = true;
-            self.no_wasted_effort()?;
+            self.overhead_is_bounded()?;
             return self.logs_are_short(&able);
         }
         // The steps of a compaction are writes, too. Slow disks may not deliver a snapshot before the next one is due.
@@ -160,11 +162,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// The replicas that can get everything that they lack.
     fn able_to_converge(&self) -> Vec<usize> {
         if !P::ONLY_LEADER_HELPS {
-            let members = self.gateways();
+            let members = self.endpoints();
             return self.connected_nodes().into_iter().filter(|n| members.contains(n)).collect();
         }
         let Some(leader) = self.leader() else { return Vec::new() };
-        let able = self.gateways().into_iter();
+        let able = self.endpoints().into_iter();
         able.filter(|n| !self.nodes[*n].is_lost() && self.hear_each_other(*n, leader)).collect()
     }
 
@@ -172,11 +174,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// replace each other. A log may be longer on nodes that are cut off, or whose disk is still writing.
     fn logs_are_short(&self, connected: &[usize]) -> CheckResult {
         let most = P::most_logged(&self.plan.settings, self.plan.participants.nodes).unwrap_or(usize::MAX);
-        for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.lies) {
+        for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.byzantine) {
             let Some(replica) = &node.replica else { continue };
             let files = |kind| node.disk.list(&Path::new(DATA_DIR).join(kind)).map_or(0, |files| files.len());
             let bytes = replica.log.logged_bytes - replica.log.logged.len() * RECORD_OVERHEAD;
-            if bytes > most && !replica.store.archiving && connected.contains(&n) {
+            if bytes > most && !replica.apply.snapshotting && connected.contains(&n) {
                 let detail = format!(
                     "node {} still needs {bytes} bytes of records, but only {most} are expected",
                     node.id

@@ -9,7 +9,6 @@ use crate::shell::parse;
 use crate::shell::select::SelectArgs;
 use crate::{CliResult, Context, Output, Page, Span, Tone, interrupted};
 
-/// Arguments of `status`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
@@ -19,7 +18,7 @@ Examples:
   consensusctl status --config cluster.toml       the cluster in this file, on any hosts
   consensusctl status --endpoints 10.0.0.1:5001   the cluster of the node at this address
   consensusctl status --output json | jq .leader")]
-pub struct StatusArgs {
+pub(crate) struct StatusArgs {
     #[command(flatten)]
     select: SelectArgs,
     /// Keep showing the current status until Ctrl-C
@@ -28,12 +27,11 @@ pub struct StatusArgs {
     /// Show all columns, not only those that fit the terminal or, without one, a width of 80
     #[arg(long, short)]
     wide: bool,
-    /// With --watch: the time between two updates
+    /// With --watch: the refresh interval
     #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = parse::duration)]
     interval: Duration,
 }
 
-/// Arguments of `wait`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Conditions:
@@ -42,13 +40,13 @@ Conditions:
   converged    all nodes have executed the same commands, with equal digests
   applied>=N   all nodes have executed everything up to index N
 
-`wait` ignores nodes that were stopped with `kill` or made to lie. It does not ignore paused or failed nodes.
+`wait` ignores nodes that were stopped with `kill` or made Byzantine. It does not ignore paused or failed nodes.
 
 Examples:
   consensusctl wait --until converged
   consensusctl wait --until leader --until 'applied>=100' --timeout 30s
   consensusctl wait --until healthy --config cluster.toml")]
-pub struct WaitArgs {
+pub(crate) struct WaitArgs {
     #[command(flatten)]
     select: SelectArgs,
     /// The condition to wait for; if there are several, all must hold at the same time
@@ -189,15 +187,15 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
     fn column(title: &'static str, rank: u8, cell: impl Fn(&ObservedNode) -> String + 'static) -> Column {
         Column { title, rank, cell: Box::new(move |node| Span::plain(&cell(node))) }
     }
-    let (words, show_epoch) = (status.entry().vocabulary, status.entry().show_epoch);
+    let (vocabulary, show_epoch) = (status.entry().vocabulary, status.entry().show_epoch);
     let mut columns = vec![
         column("id", 0, |node| node.id.to_string()),
         column("address", 5, |node| node.address.clone()),
         column("pid", 12, |node| or_dash(node.pid.as_ref())),
         Column { title: "state", rank: 1, cell: Box::new(|node| Span::new(state(node), tone(node))) },
-        column("role", 2, move |node| or_dash(node.role().map(|role| words.role(role.name())).as_ref())),
-        column(words.epoch, 3, move |node| or_dash(node.epoch().map(show_epoch).as_ref())),
-        column(words.leader, 8, |node| or_dash(node.leader().as_ref())),
+        column("role", 2, move |node| or_dash(node.role().map(|role| vocabulary.role(role.name())).as_ref())),
+        column(vocabulary.epoch, 3, move |node| or_dash(node.epoch().map(show_epoch).as_ref())),
+        column(vocabulary.leader, 8, |node| or_dash(node.leader().as_ref())),
         column("last", 11, |node| or_dash(node.last().as_ref())),
         column("committed", 10, |node| or_dash(node.committed().as_ref())),
         column("applied", 4, |node| or_dash(node.applied().as_ref())),
@@ -206,7 +204,7 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
             or_dash(node.digest().map(|digest| digest.chars().take(8).collect::<String>()).as_ref())
         }),
     ];
-    for &(name, title) in words.details {
+    for &(name, title) in vocabulary.details {
         columns.push(column(title, 13, move |node| {
             or_dash(node.replica().and_then(|replica| replica.details.get(name)))
         }));
@@ -263,7 +261,7 @@ fn tone(node: &ObservedNode) -> Tone {
     }
 }
 
-/// Whether a node lies, and how.
+/// Whether a node is honest, or else its attack, as a sentence.
 pub(crate) fn honesty(node: &ObservedNode) -> String {
     match &node.attack {
         Some(attack) => format!("node {} lies: {attack}", node.id),

@@ -1,6 +1,6 @@
 //! What `top` shows.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use consensusctl_cluster::{ClusterStatus, NodeState, ObservedNode};
 use consensusctl_core::text::one_line;
@@ -33,7 +33,7 @@ const FILTERS: [(&str, &[EventKind]); 4] = [
 
 /// The state of the screen.
 pub(super) struct Screen {
-    status: ClusterStatus,
+    pub(super) status: ClusterStatus,
     /// The position of the chosen node.
     chosen: usize,
     /// The latest events for each filter, so that messages do not displace the rare decisions.
@@ -61,10 +61,6 @@ impl Screen {
             rates: VecDeque::new(),
             syncs: VecDeque::new(),
         }
-    }
-
-    pub(super) fn status(&self) -> &ClusterStatus {
-        &self.status
     }
 
     pub(super) fn chosen(&self) -> Option<&ObservedNode> {
@@ -154,10 +150,10 @@ impl Screen {
     }
 
     fn draw_nodes(&self, frame: &mut Frame<'_>, area: Rect) {
-        let (words, show_epoch) = (self.status.entry().vocabulary, self.status.entry().show_epoch);
+        let (vocabulary, show_epoch) = (self.status.entry().vocabulary, self.status.entry().show_epoch);
         let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
         let row = |(position, node): (usize, &ObservedNode)| {
-            let role = node.role().map_or("-", |role| words.role(role.name()));
+            let role = node.role().map_or("-", |role| vocabulary.role(role.name()));
             let why: Vec<String> = node.why.iter().map(|why| one_line(why)).collect();
             let cells = [
                 node.id.to_string(),
@@ -180,7 +176,7 @@ impl Screen {
             Row::new(cells).style(style)
         };
         let widths = [3, 8, 14, 6, 9, 9, 9].map(Constraint::Length).into_iter().chain([Constraint::Min(8)]);
-        let head = ["id", "state", "role", words.epoch, "last", "committed", "applied", "why"];
+        let head = ["id", "state", "role", vocabulary.epoch, "last", "committed", "applied", "why"];
         let table = Table::new(self.status.nodes.iter().enumerate().map(row), widths)
             .header(Row::new(head).style(Style::new().add_modifier(Modifier::BOLD)))
             .block(Block::bordered().title("nodes"));
@@ -198,9 +194,8 @@ impl Screen {
                 format!("{time}.{:06}  ", event.at_us % 1_000_000),
                 Style::new().fg(Color::DarkGray),
             );
-            let colour = colours().get(&event.kind).copied().unwrap_or(Color::Reset);
             let text = format!("{:<4} {}", event.place, one_line(&event.text));
-            Line::from(vec![time, Span::styled(text, Style::new().fg(colour))])
+            Line::from(vec![time, Span::styled(text, Style::new().fg(colour(event.kind)))])
         };
         let mut lines: Vec<Line<'_>> = shown.map(line).collect();
         lines.reverse();
@@ -217,16 +212,16 @@ fn draw_chart(frame: &mut Frame<'_>, area: Rect, title: &str, points: &VecDeque<
     frame.render_widget(chart.block(Block::bordered().title(format!("{title}: {latest}"))), area);
 }
 
-fn colours() -> BTreeMap<EventKind, Color> {
-    BTreeMap::from([
-        (EventKind::Fault, Color::Red),
-        (EventKind::Heal, Color::Green),
-        (EventKind::Lifecycle, Color::Yellow),
-        (EventKind::Protocol, Color::Magenta),
-        (EventKind::Store, Color::Green),
-        (EventKind::Send, Color::Blue),
-        (EventKind::Receive, Color::Cyan),
-    ])
+fn colour(kind: EventKind) -> Color {
+    match kind {
+        EventKind::Fault => Color::Red,
+        EventKind::Heal | EventKind::Store => Color::Green,
+        EventKind::Lifecycle => Color::Yellow,
+        EventKind::Protocol => Color::Magenta,
+        EventKind::Send => Color::Blue,
+        EventKind::Receive => Color::Cyan,
+        _ => Color::Reset,
+    }
 }
 
 #[cfg(test)]

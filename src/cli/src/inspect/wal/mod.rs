@@ -23,9 +23,8 @@ mod repair;
 use render::{count_bytes, renderer};
 use repair::RepairArgs;
 
-/// Subcommands of `wal`.
 #[derive(Debug, Subcommand)]
-pub enum WalCommand {
+pub(crate) enum WalCommand {
     /// Show segments and batches, and with --records their content
     #[command(after_help = "\
 Examples:
@@ -34,14 +33,14 @@ Examples:
     Inspect(InspectArgs),
     /// Check all data; the exit code is 1 if anything is damaged
     Verify(DirArgs),
-    /// Cut off a damaged log, so that its node can catch up from the others
+    /// Truncate a damaged log, so that its node can catch up from the others
     #[command(after_help = "\
 Examples:
   consensusctl wal repair 3 --dry-run   show what is damaged, and what would be lost
   consensusctl wal repair 3
   consensusctl wal repair 3 --config cluster.toml   a node that was started with `node` on this host
 
-A repair must not lose a write that was acknowledged. So it is refused unless the other nodes form a quorum.")]
+A repair must not lose an acknowledged write, so it is refused unless the other nodes form a quorum.")]
     Repair(RepairArgs),
     /// Remove the data of a stopped cluster
     #[command(after_help = "\
@@ -53,7 +52,7 @@ Examples:
 
 /// Data directories.
 #[derive(Debug, Args)]
-pub struct DirArgs {
+pub(crate) struct DirArgs {
     /// The data directories of nodes [default: those of the chosen cluster]
     #[arg(value_name = "DIR")]
     dirs: Vec<PathBuf>,
@@ -62,9 +61,8 @@ pub struct DirArgs {
     config: Option<PathBuf>,
 }
 
-/// Arguments of `wal inspect`.
 #[derive(Debug, Args)]
-pub struct InspectArgs {
+pub(crate) struct InspectArgs {
     #[command(flatten)]
     dirs: DirArgs,
     /// Also show the records, which contain what clients have written
@@ -75,9 +73,8 @@ pub struct InspectArgs {
     from: u64,
 }
 
-/// Arguments of `wal clean`.
 #[derive(Debug, Args)]
-pub struct CleanArgs {
+pub(crate) struct CleanArgs {
     #[command(flatten)]
     dirs: DirArgs,
     /// Only print what would be removed

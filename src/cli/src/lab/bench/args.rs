@@ -27,12 +27,12 @@ const MAX_SECONDS: f64 = 3600.0;
 
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("temporary").args(["protocol", "compare"]).multiple(true))]
-pub(super) struct LoadArgs {
+pub(crate) struct LoadArgs {
     /// Measure these protocols in turn, on temporary clusters [default: measure a running cluster]
     #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "bench_endpoints")]
     protocol: Vec<String>,
     /// Compare the protocols [default: raft] with other systems: `etcd`, the path of another etcd program, or `echo`, a
-    /// server that only answers, which shows the limits of the machine
+    /// server that does no work, which shows the limits of the machine
     #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "bench_endpoints")]
     compare: Vec<String>,
     /// Measure the cluster at these addresses, as host:port, separated by commas
@@ -43,8 +43,8 @@ pub(super) struct LoadArgs {
     /// The number of concurrent callers; several numbers are measured one after another
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "64", value_parser = callers)]
     concurrency: Vec<usize>,
-    /// Make this many calls per second, whether the last ones have been answered or not, as long as a caller is free. The
-    /// latency then counts from the time at which a call was due [default: each caller calls again after each answer]
+    /// Make this many calls per second, without waiting for earlier ones (open loop), as long as a caller is free.
+    /// Latency then counts from when a call was due [default: closed loop]
     #[arg(long, value_name = "CALLS", value_parser = rate)]
     rate: Option<f64>,
     /// The number of connections (with `--api client`, of clients) that callers share [default: 8, but at most one per
@@ -57,7 +57,7 @@ pub(super) struct LoadArgs {
     /// Warm-up before each measurement window, in seconds
     #[arg(long, value_name = "S", default_value = "1", value_parser = warm_up)]
     warm_up: f64,
-    /// The size of values
+    /// The size of each value
     #[arg(long, value_name = "BYTES", default_value = "256", value_parser = value_size)]
     value_size: usize,
     /// The number of keys
@@ -101,7 +101,7 @@ enum FaultArg {
 /// What to measure: the validated options.
 #[derive(Debug)]
 pub(super) struct Settings {
-    pub(super) target: Target,
+    pub(super) target: Clusters,
     /// The load, whose number of callers `concurrency` replaces.
     pub(super) load: Load,
     pub(super) concurrency: Vec<usize>,
@@ -111,7 +111,7 @@ pub(super) struct Settings {
 
 /// The clusters to measure.
 #[derive(Debug)]
-pub(super) enum Target {
+pub(super) enum Clusters {
     /// Temporary clusters.
     Temporary(TemporaryClusters),
     /// The nodes at these addresses.
@@ -139,7 +139,7 @@ impl Settings {
             )));
         }
         if watchers > 0
-            && let Target::Temporary(clusters) = &self.target
+            && let Clusters::Temporary(clusters) = &self.target
             && clusters.systems.iter().any(|system| matches!(system, System::Echo))
         {
             return Err(CliError::usage("--compare echo: nothing changes there, so it cannot be watched"));
@@ -214,12 +214,12 @@ impl LoadArgs {
         Ok(Settings { target: self.target(&load)?, load, concurrency, rounds, plot })
     }
 
-    fn target(self, load: &Load) -> CliResult<Target> {
+    fn target(self, load: &Load) -> CliResult<Clusters> {
         if !self.is_comparison() {
             return Ok(if self.endpoints.is_empty() {
-                Target::Running
+                Clusters::Running
             } else {
-                Target::Endpoints(self.endpoints, self.tls)
+                Clusters::Endpoints(self.endpoints, self.tls)
             });
         }
         let protocols = protocols(&self.protocol)?;
@@ -256,7 +256,7 @@ impl LoadArgs {
         // The others come first, so that the ratios compare the protocols to them.
         let systems = others.into_iter().chain(protocols.into_iter().map(System::Protocol)).collect();
         let clusters = TemporaryClusters { systems, nodes: self.nodes, faults, in_process: self.in_process };
-        Ok(Target::Temporary(clusters))
+        Ok(Clusters::Temporary(clusters))
     }
 
     /// Whether temporary clusters are measured.
@@ -265,7 +265,7 @@ impl LoadArgs {
     }
 }
 
-/// A system that is no cluster of this program.
+/// A system to compare with: etcd, or the echo server.
 fn other(name: String) -> CliResult<System> {
     if registry::named(&name).is_ok() {
         return Err(CliError::usage(format!("--compare {name}: this is a protocol"))
@@ -340,8 +340,7 @@ fn value_size(text: &str) -> Result<usize, String> {
     }
 }
 
-/// Replicas remember their replies to only a limited number of clients with the same key, so no more may be used at a
-/// time.
+/// The reply cache holds only a limited number of incarnations per key, so no more may be used at a time.
 pub(super) fn check_connections(api: Api, connections: usize, counts_votes: bool) -> CliResult {
     if api == Api::Client && counts_votes && connections > MAX_INCARNATIONS {
         let message =

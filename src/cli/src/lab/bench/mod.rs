@@ -6,8 +6,8 @@ mod print;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use args::{LoadArgs, Settings, Target, TemporaryClusters, check_connections};
-use clap::{Args, Subcommand};
+use args::{Clusters, LoadArgs, Settings, TemporaryClusters, check_connections};
+use clap::Subcommand;
 use consensusctl_client::Error as ClientError;
 use consensusctl_client::proto::MAX_BATCH_COMMANDS;
 use consensusctl_cluster::{Connector, NodeState, this_program};
@@ -15,7 +15,7 @@ use consensusctl_core::text::counted;
 use consensusctl_lab::bench::{
     BenchTarget, Fault, Load, Measurement, Operation, Plan, SystemCalls, Update, compare, measure, plot,
 };
-use print::Results;
+use print::BenchResults;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -44,22 +44,15 @@ bench/`.
 
 Exit codes: 0 done, 1 failed or interrupted, 2 wrong usage, 5 no node could be reached.";
 
-/// Arguments of `bench`.
-#[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
-pub struct BenchArgs {
-    #[command(subcommand)]
-    operation: BenchCommand,
-}
-
 #[derive(Debug, Subcommand)]
-enum BenchCommand {
+#[command(after_help = EXAMPLES)]
+pub(crate) enum BenchCommand {
     /// Write keys
     #[command(after_help = EXAMPLES)]
     Put {
         #[command(flatten)]
         load: LoadArgs,
-        /// Watch all keys this many times meanwhile, and measure how quickly changes arrive
+        /// Also run N watches on all keys, and measure how quickly changes arrive
         #[arg(long, value_name = "N", default_value = "0", value_parser = args::watchers)]
         watchers: usize,
         /// Send this many puts in each call; needs `--api client`
@@ -71,17 +64,17 @@ enum BenchCommand {
     Get {
         #[command(flatten)]
         load: LoadArgs,
-        /// Read from a single node, whose data may be outdated
+        /// Read from a single node, whose data may be stale
         #[arg(long)]
         serializable: bool,
     },
-    /// Write and read keys in turn
+    /// Alternate writes and reads
     #[command(after_help = EXAMPLES)]
     Mixed {
         #[command(flatten)]
         load: LoadArgs,
     },
-    /// Write keys in transactions that also look whether they exist
+    /// Write keys in transactions that also check whether they exist
     #[command(after_help = EXAMPLES)]
     Txn {
         #[command(flatten)]
@@ -90,8 +83,8 @@ enum BenchCommand {
 }
 
 /// Makes the measurements and prints the results, even if it ends early.
-pub(crate) async fn run(context: &mut Context<'_>, args: BenchArgs) -> CliResult {
-    let mut settings = match args.operation {
+pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> CliResult {
+    let mut settings = match command {
         BenchCommand::Put { load, watchers, batch } => {
             load.validate(Operation::Put)?.with_watchers(watchers)?.with_batch(batch.into())?
         }
@@ -103,12 +96,12 @@ pub(crate) async fn run(context: &mut Context<'_>, args: BenchArgs) -> CliResult
         BenchCommand::Mixed { load } => load.validate(Operation::Mixed)?,
         BenchCommand::Txn { load } => load.validate(Operation::Txn)?,
     };
-    if context.name.is_some() && !matches!(settings.target, Target::Running) {
+    if context.name.is_some() && !matches!(settings.target, Clusters::Running) {
         return Err(CliError::usage(
             "--cluster chooses a running cluster, and cannot be combined with --protocol, --compare or --endpoints",
         ));
     }
-    if let Target::Temporary(clusters) = &mut settings.target {
+    if let Clusters::Temporary(clusters) = &mut settings.target {
         clusters.systems.retain(|system| {
             let is_installed = system.is_installed();
             if !is_installed {
@@ -132,14 +125,14 @@ pub(crate) async fn run(context: &mut Context<'_>, args: BenchArgs) -> CliResult
     let interrupt = Interrupt::listen()?;
     let mut measured = Vec::new();
     let ended = match &settings.target {
-        Target::Temporary(clusters) => {
+        Clusters::Temporary(clusters) => {
             measure_temporary(context, &settings, clusters, interrupt.subscribe(), &mut measured).await
         }
-        Target::Endpoints(..) | Target::Running => {
+        Clusters::Endpoints(..) | Clusters::Running => {
             measure_running(context, &settings, interrupt.subscribe(), &mut measured).await
         }
     };
-    let results = Results::of(&settings, &measured, interrupt.received());
+    let results = BenchResults::of(&settings, &measured, interrupt.received());
     if !measured.is_empty() {
         results.print(context.out)?;
         draw(&settings, &results)?;
@@ -157,8 +150,8 @@ async fn measure_temporary(
     measured: &mut Vec<Measurement>,
 ) -> CliResult {
     let program = this_program()?;
-    if in_memory(&std::env::temp_dir()) {
-        let dir = std::env::temp_dir();
+    let dir = std::env::temp_dir();
+    if in_memory(&dir) {
         let message = format!("{} is in memory, where an fsync costs nothing", dir.display());
         context.out.warn(&format!("{message}; set TMPDIR to a directory on a disk"));
     }
@@ -230,7 +223,7 @@ fn note(context: &mut Context<'_>, one: &Measurement) {
 
 /// The target of the load, and the number of nodes in the cluster as far as it is known.
 async fn target(context: &Context<'_>, settings: &Settings) -> CliResult<(BenchTarget, usize)> {
-    if let Target::Endpoints(endpoints, tls) = &settings.target {
+    if let Clusters::Endpoints(endpoints, tls) = &settings.target {
         let connector = Connector::to_any_node(endpoints.clone(), tls.access()?);
         let target = BenchTarget { endpoints: endpoints.clone(), connector, processes: BTreeSet::new() };
         return Ok((target, endpoints.len()));
@@ -291,9 +284,9 @@ fn cannot(error: &ClientError) -> CliError {
     }
 }
 
-fn draw(settings: &Settings, results: &Results<'_>) -> CliResult {
+fn draw(settings: &Settings, results: &BenchResults<'_>) -> CliResult {
     let Some(file) = &settings.plot else { return Ok(()) };
-    let svg = plot::svg(&results.title(), results.summary()).map_err(CliError::failed)?;
+    let svg = plot::svg(&results.title(), &results.summary).map_err(CliError::failed)?;
     std::fs::write(file, svg).map_err(|error| CliError::cannot("write", file, error))
 }
 

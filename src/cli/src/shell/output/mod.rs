@@ -17,15 +17,14 @@ use std::time::Duration;
 use console::Term;
 use indicatif::{ProgressBar, ProgressBarIter, ProgressDrawTarget, ProgressState, ProgressStyle};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-pub(crate) use page::Tone;
-pub use page::{Page, Span};
+pub(crate) use page::{Page, Span, Tone};
 use serde::Serialize;
 
 use crate::{CliError, CliResult};
 
 /// The format of results.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, clap::ValueEnum)]
-pub enum Format {
+pub(crate) enum Format {
     /// Tables and text.
     #[default]
     Table,
@@ -40,58 +39,75 @@ const CLOSED_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Prints a command's results and messages.
-pub struct Output {
+pub(crate) struct Output {
     format: Format,
     results: Box<dyn Write + Send>,
     messages: Box<dyn Write + Send>,
     /// Whether results go to a terminal.
     terminal: bool,
     /// What standard error can show: progress bars need a cursor that moves, labels may have colour.
-    message_abilities: Abilities,
+    message_capabilities: Capabilities,
     /// What standard output can show.
-    result_abilities: Abilities,
+    result_capabilities: Capabilities,
 }
 
 /// What a stream can show besides plain text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Abilities {
+struct Capabilities {
     cursor: bool,
     colour: bool,
 }
 
 impl Output {
     /// Prints to the process's own streams.
-    pub fn new(format: Format) -> Self {
+    pub(crate) fn new(format: Format) -> Self {
         let (term, no_color) = (env::var_os("TERM"), env::var_os("NO_COLOR"));
-        let abilities = |terminal| abilities(terminal, term.as_deref(), no_color.as_deref());
+        let capabilities = |terminal| capabilities(terminal, term.as_deref(), no_color.as_deref());
         Self {
             format,
             results: Box::new(io::stdout()),
             messages: Box::new(io::stderr()),
             terminal: io::stdout().is_terminal(),
-            message_abilities: abilities(io::stderr().is_terminal()),
-            result_abilities: abilities(io::stdout().is_terminal()),
+            message_capabilities: capabilities(io::stderr().is_terminal()),
+            result_capabilities: capabilities(io::stdout().is_terminal()),
         }
     }
 
     /// Prints to the given writers, without colour or progress bars.
-    pub fn to(format: Format, results: Box<dyn Write + Send>, messages: Box<dyn Write + Send>) -> Self {
-        let plain = Abilities::default();
-        Self { format, results, messages, terminal: false, message_abilities: plain, result_abilities: plain }
+    #[cfg(test)]
+    pub(crate) fn to(
+        format: Format,
+        results: Box<dyn Write + Send>,
+        messages: Box<dyn Write + Send>,
+    ) -> Self {
+        let plain = Capabilities::default();
+        Self {
+            format,
+            results,
+            messages,
+            terminal: false,
+            message_capabilities: plain,
+            result_capabilities: plain,
+        }
     }
 
     /// Whether results are printed as JSON.
-    pub fn is_json(&self) -> bool {
+    pub(crate) fn is_json(&self) -> bool {
         self.format == Format::Json
     }
 
     /// Prints a line of text, in either format: for commands whose JSON is handled elsewhere.
-    pub fn line(&mut self, text: &str) -> CliResult {
+    pub(crate) fn line(&mut self, text: &str) -> CliResult {
         self.put(&format!("{}\n", visible(text)))
     }
 
+    /// Prints a result of one line: `json` as a document with `--output json`, and `text` otherwise.
+    pub(crate) fn result(&mut self, json: &impl Serialize, text: &str) -> CliResult {
+        if self.is_json() { self.document(json) } else { self.line(text) }
+    }
+
     /// Prints bytes as they are, such as the value of a key. On a terminal, control characters are escaped.
-    pub fn raw(&mut self, bytes: &[u8]) -> CliResult {
+    pub(crate) fn raw(&mut self, bytes: &[u8]) -> CliResult {
         if self.terminal {
             return self.put(&visible(&String::from_utf8_lossy(bytes)));
         }
@@ -104,37 +120,28 @@ impl Output {
         Ok(self.results.flush()?)
     }
 
-    /// Whether the reader of the results is gone, like a `head` that has printed enough lines.
-    pub fn is_closed(&self) -> bool {
-        let stdout = io::stdout();
-        let mut polled = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
-        let closed = PollFlags::POLLERR | PollFlags::POLLHUP | PollFlags::POLLNVAL;
-        poll(&mut polled, PollTimeout::ZERO).is_ok()
-            && polled[0].revents().is_some_and(|found| found.intersects(closed))
-    }
-
     /// Waits until the reader of the results is gone. There may be no next line on which a write would fail.
-    pub async fn closed(&self) {
-        while !self.is_closed() {
+    pub(crate) async fn closed(&self) {
+        while !is_closed() {
             tokio::time::sleep(CLOSED_INTERVAL).await;
         }
     }
 
     /// Prints one JSON document, indented.
-    pub fn document(&mut self, value: &impl Serialize) -> CliResult {
+    pub(crate) fn document(&mut self, value: &impl Serialize) -> CliResult {
         let text = serde_json::to_string_pretty(value).map_err(not_json)?;
         self.put(&format!("{}\n", json_visible(&text)))
     }
 
     /// Prints one JSON object as a line of a stream.
-    pub fn object(&mut self, value: &impl Serialize) -> CliResult {
+    pub(crate) fn object(&mut self, value: &impl Serialize) -> CliResult {
         let text = serde_json::to_string(value).map_err(not_json)?;
         self.put(&format!("{}\n", json_visible(&text)))
     }
 
     /// Prints a table: a header line and rows, with columns aligned by spaces, readable for people and `awk`. On a
     /// terminal, a long last column is wrapped.
-    pub fn table(&mut self, header: &[&str], rows: Vec<Vec<String>>) -> CliResult {
+    pub(crate) fn table(&mut self, header: &[&str], rows: Vec<Vec<String>>) -> CliResult {
         let mut page = Page::default();
         let spans = |row: Vec<String>| row.iter().map(|cell| Span::plain(cell)).collect();
         let columns = self.screen().map(|(columns, _)| columns);
@@ -142,9 +149,8 @@ impl Output {
         self.page(&page)
     }
 
-    /// Prints a page.
-    pub fn page(&mut self, page: &Page) -> CliResult {
-        self.put(&format!("{}\n", page.paint(self.result_abilities.colour)))
+    pub(crate) fn page(&mut self, page: &Page) -> CliResult {
+        self.put(&format!("{}\n", page.paint(self.result_capabilities.colour)))
     }
 
     /// The columns and rows of the terminal that shows the results; `None` without a terminal.
@@ -155,30 +161,29 @@ impl Output {
 
     /// Clears the terminal and shows as much of a page as fits. Without a terminal, prints an empty line and the page.
     pub(crate) fn refresh(&mut self, page: Page) -> CliResult {
-        let Some((columns, rows)) = self.screen().filter(|_| self.result_abilities.cursor) else {
+        let Some((columns, rows)) = self.screen().filter(|_| self.result_capabilities.cursor) else {
             return self.put(&format!("\n{}\n", page.paint(false)));
         };
         // Leave the last row free: a line break there would scroll the first row away.
-        let text = page.cut(columns, rows.saturating_sub(1)).paint(self.result_abilities.colour);
+        let text = page.cut(columns, rows.saturating_sub(1)).paint(self.result_capabilities.colour);
         // Move the cursor home and clear the screen.
         self.put(&format!("\x1b[H\x1b[2J{text}\n"))
     }
 
     /// Prints a message: what is going on, or what was done.
-    pub fn note(&mut self, text: &str) {
+    pub(crate) fn note(&mut self, text: &str) {
         // If standard error is closed, the message is lost.
         let _ = writeln!(self.messages, "{}", visible(text));
     }
 
-    /// Prints a warning.
-    pub fn warn(&mut self, text: &str) {
+    pub(crate) fn warn(&mut self, text: &str) {
         let label = self.label("warning", "33");
         let _ = writeln!(self.messages, "{label} {}", visible(text));
     }
 
     /// Prints an error and its hint; with `--output json`, as one object.
-    pub fn error(&mut self, error: &CliError) {
-        if error.is_silent() {
+    pub(crate) fn error(&mut self, error: &CliError) {
+        if error.message.is_empty() {
             return;
         }
         if self.is_json() {
@@ -197,14 +202,15 @@ impl Output {
     }
 
     fn label(&self, word: &str, colour: &str) -> String {
-        if self.message_abilities.colour {
+        if self.message_capabilities.colour {
             format!("\x1b[1;{colour}m{word}:\x1b[0m")
         } else {
             format!("{word}:")
         }
     }
 
-    /// A spinner for work of unknown size, with the time so far. Shown only on a terminal, until it is finished or dropped.
+    /// A spinner for work of unknown size, with the time so far. Shown only on a terminal, until it is finished or
+    /// dropped.
     pub(crate) fn spinner(&self, text: &str) -> ProgressBar {
         self.indicator(style("{spinner} {elapsed} {msg}"), None, text)
     }
@@ -224,11 +230,12 @@ impl Output {
     }
 
     /// A progress bar of `length` steps, with their rate and the time left. Shown only on a terminal.
-    pub fn progress(&self, length: u64, text: &str) -> ProgressBar {
+    pub(crate) fn progress(&self, length: u64, text: &str) -> ProgressBar {
         self.planned_progress(length, 0.0, text)
     }
 
-    /// The same for steps that each take at least this many seconds, so that the time left is known during the first one.
+    /// The same for steps that each take at least this many seconds, so that the time left is known during the first
+    /// one.
     pub(crate) fn planned_progress(&self, length: u64, step_seconds: f64, text: &str) -> ProgressBar {
         let style = style("[{bar:20}] {pos}/{len} {elapsed}{outlook} {wide_msg}").with_key(
             "outlook",
@@ -252,27 +259,32 @@ impl Output {
     }
 
     /// Shows how much of a file was read, until the reader is dropped.
-    pub fn reading(&self, file: File) -> ProgressBarIter<File> {
+    pub(crate) fn reading(&self, file: File) -> ProgressBarIter<File> {
         self.byte_progress(file.metadata().map_or(0, |meta| meta.len()), "reading").wrap_read(file)
     }
 
     fn indicator(&self, style: ProgressStyle, length: Option<u64>, text: &str) -> ProgressBar {
-        let bar = ProgressBar::with_draw_target(length, self.progress_target())
-            .with_style(style)
-            .with_message(text.to_owned());
+        let target = if self.message_capabilities.cursor {
+            ProgressDrawTarget::stderr()
+        } else {
+            ProgressDrawTarget::hidden()
+        };
+        let bar =
+            ProgressBar::with_draw_target(length, target).with_style(style).with_message(text.to_owned());
         if !bar.is_hidden() {
             bar.enable_steady_tick(PROGRESS_INTERVAL);
         }
         bar
     }
+}
 
-    fn progress_target(&self) -> ProgressDrawTarget {
-        if self.message_abilities.cursor {
-            ProgressDrawTarget::stderr()
-        } else {
-            ProgressDrawTarget::hidden()
-        }
-    }
+/// Whether the reader of the results is gone, like a `head` that has printed enough lines.
+fn is_closed() -> bool {
+    let stdout = io::stdout();
+    let mut polled = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
+    let closed = PollFlags::POLLERR | PollFlags::POLLHUP | PollFlags::POLLNVAL;
+    poll(&mut polled, PollTimeout::ZERO).is_ok()
+        && polled[0].revents().is_some_and(|found| found.intersects(closed))
 }
 
 fn style(template: &str) -> ProgressStyle {
@@ -291,10 +303,10 @@ fn outlook(done: u64, all: u64, elapsed: Duration) -> String {
 }
 
 /// What a stream can show, depending on whether it is a terminal and on the variables `TERM` and `NO_COLOR`.
-fn abilities(terminal: bool, term: Option<&OsStr>, no_color: Option<&OsStr>) -> Abilities {
+fn capabilities(terminal: bool, term: Option<&OsStr>, no_color: Option<&OsStr>) -> Capabilities {
     // A terminal that cannot move its cursor shows no colour, either.
     let cursor = terminal && term.is_none_or(|term| term != "dumb");
-    Abilities { cursor, colour: cursor && no_color.is_none_or(OsStr::is_empty) }
+    Capabilities { cursor, colour: cursor && no_color.is_none_or(OsStr::is_empty) }
 }
 
 /// Escapes control characters, with which nodes and files could move the cursor, set the title or type for the user,
@@ -425,12 +437,12 @@ mod tests {
     #[test]
     fn colour_and_cursor_movement_depend_on_the_terminal_and_on_no_color() {
         let on = |terminal, term: &str, no_color: &str| {
-            abilities(terminal, Some(OsStr::new(term)), Some(OsStr::new(no_color)))
+            capabilities(terminal, Some(OsStr::new(term)), Some(OsStr::new(no_color)))
         };
-        let (all, none) = (Abilities { cursor: true, colour: true }, Abilities::default());
+        let (all, none) = (Capabilities { cursor: true, colour: true }, Capabilities::default());
         assert_eq!(on(true, "xterm", ""), all);
-        assert_eq!(abilities(true, None, None), all);
-        assert_eq!(on(true, "xterm", "1"), Abilities { cursor: true, colour: false });
+        assert_eq!(capabilities(true, None, None), all);
+        assert_eq!(on(true, "xterm", "1"), Capabilities { cursor: true, colour: false });
         assert_eq!(on(true, "dumb", ""), none);
         assert_eq!(on(false, "xterm", ""), none);
     }
@@ -438,7 +450,6 @@ mod tests {
     #[test]
     fn a_closed_pipe_ends_the_command_silently() {
         let error = CliError::from(io::Error::from(io::ErrorKind::BrokenPipe));
-        assert!(error.is_silent());
         assert_eq!(error.exit, Exit::Done);
         let (mut output, _, messages) = output(Format::Table);
         output.error(&error);

@@ -5,30 +5,28 @@
 //! outcome of a call cannot be known, it is recorded as unknown, and the client continues.
 
 use consensusctl_check::{Call, CallOutcome, Consistency, Ticket};
-use consensusctl_core::FaultModel;
 use consensusctl_core::simulation::{Rng, Simulated};
+use consensusctl_core::{Encode as _, FaultModel};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_kv::{Command, KvError, Op, Reply, Response, SessionTag};
 
 use super::Kv;
 use super::requests::Requests;
 use crate::world::World;
-use crate::world::event::{Answer, SimEvent};
-use crate::world::node::{Caller, ClientRequest};
+use crate::world::event::{AttemptResult, SimEvent};
+use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::phases::SERVED_BOUND;
-use crate::world::stages::encoded;
 
 /// The shortest time that a client waits for an attempt, in microseconds.
 const SHORTEST_ATTEMPT: u64 = 150_000;
 /// The longest time that a client waits for an attempt, in microseconds.
 const LONGEST_ATTEMPT: u64 = 1_500_000;
-/// The longest time that a client waits for an attempt if disks are slow once the faults have ended, in microseconds. The
-/// cluster is slow, too, but still serves everyone who waits.
+/// The longest time that a client waits for an attempt if disks are slow once the faults have ended, in microseconds.
+/// The cluster is slow, too, but still serves everyone who waits.
 const LONGEST_SLOW_ATTEMPT: u64 = 6_000_000;
 /// A client makes no new attempt at a call once this much time has passed, in microseconds.
 const LONGEST_CALL: u64 = 4_000_000;
 
-/// A client.
 #[derive(Debug)]
 pub(crate) struct Client {
     number: usize,
@@ -45,15 +43,15 @@ pub(crate) struct Client {
     /// The node that it tries first.
     node: usize,
     attempt: u64,
-    current: Option<Current>,
+    current: Option<PendingCall>,
     /// Whether it has got an answer to a call that started after the faults had ended.
     pub(crate) served: bool,
 }
 
 /// A call in progress.
 #[derive(Debug)]
-struct Current {
-    ticket: Option<Ticket>,
+struct PendingCall {
+    ticket: Ticket,
     op: Op,
     tag: Option<SessionTag>,
     consistency: Consistency,
@@ -64,7 +62,7 @@ struct Current {
     attempts: u64,
 }
 
-impl Current {
+impl PendingCall {
     fn reads(&self) -> bool {
         self.op.is_read_only() && self.tag.is_none()
     }
@@ -77,7 +75,7 @@ impl Current {
 
 impl Client {
     /// A client whose calls are `pause` microseconds apart on average.
-    pub(crate) fn new(number: usize, mut rng: Rng, pause: u64, gateways: &[usize]) -> Self {
+    pub(crate) fn new(number: usize, mut rng: Rng, pause: u64, endpoints: &[usize]) -> Self {
         Self {
             number,
             sessions: rng.chance(500),
@@ -85,7 +83,7 @@ impl Client {
             sequence: 0,
             pause,
             patience: (rng.between(SHORTEST_ATTEMPT, LONGEST_ATTEMPT), rng.between(500_000, LONGEST_CALL)),
-            node: *rng.pick(gateways),
+            node: *rng.pick(endpoints),
             attempt: 0,
             current: None,
             served: false,
@@ -99,9 +97,9 @@ impl Client {
         longest.map_or(self.patience.0, |longest| self.rng.between(SHORTEST_ATTEMPT, longest))
     }
 
-    /// Turns to another node, because the last one did not answer.
-    fn turn_away(&mut self, gateways: &[usize]) {
-        let others: Vec<usize> = gateways.iter().copied().filter(|node| *node != self.node).collect();
+    /// Switches to another node, because the last one did not answer.
+    fn turn_away(&mut self, endpoints: &[usize]) {
+        let others: Vec<usize> = endpoints.iter().copied().filter(|node| *node != self.node).collect();
         if !others.is_empty() {
             self.node = *self.rng.pick(&others);
         }
@@ -132,10 +130,10 @@ impl<P: Simulated> World<P, Kv> {
                 SessionTag { session, sequence: client.sequence }
             });
             let call = Call { client: client.number as u64, session: tag, op: op.clone(), consistency };
-            let ticket = Some(self.workload.recorder.invoke(now, call));
+            let ticket = self.workload.recorder.invoke(now, call);
             let until = now + client.patience.1;
             let current =
-                Current { ticket, op, tag, consistency, began: now, until, maybe: false, attempts: 0 };
+                PendingCall { ticket, op, tag, consistency, began: now, until, maybe: false, attempts: 0 };
             client.current = Some(current);
             self.observed.stats.operations += 1;
         }
@@ -154,11 +152,11 @@ impl<P: Simulated> World<P, Kv> {
         let attempt = client.attempt;
         let request = match (current.consistency, current.reads()) {
             (Consistency::Serializable, _) => ClientRequest::Serializable(current.op.clone().into()),
-            // A few reads are sent as commands, as some clients do. If clients count votes, all reads are.
+            // A few reads are sent as commands, as some clients do. Under BFT, all reads are.
             (_, true) if P::FAULT_MODEL == FaultModel::Crash && !client.rng.chance(50) => {
                 ClientRequest::Linearizable(current.op.clone().into())
             }
-            _ => ClientRequest::Command(encoded(&Command { session: current.tag, op: current.op.clone() })),
+            _ => ClientRequest::Command(Command { session: current.tag, op: current.op.clone() }.to_bytes()),
         };
         let node = client.node;
         if self.trace.is_on() {
@@ -166,33 +164,33 @@ impl<P: Simulated> World<P, Kv> {
             self.trace_elsewhere(format!("client {c}"), EventKind::Client, text);
         }
         let delay = self.workload.clients[c].delay();
-        let caller = Caller::Client { client: c, attempt };
+        let caller = ReplyTo::Client { client: c, attempt };
         self.queue.at(self.now + delay, SimEvent::Request { node, caller, request });
         self.queue.at(self.now + patience, SimEvent::GiveUp { client: c, attempt });
     }
 
     /// Handles an answer. Answers to earlier attempts are ignored.
-    pub(crate) fn on_answer(&mut self, c: usize, attempt: u64, node: usize, answer: Answer<Reply>) {
+    pub(crate) fn on_answer(&mut self, c: usize, attempt: u64, node: usize, answer: AttemptResult<Reply>) {
         let client = &mut self.workload.clients[c];
         if client.attempt != attempt {
             return;
         }
         let Some(current) = client.current.as_mut() else { return };
         match answer {
-            Answer::Reply(reply) => self.on_reply(c, node, reply),
-            Answer::Unreachable => self.try_elsewhere(c, "the node is down"),
-            Answer::Broken => {
+            AttemptResult::Reply(reply) => self.on_reply(c, node, reply),
+            AttemptResult::Unreachable => self.try_elsewhere(c, "the node is down"),
+            AttemptResult::Broken => {
                 current.maybe = true;
                 self.try_elsewhere(c, "the connection broke");
             }
-            Answer::Rejected(rejection) => {
+            AttemptResult::Rejected(rejection) => {
                 current.maybe |= !rejection.never_executed;
-                // The client may turn away from the leader again below, and must not miss it like this forever.
+                // The client may switch away from the leader again below, so a starving client ignores the hint.
                 let is_starving =
                     !client.served && self.progress.calm.is_some_and(|calm| self.now > calm + SERVED_BOUND);
                 if let Some(leader) = rejection.leader.map(|leader| leader.prev().0 as usize)
                     && !is_starving
-                    && self.plan.gateways.contains(&leader)
+                    && self.plan.endpoints.contains(&leader)
                 {
                     client.node = leader;
                 }
@@ -250,7 +248,7 @@ impl<P: Simulated> World<P, Kv> {
 
     /// Tries another node if this is safe and there is time. Otherwise, the call ends without a reply.
     fn try_elsewhere(&mut self, c: usize, why: &str) {
-        let (gateways, now) = (&self.gateways(), self.now);
+        let (endpoints, now) = (&self.endpoints(), self.now);
         let client = &mut self.workload.clients[c];
         let Some(current) = client.current.as_ref() else { return };
         let is_unknown = current.maybe && !current.reads();
@@ -258,13 +256,13 @@ impl<P: Simulated> World<P, Kv> {
         client.attempt += 1;
         if repeats {
             if client.rng.chance(700) {
-                client.turn_away(gateways);
+                client.turn_away(endpoints);
             }
             let pause = client.rng.between(1000, 100_000);
             self.queue.at(now + pause, SimEvent::Client(c));
             return;
         }
-        client.turn_away(gateways);
+        client.turn_away(endpoints);
         if is_unknown {
             self.observed.stats.unknown += 1;
             self.end(c, None, CallOutcome::Unknown(why.to_owned()));
@@ -288,10 +286,8 @@ impl<P: Simulated> World<P, Kv> {
             self.mix(response.revision() as u64 ^ (c as u64) << 48);
         }
         let client = &mut self.workload.clients[c];
-        let Some(mut current) = client.current.take() else { return };
-        if let Some(ticket) = current.ticket.take() {
-            self.workload.recorder.complete(self.now, ticket, node.map(|node| node as u64 + 1), outcome);
-        }
+        let Some(current) = client.current.take() else { return };
+        self.workload.recorder.complete(self.now, current.ticket, node.map(|node| node as u64 + 1), outcome);
         client.attempt += 1;
         let pause = client.rng.below(2 * client.pause) + 1;
         self.queue.at(self.now + pause, SimEvent::Client(c));

@@ -17,7 +17,7 @@ const KEYS: [&str; 3] = ["zz0", "zz1", "zz2"];
 /// A program at a node that keeps a lease alive for a while, then lets it expire, and begins again. In the meantime, it
 /// may attach keys to the lease, and take locks.
 #[derive(Debug)]
-pub(crate) struct Holder {
+pub(crate) struct LeaseHolder {
     rng: Rng,
     node: NodeId,
     /// Whether it attaches keys to its leases.
@@ -28,7 +28,7 @@ pub(crate) struct Holder {
     until: u64,
 }
 
-impl Holder {
+impl LeaseHolder {
     pub(crate) fn new(node: NodeId, attaches: bool, rng: Rng) -> Self {
         Self { rng, node, attaches, requested: 0, until: 0 }
     }
@@ -68,7 +68,7 @@ impl Holder {
     }
 }
 
-/// A node's measure of leases, and the simulator's own.
+/// A node's lease timers, and the simulator's own.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTimes {
     pub(crate) expiry: Expiry,
@@ -88,19 +88,19 @@ impl LeaseTimes {
             return;
         }
         for renewal in leases.renewed_after(self.noted) {
-            self.executed.entry(finding(renewal)).or_insert(now);
+            self.executed.entry(expiry_vote(renewal)).or_insert(now);
         }
         self.noted = leases.latest_renewal();
     }
 
-    /// An honest node finds that the time of a lease is over only after this time has passed since it first executed the
+    /// An honest node votes to expire a lease only after its TTL has passed since it first executed the
     /// last renewal.
     pub(crate) fn check(&self, now: Time, expiry_votes: &[ExpiryVote], leases: &Leases) -> CheckResult {
         for renewal in leases.renewed_after(0) {
-            let finding = finding(renewal);
-            let Some(executed) = self.executed.get(&finding) else { continue };
+            let expiry_vote = expiry_vote(renewal);
+            let Some(executed) = self.executed.get(&expiry_vote) else { continue };
             let (passed, ttl) = (now.since(*executed), Duration::from_secs(renewal.ttl.unsigned_abs()));
-            if expiry_votes.contains(&finding) && passed < ttl {
+            if expiry_votes.contains(&expiry_vote) && passed < ttl {
                 let detail = format!("lease {} is over after {passed:?}, but lasts {ttl:?}", renewal.lease);
                 return Err(Violation::new("leases-last", detail));
             }
@@ -109,20 +109,20 @@ impl LeaseTimes {
     }
 }
 
-/// That the time of this renewal is over.
-pub(crate) fn finding(renewal: Renewal) -> ExpiryVote {
+/// The vote to expire this renewal.
+pub(crate) fn expiry_vote(renewal: Renewal) -> ExpiryVote {
     ExpiryVote { lease: renewal.lease, renewal: renewal.number }
 }
 
-/// What was reported about leases in the agreed order.
+/// The expiry votes in the agreed order.
 #[derive(Debug, Default)]
-pub(crate) struct Findings {
+pub(crate) struct ExpiryVotes {
     adversaries: BTreeSet<NodeId>,
-    /// The leases that an honest node has found to be over since their last renewal.
+    /// The leases that an honest node has voted to expire since their last renewal.
     honest: BTreeSet<i64>,
 }
 
-impl Findings {
+impl ExpiryVotes {
     pub(crate) fn new(adversaries: BTreeSet<NodeId>) -> Self {
         Self { adversaries, honest: BTreeSet::new() }
     }
@@ -134,7 +134,7 @@ impl Findings {
         }
     }
 
-    /// Liars alone cannot end a lease.
+    /// Adversaries alone cannot end a lease.
     pub(crate) fn reported(
         &mut self,
         by: NodeId,
@@ -142,10 +142,10 @@ impl Findings {
         expired: &[i64],
     ) -> CheckResult {
         if !self.adversaries.contains(&by) {
-            self.honest.extend(expiry_votes.iter().map(|finding| finding.lease));
+            self.honest.extend(expiry_votes.iter().map(|expiry_vote| expiry_vote.lease));
         }
         let Some(id) = expired.iter().find(|id| !self.honest.contains(id)) else { return Ok(()) };
-        let detail = format!("lease {id} has ended, but only liars have found its time to be over");
+        let detail = format!("lease {id} has ended, but only adversaries have voted to expire it");
         Err(Violation::new("leases-last", detail))
     }
 }

@@ -1,4 +1,4 @@
-//! Programs that take a lock in turns, as `consensusctl kv lock` does, and what must hold: no two of them have it at the
+//! Programs that compete for a lock, as `consensusctl kv lock` does, and what must hold: no two of them have it at the
 //! same time.
 //!
 //! A program believes only the answers that it gets. It relies on its lease for the lease's time to live, measured from
@@ -40,7 +40,7 @@ pub(crate) struct Locker {
     pub(crate) taken: u64,
 }
 
-/// A request.
+/// A request that waits for its answer.
 #[derive(Debug)]
 struct Asked {
     what: Ask,
@@ -72,10 +72,10 @@ struct HeldLease {
 
 /// A lock that a program relies on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Held {
+pub(crate) struct LockHold {
     /// When the last answered renewal of its lease was sent.
     pub(crate) since: u64,
-    /// When the program stops to rely on it.
+    /// When the program stops relying on it.
     pub(crate) until: u64,
 }
 
@@ -85,9 +85,9 @@ impl Locker {
     }
 
     /// The lock, if the program relies on it now.
-    pub(crate) fn held(&self, now: u64) -> Option<Held> {
+    pub(crate) fn held(&self, now: u64) -> Option<LockHold> {
         let lease = self.lease.filter(|lease| lease.has_lock && now < lease.renewed + lease.ttl)?;
-        Some(Held { since: lease.renewed, until: lease.renewed + lease.ttl })
+        Some(LockHold { since: lease.renewed, until: lease.renewed + lease.ttl })
     }
 
     /// The next request and its number, if there is one.
@@ -105,7 +105,7 @@ impl Locker {
                 (Ask::Grant, Op::Lease(LeaseOp::Grant { id, ttl }))
             }
             Some(lease) => match self.rng.below(10) {
-                // It may also stop without a word. Then the lock is free when the lease ends.
+                // It may also stop without unlocking. Then the lock is free when the lease ends.
                 0 => {
                     self.lease = None;
                     return None;

@@ -3,56 +3,47 @@
 //!
 //! Each result is delayed by a random time, which is often zero. The node may crash between any two effects of a stage.
 
+mod apply;
 mod core;
 mod log;
 mod snapshots;
-mod store;
 mod traces;
 
-pub(crate) use core::{RECORD_OVERHEAD, REQUEST_TIMEOUT, encoded};
+pub(crate) use core::{RECORD_OVERHEAD, REQUEST_TIMEOUT};
 
 use consensusctl_core::simulation::{CheckResult, Simulated};
 
 use super::World;
-use super::event::{SimEvent, Step};
+use super::event::{AttemptResult, SimEvent, Step};
 use super::node::Replica;
 use crate::workload::Workload;
 
-/// How long the archive waits before it tries a full disk again, in microseconds; the same as in production.
+/// How long the snapshot store waits before it tries a full disk again, in microseconds; the same as in production.
 const FULL_DISK_RETRY: u64 = 500_000;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Carries out a step of a running node.
     pub(crate) fn step(&mut self, n: usize, step: Step<P, W>) -> CheckResult {
         match step {
-            Step::Message { from, sent, message } => self.arrived(n, from, sent, message),
-            Step::Core(event) => self.core(n, event),
-            Step::Timer(at) => self.on_timer(n, at),
-            Step::Wake => self.wake(n),
-            Step::LogWrite => self.log_write(n),
-            Step::LogSynced => self.log_synced(n),
-            Step::Prepare(preparation) => {
-                self.prepare(n, *preparation);
-                Ok(())
-            }
+            Step::Message { from, sent, message } => self.arrived(n, from, sent, message)?,
+            Step::Core(event) => self.core(n, event)?,
+            Step::Timer(at) => self.on_timer(n, at)?,
+            Step::Wake => self.wake(n)?,
+            Step::LogWrite => self.log_write(n)?,
+            Step::LogSynced => self.log_synced(n)?,
+            Step::Prepare(preparation) => self.prepare(n, *preparation),
             Step::Prepared(prepared) => {
                 self.replica(n).log.prepared = Some(*prepared);
                 self.wake_log(n);
-                Ok(())
             }
-            Step::Retry => {
-                self.retry(n);
-                Ok(())
-            }
-            Step::Execute => self.execute(n),
-            Step::Executed => self.executed(n),
-            Step::Reply(ticket, reply) => {
-                self.reply(n, ticket, reply);
-                Ok(())
-            }
-            Step::SnapshotStore => self.snapshot_store(n),
-            Step::Task(task) => W::on_task(self, n, task),
+            Step::Retry => self.retry(n),
+            Step::Execute => self.execute(n)?,
+            Step::Executed => self.executed(n)?,
+            Step::Reply(ticket, reply) => self.reply(n, ticket, AttemptResult::Reply(reply)),
+            Step::SnapshotStore => self.snapshot_store(n)?,
+            Step::Task(task) => W::on_task(self, n, task)?,
         }
+        Ok(())
     }
 
     /// The stages of a running node. Steps of other nodes have been dropped.
@@ -62,7 +53,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Passes work to the next stage, immediately or after a moment.
     fn hand_over(&mut self, n: usize, step: Step<P, W>) {
-        let what = SimEvent::Node { node: n, life: self.nodes[n].life, step };
+        let what = SimEvent::Node { node: n, incarnation: self.nodes[n].incarnation, step };
         if self.handover.chance(700) {
             self.queue.immediately(what);
         } else {
@@ -73,7 +64,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     pub(crate) fn later(&mut self, n: usize, delay: u64, step: Step<P, W>) {
-        let what = SimEvent::Node { node: n, life: self.nodes[n].life, step };
+        let what = SimEvent::Node { node: n, incarnation: self.nodes[n].incarnation, step };
         self.queue.at(self.now + delay, what);
     }
 }

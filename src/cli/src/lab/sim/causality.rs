@@ -1,4 +1,4 @@
-//! `sim --when`: when a failure became inevitable.
+//! `sim --analyze_causality`: when a failure became inevitable.
 
 use consensusctl_core::text::counted;
 use consensusctl_engine::telemetry::Event;
@@ -19,17 +19,10 @@ struct Document<'a> {
     invariant: &'a str,
     at_us: u64,
     /// How many of the continuations from each moment failed.
-    moments: Vec<Moment>,
+    moments: &'a [Chance],
     /// The last moment at which the failure could be avoided, and the first one at which it could not.
     turn_us: Option<(u64, u64)>,
     events: &'a [Event],
-}
-
-#[derive(Serialize)]
-struct Moment {
-    at_us: u64,
-    failed: u64,
-    of: u64,
 }
 
 /// Runs the seed, and prints how likely its failure was from earlier moments on.
@@ -40,15 +33,15 @@ pub(super) fn run(options: &RunOptions, simulator: Simulator, out: &mut Output) 
             .hint("`sim` prints the command that repeats a failed run: add --when to that"));
     };
     let progress = out.progress(MOST_RUNS, "repeating the run");
-    let chances = consensusctl_sim::when(simulator, options, &report, failure, &|| progress.inc(1));
+    let chances =
+        consensusctl_sim::analyze_causality(simulator, options, &report, failure, &|| progress.inc(1));
     progress.finish_and_clear();
     if out.is_json() {
-        let moment = |chance: &Chance| Moment { at_us: chance.at, failed: chance.failed, of: chance.of };
         return out.document(&Document {
             invariant: failure.invariant,
             at_us: failure.at,
-            moments: chances.moments.iter().map(moment).collect(),
-            turn_us: chances.turn(),
+            moments: &chances.moments,
+            turn_us: chances.turning_point(),
             events: &chances.events,
         });
     }
@@ -59,7 +52,7 @@ pub(super) fn run(options: &RunOptions, simulator: Simulator, out: &mut Output) 
         vec![seconds(chance.at), format!("{} of {}", chance.failed, chance.of), bar]
     };
     out.table(&["from", "failed", ""], chances.moments.iter().map(row).collect())?;
-    let Some((from, to)) = chances.turn() else {
+    let Some((from, to)) = chances.turning_point() else {
         let is_certain = chances.moments.iter().all(|chance| chance.failed * 2 > chance.of);
         return out.line(if is_certain {
             "\nit was inevitable from the start: it does not depend on delays"
