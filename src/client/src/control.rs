@@ -80,13 +80,9 @@ impl ControlClient {
 
     /// Checks that the node is running, and identifies it.
     pub async fn ping(&self) -> Result<Ping, Error> {
-        let pong = self.call(self.client().ping(pb::PingRequest {})).await?;
-        Ok(Ping {
-            node: NodeId(pong.node_id),
-            cluster_id: pong.cluster_id,
-            protocol: pong.protocol,
-            incarnation: pong.incarnation,
-        })
+        let pb::PingResponse { node_id, cluster_id, protocol, incarnation } =
+            self.call(self.client().ping(pb::PingRequest {})).await?;
+        Ok(Ping { node: NodeId(node_id), cluster_id, protocol, incarnation })
     }
 
     /// Returns how the node sees itself and the cluster. A brief report omits the digest, which is expensive to
@@ -98,9 +94,8 @@ impl ControlClient {
 
     /// Replaces the node's private key and certificates by those in this PEM file.
     pub async fn set_certificate(&self, pem: &str) -> Result<(), Error> {
-        self.call(self.client().set_certificate(pb::SetCertificateRequest { pem: pem.to_owned() }))
-            .await
-            .map(drop)
+        let request = pb::SetCertificateRequest { pem: pem.to_owned() };
+        self.call(self.client().set_certificate(request)).await.map(drop)
     }
 
     /// Returns the node's signature of the state that was last frozen for a backup, unchecked.

@@ -44,6 +44,11 @@ impl Error {
         Self::Refused { reason: Some(reason.into()), message, endpoint: endpoint.to_owned() }
     }
 
+    /// A refusal by this client itself, for a reason that only the message describes.
+    pub(crate) fn refused_locally(message: String) -> Self {
+        Self::Refused { reason: None, message, endpoint: THIS_CLIENT.to_owned() }
+    }
+
     /// The error of a call that was not sent because too many others of this client were ahead of it.
     pub(crate) fn too_many_requests() -> Self {
         Self::Refused {

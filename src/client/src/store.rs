@@ -17,8 +17,6 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::Error;
-#[cfg(doc)]
-use crate::download::Download;
 use crate::download::Sources;
 use crate::etcd::any_node::AnyNode;
 use crate::login::{Login, sign_token};
@@ -152,7 +150,7 @@ impl Client {
 
     /// Where to download the whole state, for a backup. It has everything that was acknowledged before this call. If
     /// nodes may lie, enough replicas agree on the digest of the state, and each of them may have it: the first
-    /// download whose content has this [digest](Download::expected) is right.
+    /// download whose content has this [digest](crate::Download::expected) is right.
     pub async fn download(&self) -> Result<Sources, Error> {
         match &*self.0 {
             Backend::AnyNode(nodes) => Ok(Sources::trusted(nodes.download().await?)),
@@ -168,12 +166,8 @@ impl Client {
     pub async fn change_members(&self, change: MembershipChange) -> Result<(), Error> {
         let done: MembershipResponse = match &*self.0 {
             Backend::AnyNode(_) => {
-                return Err(Error::Refused {
-                    reason: None,
-                    message: "nodes of this cluster are trusted, so its members are changed by one of them"
-                        .to_owned(),
-                    endpoint: "this client".to_owned(),
-                });
+                let why = "nodes of this cluster are trusted, so its members are changed by one of them";
+                return Err(Error::refused_locally(why.to_owned()));
             }
             Backend::QuorumClient(voters) => voters.order(&Payload::MembershipChange(change)).await?,
         };

@@ -249,7 +249,7 @@ async fn an_error_that_names_the_leader_leads_to_it() {
     let (_, third) = TestNode::start(3, 1, []).await;
     let client = Client::connect(&[first, second_address, third], without_sessions()).await.unwrap();
     // The search may have ended before node 3 answered, so the client may not know its id yet.
-    client.any_node().nodes().learn(2, NodeId(3));
+    client.any_node().nodes.learn(2, NodeId(3));
     assert_eq!(client.put(a_put()).await.unwrap().revision, 3);
     assert_eq!(second.received().len(), 0);
 }

@@ -104,21 +104,24 @@ pub(crate) async fn follow(
     reports: mpsc::Sender<Report>,
 ) {
     for endpoint in endpoints.iter().cycle() {
-        match follow_connection(endpoint, &keys, &mut from, &reports).await {
-            Ended::Everywhere(end) => {
-                // The caller may have dropped the watch.
-                let _ = reports.send(Err(end)).await;
-                return;
+        let Err(ended) = try_to_follow(endpoint, &keys, &mut from, &reports).await;
+        let end = match ended {
+            Ended::Everywhere(end) => end,
+            Ended::Here(why) if why.code() == Code::Unimplemented => {
+                WatchEnd::Refused(endpoint.refusal(&why))
             }
             Ended::Dropped => return,
             Ended::Here(why) => {
                 tracing::debug!(endpoint = endpoint.name(), %why, "a watch continues at the next node");
+                tokio::select! {
+                    () = sleep(RETRY_PAUSE) => continue,
+                    () = reports.closed() => return,
+                }
             }
-        }
-        tokio::select! {
-            () = sleep(RETRY_PAUSE) => {}
-            () = reports.closed() => return,
-        }
+        };
+        // The caller may have dropped the watch.
+        let _ = reports.send(Err(end)).await;
+        return;
     }
 }
 
@@ -135,21 +138,6 @@ enum Ended {
 impl From<Status> for Ended {
     fn from(status: Status) -> Self {
         Self::Here(status)
-    }
-}
-
-async fn follow_connection(
-    endpoint: &Endpoint,
-    keys: &KeyRange,
-    from: &mut i64,
-    reports: &mpsc::Sender<Report>,
-) -> Ended {
-    match try_to_follow(endpoint, keys, from, reports).await {
-        Ok(never) => match never {},
-        Err(Ended::Here(status)) if status.code() == Code::Unimplemented => {
-            Ended::Everywhere(WatchEnd::Refused(endpoint.refusal(&status)))
-        }
-        Err(ended) => ended,
     }
 }
 

@@ -9,8 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use consensusctl_client as client;
-use consensusctl_client::{Client, EquivocatingClient, QuorumConfig};
+use consensusctl_client::{self as client, Client, EquivocatingClient, QuorumConfig};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{

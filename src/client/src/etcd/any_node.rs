@@ -18,6 +18,7 @@ use super::endpoint::{Connection, Endpoint, MAX_ANSWER_BYTES};
 use super::session::{SequenceNumber, Session};
 use crate::Error;
 use crate::download::Download;
+use crate::error::THIS_CLIENT;
 use crate::login::Login;
 use crate::options::{Consistency, Options};
 use crate::proto::pb::etcdserverpb as pb;
@@ -107,9 +108,7 @@ impl AnyNode {
             Op::Alarm(op) => self.alarm(op, tag).await.map(Response::Alarm),
             op @ Op::Auth(_) => self.raw(op, tag).await,
             // Nodes do this by themselves, or return a copy without it.
-            Op::ContinueCompaction | Op::PinSnapshot => {
-                Err(Error::refused("this client", KvError::Malformed))
-            }
+            Op::ContinueCompaction | Op::PinSnapshot => Err(Error::refused(THIS_CLIENT, KvError::Malformed)),
         };
         match answer {
             Ok(response) => Ok(Ok(response)),
@@ -146,10 +145,8 @@ impl AnyNode {
 
     /// Writes one key.
     pub(crate) async fn put(&self, put: PutRequest, tag: Option<SessionTag>) -> Result<PutResponse, Error> {
-        let request = pb::PutRequest::from(put);
-        self.write(tag, request, |connection, request| async move { kv(connection).put(request).await })
-            .await
-            .map(Into::into)
+        let send = |connection, request| async move { kv(connection).put(request).await };
+        self.write(tag, pb::PutRequest::from(put), send).await.map(Into::into)
     }
 
     /// Deletes a key or a range of keys.
@@ -158,14 +155,8 @@ impl AnyNode {
         delete: DeleteRangeRequest,
         tag: Option<SessionTag>,
     ) -> Result<DeleteRangeResponse, Error> {
-        let request = pb::DeleteRangeRequest::from(delete);
-        self.write(
-            tag,
-            request,
-            |connection, request| async move { kv(connection).delete_range(request).await },
-        )
-        .await
-        .map(Into::into)
+        let send = |connection, request| async move { kv(connection).delete_range(request).await };
+        self.write(tag, pb::DeleteRangeRequest::from(delete), send).await.map(Into::into)
     }
 
     /// Executes a transaction: compares, then runs one of two lists of operations, in one step.
@@ -192,10 +183,8 @@ impl AnyNode {
         compaction: CompactionRequest,
         tag: Option<SessionTag>,
     ) -> Result<CompactionResponse, Error> {
-        let request = pb::CompactionRequest::from(compaction);
-        self.write(tag, request, |connection, request| async move { kv(connection).compact(request).await })
-            .await
-            .map(Into::into)
+        let send = |connection, request| async move { kv(connection).compact(request).await };
+        self.write(tag, pb::CompactionRequest::from(compaction), send).await.map(Into::into)
     }
 
     /// Watches keys from revision `from` on, and returns the changes that a node reports.
@@ -208,11 +197,6 @@ impl AnyNode {
     /// The addresses of all nodes.
     pub(crate) fn endpoints(&self) -> &[Endpoint] {
         self.nodes.endpoints()
-    }
-
-    #[cfg(test)]
-    pub(crate) fn nodes(&self) -> &Nodes {
-        &self.nodes
     }
 
     pub(crate) fn limits(&self) -> Limits {
@@ -249,12 +233,10 @@ impl AnyNode {
         }
         loop {
             let session = self.session(limits).await?;
-            let number = next_number(&session, limits).await?;
-            match self
-                .nodes
-                .call(Retry::InSession, limits, |connection| tagged(number.tag(), connection))
-                .await
-            {
+            let number = timeout_at(limits.deadline, session.next_number()).await;
+            let number = number.map_err(|_| Error::too_many_requests())?;
+            let send = |connection| tagged(number.tag(), connection);
+            match self.nodes.call(Retry::InSession, limits, send).await {
                 // The write certainly had no effect: after an attempt that may have had one, the error is `Unknown`.
                 Err(Error::Refused { reason: Some(Reason::Store(KvError::SessionExpired)), .. }) => {
                     self.forget(&session).await;
@@ -278,7 +260,8 @@ impl AnyNode {
     /// Returns the session, and opens it if there is none. This is safe to repeat: unused sessions expire by
     /// themselves.
     async fn session(&self, limits: Limits) -> Result<Session, Error> {
-        let mut slot = timeout_at(limits.deadline, self.session.lock()).await.map_err(|_| no_session())?;
+        let late = |_| Error::Unreachable { message: "no session could be opened in time".to_owned() };
+        let mut slot = timeout_at(limits.deadline, self.session.lock()).await.map_err(late)?;
         if let Some(session) = &*slot {
             return Ok(session.clone());
         }
@@ -331,12 +314,4 @@ impl AnyNode {
 
 fn kv(connection: Connection) -> KvClient<Connection> {
     KvClient::new(connection).max_decoding_message_size(MAX_ANSWER_BYTES)
-}
-
-async fn next_number(session: &Session, limits: Limits) -> Result<SequenceNumber, Error> {
-    timeout_at(limits.deadline, session.next_number()).await.map_err(|_| Error::too_many_requests())
-}
-
-fn no_session() -> Error {
-    Error::Unreachable { message: "no session could be opened in time".to_owned() }
 }

@@ -1,7 +1,7 @@
 //! One call, and its attempts on several nodes.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use consensusctl_core::{Backoff, NodeId, RejectReason};
@@ -28,13 +28,10 @@ pub(crate) const MAX_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 #[derive(Debug)]
 pub(crate) struct Nodes {
     endpoints: Vec<Endpoint>,
-    /// The id of the node at each endpoint.
-    ids: Vec<AtomicId>,
+    /// The id of the node at each endpoint; zero while it is unknown.
+    ids: Vec<AtomicU64>,
     preferred: AtomicUsize,
 }
-
-/// A node's id; zero while it is unknown.
-type AtomicId = std::sync::atomic::AtomicU64;
 
 /// When a call may be sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,14 +77,14 @@ struct FailedAttempts {
 impl Nodes {
     /// The nodes at these endpoints. The first one is tried first.
     pub(crate) fn new(endpoints: Vec<Endpoint>) -> Self {
-        let ids = endpoints.iter().map(|_| AtomicId::new(0)).collect();
+        let ids = endpoints.iter().map(|_| AtomicU64::new(0)).collect();
         Self { endpoints, ids, preferred: AtomicUsize::new(0) }
     }
 
     /// The same nodes and connections, for calls with this proof of who makes them.
     pub(crate) fn with_login(&self, login: &Login) -> Self {
         let nodes = Self::new(self.endpoints.iter().map(|endpoint| endpoint.with_login(login)).collect());
-        let ids = self.ids.iter().map(|id| AtomicId::new(id.load(Ordering::Relaxed))).collect();
+        let ids = self.ids.iter().map(|id| AtomicU64::new(id.load(Ordering::Relaxed))).collect();
         Self { ids, preferred: AtomicUsize::new(self.preferred()), ..nodes }
     }
 
@@ -241,11 +238,7 @@ impl FailedAttempts {
         if let Some(refusal) = self.refused {
             return refusal;
         }
-        let each: Vec<String> = self
-            .not_connected
-            .into_iter()
-            .map(|(endpoint, message)| format!("{endpoint}: {message}"))
-            .collect();
-        Error::Unreachable { message: each.join("; ") }
+        let each = self.not_connected.iter().map(|(endpoint, message)| format!("{endpoint}: {message}"));
+        Error::Unreachable { message: each.collect::<Vec<_>>().join("; ") }
     }
 }

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use consensusctl_core::text::one_line;
 use consensusctl_net::spans::propagate;
-use consensusctl_net::tls;
-use consensusctl_net::tls::ClientTls;
+use consensusctl_net::tls::{self, ClientTls};
 use consensusctl_net::transport::Connector;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;

@@ -115,14 +115,8 @@ fn sort_target_of(target: i32) -> Option<SortTarget> {
 
 impl From<PutRequest> for pb::PutRequest {
     fn from(put: PutRequest) -> Self {
-        Self {
-            key: put.key,
-            value: put.value,
-            lease: put.lease,
-            prev_kv: put.prev_kv,
-            ignore_value: put.ignore_value,
-            ignore_lease: put.ignore_lease,
-        }
+        let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = put;
+        Self { key, value, lease, prev_kv, ignore_value, ignore_lease }
     }
 }
 
@@ -130,14 +124,8 @@ impl TryFrom<pb::PutRequest> for PutRequest {
     type Error = Malformed;
 
     fn try_from(put: pb::PutRequest) -> Result<Self, Malformed> {
-        Ok(Self {
-            key: put.key,
-            value: put.value,
-            lease: put.lease,
-            prev_kv: put.prev_kv,
-            ignore_value: put.ignore_value,
-            ignore_lease: put.ignore_lease,
-        })
+        let pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = put;
+        Ok(Self { key, value, lease, prev_kv, ignore_value, ignore_lease })
     }
 }
 

@@ -28,22 +28,26 @@ impl Header {
 
     /// The response to a read.
     pub fn range(self, range: RangeResponse) -> pb::RangeResponse {
-        pb::RangeResponse { header: Some(self.at(range.revision)), ..range_to_pb(range) }
+        let RangeResponse { revision, kvs, more, count } = range;
+        let kvs = kvs.into_iter().map(Into::into).collect();
+        pb::RangeResponse { header: Some(self.at(revision)), kvs, more, count }
     }
 
     /// The response to a write.
     pub fn put(self, put: PutResponse) -> pb::PutResponse {
-        pb::PutResponse { header: Some(self.at(put.revision)), ..put_to_pb(put) }
+        pb::PutResponse { header: Some(self.at(put.revision)), prev_kv: put.prev_kv.map(Into::into) }
     }
 
     /// The response to a deletion.
     pub fn delete(self, delete: DeleteRangeResponse) -> pb::DeleteRangeResponse {
-        pb::DeleteRangeResponse { header: Some(self.at(delete.revision)), ..delete_to_pb(delete) }
+        let prev_kvs = delete.prev_kvs.into_iter().map(Into::into).collect();
+        pb::DeleteRangeResponse { header: Some(self.at(delete.revision)), deleted: delete.deleted, prev_kvs }
     }
 
-    /// The response to a transaction. As in etcd, the nested responses have a header with only the revision.
+    /// The response to a transaction.
     pub fn txn(self, txn: TxnResponse) -> pb::TxnResponse {
-        pb::TxnResponse { header: Some(self.at(txn.revision)), ..txn_to_pb(txn) }
+        let responses = txn.responses.into_iter().map(Into::into).collect();
+        pb::TxnResponse { header: Some(self.at(txn.revision)), succeeded: txn.succeeded, responses }
     }
 
     /// The response to a compaction.
@@ -52,47 +56,16 @@ impl Header {
     }
 }
 
-fn inner_header(revision: i64) -> pb::ResponseHeader {
-    pb::ResponseHeader { revision, ..Default::default() }
-}
-
-fn range_to_pb(range: RangeResponse) -> pb::RangeResponse {
-    pb::RangeResponse {
-        header: Some(inner_header(range.revision)),
-        kvs: range.kvs.into_iter().map(Into::into).collect(),
-        more: range.more,
-        count: range.count,
-    }
-}
-
-fn put_to_pb(put: PutResponse) -> pb::PutResponse {
-    pb::PutResponse { header: Some(inner_header(put.revision)), prev_kv: put.prev_kv.map(Into::into) }
-}
-
-fn delete_to_pb(delete: DeleteRangeResponse) -> pb::DeleteRangeResponse {
-    pb::DeleteRangeResponse {
-        header: Some(inner_header(delete.revision)),
-        deleted: delete.deleted,
-        prev_kvs: delete.prev_kvs.into_iter().map(Into::into).collect(),
-    }
-}
-
-fn txn_to_pb(txn: TxnResponse) -> pb::TxnResponse {
-    pb::TxnResponse {
-        header: Some(inner_header(txn.revision)),
-        succeeded: txn.succeeded,
-        responses: txn.responses.into_iter().map(Into::into).collect(),
-    }
-}
-
 impl From<TxnOpResponse> for pb::ResponseOp {
     fn from(response: TxnOpResponse) -> Self {
         use pb::response_op::Response;
+        // As in etcd, nested responses have a header with only the revision.
+        let header = Header { cluster_id: 0, member_id: NodeId::ZERO, epoch: 0 };
         let response = match response {
-            TxnOpResponse::Range(range) => Response::ResponseRange(range_to_pb(range)),
-            TxnOpResponse::Put(put) => Response::ResponsePut(put_to_pb(put)),
-            TxnOpResponse::DeleteRange(delete) => Response::ResponseDeleteRange(delete_to_pb(delete)),
-            TxnOpResponse::Txn(txn) => Response::ResponseTxn(txn_to_pb(txn)),
+            TxnOpResponse::Range(range) => Response::ResponseRange(header.range(range)),
+            TxnOpResponse::Put(put) => Response::ResponsePut(header.put(put)),
+            TxnOpResponse::DeleteRange(delete) => Response::ResponseDeleteRange(header.delete(delete)),
+            TxnOpResponse::Txn(txn) => Response::ResponseTxn(header.txn(txn)),
         };
         Self { response: Some(response) }
     }

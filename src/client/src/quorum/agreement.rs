@@ -110,10 +110,15 @@ impl Agreement {
     /// The revision up to which enough replicas report no further changes.
     fn agreed_progress(&self) -> i64 {
         let without_changes = self.replicas.iter().filter(|replica| replica.changes.is_empty());
-        let mut through: Vec<i64> = without_changes.map(|replica| replica.through).collect();
-        through.sort_unstable_by(|a, b| b.cmp(a));
-        self.votes.checked_sub(1).and_then(|last| through.get(last)).copied().unwrap_or(0)
+        agreed_revision(without_changes.map(|replica| replica.through), self.votes).unwrap_or(0)
     }
+}
+
+/// The highest revision such that at least `votes` replicas name it or a higher one, so that one of them is honest.
+pub(super) fn agreed_revision(revisions: impl Iterator<Item = i64>, votes: usize) -> Option<i64> {
+    let mut revisions: Vec<i64> = revisions.collect();
+    revisions.sort_unstable_by(|a, b| b.cmp(a));
+    votes.checked_sub(1).and_then(|last| revisions.get(last)).copied()
 }
 
 /// Whether two replicas report the same writes.

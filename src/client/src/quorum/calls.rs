@@ -24,14 +24,14 @@ const FORGOTTEN: &str =
 /// The answer on which enough replicas agree, or why there is none.
 pub(super) type CallResult = Result<Bytes, Error>;
 
-/// A call: a command, and the caller who waits for its answer.
-pub(super) struct Call {
+/// A call: a command, and the caller who waits for its answer. On its way to the driver, the deadline is an `Instant`.
+pub(super) struct Call<T = Time> {
     /// An encoded command of the store.
     pub(super) command: Bytes,
     /// Whether the command only reads, so that executing it twice does no harm.
     pub(super) reads: bool,
     /// When the caller must get a result, even if the outcome is not known.
-    pub(super) deadline: Time,
+    pub(super) deadline: T,
     /// Receives the result.
     pub(super) caller: oneshot::Sender<CallResult>,
 }
@@ -225,7 +225,7 @@ impl<C: VotingClient> Calls<C> {
         while let Some(&counter) = self.pending.keys().next() {
             let message = why.to_string();
             let error = if self.waiting.remove(&counter) {
-                Error::Refused { reason: None, message, endpoint: THIS_CLIENT.to_owned() }
+                Error::refused_locally(message)
             } else {
                 Error::Unknown { message }
             };
@@ -254,12 +254,8 @@ impl<C: VotingClient> Calls<C> {
     /// Starts a life above `newest`, because the replicas have dropped this one and all others up to `newest`. Reads in
     /// progress are proposed again. Whether writes in progress were executed is unknown.
     fn start_life(&mut self, newest: u64) {
-        let proposed: Vec<u64> = self
-            .pending
-            .iter()
-            .filter(|(_, call)| call.proposed.is_some())
-            .map(|(counter, _)| *counter)
-            .collect();
+        let proposed = self.pending.iter().filter(|(_, call)| call.proposed.is_some());
+        let proposed: Vec<u64> = proposed.map(|(counter, _)| *counter).collect();
         for counter in proposed {
             match self.pending.get_mut(&counter) {
                 Some(call) if call.reads => {

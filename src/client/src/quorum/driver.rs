@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use consensusctl_core::{Configuration, NodeId, Protocol, Time, VotingClient};
 use consensusctl_net::transport::{Inbox, Received};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until, timeout};
 
-use super::calls::{Call, CallResult, Calls};
+use super::calls::{Call, Calls};
 use super::checkpoints::CheckpointStore;
 use super::current::PresentMembers;
 
@@ -21,18 +20,6 @@ const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many replies to handle before acting on their results.
 const MAX_REPLIES: usize = 256;
-
-/// A call on its way to the driver.
-pub(super) struct QueuedCall {
-    /// An encoded command of the store.
-    pub(super) command: Bytes,
-    /// Whether the command only reads.
-    pub(super) reads: bool,
-    /// When the call ends.
-    pub(super) deadline: Instant,
-    /// Receives the result.
-    pub(super) caller: oneshot::Sender<CallResult>,
-}
 
 /// A cluster's replicas, as a client sees them. Their messages arrive through an inbox.
 pub(super) trait Replicas<P: Protocol>: Send + Sync + 'static {
@@ -52,14 +39,6 @@ pub(super) trait Replicas<P: Protocol>: Send + Sync + 'static {
     fn drained(&self) -> impl Future<Output = ()> + Send;
 }
 
-/// Where a driver's work comes from.
-pub(super) struct Inboxes<M> {
-    /// Calls.
-    pub(super) calls: mpsc::Receiver<QueuedCall>,
-    /// Messages from replicas.
-    pub(super) replies: Inbox<M>,
-}
-
 /// How long to wait at the end for reports about wrong answers to be sent.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 
@@ -67,7 +46,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 pub(super) async fn drive<C, R>(
     mut calls: Calls<C>,
     mut replicas: R,
-    mut inboxes: Inboxes<<C::Protocol as Protocol>::Message>,
+    mut queue: mpsc::Receiver<Call<Instant>>,
+    mut inbox: Inbox<<C::Protocol as Protocol>::Message>,
     members: Arc<PresentMembers>,
     checkpoints: Option<Arc<dyn CheckpointStore>>,
 ) where
@@ -88,8 +68,8 @@ pub(super) async fn drive<C, R>(
         let was_stopped = calls.distrust().is_some();
         let due = calls.deadline().map(|due| origin + due.since_origin());
         let running = tokio::select! {
-            count = inboxes.replies.recv_many(&mut replies, MAX_REPLIES) => count > 0,
-            count = inboxes.calls.recv_many(&mut queued, room), if room > 0 => count > 0,
+            count = inbox.recv_many(&mut replies, MAX_REPLIES) => count > 0,
+            count = queue.recv_many(&mut queued, room), if room > 0 => count > 0,
             () = replicas.changed(), if calls.waits_for_replicas() => true,
             () = until(due) => true,
             // Otherwise, a process that only watches would not notice that the members change.
@@ -131,7 +111,7 @@ pub(super) async fn drive<C, R>(
             replicas.set_members(&present);
             members.follow(&present, votes);
         }
-        for QueuedCall { command, reads, deadline, caller } in queued.drain(..) {
+        for Call { command, reads, deadline, caller } in queued.drain(..) {
             calls.on_call(Call { command, reads, deadline: time(deadline), caller });
         }
     }

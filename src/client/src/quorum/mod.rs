@@ -40,7 +40,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use answer::Answer;
-use calls::{CallSettings, Calls};
+use calls::{Call, CallSettings, Calls};
 pub use checkpoints::CheckpointStore;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
@@ -49,7 +49,7 @@ use consensusctl_core::{
 use consensusctl_kv::{Command, KeyRange, Limits, Op, Payload, Renewal, Reply, validate};
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
 use current::PresentMembers;
-use driver::{Inboxes, MAX_CALLS, QueuedCall, Replicas, drive};
+use driver::{MAX_CALLS, Replicas, drive};
 pub use equivocating::{EquivocatingClient, VARIANT_A, VARIANT_B};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
@@ -115,14 +115,11 @@ impl QuorumConfig {
     /// Checks that the keys are complete; otherwise no request could get an answer.
     fn check(&self) -> Result<(), Error> {
         if self.keys.secret().is_none() {
-            return Err(misconfigured(format!("client {} has no private key", self.id)));
+            return Err(Error::refused_locally(format!("client {} has no private key", self.id)));
         }
-        let missing = self.bootstrap.ids().find(|id| self.keys.public(*id).is_none());
-        missing.map_or(Ok(()), |id| {
-            Err(misconfigured(format!(
-                "there is no public key for replica {id}, so its replies cannot be checked"
-            )))
-        })
+        let Some(id) = self.bootstrap.ids().find(|id| self.keys.public(*id).is_none()) else { return Ok(()) };
+        let why = format!("there is no public key for replica {id}, so its replies cannot be checked");
+        Err(Error::refused_locally(why))
     }
 }
 
@@ -137,7 +134,7 @@ type Replies<P> = Inbox<<P as Protocol>::Message>;
 /// A client of replicas that vote on each answer.
 #[derive(Debug)]
 pub(crate) struct QuorumClient {
-    queue: mpsc::Sender<QueuedCall>,
+    queue: mpsc::Sender<Call<Instant>>,
     /// `None` if the driver belongs to another client.
     driver: Option<JoinHandle<()>>,
     timeout: Duration,
@@ -166,7 +163,7 @@ impl QuorumClient {
             inbox: mailbox,
             tls: options.tls.clone(),
         });
-        let links = links.map_err(|error| misconfigured(error.to_string()))?;
+        let links = links.map_err(|error| Error::refused_locally(error.to_string()))?;
         Self::start(config, options, calls, links, replies)
     }
 
@@ -182,9 +179,8 @@ impl QuorumClient {
         let timeout = timeout_of(&options);
         let members = Arc::new(PresentMembers::new(&addresses, config.votes, options)?);
         let (queue, queued) = mpsc::channel(MAX_CALLS);
-        let inboxes = Inboxes { calls: queued, replies };
-        let driver =
-            tokio::spawn(drive(calls, replicas, inboxes, Arc::clone(&members), config.checkpoints.clone()));
+        let checkpoints = config.checkpoints.clone();
+        let driver = tokio::spawn(drive(calls, replicas, queued, replies, Arc::clone(&members), checkpoints));
         Ok(Self { queue, driver: Some(driver), timeout, members, id: config.id, login: Login::default() })
     }
 
@@ -250,7 +246,7 @@ impl QuorumClient {
         }
         let deadline = Instant::now() + self.timeout;
         let (caller, result) = oneshot::channel();
-        let call = QueuedCall { command, reads, deadline, caller };
+        let call = Call { command, reads, deadline, caller };
         match timeout_at(deadline, self.queue.send(call)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(Error::Unreachable { message: "the client has stopped".to_owned() }),
@@ -265,9 +261,4 @@ impl QuorumClient {
 /// The error for an answer that the replicas agree on but this client does not understand.
 fn unreadable(why: &str) -> Error {
     Error::Unknown { message: format!("the replicas' answer cannot be read: {why}") }
-}
-
-/// The error for settings with which this client cannot work.
-fn misconfigured(message: String) -> Error {
-    Error::Refused { reason: None, message, endpoint: THIS_CLIENT.to_owned() }
 }

@@ -6,7 +6,7 @@ use std::task::Poll;
 use consensusctl_kv::Compacted;
 use tokio::sync::mpsc;
 
-use super::agreement::Agreement;
+use super::agreement::{Agreement, agreed_revision};
 use crate::Error;
 use crate::watch::{Report, Watch, WatchEnd};
 
@@ -107,13 +107,6 @@ fn agreed_end(replicas: &[Replica], votes: usize, accepted: i64) -> Option<Watch
     let disagree = || Error::Unreachable { message: "the replicas disagree about the watch".to_owned() };
     let refused = ends().find(|end| matches!(end, WatchEnd::Refused(_)));
     Some(refused.cloned().unwrap_or_else(|| WatchEnd::Refused(disagree())))
-}
-
-/// The highest revision such that at least `votes` replicas name it or a higher one, so that one of them is honest.
-fn agreed_revision(revisions: impl Iterator<Item = i64>, votes: usize) -> Option<i64> {
-    let mut revisions: Vec<i64> = revisions.collect();
-    revisions.sort_unstable_by(|a, b| b.cmp(a));
-    votes.checked_sub(1).and_then(|last| revisions.get(last)).copied()
 }
 
 #[cfg(test)]

@@ -31,15 +31,10 @@ const MAX_EVENTS: usize = 4096;
 /// Serves control calls for one node.
 #[derive(Clone)]
 pub(crate) struct Control {
-    node: Handle,
+    pub(crate) node: Handle,
 }
 
 impl Control {
-    /// Serves for `node`.
-    pub(crate) fn new(node: Handle) -> Self {
-        Self { node }
-    }
-
     /// Refuses a fault unless it comes from the operator, and the node runs in laboratory mode.
     fn admit_fault<T>(&self, request: &Request<T>) -> Result<(), Status> {
         admit_operator(request)?;
@@ -285,12 +280,8 @@ fn admit_operator<T>(request: &Request<T>) -> Result<(), Status> {
 fn rule_of(fault: pb::LinkFault) -> Result<Rule, String> {
     use pb::link_fault::Effect as Wire;
     let probability = |number: f64| {
-        let is_valid = (0.0..=1.0).contains(&number);
-        if is_valid {
-            Ok(number)
-        } else {
-            Err(format!("invalid probability {number}: it must be from 0 to 1"))
-        }
+        let invalid = || format!("invalid probability {number}: it must be from 0 to 1");
+        (0.0..=1.0).contains(&number).then_some(number).ok_or_else(invalid)
     };
     let effect = match fault.effect.ok_or("a link fault needs an effect")? {
         Wire::Drop(number) => Effect::Drop(probability(number)?),

@@ -60,22 +60,18 @@ pub(crate) struct DataCheck {
 
 impl DataCheck {
     /// Starts to check. Must be called within a tokio runtime.
-    pub(crate) fn start(node: &Handle, credentials: Credentials) -> Self {
+    pub(crate) fn start(node: &Handle) -> Self {
         let mut check = Self::default();
         if node.fault_model() == FaultModel::Crash {
-            let is_wrong = Arc::clone(&check.is_wrong);
-            check.task.spawn(
-                Checker {
-                    node: node.clone(),
-                    credentials,
-                    is_wrong,
-                    due: None,
-                    not_before: Instant::now(),
-                    absent: BTreeSet::new(),
-                    has_reported_loss: false,
-                }
-                .run(),
-            );
+            let checker = Checker {
+                node: node.clone(),
+                is_wrong: Arc::clone(&check.is_wrong),
+                due: None,
+                not_before: Instant::now(),
+                absent: BTreeSet::new(),
+                has_reported_loss: false,
+            };
+            check.task.spawn(checker.run());
         }
         check
     }
@@ -103,8 +99,6 @@ impl DataVerdict {
 
 struct Checker {
     node: Handle,
-    /// For asking the other nodes.
-    credentials: Credentials,
     is_wrong: Arc<AtomicBool>,
     /// When to compare the data, if this node leads.
     due: Option<Instant>,
@@ -179,7 +173,7 @@ impl Checker {
         // An absent one may be refused for good reasons, and is compared when it returns.
         for member in self.node.members().iter().filter(|member| !self.absent.contains(&member.id.0)).cloned()
         {
-            let (id, credentials) = (member.id, self.credentials.clone());
+            let (id, credentials) = (member.id, self.node.credentials().clone());
             asked.spawn(async move {
                 Some((id, timeout(limit, hash(member, credentials, revision)).await.ok()?))
             });

@@ -4,16 +4,14 @@
 //! A node or gateway is healthy if a linearizable read through it succeeds. This means that it is running, that there
 //! is a leader, and that a quorum responds.
 
-use std::pin::Pin;
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde_json::json;
 use tokio::sync::mpsc;
-use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codec::CompressionEncoding;
 use tonic::{Request, Status};
@@ -27,6 +25,7 @@ use super::metrics::{add_gateway, add_node};
 use crate::backend::Backend;
 use crate::backend::upstream::Server;
 use crate::etcd::errors::wrong_data;
+use crate::etcd::json_gateway::document;
 use crate::etcd::version::VERSION;
 
 /// How long the read may take. This is less than health checkers usually wait.
@@ -57,15 +56,16 @@ impl HealthService {
         let backend = self.backend.clone();
         router
             .route("/health", get(async move || self.health().await))
-            .route("/version", get(async || document(StatusCode::OK, &version())))
+            .route("/version", get(async || document(StatusCode::OK, version().to_string())))
             .route("/metrics", get(async move |headers: HeaderMap| metrics_of(&backend, &headers).await))
     }
 
     async fn health(&self) -> Response {
         match self.check_read().await {
-            Ok(()) => document(StatusCode::OK, &json!({"health": "true"})),
+            Ok(()) => document(StatusCode::OK, json!({"health": "true"}).to_string()),
             Err(reason) => {
-                document(StatusCode::SERVICE_UNAVAILABLE, &json!({"health": "false", "reason": reason}))
+                let body = json!({"health": "false", "reason": reason});
+                document(StatusCode::SERVICE_UNAVAILABLE, body.to_string())
             }
         }
     }
@@ -104,10 +104,6 @@ fn version() -> serde_json::Value {
     json!({"etcdserver": VERSION, "etcdcluster": VERSION, "consensusctl": env!("CARGO_PKG_VERSION")})
 }
 
-fn document(status: StatusCode, value: &serde_json::Value) -> Response {
-    (status, [(header::CONTENT_TYPE, "application/json")], value.to_string()).into_response()
-}
-
 fn answer(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
@@ -125,7 +121,7 @@ fn check_name(request: &HealthCheckRequest) -> Result<(), Status> {
 
 #[tonic::async_trait]
 impl Health for HealthService {
-    type WatchStream = Pin<Box<dyn Stream<Item = Result<HealthCheckResponse, Status>> + Send>>;
+    type WatchStream = ReceiverStream<Result<HealthCheckResponse, Status>>;
 
     async fn check(
         &self,
@@ -156,6 +152,6 @@ impl Health for HealthService {
                 }
             }
         });
-        Ok(tonic::Response::new(Box::pin(ReceiverStream::new(stream))))
+        Ok(tonic::Response::new(ReceiverStream::new(stream)))
     }
 }

@@ -18,7 +18,6 @@ use consensusctl_client::proto::pb::etcdserverpb::ResponseHeader;
 use consensusctl_client::proto::{Bearer, MAX_NAME_BYTES};
 use consensusctl_client::{User, sign_token, unix_seconds};
 use consensusctl_kv::{Action, AuthOp, AuthResponse, AuthResult, Credential, KvError, Op, Response};
-use consensusctl_node::NodeError;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 
@@ -26,7 +25,7 @@ use super::fair_queue::{FairQueue, Flow, Permit};
 use crate::backend::identity::{Claim, Identity};
 use crate::backend::read_points::{RECHECK, ReadPoints};
 use crate::backend::upstream::Server;
-use crate::etcd::errors::{ExecuteResult, mismatch, node_error, store_error, store_error_of};
+use crate::etcd::errors::{ExecuteResult, mismatch, stopped, store_error, store_error_of};
 
 /// How many secrets are worked on at the same time. A password takes 19 MiB of memory and a processor for a while.
 const MAX_LOGINS: usize = 2;
@@ -119,7 +118,12 @@ impl Authenticator {
     ) -> Result<Identity, Status> {
         let refusal = match claim {
             Claim::Local => return Ok(Identity::default()),
-            Claim::Certificate(name) => return Ok(Credential::Certificate(name.clone()).into()),
+            Claim::Certificate(name) => {
+                return Ok(Identity {
+                    credential: Credential::Certificate(name.clone()),
+                    ..Identity::default()
+                });
+            }
             Claim::Anonymous => KvError::UserEmpty,
             Claim::Token(text) => {
                 let verdict = match self.known(text.as_bytes()) {
@@ -278,7 +282,7 @@ impl Authenticator {
             drop(permit);
             result
         });
-        work.await.map_err(|_| node_error(NodeError::Stopped))
+        work.await.map_err(|_| stopped())
     }
 
     /// Waits for a permit. A caller whose address or connection fails in the meantime waits again, with the others like it.

@@ -70,6 +70,7 @@ struct OpenConnections {
     memory_warning: RepeatedWarning,
 }
 
+#[derive(Default)]
 struct State {
     /// When something was last received, in milliseconds.
     last_active: AtomicU64,
@@ -143,14 +144,7 @@ impl ConnectionSlots {
         let number = open.next;
         let flow = Flow::new(caller, number);
         let throttle = Arc::new(Throttle::new(Arc::clone(&self.0.budget), flow.clone()));
-        let state = State {
-            last_active: AtomicU64::new(self.now()),
-            held: AtomicUsize::new(0),
-            is_kept: false.into(),
-            flow,
-            evicted: Notify::new(),
-        };
-        let state = Arc::new(state);
+        let state = Arc::new(State { last_active: AtomicU64::new(self.now()), flow, ..State::default() });
         open.slots.insert(number, Arc::clone(&state));
         Some(ConnectionSlot { number, state, throttle, slots: self.clone() })
     }
@@ -264,12 +258,16 @@ pub(crate) struct HeldMemory {
     memory: ConnectionMemory,
 }
 
-impl HeldMemory {
-    /// Holds nothing yet.
-    pub(crate) fn new(memory: ConnectionMemory) -> Self {
-        Self { bytes: 0, memory }
+impl ConnectionMemory {
+    /// Counts `bytes` towards the connection until the result is dropped.
+    pub(crate) fn hold(&self, bytes: usize) -> HeldMemory {
+        let mut held = HeldMemory { bytes: 0, memory: self.clone() };
+        held.set(bytes);
+        held
     }
+}
 
+impl HeldMemory {
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -335,7 +333,7 @@ mod tests {
             [slots.take([127, 0, 0, 3].into()).await, slots.take([127, 0, 0, 2].into()).await];
         // A member gets no more memory than others.
         one.keep();
-        let mut held = [&third, &one, &two, &other].map(|slot| HeldMemory::new(slot.memory()));
+        let mut held = [&third, &one, &two, &other].map(|slot| slot.memory().hold(0));
         for (held, sixteenths) in held.iter_mut().zip([5, 0, 3, 5]) {
             held.set(MAX_HELD_BYTES / 16 * sixteenths);
         }

@@ -6,13 +6,12 @@ use std::sync::LazyLock;
 
 use axum::body::{Body, HttpBody as _};
 use axum::response::Response;
-use consensusctl_node::NodeError;
 use http_body_util::{BodyExt as _, StreamBody};
 use tokio::runtime::{self, Runtime};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::etcd::errors::node_error;
+use crate::etcd::errors::stopped;
 
 /// The threads, which all ports of this process share. Members need the first one, too.
 pub(crate) static HANDSHAKES: LazyLock<Runtime> = LazyLock::new(|| thread("handshakes"));
@@ -51,5 +50,5 @@ pub(crate) async fn serve_aside(serving: impl Future<Output = Response> + Send +
             }
         }
     });
-    response.await.unwrap_or_else(|_| node_error(NodeError::Stopped).into_http())
+    response.await.unwrap_or_else(|_| stopped().into_http())
 }

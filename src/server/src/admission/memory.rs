@@ -46,18 +46,14 @@ const BUFFERS: usize = 12 << 10;
 const INFLATER: usize = 80 << 10;
 
 /// The memory that a request takes until its response has been sent, apart from its messages.
-pub(crate) fn hold_for_call(headers: &HeaderMap, memory: ConnectionMemory) -> HeldMemory {
+pub(crate) fn hold_for_call(headers: &HeaderMap, memory: &ConnectionMemory) -> HeldMemory {
     let headers: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-    let mut held = HeldMemory::new(memory);
-    held.set(CALL + headers);
-    held
+    memory.hold(CALL + headers)
 }
 
 /// The memory that the commands of a batch take while they are executed: each about as much as a call, and its bytes.
-pub(crate) fn hold_for_batch(commands: &[Bytes], memory: ConnectionMemory) -> HeldMemory {
-    let mut held = HeldMemory::new(memory);
-    held.set(commands.iter().map(|command| CALL + command.len()).sum());
-    held
+pub(crate) fn hold_for_batch(commands: &[Bytes], memory: &ConnectionMemory) -> HeldMemory {
+    memory.hold(commands.iter().map(|command| CALL + command.len()).sum())
 }
 
 /// Counts a request until it and the result have been dropped. Its largest message counts for all this time: it may wait for
@@ -66,7 +62,7 @@ pub(crate) fn hold_for_batch(commands: &[Bytes], memory: ConnectionMemory) -> He
 pub(crate) fn count_request(
     request: Request,
     is_grpc: bool,
-    memory: ConnectionMemory,
+    memory: &ConnectionMemory,
     authenticated: impl Future<Output = Result<(), Status>> + Send + 'static,
 ) -> (Request, Arc<Mutex<HeldMemory>>) {
     let mut held = hold_for_call(request.headers(), memory);
@@ -134,8 +130,7 @@ impl<B: HttpBody<Data = Bytes> + Unpin, C: Unpin> HttpBody for CountedResponse<B
                 if data.len() < SMALL {
                     return data;
                 }
-                let mut held = HeldMemory::new(self.memory.clone());
-                held.set(data.len());
+                let held = self.memory.hold(data.len());
                 Bytes::from_owner(UnsentData { data, _held: held })
             })
         })

@@ -12,7 +12,7 @@ use tonic::metadata::MetadataMap;
 
 use super::Backend;
 use super::upstream::Server;
-use crate::etcd::errors::ExecuteResult;
+use crate::etcd::errors::{ExecuteResult, deadline_exceeded};
 
 /// The header with the caller's timeout: see "Requests" in the specification of gRPC over HTTP/2.
 pub(crate) const TIMEOUT: &str = "grpc-timeout";
@@ -77,14 +77,10 @@ fn duration(text: &str) -> Option<Duration> {
 impl Backend {
     /// The error for a caller whose deadline has passed.
     async fn deadline_exceeded(&self, writes: bool) -> Status {
-        match self.server() {
-            Server::Node(node) => {
-                let leaderless = node.status(false).await.is_ok_and(|status| status.replica.leader.is_none());
-                crate::etcd::errors::deadline_exceeded(leaderless, writes)
-            }
-            // There, the leader's identity would only be one replica's claim.
-            Server::Gateway(_) => crate::etcd::errors::deadline_exceeded(false, writes),
-        }
+        // On a gateway, the leader's identity would only be one replica's claim.
+        let Server::Node(node) = self.server() else { return deadline_exceeded(false, writes) };
+        let leaderless = node.status(false).await.is_ok_and(|status| status.replica.leader.is_none());
+        deadline_exceeded(leaderless, writes)
     }
 }
 

@@ -33,6 +33,9 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Reads changes. The inner error ends only the watch that needs them.
 pub(crate) type PastChanges = Pin<Box<dyn Future<Output = Result<Result<Changes, WatchEnd>, Status>> + Send>>;
 
+/// Completes when all changes up to a point have arrived.
+pub(crate) type Synced = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
+
 /// A gateway's changes. Clones share them.
 #[derive(Clone, Debug)]
 pub(crate) struct Feed {
@@ -43,32 +46,20 @@ pub(crate) struct Feed {
     is_running: Arc<Mutex<bool>>,
 }
 
-/// Follows a gateway's changes.
-pub(crate) struct GatewayFollower {
-    client: Client,
-    past_reads: Arc<Semaphore>,
-    recent: watch::Receiver<EventBuffer>,
-}
-
 impl Feed {
     pub(crate) fn new(client: Client) -> Self {
         let past_reads = Arc::new(Semaphore::new(MAX_PAST_READS));
         Self { client, publisher: Arc::default(), past_reads, is_running: Arc::default() }
     }
 
-    /// Follows the changes. [`GatewayFollower::recent`] then includes everything that was executed before the call.
-    pub(crate) async fn follow(&self) -> Result<GatewayFollower, Status> {
-        let follower = GatewayFollower {
-            client: self.client.clone(),
-            past_reads: Arc::clone(&self.past_reads),
-            recent: self.publisher.subscribe(),
-        };
+    /// Adds a follower. It is up to date only after a [`sync`](Self::sync).
+    pub(crate) fn subscribe(&self) -> watch::Receiver<EventBuffer> {
+        let recent = self.publisher.subscribe();
         let was_running = std::mem::replace(&mut *self.running(), true);
         if !was_running {
             tokio::spawn(self.clone().run());
         }
-        follower.sync().await?;
-        Ok(follower)
+        recent
     }
 
     fn running(&self) -> std::sync::MutexGuard<'_, bool> {
@@ -130,33 +121,20 @@ impl Feed {
     fn push(&self, update: Update) {
         self.publisher.send_modify(|recent| recent.push(update));
     }
-}
 
-impl GatewayFollower {
-    /// The latest changes.
-    pub(crate) fn recent(&mut self) -> EventBuffer {
-        self.recent.borrow_and_update().clone()
-    }
-
-    /// Waits for changes that [`recent`](Self::recent) has not returned yet.
-    pub(crate) async fn changed(&mut self) -> Result<(), Status> {
-        self.recent.changed().await.map_err(|_| deadline_exceeded(true, false))
-    }
-
-    /// Reads changes from revision `from` on.
-    pub(crate) fn past(&self, keys: KeyRange, from: i64) -> PastChanges {
-        let (client, until) = (self.client.clone(), self.recent.borrow().through());
-        let past_reads = Arc::clone(&self.past_reads);
+    /// Reads changes from revision `from` on, up to revision `until` unless they are too large.
+    pub(crate) fn past(&self, keys: KeyRange, from: i64, until: i64) -> PastChanges {
+        let (client, past_reads) = (self.client.clone(), Arc::clone(&self.past_reads));
         Box::pin(async move {
             let _permit = past_reads.acquire().await.map_err(|_| deadline_exceeded(false, false))?;
             Ok(read_past(&client, &keys, from, until).await)
         })
     }
 
-    /// Waits until [`recent`](Self::recent) includes everything that the cluster had executed before the call.
-    pub(crate) fn sync(&self) -> impl Future<Output = Result<(), Status>> + Send + use<> {
-        let (client, mut recent) = (self.client.clone(), self.recent.clone());
-        async move {
+    /// Waits until `recent` includes everything that the cluster had executed before the call.
+    pub(crate) fn sync(&self, mut recent: watch::Receiver<EventBuffer>) -> Synced {
+        let client = self.client.clone();
+        Box::pin(async move {
             // Clients do not continue after an error that says that the gateway is busy.
             let revision = client.revision().await.map_err(|_| deadline_exceeded(false, false))?;
             let reached = timeout(SYNC_TIMEOUT, recent.wait_for(|recent| recent.through() >= revision)).await;
@@ -164,7 +142,7 @@ impl GatewayFollower {
                 Ok(Ok(_)) => Ok(()),
                 Ok(Err(_)) | Err(_) => Err(deadline_exceeded(false, false)),
             }
-        }
+        })
     }
 }
 

@@ -65,16 +65,7 @@ impl Identity {
 
     /// When the token expires, if there is one, in seconds since 1970.
     pub(crate) fn expires(&self) -> Option<u64> {
-        if let Credential::Delegation(delegation) = &self.credential {
-            Some(delegation.expires())
-        } else {
-            None
-        }
-    }
-}
-
-impl From<Credential> for Identity {
-    fn from(credential: Credential) -> Self {
-        Self { credential, ..Self::default() }
+        let Credential::Delegation(delegation) = &self.credential else { return None };
+        Some(delegation.expires())
     }
 }

@@ -170,9 +170,7 @@ impl Backend {
     /// Counts what a request was decoded to, before it waits for anything. Its bytes are counted already.
     fn hold(&self, op: &Op) -> Option<HeldMemory> {
         let bytes = Some(op.list_bytes()).filter(|bytes| *bytes > 0)?;
-        let mut held = HeldMemory::new(self.memory.clone()?);
-        held.set(bytes);
-        Some(held)
+        Some(self.memory.as_ref()?.hold(bytes))
     }
 
     /// Authenticates the caller, validates their operation, and waits for its turn.
@@ -385,7 +383,8 @@ impl Backend {
         match &self.server {
             Server::Node(node) => {
                 let status = node.status(false).await.map_err(node_error)?;
-                Ok(members_of(node, &status))
+                let members = membership::members(&node.configuration());
+                Ok(pb::MemberListResponse { header: Some(header_at(node, &status)), members })
             }
             Server::Gateway(gateway) => Ok(gateway.members(local_addr)),
         }
@@ -412,9 +411,4 @@ fn status_of(node: &Handle, status: NodeStatus, on_disk: u64) -> pb::StatusRespo
         db_size_in_use: store_bytes as i64,
         is_learner: node.configuration().get(node.id()).is_some_and(|member| !member.votes()),
     }
-}
-
-fn members_of(node: &Handle, status: &NodeStatus) -> pb::MemberListResponse {
-    let members = membership::members(&node.configuration());
-    pb::MemberListResponse { header: Some(header_at(node, status)), members }
 }

@@ -13,10 +13,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use consensusctl_client::proto::Header;
-use consensusctl_core as consensus;
-use consensusctl_core::Index;
+use consensusctl_core::{self as consensus, Index};
 use consensusctl_kv::{AuthOp, AuthResponse, AuthResult, AuthStatus, Op, Response};
-use consensusctl_node::NodeError;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -24,7 +22,7 @@ use tonic::Status;
 
 use super::identity::Identity;
 use super::upstream::Server;
-use crate::etcd::errors::{mismatch, node_error};
+use crate::etcd::errors::{mismatch, node_error, stopped};
 
 /// The least time from the beginning of one read to that of the next.
 const INTERVAL: Duration = Duration::from_millis(10);
@@ -174,8 +172,4 @@ impl Shared {
 fn can_read(replica: &consensus::Status) -> bool {
     let reporting = replica.peers.iter().filter(|peer| peer.matched > 0).count();
     replica.leader.is_some() && replica.applied > 0 && 2 * reporting >= replica.peers.len()
-}
-
-fn stopped() -> Status {
-    node_error(NodeError::Stopped)
 }

@@ -9,8 +9,7 @@ use consensusctl_client::proto::pb::session::{
 };
 use consensusctl_client::proto::{Execution, MAX_BATCH_COMMANDS, outcome_of, session_of};
 use consensusctl_core::{Decode, Encode};
-use consensusctl_kv as kv;
-use consensusctl_kv::{Command, KvError, Op, Reply};
+use consensusctl_kv::{self as kv, Command, KvError, Op, Reply};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
@@ -28,14 +27,7 @@ const MAX_REPLY_BYTES: usize = 4 << 20;
 /// Serves `SessionService`.
 #[derive(Clone)]
 pub(crate) struct Sessions {
-    backend: Backend,
-}
-
-impl Sessions {
-    /// Serves requests with `backend`.
-    pub(crate) fn new(backend: Backend) -> Self {
-        Self { backend }
-    }
+    pub(crate) backend: Backend,
 }
 
 #[tonic::async_trait]
@@ -69,7 +61,7 @@ impl SessionService for Sessions {
             return Err(too_large());
         }
         let connection = extensions.get::<ConnectionInfo>();
-        let mut held = connection.map(|connection| hold_for_batch(&commands, connection.memory.clone()));
+        let mut held = connection.map(|connection| hold_for_batch(&commands, &connection.memory));
         let mut results = vec![BatchResult::default(); commands.len()];
         let (backend, metadata) = (&backend, &metadata);
         let serve = |(place, bytes)| async move { (place, serve_in_batch(backend, bytes, metadata).await) };

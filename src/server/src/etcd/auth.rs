@@ -5,8 +5,9 @@
 use consensusctl_client::User;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::auth_server::Auth;
-use consensusctl_kv as kv;
-use consensusctl_kv::{AuthOp, AuthResponse, AuthResult, AuthStatus, KeyRange, KvError, Op, Password};
+use consensusctl_kv::{
+    self as kv, AuthOp, AuthResponse, AuthResult, AuthStatus, KeyRange, KvError, Op, Password,
+};
 use tonic::{Request, Response, Status};
 
 use super::errors::{mismatch, store_error};
@@ -15,15 +16,10 @@ use crate::backend::Backend;
 /// Serves etcd's `Auth`.
 #[derive(Clone)]
 pub(crate) struct AuthService {
-    backend: Backend,
+    pub(crate) backend: Backend,
 }
 
 impl AuthService {
-    /// Serves requests with `backend`.
-    pub(crate) fn new(backend: Backend) -> Self {
-        Self { backend }
-    }
-
     /// Executes an operation for a caller, and returns the response's header and the result.
     async fn execute<T>(
         &self,

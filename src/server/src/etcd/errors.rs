@@ -14,12 +14,7 @@ pub(crate) type ExecuteResult = Result<(Response, Header), Status>;
 
 /// The status for a message that is not a valid request.
 pub(crate) fn malformed(error: Malformed) -> Status {
-    let code = match error {
-        Malformed::EmptyOp | Malformed::Sort | Malformed::Compare | Malformed::Session | Malformed::State => {
-            Code::InvalidArgument
-        }
-    };
-    never_executed(code, error.to_string())
+    never_executed(Code::InvalidArgument, error.to_string())
 }
 
 /// The status for a request that the store refused.
@@ -73,10 +68,13 @@ pub(crate) fn store_error_of(status: &Status) -> Option<KvError> {
 pub(crate) fn node_error(error: NodeError) -> Status {
     match error {
         NodeError::Rejected(rejection) => rejected(&rejection),
-        NodeError::Stopped => {
-            rejected(&Rejection { reason: RejectReason::Stopping, never_executed: false, leader: None })
-        }
+        NodeError::Stopped => stopped(),
     }
+}
+
+/// The status for a request to a node that has stopped. A command may have been executed.
+pub(crate) fn stopped() -> Status {
+    rejected(&Rejection { reason: RejectReason::Stopping, never_executed: false, leader: None })
 }
 
 /// The status for a request that a gateway's client did not complete.

@@ -26,7 +26,6 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use consensusctl_client::proto::pb::DESCRIPTORS;
-use consensusctl_node::NodeError;
 use prost_reflect::prost::{Message as _, decode_length_delimiter};
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
@@ -41,8 +40,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use super::errors::{node_error, too_large};
-use crate::admission::connection_slots::HeldMemory;
+use super::errors::{stopped, too_large};
 use crate::admission::fair_queue::{FairQueue, Flow};
 use crate::backend::calls::MAX_MESSAGE_BYTES;
 use crate::backend::deadline::{TIMEOUT, latest_response};
@@ -247,10 +245,7 @@ struct Translations {
 impl Translations {
     async fn to_json(&self, kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
         // It may have to wait for its turn.
-        let mut held = self.connection.as_ref().map(|connection| HeldMemory::new(connection.memory.clone()));
-        if let Some(held) = &mut held {
-            held.set(message.len());
-        }
+        let _held = self.connection.as_ref().map(|connection| connection.memory.hold(message.len()));
         let kind = kind.clone();
         self.run(message, |message| to_json(kind, message)).await
     }
@@ -270,7 +265,7 @@ impl Translations {
             translate(input)
         });
         // The task fails only if the runtime is shutting down.
-        output.await.map_err(|_| node_error(NodeError::Stopped))?
+        output.await.map_err(|_| stopped())?
     }
 }
 
@@ -315,7 +310,8 @@ fn line_of(message: Result<Vec<u8>, Status>) -> Bytes {
     line.into()
 }
 
-fn document(status: StatusCode, body: impl Into<Body>) -> Response {
+/// A response with a JSON body.
+pub(crate) fn document(status: StatusCode, body: impl Into<Body>) -> Response {
     (status, [(CONTENT_TYPE, "application/json")], body.into()).into_response()
 }
 

@@ -6,8 +6,7 @@ use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::kv_server::Kv;
 use consensusctl_client::proto::pb::etcdserverpb::request_op;
-use consensusctl_kv as kv;
-use consensusctl_kv::{Command, CompactionResponse, Op};
+use consensusctl_kv::{self as kv, Command, CompactionResponse, Op};
 use prost::Message;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
@@ -19,14 +18,7 @@ use crate::backend::deadline::Deadline;
 /// Serves etcd's `KV`.
 #[derive(Clone)]
 pub(crate) struct KvService {
-    backend: Backend,
-}
-
-impl KvService {
-    /// Serves requests with `backend`.
-    pub(crate) fn new(backend: Backend) -> Self {
-        Self { backend }
-    }
+    pub(crate) backend: Backend,
 }
 
 /// A request that reads or writes keys.

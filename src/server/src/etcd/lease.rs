@@ -6,16 +6,16 @@ use std::sync::Arc;
 use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::lease_server::Lease;
-use consensusctl_kv as kv;
-use consensusctl_kv::{Command, KvError, LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Op, Renewal};
-use consensusctl_node::NodeError;
+use consensusctl_kv::{
+    self as kv, Command, KvError, LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Op, Renewal,
+};
 use futures_util::future::join_all;
 use futures_util::stream::BoxStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::errors::{mismatch, node_error, store_error_of, too_many_streams};
+use super::errors::{mismatch, stopped, store_error_of, too_many_streams};
 use crate::admission::connection_slots::HeldMemory;
 use crate::admission::stream_limit::{Holder, StreamLimit};
 use crate::backend::Backend;
@@ -110,11 +110,8 @@ async fn renew(backend: &Backend, ids: Vec<i64>) -> Renewed {
 /// The response to the keep-alive with this `number` in its command.
 fn kept_alive(answer: &Renewed, number: usize, id: i64) -> KeptAlive {
     let (header, ttls) = answer.as_ref().map_err(Clone::clone)?;
-    Ok(pb::LeaseKeepAliveResponse {
-        header: Some(*header),
-        id,
-        ttl: ttls.get(number).copied().unwrap_or_default(),
-    })
+    let ttl = ttls.get(number).copied().unwrap_or_default();
+    Ok(pb::LeaseKeepAliveResponse { header: Some(*header), id, ttl })
 }
 
 #[tonic::async_trait]
@@ -157,7 +154,7 @@ impl Lease for LeaseService {
         let holder = Holder::new(backend.flow().await?);
         let permit =
             self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("keep-alive", MAX_STREAMS))?;
-        let held = ConnectionInfo::hold_memory(request.extensions());
+        let held = request.extensions().get::<ConnectionInfo>().map(|connection| connection.memory.hold(0));
         let (responses, stream) = mpsc::channel(1);
         let keep_alives = self.keep_alives.clone();
         tokio::spawn(async move {
@@ -183,12 +180,8 @@ impl Lease for LeaseService {
         let header = Some(header.at(revision));
         let LeaseResult::Shown(Some(LeaseInfo { ttl, renewal, keys })) = result else {
             // As in etcd, an unknown lease is not an error here.
-            return Ok(Response::new(pb::LeaseTimeToLiveResponse {
-                header,
-                id,
-                ttl: -1,
-                ..Default::default()
-            }));
+            let unknown = pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() };
+            return Ok(Response::new(unknown));
         };
         let remaining = backend.remaining_time(Renewal { number: renewal, lease: id, ttl }).await?;
         Ok(Response::new(pb::LeaseTimeToLiveResponse {
@@ -231,24 +224,24 @@ async fn serve_stream(
             held.set(waiting.len() * WAITING_BYTES);
         }
         tokio::select! {
-                    request = requests.message(), if !ended && waiting.len() < MAX_WAITING => match request? {
-                        Some(request) => {
-                            // If this takes time, the stream waits for it, and not everyone's next command.
+            request = requests.message(), if !ended && waiting.len() < MAX_WAITING => match request? {
+                Some(request) => {
+                    // If this takes time, the stream waits for it, and not everyone's next command.
                     backend.identify().await?;
                     let (reply, response) = oneshot::channel();
-                            let request = KeepAlive { id: request.id, backend: Arc::clone(&backend), reply };
-        keep_alives.send(request).await.map_err(|_| node_error(NodeError::Stopped))?;
-                            waiting.push_back(response);
-                        }
-                        None => ended = true,
-                    },
-                    response = next_response(&mut waiting) => {
-                        if responses.send(Ok(response?)).await.is_err() {
-                            return Ok(());
-                        }
-                    }
-                    () = responses.closed() => return Ok(()),
+                    let request = KeepAlive { id: request.id, backend: Arc::clone(&backend), reply };
+                    keep_alives.send(request).await.map_err(|_| stopped())?;
+                    waiting.push_back(response);
                 }
+                None => ended = true,
+            },
+            response = next_response(&mut waiting) => {
+                if responses.send(Ok(response?)).await.is_err() {
+                    return Ok(());
+                }
+            }
+            () = responses.closed() => return Ok(()),
+        }
     }
     Ok(())
 }
@@ -258,7 +251,7 @@ async fn next_response(waiting: &mut VecDeque<oneshot::Receiver<KeptAlive>>) -> 
     let Some(first) = waiting.front_mut() else { return std::future::pending().await };
     let response = first.await;
     waiting.pop_front();
-    response.unwrap_or_else(|_| Err(node_error(NodeError::Stopped)))
+    response.unwrap_or_else(|_| Err(stopped()))
 }
 
 /// The part of the store's answer that is about leases.

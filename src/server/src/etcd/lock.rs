@@ -5,8 +5,7 @@ use consensusctl_client::Client;
 use consensusctl_client::proto::pb::v3lockpb::lock_server::Lock;
 use consensusctl_client::proto::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use consensusctl_core::NodeId;
-use consensusctl_kv as kv;
-use consensusctl_kv::{DeleteRangeRequest, Op};
+use consensusctl_kv::{self as kv, DeleteRangeRequest, Op};
 use tonic::{Request, Response, Status};
 
 use super::errors::mismatch;
@@ -18,14 +17,7 @@ use crate::backend::upstream::Server;
 /// Serves etcd's `Lock`.
 #[derive(Clone)]
 pub(crate) struct LockService {
-    backend: Backend,
-}
-
-impl LockService {
-    /// Serves requests with `backend`.
-    pub(crate) fn new(backend: Backend) -> Self {
-        Self { backend }
-    }
+    pub(crate) backend: Backend,
 }
 
 #[tonic::async_trait]

@@ -8,15 +8,13 @@ use consensusctl_client::proto::pb::etcdserverpb::cluster_server::Cluster;
 use consensusctl_client::proto::pb::etcdserverpb::maintenance_server::Maintenance;
 use consensusctl_client::proto::state_of;
 use consensusctl_core::{Digest, NodeId, Role};
-use consensusctl_kv as kv;
-use consensusctl_kv::{Action, Alarm, AlarmKind, AlarmOp, AlarmResponse, KvError, Op, Store};
+use consensusctl_kv::{self as kv, Action, Alarm, AlarmKind, AlarmOp, AlarmResponse, KvError, Op, Store};
 use consensusctl_net::tls::PeerIdentity;
-use consensusctl_node::NodeError;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
-use super::errors::{malformed, mismatch, node_error, store_error, too_many_streams};
+use super::errors::{malformed, mismatch, node_error, stopped, store_error, too_many_streams};
 use super::{membership, snapshot};
 use crate::Handle;
 use crate::admin::leadership::{TransferError, transfer};
@@ -66,6 +64,12 @@ impl MaintenanceService {
         status.disk_full.then(|| Alarm { kind: AlarmKind::NoSpace, member: node.id() })
     }
 
+    /// The members after a change.
+    async fn members_now(&self) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
+        let list = self.backend.members(None).await?;
+        Ok((list.header, list.members))
+    }
+
     /// Refuses a caller who may not do this.
     async fn check<T>(&self, request: &Request<T>, action: Action) -> Result<(), Status> {
         self.backend.on_behalf_of(request).check(action).await
@@ -80,10 +84,6 @@ impl MaintenanceService {
             )),
         }
     }
-}
-
-fn stopped() -> Status {
-    node_error(NodeError::Stopped)
 }
 
 /// etcd's hashes have only 32 bits.
@@ -285,12 +285,4 @@ impl Cluster for MaintenanceService {
 fn check_urls(urls: &[String]) -> Result<(), Status> {
     const MAX_URLS: usize = 16;
     if urls.len() > MAX_URLS { Err(super::errors::too_large()) } else { Ok(()) }
-}
-
-impl MaintenanceService {
-    /// The members after a change.
-    async fn members_now(&self) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
-        let list = self.backend.members(None).await?;
-        Ok((list.header, list.members))
-    }
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use consensusctl_client::proto::pb::etcdserverpb as pb;
-use consensusctl_core as consensus;
 use consensusctl_core::{
-    Configuration, DesiredMember, InvalidMembershipRequest, MemberRole, MembershipRequest, NodeId,
+    self as consensus, Configuration, DesiredMember, InvalidMembershipRequest, MemberRole, MembershipRequest,
+    NodeId,
 };
 use consensusctl_net::transport::is_valid_address;
 use consensusctl_node::{Member, MembershipRequestError};
@@ -26,16 +26,12 @@ pub(crate) async fn change_members(
     node.change_members(change).await.map_err(|error| {
         let code = match error {
             MembershipRequestError::Node(error) => return node_error(error),
-            MembershipRequestError::Unsuitable(InvalidMembershipRequest::NotAMember(_)) => Code::NotFound,
-            MembershipRequestError::Unsuitable(InvalidMembershipRequest::NoAddress(_)) => {
-                Code::InvalidArgument
-            }
-            MembershipRequestError::Unsuitable(InvalidMembershipRequest::AddressInUse(..)) => {
-                Code::AlreadyExists
-            }
-            MembershipRequestError::Unsuitable(InvalidMembershipRequest::Outdated(_)) => {
-                Code::FailedPrecondition
-            }
+            MembershipRequestError::Unsuitable(ref why) => match why {
+                InvalidMembershipRequest::NotAMember(_) => Code::NotFound,
+                InvalidMembershipRequest::NoAddress(_) => Code::InvalidArgument,
+                InvalidMembershipRequest::AddressInUse(..) => Code::AlreadyExists,
+                InvalidMembershipRequest::Outdated(_) => Code::FailedPrecondition,
+            },
             MembershipRequestError::NeedsSignature(_) => Code::PermissionDenied,
         };
         Status::new(code, error.to_string())

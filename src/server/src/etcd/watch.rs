@@ -19,7 +19,6 @@ use consensusctl_kv::{
     Action, KeyRange, KvError, TOKEN_LIFETIME, WatchError, WatchRequest, WatchResponse, WatchResponseKind,
     Watches,
 };
-use consensusctl_node::NodeError;
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, once, select_all, unfold};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, yield_now};
@@ -28,7 +27,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::IntervalStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::errors::{no_leader, node_error, store_error_of, too_many_streams};
+use super::errors::{no_leader, stopped, store_error_of, too_many_streams};
 use crate::admission::stream_limit::{Holder, Share, StreamLimit};
 use crate::backend::Backend;
 use crate::backend::gateway_feed::PastChanges;
@@ -95,7 +94,7 @@ async fn look_for_leader(backend: Backend, has_leader: Weak<watch::Sender<bool>>
 
 #[tonic::async_trait]
 impl pb::watch_server::Watch for WatchService {
-    type WatchStream = Pin<Box<dyn Stream<Item = Result<pb::WatchResponse, Status>> + Send>>;
+    type WatchStream = BoxStream<'static, Result<pb::WatchResponse, Status>>;
 
     async fn watch(
         &self,
@@ -212,7 +211,7 @@ impl Session {
             let recent = self.follower.recent();
             if self.watches.are_ahead_of(&recent) {
                 // The client was sent wrong changes. It continues with the correct state on a new stream.
-                return Err(node_error(NodeError::Stopped));
+                return Err(stopped());
             }
             if recent.permissions() != self.checked {
                 let check = self.backend.check_own(Action::Watch(self.watches.keys().cloned().collect()));
@@ -238,33 +237,33 @@ impl Session {
     /// Waits for the next event, and handles it.
     async fn handle_event(&mut self) -> Result<(), Status> {
         tokio::select! {
-                    // A client may end its requests and still listen.
-                    Some(request) = self.requests.next(), if self.waiting.is_none() => {
-                        // As in etcd, a request of an unknown kind has no effect.
-                        if let Some(request) = request?.request_union {
-                            self.on_request(request);
-                        }
-                    }
-                    admitted = admitted(&mut self.waiting) => match admitted? {
-                        (request, Ok(checked)) => {
-        self.checked = self.checked.min(checked);
-        self.carry_out(request);
-        }
-                        (_, Err(why)) => self.watches.refuse(WatchError::Denied(why), &self.follower.recent()),
-                    },
-                    changed = self.follower.changed() => changed?,
-                    Some(read) = self.past.join_next() => {
-                        match read.map_err(|error| Status::internal(error.to_string()))?? {
-                            Ok(changes) => self.watches.on_read(Ok(changes), &self.follower.recent()),
-                            Err(WatchEnd::Compacted(end)) => self.watches.on_read(Err(end), &self.follower.recent()),
-                            Err(end) => self.watches.on_failed_read(end.to_string()),
-                        }
-                    }
-                    Some(signal) = self.signals.next() => match signal {
-                        Signal::Progress => self.watches.notify_progress(),
-                        Signal::End(why) => return Err(why),
-                    },
+            // A client may end its requests and still listen.
+            Some(request) = self.requests.next(), if self.waiting.is_none() => {
+                // As in etcd, a request of an unknown kind has no effect.
+                if let Some(request) = request?.request_union {
+                    self.on_request(request);
                 }
+            }
+            admitted = admitted(&mut self.waiting) => match admitted? {
+                (request, Ok(checked)) => {
+                    self.checked = self.checked.min(checked);
+                    self.carry_out(request);
+                }
+                (_, Err(why)) => self.watches.refuse(WatchError::Denied(why), &self.follower.recent()),
+            },
+            changed = self.follower.changed() => changed?,
+            Some(read) = self.past.join_next() => {
+                match read.map_err(|error| Status::internal(error.to_string()))?? {
+                    Ok(changes) => self.watches.on_read(Ok(changes), &self.follower.recent()),
+                    Err(WatchEnd::Compacted(end)) => self.watches.on_read(Err(end), &self.follower.recent()),
+                    Err(end) => self.watches.on_failed_read(end.to_string()),
+                }
+            }
+            Some(signal) = self.signals.next() => match signal {
+                Signal::Progress => self.watches.notify_progress(),
+                Signal::End(why) => return Err(why),
+            },
+        }
         Ok(())
     }
 
@@ -335,7 +334,7 @@ enum Signal {
 /// The signals for a stream. `leader` is given if the client requires one, and `expires` is in seconds since 1970.
 fn signals(
     leader: Option<watch::Receiver<bool>>,
-    stopped: watch::Receiver<bool>,
+    is_closed: watch::Receiver<bool>,
     expires: Option<u64>,
 ) -> SelectAll<BoxStream<'static, Signal>> {
     let end_when = |mut flag: watch::Receiver<bool>, value: bool, why: fn() -> Status| {
@@ -347,7 +346,7 @@ fn signals(
         once(end).boxed()
     };
     let progress = IntervalStream::new(interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL));
-    let closed = end_when(stopped, true, || node_error(NodeError::Stopped));
+    let closed = end_when(is_closed, true, stopped);
     let mut signals = select_all([progress.map(|_| Signal::Progress).boxed(), closed]);
     signals.extend(leader.map(|has_leader| end_when(has_leader, false, no_leader)));
     signals.extend(expires.map(|expires| {

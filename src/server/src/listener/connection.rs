@@ -80,9 +80,9 @@ impl Connection {
             }
         };
         let idle_timer = Some(Box::pin(tokio::time::sleep(IDLE_TIMEOUT)));
-        let (kept_open, rewriter) = (Arc::default(), AuthorityRewriter::new());
+        let (kept_open, rewriter) = (Arc::default(), AuthorityRewriter::default());
         let cut: Option<Signal> = Some(Box::pin(cut));
-        let (stream, buffered) = (CoalescingWriter::new(stream), HeldMemory::new(slot.memory()));
+        let (stream, buffered) = (CoalescingWriter::new(stream), slot.memory().hold(0));
         let (paused, delay) = (None, None);
         Self {
             stream,
@@ -207,10 +207,7 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.poll_gate(context).is_pending() {
-            return self.poll_cut(context).map(Err);
-        }
-        if self.poll_delay(context)?.is_pending() {
+        if self.poll_gate(context).is_pending() || self.poll_delay(context)?.is_pending() {
             return self.poll_cut(context).map(Err);
         }
         if self.read_in_turn >= TURN_BYTES {
@@ -291,11 +288,6 @@ impl ConnectionInfo {
     /// The flow, unless the caller is the operator. A member that uses the services for clients is a client.
     pub(crate) fn client_flow(&self) -> Option<Flow> {
         (self.caller.subject() != Some(Subject::Operator)).then(|| self.flow.clone())
-    }
-
-    /// A count of memory for the connection of a request, if it has one.
-    pub(crate) fn hold_memory(request: &tonic::Extensions) -> Option<HeldMemory> {
-        request.get::<Self>().map(|connection| HeldMemory::new(connection.memory.clone()))
     }
 
     /// Keeps the connection open while the result exists, even if nothing is sent. `None` if it is closed already.

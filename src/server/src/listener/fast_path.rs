@@ -96,7 +96,7 @@ mod tests {
         let frames: Vec<_> = frames.iter().map(|data| Frame::data(Bytes::copy_from_slice(data))).collect();
         let body = RequestBody::new(StreamBody::new(stream::iter(frames).map(Ok::<_, Status>)));
         let slot = ConnectionSlots::of_this_process().take([127, 0, 0, 1].into()).await;
-        match read_message(body, &mut HeldMemory::new(slot.memory())).await {
+        match read_message(body, &mut slot.memory().hold(0)).await {
             Ok(message) => Ok(message),
             Err(body) => Err(body.collect().await.unwrap().to_bytes().to_vec()),
         }

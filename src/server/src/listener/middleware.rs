@@ -84,7 +84,7 @@ where
             let authenticated =
                 async move { if is_for_peers { Ok(()) } else { backend.identify().await.map(drop) } };
             let call;
-            (request, call) = count_request(request, !is_json, connection.memory.clone(), authenticated);
+            (request, call) = count_request(request, !is_json, &connection.memory, authenticated);
             if is_compressed(&request) {
                 connection.throttle.on_compressed_call();
             }

@@ -115,10 +115,10 @@ where
     let handle = node.handle.clone();
     let port = Port { listener, acceptor: Some(node.replica.acceptor()), clients, gate: node.replica.gate() };
     let backend = Backend::new(upstream::Server::Node(handle.clone()));
-    let data_check = DataCheck::start(&handle, handle.credentials().clone());
+    let data_check = DataCheck::start(&handle);
     let stop = watch::Sender::new(false);
     let routes = with_clients(node.replica.peer_routes(), &backend, &data_check, &stop)
-        .add_service(ControlServiceServer::new(Control::new(handle)));
+        .add_service(ControlServiceServer::new(Control { node: handle }));
     serve_routes(routes, backend, data_check, port, stop, shutdown, GRACE)
 }
 
@@ -162,13 +162,13 @@ fn with_clients(
     let maintenance = MaintenanceService::new(backend.clone());
     let routes = with_services!(
         routes,
-        KvServer(KvService::new(backend.clone())),
-        AuthServer(AuthService::new(backend.clone())),
+        KvServer(KvService { backend: backend.clone() }),
+        AuthServer(AuthService { backend: backend.clone() }),
         LeaseServer(LeaseService::new(backend.clone())),
-        LockServer(LockService::new(backend.clone())),
+        LockServer(LockService { backend: backend.clone() }),
         ElectionServer(ElectionService::new(backend.clone())),
         WatchServer(WatchService::new(backend.clone(), stop.subscribe())),
-        SessionServiceServer(Sessions::new(backend.clone())),
+        SessionServiceServer(Sessions { backend: backend.clone() }),
         MaintenanceServer(maintenance.clone()),
         ClusterServer(maintenance),
     );
@@ -196,7 +196,8 @@ async fn serve_routes(
         let incoming = ReceiverStream::new(connections)
             .map(move |(stream, slot)| Connection::new(stream, slot, gate.clone(), disconnected.clone()))
             .map(Ok::<_, Infallible>);
-        let stopped = wait_for_signal(stop.subscribe());
+        let mut stop = stop.subscribe();
+        let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
         builder(windows).serve_with_incoming_shutdown(front.clone(), incoming, stopped)
     };
     let mut servers = JoinSet::new();
@@ -237,10 +238,6 @@ fn builder(windows: Windows) -> Server {
         .initial_stream_window_size(windows.stream)
         .initial_connection_window_size(windows.connection)
         .http2_keepalive_interval(Some(KEEPALIVE))
-}
-
-async fn wait_for_signal(mut signal: watch::Receiver<bool>) {
-    let _ = signal.wait_for(|on| *on).await;
 }
 
 /// Where accepted connections go: members have a server of their own.

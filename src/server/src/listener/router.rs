@@ -65,7 +65,7 @@ impl Front {
         let Some(connection) = parts.extensions.get::<ConnectionInfo>() else {
             return self.route(Request::from_parts(parts, body)).await;
         };
-        let mut held = hold_for_call(&parts.headers, connection.memory.clone());
+        let mut held = hold_for_call(&parts.headers, &connection.memory);
         let call = match read_message::<C>(body, &mut held).await {
             Ok(call) => call,
             Err(body) => {

@@ -48,9 +48,29 @@ impl Publisher {
         self.groups.iter().map(watch::Sender::receiver_count).sum()
     }
 
-    /// Adds a follower.
-    fn subscribe(&self) -> watch::Receiver<EventBuffer> {
+    /// Adds a follower. It is up to date only after a [`sync`](Self::sync).
+    pub(crate) fn subscribe(&self) -> watch::Receiver<EventBuffer> {
         self.groups[self.followers() / GROUP_SIZE % GROUPS].subscribe()
+    }
+
+    /// Waits until everything that the store had executed before the call has been published.
+    pub(crate) fn sync(&self, node: &Handle<Store>) -> impl Future<Output = Result<(), NodeError>> + use<> {
+        let (reply, synced) = oneshot::channel();
+        let hub = self.hub.clone();
+        // From the store thread, so that it follows the updates so far.
+        drop(node.inspect(move |_| hub.upgrade().map(|hub| hub.send(ToHub::Sync(reply)).is_ok())));
+        async move { synced.await.map_err(|_| NodeError::Stopped) }
+    }
+
+    /// Reads changes from revision `from` on, including those that are no longer among the latest.
+    pub(crate) async fn past(
+        &self,
+        node: &Handle<Store>,
+        keys: KeyRange,
+        from: i64,
+    ) -> Result<Result<Changes, Compacted>, NodeError> {
+        let _permit = self.past_reads.acquire().await.map_err(|_| NodeError::Stopped)?;
+        node.scan(move |store| store.changes(&keys, from, WATCH_RESPONSE_BYTES)).await
     }
 
     /// Wakes one group after the other.
@@ -92,55 +112,6 @@ pub(crate) async fn run_hub(mut messages: async_mpsc::UnboundedReceiver<ToHub>, 
         for reply in waiting {
             // The caller may have given up.
             let _ = reply.send(());
-        }
-    }
-}
-
-/// Follows the changes of a node's store.
-#[derive(Debug)]
-pub(crate) struct Follower {
-    recent: watch::Receiver<EventBuffer>,
-    publisher: Publisher,
-    node: Handle<Store>,
-}
-
-impl Follower {
-    /// Starts to follow. [`recent`](Self::recent) then includes everything that the store had executed before the call.
-    pub(crate) async fn start(publisher: Publisher, node: Handle<Store>) -> Result<Self, NodeError> {
-        let follower = Self { recent: publisher.subscribe(), publisher, node };
-        follower.sync().await?;
-        Ok(follower)
-    }
-
-    /// The latest changes.
-    pub(crate) fn recent(&mut self) -> EventBuffer {
-        self.recent.borrow_and_update().clone()
-    }
-
-    /// Waits for changes that [`recent`](Self::recent) has not returned yet.
-    pub(crate) async fn changed(&mut self) -> Result<(), NodeError> {
-        self.recent.changed().await.map_err(|_| NodeError::Stopped)
-    }
-
-    /// Waits until [`recent`](Self::recent) includes everything that the store had executed before the call.
-    pub(crate) fn sync(&self) -> impl Future<Output = Result<(), NodeError>> + Send + use<> {
-        let (reply, synced) = oneshot::channel();
-        let hub = self.publisher.hub.clone();
-        // From the store thread, so that it follows the updates so far.
-        drop(self.node.inspect(move |_| hub.upgrade().map(|hub| hub.send(ToHub::Sync(reply)).is_ok())));
-        async move { synced.await.map_err(|_| NodeError::Stopped) }
-    }
-
-    /// Reads changes from revision `from` on, including those that are no longer among the latest.
-    pub(crate) fn past(
-        &self,
-        keys: KeyRange,
-        from: i64,
-    ) -> impl Future<Output = Result<Result<Changes, Compacted>, NodeError>> + Send + use<> {
-        let (node, past_reads) = (self.node.clone(), Arc::clone(&self.publisher.past_reads));
-        async move {
-            let _permit = past_reads.acquire().await.map_err(|_| NodeError::Stopped)?;
-            node.scan(move |store| store.changes(&keys, from, WATCH_RESPONSE_BYTES)).await
         }
     }
 }

@@ -31,21 +31,17 @@ pub(crate) async fn run_leases(node: Handle, mut questions: mpsc::UnboundedRecei
     let mut interval = interval(CHECK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        tokio::select! {
-            _ = interval.tick() => {
-                if keeper.check().await.is_err() {
-                    return;
-                }
-            }
-            Some(reported) = keeper.report.join_next() => {
-                if keeper.on_reported(reported.unwrap_or(Reported::Failed)).await.is_err() {
-                    return;
-                }
-            }
+        let result = tokio::select! {
+            _ = interval.tick() => keeper.check().await,
+            Some(is_ordered) = keeper.report.join_next() => keeper.on_reported(is_ordered.unwrap_or(false)).await,
             Some(RemainingTime { renewal, reply }) = questions.recv() => {
                 // The caller may have given up.
                 let _ = reply.send(keeper.expiry.remaining(renewal, keeper.node.now()));
+                Ok(())
             }
+        };
+        if result.is_err() {
+            return;
         }
     }
 }
@@ -57,7 +53,7 @@ struct Keeper {
     /// The epoch at the last check.
     epoch: u64,
     /// The report that is in progress, if there is one.
-    report: JoinSet<Reported>,
+    report: JoinSet<bool>,
 }
 
 impl Keeper {
@@ -76,15 +72,13 @@ impl Keeper {
     }
 
     /// A report has ended. If thousands of leases expire together, they do not fit into one.
-    async fn on_reported(&mut self, reported: Reported) -> Result<(), NodeError> {
-        match reported {
-            Reported::Ordered => self.check().await,
-            Reported::Failed => {
-                // While nothing can be ordered, clients cannot keep their leases alive, either.
-                self.expiry.restart();
-                Ok(())
-            }
+    async fn on_reported(&mut self, is_ordered: bool) -> Result<(), NodeError> {
+        if is_ordered {
+            return self.check().await;
         }
+        // While nothing can be ordered, clients cannot keep their leases alive, either.
+        self.expiry.restart();
+        Ok(())
     }
 
     /// Whether this node's findings count.
@@ -101,20 +95,8 @@ impl Keeper {
     }
 }
 
-/// The outcome of a report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reported {
-    Ordered,
-    Failed,
-}
-
-/// Proposes the findings.
-async fn report(node: Handle, expiry_votes: Vec<ExpiryVote>) -> Reported {
-    match node.maintain(Maintenance::ExpireLeases(expiry_votes)).await {
-        Ok(_) => Reported::Ordered,
-        Err(error) => {
-            tracing::debug!(%error, "cannot report leases whose time is over");
-            Reported::Failed
-        }
-    }
+/// Proposes the findings. Returns whether they were ordered.
+async fn report(node: Handle, expiry_votes: Vec<ExpiryVote>) -> bool {
+    let result = node.maintain(Maintenance::ExpireLeases(expiry_votes)).await;
+    result.inspect_err(|error| tracing::debug!(%error, "cannot report leases whose time is over")).is_ok()
 }

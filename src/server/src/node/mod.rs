@@ -1,6 +1,6 @@
 //! A [node](consensusctl_node) whose state machine is the key-value store, with the tasks that the store needs.
 //!
-//! One task passes the store's [changes](Follower) on to watches, one ends expired leases, and one votes on compactions,
+//! One task passes the store's [changes] on to watches, one ends expired leases, and one votes on compactions,
 //! the quota and the time.
 
 mod changes;
@@ -11,7 +11,6 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use changes::Follower;
 use changes::{Publisher, ToHub};
 use consensusctl_core::machine::Observer;
 use consensusctl_core::transport::Wire;
@@ -156,9 +155,9 @@ impl Handle {
         self.shared.store_status.borrow().needs_login
     }
 
-    /// Follows the changes of this node's store, which may be behind the leader's.
-    pub(crate) async fn follow(&self) -> Result<Follower, NodeError> {
-        Follower::start(self.shared.publisher.clone(), self.node.clone()).await
+    /// Publishes the changes of this node's store, which may be behind the leader's.
+    pub(crate) fn publisher(&self) -> &Publisher {
+        &self.shared.publisher
     }
 
     /// A copy of this node's store, to be read while the node continues. It holds all data that is overwritten in the

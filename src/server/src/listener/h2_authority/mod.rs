@@ -60,6 +60,7 @@ const LONG_FRAME: usize = 128;
 const CHUNK: usize = 4096;
 
 /// The incoming bytes of one connection, with every `:authority` replaced.
+#[derive(Default)]
 pub(crate) struct AuthorityRewriter {
     position: Position,
     /// The beginning of a frame that must be complete before it can be examined.
@@ -72,7 +73,9 @@ pub(crate) struct AuthorityRewriter {
 }
 
 /// The position in the stream.
+#[derive(Default)]
 enum Position {
+    #[default]
     Preface,
     /// This many bytes pass unchanged before the next frame begins.
     Frames(usize),
@@ -81,16 +84,6 @@ enum Position {
 }
 
 impl AuthorityRewriter {
-    pub(crate) fn new() -> Self {
-        Self {
-            position: Position::Preface,
-            held: Vec::new(),
-            ready: Vec::new(),
-            passed: 0,
-            frames: Frames::default(),
-        }
-    }
-
     /// Whether the connection is known to be HTTP/2.
     pub(crate) fn is_http2(&self) -> bool {
         matches!(self.position, Position::Frames(_))

@@ -136,7 +136,7 @@ impl AsyncRead for Reader {
 
 async fn read(bytes: &[u8], size: usize) -> Vec<u8> {
     let mut read = Vec::new();
-    Reader(AuthorityRewriter::new(), Pieces::of(bytes, size)).read_to_end(&mut read).await.unwrap();
+    Reader(AuthorityRewriter::default(), Pieces::of(bytes, size)).read_to_end(&mut read).await.unwrap();
     read
 }
 
