@@ -187,13 +187,13 @@ impl ControlClient {
     /// timeout is at least ten seconds, because the node repeats a change that cannot begin yet.
     pub async fn change_members(&self, change: &MembershipRequest) -> Result<ConfigurationReport, Error> {
         let client = self.clone().with_timeout(self.timeout.max(CHANGE_TIMEOUT));
-        let wanted = |member: &DesiredMember| pb::DesiredMember {
+        let desired = |member: &DesiredMember| pb::DesiredMember {
             id: member.id.0,
             address: member.address.clone().unwrap_or_default(),
             learner: !member.votes,
         };
         let request = pb::ChangeMembersRequest {
-            set: change.set.iter().map(wanted).collect(),
+            set: change.set.iter().map(desired).collect(),
             remove: change.remove.iter().map(|id| id.0).collect(),
             if_configuration: change.if_index.map(|index| index.0),
         };

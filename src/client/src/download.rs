@@ -15,7 +15,7 @@ use crate::proto::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use crate::proto::set_state;
 
 /// How long to wait for the next bytes. A node makes them from its memory, but may be busy.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The least rate of a download under BFT, in bytes per second. Without one, it could keep a download going for ever.
 const MIN_RATE: u32 = 16 << 10;
@@ -55,7 +55,7 @@ impl Sources {
         let mut client = client.max_decoding_message_size(MAX_ANSWER_BYTES);
         let mut request = Request::new(SnapshotRequest {});
         set_state(request.metadata_mut(), digest);
-        Some(match timeout(PATIENCE, client.snapshot(request)).await {
+        Some(match timeout(STALL_TIMEOUT, client.snapshot(request)).await {
             Ok(Ok(responses)) => {
                 Ok(Download { expected: Some(*digest), ..Download::new(responses.into_inner()) })
             }
@@ -72,12 +72,12 @@ pub struct Download {
     /// What the digest of the state must be, if the node may lie.
     pub expected: Option<Digest>,
     /// How long the next bytes may take.
-    patience: Duration,
+    time_left: Duration,
 }
 
 impl Download {
     pub(crate) const fn new(responses: Streaming<SnapshotResponse>) -> Self {
-        Self { responses, expected: None, patience: PATIENCE }
+        Self { responses, expected: None, time_left: STALL_TIMEOUT }
     }
 
     /// The next bytes, and how many follow them; `None` at the end.
@@ -87,21 +87,21 @@ impl Download {
     pub async fn next(&mut self) -> Result<Option<(Bytes, u64)>, Error> {
         let failed = |why| Error::Unreachable { message: format!("the download was cut off: {why}") };
         let began = Instant::now();
-        let part = match timeout(self.patience, self.responses.message()).await {
+        let part = match timeout(self.time_left, self.responses.message()).await {
             Ok(Ok(part)) => part.map(|part| (part.blob, part.remaining_bytes)),
             Ok(Err(status)) => return Err(failed(text_of(&status))),
-            Err(_) => return Err(failed(format!("too little has arrived for {PATIENCE:?}"))),
+            Err(_) => return Err(failed(format!("too little has arrived for {STALL_TIMEOUT:?}"))),
         };
         if let Some((bytes, _)) = part.as_ref().filter(|_| self.expected.is_some()) {
-            self.patience = patience_after(self.patience, began.elapsed(), bytes.len());
+            self.time_left = time_left_after(self.time_left, began.elapsed(), bytes.len());
         }
         Ok(part)
     }
 }
 
 /// Waiting uses patience up, and bytes restore it.
-fn patience_after(patience: Duration, waited: Duration, bytes: usize) -> Duration {
-    (patience.saturating_sub(waited) + Duration::from_secs(bytes as u64) / MIN_RATE).min(PATIENCE)
+fn time_left_after(time_left: Duration, waited: Duration, bytes: usize) -> Duration {
+    (time_left.saturating_sub(waited) + Duration::from_secs(bytes as u64) / MIN_RATE).min(STALL_TIMEOUT)
 }
 
 #[cfg(test)]
@@ -110,9 +110,10 @@ mod tests {
 
     #[test]
     fn a_trickle_does_not_keep_a_download_going() {
-        let after_a_minute =
-            |bytes| (0..60).fold(PATIENCE, |left, _| patience_after(left, Duration::from_secs(1), bytes));
-        assert_eq!(after_a_minute(MIN_RATE as usize), PATIENCE);
+        let after_a_minute = |bytes| {
+            (0..60).fold(STALL_TIMEOUT, |left, _| time_left_after(left, Duration::from_secs(1), bytes))
+        };
+        assert_eq!(after_a_minute(MIN_RATE as usize), STALL_TIMEOUT);
         assert!(after_a_minute(100) < Duration::from_secs(1));
     }
 }

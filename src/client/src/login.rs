@@ -14,10 +14,10 @@ use crate::proto::{ANONYMOUS, Bearer, key_of_password};
 /// The proof of who makes a client's calls. Clones share it, so that a new token reaches all of its connections. By
 /// default there is none, and a node goes by the client's TLS certificate, if it has one.
 #[derive(Clone, Default)]
-pub(crate) struct Login(Arc<RwLock<Proofs>>);
+pub(crate) struct Login(Arc<RwLock<LoginProofs>>);
 
 #[derive(Clone, Default)]
-struct Proofs {
+struct LoginProofs {
     metadata: Option<MetadataValue<Ascii>>,
     credential: Credential,
 }
@@ -35,7 +35,7 @@ impl Login {
             ),
         };
         let metadata = Some(text.parse().expect("tokens are ASCII"));
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Proofs { metadata, credential };
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = LoginProofs { metadata, credential };
     }
 
     /// The proof for calls to a single node.

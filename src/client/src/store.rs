@@ -34,19 +34,19 @@ const RELOGIN_PAUSE: Duration = Duration::from_secs(1);
 /// A client of a cluster's store. Clones share the connections, and the session or the identity that signs requests.
 /// See the [module](crate).
 #[derive(Clone, Debug)]
-pub struct Client(Arc<Backend>, Option<Arc<Relogin>>);
+pub struct Client(Arc<ClientKind>, Option<Arc<Relogin>>);
 
 /// Keeps a client logged in until this is dropped.
 #[derive(Debug)]
 struct Relogin {
     /// Notified if the token may have become invalid.
-    doubt: Arc<Notify>,
+    recheck: Arc<Notify>,
     _task: JoinSet<()>,
 }
 
 /// The two kinds of clients.
 #[derive(Debug)]
-enum Backend {
+enum ClientKind {
     /// Trusts whichever node answers.
     AnyNode(Box<AnyNode>),
     /// Trusts answers on which enough replicas agree.
@@ -62,8 +62,8 @@ impl Client {
     pub async fn connect<S: AsRef<str>>(endpoints: &[S], options: Options) -> Result<Self, Error> {
         let user = options.user.clone();
         let client =
-            Self::of(Backend::AnyNode(Box::new(AnyNode::new(endpoints, options)?))).log_in(user).await?;
-        if let Backend::AnyNode(nodes) = &*client.0 {
+            Self::of(ClientKind::AnyNode(Box::new(AnyNode::new(endpoints, options)?))).log_in(user).await?;
+        if let ClientKind::AnyNode(nodes) = &*client.0 {
             nodes.look_for_leader().await;
         }
         Ok(client)
@@ -79,26 +79,26 @@ impl Client {
     where
         C: VotingClient<Protocol: Wire>,
     {
-        QuorumClient::open::<C>(config, options).map(|voters| Self::of(Backend::QuorumClient(voters)))
+        QuorumClient::open::<C>(config, options).map(|quorum| Self::of(ClientKind::QuorumClient(quorum)))
     }
 
-    fn of(backend: Backend) -> Self {
-        Self(Arc::new(backend), None)
+    fn of(kind: ClientKind) -> Self {
+        Self(Arc::new(kind), None)
     }
 
     /// Logs in as this user, if there is one, and stays logged in. [`connect`](Self::connect) does it by itself.
     pub async fn log_in(self, user: Option<User>) -> Result<Self, Error> {
         let Some(user) = user else { return Ok(self) };
         self.get_token(&user).await?;
-        let (doubt, mut task) = (Arc::new(Notify::new()), JoinSet::new());
-        task.spawn(stay_logged_in(Arc::downgrade(&self.0), user, Arc::clone(&doubt)));
-        Ok(Self(self.0, Some(Arc::new(Relogin { doubt, _task: task }))))
+        let (recheck, mut task) = (Arc::new(Notify::new()), JoinSet::new());
+        task.spawn(stay_logged_in(Arc::downgrade(&self.0), user, Arc::clone(&recheck)));
+        Ok(Self(self.0, Some(Arc::new(Relogin { recheck, _task: task }))))
     }
 
     /// Logs in again soon, if this client has a user, and its token is no longer valid.
     pub fn check_login(&self) {
         if let Some(relogin) = &self.1 {
-            relogin.doubt.notify_one();
+            relogin.recheck.notify_one();
         }
     }
 
@@ -121,8 +121,8 @@ impl Client {
 
     fn use_token(&self, token: Option<&Token>) {
         match &*self.0 {
-            Backend::AnyNode(nodes) => nodes.login.set(token, None),
-            Backend::QuorumClient(voters) => voters.login.set(token, Some(voters.id)),
+            ClientKind::AnyNode(nodes) => nodes.login.set(token, None),
+            ClientKind::QuorumClient(quorum) => quorum.login.set(token, Some(quorum.id)),
         }
     }
 
@@ -130,8 +130,10 @@ impl Client {
     /// rights, neither those of its user nor those of its certificate, and does not share its session.
     pub fn acting_for(&self, token: Option<&Token>) -> Self {
         let client = Self::of(match &*self.0 {
-            Backend::AnyNode(nodes) => Backend::AnyNode(Box::new(nodes.with_login(&Login::default()))),
-            Backend::QuorumClient(voters) => Backend::QuorumClient(voters.with_login(&Login::default())),
+            ClientKind::AnyNode(nodes) => ClientKind::AnyNode(Box::new(nodes.with_login(&Login::default()))),
+            ClientKind::QuorumClient(quorum) => {
+                ClientKind::QuorumClient(quorum.with_login(&Login::default()))
+            }
         });
         client.use_token(token);
         client
@@ -140,11 +142,11 @@ impl Client {
     /// Reads a key or a range of keys.
     pub async fn get(&self, range: RangeRequest, consistency: Consistency) -> Result<RangeResponse, Error> {
         match &*self.0 {
-            Backend::AnyNode(nodes) => nodes.get(range, consistency).await,
-            Backend::QuorumClient(voters) if consistency == Consistency::Serializable => {
-                voters.one_replica().get(range, consistency).await
+            ClientKind::AnyNode(nodes) => nodes.get(range, consistency).await,
+            ClientKind::QuorumClient(quorum) if consistency == Consistency::Serializable => {
+                quorum.one_replica().get(range, consistency).await
             }
-            Backend::QuorumClient(voters) => voters.execute(Op::Range(range)).await,
+            ClientKind::QuorumClient(quorum) => quorum.execute(Op::Range(range)).await,
         }
     }
 
@@ -153,10 +155,10 @@ impl Client {
     /// download whose content has this [digest](crate::Download::expected) is right.
     pub async fn download(&self) -> Result<Sources, Error> {
         match &*self.0 {
-            Backend::AnyNode(nodes) => Ok(Sources::trusted(nodes.download().await?)),
-            Backend::QuorumClient(voters) => {
-                let PinSnapshotResponse { digest, .. } = voters.execute(Op::PinSnapshot).await?;
-                Ok(Sources::agreed(voters.one_replica().endpoints(), digest))
+            ClientKind::AnyNode(nodes) => Ok(Sources::trusted(nodes.download().await?)),
+            ClientKind::QuorumClient(quorum) => {
+                let PinSnapshotResponse { digest, .. } = quorum.execute(Op::PinSnapshot).await?;
+                Ok(Sources::agreed(quorum.one_replica().endpoints(), digest))
             }
         }
     }
@@ -165,11 +167,11 @@ impl Client {
     /// accept it: the configuration shows that.
     pub async fn change_members(&self, change: MembershipChange) -> Result<(), Error> {
         let done: MembershipResponse = match &*self.0 {
-            Backend::AnyNode(_) => {
+            ClientKind::AnyNode(_) => {
                 let why = "nodes of this cluster are trusted, so its members are changed by one of them";
                 return Err(Error::refused_locally(why.to_owned()));
             }
-            Backend::QuorumClient(voters) => voters.order(&Payload::MembershipChange(change)).await?,
+            ClientKind::QuorumClient(quorum) => quorum.order(&Payload::MembershipChange(change)).await?,
         };
         tracing::debug!(revision = done.revision, "a change of the members was ordered");
         Ok(())
@@ -178,40 +180,40 @@ impl Client {
     /// Writes one key.
     pub async fn put(&self, put: PutRequest) -> Result<PutResponse, Error> {
         match &*self.0 {
-            Backend::AnyNode(nodes) => nodes.put(put, None).await,
-            Backend::QuorumClient(voters) => voters.execute(Op::Put(put)).await,
+            ClientKind::AnyNode(nodes) => nodes.put(put, None).await,
+            ClientKind::QuorumClient(quorum) => quorum.execute(Op::Put(put)).await,
         }
     }
 
     /// Deletes a key or a range of keys.
     pub async fn delete(&self, delete: DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
         match &*self.0 {
-            Backend::AnyNode(nodes) => nodes.delete(delete, None).await,
-            Backend::QuorumClient(voters) => voters.execute(Op::DeleteRange(delete)).await,
+            ClientKind::AnyNode(nodes) => nodes.delete(delete, None).await,
+            ClientKind::QuorumClient(quorum) => quorum.execute(Op::DeleteRange(delete)).await,
         }
     }
 
     /// Executes a transaction: compares, then runs one of two lists of operations, in one step.
     pub async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
         match &*self.0 {
-            Backend::AnyNode(nodes) => nodes.txn(txn, None).await,
-            Backend::QuorumClient(voters) => voters.execute(Op::Txn(txn)).await,
+            ClientKind::AnyNode(nodes) => nodes.txn(txn, None).await,
+            ClientKind::QuorumClient(quorum) => quorum.execute(Op::Txn(txn)).await,
         }
     }
 
     /// Discards all values that were replaced or deleted before a revision.
     pub async fn compact(&self, compaction: CompactionRequest) -> Result<CompactionResponse, Error> {
         match &*self.0 {
-            Backend::AnyNode(nodes) => nodes.compact(compaction, None).await,
-            Backend::QuorumClient(voters) => voters.execute(Op::Compact(compaction)).await,
+            ClientKind::AnyNode(nodes) => nodes.compact(compaction, None).await,
+            ClientKind::QuorumClient(quorum) => quorum.execute(Op::Compact(compaction)).await,
         }
     }
 
     /// Creates or ends leases, keeps them alive, or reads them.
     pub async fn lease(&self, op: LeaseOp) -> Result<LeaseResult, Error> {
         let response: LeaseResponse = match &*self.0 {
-            Backend::AnyNode(nodes) => nodes.lease(op, None).await?,
-            Backend::QuorumClient(voters) => voters.execute(Op::Lease(op)).await?,
+            ClientKind::AnyNode(nodes) => nodes.lease(op, None).await?,
+            ClientKind::QuorumClient(quorum) => quorum.execute(Op::Lease(op)).await?,
         };
         Ok(response.result)
     }
@@ -219,11 +221,11 @@ impl Client {
     /// Manages or reads users, roles and permissions.
     pub async fn auth(&self, op: AuthOp) -> Result<AuthResult, Error> {
         let response: AuthResponse = match &*self.0 {
-            Backend::AnyNode(nodes) => match nodes.raw(Op::Auth(op), None).await? {
+            ClientKind::AnyNode(nodes) => match nodes.raw(Op::Auth(op), None).await? {
                 Response::Auth(response) => response,
                 other => return Err(Error::Unknown { message: format!("unexpected answer: {other:?}") }),
             },
-            Backend::QuorumClient(voters) => voters.execute(Op::Auth(op)).await?,
+            ClientKind::QuorumClient(quorum) => quorum.execute(Op::Auth(op)).await?,
         };
         Ok(response.result)
     }
@@ -231,8 +233,8 @@ impl Client {
     /// Raises, disarms or lists alarms, and returns the ones concerned.
     pub async fn alarm(&self, op: AlarmOp) -> Result<Vec<Alarm>, Error> {
         let response: AlarmResponse = match &*self.0 {
-            Backend::AnyNode(nodes) => nodes.alarm(op, None).await?,
-            Backend::QuorumClient(voters) => voters.execute(Op::Alarm(op)).await?,
+            ClientKind::AnyNode(nodes) => nodes.alarm(op, None).await?,
+            ClientKind::QuorumClient(quorum) => quorum.execute(Op::Alarm(op)).await?,
         };
         Ok(response.alarms)
     }
@@ -241,8 +243,8 @@ impl Client {
     /// median of several.
     pub async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Error> {
         match &*self.0 {
-            Backend::AnyNode(nodes) => nodes.remaining_time(renewal, 1).await,
-            Backend::QuorumClient(voters) => voters.remaining_time(renewal).await,
+            ClientKind::AnyNode(nodes) => nodes.remaining_time(renewal, 1).await,
+            ClientKind::QuorumClient(quorum) => quorum.remaining_time(renewal).await,
         }
     }
 
@@ -251,8 +253,8 @@ impl Client {
     /// responds. It follows changes of a PBFT cluster's members only while the client exists.
     pub fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
         match &*self.0 {
-            Backend::AnyNode(nodes) => nodes.watch(keys, from),
-            Backend::QuorumClient(voters) => voters.watch(keys, from),
+            ClientKind::AnyNode(nodes) => nodes.watch(keys, from),
+            ClientKind::QuorumClient(quorum) => quorum.watch(keys, from),
         }
     }
 
@@ -265,8 +267,8 @@ impl Client {
     /// briefly for the client's report to the other replicas, which may be lost if the client is only dropped. While
     /// there are clones, this only drops one of them.
     pub async fn close(self) {
-        if let Ok(Backend::QuorumClient(voters)) = Arc::try_unwrap(self.0) {
-            voters.close().await;
+        if let Ok(ClientKind::QuorumClient(quorum)) = Arc::try_unwrap(self.0) {
+            quorum.close().await;
         }
     }
 
@@ -275,8 +277,8 @@ impl Client {
     /// client's own.
     pub async fn execute(&self, command: Command) -> Result<Reply, Error> {
         match &*self.0 {
-            Backend::AnyNode(nodes) => nodes.execute(command).await,
-            Backend::QuorumClient(voters) => voters.reply_to(command).await,
+            ClientKind::AnyNode(nodes) => nodes.execute(command).await,
+            ClientKind::QuorumClient(quorum) => quorum.reply_to(command).await,
         }
     }
 
@@ -291,10 +293,10 @@ impl Client {
         while ops.len() > 0 {
             let batch = ops.by_ref().take(MAX_BATCH_COMMANDS);
             results.extend(match &*self.0 {
-                Backend::AnyNode(nodes) => nodes.execute_batch(batch.collect()).await,
+                ClientKind::AnyNode(nodes) => nodes.execute_batch(batch.collect()).await,
                 // This client always signs the commands that wait together.
-                Backend::QuorumClient(voters) => {
-                    join_all(batch.map(|op| voters.reply_to(Command { session: None, op }))).await
+                ClientKind::QuorumClient(quorum) => {
+                    join_all(batch.map(|op| quorum.reply_to(Command { session: None, op }))).await
                 }
             });
         }
@@ -304,17 +306,17 @@ impl Client {
     #[cfg(test)]
     pub(crate) fn any_node(&self) -> &AnyNode {
         match &*self.0 {
-            Backend::AnyNode(nodes) => nodes,
-            Backend::QuorumClient(_) => panic!("this client counts votes"),
+            ClientKind::AnyNode(nodes) => nodes,
+            ClientKind::QuorumClient(_) => panic!("this client counts votes"),
         }
     }
 }
 
 /// Replaces a client's token at regular intervals, and when it turns out to be invalid.
-async fn stay_logged_in(backend: Weak<Backend>, user: User, doubt: Arc<Notify>) {
+async fn stay_logged_in(kind: Weak<ClientKind>, user: User, recheck: Arc<Notify>) {
     loop {
-        let is_due = timeout(RELOGIN_INTERVAL, doubt.notified()).await.is_err();
-        let Some(client) = backend.upgrade().map(|backend| Client(backend, None)) else { return };
+        let is_due = timeout(RELOGIN_INTERVAL, recheck.notified()).await.is_err();
+        let Some(client) = kind.upgrade().map(|kind| Client(kind, None)) else { return };
         if (is_due || client.auth(AuthOp::Check(Action::LogIn)).await.is_err())
             && let Err(error) = client.get_token(&user).await
         {

@@ -43,7 +43,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// What a watch, or one node, reports next.
-pub(crate) type Report = Result<Changes, WatchEnd>;
+pub(crate) type WatchReport = Result<Changes, WatchEnd>;
 
 /// Why a watch has ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -65,14 +65,14 @@ pub enum WatchEnd {
 /// The changes to some keys. Dropping it ends the watch.
 #[derive(Debug)]
 pub struct Watch {
-    reports: mpsc::Receiver<Report>,
+    reports: mpsc::Receiver<WatchReport>,
     /// Read the nodes' reports until this is dropped.
     _tasks: JoinSet<()>,
 }
 
 impl Watch {
     /// A watch whose reports `task` sends.
-    pub(crate) fn new<F>(task: impl FnOnce(mpsc::Sender<Report>) -> F) -> Self
+    pub(crate) fn new<F>(task: impl FnOnce(mpsc::Sender<WatchReport>) -> F) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -83,7 +83,7 @@ impl Watch {
     }
 
     /// Polls for what [`next`](Self::next) returns.
-    pub(crate) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Report> {
+    pub(crate) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<WatchReport> {
         let ended = || WatchEnd::Refused(Error::Unreachable { message: "the watch has ended".to_owned() });
         self.reports.poll_recv(context).map(|report| report.unwrap_or_else(|| Err(ended())))
     }
@@ -101,7 +101,7 @@ pub(crate) async fn follow(
     endpoints: Vec<Endpoint>,
     keys: KeyRange,
     mut from: i64,
-    reports: mpsc::Sender<Report>,
+    reports: mpsc::Sender<WatchReport>,
 ) {
     for endpoint in endpoints.iter().cycle() {
         let Err(ended) = try_to_follow(endpoint, &keys, &mut from, &reports).await;
@@ -145,7 +145,7 @@ async fn try_to_follow(
     endpoint: &Endpoint,
     keys: &KeyRange,
     from: &mut i64,
-    reports: &mpsc::Sender<Report>,
+    reports: &mpsc::Sender<WatchReport>,
 ) -> Result<Infallible, Ended> {
     let (requests, stream) = mpsc::channel(2);
     let create = pb::WatchCreateRequest {

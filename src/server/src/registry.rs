@@ -60,7 +60,7 @@ pub struct Entry {
     /// Reads the data of nodes that do not run. See [`engine::salvage`].
     pub salvage: fn(&[Survivor], &TrustedCluster, SalvageReport<'_, Store>) -> Option<Salvage<Store>>,
     /// Writes the data directory of a founding member of a new cluster. See [`Backup::found`].
-    pub found: Found,
+    pub found: WriteBootstrap,
     /// Starts a node. Must be called within a tokio runtime.
     pub start: fn(NodeConfig, StoreLimits) -> Result<Node, StartError>,
     /// Checks the protocol's section of the configuration.
@@ -79,7 +79,7 @@ pub struct Entry {
 pub type Connect = fn(&QuorumConfig, client::Options) -> Result<Client, client::Error>;
 
 /// Writes the data directory of one of the founding members of a new cluster.
-pub type Found =
+pub type WriteBootstrap =
     fn(&mut Backup<Store>, &Path, (&BootstrapMember, &Configuration), WalOptions) -> Result<(), WalError>;
 
 /// The protocols of this process.
@@ -117,9 +117,7 @@ impl Entry {
             connect: None,
             connect_equivocating: None,
             salvage: |nodes, trusted, report| engine::salvage::<P, Store>(&RealDisk, nodes, trusted, report),
-            found: |backup, dir, founder, options| {
-                backup.found::<P>(Arc::new(RealDisk), dir, founder, options)
-            },
+            found: |backup, dir, member, options| backup.found::<P>(Arc::new(RealDisk), dir, member, options),
             start: Node::start::<P>,
             check_options: check_options::<P>,
             default_options: default_options::<P>,

@@ -22,7 +22,7 @@ impl AnyNode {
         let request = pb::AlarmRequest { action: action.into(), member_id, alarm };
         let answer = if op == AlarmOp::List {
             let send = |connection| async move { MaintenanceClient::new(connection).alarm(request).await };
-            self.nodes.call(Retry::Always, self.limits(), send).await?
+            self.nodes.call(Retry::Always, self.timeouts(), send).await?
         } else {
             let send =
                 |connection, request| async move { MaintenanceClient::new(connection).alarm(request).await };

@@ -13,9 +13,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Request;
 
-use super::attempt::{Limits, MAX_TIMEOUT, Nodes, Retry};
+use super::attempt::{MAX_TIMEOUT, Nodes, Retry, Timeouts};
 use super::endpoint::{Connection, Endpoint, MAX_ANSWER_BYTES};
-use super::session::{SequenceNumber, Session};
+use super::session::{ClientSession, SequenceNumber};
 use crate::Error;
 use crate::download::Download;
 use crate::error::THIS_CLIENT;
@@ -38,7 +38,7 @@ pub(crate) struct AnyNode {
     pub(crate) nodes: Nodes,
     options: Options,
     pub(crate) login: Login,
-    session: Mutex<Option<Session>>,
+    session: Mutex<Option<ClientSession>>,
 }
 
 impl AnyNode {
@@ -75,7 +75,7 @@ impl AnyNode {
         };
         let answer = if op.is_read_only() {
             let send = |connection| send(connection, Request::new(request.clone()));
-            self.nodes.call(Retry::Always, self.limits(), send).await?
+            self.nodes.call(Retry::Always, self.timeouts(), send).await?
         } else {
             self.write(tag, request, send).await?
         };
@@ -100,7 +100,7 @@ impl AnyNode {
             Op::DeleteRange(delete) => self.delete(delete, tag).await.map(Response::DeleteRange),
             Op::Txn(txn) => self.txn(txn, tag).await.map(Response::Txn),
             Op::Compact(compaction) => self.compact(compaction, tag).await.map(Response::Compact),
-            Op::OpenSession => self.open_session(self.limits()).await.map(|session| {
+            Op::OpenSession => self.open_session(self.timeouts()).await.map(|session| {
                 // Nodes do not return the revision, and no caller needs it.
                 Response::OpenSession(OpenSessionResponse { revision: 0, session })
             }),
@@ -129,7 +129,7 @@ impl AnyNode {
             let request = request.clone();
             async move { kv(connection).range(request).await }
         };
-        self.nodes.call(Retry::Always, self.limits(), send).await.map(Into::into)
+        self.nodes.call(Retry::Always, self.timeouts(), send).await.map(Into::into)
     }
 
     /// The state of a node that has everything that was acknowledged before this call.
@@ -140,7 +140,7 @@ impl AnyNode {
             let client = MaintenanceClient::new(connection).max_decoding_message_size(MAX_ANSWER_BYTES);
             { client }.snapshot(pb::SnapshotRequest {}).await
         };
-        self.nodes.call(Retry::Always, self.limits(), send).await.map(Download::new)
+        self.nodes.call(Retry::Always, self.timeouts(), send).await.map(Download::new)
     }
 
     /// Writes one key.
@@ -168,7 +168,7 @@ impl AnyNode {
                 let request = request.clone();
                 async move { kv(connection).txn(request).await }
             };
-            self.nodes.call(Retry::Always, self.limits(), send).await?
+            self.nodes.call(Retry::Always, self.timeouts(), send).await?
         } else {
             self.write(tag, request, |connection, request| async move { kv(connection).txn(request).await })
                 .await?
@@ -199,8 +199,8 @@ impl AnyNode {
         self.nodes.endpoints()
     }
 
-    pub(crate) fn limits(&self) -> Limits {
-        Limits {
+    pub(crate) fn timeouts(&self) -> Timeouts {
+        Timeouts {
             deadline: Instant::now() + self.options.timeout.min(MAX_TIMEOUT),
             attempt: self.options.attempt_timeout.min(MAX_TIMEOUT),
         }
@@ -218,25 +218,25 @@ impl AnyNode {
         R: Clone,
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        let limits = self.limits();
+        let timeouts = self.timeouts();
         let tagged = |tag, connection| {
             let mut request = Request::new(request.clone());
             set_session(request.metadata_mut(), tag);
             send(connection, request)
         };
         if let Some(tag) = tag {
-            return self.nodes.call(Retry::InSession, limits, |connection| tagged(tag, connection)).await;
+            return self.nodes.call(Retry::InSession, timeouts, |connection| tagged(tag, connection)).await;
         }
         if !self.options.sessions {
             let send = |connection| send(connection, Request::new(request.clone()));
-            return self.nodes.call(Retry::IfNotExecuted, limits, send).await;
+            return self.nodes.call(Retry::IfNotExecuted, timeouts, send).await;
         }
         loop {
-            let session = self.session(limits).await?;
-            let number = timeout_at(limits.deadline, session.next_number()).await;
+            let session = self.session(timeouts).await?;
+            let number = timeout_at(timeouts.deadline, session.next_number()).await;
             let number = number.map_err(|_| Error::too_many_requests())?;
             let send = |connection| tagged(number.tag(), connection);
-            match self.nodes.call(Retry::InSession, limits, send).await {
+            match self.nodes.call(Retry::InSession, timeouts, send).await {
                 // The write certainly had no effect: after an attempt that may have had one, the error is `Unknown`.
                 Err(Error::Refused { reason: Some(Reason::Store(KvError::SessionExpired)), .. }) => {
                     self.forget(&session).await;
@@ -247,41 +247,45 @@ impl AnyNode {
     }
 
     /// Numbers of this client's session for so many writes; none if the options disable sessions.
-    pub(crate) async fn numbers(&self, writes: usize, limits: Limits) -> Result<Vec<SequenceNumber>, Error> {
+    pub(crate) async fn numbers(
+        &self,
+        writes: usize,
+        timeouts: Timeouts,
+    ) -> Result<Vec<SequenceNumber>, Error> {
         if writes == 0 || !self.options.sessions {
             return Ok(Vec::new());
         }
-        let session = self.session(limits).await?;
-        timeout_at(limits.deadline, session.next_numbers(writes))
+        let session = self.session(timeouts).await?;
+        timeout_at(timeouts.deadline, session.next_numbers(writes))
             .await
             .map_err(|_| Error::too_many_requests())
     }
 
     /// Returns the session, and opens it if there is none. This is safe to repeat: unused sessions expire by
     /// themselves.
-    async fn session(&self, limits: Limits) -> Result<Session, Error> {
+    async fn session(&self, timeouts: Timeouts) -> Result<ClientSession, Error> {
         let late = |_| Error::Unreachable { message: "no session could be opened in time".to_owned() };
-        let mut slot = timeout_at(limits.deadline, self.session.lock()).await.map_err(late)?;
+        let mut slot = timeout_at(timeouts.deadline, self.session.lock()).await.map_err(late)?;
         if let Some(session) = &*slot {
             return Ok(session.clone());
         }
-        let opened = match self.open_session(limits).await {
+        let opened = match self.open_session(timeouts).await {
             // The write itself was not sent yet, so it certainly had no effect.
             Err(Error::Unknown { message }) => {
                 return Err(Error::Unreachable { message: format!("while opening a session: {message}") });
             }
             opened => opened?,
         };
-        Ok(slot.insert(Session::new(opened)).clone())
+        Ok(slot.insert(ClientSession::new(opened)).clone())
     }
 
-    async fn open_session(&self, limits: Limits) -> Result<u64, Error> {
+    async fn open_session(&self, timeouts: Timeouts) -> Result<u64, Error> {
         let open =
             |connection| async move { SessionServiceClient::new(connection).open(OpenRequest {}).await };
-        self.nodes.call(Retry::Always, limits, open).await.map(|opened| opened.session)
+        self.nodes.call(Retry::Always, timeouts, open).await.map(|opened| opened.session)
     }
 
-    async fn forget(&self, expired: &Session) {
+    async fn forget(&self, expired: &ClientSession) {
         let mut slot = self.session.lock().await;
         if slot.as_ref().is_some_and(|session| session.id() == expired.id()) {
             *slot = None;

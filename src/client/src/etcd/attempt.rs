@@ -46,7 +46,7 @@ pub(crate) enum Retry {
 
 /// How long a call may take.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Limits {
+pub(crate) struct Timeouts {
     /// When the call ends.
     pub(crate) deadline: Instant,
     /// How long the first attempt may take, if there can be a second one. After an attempt without an answer, the next
@@ -55,7 +55,7 @@ pub(crate) struct Limits {
 }
 
 /// How an attempt failed.
-pub(crate) enum Failure {
+pub(crate) enum AttemptFailure {
     /// The request was refused, and every node would refuse it.
     Final,
     /// The request had no effect. Another node may execute it, or the same one later.
@@ -112,30 +112,30 @@ impl Nodes {
     pub(crate) async fn call<T, F>(
         &self,
         retry: Retry,
-        limits: Limits,
+        timeouts: Timeouts,
         send: impl Fn(Connection) -> F,
     ) -> Result<T, Error>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let mut failed = FailedAttempts::default();
-        let mut attempt = limits.attempt;
+        let mut attempt = timeouts.attempt;
         let mut rounds = 0;
         let mut at = self.preferred();
         for tried in 1.. {
             let endpoint = &self.endpoints[at];
             // If no attempt can follow an unanswered one, it gets all the remaining time.
             let ends = match retry {
-                Retry::Always | Retry::InSession => limits.deadline.min(Instant::now() + attempt),
-                Retry::IfNotExecuted => limits.deadline,
+                Retry::Always | Retry::InSession => timeouts.deadline.min(Instant::now() + attempt),
+                Retry::IfNotExecuted => timeouts.deadline,
             };
             let status = match timeout_at(ends, Box::pin(send(endpoint.connection()))).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => Some(status),
                 Err(_) => None,
             };
-            let failure = status.as_ref().map_or(Failure::Unknown, classify);
-            if let (Failure::Final, Some(status)) = (&failure, &status) {
+            let failure = status.as_ref().map_or(AttemptFailure::Unknown, classify);
+            if let (AttemptFailure::Final, Some(status)) = (&failure, &status) {
                 return Err(failed.into_final_error(retry, endpoint, status));
             }
             failed.record(&failure, endpoint, status.as_ref());
@@ -145,7 +145,7 @@ impl Nodes {
                 next += BACKOFF.delay(rounds);
                 rounds += 1;
             }
-            if failed.forbid(retry) || next + ATTEMPT_MIN > limits.deadline {
+            if failed.forbid(retry) || next + ATTEMPT_MIN > timeouts.deadline {
                 break;
             }
             if status.is_none() {
@@ -169,17 +169,17 @@ impl Nodes {
 }
 
 /// What an error says about the execution of the call.
-pub(crate) fn classify(status: &Status) -> Failure {
+pub(crate) fn classify(status: &Status) -> AttemptFailure {
     if never_sent(status) {
-        return Failure::NotConnected;
+        return AttemptFailure::NotConnected;
     }
     if connection_failed(status) {
-        return Failure::Unknown;
+        return AttemptFailure::Unknown;
     }
     match outcome_of(status) {
-        _ if is_final(status) => Failure::Final,
-        Some(Execution::NeverExecuted) => Failure::NotExecuted,
-        _ => Failure::Unknown,
+        _ if is_final(status) => AttemptFailure::Final,
+        Some(Execution::NeverExecuted) => AttemptFailure::NotExecuted,
+        _ => AttemptFailure::Unknown,
     }
 }
 
@@ -201,15 +201,15 @@ fn is_final(status: &Status) -> bool {
 
 impl FailedAttempts {
     /// Records an attempt that ended with `status`, or without an answer.
-    fn record(&mut self, failure: &Failure, endpoint: &Endpoint, status: Option<&Status>) {
+    fn record(&mut self, failure: &AttemptFailure, endpoint: &Endpoint, status: Option<&Status>) {
         let name = endpoint.name();
         let message = status.map_or_else(|| "no answer in time".to_owned(), text_of);
         match failure {
-            Failure::Final | Failure::NotExecuted => {
+            AttemptFailure::Final | AttemptFailure::NotExecuted => {
                 self.refused = status.map(|status| endpoint.refusal(status));
             }
-            Failure::NotConnected => drop(self.not_connected.insert(name.to_owned(), message)),
-            Failure::Unknown => self.maybe_executed = Some(format!("{name}: {message}")),
+            AttemptFailure::NotConnected => drop(self.not_connected.insert(name.to_owned(), message)),
+            AttemptFailure::Unknown => self.maybe_executed = Some(format!("{name}: {message}")),
         }
     }
 

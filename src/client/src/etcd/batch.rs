@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::any_node::AnyNode;
-use super::attempt::{Limits, Retry};
+use super::attempt::{Retry, Timeouts};
 use super::endpoint::MAX_ANSWER_BYTES;
 use super::session::{MAX_IN_USE, SequenceNumber};
 use crate::Error;
@@ -24,13 +24,13 @@ const _: () = assert!(MAX_BATCH_COMMANDS as u64 <= MAX_IN_USE, "each command of 
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// What became of a command in a batch.
-enum Fate {
+enum BatchOutcome {
     Answered(Reply),
     NotExecuted,
     Unknown,
 }
 
-impl From<BatchResult> for Fate {
+impl From<BatchResult> for BatchOutcome {
     fn from(result: BatchResult) -> Self {
         match Reply::from_bytes(result.reply) {
             // This was the first attempt, so the command is safe to repeat in a new session.
@@ -45,9 +45,9 @@ impl From<BatchResult> for Fate {
 impl AnyNode {
     /// Executes up to [`MAX_BATCH_COMMANDS`] operations, and returns the result of each.
     pub(crate) async fn execute_batch(&self, ops: Vec<Op>) -> Vec<Result<Reply, Error>> {
-        let limits = self.limits();
+        let timeouts = self.timeouts();
         let writes = ops.iter().filter(|op| !op.is_read_only()).count();
-        let mut numbers = match self.numbers(writes, limits).await {
+        let mut numbers = match self.numbers(writes, timeouts).await {
             Ok(numbers) => numbers.into_iter(),
             Err(error) => return vec![Err(error); ops.len()],
         };
@@ -56,17 +56,17 @@ impl AnyNode {
             (Command { session: number.as_ref().map(SequenceNumber::tag), op }, number)
         };
         let (commands, numbers): (Vec<_>, Vec<_>) = ops.into_iter().map(numbered).unzip();
-        let fates = self.send_batch(&commands, limits).await;
-        let finish = async |((command, number), fate)| match fate {
-            Fate::Answered(reply) => Ok(reply),
+        let outcomes = self.send_batch(&commands, timeouts).await;
+        let finish = async |((command, number), outcome)| match outcome {
+            BatchOutcome::Answered(reply) => Ok(reply),
             // In a box, because this is rare, and space for it would make every command larger.
-            fate => Box::pin(self.retry(command, number, fate)).await,
+            outcome => Box::pin(self.retry(command, number, outcome)).await,
         };
-        join_all(commands.into_iter().zip(numbers).zip(fates).map(finish)).await
+        join_all(commands.into_iter().zip(numbers).zip(outcomes).map(finish)).await
     }
 
     /// Sends as many of the commands as fit into a message, and returns the fates of all.
-    async fn send_batch(&self, commands: &[Command], mut limits: Limits) -> Vec<Fate> {
+    async fn send_batch(&self, commands: &[Command], mut timeouts: Timeouts) -> Vec<BatchOutcome> {
         let fitting = commands.iter().map(Command::to_bytes).scan(0, |bytes, command| {
             *bytes += command.len();
             (*bytes <= MAX_BATCH_BYTES).then_some(command)
@@ -80,17 +80,17 @@ impl AnyNode {
         };
         if commands.iter().all(is_safe_to_repeat) {
             // Leaves time for other nodes.
-            limits.deadline = limits.deadline.min(Instant::now() + limits.attempt);
+            timeouts.deadline = timeouts.deadline.min(Instant::now() + timeouts.attempt);
         }
-        let mut fates = match self.nodes.call(Retry::IfNotExecuted, limits, send).await {
+        let mut outcomes = match self.nodes.call(Retry::IfNotExecuted, timeouts, send).await {
             Ok(response) if response.results.len() == request.commands.len() => {
-                response.results.into_iter().map(Fate::from).collect()
+                response.results.into_iter().map(BatchOutcome::from).collect()
             }
             Err(error) if error.never_executed() => Vec::new(),
-            _ => request.commands.iter().map(|_| Fate::Unknown).collect(),
+            _ => request.commands.iter().map(|_| BatchOutcome::Unknown).collect(),
         };
-        fates.resize_with(commands.len(), || Fate::NotExecuted);
-        fates
+        outcomes.resize_with(commands.len(), || BatchOutcome::NotExecuted);
+        outcomes
     }
 
     /// Sends a command that got no reply on its own. `number` is that of its session tag.
@@ -98,10 +98,10 @@ impl AnyNode {
         &self,
         command: Command,
         number: Option<SequenceNumber>,
-        fate: Fate,
+        outcome: BatchOutcome,
     ) -> Result<Reply, Error> {
         let unknown = |why: String| Error::Unknown { message: format!("no reply in its batch, and {why}") };
-        if matches!(fate, Fate::NotExecuted) || command.op.is_read_only() {
+        if matches!(outcome, BatchOutcome::NotExecuted) || command.op.is_read_only() {
             drop(number);
             return self.execute(Command { session: None, ..command }).await;
         }

@@ -34,13 +34,13 @@ impl AnyNode {
             }
             LeaseOp::KeepAlive(ids) => {
                 let send = |connection| keep_alive(connection, ids.clone());
-                self.nodes.call(Retry::Always, self.limits(), send).await
+                self.nodes.call(Retry::Always, self.timeouts(), send).await
             }
             LeaseOp::Show { id, keys } => {
                 let request = pb::LeaseTimeToLiveRequest { id, keys };
                 let send = |connection| async move { client(connection).lease_time_to_live(request).await };
                 let pb::LeaseTimeToLiveResponse { header, ttl, granted_ttl, keys, .. } =
-                    self.nodes.call(Retry::Always, self.limits(), send).await?;
+                    self.nodes.call(Retry::Always, self.timeouts(), send).await?;
                 // The number of the renewal concerns only the replicas.
                 let lease = LeaseInfo { ttl: granted_ttl, renewal: 0, keys };
                 Ok(response(header, LeaseResult::Shown((ttl >= 0).then_some(lease))))
@@ -49,7 +49,7 @@ impl AnyNode {
                 let send = |connection| async move {
                     client(connection).lease_leases(pb::LeaseLeasesRequest {}).await
                 };
-                let listed = self.nodes.call(Retry::Always, self.limits(), send).await?;
+                let listed = self.nodes.call(Retry::Always, self.timeouts(), send).await?;
                 let ids = listed.leases.into_iter().map(|lease| lease.id).collect();
                 Ok(response(listed.header, LeaseResult::Listed(ids)))
             }
@@ -65,7 +65,7 @@ impl AnyNode {
             let mut client = client(endpoint.connection());
             asked.spawn(async move { client.lease_time_to_live(request).await });
         }
-        let (mut times, deadline) = (Vec::new(), self.limits().deadline);
+        let (mut times, deadline) = (Vec::new(), self.timeouts().deadline);
         while times.len() < 2 * votes - 1
             && let Ok(Some(answer)) = timeout_at(deadline, asked.join_next()).await
         {

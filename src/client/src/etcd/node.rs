@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::attempt::{Failure, classify};
+use super::attempt::{AttemptFailure, classify};
 use super::endpoint::{Endpoint, text_of};
 use crate::Error;
 use crate::options::Consistency;
@@ -91,9 +91,9 @@ impl NodeClient {
     fn error(&self, status: &Status) -> Error {
         let message = || format!("{}: {}", self.endpoint.name(), text_of(status));
         match classify(status) {
-            Failure::Final | Failure::NotExecuted => self.endpoint.refusal(status),
-            Failure::NotConnected => Error::Unreachable { message: message() },
-            Failure::Unknown => Error::Unknown { message: message() },
+            AttemptFailure::Final | AttemptFailure::NotExecuted => self.endpoint.refusal(status),
+            AttemptFailure::NotConnected => Error::Unreachable { message: message() },
+            AttemptFailure::Unknown => Error::Unknown { message: message() },
         }
     }
 }

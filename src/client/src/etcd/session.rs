@@ -13,7 +13,7 @@ pub(crate) const MAX_IN_USE: u64 = SESSION_WINDOW / 2;
 
 /// A session and its sequence numbers. Clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct Session {
+pub(crate) struct ClientSession {
     id: u64,
     allocator: Arc<Allocator>,
 }
@@ -23,7 +23,7 @@ pub(crate) struct Session {
 struct Allocator {
     allocated: Mutex<Allocated>,
     /// Held by the caller who gets the next numbers.
-    turn: tokio::sync::Mutex<()>,
+    queue: tokio::sync::Mutex<()>,
     released: Notify,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct SequenceNumber {
     allocator: Arc<Allocator>,
 }
 
-impl Session {
+impl ClientSession {
     /// The session that a node opened under this id.
     pub(crate) fn new(id: u64) -> Self {
         Self { id, allocator: Arc::default() }
@@ -63,7 +63,7 @@ impl Session {
             tag: SessionTag { session: self.id, sequence },
             allocator: Arc::clone(&self.allocator),
         };
-        let _turn = self.allocator.turn.lock().await;
+        let _first = self.allocator.queue.lock().await;
         loop {
             let released = self.allocator.released.notified();
             if let Some(sequences) = self.allocator.allocate(count as u64) {
@@ -117,7 +117,7 @@ mod tests {
     /// Retries must stay within the store's window, however many newer commands are sent in the meantime.
     #[tokio::test]
     async fn the_oldest_number_in_use_holds_back_newer_ones() {
-        let session = Session::new(7);
+        let session = ClientSession::new(7);
         let oldest = session.next_number().await;
         for _ in 1..MAX_IN_USE {
             drop(session.next_number().await);

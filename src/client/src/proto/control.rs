@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misbehaviour_survives_conversion() {
+    fn an_attack_survives_conversion() {
         let attack = Attack { per_mille: 5, from_epoch: 3, ..Attack::new("lie", u64::MAX) };
         let attack = attack.aimed_at("client=7");
         assert_eq!(pb::Attack::from(attack.clone()).try_into(), Ok(attack.clone()));

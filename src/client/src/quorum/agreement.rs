@@ -1,4 +1,4 @@
-//! [`Agreement`]: the changes that enough replicas report.
+//! [`WatchAgreement`]: the changes that enough replicas report.
 //!
 //! Each replica reports changes in order of revision, without gaps. A revision is accepted once enough replicas report
 //! the same changes for it as the next ones. At least one of them is honest, so it has reported everything before it.
@@ -14,7 +14,7 @@ const MAX_BYTES: usize = 4 << 20;
 
 /// Compares the reports of several replicas.
 #[derive(Debug)]
-pub(super) struct Agreement {
+pub(super) struct WatchAgreement {
     /// How many replicas must report the same changes.
     votes: usize,
     /// Everything up to this revision has been accepted.
@@ -55,7 +55,7 @@ impl Reports {
     }
 }
 
-impl Agreement {
+impl WatchAgreement {
     /// Accepts what `votes` of `replicas` replicas report after revision `accepted`.
     pub(super) fn new(replicas: usize, votes: usize, accepted: i64) -> Self {
         Self { votes, accepted, replicas: vec![Reports::default(); replicas] }
@@ -143,8 +143,8 @@ mod tests {
     }
 
     /// Accepts what two of four replicas report after revision 1.
-    fn agreement() -> Agreement {
-        Agreement::new(4, 2, 1)
+    fn agreement() -> WatchAgreement {
+        WatchAgreement::new(4, 2, 1)
     }
 
     #[test]
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_liar_can_neither_add_change_omit_nor_hold_back_anything() {
+    fn a_byzantine_replica_can_neither_add_change_omit_nor_hold_back_anything() {
         for lie in [
             changes(9, &[(2, "wrong"), (3, "b")]),
             changes(9, &[(3, "b")]),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_lies_is_bounded() {
+    fn a_flood_of_false_reports_is_bounded() {
         let mut agreement = agreement();
         let value: &'static str = Box::leak("x".repeat(MAX_BYTES).into_boxed_str());
         assert!(agreement.has_room_for(0));

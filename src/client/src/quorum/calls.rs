@@ -12,7 +12,7 @@ use consensusctl_core::{
 use consensusctl_kv::{Command, Op, RangeRequest};
 use tokio::sync::oneshot;
 
-use super::incarnation::{new_life, wall_time};
+use super::incarnation::{new_incarnation, wall_time};
 use crate::Error;
 use crate::error::THIS_CLIENT;
 use crate::proto::Reason;
@@ -58,7 +58,7 @@ struct Pending {
 }
 
 /// One life of the client. The replicas remember under its number what they have executed.
-struct Life<C> {
+struct Incarnation<C> {
     incarnation: u64,
     client: C,
     /// Whether the replicas have answered anything in this life. Until then, only reads are sent. So if the replicas
@@ -77,7 +77,7 @@ pub(super) struct Calls<C: VotingClient> {
     settings: CallSettings,
     /// The members that the caller of [`changed_members`](Self::changed_members) knows.
     members: Arc<Configuration>,
-    life: Life<C>,
+    current: Incarnation<C>,
     last_counter: u64,
     pending: BTreeMap<u64, Pending>,
     deadlines: BTreeSet<(Time, u64)>,
@@ -90,7 +90,7 @@ pub(super) struct Calls<C: VotingClient> {
     out: ClientOutput<MessageOf<C>>,
 }
 
-impl<C> Life<C> {
+impl<C> Incarnation<C> {
     fn new(incarnation: u64, client: C) -> Self {
         Self { incarnation, client, open: false, opening: None }
     }
@@ -99,12 +99,12 @@ impl<C> Life<C> {
 impl<C: VotingClient> Calls<C> {
     /// Starts the client's first life.
     pub(super) fn new(settings: CallSettings, create_client: impl FnOnce(u64) -> C) -> Self {
-        let incarnation = new_life(0);
+        let incarnation = new_incarnation(0);
         let client = create_client(incarnation);
         Self {
             settings,
             members: Arc::clone(client.configuration()),
-            life: Life::new(incarnation, client),
+            current: Incarnation::new(incarnation, client),
             last_counter: 0,
             pending: BTreeMap::new(),
             deadlines: BTreeSet::new(),
@@ -117,32 +117,32 @@ impl<C: VotingClient> Calls<C> {
 
     /// The checker for the replicas' messages. It is the same in every life of the client.
     pub(super) fn checker(&self) -> <C::Protocol as Protocol>::Checker {
-        self.life.client.checker()
+        self.current.client.checker()
     }
 
     /// Asks whether the members have changed.
     pub(super) fn look_for_members(&mut self, now: Time) {
-        self.life.client.look_for_members(now, &mut self.out);
+        self.current.client.look_for_members(now, &mut self.out);
     }
 
     /// See [`VotingClient::checkpoint`].
     pub(super) fn checkpoint(&self) -> TrustedCheckpoint {
-        self.life.client.checkpoint()
+        self.current.client.checkpoint()
     }
 
     /// See [`VotingClient::trust`].
     pub(super) fn trust(&mut self, now: Time, given: TrustedCheckpoint, contacts: Vec<NodeId>) {
-        self.life.client.trust(now, given, contacts, &mut self.out);
+        self.current.client.trust(now, given, contacts, &mut self.out);
     }
 
     /// See [`VotingClient::distrust`].
     pub(super) fn distrust(&self) -> Option<Distrust> {
-        self.life.client.distrust()
+        self.current.client.distrust()
     }
 
     /// The members and how many of them must agree, if they have changed since the last call.
     pub(super) fn changed_members(&mut self) -> Option<(Arc<Configuration>, usize)> {
-        let members = self.life.client.configuration();
+        let members = self.current.client.configuration();
         if Arc::ptr_eq(members, &self.members) {
             return None;
         }
@@ -171,7 +171,7 @@ impl<C: VotingClient> Calls<C> {
     /// When [`advance`](Self::advance) must be called if nothing happens before.
     pub(super) fn deadline(&self) -> Option<Time> {
         let first = self.deadlines.first().map(|(deadline, _)| *deadline);
-        first.into_iter().chain(self.life.client.deadline()).min()
+        first.into_iter().chain(self.current.client.deadline()).min()
     }
 
     /// Accepts a call.
@@ -187,7 +187,7 @@ impl<C: VotingClient> Calls<C> {
     /// Handles a checked message from a replica.
     pub(super) fn on_message(&mut self, now: Time, from: NodeId, message: Checked<MessageOf<C>>) {
         self.last_heard.insert(from, now);
-        self.life.client.on_message(now, from, message, &mut self.out);
+        self.current.client.on_message(now, from, message, &mut self.out);
         for node in std::mem::take(&mut self.out.dissenters) {
             if self.dissenters.insert(node) {
                 let others = counted(self.settings.votes as u64, "other replica", "other replicas");
@@ -211,8 +211,8 @@ impl<C: VotingClient> Calls<C> {
         if connected >= self.settings.votes {
             self.propose_waiting(now);
         }
-        if self.life.client.deadline().is_some_and(|deadline| deadline <= now) {
-            self.life.client.on_timeout(now, &mut self.out);
+        if self.current.client.deadline().is_some_and(|deadline| deadline <= now) {
+            self.current.client.on_timeout(now, &mut self.out);
         }
         self.process_output();
         // Last, because the client may know more about a call than that its time is up.
@@ -236,16 +236,16 @@ impl<C: VotingClient> Calls<C> {
     /// Passes on the results of the sans-I/O client.
     fn process_output(&mut self) {
         for (id, answer) in std::mem::take(&mut self.out.answers) {
-            self.life.open = true;
+            self.current.open = true;
             self.complete(id.counter, |_| Ok(answer));
         }
         if let Some(newest) = self.out.ended.take() {
             self.out.rejected.clear();
-            return self.start_life(newest);
+            return self.start_incarnation(newest);
         }
         for (id, rejection) in std::mem::take(&mut self.out.rejected) {
-            if self.life.opening.is_some_and(|(counter, _)| counter == id.counter) {
-                self.life.opening = None;
+            if self.current.opening.is_some_and(|(counter, _)| counter == id.counter) {
+                self.current.opening = None;
             }
             self.reject(id.counter, &rejection);
         }
@@ -253,7 +253,7 @@ impl<C: VotingClient> Calls<C> {
 
     /// Starts a life above `newest`, because the replicas have dropped this one and all others up to `newest`. Reads in
     /// progress are proposed again. Whether writes in progress were executed is unknown.
-    fn start_life(&mut self, newest: u64) {
+    fn start_incarnation(&mut self, newest: u64) {
         let proposed = self.pending.iter().filter(|(_, call)| call.proposed.is_some());
         let proposed: Vec<u64> = proposed.map(|(counter, _)| *counter).collect();
         for counter in proposed {
@@ -265,14 +265,14 @@ impl<C: VotingClient> Calls<C> {
                 _ => self.complete(counter, |answered| Err(unknown(FORGOTTEN, &answered))),
             }
         }
-        let incarnation = new_life(newest);
-        self.life = Life::new(incarnation, self.life.client.next_incarnation(incarnation));
+        let incarnation = new_incarnation(newest);
+        self.current = Incarnation::new(incarnation, self.current.client.next_incarnation(incarnation));
         self.out = ClientOutput::default();
     }
 
     /// Hands the waiting calls to the sans-I/O client. Writes keep waiting until the life is open.
     fn propose_waiting(&mut self, now: Time) {
-        let open = self.life.open;
+        let open = self.current.open;
         let mut proposals = Vec::new();
         for counter in std::mem::take(&mut self.waiting) {
             match self.pending.get_mut(&counter) {
@@ -286,18 +286,18 @@ impl<C: VotingClient> Calls<C> {
                 }
             }
         }
-        if !self.waiting.is_empty() && self.life.opening.is_none() {
+        if !self.waiting.is_empty() && self.current.opening.is_none() {
             self.last_counter += 1;
-            self.life.opening = Some((self.last_counter, now));
+            self.current.opening = Some((self.last_counter, now));
             proposals.push(self.proposal(self.last_counter, opening_read()));
         }
         if !proposals.is_empty() {
-            self.life.client.propose(now, proposals, &mut self.out);
+            self.current.client.propose(now, proposals, &mut self.out);
         }
     }
 
     fn proposal(&self, counter: u64, command: Bytes) -> Proposal {
-        let id = RequestId { origin: self.settings.id, incarnation: self.life.incarnation, counter };
+        let id = RequestId { origin: self.settings.id, incarnation: self.current.incarnation, counter };
         Proposal { id, time: wall_time(), command }
     }
 
@@ -312,7 +312,7 @@ impl<C: VotingClient> Calls<C> {
             let CallSettings { replicas, votes, .. } = self.settings;
             if !self.waiting.remove(&counter) {
                 self.complete(counter, |answered| Err(unknown(NO_QUORUM, &answered)));
-            } else if self.life.opening.is_some() && connected >= votes {
+            } else if self.current.opening.is_some() && connected >= votes {
                 let message = |answered| format!("{NO_QUORUM}; {answered}");
                 self.complete(counter, |answered| Err(Error::Unreachable { message: message(answered) }));
             } else {
@@ -335,7 +335,7 @@ impl<C: VotingClient> Calls<C> {
     /// Ends a call, unless it has ended before. `result` gets a text about how many replicas answered.
     fn complete(&mut self, counter: u64, result: impl FnOnce(String) -> CallResult) {
         let Some(Pending { deadline, caller, proposed, .. }) = self.pending.remove(&counter) else { return };
-        let since = proposed.or(self.life.opening.map(|(_, proposed)| proposed));
+        let since = proposed.or(self.current.opening.map(|(_, proposed)| proposed));
         self.deadlines.remove(&(deadline, counter));
         // The caller may have stopped waiting. Its command is executed all the same.
         let _ = caller.send(result(self.answered_since(since)));

@@ -1,4 +1,4 @@
-//! [`PresentMembers`]: the nodes that a client may ask one by one, as the members change.
+//! [`CurrentMembers`]: the nodes that a client may ask one by one, as the members change.
 
 use std::sync::Arc;
 
@@ -11,33 +11,33 @@ use crate::Error;
 use crate::etcd::any_node::AnyNode;
 use crate::login::Login;
 use crate::options::Options;
-use crate::watch::{Report, Watch, follow};
+use crate::watch::{Watch, WatchReport, follow};
 
 /// The present members. The driver updates them, and calls and watches that ask single replicas use them.
 #[derive(Debug)]
-pub(super) struct PresentMembers {
+pub(super) struct CurrentMembers {
     options: Options,
-    now: watch::Sender<Arc<Present>>,
+    now: watch::Sender<Arc<MemberSet>>,
 }
 
 /// The members of one generation.
 #[derive(Debug)]
-pub(super) struct Present {
+pub(super) struct MemberSet {
     /// A client that trusts whichever replica answers.
     pub(super) any_node: AnyNode,
     /// How many replicas must agree.
     pub(super) votes: usize,
 }
 
-impl PresentMembers {
+impl CurrentMembers {
     /// Starts with the replicas at these addresses.
     pub(super) fn new(addresses: &[String], votes: usize, options: Options) -> Result<Self, Error> {
         let any_node = AnyNode::new(addresses, options.clone())?;
-        let (now, _) = watch::channel(Arc::new(Present { any_node, votes }));
+        let (now, _) = watch::channel(Arc::new(MemberSet { any_node, votes }));
         Ok(Self { options, now })
     }
 
-    pub(super) fn now(&self) -> Arc<Present> {
+    pub(super) fn now(&self) -> Arc<MemberSet> {
         Arc::clone(&self.now.borrow())
     }
 
@@ -46,7 +46,7 @@ impl PresentMembers {
         let members = configuration.members().filter(|(_, member)| member.votes());
         let addresses: Vec<_> = members.map(|(_, member)| &member.address).collect();
         match AnyNode::new(&addresses, self.options.clone()) {
-            Ok(any_node) => drop(self.now.send_replace(Arc::new(Present { any_node, votes }))),
+            Ok(any_node) => drop(self.now.send_replace(Arc::new(MemberSet { any_node, votes }))),
             Err(error) => tracing::warn!("cannot use the addresses of the new members: {error}"),
         }
     }
@@ -58,13 +58,13 @@ impl PresentMembers {
         login: Login,
         keys: KeyRange,
         mut from: i64,
-        reports: mpsc::Sender<Report>,
+        reports: mpsc::Sender<WatchReport>,
     ) {
         let mut latest = self.now.subscribe();
         loop {
-            let present = Arc::clone(&latest.borrow_and_update());
-            let endpoints = present.any_node.with_login(&login).endpoints().to_vec();
-            let (replicas, votes, keys) = (endpoints.len(), present.votes, keys.clone());
+            let current = Arc::clone(&latest.borrow_and_update());
+            let endpoints = current.any_node.with_login(&login).endpoints().to_vec();
+            let (replicas, votes, keys) = (endpoints.len(), current.votes, keys.clone());
             let start = move |replica: usize, from| {
                 let (endpoint, keys) = (vec![endpoints[replica].clone()], keys.clone());
                 Watch::new(|reports| follow(endpoint, keys, from, reports))

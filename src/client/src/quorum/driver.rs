@@ -10,7 +10,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until, timeout
 
 use super::calls::{Call, Calls};
 use super::checkpoints::CheckpointStore;
-use super::current::PresentMembers;
+use super::current::CurrentMembers;
 
 /// How many calls can be in progress. As many more can wait in the queue; further callers wait until it has room.
 pub(super) const MAX_CALLS: usize = 1024;
@@ -48,7 +48,7 @@ pub(super) async fn drive<C, R>(
     mut replicas: R,
     mut queue: mpsc::Receiver<Call<Instant>>,
     mut inbox: Inbox<<C::Protocol as Protocol>::Message>,
-    members: Arc<PresentMembers>,
+    members: Arc<CurrentMembers>,
     checkpoints: Option<Arc<dyn CheckpointStore>>,
 ) where
     C: VotingClient,
@@ -88,8 +88,8 @@ pub(super) async fn drive<C, R>(
         let now = time(Instant::now());
         // Before any reply counts: the members that the client knows may be hiding their successors.
         if let Some(store) = &checkpoints
-            && let present = store.version()
-            && std::mem::replace(&mut version, present) != present
+            && let current = store.version()
+            && std::mem::replace(&mut version, current) != current
             && let Some((given, listed)) = store.given()
         {
             if given.index > calls.checkpoint().index {
@@ -104,12 +104,12 @@ pub(super) async fn drive<C, R>(
         if let Some(why) = calls.distrust().filter(|_| !was_stopped) {
             tracing::error!("this client accepts no more answers: {why}");
         }
-        if let Some((present, votes)) = calls.changed_members() {
+        if let Some((current, votes)) = calls.changed_members() {
             if let Some(store) = &checkpoints {
                 store.save(calls.checkpoint());
             }
-            replicas.set_members(&present);
-            members.follow(&present, votes);
+            replicas.set_members(&current);
+            members.follow(&current, votes);
         }
         for Call { command, reads, deadline, caller } in queued.drain(..) {
             calls.on_call(Call { command, reads, deadline: time(deadline), caller });

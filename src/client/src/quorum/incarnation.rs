@@ -22,7 +22,7 @@ const TICKS_IN_AN_HOUR: u64 = 3_600_000_000_000 >> PROCESS_BITS;
 /// Replicas refuse lives up to the highest one that they have dropped: `above`, or 0 if they have not refused any. If
 /// the clock is behind that, the number is a random one within the hour after `above`, so that no other client takes
 /// the same one.
-pub(super) fn new_life(above: u64) -> u64 {
+pub(super) fn new_incarnation(above: u64) -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let mut ticks = (since_epoch().as_nanos() as u64) >> PROCESS_BITS;
     if ticks <= above >> PROCESS_BITS {
@@ -45,21 +45,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_life_has_a_higher_number_than_the_last() {
-        let lives: Vec<u64> = (0..100).map(|_| new_life(0)).collect();
+    fn each_incarnation_has_a_higher_number_than_the_last() {
+        let lives: Vec<u64> = (0..100).map(|_| new_incarnation(0)).collect();
         assert!(lives.is_sorted_by(|earlier, later| earlier < later), "{lives:?}");
     }
 
     #[test]
-    fn the_number_of_a_life_contains_the_process_id() {
+    fn the_number_of_an_incarnation_contains_the_process_id() {
         let process = u64::from(std::process::id()) & ((1 << PROCESS_BITS) - 1);
-        assert_eq!(new_life(0) & ((1 << PROCESS_BITS) - 1), process);
+        assert_eq!(new_incarnation(0) & ((1 << PROCESS_BITS) - 1), process);
     }
 
     #[test]
-    fn a_new_life_is_above_a_refused_one_however_far_ahead_that_is() {
-        let ahead = new_life(0) + (1 << 60);
-        let life = new_life(ahead);
-        assert!(life > ahead && life - ahead < 2 * (TICKS_IN_AN_HOUR << PROCESS_BITS), "{ahead} {life}");
+    fn a_new_incarnation_is_above_a_refused_one_however_far_ahead_that_is() {
+        let ahead = new_incarnation(0) + (1 << 60);
+        let current = new_incarnation(ahead);
+        assert!(
+            current > ahead && current - ahead < 2 * (TICKS_IN_AN_HOUR << PROCESS_BITS),
+            "{ahead} {current}"
+        );
     }
 }

@@ -22,7 +22,6 @@
 //! only that many processes can use a key at the same time.
 
 mod agreement;
-mod answer;
 mod calls;
 mod checkpoints;
 mod current;
@@ -30,6 +29,7 @@ mod driver;
 mod equivocating;
 mod incarnation;
 mod links;
+mod response;
 #[cfg(test)]
 mod scripted;
 #[cfg(test)]
@@ -39,7 +39,6 @@ mod watching;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use answer::Answer;
 use calls::{Call, CallSettings, Calls};
 pub use checkpoints::CheckpointStore;
 use consensusctl_core::transport::Wire;
@@ -48,9 +47,10 @@ use consensusctl_core::{
 };
 use consensusctl_kv::{Command, KeyRange, Limits, Op, Payload, Renewal, Reply, validate};
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
-use current::PresentMembers;
+use current::CurrentMembers;
 use driver::{MAX_CALLS, Replicas, drive};
 pub use equivocating::{EquivocatingClient, VARIANT_A, VARIANT_B};
+pub(crate) use response::FromResponse;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
@@ -129,7 +129,7 @@ fn timeout_of(options: &Options) -> Duration {
 }
 
 /// The checked messages from replicas.
-type Replies<P> = Inbox<<P as Protocol>::Message>;
+type ReplyInbox<P> = Inbox<<P as Protocol>::Message>;
 
 /// A client of replicas that vote on each answer.
 #[derive(Debug)]
@@ -139,7 +139,7 @@ pub(crate) struct QuorumClient {
     driver: Option<JoinHandle<()>>,
     timeout: Duration,
     /// For calls that do not go through the protocol's client, such as serializable reads.
-    members: Arc<PresentMembers>,
+    members: Arc<CurrentMembers>,
     /// The client's id.
     pub(crate) id: NodeId,
     pub(crate) login: Login,
@@ -173,11 +173,11 @@ impl QuorumClient {
         options: Options,
         calls: Calls<C>,
         replicas: impl Replicas<C::Protocol>,
-        replies: Replies<C::Protocol>,
+        replies: ReplyInbox<C::Protocol>,
     ) -> Result<Self, Error> {
         let addresses: Vec<_> = config.members.iter().map(|(_, address)| address.clone()).collect();
         let timeout = timeout_of(&options);
-        let members = Arc::new(PresentMembers::new(&addresses, config.votes, options)?);
+        let members = Arc::new(CurrentMembers::new(&addresses, config.votes, options)?);
         let (queue, queued) = mpsc::channel(MAX_CALLS);
         let checkpoints = config.checkpoints.clone();
         let driver = tokio::spawn(drive(calls, replicas, queued, replies, Arc::clone(&members), checkpoints));
@@ -219,13 +219,13 @@ impl QuorumClient {
     }
 
     /// Executes an operation, and returns the answer on which enough replicas agree.
-    pub(crate) async fn execute<A: Answer>(&self, op: Op) -> Result<A, Error> {
+    pub(crate) async fn execute<A: FromResponse>(&self, op: Op) -> Result<A, Error> {
         validate(&op, &Limits::default()).map_err(|error| Error::refused(THIS_CLIENT, error))?;
         self.order(&Payload::Client(self.login.credential(), Command { session: None, op })).await
     }
 
     /// Has a payload ordered, and returns the answer on which enough replicas agree.
-    pub(crate) async fn order<A: Answer>(&self, payload: &Payload) -> Result<A, Error> {
+    pub(crate) async fn order<A: FromResponse>(&self, payload: &Payload) -> Result<A, Error> {
         match self.send(payload).await? {
             Ok(response) => A::of(response).ok_or_else(|| unreadable("it is for another kind of request")),
             Err(error) if error.never_executed() => Err(Error::refused("the replicas", error)),

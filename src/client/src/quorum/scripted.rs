@@ -23,7 +23,7 @@ pub(super) const STORE_ERROR: u64 = 2_000;
 /// From this number on, an answer is for another kind of request.
 pub(super) const MISMATCHED: u64 = 3_000;
 /// An answer with this number reports that the replicas have dropped the client's life.
-pub(super) const LIFE_ENDED: u64 = 4_000;
+pub(super) const INCARNATION_ENDED: u64 = 4_000;
 
 /// A client that sends each request to all members. `Answer { number }` is a vote on the first waiting call. Its number
 /// is the revision of a put, or has the meaning of one of the constants above. `Tell { number }` rejects that call, as
@@ -99,7 +99,7 @@ impl VotingClient for ScriptedClient {
                 if votes.len() == VOTES {
                     self.votes.clear();
                     self.waiting.remove(&counter);
-                    if number == LIFE_ENDED {
+                    if number == INCARNATION_ENDED {
                         out.ended = Some(self.setup.incarnation);
                     } else {
                         out.answers.push((self.id(counter), reply_of(number)));

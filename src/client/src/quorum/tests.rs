@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::calls::{Call, CallResult};
 use super::driver::MAX_CALLS;
 use super::scripted::{
-    GARBLED, LIFE_ENDED, MISMATCHED, STORE_ERROR, ScriptedClient, TestReplicas, VOTES, checked,
+    GARBLED, INCARNATION_ENDED, MISMATCHED, STORE_ERROR, ScriptedClient, TestReplicas, VOTES, checked,
 };
 use super::*;
 
@@ -156,7 +156,7 @@ fn agree(calls: &mut Calls<ScriptedClient>, now: Time, number: u64) -> Vec<(Node
 }
 
 #[test]
-fn a_write_is_sent_only_after_the_replicas_have_answered_a_request_of_this_life() {
+fn a_write_is_sent_only_after_the_replicas_have_answered_this_incarnation() {
     let mut calls = calls();
     let mut result = write(&mut calls, at(500));
     let sent = commands(&calls.advance(at(0), 4));
@@ -173,7 +173,7 @@ fn a_write_is_sent_only_after_the_replicas_have_answered_a_request_of_this_life(
 }
 
 #[test]
-fn a_write_in_a_life_that_was_never_opened_is_certainly_not_executed() {
+fn a_write_in_an_incarnation_that_was_never_opened_is_certainly_not_executed() {
     let mut calls = calls();
     let mut result = write(&mut calls, at(500));
     calls.advance(at(0), 4);
@@ -186,11 +186,11 @@ fn a_write_in_a_life_that_was_never_opened_is_certainly_not_executed() {
 }
 
 #[test]
-fn if_the_replicas_refuse_a_life_the_client_continues_in_a_higher_one_without_errors() {
+fn if_the_replicas_refuse_an_incarnation_the_client_continues_in_a_higher_one_without_errors() {
     let mut calls = calls();
     let (mut first, mut second) = (read(&mut calls, at(500)), write(&mut calls, at(500)));
     assert_eq!(commands(&calls.advance(at(0), 4)).len(), 2, "the read, and the one that opens the life");
-    let again = commands(&agree(&mut calls, at(1), LIFE_ENDED));
+    let again = commands(&agree(&mut calls, at(1), INCARNATION_ENDED));
     assert_eq!((again.len(), &again[0][..]), (2, &b"read"[..]), "both are sent again in the next life");
     agree(&mut calls, at(2), 41);
     assert!(first.try_recv().unwrap().is_ok());
@@ -200,14 +200,14 @@ fn if_the_replicas_refuse_a_life_the_client_continues_in_a_higher_one_without_er
 }
 
 #[test]
-fn the_outcome_of_a_write_is_unknown_if_its_life_is_dropped_but_the_next_write_succeeds() {
+fn the_outcome_of_a_write_is_unknown_if_its_incarnation_is_dropped_but_the_next_write_succeeds() {
     let mut calls = calls();
     let _opens = read(&mut calls, at(500));
     calls.advance(at(0), 4);
     agree(&mut calls, at(1), 1);
     let mut lost = write(&mut calls, at(500));
     calls.advance(at(2), 4);
-    assert!(agree(&mut calls, at(3), LIFE_ENDED).is_empty());
+    assert!(agree(&mut calls, at(3), INCARNATION_ENDED).is_empty());
     let error = lost.try_recv().unwrap().unwrap_err();
     assert!(
         matches!(&error, Error::Unknown { message } if message.starts_with("the replicas have forgotten")),
@@ -222,7 +222,7 @@ fn the_outcome_of_a_write_is_unknown_if_its_life_is_dropped_but_the_next_write_s
 
 /// A client with a running driver, and the test's control over its replicas.
 struct Harness {
-    voters: std::sync::Arc<QuorumClient>,
+    client: std::sync::Arc<QuorumClient>,
     connected: watch::Sender<usize>,
     sent: mpsc::UnboundedReceiver<(NodeId, ToyMessage)>,
     replies: InboxSender<ToyMessage>,
@@ -235,7 +235,7 @@ fn harness(timeout: Duration) -> Harness {
     let options = Options { timeout, ..Options::default() };
     let config = config();
     let replicas = TestReplicas { connected: watched, sent: sending };
-    let voters = QuorumClient::start(
+    let client = QuorumClient::start(
         &config,
         options.clone(),
         config.calls::<ScriptedClient>(&options),
@@ -243,7 +243,7 @@ fn harness(timeout: Duration) -> Harness {
         inbox,
     )
     .unwrap();
-    Harness { voters: std::sync::Arc::new(voters), connected, sent, replies }
+    Harness { client: std::sync::Arc::new(client), connected, sent, replies }
 }
 
 impl Harness {
@@ -277,8 +277,8 @@ async fn a_put_returns_the_answer_of_two_replicas() {
     let mut harness = harness(LONG);
     harness.connected.send_replace(0);
     let calling = tokio::spawn({
-        let voters = std::sync::Arc::clone(&harness.voters);
-        async move { voters.execute::<PutResponse>(a_put()).await }
+        let client = std::sync::Arc::clone(&harness.client);
+        async move { client.execute::<PutResponse>(a_put()).await }
     });
     tokio::task::yield_now().await;
     harness.connected.send_replace(2);
@@ -291,7 +291,7 @@ async fn a_put_returns_the_answer_of_two_replicas() {
         harness.replies.send(Received { from: NodeId(id), id: MessageId::default(), message }).await.unwrap();
     }
     assert_eq!(calling.await.unwrap().unwrap().revision, 42);
-    drop(harness.voters);
+    drop(harness.client);
     while harness.sent.recv().await.is_some() {}
 }
 
@@ -306,8 +306,8 @@ async fn the_replicas_can_agree_on_an_error_or_an_invalid_answer() {
         ),
     ] {
         let mut harness = harness(LONG);
-        let voters = std::mem::replace(&mut harness.voters, self::harness(LONG).voters);
-        let (answer, ()) = tokio::join!(voters.execute::<PutResponse>(a_put()), async {
+        let client = std::mem::replace(&mut harness.client, self::harness(LONG).client);
+        let (answer, ()) = tokio::join!(client.execute::<PutResponse>(a_put()), async {
             harness.agree(1).await;
             harness.agree(number).await;
         });
@@ -319,11 +319,11 @@ async fn the_replicas_can_agree_on_an_error_or_an_invalid_answer() {
 #[tokio::test]
 async fn invalid_requests_are_not_sent() {
     let mut harness = harness(LONG);
-    let empty = harness.voters.execute::<PutResponse>(Op::Put(PutRequest::default())).await.unwrap_err();
+    let empty = harness.client.execute::<PutResponse>(Op::Put(PutRequest::default())).await.unwrap_err();
     assert!(empty.to_string().contains("key is not provided"), "{empty}");
     let value = Bytes::from(vec![0; MAX_COMMAND_BYTES]);
     let large = Op::Put(PutRequest { key: Bytes::from_static(b"k"), value, ..PutRequest::default() });
-    let large = harness.voters.execute::<PutResponse>(large).await.unwrap_err();
+    let large = harness.client.execute::<PutResponse>(large).await.unwrap_err();
     assert!(large.never_executed() && large.to_string().contains("too large"), "{large}");
     assert!(harness.sent.try_recv().is_err());
 }
@@ -331,7 +331,7 @@ async fn invalid_requests_are_not_sent() {
 #[tokio::test]
 async fn calls_above_the_limit_are_refused_and_all_calls_end() {
     let harness = harness(Duration::from_millis(300));
-    let calls = (0..3 * MAX_CALLS).map(|_| harness.voters.execute::<RangeResponse>(a_get()));
+    let calls = (0..3 * MAX_CALLS).map(|_| harness.client.execute::<RangeResponse>(a_get()));
     let mut unknown = 0;
     let mut refused = 0;
     for ended in join_all(calls).await {

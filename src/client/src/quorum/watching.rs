@@ -6,12 +6,12 @@ use std::task::Poll;
 use consensusctl_kv::Compacted;
 use tokio::sync::mpsc;
 
-use super::agreement::{Agreement, agreed_revision};
+use super::agreement::{WatchAgreement, agreed_revision};
 use crate::Error;
-use crate::watch::{Report, Watch, WatchEnd};
+use crate::watch::{Watch, WatchEnd, WatchReport};
 
 /// A replica's watch.
-struct Replica {
+struct ReplicaWatch {
     watch: Watch,
     /// The first revision that it was asked for.
     from: i64,
@@ -19,7 +19,7 @@ struct Replica {
     end: Option<WatchEnd>,
 }
 
-impl Replica {
+impl ReplicaWatch {
     /// Whether its watch can be replaced by one that starts after revision `accepted`: the compaction that ended it no
     /// longer matters, because the other replicas have reported what it lacks. It is replaced only after progress, so a
     /// replica that lies about compactions gains nothing.
@@ -36,11 +36,11 @@ pub(super) async fn agree(
     replicas: usize,
     votes: usize,
     from: i64,
-    reports: mpsc::Sender<Report>,
+    reports: mpsc::Sender<WatchReport>,
 ) {
-    let mut agreement = Agreement::new(replicas, votes, from - 1);
-    let new = |replica, from| Replica { watch: start(replica, from), from, end: None };
-    let mut replicas: Vec<Replica> = (0..replicas).map(|replica| new(replica, from)).collect();
+    let mut agreement = WatchAgreement::new(replicas, votes, from - 1);
+    let new = |replica, from| ReplicaWatch { watch: start(replica, from), from, end: None };
+    let mut replicas: Vec<ReplicaWatch> = (0..replicas).map(|replica| new(replica, from)).collect();
     let mut first = 0;
     loop {
         // The replicas take turns, so that one with many reports does not keep the others waiting.
@@ -84,7 +84,7 @@ pub(super) async fn agree(
 }
 
 /// Why no more changes can be accepted, if that is the case.
-fn agreed_end(replicas: &[Replica], votes: usize, accepted: i64) -> Option<WatchEnd> {
+fn agreed_end(replicas: &[ReplicaWatch], votes: usize, accepted: i64) -> Option<WatchEnd> {
     let ends = || replicas.iter().filter_map(|replica| replica.end.as_ref());
     // If this many replicas say that changes were compacted, one of them is honest, so it is true.
     let compacted = ends().filter_map(|end| match end {
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     /// A watch that returns these reports and then waits.
-    fn scripted(reports: Vec<Report>) -> Watch {
+    fn scripted(reports: Vec<WatchReport>) -> Watch {
         Watch::new(|sender| async move {
             for report in reports {
                 if sender.send(report).await.is_err() {
@@ -130,7 +130,7 @@ mod tests {
     }
 
     /// What two of these replicas report. If a replica is asked again, it reports progress up to revision 9.
-    fn agreed(replicas: Vec<Vec<Report>>) -> Watch {
+    fn agreed(replicas: Vec<Vec<WatchReport>>) -> Watch {
         let (count, scripts) = (replicas.len(), Mutex::new(replicas));
         let start = move |replica: usize, from| {
             let script = std::mem::take(&mut scripts.lock().unwrap()[replica]);
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_liar_determines_neither_whether_a_watch_ends_nor_where_it_can_start_again() {
+    async fn a_byzantine_replica_determines_neither_whether_a_watch_ends_nor_where_it_can_start_again() {
         let honest = || vec![Ok(progress(3)), Err(compacted(7))];
         let mut watch = agreed(vec![vec![Err(compacted(999))], honest(), honest(), vec![]]);
         assert_eq!(watch.next().await, Ok(progress(3)));

@@ -235,13 +235,13 @@ impl ControlService for Control {
     ) -> Result<Response<pb::ChangeMembersResponse>, Status> {
         admit_operator(&request)?;
         let pb::ChangeMembersRequest { set, remove, if_configuration } = request.into_inner();
-        let wanted = |member: pb::DesiredMember| DesiredMember {
+        let desired = |member: pb::DesiredMember| DesiredMember {
             id: NodeId(member.id),
             address: Some(member.address).filter(|address| !address.is_empty()),
             votes: !member.learner,
         };
         let change = MembershipRequest {
-            set: set.into_iter().map(wanted).collect(),
+            set: set.into_iter().map(desired).collect(),
             remove: remove.into_iter().map(NodeId).collect(),
             if_index: if_configuration.map(Index),
         };

@@ -1,4 +1,4 @@
-//! [`DataCheck`]: finds nodes whose data differs from that of the others, as etcd does with `--corrupt-check-time`.
+//! [`CorruptionCheck`]: finds nodes whose data differs from that of the others, as etcd does with `--corrupt-check-time`.
 //!
 //! Where replicas may lie, they compare their states with every checkpoint, and replace a wrong one. Elsewhere, a node
 //! that has executed something wrongly, because of a memory error for example, would not be noticed. So the leader asks
@@ -52,18 +52,18 @@ const CLIENT_SERVICES: [&str; 6] = [
 
 /// Checks a node's data until this is dropped. Without a node, there is nothing to check.
 #[derive(Default)]
-pub(crate) struct DataCheck {
+pub(crate) struct CorruptionCheck {
     /// Whether this node's data is known to be wrong.
     is_wrong: Arc<AtomicBool>,
     task: JoinSet<()>,
 }
 
-impl DataCheck {
+impl CorruptionCheck {
     /// Starts to check. Must be called within a tokio runtime.
     pub(crate) fn start(node: &Handle) -> Self {
         let mut check = Self::default();
         if node.fault_model() == FaultModel::Crash {
-            let checker = Checker {
+            let checker = CorruptionChecker {
                 node: node.clone(),
                 is_wrong: Arc::clone(&check.is_wrong),
                 due: None,
@@ -77,16 +77,16 @@ impl DataCheck {
     }
 
     /// What the services need to know about the result.
-    pub(crate) fn verdict(&self) -> DataVerdict {
-        DataVerdict(Arc::clone(&self.is_wrong))
+    pub(crate) fn verdict(&self) -> CorruptionFlag {
+        CorruptionFlag(Arc::clone(&self.is_wrong))
     }
 }
 
 /// Whether a node's data is known to be wrong.
 #[derive(Clone)]
-pub(crate) struct DataVerdict(Arc<AtomicBool>);
+pub(crate) struct CorruptionFlag(Arc<AtomicBool>);
 
-impl DataVerdict {
+impl CorruptionFlag {
     pub(crate) fn is_wrong(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
@@ -97,7 +97,7 @@ impl DataVerdict {
     }
 }
 
-struct Checker {
+struct CorruptionChecker {
     node: Handle,
     is_wrong: Arc<AtomicBool>,
     /// When to compare the data, if this node leads.
@@ -108,7 +108,7 @@ struct Checker {
     has_reported_loss: bool,
 }
 
-impl Checker {
+impl CorruptionChecker {
     /// Runs until the node has stopped.
     async fn run(mut self) {
         let mut interval = interval(ALARM_INTERVAL);

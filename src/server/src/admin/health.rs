@@ -19,11 +19,11 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::corruption_check::DataVerdict;
+use super::corruption_check::CorruptionFlag;
 use super::exposition::Metrics;
 use super::metrics::{add_gateway, add_node};
 use crate::backend::Backend;
-use crate::backend::upstream::Server;
+use crate::backend::upstream::Upstream;
 use crate::etcd::errors::wrong_data;
 use crate::etcd::json_gateway::document;
 use crate::etcd::version::VERSION;
@@ -37,11 +37,11 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct HealthService {
     backend: Backend,
-    data: DataVerdict,
+    data: CorruptionFlag,
 }
 
 impl HealthService {
-    pub(crate) fn new(backend: Backend, data: DataVerdict) -> Self {
+    pub(crate) fn new(backend: Backend, data: CorruptionFlag) -> Self {
         Self { backend, data }
     }
 
@@ -89,13 +89,15 @@ impl HealthService {
 
 async fn metrics_of(backend: &Backend, headers: &HeaderMap) -> Response {
     let mut metrics = Metrics::for_request(headers);
-    match backend.server() {
-        Server::Node(node) => {
+    match backend.upstream() {
+        Upstream::Node(node) => {
             if let Err(error) = add_node(&mut metrics, node).await {
                 return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response();
             }
         }
-        Server::Gateway(gateway) => add_gateway(&mut metrics, backend.has_leader().await, gateway.requests()),
+        Upstream::Gateway(gateway) => {
+            add_gateway(&mut metrics, backend.has_leader().await, gateway.requests())
+        }
     }
     metrics.into_response()
 }

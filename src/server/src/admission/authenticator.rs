@@ -22,9 +22,9 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::fair_queue::{FairQueue, Flow, Permit};
-use crate::backend::identity::{Claim, Identity};
+use crate::backend::identity::{UserClaim, UserIdentity};
 use crate::backend::read_points::{RECHECK, ReadPoints};
-use crate::backend::upstream::Server;
+use crate::backend::upstream::Upstream;
 use crate::etcd::errors::{ExecuteResult, mismatch, stopped, store_error, store_error_of};
 
 /// How many secrets are worked on at the same time. A password takes 19 MiB of memory and a processor for a while.
@@ -43,11 +43,11 @@ const CHALLENGE_PAUSE: Duration = Duration::from_millis(20);
 const MAX_TOKENS: usize = 16_384;
 
 /// The text of a token.
-type Text = Arc<[u8]>;
+type TokenText = Arc<[u8]>;
 
 /// The authenticator of a port.
 pub(crate) struct Authenticator {
-    server: Server,
+    upstream: Upstream,
     pub(crate) read_points: ReadPoints,
     logins: FairQueue,
     /// Who has failed lately, oldest first.
@@ -61,14 +61,14 @@ pub(crate) struct Authenticator {
 #[derive(Default)]
 struct Tokens {
     /// Each with the time at which its last check began.
-    valid: BTreeMap<Text, (Identity, Instant)>,
+    valid: BTreeMap<TokenText, (UserIdentity, Instant)>,
     /// To repeat one of these is no new guess.
-    invalid: BTreeSet<Text>,
+    invalid: BTreeSet<TokenText>,
 }
 
 /// What is known about a token.
-enum Verdict {
-    Valid(Identity),
+enum TokenStatus {
+    Valid(UserIdentity),
     /// It was invalid before, or is no token at all.
     Invalid,
     /// It was found to be invalid just now.
@@ -76,8 +76,8 @@ enum Verdict {
 }
 
 impl Tokens {
-    fn record(&mut self, text: Text, verdict: &Verdict) {
-        if let Verdict::Valid(identity) = verdict {
+    fn record(&mut self, text: TokenText, verdict: &TokenStatus) {
+        if let TokenStatus::Valid(identity) = verdict {
             if self.valid.len() >= MAX_TOKENS {
                 // Those that are in use were checked a moment ago.
                 self.valid.retain(|_, (_, checked)| checked.elapsed() < 2 * RECHECK);
@@ -98,10 +98,10 @@ impl Tokens {
 
 impl Authenticator {
     /// Must be called within a tokio runtime.
-    pub(crate) fn new(server: Server) -> Self {
-        let read_points = ReadPoints::start(server.clone());
+    pub(crate) fn new(upstream: Upstream) -> Self {
+        let read_points = ReadPoints::start(upstream.clone());
         Self {
-            server,
+            upstream,
             read_points,
             logins: FairQueue::new(MAX_LOGINS),
             failures: Arc::default(),
@@ -113,19 +113,19 @@ impl Authenticator {
     /// The identity of a caller. Refuses one without a valid login while auth is enabled.
     pub(crate) async fn identify(
         self: &Arc<Self>,
-        claim: &Claim,
+        claim: &UserClaim,
         flow: Option<&Flow>,
-    ) -> Result<Identity, Status> {
+    ) -> Result<UserIdentity, Status> {
         let refusal = match claim {
-            Claim::Local => return Ok(Identity::default()),
-            Claim::Certificate(name) => {
-                return Ok(Identity {
+            UserClaim::Local => return Ok(UserIdentity::default()),
+            UserClaim::Certificate(name) => {
+                return Ok(UserIdentity {
                     credential: Credential::Certificate(name.clone()),
-                    ..Identity::default()
+                    ..UserIdentity::default()
                 });
             }
-            Claim::Anonymous => KvError::UserEmpty,
-            Claim::Token(text) => {
+            UserClaim::Anonymous => KvError::UserEmpty,
+            UserClaim::Token(text) => {
                 let verdict = match self.known(text.as_bytes()) {
                     Some(known) => known,
                     // In a box, because space for it would make every call larger.
@@ -133,7 +133,9 @@ impl Authenticator {
                 };
                 match verdict {
                     // The cluster's clock lags, and stands still without a quorum.
-                    Verdict::Valid(identity) if identity.expires().is_none_or(|end| unix_seconds() < end) => {
+                    TokenStatus::Valid(identity)
+                        if identity.expires().is_none_or(|end| unix_seconds() < end) =>
+                    {
                         return Ok(identity);
                     }
                     _ => KvError::InvalidAuthToken,
@@ -142,41 +144,45 @@ impl Authenticator {
         };
         // Auth may have been disabled a moment ago, or enabled without a gateway's knowledge. In that case, the store would
         // refuse a bad token too, but with the error for a missing one.
-        let is_unsure = refusal == KvError::InvalidAuthToken && matches!(self.server, Server::Gateway(_));
+        let is_unsure = refusal == KvError::InvalidAuthToken && matches!(self.upstream, Upstream::Gateway(_));
         if (is_unsure || self.read_points.needs_login())
             && Box::pin(self.read_points.next()).await?.auth.enabled
         {
             return Err(store_error(refusal));
         }
-        Ok(Identity::default())
+        Ok(UserIdentity::default())
     }
 
     /// What was found out about a token earlier. If that was a while ago, checks it again in the background.
-    fn known(self: &Arc<Self>, text: &[u8]) -> Option<Verdict> {
+    fn known(self: &Arc<Self>, text: &[u8]) -> Option<TokenStatus> {
         let mut tokens = self.tokens();
         let Some((identity, checked)) = tokens.valid.get_mut(text) else {
-            return tokens.invalid.contains(text).then_some(Verdict::Invalid);
+            return tokens.invalid.contains(text).then_some(TokenStatus::Invalid);
         };
         if checked.elapsed() >= RECHECK {
             *checked = Instant::now();
-            let (this, text, identity) = (Arc::clone(self), Text::from(text), identity.clone());
+            let (this, text, identity) = (Arc::clone(self), TokenText::from(text), identity.clone());
             tokio::spawn(async move {
-                if let Ok(Verdict::Refuted) = this.verify(identity).await {
+                if let Ok(TokenStatus::Refuted) = this.verify(identity).await {
                     this.tokens().valid.remove(&text);
                 }
             });
         }
-        Some(Verdict::Valid(identity.clone()))
+        Some(TokenStatus::Valid(identity.clone()))
     }
 
     /// Checks a token that is not known. A node needs no quorum to accept one, but catches up before it refuses one: the
     /// user may be new.
-    async fn check_new(self: &Arc<Self>, text: Text, flow: Option<&Flow>) -> Result<Verdict, Status> {
-        let Some(bearer) = Bearer::from_text(&text) else { return Ok(Verdict::Invalid) };
-        if let Server::Node(_) = self.server {
+    async fn check_new(
+        self: &Arc<Self>,
+        text: TokenText,
+        flow: Option<&Flow>,
+    ) -> Result<TokenStatus, Status> {
+        let Some(bearer) = Bearer::from_text(&text) else { return Ok(TokenStatus::Invalid) };
+        if let Upstream::Node(_) = self.upstream {
             self.read_points.catch_up_once().await?;
             match self.attempt(Arc::clone(&text), bearer.clone(), flow, false).await? {
-                Verdict::Refuted => self.read_points.catch_up().await?,
+                TokenStatus::Refuted => self.read_points.catch_up().await?,
                 verdict => return Ok(verdict),
             }
         }
@@ -186,33 +192,35 @@ impl Authenticator {
     /// Checks a token when it is the caller's turn. A failure is remembered only if the attempt `is_last`.
     async fn attempt(
         self: &Arc<Self>,
-        text: Text,
+        text: TokenText,
         bearer: Bearer,
         flow: Option<&Flow>,
         is_last: bool,
-    ) -> Result<Verdict, Status> {
+    ) -> Result<TokenStatus, Status> {
         let this = Arc::clone(self);
         let check = async move {
             // Many calls with one token may have been waiting.
             if let Some(known) = this.known(&text) {
                 return Ok(known);
             }
-            let Some(identity) = this.server.identity(bearer) else { return Ok(Verdict::Invalid) };
+            let Some(identity) = this.upstream.identity(bearer) else { return Ok(TokenStatus::Invalid) };
             let verdict = this.verify(identity).await?;
-            if is_last || matches!(verdict, Verdict::Valid(_)) {
+            if is_last || matches!(verdict, TokenStatus::Valid(_)) {
                 this.tokens().record(text, &verdict);
             }
             Ok::<_, Status>(verdict)
         };
-        self.in_turn(flow, check, |verdict| matches!(verdict, Ok(Verdict::Refuted)).then_some(PENALTY))
+        self.throttled(flow, check, |verdict| matches!(verdict, Ok(TokenStatus::Refuted)).then_some(PENALTY))
             .await?
     }
 
     /// Asks the store whether it accepts an identity.
-    async fn verify(&self, identity: Identity) -> Result<Verdict, Status> {
-        match self.server.read_own(identity.clone(), Op::Auth(AuthOp::Check(Action::LogIn)), 0).await {
-            Ok(_) => Ok(Verdict::Valid(identity)),
-            Err(status) if store_error_of(&status).is_some_and(KvError::is_denial) => Ok(Verdict::Refuted),
+    async fn verify(&self, identity: UserIdentity) -> Result<TokenStatus, Status> {
+        match self.upstream.read_own(identity.clone(), Op::Auth(AuthOp::Check(Action::LogIn)), 0).await {
+            Ok(_) => Ok(TokenStatus::Valid(identity)),
+            Err(status) if store_error_of(&status).is_some_and(KvError::is_denial) => {
+                Ok(TokenStatus::Refuted)
+            }
             Err(status) => Err(status),
         }
     }
@@ -237,12 +245,13 @@ impl Authenticator {
         let check = async move {
             let bearer = Bearer::Token(sign_token(user, challenge).await);
             let text = bearer.to_text();
-            let verdict = this.verify(this.server.identity(bearer).unwrap_or_default()).await?;
-            let Verdict::Valid(_) = verdict else { return Ok(None) };
+            let verdict = this.verify(this.upstream.identity(bearer).unwrap_or_default()).await?;
+            let TokenStatus::Valid(_) = verdict else { return Ok(None) };
             this.tokens().record(text.as_bytes().into(), &verdict);
             Ok::<_, Status>(Some(text))
         };
-        let token = self.in_turn(flow, check, |token| matches!(token, Ok(None)).then_some(PENALTY)).await??;
+        let token =
+            self.throttled(flow, check, |token| matches!(token, Ok(None)).then_some(PENALTY)).await??;
         Ok((token.ok_or_else(|| store_error(KvError::AuthFailed))?, header))
     }
 
@@ -251,10 +260,10 @@ impl Authenticator {
         if name.len() > MAX_NAME_BYTES {
             return Err(store_error(KvError::AuthFailed));
         }
-        let (server, op) = (self.server.clone(), Op::Auth(AuthOp::Challenge(name)));
-        let read = async move { server.read_own(Identity::default(), op, 0).await };
-        if let Server::Gateway(_) = self.server {
-            return self.in_turn(flow, read, |_| Some(CHALLENGE_PAUSE)).await?;
+        let (upstream, op) = (self.upstream.clone(), Op::Auth(AuthOp::Challenge(name)));
+        let read = async move { upstream.read_own(UserIdentity::default(), op, 0).await };
+        if let Upstream::Gateway(_) = self.upstream {
+            return self.throttled(flow, read, |_| Some(CHALLENGE_PAUSE)).await?;
         }
         self.read_points.catch_up().await?;
         read.await
@@ -262,14 +271,14 @@ impl Authenticator {
 
     /// Does work on a secret when it is the caller's turn. Once begun, it keeps its permit even if the caller gives up, and
     /// then for as long as `pause` says about its result.
-    pub(crate) async fn in_turn<T: Send + 'static>(
+    pub(crate) async fn throttled<T: Send + 'static>(
         &self,
         flow: Option<&Flow>,
         work: impl Future<Output = T> + Send + 'static,
         pause: fn(&T) -> Option<Duration>,
     ) -> Result<T, Status> {
         let (flow, failures) = (flow.cloned().unwrap_or_default(), Arc::clone(&self.failures));
-        let permit = self.wait_for_turn(&flow).await;
+        let permit = self.wait_for_permit(&flow).await;
         let work = tokio::spawn(async move {
             let result = work.await;
             let pause = pause(&result);
@@ -286,7 +295,7 @@ impl Authenticator {
     }
 
     /// Waits for a permit. A caller whose address or connection fails in the meantime waits again, with the others like it.
-    async fn wait_for_turn(&self, flow: &Flow) -> (Permit, Option<Permit>) {
+    async fn wait_for_permit(&self, flow: &Flow) -> (Permit, Option<Permit>) {
         let (mut queue, shared) = (None::<usize>, Flow::default());
         loop {
             let first = match queue {

@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::fair_queue::{Flow, Principal};
-use super::throttle::{Budget, Throttle};
+use super::throttle::{CpuBudget, Throttle};
 
 /// At least this many descriptors stay free for logs, snapshots, links and everything else, if the process may have
 /// many.
@@ -55,13 +55,13 @@ struct Shared {
     freed: Notify,
     /// How much memory all connections hold together.
     held: AtomicUsize,
-    budget: Arc<Budget>,
+    budget: Arc<CpuBudget>,
 }
 
 #[derive(Default)]
 struct OpenConnections {
     next: u64,
-    slots: BTreeMap<u64, Arc<State>>,
+    slots: BTreeMap<u64, Arc<SlotState>>,
     /// The connection that has been told to close, until it has.
     closing: Option<u64>,
     /// Logged when connections are closed for others.
@@ -71,7 +71,7 @@ struct OpenConnections {
 }
 
 #[derive(Default)]
-struct State {
+struct SlotState {
     /// When something was last received, in milliseconds.
     last_active: AtomicU64,
     /// How much memory the connection holds.
@@ -85,7 +85,7 @@ struct State {
 /// A connection's slot. Dropping it frees the slot.
 pub(crate) struct ConnectionSlot {
     number: u64,
-    state: Arc<State>,
+    state: Arc<SlotState>,
     throttle: Arc<Throttle>,
     slots: ConnectionSlots,
 }
@@ -111,7 +111,7 @@ impl ConnectionSlots {
             open,
             freed,
             held,
-            budget: Arc::new(Budget::new()),
+            budget: Arc::new(CpuBudget::new()),
         }))
     }
 
@@ -144,7 +144,8 @@ impl ConnectionSlots {
         let number = open.next;
         let flow = Flow::new(caller, number);
         let throttle = Arc::new(Throttle::new(Arc::clone(&self.0.budget), flow.clone()));
-        let state = Arc::new(State { last_active: AtomicU64::new(self.now()), flow, ..State::default() });
+        let state =
+            Arc::new(SlotState { last_active: AtomicU64::new(self.now()), flow, ..SlotState::default() });
         open.slots.insert(number, Arc::clone(&state));
         Some(ConnectionSlot { number, state, throttle, slots: self.clone() })
     }
@@ -153,7 +154,7 @@ impl ConnectionSlots {
 impl OpenConnections {
     /// Tells a connection to close, unless another is already closing: of the address whose connections have the most `weight`
     /// together, the one with the lowest `key`. One without weight stays. Returns whether it did.
-    fn evict<K: Ord>(&mut self, weight: impl Fn(&State) -> usize, key: impl Fn(&State) -> K) -> bool {
+    fn evict<K: Ord>(&mut self, weight: impl Fn(&SlotState) -> usize, key: impl Fn(&SlotState) -> K) -> bool {
         if self.closing.is_some() {
             return false;
         }
@@ -162,7 +163,7 @@ impl OpenConnections {
         for (_, slot) in clients.clone() {
             *weights.entry(&slot.flow.principal).or_default() += weight(slot);
         }
-        let rank = |slot: &State| (Reverse(weights.get(&slot.flow.principal).copied()), key(slot));
+        let rank = |slot: &SlotState| (Reverse(weights.get(&slot.flow.principal).copied()), key(slot));
         let Some((number, slot)) = clients.min_by_key(|(_, slot)| rank(slot)) else { return false };
         slot.evicted.notify_one();
         self.closing = Some(*number);
@@ -170,7 +171,7 @@ impl OpenConnections {
     }
 
     fn evict_largest(&mut self) {
-        let held = |slot: &State| slot.held.load(Ordering::Relaxed);
+        let held = |slot: &SlotState| slot.held.load(Ordering::Relaxed);
         if self.evict(held, |slot| Reverse(held(slot)))
             && let Some(evicted) = self.memory_warning.record(Instant::now())
         {
@@ -248,7 +249,7 @@ impl Drop for ConnectionSlot {
 /// The memory of a connection, as far as it is counted. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ConnectionMemory {
-    state: Arc<State>,
+    state: Arc<SlotState>,
     slots: ConnectionSlots,
 }
 

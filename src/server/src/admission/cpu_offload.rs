@@ -25,7 +25,7 @@ fn thread(name: &str) -> Runtime {
 
 /// Serves a compressed request on its thread, which then also decodes its messages and encodes the response. This stops when the
 /// result is dropped.
-pub(crate) async fn serve_aside(serving: impl Future<Output = Response> + Send + 'static) -> Response {
+pub(crate) async fn serve_offloaded(serving: impl Future<Output = Response> + Send + 'static) -> Response {
     let (mut responded, response) = oneshot::channel();
     COMPRESSION.spawn(async move {
         let response = tokio::select! {

@@ -44,11 +44,11 @@ impl Flow {
 
 /// A fixed number of permits. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct FairQueue(Arc<Mutex<State>>);
+pub(crate) struct FairQueue(Arc<Mutex<QueueState>>);
 
 /// Invariant: if anyone waits, no permit is free.
 #[derive(Debug)]
-struct State {
+struct QueueState {
     free: usize,
     next_ticket: u64,
     /// By principal, connection and ticket.
@@ -65,7 +65,11 @@ pub(crate) struct Permit {
 
 impl FairQueue {
     pub(crate) fn new(capacity: usize) -> Self {
-        Self(Arc::new(Mutex::new(State { free: capacity, next_ticket: 0, waiting: RoundRobin::default() })))
+        Self(Arc::new(Mutex::new(QueueState {
+            free: capacity,
+            next_ticket: 0,
+            waiting: RoundRobin::default(),
+        })))
     }
 
     /// Waits for a permit. Cancel safe: a waiter that gives up leaves nothing behind.
@@ -80,12 +84,12 @@ impl FairQueue {
         permit
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.0.lock().expect("no panic while the lock is held")
     }
 }
 
-impl State {
+impl QueueState {
     fn take_or_enqueue(&mut self, flow: &Flow) -> Option<(u64, oneshot::Receiver<()>)> {
         if self.free > 0 {
             self.free -= 1;
@@ -197,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn principals_take_turns_and_within_them_connections() {
+    fn principals_are_served_in_round_robin_and_within_them_connections() {
         let (one, two, other) = (flow("10.0.0.1", 1), flow("10.0.0.1", 2), flow("10.0.0.2", 3));
         let user = one.as_user("alice");
         let flows = [&one, &one, &one, &two, &other, &other, &user].map(Flow::clone);

@@ -165,7 +165,7 @@ struct ArrivingMessages {
     /// Its length without the prefix, as far as that has arrived.
     length: usize,
     /// Measures it, if it is compressed. The size in its trailer could be a lie.
-    inflater: Option<GzDecoder<Counter>>,
+    inflater: Option<GzDecoder<ByteCounter>>,
     /// The most memory that one of them can have taken.
     largest: usize,
     /// The greatest length of one of them, as far as it has arrived or was inflated.
@@ -173,9 +173,9 @@ struct ArrivingMessages {
 }
 
 /// Counts bytes, and refuses them once there are more than a message may have.
-struct Counter(usize);
+struct ByteCounter(usize);
 
-impl Write for Counter {
+impl Write for ByteCounter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.0 > MAX_MESSAGE_BYTES {
             return Err(io::ErrorKind::FileTooLarge.into());
@@ -202,7 +202,7 @@ impl ArrivingMessages {
         while let Some((first, rest)) = data.split_first() {
             if self.arrived < PREFIX {
                 if self.arrived == 0 {
-                    self.inflater = (*first != 0).then(|| GzDecoder::new(Counter(0)));
+                    self.inflater = (*first != 0).then(|| GzDecoder::new(ByteCounter(0)));
                 } else {
                     self.length = (self.length << 8) | usize::from(*first);
                 }

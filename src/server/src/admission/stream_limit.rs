@@ -32,7 +32,7 @@ struct Holdings {
 
 /// A stream that can hold units, and can be ended to make room for others. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Holder {
+pub(crate) struct StreamHolder {
     key: (Flow, u64),
     evicted: Arc<Notify>,
 }
@@ -51,7 +51,7 @@ impl StreamLimit {
     }
 
     /// Takes at least one unit, from others if necessary. `None` if that would not be fair.
-    pub(crate) fn take(&self, holder: &Holder, units: usize) -> Option<Share> {
+    pub(crate) fn take(&self, holder: &StreamHolder, units: usize) -> Option<Share> {
         let (mut holdings, (flow, _)) = (self.lock(), &holder.key);
         while holdings.free < units {
             let (key, evicted) = holdings.victim(flow, units)?;
@@ -116,7 +116,7 @@ impl Drop for Share {
     }
 }
 
-impl Holder {
+impl StreamHolder {
     pub(crate) fn new(flow: Flow) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         Self { key: (flow, NEXT.fetch_add(1, Ordering::Relaxed)), evicted: Arc::default() }
@@ -166,11 +166,12 @@ mod tests {
     fn shares_of<const N: usize>(flows: [Flow; N]) -> [usize; N] {
         let limit = StreamLimit::new(12);
         let open = |flow: &Flow| {
-            let holder = Holder::new(flow.clone());
+            let holder = StreamHolder::new(flow.clone());
             Some((limit.take(&holder, 1)?, holder))
         };
         let streams = flows.map(|flow| std::iter::from_fn(|| open(&flow)).collect::<Vec<_>>());
-        let is_open = |(_, holder): &&(Share, Holder)| holder.evicted.notified().now_or_never().is_none();
+        let is_open =
+            |(_, holder): &&(Share, StreamHolder)| holder.evicted.notified().now_or_never().is_none();
         let shares = streams.map(|streams| streams.iter().filter(is_open).count());
         let holdings = limit.lock();
         assert_eq!((holdings.free, holdings.principals.len(), holdings.flows.len()), (12, 0, 0));
@@ -187,11 +188,11 @@ mod tests {
 
     #[tokio::test]
     async fn an_evicted_stream_is_dropped_although_nobody_reads_it() {
-        let (limit, holder) = (StreamLimit::new(10), Holder::new(flow(1, 1)));
+        let (limit, holder) = (StreamLimit::new(10), StreamHolder::new(flow(1, 1)));
         let share = limit.take(&holder, 10);
         let (mut sender, receiver) = oneshot::channel::<()>();
         let mut responses = holder.serve(receiver.into_stream().map(|_| Ok(())));
-        let other = Holder::new(flow(2, 2));
+        let other = StreamHolder::new(flow(2, 2));
         assert!(limit.take(&other, 10).is_none(), "it would have as much");
         let _taken = limit.take(&other, 9).unwrap();
         sender.closed().await;

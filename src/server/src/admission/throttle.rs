@@ -1,7 +1,7 @@
 //! [`Throttle`]: bounds the processor time for work that leads to no answer.
 //!
 //! Handshakes, floods of frames and requests without an end never reach the queue for calls. So the work for a *new*
-//! connection is paid from a [`Budget`], a token bucket that all connections share, and is refunded when a call on the
+//! connection is paid from a [`CpuBudget`], a token bucket that all connections share, and is refunded when a call on the
 //! connection is answered. Clients therefore leave the budget full, however many there are. While it is empty, new
 //! connections wait for it in a [`FairQueue`]. No call is refused, and nothing is remembered about an address.
 //!
@@ -56,13 +56,13 @@ pub(crate) struct Frames {
 
 /// The processor time that new connections may take.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct CpuBudget {
     /// When the bucket will be full again.
     full_at: Mutex<Instant>,
     queue: FairQueue,
 }
 
-impl Budget {
+impl CpuBudget {
     pub(crate) fn new() -> Self {
         Self { full_at: Mutex::new(Instant::now()), queue: FairQueue::new(1) }
     }
@@ -80,9 +80,9 @@ impl Budget {
 
     /// Waits until the bucket is not empty, and takes from it.
     async fn take(&self, flow: &Flow, work: Duration) {
-        let mut _turn = None;
+        let mut _permit = None;
         if self.empty_until().is_some() {
-            _turn = Some(self.queue.acquire(flow).await);
+            _permit = Some(self.queue.acquire(flow).await);
             if let Some(end) = self.empty_until() {
                 sleep_until(end).await;
             }
@@ -100,7 +100,7 @@ impl Budget {
 /// A connection's account with the budget.
 #[derive(Debug)]
 pub(crate) struct Throttle {
-    budget: Arc<Budget>,
+    budget: Arc<CpuBudget>,
     flow: Flow,
     account: Mutex<Account>,
     /// Closed when the connection is first established.
@@ -126,7 +126,7 @@ enum Stage {
 }
 
 impl Throttle {
-    pub(crate) fn new(budget: Arc<Budget>, flow: Flow) -> Self {
+    pub(crate) fn new(budget: Arc<CpuBudget>, flow: Flow) -> Self {
         Self { budget, flow, account: Mutex::default(), first_ranges: Arc::new(Semaphore::new(FIRST_RANGES)) }
     }
 
@@ -222,7 +222,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_work_without_an_answer_empties_the_budget() {
-        let budget = Arc::new(Budget::new());
+        let budget = Arc::new(CpuBudget::new());
         let [client, attacker] = [(); 2].map(|()| Throttle::new(Arc::clone(&budget), Flow::default()));
         let calls = Frames { calls: 1_000_000, ..Frames::default() };
         assert!(client.on_read(calls, 0));
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn a_client_that_waits_for_its_answers_pays_nothing_unless_it_floods() {
-        let throttle = Throttle::new(Arc::new(Budget::new()), Flow::default());
+        let throttle = Throttle::new(Arc::new(CpuBudget::new()), Flow::default());
         throttle.on_drained();
         throttle.on_answer();
         assert!(throttle.is_new(), "it may be sending calls without end");

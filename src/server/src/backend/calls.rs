@@ -10,7 +10,7 @@ use tonic::metadata::MetadataMap;
 
 use super::Backend;
 use super::deadline::Deadline;
-use super::upstream::Server;
+use super::upstream::Upstream;
 use crate::etcd::errors::{ExecuteResult, malformed, store_error, too_large};
 
 /// The largest request: the same as etcd's default.
@@ -63,12 +63,12 @@ impl Backend {
     /// Begins the span of a call, if spans are exported.
     fn span(&self, op: &Op, metadata: &MetadataMap) -> Option<Box<RequestSpan>> {
         RequestSpan::begin(metadata, || {
-            let server = match self.server() {
-                Server::Node(node) => format!("node {}", node.id()),
-                Server::Gateway(_) => "gateway".to_owned(),
+            let upstream = match self.upstream() {
+                Upstream::Node(node) => format!("node {}", node.id()),
+                Upstream::Gateway(_) => "gateway".to_owned(),
             };
             let cluster = KeyValue::new("consensusctl.cluster.id", format!("{:016x}", self.cluster_id()));
-            (span_name(op), vec![cluster, KeyValue::new("consensusctl.server", server)])
+            (span_name(op), vec![cluster, KeyValue::new("consensusctl.server", upstream)])
         })
     }
 }

@@ -11,7 +11,7 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::Backend;
-use super::upstream::Server;
+use super::upstream::Upstream;
 use crate::etcd::errors::{ExecuteResult, deadline_exceeded};
 
 /// The header with the caller's timeout: see "Requests" in the specification of gRPC over HTTP/2.
@@ -78,7 +78,7 @@ impl Backend {
     /// The error for a caller whose deadline has passed.
     async fn deadline_exceeded(&self, writes: bool) -> Status {
         // On a gateway, the leader's identity would only be one replica's claim.
-        let Server::Node(node) = self.server() else { return deadline_exceeded(false, writes) };
+        let Upstream::Node(node) = self.upstream() else { return deadline_exceeded(false, writes) };
         let leaderless = node.status(false).await.is_ok_and(|status| status.replica.leader.is_none());
         deadline_exceeded(leaderless, writes)
     }

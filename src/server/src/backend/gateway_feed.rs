@@ -54,12 +54,12 @@ impl Feed {
 
     /// Adds a follower. It is up to date only after a [`sync`](Self::sync).
     pub(crate) fn subscribe(&self) -> watch::Receiver<EventBuffer> {
-        let recent = self.publisher.subscribe();
+        let events = self.publisher.subscribe();
         let was_running = std::mem::replace(&mut *self.running(), true);
         if !was_running {
             tokio::spawn(self.clone().run());
         }
-        recent
+        events
     }
 
     fn running(&self) -> std::sync::MutexGuard<'_, bool> {
@@ -119,7 +119,7 @@ impl Feed {
     }
 
     fn push(&self, update: Update) {
-        self.publisher.send_modify(|recent| recent.push(update));
+        self.publisher.send_modify(|events| events.push(update));
     }
 
     /// Reads changes from revision `from` on, up to revision `until` unless they are too large.
@@ -131,13 +131,13 @@ impl Feed {
         })
     }
 
-    /// Waits until `recent` includes everything that the cluster had executed before the call.
-    pub(crate) fn sync(&self, mut recent: watch::Receiver<EventBuffer>) -> Synced {
+    /// Waits until `events` includes everything that the cluster had executed before the call.
+    pub(crate) fn sync(&self, mut events: watch::Receiver<EventBuffer>) -> Synced {
         let client = self.client.clone();
         Box::pin(async move {
             // Clients do not continue after an error that says that the gateway is busy.
             let revision = client.revision().await.map_err(|_| deadline_exceeded(false, false))?;
-            let reached = timeout(SYNC_TIMEOUT, recent.wait_for(|recent| recent.through() >= revision)).await;
+            let reached = timeout(SYNC_TIMEOUT, events.wait_for(|events| events.through() >= revision)).await;
             match reached {
                 Ok(Ok(_)) => Ok(()),
                 Ok(Err(_)) | Err(_) => Err(deadline_exceeded(false, false)),

@@ -1,4 +1,4 @@
-//! Who makes a call: the [`Claim`] that comes with it, and the [`Identity`] under which it is passed on.
+//! Who makes a call: the [`UserClaim`] that comes with it, and the [`UserIdentity`] under which it is passed on.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ const AUTHORIZATION: &str = "authorization";
 
 /// Which user a caller claims to be.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Claim {
+pub(crate) enum UserClaim {
     /// This process itself. It need not authenticate, and has no rights of its own.
     Local,
     /// Unauthenticated.
@@ -24,7 +24,7 @@ pub(crate) enum Claim {
     Certificate(String),
 }
 
-impl Claim {
+impl UserClaim {
     /// The claim of a call: its token, or else the certificate of its connection. `vouches` is whether the cluster accepts
     /// this server's word for what a certificate says. Those of members and of the operator are no user's.
     pub(crate) fn of(metadata: &MetadataMap, caller: Option<&PeerIdentity>, vouches: bool) -> Self {
@@ -43,7 +43,7 @@ impl Claim {
 
 /// How a server acts for a caller. The default is anonymous.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Identity {
+pub(crate) struct UserIdentity {
     /// What a node adds to the caller's requests.
     pub(crate) credential: Credential,
     /// The client with which a gateway passes them on, if the caller has a token. It has a session of its own.
@@ -53,7 +53,7 @@ pub(crate) struct Identity {
     pub(crate) is_read_only: bool,
 }
 
-impl Identity {
+impl UserIdentity {
     /// The name of the user.
     pub(crate) fn user(&self) -> Option<&str> {
         match &self.credential {

@@ -26,12 +26,12 @@ use consensusctl_kv::{
     Action, AuthOp, AuthResponse, AuthResult, Command, KvError, Limits, Op, Password, RangeResponse, Renewal,
     Response, SystemPrincipal, validate,
 };
-use identity::{Claim, Identity};
+use identity::{UserClaim, UserIdentity};
 use read_points::ReadPoint;
 use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Status};
-use upstream::Server;
+use upstream::Upstream;
 
 use crate::Handle;
 use crate::admission::authenticator::Authenticator;
@@ -52,7 +52,7 @@ const MAX_EXECUTING: usize = 1024;
 
 /// The same where replicas may lie. There, it takes longer to execute a call, and if too many wait, replicas suspect that
 /// their primary is withholding them.
-const MAX_VOTED: usize = 256;
+const MAX_EXECUTING_BFT: usize = 256;
 
 /// How many tasks may continue after their callers have given up. Each may hold a large request.
 const MAX_DETACHED: usize = 64;
@@ -60,10 +60,10 @@ const MAX_DETACHED: usize = 64;
 /// Executes the requests of the services, in the name of a caller.
 #[derive(Clone)]
 pub(crate) struct Backend {
-    server: Server,
+    upstream: Upstream,
     authenticator: Arc<Authenticator>,
     /// Which user the caller claims to be.
-    claim: Claim,
+    claim: UserClaim,
     /// The member or operator whose certificate the caller has.
     subject: Option<Subject>,
     /// For what the whole cluster does, which may have to wait for it, and for what the server does alone.
@@ -77,18 +77,18 @@ pub(crate) struct Backend {
 }
 
 impl Backend {
-    /// Executes requests with `server`, for this process itself. Must be called within a tokio runtime.
-    pub(crate) fn new(server: Server) -> Self {
-        let most = match &server {
-            Server::Node(node) if node.fault_model() == FaultModel::Byzantine => MAX_VOTED,
+    /// Executes requests with `upstream`, for this process itself. Must be called within a tokio runtime.
+    pub(crate) fn new(upstream: Upstream) -> Self {
+        let most = match &upstream {
+            Upstream::Node(node) if node.fault_model() == FaultModel::Byzantine => MAX_EXECUTING_BFT,
             _ => MAX_EXECUTING,
         };
         let (queue, local_queue) = (FairQueue::new(most), FairQueue::new(MAX_EXECUTING));
-        let authenticator = Arc::new(Authenticator::new(server.clone()));
+        let authenticator = Arc::new(Authenticator::new(upstream.clone()));
         Self {
-            server,
+            upstream,
             authenticator,
-            claim: Claim::Local,
+            claim: UserClaim::Local,
             subject: None,
             queue,
             local_queue,
@@ -99,8 +99,8 @@ impl Backend {
     }
 
     /// What serves the port.
-    pub(crate) fn server(&self) -> &Server {
-        &self.server
+    pub(crate) fn upstream(&self) -> &Upstream {
+        &self.upstream
     }
 
     /// The same for the caller of a request.
@@ -110,10 +110,11 @@ impl Backend {
 
     /// The same for the caller of a request with this metadata and these extensions.
     pub(crate) fn for_caller(&self, metadata: &MetadataMap, extensions: &Extensions) -> Self {
-        let vouches = matches!(&self.server, Server::Node(node) if node.fault_model() == FaultModel::Crash);
+        let vouches =
+            matches!(&self.upstream, Upstream::Node(node) if node.fault_model() == FaultModel::Crash);
         let connection = extensions.get::<ConnectionInfo>();
         Self {
-            claim: Claim::of(metadata, connection.map(|connection| &connection.caller), vouches),
+            claim: UserClaim::of(metadata, connection.map(|connection| &connection.caller), vouches),
             subject: connection.and_then(|connection| connection.caller.subject()),
             memory: connection.map(|connection| connection.memory.clone()),
             flow: connection.and_then(ConnectionInfo::client_flow),
@@ -123,19 +124,19 @@ impl Backend {
 
     /// The id of the cluster; 0 if it is not known.
     pub(crate) fn cluster_id(&self) -> u64 {
-        match &self.server {
-            Server::Node(node) => node.cluster_id(),
-            Server::Gateway(gateway) => gateway.base_header().cluster_id,
+        match &self.upstream {
+            Upstream::Node(node) => node.cluster_id(),
+            Upstream::Gateway(gateway) => gateway.base_header().cluster_id,
         }
     }
 
     /// The caller's identity. Refuses one without a login while auth is known to be enabled.
-    pub(crate) async fn identify(&self) -> Result<Identity, Status> {
+    pub(crate) async fn identify(&self) -> Result<UserIdentity, Status> {
         self.authenticator.identify(&self.claim, self.flow.as_ref()).await
     }
 
     /// Which user the caller claims to be.
-    pub(crate) fn claim(&self) -> &Claim {
+    pub(crate) fn claim(&self) -> &UserClaim {
         &self.claim
     }
 
@@ -155,7 +156,7 @@ impl Backend {
         Ok(self.detached.acquire(&self.flow().await?).await)
     }
 
-    fn flow_of(&self, identity: &Identity) -> Option<Flow> {
+    fn flow_of(&self, identity: &UserIdentity) -> Option<Flow> {
         let flow = self.flow.as_ref()?;
         // While auth is disabled, anyone can make up names.
         let user = identity.user().filter(|_| self.authenticator.read_points.needs_login());
@@ -174,7 +175,7 @@ impl Backend {
     }
 
     /// Authenticates the caller, validates their operation, and waits for its turn.
-    async fn admit(&self, op: &Op, queue: &FairQueue) -> Result<(Identity, Option<Permit>), Status> {
+    async fn admit(&self, op: &Op, queue: &FairQueue) -> Result<(UserIdentity, Option<Permit>), Status> {
         let identity = self.identify().await?;
         validate(op, &Limits::default()).map_err(store_error)?;
         let Some(flow) = self.flow_of(&identity) else { return Ok((identity, None)) };
@@ -189,7 +190,7 @@ impl Backend {
         if identity.is_read_only {
             return Err(store_error(KvError::PermissionDenied));
         }
-        self.server.holding(&mut permit).execute(identity, command, bytes).await
+        self.upstream.holding(&mut permit).execute(identity, command, bytes).await
     }
 
     /// Reads linearizably. `op` must not write.
@@ -204,21 +205,21 @@ impl Backend {
         let (identity, mut permit) = self.admit(&op, &self.queue).await?;
         if identity.is_read_only {
             Box::pin(self.authenticator.read_points.catch_up()).await?;
-            Box::pin(self.server.holding(&mut permit).read_own(identity, op, bytes)).await
+            Box::pin(self.upstream.holding(&mut permit).read_own(identity, op, bytes)).await
         } else {
-            self.server.holding(&mut permit).read(identity, op, bytes).await
+            self.upstream.holding(&mut permit).read(identity, op, bytes).await
         }
     }
 
     /// Reads state that may be old, if this is a node.
     pub(crate) async fn read_serializable(&self, op: Op, bytes: usize) -> ExecuteResult {
-        if let Server::Gateway(_) = self.server {
+        if let Upstream::Gateway(_) = self.upstream {
             return Box::pin(self.read(op, bytes)).await;
         }
         let _held = self.hold(&op);
         self.authenticator.read_points.catch_up_once().await?;
         let (identity, mut permit) = self.admit(&op, &self.local_queue).await?;
-        self.server.holding(&mut permit).read_own(identity, op, bytes).await
+        self.upstream.holding(&mut permit).read_own(identity, op, bytes).await
     }
 
     /// Answers what anyone may ask, without a read of the caller's own. Returns `None` if they may have one.
@@ -227,7 +228,9 @@ impl Backend {
             (Op::Auth(AuthOp::Challenge(name)), _) => {
                 return self.authenticator.challenge(name.clone(), self.flow.as_ref()).await.map(Some);
             }
-            (Op::Range(_), Claim::Local | Claim::Token(_) | Claim::Certificate(_)) => return Ok(None),
+            (Op::Range(_), UserClaim::Local | UserClaim::Token(_) | UserClaim::Certificate(_)) => {
+                return Ok(None);
+            }
             _ => {}
         }
         let ReadPoint { auth, revision, header } = self.read_point().await?;
@@ -247,7 +250,7 @@ impl Backend {
     /// Refuses a caller who may not do this, by the permissions at some moment after this call.
     pub(crate) async fn check(&self, action: Action) -> Result<(), Status> {
         // A gateway asks the cluster in any case.
-        if matches!(self.server, Server::Node(_)) && !self.is_open(&action) {
+        if matches!(self.upstream, Upstream::Node(_)) && !self.is_open(&action) {
             self.authenticator.read_points.catch_up().await?;
         }
         self.check_own(action).await
@@ -264,18 +267,18 @@ impl Backend {
         }
         let (op, read_points) = (Op::Auth(AuthOp::Check(action)), &self.authenticator.read_points);
         read_points.catch_up_once().await?;
-        let checked = self.server.read_own(identity.clone(), op.clone(), 0).await;
-        if checked.is_ok() || matches!(self.server, Server::Gateway(_)) {
+        let checked = self.upstream.read_own(identity.clone(), op.clone(), 0).await;
+        if checked.is_ok() || matches!(self.upstream, Upstream::Gateway(_)) {
             return checked.map(drop);
         }
         // The permission may be new.
         read_points.catch_up().await?;
-        self.server.read_own(identity, op, 0).await.map(drop)
+        self.upstream.read_own(identity, op, 0).await.map(drop)
     }
 
     /// Waits until a node has executed its own log. Where a leader says what is committed, that takes a quorum after each start.
     pub(crate) async fn await_own_data(&self) -> Result<(), Status> {
-        if !matches!(&self.server, Server::Node(node) if node.fault_model() == FaultModel::Crash) {
+        if !matches!(&self.upstream, Upstream::Node(node) if node.fault_model() == FaultModel::Crash) {
             return Ok(());
         }
         self.authenticator.read_points.catch_up_once().await.map_err(|why| {
@@ -287,7 +290,7 @@ impl Backend {
 
     /// Whether the caller's certificate alone allows this.
     fn is_open(&self, action: &Action) -> bool {
-        let Server::Node(node) = &self.server else { return false };
+        let Upstream::Node(node) = &self.upstream else { return false };
         let is_trusted =
             |id| node.fault_model() == FaultModel::Crash && node.configuration().get(id).is_some();
         match self.subject {
@@ -305,14 +308,14 @@ impl Backend {
     /// What the store keeps of a new password. Refuses callers who may not set one, because this is a lot of work.
     pub(crate) async fn hash_password(&self, password: String) -> Result<Password, Status> {
         self.check_own(Action::SetPassword).await?;
-        self.authenticator.in_turn(self.flow.as_ref(), hash_password(password), |_| None).await
+        self.authenticator.throttled(self.flow.as_ref(), hash_password(password), |_| None).await
     }
 
     /// The remaining time of a lease.
     pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Status> {
-        match &self.server {
-            Server::Node(node) => node.remaining_time(renewal).await.map_err(node_error),
-            Server::Gateway(gateway) => {
+        match &self.upstream {
+            Upstream::Node(node) => node.remaining_time(renewal).await.map_err(node_error),
+            Upstream::Gateway(gateway) => {
                 gateway.remaining_time(self.identify().await?.client.as_deref(), renewal).await
             }
         }
@@ -320,30 +323,30 @@ impl Backend {
 
     /// The header for a response about the current state of the store.
     pub(crate) async fn header(&self) -> Result<pb::ResponseHeader, Status> {
-        match &self.server {
-            Server::Node(node) => Ok(header_at(node, &node.status(false).await.map_err(node_error)?)),
-            Server::Gateway(_) => self.read_point().await.map(|point| point.header.at(point.revision)),
+        match &self.upstream {
+            Upstream::Node(node) => Ok(header_at(node, &node.status(false).await.map_err(node_error)?)),
+            Upstream::Gateway(_) => self.read_point().await.map(|point| point.header.at(point.revision)),
         }
     }
 
     /// The header for the responses of a stream that begins now, without a revision.
     pub(crate) async fn stream_header(&self) -> Result<Header, Status> {
-        match &self.server {
-            Server::Node(node) => {
+        match &self.upstream {
+            Upstream::Node(node) => {
                 let epoch = node.status(false).await.map_err(node_error)?.replica.epoch;
                 Ok(Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch })
             }
-            Server::Gateway(gateway) => Ok(gateway.base_header()),
+            Upstream::Gateway(gateway) => Ok(gateway.base_header()),
         }
     }
 
     /// Whether the node knows a leader, or the cluster answers the gateway.
     pub(crate) async fn has_leader(&self) -> bool {
-        match &self.server {
-            Server::Node(node) => {
+        match &self.upstream {
+            Upstream::Node(node) => {
                 node.status(false).await.is_ok_and(|status| status.replica.leader.is_some())
             }
-            Server::Gateway(_) => {
+            Upstream::Gateway(_) => {
                 // A gateway that is busy says nothing about the cluster.
                 self.header().await.map_or_else(|error| error.code() == Code::ResourceExhausted, |_| true)
             }
@@ -352,13 +355,13 @@ impl Backend {
 
     /// The status of the node or gateway.
     pub(crate) async fn status(&self) -> Result<pb::StatusResponse, Status> {
-        match &self.server {
-            Server::Node(node) => {
+        match &self.upstream {
+            Upstream::Node(node) => {
                 self.check_own(Action::Inspect).await?;
                 let status = node.status(false).await.map_err(node_error)?;
                 Ok(status_of(node, status, node.bytes_on_disk().await))
             }
-            Server::Gateway(gateway) => {
+            Upstream::Gateway(gateway) => {
                 let header = async {
                     self.check_own(Action::Inspect).await?;
                     self.header().await
@@ -380,13 +383,13 @@ impl Backend {
         &self,
         local_addr: Option<SocketAddr>,
     ) -> Result<pb::MemberListResponse, Status> {
-        match &self.server {
-            Server::Node(node) => {
+        match &self.upstream {
+            Upstream::Node(node) => {
                 let status = node.status(false).await.map_err(node_error)?;
                 let members = membership::members(&node.configuration());
                 Ok(pb::MemberListResponse { header: Some(header_at(node, &status)), members })
             }
-            Server::Gateway(gateway) => Ok(gateway.members(local_addr)),
+            Upstream::Gateway(gateway) => Ok(gateway.members(local_addr)),
         }
     }
 }

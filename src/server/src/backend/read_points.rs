@@ -20,8 +20,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
-use super::identity::Identity;
-use super::upstream::Server;
+use super::identity::UserIdentity;
+use super::upstream::Upstream;
 use crate::etcd::errors::{mismatch, node_error, stopped};
 
 /// The least time from the beginning of one read to that of the next.
@@ -48,7 +48,7 @@ pub(crate) struct ReadPoints {
 }
 
 struct Shared {
-    server: Server,
+    upstream: Upstream,
     wanted: Notify,
     rounds: watch::Sender<Rounds>,
     /// The first read point since the start.
@@ -68,7 +68,7 @@ struct Rounds {
 
 impl ReadPoints {
     /// Must be called within a tokio runtime.
-    pub(crate) fn start(server: Server) -> Self {
+    pub(crate) fn start(upstream: Upstream) -> Self {
         let rounds = watch::Sender::new(Rounds {
             begun: 0,
             ended: 0,
@@ -76,7 +76,7 @@ impl ReadPoints {
             needs_login: true,
             began: Instant::now(),
         });
-        let shared = Arc::new(Shared { server, wanted: Notify::new(), rounds, first: OnceLock::new() });
+        let shared = Arc::new(Shared { upstream, wanted: Notify::new(), rounds, first: OnceLock::new() });
         let mut task = JoinSet::new();
         task.spawn(Arc::clone(&shared).run());
         Self { shared, _task: task }
@@ -93,25 +93,25 @@ impl ReadPoints {
     /// Waits until a node's own state includes everything that was acknowledged before this call.
     pub(crate) async fn catch_up(&self) -> Result<(), Status> {
         let point = self.next().await?;
-        let Server::Node(node) = &self.shared.server else { return Ok(()) };
+        let Upstream::Node(node) = &self.shared.upstream else { return Ok(()) };
         node.wait_until_applied(point.auth.applied).await.map_err(node_error)
     }
 
     /// Waits until a node has caught up once since its start. Before that, its state may be from before `auth enable`.
     pub(crate) async fn catch_up_once(&self) -> Result<(), Status> {
-        match (&self.shared.server, self.shared.first.get()) {
-            (Server::Node(node), Some(first)) => node.wait_until_applied(*first).await.map_err(node_error),
-            (Server::Gateway(_), _) => Ok(()),
+        match (&self.shared.upstream, self.shared.first.get()) {
+            (Upstream::Node(node), Some(first)) => node.wait_until_applied(*first).await.map_err(node_error),
+            (Upstream::Gateway(_), _) => Ok(()),
             // In a box, because space for it would make every call larger.
-            (Server::Node(_), None) => Box::pin(self.catch_up()).await,
+            (Upstream::Node(_), None) => Box::pin(self.catch_up()).await,
         }
     }
 
     /// Whether auth is enabled, as far as is known without asking.
     pub(crate) fn needs_login(&self) -> bool {
-        match &self.shared.server {
-            Server::Node(node) => node.needs_login(),
-            Server::Gateway(_) => {
+        match &self.shared.upstream {
+            Upstream::Node(node) => node.needs_login(),
+            Upstream::Gateway(_) => {
                 let rounds = self.shared.rounds.borrow();
                 if rounds.began.elapsed() >= RECHECK {
                     self.shared.wanted.notify_one();
@@ -144,7 +144,7 @@ impl Shared {
     /// A node gets its first read point without being asked, so that it can serve serializable reads when it has lost
     /// the quorum.
     async fn wait_until_wanted(&self) {
-        while let (Server::Node(node), None) = (&self.server, self.first.get()) {
+        while let (Upstream::Node(node), None) = (&self.upstream, self.first.get()) {
             if timeout(START_POLL, self.wanted.notified()).await.is_ok() {
                 return;
             }
@@ -158,7 +158,7 @@ impl Shared {
     }
 
     async fn read(&self) -> Result<ReadPoint, Status> {
-        match self.server.read(Identity::default(), Op::Auth(AuthOp::Status), 0).await? {
+        match self.upstream.read(UserIdentity::default(), Op::Auth(AuthOp::Status), 0).await? {
             (Response::Auth(AuthResponse { revision, result: AuthResult::Status(auth) }), header) => {
                 Ok(ReadPoint { auth, revision, header })
             }

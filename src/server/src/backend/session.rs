@@ -26,12 +26,12 @@ const MAX_REPLY_BYTES: usize = 4 << 20;
 
 /// Serves `SessionService`.
 #[derive(Clone)]
-pub(crate) struct Sessions {
+pub(crate) struct SessionHandler {
     pub(crate) backend: Backend,
 }
 
 #[tonic::async_trait]
-impl SessionService for Sessions {
+impl SessionService for SessionHandler {
     async fn open(&self, request: Request<OpenRequest>) -> Result<Response<OpenResponse>, Status> {
         let command = Command { session: None, op: Op::OpenSession };
         let backend = self.backend.on_behalf_of(&request);

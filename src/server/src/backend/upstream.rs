@@ -1,4 +1,4 @@
-//! [`Server`]: passes requests on to the store, under an identity. It refuses nobody: see [`Backend`](super::Backend).
+//! [`Upstream`]: passes requests on to the store, under an identity. It refuses nobody: see [`Backend`](super::Backend).
 
 use std::sync::Arc;
 
@@ -7,23 +7,23 @@ use consensusctl_kv::{Command, Credential, Op, Payload, Read};
 use consensusctl_node::{NodeError, NodeReply};
 
 use super::gateway::Gateway;
-use super::identity::Identity;
+use super::identity::UserIdentity;
 use crate::Handle;
 use crate::admission::fair_queue::Permit;
 use crate::etcd::errors::{ExecuteResult, node_error, store_error};
 
 /// What serves a port: a node of the cluster, or a gateway, which is a client of the cluster.
 #[derive(Clone)]
-pub(crate) enum Server {
+pub(crate) enum Upstream {
     /// The node that serves the port.
     Node(Handle),
     /// A gateway next to an application.
     Gateway(Gateway),
 }
 
-impl Server {
+impl Upstream {
     /// The identity under which this server acts for whoever has sent it this secret, which may be forged.
-    pub(crate) fn identity(&self, bearer: Bearer) -> Option<Identity> {
+    pub(crate) fn identity(&self, bearer: Bearer) -> Option<UserIdentity> {
         let is_read_only = matches!(bearer, Bearer::ReadOnly(_));
         let (delegation, client) = match (self, bearer) {
             (Self::Node(node), Bearer::Token(token)) => (token.delegate_to(node.id()), None),
@@ -33,7 +33,7 @@ impl Server {
             }
             (Self::Gateway(_), Bearer::ReadOnly(_)) => return None,
         };
-        Some(Identity { credential: Credential::Delegation(Arc::new(delegation)), client, is_read_only })
+        Some(UserIdentity { credential: Credential::Delegation(Arc::new(delegation)), client, is_read_only })
     }
 
     /// The same server for a request with this permit. A node takes the permit, and keeps it even if the caller gives up.
@@ -45,7 +45,12 @@ impl Server {
     }
 
     /// Orders and executes a command. `bytes` is the size of the request.
-    pub(crate) async fn execute(&self, identity: Identity, command: Command, bytes: usize) -> ExecuteResult {
+    pub(crate) async fn execute(
+        &self,
+        identity: UserIdentity,
+        command: Command,
+        bytes: usize,
+    ) -> ExecuteResult {
         match self {
             Self::Node(node) => {
                 response(node, node.execute(&Payload::Client(identity.credential, command)).await)
@@ -58,7 +63,7 @@ impl Server {
     }
 
     /// Reads linearizably. `op` must not write.
-    pub(crate) async fn read(&self, identity: Identity, op: Op, bytes: usize) -> ExecuteResult {
+    pub(crate) async fn read(&self, identity: UserIdentity, op: Op, bytes: usize) -> ExecuteResult {
         match self {
             Self::Node(node) => response(node, node.read(Read { credential: identity.credential, op }).await),
             Self::Gateway(_) => Box::pin(self.execute(identity, Command { session: None, op }, bytes)).await,
@@ -67,7 +72,7 @@ impl Server {
 
     /// Reads a node's own state, which may be old. A gateway has no state of its own, and its purpose is that callers need
     /// not trust a single replica, so it reads linearizably, which is always correct.
-    pub(crate) async fn read_own(&self, identity: Identity, op: Op, bytes: usize) -> ExecuteResult {
+    pub(crate) async fn read_own(&self, identity: UserIdentity, op: Op, bytes: usize) -> ExecuteResult {
         match self {
             Self::Node(node) => {
                 response(node, node.read_serializable(Read { credential: identity.credential, op }).await)

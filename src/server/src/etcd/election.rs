@@ -11,10 +11,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::errors::too_many_streams;
-use super::wait_queue::Queue;
-use crate::admission::stream_limit::{Holder, StreamLimit};
+use super::wait_queue::WaitQueue;
+use crate::admission::stream_limit::{StreamHolder, StreamLimit};
 use crate::backend::Backend;
-use crate::backend::subscription::Follower;
+use crate::backend::subscription::Subscription;
 
 /// The maximum number of observers' streams on a port.
 const MAX_STREAMS: usize = 4096;
@@ -41,11 +41,11 @@ impl Election for ElectionService {
     ) -> Result<Response<CampaignResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let queue = Queue::new(&backend, &name);
-        let mut place = queue.enter(lease, value).await?;
-        let header = queue.wait_for_turn(&place).await?;
-        place.keep();
-        let leader = LeaderKey { name, key: place.key.clone(), rev: place.revision, lease: place.lease };
+        let queue = WaitQueue::new(&backend, &name);
+        let mut entry = queue.enter(lease, value).await?;
+        let header = queue.wait_until_first(&entry).await?;
+        entry.keep();
+        let leader = LeaderKey { name, key: entry.key.clone(), rev: entry.revision, lease: entry.lease };
         Ok(Response::new(CampaignResponse { header: Some(header), leader: Some(leader) }))
     }
 
@@ -56,7 +56,7 @@ impl Election for ElectionService {
         let backend = self.backend.on_behalf_of(&request);
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { name, key, rev, .. } = leader.ok_or_else(no_key)?;
-        let (is_leader, header) = Queue::new(&backend, &name).replace(key, rev, value).await?;
+        let (is_leader, header) = WaitQueue::new(&backend, &name).replace(key, rev, value).await?;
         if !is_leader {
             return Err(not_leader());
         }
@@ -65,7 +65,7 @@ impl Election for ElectionService {
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
-        let (first, revision, header) = Queue::new(&backend, &request.into_inner().name).first().await?;
+        let (first, revision, header) = WaitQueue::new(&backend, &request.into_inner().name).first().await?;
         // The code and the text are those of etcd.
         let kv = first.ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(Response::new(LeaderResponse { header: Some(header.at(revision)), kv: Some(kv.into()) }))
@@ -78,15 +78,15 @@ impl Election for ElectionService {
         request: Request<LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
         let backend = self.backend.on_behalf_of(&request);
-        let holder = Holder::new(backend.flow().await?);
+        let holder = StreamHolder::new(backend.flow().await?);
         let permit =
             self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("observer", MAX_STREAMS))?;
-        let queue = Queue::new(&backend, &request.into_inner().name);
-        let follower = Follower::start(&self.backend).await?;
+        let queue = WaitQueue::new(&backend, &request.into_inner().name);
+        let subscription = Subscription::start(&self.backend).await?;
         let (responses, stream) = mpsc::channel(1);
         tokio::spawn(async move {
             tokio::select! {
-                Err(status) = observe(&queue, follower, &responses) => {
+                Err(status) = observe(&queue, subscription, &responses) => {
                     // The client may be gone.
                     let _ = responses.send(Err(status)).await;
                 }
@@ -100,15 +100,15 @@ impl Election for ElectionService {
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let LeaderKey { name, key, rev, .. } = request.into_inner().leader.ok_or_else(no_key)?;
-        let header = Queue::new(&backend, &name).leave(key, rev).await?;
+        let header = WaitQueue::new(&backend, &name).leave(key, rev).await?;
         Ok(Response::new(ResignResponse { header: Some(header) }))
     }
 }
 
 /// Reports each leader and its values until an error occurs. If they change quickly, some may be left out.
 async fn observe(
-    queue: &Queue,
-    mut follower: Follower,
+    queue: &WaitQueue,
+    mut subscription: Subscription,
     responses: &mpsc::Sender<Result<LeaderResponse, Status>>,
 ) -> Result<(), Status> {
     let mut reported = 0;
@@ -121,7 +121,7 @@ async fn observe(
                 return Ok(());
             }
         }
-        queue.changed(&mut follower, first.as_ref(), revision).await?;
+        queue.changed(&mut subscription, first.as_ref(), revision).await?;
     }
 }
 

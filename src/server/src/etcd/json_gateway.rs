@@ -144,8 +144,8 @@ pub(crate) fn is_json(path: &str) -> bool {
 }
 
 async fn not_a_post() -> Response {
-    let words = "send a POST request with a JSON object\n";
-    (StatusCode::METHOD_NOT_ALLOWED, words).into_response()
+    let text = "send a POST request with a JSON object\n";
+    (StatusCode::METHOD_NOT_ALLOWED, text).into_response()
 }
 
 /// A method that can be called with JSON.

@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::errors::{mismatch, stopped, store_error_of, too_many_streams};
 use crate::admission::connection_slots::HeldMemory;
-use crate::admission::stream_limit::{Holder, StreamLimit};
+use crate::admission::stream_limit::{StreamHolder, StreamLimit};
 use crate::backend::Backend;
 use crate::listener::connection::ConnectionInfo;
 
@@ -151,7 +151,7 @@ impl Lease for LeaseService {
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let backend = Arc::new(self.backend.on_behalf_of(&request));
-        let holder = Holder::new(backend.flow().await?);
+        let holder = StreamHolder::new(backend.flow().await?);
         let permit =
             self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("keep-alive", MAX_STREAMS))?;
         let held = request.extensions().get::<ConnectionInfo>().map(|connection| connection.memory.hold(0));

@@ -9,10 +9,10 @@ use consensusctl_kv::{self as kv, DeleteRangeRequest, Op};
 use tonic::{Request, Response, Status};
 
 use super::errors::mismatch;
-use super::wait_queue::Queue;
+use super::wait_queue::WaitQueue;
 use crate::backend::Backend;
 use crate::backend::gateway::{Gateway, GatewayConfig};
-use crate::backend::upstream::Server;
+use crate::backend::upstream::Upstream;
 
 /// Serves etcd's `Lock`.
 #[derive(Clone)]
@@ -25,11 +25,11 @@ impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let LockRequest { name, lease } = request.into_inner();
-        let queue = Queue::new(&backend, &name);
-        let mut place = queue.enter(lease, Bytes::new()).await?;
-        let header = queue.wait_for_turn(&place).await?;
-        place.keep();
-        Ok(Response::new(LockResponse { header: Some(header), key: place.key.clone() }))
+        let queue = WaitQueue::new(&backend, &name);
+        let mut entry = queue.enter(lease, Bytes::new()).await?;
+        let header = queue.wait_until_first(&entry).await?;
+        entry.keep();
+        Ok(Response::new(LockResponse { header: Some(header), key: entry.key.clone() }))
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
@@ -57,11 +57,11 @@ impl HeldLock {
     pub async fn acquire(client: Client, name: &[u8], lease: i64) -> Result<Self, Status> {
         let watcher = client.clone();
         let config = GatewayConfig { client, watcher, cluster_id: 0, id: NodeId::ZERO, members: Vec::new() };
-        let queue = Queue::new(&Backend::new(Server::Gateway(Gateway::new(config))), name);
-        let mut place = queue.enter(lease, Bytes::new()).await?;
-        let revision = queue.wait_for_turn(&place).await?.revision;
-        place.keep();
-        Ok(Self { key: place.key.clone(), revision })
+        let queue = WaitQueue::new(&Backend::new(Upstream::Gateway(Gateway::new(config))), name);
+        let mut entry = queue.enter(lease, Bytes::new()).await?;
+        let revision = queue.wait_until_first(&entry).await?.revision;
+        entry.keep();
+        Ok(Self { key: entry.key.clone(), revision })
     }
 
     /// The store's revision when the lock was acquired. Each later holder has a higher one.

@@ -19,7 +19,7 @@ use super::{membership, snapshot};
 use crate::Handle;
 use crate::admin::leadership::{TransferError, transfer};
 use crate::backend::Backend;
-use crate::backend::upstream::Server;
+use crate::backend::upstream::Upstream;
 
 /// How many copies of the store the calls to a port may use at the same time. Each of them keeps an old state in memory.
 const MAX_COPIES: usize = 4;
@@ -59,7 +59,7 @@ impl MaintenanceService {
     /// An alarm for the node's own disk while it is full. It is not part of the store: others have space, and this node
     /// could not write it.
     async fn full_disk(&self) -> Option<Alarm> {
-        let Server::Node(node) = self.backend.server() else { return None };
+        let Upstream::Node(node) = self.backend.upstream() else { return None };
         let status = node.status(false).await.ok()?;
         status.disk_full.then(|| Alarm { kind: AlarmKind::NoSpace, member: node.id() })
     }
@@ -77,9 +77,9 @@ impl MaintenanceService {
 
     /// The node that is asked. A gateway has no data and no role, and which node to believe is up to the caller.
     fn node(&self) -> Result<&Handle, Status> {
-        match self.backend.server() {
-            Server::Node(node) => Ok(node),
-            Server::Gateway(_) => Err(Status::unimplemented(
+        match self.backend.upstream() {
+            Upstream::Node(node) => Ok(node),
+            Upstream::Gateway(_) => Err(Status::unimplemented(
                 "a gateway has no data of its own: send this call to a node of the cluster",
             )),
         }

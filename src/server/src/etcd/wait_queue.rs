@@ -1,4 +1,4 @@
-//! [`Queue`]: what etcd's `Lock` and `Election` services have in common.
+//! [`WaitQueue`]: what etcd's `Lock` and `Election` services have in common.
 //!
 //! Each caller has a key below the queue's name. The key is named after the caller's lease and attached to it, so it
 //! disappears with the lease. The caller with the oldest key holds the lock, or is the leader. Everyone else waits for
@@ -21,14 +21,14 @@ use tonic::Status;
 use super::errors::{mismatch, store_error, too_large};
 use crate::backend::Backend;
 use crate::backend::calls::MAX_REQUEST_BYTES;
-use crate::backend::subscription::Follower;
+use crate::backend::subscription::Subscription;
 
 /// The time to live of leases that are created for callers without one, in seconds; the same as in etcd.
 const LEASE_TTL: i64 = 60;
 
 /// The keys of the callers that compete for a lock or for leadership.
 #[derive(Clone)]
-pub(crate) struct Queue {
+pub(crate) struct WaitQueue {
     backend: Backend,
     keys: KeyRange,
 }
@@ -39,7 +39,7 @@ const ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A caller's key. When this is dropped, the key is deleted, unless the caller [keeps](Self::keep) it, or has called
 /// again in the meantime.
-pub(crate) struct Place {
+pub(crate) struct QueueEntry {
     pub(crate) key: Bytes,
     /// The revision that created the key.
     pub(crate) revision: i64,
@@ -47,17 +47,17 @@ pub(crate) struct Place {
     /// The revision at which this call wrote the key.
     written: i64,
     /// The queue; `None` once the key is to be kept.
-    queue: Option<Queue>,
+    queue: Option<WaitQueue>,
 }
 
-impl Place {
+impl QueueEntry {
     /// Leaves the key in the queue.
     pub(crate) fn keep(&mut self) {
         self.queue = None;
     }
 }
 
-impl Drop for Place {
+impl Drop for QueueEntry {
     fn drop(&mut self) {
         if let Some(queue) = self.queue.take() {
             let (key, written) = (self.key.clone(), CompareTarget::Mod(self.written));
@@ -73,7 +73,7 @@ impl Drop for Place {
     }
 }
 
-impl Queue {
+impl WaitQueue {
     /// The queue with this name.
     pub(crate) fn new(backend: &Backend, name: &[u8]) -> Self {
         let key = Bytes::from([name, b"/"].concat());
@@ -82,7 +82,7 @@ impl Queue {
     }
 
     /// Creates the caller's key, or gives it this value if it exists.
-    pub(crate) async fn enter(&self, lease: i64, value: Bytes) -> Result<Place, Status> {
+    pub(crate) async fn enter(&self, lease: i64, value: Bytes) -> Result<QueueEntry, Status> {
         // The transaction has the key three times.
         if 3 * self.keys.key.len() + value.len() > MAX_REQUEST_BYTES {
             return Err(too_large());
@@ -97,7 +97,7 @@ impl Queue {
         entered.await.map_err(|error| Status::internal(error.to_string()))?
     }
 
-    async fn write_key(self, lease: i64, value: Bytes) -> Result<Place, Status> {
+    async fn write_key(self, lease: i64, value: Bytes) -> Result<QueueEntry, Status> {
         let lease = if lease == 0 { self.grant().await? } else { lease };
         let key = [&self.keys.key[..], lease_name(lease).as_bytes()].concat();
         let key = Bytes::from(key);
@@ -110,25 +110,25 @@ impl Queue {
             Some(TxnOpResponse::Put(PutResponse { prev_kv: Some(before), .. })) => before.create_revision,
             _ => written,
         };
-        Ok(Place { key, revision, lease, written, queue: Some(self) })
+        Ok(QueueEntry { key, revision, lease, written, queue: Some(self) })
     }
 
     /// Waits until the caller's key is the oldest one.
-    pub(crate) async fn wait_for_turn(&self, place: &Place) -> Result<pb::ResponseHeader, Status> {
-        let mut follower = Follower::start(&self.backend).await?;
+    pub(crate) async fn wait_until_first(&self, entry: &QueueEntry) -> Result<pb::ResponseHeader, Status> {
+        let mut subscription = Subscription::start(&self.backend).await?;
         loop {
             let before = RangeRequest {
                 sort_order: SortOrder::Descend,
-                max_create_revision: place.revision - 1,
+                max_create_revision: entry.revision - 1,
                 ..self.by_age()
             };
             let (found, revision, _) = self.find(before).await?;
             let Some(previous) = found else { break };
-            until_written(&mut follower, &one(previous.key), revision).await?;
+            until_written(&mut subscription, &one(previous.key), revision).await?;
         }
-        let own = RangeRequest { key: place.key.clone(), ..RangeRequest::default() };
+        let own = RangeRequest { key: entry.key.clone(), ..RangeRequest::default() };
         match self.find(own).await? {
-            (Some(kv), revision, header) if kv.create_revision == place.revision => Ok(header.at(revision)),
+            (Some(kv), revision, header) if kv.create_revision == entry.revision => Ok(header.at(revision)),
             _ => Err(store_error(KvError::LeaseNotFound)),
         }
     }
@@ -141,12 +141,12 @@ impl Queue {
     /// Waits until another key may be the oldest one, or its value may have changed since `revision`.
     pub(crate) async fn changed(
         &self,
-        follower: &mut Follower,
+        subscription: &mut Subscription,
         first: Option<&KeyValue>,
         revision: i64,
     ) -> Result<(), Status> {
         let keys = first.map_or_else(|| self.keys.clone(), |kv| one(kv.key.clone()));
-        until_written(follower, &keys, revision).await
+        until_written(subscription, &keys, revision).await
     }
 
     /// Replaces the value of a key, if it is still the one that was created at `revision`. Returns whether it is.
@@ -226,17 +226,21 @@ fn one(key: Bytes) -> KeyRange {
 }
 
 /// Waits until one of the keys may have been written after revision `seen`.
-async fn until_written(follower: &mut Follower, keys: &KeyRange, mut seen: i64) -> Result<(), Status> {
+async fn until_written(
+    subscription: &mut Subscription,
+    keys: &KeyRange,
+    mut seen: i64,
+) -> Result<(), Status> {
     let mut through = 0;
     loop {
-        let recent = follower.recent();
-        let is_written = || recent.from(seen + 1).any(|change| keys.contains(&change.kv.key));
+        let events = subscription.events();
+        let is_written = || events.from(seen + 1).any(|change| keys.contains(&change.kv.key));
         // The store goes back if its state was found to be wrong.
-        let has_gone_back = std::mem::replace(&mut through, recent.through()) > recent.through();
-        if has_gone_back || !recent.has_all_from(seen + 1) || is_written() {
+        let has_gone_back = std::mem::replace(&mut through, events.through()) > events.through();
+        if has_gone_back || !events.has_all_from(seen + 1) || is_written() {
             return Ok(());
         }
-        seen = seen.max(recent.through());
-        follower.changed().await?;
+        seen = seen.max(events.through());
+        subscription.changed().await?;
     }
 }

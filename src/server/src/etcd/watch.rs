@@ -28,10 +28,10 @@ use tokio_stream::wrappers::IntervalStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::errors::{no_leader, stopped, store_error_of, too_many_streams};
-use crate::admission::stream_limit::{Holder, Share, StreamLimit};
+use crate::admission::stream_limit::{Share, StreamHolder, StreamLimit};
 use crate::backend::Backend;
 use crate::backend::gateway_feed::PastChanges;
-use crate::backend::subscription::Follower;
+use crate::backend::subscription::Subscription;
 
 /// The maximum number of streams on a port. For a client that does not read, up to one notice stays in memory, so this
 /// limits all notices to 512 MiB.
@@ -117,13 +117,13 @@ impl pb::watch_server::Watch for WatchService {
                 once(refuse(requests, self.backend.stream_header().await?, why)).chain(linger()).boxed(),
             ));
         }
-        let holder = Holder::new(backend.flow().await?);
+        let holder = StreamHolder::new(backend.flow().await?);
         let permit = self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("watch", MAX_STREAMS))?;
-        let mut follower = Follower::start(&self.backend).await?;
-        let session = Session {
-            checked: follower.recent().permissions(),
+        let mut subscription = Subscription::start(&self.backend).await?;
+        let session = WatchSession {
+            checked: subscription.events().permissions(),
             header: self.backend.stream_header().await?,
-            follower,
+            subscription,
             watches: Watches::default(),
             memory: self.memory.clone(),
             holder: holder.clone(),
@@ -166,17 +166,17 @@ async fn refuse(
 
 /// Completes when a watch can be created, or with the reason why the client may not read its keys. A success has the
 /// [count of changes to permissions](consensusctl_kv::EventBuffer::permissions) from before the check.
-type Admission = Pin<Box<dyn Future<Output = Result<Result<u64, KvError>, Status>> + Send>>;
+type PendingCheck = Pin<Box<dyn Future<Output = Result<Result<u64, KvError>, Status>> + Send>>;
 
 /// A stream of watches. It ends when it is dropped, because the client is gone.
-struct Session {
+struct WatchSession {
     header: Header,
-    follower: Follower,
+    subscription: Subscription,
     watches: Watches,
     /// The memory that all watches of the port may take, and how much of it each watch of this stream takes.
     memory: StreamLimit,
     permits: BTreeMap<i64, Share>,
-    holder: Holder,
+    holder: StreamHolder,
     /// A `SelectAll` polls a stream only when that has woken it. So these two cost nothing while changes are passed on.
     requests: SelectAll<Streaming<pb::WatchRequest>>,
     signals: SelectAll<BoxStream<'static, Signal>>,
@@ -188,32 +188,32 @@ struct Session {
     checked: u64,
     /// A request that is handled once it is known whether the client may read the keys, and once everything that the
     /// client may know about has arrived.
-    waiting: Option<(RequestUnion, Admission)>,
+    waiting: Option<(RequestUnion, PendingCheck)>,
     /// Whether all changes so far were passed on, so that only an event can cause another response.
     is_settled: bool,
     _permit: Share,
 }
 
-impl Session {
+impl WatchSession {
     /// The next response, or the error that ends the stream. Called only while the client reads: otherwise, nothing is
     /// done for it.
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         loop {
-            if let Some(notice) = self.watches.next_response() {
-                if let WatchResponseKind::Compacted(_) | WatchResponseKind::Failed(_) = &notice.what {
-                    self.permits.remove(&notice.id);
+            if let Some(watch_response) = self.watches.next_response() {
+                if let WatchResponseKind::Compacted(_) | WatchResponseKind::Failed(_) = &watch_response.what {
+                    self.permits.remove(&watch_response.id);
                 }
-                return Ok(response(self.header, notice));
+                return Ok(response(self.header, watch_response));
             }
             if self.is_settled {
                 self.handle_event().await?;
             }
-            let recent = self.follower.recent();
-            if self.watches.are_ahead_of(&recent) {
+            let events = self.subscription.events();
+            if self.watches.are_ahead_of(&events) {
                 // The client was sent wrong changes. It continues with the correct state on a new stream.
                 return Err(stopped());
             }
-            if recent.permissions() != self.checked {
+            if events.permissions() != self.checked {
                 let check = self.backend.check_own(Action::Watch(self.watches.keys().cloned().collect()));
                 Box::pin(check).await.map_err(|why| {
                     Status::unavailable(format!(
@@ -221,11 +221,11 @@ impl Session {
                         why.message()
                     ))
                 })?;
-                self.checked = recent.permissions();
+                self.checked = events.permissions();
             }
-            self.is_settled = !self.watches.advance(&recent);
+            self.is_settled = !self.watches.advance(&events);
             if let Some(lacking) = self.watches.next_read() {
-                self.past.spawn(self.follower.past(lacking.keys, lacking.from));
+                self.past.spawn(self.subscription.past(lacking.keys, lacking.from));
             }
             if !self.is_settled {
                 // Many changes take a while, and other tasks must not wait for all of them.
@@ -249,13 +249,13 @@ impl Session {
                     self.checked = self.checked.min(checked);
                     self.carry_out(request);
                 }
-                (_, Err(why)) => self.watches.refuse(WatchError::Denied(why), &self.follower.recent()),
+                (_, Err(why)) => self.watches.refuse(WatchError::Denied(why), &self.subscription.events()),
             },
-            changed = self.follower.changed() => changed?,
+            changed = self.subscription.changed() => changed?,
             Some(read) = self.past.join_next() => {
                 match read.map_err(|error| Status::internal(error.to_string()))?? {
-                    Ok(changes) => self.watches.on_read(Ok(changes), &self.follower.recent()),
-                    Err(WatchEnd::Compacted(end)) => self.watches.on_read(Err(end), &self.follower.recent()),
+                    Ok(changes) => self.watches.on_read(Ok(changes), &self.subscription.events()),
+                    Err(WatchEnd::Compacted(end)) => self.watches.on_read(Err(end), &self.subscription.events()),
                     Err(end) => self.watches.on_failed_read(end.to_string()),
                 }
             }
@@ -271,10 +271,10 @@ impl Session {
         let RequestUnion::CreateRequest(create) = &request else { return self.carry_out(request) };
         // The client may already know about changes that have not arrived here. A watch from now on must not return
         // these, and no watch begins at an earlier revision than the client has seen.
-        let recent = self.follower.recent();
-        let checked = recent.permissions();
-        let has_arrived = (1..=recent.through()).contains(&create.start_revision);
-        let synced = (!has_arrived).then(|| self.follower.sync());
+        let events = self.subscription.events();
+        let checked = events.permissions();
+        let has_arrived = (1..=events.through()).contains(&create.start_revision);
+        let synced = (!has_arrived).then(|| self.subscription.sync());
         let (backend, keys) = (self.backend.clone(), watch_request(create).keys);
         let admission = async move {
             if let Some(synced) = synced {
@@ -300,12 +300,12 @@ impl Session {
     }
 
     fn create(&mut self, request: WatchRequest) {
-        let recent = self.follower.recent();
+        let events = self.subscription.events();
         let units = 1 + (request.keys.key.len() + request.keys.range_end.len()) / MEMORY_UNIT;
         let Some(permit) = self.memory.take(&self.holder, units) else {
-            return self.watches.refuse(WatchError::NoMemory, &recent);
+            return self.watches.refuse(WatchError::NoMemory, &events);
         };
-        if let Some(id) = self.watches.create(request, &recent) {
+        if let Some(id) = self.watches.create(request, &events) {
             self.permits.insert(id, permit);
         }
     }
@@ -313,7 +313,7 @@ impl Session {
 
 /// Waits until the waiting request can be handled, if there is one. Returns it, and whether the client may read the keys.
 async fn admitted(
-    waiting: &mut Option<(RequestUnion, Admission)>,
+    waiting: &mut Option<(RequestUnion, PendingCheck)>,
 ) -> Result<(RequestUnion, Result<u64, KvError>), Status> {
     let Some((_, admission)) = waiting else { return std::future::pending().await };
     let admitted = admission.await?;
@@ -373,8 +373,8 @@ fn watch_request(create: &pb::WatchCreateRequest) -> WatchRequest {
     }
 }
 
-fn response(header: Header, notice: WatchResponse) -> pb::WatchResponse {
-    let WatchResponse { id, revision, what } = notice;
+fn response(header: Header, watch_response: WatchResponse) -> pb::WatchResponse {
+    let WatchResponse { id, revision, what } = watch_response;
     let response =
         pb::WatchResponse { header: Some(header.at(revision)), watch_id: id, ..pb::WatchResponse::default() };
     match what {

@@ -39,10 +39,10 @@ pub(crate) struct Connection {
     stream: CoalescingWriter<ServerStream>,
     gate: Gate,
     /// Completes when the gate opens; `None` while it is open.
-    paused: Option<Signal>,
+    paused: Option<Wakeup>,
     slot: ConnectionSlot,
     /// Completes when the connection may be read again; `None` if it need not wait.
-    delay: Option<Signal>,
+    delay: Option<Wakeup>,
     /// What the HTTP/1 library may have buffered since the last response.
     buffered: HeldMemory,
     /// Fires when the connection has been idle for too long; `None` once it is HTTP/2.
@@ -51,16 +51,16 @@ pub(crate) struct Connection {
     kept_open: Arc<()>,
     rewriter: AuthorityRewriter,
     /// Completes when the connection must be closed; `None` afterwards.
-    cut: Option<Signal>,
+    cut: Option<Wakeup>,
     /// How many bytes were read since other tasks last had a turn.
-    read_in_turn: usize,
+    read_since_yield: usize,
 }
 
-type Signal = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
+type Wakeup = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
 /// How much is read before it is the turn of other tasks. This much can contain hundreds of frames, which take a tenth of
 /// a millisecond or two. The runtime itself would let a connection continue for a thousand times as long.
-const TURN_BYTES: usize = 4 << 10;
+const YIELD_BYTES: usize = 4 << 10;
 
 impl Connection {
     /// Wraps `stream` so that it pauses with `gate` and closes on `shutdown`.
@@ -81,7 +81,7 @@ impl Connection {
         };
         let idle_timer = Some(Box::pin(tokio::time::sleep(IDLE_TIMEOUT)));
         let (kept_open, rewriter) = (Arc::default(), AuthorityRewriter::default());
-        let cut: Option<Signal> = Some(Box::pin(cut));
+        let cut: Option<Wakeup> = Some(Box::pin(cut));
         let (stream, buffered) = (CoalescingWriter::new(stream), slot.memory().hold(0));
         let (paused, delay) = (None, None);
         Self {
@@ -95,7 +95,7 @@ impl Connection {
             kept_open,
             rewriter,
             cut,
-            read_in_turn: 0,
+            read_since_yield: 0,
         }
     }
 
@@ -104,7 +104,7 @@ impl Connection {
         if !self.slot.throttle().is_new() {
             return self.rewriter.poll_read(self.stream.get_mut(), context, buf);
         }
-        let mut part = ReadBuf::new(buf.initialize_unfilled_to(buf.remaining().min(TURN_BYTES)));
+        let mut part = ReadBuf::new(buf.initialize_unfilled_to(buf.remaining().min(YIELD_BYTES)));
         ready!(self.rewriter.poll_read(self.stream.get_mut(), context, &mut part))?;
         let bytes = part.filled().len();
         buf.advance(bytes);
@@ -113,7 +113,7 @@ impl Connection {
 
     /// Notes what was read, and decides whether the next read has to wait. Members may send as much as they like.
     fn note_read(&mut self, bytes: usize) {
-        self.read_in_turn += bytes;
+        self.read_since_yield += bytes;
         self.slot.record_activity();
         let frames = self.rewriter.take_frames();
         if self.rewriter.is_http2() {
@@ -210,8 +210,8 @@ impl AsyncRead for Connection {
         if self.poll_gate(context).is_pending() || self.poll_delay(context)?.is_pending() {
             return self.poll_cut(context).map(Err);
         }
-        if self.read_in_turn >= TURN_BYTES {
-            self.read_in_turn = 0;
+        if self.read_since_yield >= YIELD_BYTES {
+            self.read_since_yield = 0;
             context.waker().wake_by_ref();
             return self.poll_cut(context).map(Err);
         }
@@ -219,7 +219,7 @@ impl AsyncRead for Connection {
         match self.poll_bytes(context, buf) {
             Poll::Pending => {
                 self.slot.throttle().on_drained();
-                self.read_in_turn = 0;
+                self.read_since_yield = 0;
                 self.poll_cut(context).map(Err)
             }
             ready @ Poll::Ready(_) => {

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_one_whole_message_takes_the_shortcut_and_nothing_else_is_changed() {
+    async fn only_one_whole_message_takes_the_fast_path_and_nothing_else_is_changed() {
         let message = [0, 0, 0, 0, 3, 0x0a, 1, b'k'];
         let put = PutRequest { key: "k".into(), ..PutRequest::default() };
         assert_eq!(read(&[&message]).await, Ok(put.clone()));

@@ -14,8 +14,8 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::connection::ConnectionInfo;
-use crate::admin::corruption_check::DataVerdict;
-use crate::admission::cpu_offload::serve_aside;
+use crate::admin::corruption_check::CorruptionFlag;
+use crate::admission::cpu_offload::serve_offloaded;
 use crate::admission::memory::{count_request, count_response};
 use crate::backend::Backend;
 use crate::etcd::errors::{invalid_message, other_cluster, wrong_data};
@@ -30,20 +30,20 @@ const OPEN_TO_ALL: [&str; 3] = ["/health", "/version", "/grpc.health.v1.Health/"
 
 /// Whose requests a port accepts.
 #[derive(Clone, Copy)]
-pub(crate) struct Admission {
+pub(crate) struct PortPolicy {
     /// The cluster that the port belongs to; 0 if that is unknown.
     pub(crate) cluster_id: u64,
     pub(crate) clients: ClientPolicy,
 }
 
-impl Admission {
+impl PortPolicy {
     /// Checks who sends a request and to whom. Returns the response if the request is refused.
     pub(crate) fn refusal<B>(self, request: &Request<B>) -> Option<Response> {
         let Self { cluster_id, clients } = self;
         if !is_from_here(request.headers()) {
-            let words = "requests from web pages are accepted only if the page was loaded from this port, at an IP address \
+            let text = "requests from web pages are accepted only if the page was loaded from this port, at an IP address \
                          or at localhost\n";
-            return Some((StatusCode::FORBIDDEN, words).into_response());
+            return Some((StatusCode::FORBIDDEN, text).into_response());
         }
         // A client's configuration may contain a wrong address.
         let meant =
@@ -92,7 +92,7 @@ where
         }
     }
     let response =
-        if is_compressed(&request) { serve_aside(serve(request)).await } else { serve(request).await };
+        if is_compressed(&request) { serve_offloaded(serve(request)).await } else { serve(request).await };
     let Some((call, connection)) = counted else { return response };
     if is_answer(&response) {
         connection.throttle.on_answer();
@@ -144,7 +144,7 @@ fn is_from_here(headers: &HeaderMap) -> bool {
 /// errors: the one for an unknown method, which has no text, and the one for a message that is too large, which has
 /// another code. Refuses calls that need data which is known to be wrong.
 pub(crate) async fn as_in_etcd<F: Future<Output = Response>>(
-    data: DataVerdict,
+    data: CorruptionFlag,
     mut request: Request,
     serve: impl FnOnce(Request) -> F,
 ) -> Response {
@@ -189,9 +189,9 @@ fn refuse(why: &str, headers: &HeaderMap) -> Response {
 /// Responds to requests for unknown services with an explanation, which the library's own response lacks.
 pub(crate) async fn not_served(request: Request) -> Response {
     if !is_grpc(request.headers()) {
-        let words = "this port serves etcd's API over gRPC and as JSON over HTTP, for example POST /v3/kv/range; \
+        let text = "this port serves etcd's API over gRPC and as JSON over HTTP, for example POST /v3/kv/range; \
                      there is also GET /health, /version and /metrics\n";
-        return (StatusCode::NOT_FOUND, words).into_response();
+        return (StatusCode::NOT_FOUND, text).into_response();
     }
     unimplemented(request.uri())
 }

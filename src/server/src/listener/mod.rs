@@ -26,8 +26,8 @@ use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::tls::{ClientPolicy, ServerStream, ServerTls};
 use consensusctl_net::transport::{Acceptor, Gate};
 use consensusctl_node::CLIENT_THREADS;
-use middleware::Admission;
-use router::Front;
+use middleware::PortPolicy;
+use router::PortRouter;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -41,14 +41,14 @@ use tonic::transport::Server;
 
 use crate::Node;
 use crate::admin::control::Control;
-use crate::admin::corruption_check::DataCheck;
+use crate::admin::corruption_check::CorruptionCheck;
 use crate::admin::health::HealthService;
 use crate::admin::reflection::with_reflection;
 use crate::admission::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::admission::cpu_offload::HANDSHAKES;
 use crate::backend::calls::MAX_MESSAGE_BYTES;
 use crate::backend::gateway::{Gateway, GatewayConfig};
-use crate::backend::session::Sessions;
+use crate::backend::session::SessionHandler;
 use crate::backend::{Backend, upstream};
 use crate::etcd::auth::AuthService;
 use crate::etcd::election::ElectionService;
@@ -114,12 +114,12 @@ where
 {
     let handle = node.handle.clone();
     let port = Port { listener, acceptor: Some(node.replica.acceptor()), clients, gate: node.replica.gate() };
-    let backend = Backend::new(upstream::Server::Node(handle.clone()));
-    let data_check = DataCheck::start(&handle);
+    let backend = Backend::new(upstream::Upstream::Node(handle.clone()));
+    let corruption_check = CorruptionCheck::start(&handle);
     let stop = watch::Sender::new(false);
-    let routes = with_clients(node.replica.peer_routes(), &backend, &data_check, &stop)
+    let routes = with_clients(node.replica.peer_routes(), &backend, &corruption_check, &stop)
         .add_service(ControlServiceServer::new(Control { node: handle }));
-    serve_routes(routes, backend, data_check, port, stop, shutdown, GRACE)
+    serve_routes(routes, backend, corruption_check, port, stop, shutdown, GRACE)
 }
 
 /// Serves the clients of a gateway until `shutdown`. Calls in progress then have `grace` to finish. Clients can use TLS if
@@ -131,13 +131,13 @@ pub async fn serve_gateway(
     shutdown: impl Future<Output = ()>,
     grace: Duration,
 ) -> Result<(), ServeError> {
-    let backend = Backend::new(upstream::Server::Gateway(Gateway::new(config)));
+    let backend = Backend::new(upstream::Upstream::Gateway(Gateway::new(config)));
     let stop = watch::Sender::new(false);
-    let data_check = DataCheck::default();
-    let routes = with_clients(Routes::default(), &backend, &data_check, &stop);
+    let corruption_check = CorruptionCheck::default();
+    let routes = with_clients(Routes::default(), &backend, &corruption_check, &stop);
     let (acceptor, clients) = (tls.map(Acceptor::new), ClientPolicy::default());
     let port = Port { listener, acceptor, clients, gate: Gate::new() };
-    serve_routes(routes, backend, data_check, port, stop, shutdown, grace).await
+    serve_routes(routes, backend, corruption_check, port, stop, shutdown, grace).await
 }
 
 /// Adds services with etcd's limit for requests, and with gzip for clients that use it.
@@ -156,7 +156,7 @@ macro_rules! with_services {
 fn with_clients(
     routes: Routes,
     backend: &Backend,
-    data_check: &DataCheck,
+    corruption_check: &CorruptionCheck,
     stop: &watch::Sender<bool>,
 ) -> Routes {
     let maintenance = MaintenanceService::new(backend.clone());
@@ -168,29 +168,31 @@ fn with_clients(
         LockServer(LockService { backend: backend.clone() }),
         ElectionServer(ElectionService::new(backend.clone())),
         WatchServer(WatchService::new(backend.clone(), stop.subscribe())),
-        SessionServiceServer(Sessions { backend: backend.clone() }),
+        SessionServiceServer(SessionHandler { backend: backend.clone() }),
         MaintenanceServer(maintenance.clone()),
         ClusterServer(maintenance),
     );
-    with_reflection(routes.add_service(HealthService::new(backend.clone(), data_check.verdict()).service()))
+    with_reflection(
+        routes.add_service(HealthService::new(backend.clone(), corruption_check.verdict()).service()),
+    )
 }
 
 async fn serve_routes(
     routes: Routes,
     backend: Backend,
-    data_check: DataCheck,
+    corruption_check: CorruptionCheck,
     port: Port,
     stop: watch::Sender<bool>,
     shutdown: impl Future<Output = ()>,
     grace: Duration,
 ) -> Result<(), ServeError> {
-    let admission = Admission { cluster_id: backend.cluster_id(), clients: port.clients };
-    let front = Front::new(admission, data_check.verdict(), routes, backend);
+    let policy = PortPolicy { cluster_id: backend.cluster_id(), clients: port.clients };
+    let router = PortRouter::new(policy, corruption_check.verdict(), routes, backend);
     // Dropped at the end of this function, or with its future, which closes all connections.
     let (disconnect, disconnected) = watch::channel(false);
     let (members, from_members) = mpsc::channel(ACCEPT_QUEUE);
     let (clients, from_clients) = mpsc::channel(ACCEPT_QUEUE);
-    let accepted = Accepted { members, clients };
+    let accepted = AcceptQueues { members, clients };
     let serve_each = |connections: mpsc::Receiver<(ServerStream, ConnectionSlot)>, windows| {
         let (gate, disconnected) = (port.gate.clone(), disconnected.clone());
         let incoming = ReceiverStream::new(connections)
@@ -198,7 +200,7 @@ async fn serve_routes(
             .map(Ok::<_, Infallible>);
         let mut stop = stop.subscribe();
         let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
-        builder(windows).serve_with_incoming_shutdown(front.clone(), incoming, stopped)
+        builder(windows).serve_with_incoming_shutdown(router.clone(), incoming, stopped)
     };
     let mut servers = JoinSet::new();
     servers.spawn(serve_each(from_members, FOR_MEMBERS));
@@ -226,7 +228,7 @@ async fn serve_routes(
         end = served => end,
         () = accepting => Ok(()),
     };
-    drop((disconnect, data_check));
+    drop((disconnect, corruption_check));
     Ok(end?)
 }
 
@@ -242,7 +244,7 @@ fn builder(windows: Windows) -> Server {
 
 /// Where accepted connections go: members have a server of their own.
 #[derive(Clone)]
-struct Accepted {
+struct AcceptQueues {
     members: mpsc::Sender<(ServerStream, ConnectionSlot)>,
     clients: mpsc::Sender<(ServerStream, ConnectionSlot)>,
 }
@@ -258,7 +260,7 @@ struct Port {
 
 impl Port {
     /// Accepts connections until the server no longer takes them.
-    async fn accept(self, accepted: Accepted) {
+    async fn accept(self, accepted: AcceptQueues) {
         if let Err(error) = SockRef::from(&self.listener).listen(BACKLOG) {
             tracing::warn!(%error, "cannot let more connections wait");
         }
@@ -290,7 +292,7 @@ async fn open(
     slot: ConnectionSlot,
     acceptor: Option<Acceptor>,
     gate: Gate,
-    accepted: Accepted,
+    accepted: AcceptQueues,
 ) {
     let opened = async {
         gate.wait_until_open().await;

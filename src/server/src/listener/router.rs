@@ -1,4 +1,4 @@
-//! [`Front`]: takes the requests of a port, and passes them to their services.
+//! [`PortRouter`]: takes the requests of a port, and passes them to their services.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -18,8 +18,8 @@ use tonic::service::Routes;
 
 use super::connection::ConnectionInfo;
 use super::fast_path::{RequestBody, read_message, respond};
-use super::middleware::{Admission, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted};
-use crate::admin::corruption_check::DataVerdict;
+use super::middleware::{PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted};
+use crate::admin::corruption_check::CorruptionFlag;
 use crate::admin::health::HealthService;
 use crate::admission::memory::hold_for_call;
 use crate::backend::Backend;
@@ -30,18 +30,18 @@ type Responding = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Se
 
 /// All services of a port. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Front(Arc<Services>);
+pub(crate) struct PortRouter(Arc<Services>);
 
 struct Services {
-    admission: Admission,
-    data: DataVerdict,
+    policy: PortPolicy,
+    data: CorruptionFlag,
     backend: Backend,
     router: Router,
 }
 
-impl Front {
+impl PortRouter {
     /// Serves `services`, and etcd's API over plain HTTP.
-    pub(crate) fn new(admission: Admission, data: DataVerdict, services: Routes, backend: Backend) -> Self {
+    pub(crate) fn new(policy: PortPolicy, data: CorruptionFlag, services: Routes, backend: Backend) -> Self {
         let verdict = data.clone();
         let answer =
             move |request, next: Next| as_in_etcd(verdict.clone(), request, |request| next.run(request));
@@ -49,7 +49,7 @@ impl Front {
         let router = HealthService::new(backend.clone(), data.clone())
             .with_http(with_json(&services))
             .fallback(not_served);
-        Self(Arc::new(Services { admission, data, backend, router }))
+        Self(Arc::new(Services { policy, data, backend, router }))
     }
 
     /// The usual way, through the router.
@@ -60,7 +60,7 @@ impl Front {
     }
 
     /// Takes the [shortcut](super::fast_path) if the call allows it.
-    async fn take_shortcut<C: KvCall>(self, request: Request<RequestBody>) -> Result<Response, Infallible> {
+    async fn take_fast_path<C: KvCall>(self, request: Request<RequestBody>) -> Result<Response, Infallible> {
         let (mut parts, body) = request.into_parts();
         let Some(connection) = parts.extensions.get::<ConnectionInfo>() else {
             return self.route(Request::from_parts(parts, body)).await;
@@ -90,7 +90,7 @@ impl Front {
     }
 }
 
-impl Service<Request<RequestBody>> for Front {
+impl Service<Request<RequestBody>> for PortRouter {
     type Response = Response;
     type Error = Infallible;
     type Future = Responding;
@@ -100,7 +100,7 @@ impl Service<Request<RequestBody>> for Front {
     }
 
     fn call(&mut self, request: Request<RequestBody>) -> Responding {
-        if let Some(refusal) = self.0.admission.refusal(&request) {
+        if let Some(refusal) = self.0.policy.refusal(&request) {
             return Box::pin(std::future::ready(Ok(refusal)));
         }
         let path = request.uri().path();
@@ -108,10 +108,10 @@ impl Service<Request<RequestBody>> for Front {
             return self.route(request);
         }
         match path.strip_prefix("/etcdserverpb.KV/") {
-            Some("Put") => Box::pin(self.clone().take_shortcut::<pb::PutRequest>(request)),
-            Some("Range") => Box::pin(self.clone().take_shortcut::<pb::RangeRequest>(request)),
-            Some("Txn") => Box::pin(self.clone().take_shortcut::<pb::TxnRequest>(request)),
-            Some("DeleteRange") => Box::pin(self.clone().take_shortcut::<pb::DeleteRangeRequest>(request)),
+            Some("Put") => Box::pin(self.clone().take_fast_path::<pb::PutRequest>(request)),
+            Some("Range") => Box::pin(self.clone().take_fast_path::<pb::RangeRequest>(request)),
+            Some("Txn") => Box::pin(self.clone().take_fast_path::<pb::TxnRequest>(request)),
+            Some("DeleteRange") => Box::pin(self.clone().take_fast_path::<pb::DeleteRangeRequest>(request)),
             _ => self.route(request),
         }
     }

@@ -40,17 +40,17 @@ impl Publisher {
     }
 
     /// Whether anyone follows the changes.
-    pub(crate) fn has_followers(&self) -> bool {
-        self.followers() > 0
+    pub(crate) fn has_subscribers(&self) -> bool {
+        self.subscribers() > 0
     }
 
-    fn followers(&self) -> usize {
+    fn subscribers(&self) -> usize {
         self.groups.iter().map(watch::Sender::receiver_count).sum()
     }
 
     /// Adds a follower. It is up to date only after a [`sync`](Self::sync).
     pub(crate) fn subscribe(&self) -> watch::Receiver<EventBuffer> {
-        self.groups[self.followers() / GROUP_SIZE % GROUPS].subscribe()
+        self.groups[self.subscribers() / GROUP_SIZE % GROUPS].subscribe()
     }
 
     /// Waits until everything that the store had executed before the call has been published.
@@ -74,9 +74,9 @@ impl Publisher {
     }
 
     /// Wakes one group after the other.
-    async fn publish(&self, recent: &EventBuffer) {
+    async fn publish(&self, events: &EventBuffer) {
         for group in self.groups.iter() {
-            group.send_replace(recent.clone());
+            group.send_replace(events.clone());
             if !group.is_closed() {
                 tokio::task::yield_now().await;
             }
@@ -94,20 +94,20 @@ pub(crate) enum ToHub {
 
 /// Publishes the store's changes until the store thread has ended.
 pub(crate) async fn run_hub(mut messages: async_mpsc::UnboundedReceiver<ToHub>, publisher: Publisher) {
-    let (mut batch, mut recent) = (Vec::new(), EventBuffer::default());
+    let (mut batch, mut events) = (Vec::new(), EventBuffer::default());
     while messages.recv_many(&mut batch, MAX_BATCH).await > 0 {
         let (mut is_new, mut waiting) = (false, Vec::new());
         for message in batch.drain(..) {
             match message {
                 ToHub::Update(update) => {
-                    recent.push(update);
+                    events.push(update);
                     is_new = true;
                 }
                 ToHub::Sync(reply) => waiting.push(reply),
             }
         }
         if is_new {
-            publisher.publish(&recent).await;
+            publisher.publish(&events).await;
         }
         for reply in waiting {
             // The caller may have given up.

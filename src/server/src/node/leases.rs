@@ -27,16 +27,16 @@ pub(crate) struct RemainingTime {
 
 /// Ends expired leases until the node has stopped.
 pub(crate) async fn run_leases(node: Handle, mut questions: mpsc::UnboundedReceiver<RemainingTime>) {
-    let mut keeper = Keeper { node, expiry: Expiry::default(), epoch: 0, report: JoinSet::new() };
+    let mut expirer = LeaseExpirer { node, expiry: Expiry::default(), epoch: 0, report: JoinSet::new() };
     let mut interval = interval(CHECK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let result = tokio::select! {
-            _ = interval.tick() => keeper.check().await,
-            Some(is_ordered) = keeper.report.join_next() => keeper.on_reported(is_ordered.unwrap_or(false)).await,
+            _ = interval.tick() => expirer.check().await,
+            Some(is_ordered) = expirer.report.join_next() => expirer.on_reported(is_ordered.unwrap_or(false)).await,
             Some(RemainingTime { renewal, reply }) = questions.recv() => {
                 // The caller may have given up.
-                let _ = reply.send(keeper.expiry.remaining(renewal, keeper.node.now()));
+                let _ = reply.send(expirer.expiry.remaining(renewal, expirer.node.now()));
                 Ok(())
             }
         };
@@ -47,7 +47,7 @@ pub(crate) async fn run_leases(node: Handle, mut questions: mpsc::UnboundedRecei
 }
 
 /// The state of the task.
-struct Keeper {
+struct LeaseExpirer {
     node: Handle,
     expiry: Expiry,
     /// The epoch at the last check.
@@ -56,7 +56,7 @@ struct Keeper {
     report: JoinSet<bool>,
 }
 
-impl Keeper {
+impl LeaseExpirer {
     /// Reports expired leases, unless a report is in progress.
     async fn check(&mut self) -> Result<(), NodeError> {
         if !self.report.is_empty() {

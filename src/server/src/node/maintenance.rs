@@ -15,13 +15,13 @@ use super::{Handle, StoreLimits};
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Does the regular work until the node has stopped.
-pub(crate) async fn run_upkeep(node: Handle, limits: StoreLimits) {
-    let mut upkeep = MaintenanceVoter::new(node.id(), limits.history, limits.quota);
+pub(crate) async fn run_maintenance(node: Handle, limits: StoreLimits) {
+    let mut voter = MaintenanceVoter::new(node.id(), limits.history, limits.quota);
     let mut interval = interval(CHECK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         interval.tick().await;
-        match check(&node, &mut upkeep).await {
+        match check(&node, &mut voter).await {
             Err(NodeError::Stopped) => return,
             // The next check tries again.
             Err(NodeError::Rejected(why)) => {
@@ -32,12 +32,12 @@ pub(crate) async fn run_upkeep(node: Handle, limits: StoreLimits) {
     }
 }
 
-async fn check(node: &Handle, upkeep: &mut MaintenanceVoter) -> Result<(), NodeError> {
+async fn check(node: &Handle, voter: &mut MaintenanceVoter) -> Result<(), NodeError> {
     let leads = node.status(false).await?.replica.leader == Some(node.id().0);
     // A primary that lies might not continue a compaction.
     let continues = leads || node.fault_model() == FaultModel::Byzantine;
     // The copy of the store is dropped at once: it would keep old versions in memory.
-    let mut next = upkeep.next(&node.store().await?.machine, node.now(), wall_time(), continues);
+    let mut next = voter.next(&node.store().await?.machine, node.now(), wall_time(), continues);
     while let Some(maintenance) = next.take() {
         match node.maintain(maintenance).await?.reply {
             Ok(Response::Compact(CompactionResponse { pending: true, .. })) if continues => {

@@ -68,7 +68,7 @@ impl Node {
         // Next to the streams that it wakes.
         CLIENT_THREADS.spawn(changes::run_hub(updates, publisher));
         tokio::spawn(leases::run_leases(handle.clone(), questions));
-        tokio::spawn(maintenance::run_upkeep(handle.clone(), limits));
+        tokio::spawn(maintenance::run_maintenance(handle.clone(), limits));
         Ok(Self { replica, handle })
     }
 }
@@ -108,7 +108,7 @@ impl Observer<Store> for StoreObserver {
             refusal: store.refusal(),
             needs_login: store.auth_status().enabled,
         });
-        self.feed.set_watched(self.publisher.has_followers(), store);
+        self.feed.set_watched(self.publisher.has_subscribers(), store);
         for update in self.feed.drain() {
             // The hub ends only with the runtime.
             let _ = self.hub.send(ToHub::Update(update));

@@ -19,7 +19,7 @@ use tonic::transport::Channel;
 
 use super::rig::{Served, TIMEOUT, channel, http, kv, put, start};
 use crate::admission::authenticator::Authenticator;
-use crate::backend::upstream::Server;
+use crate::backend::upstream::Upstream;
 
 fn root(password: &str) -> User {
     User { name: "root".to_owned(), password: password.to_owned() }
@@ -79,7 +79,7 @@ async fn wrong_passwords_lock_nobody_out() {
 }
 
 #[tokio::test]
-async fn connections_that_have_failed_share_one_turn() {
+async fn connections_that_have_failed_share_one_flow() {
     const CONNECTIONS: usize = 16;
     let (node, _) = protected().await;
     let mut guesses = JoinSet::new();
@@ -204,7 +204,7 @@ async fn nobody_gets_the_empty_password() {
 }
 
 fn authenticator(node: &Served) -> Authenticator {
-    Authenticator::new(Server::Node(node.node.handle.clone()))
+    Authenticator::new(Upstream::Node(node.node.handle.clone()))
 }
 
 /// On PBFT, each of these reads is ordered.
@@ -226,10 +226,10 @@ async fn an_abandoned_login_counts_until_its_work_has_ended() {
     let authenticator = authenticator(&node);
     let abandoned = [(); 2].map(|()| {
         let (end, ended) = oneshot::channel::<()>();
-        assert!(authenticator.in_turn(None, ended, |_| None).now_or_never().is_none());
+        assert!(authenticator.throttled(None, ended, |_| None).now_or_never().is_none());
         end
     });
-    let third = || authenticator.in_turn(None, async {}, |()| None);
+    let third = || authenticator.throttled(None, async {}, |()| None);
     assert!(timeout(Duration::from_millis(100), third()).await.is_err(), "there was a third permit");
     drop(abandoned);
     timeout(TIMEOUT, third()).await.unwrap().unwrap();

@@ -25,25 +25,25 @@ async fn raw(node: &Served) -> ControlServiceClient<Channel> {
 async fn only_the_operator_can_inject_faults_and_see_details() {
     let node = start(true).await;
     let peer = node.credentials_of_peer();
-    for stranger in [
+    for unauthenticated in [
         ControlClient::new(&node.address, None).unwrap(),
         ControlClient::new(&node.address, Some(&peer)).unwrap(),
         ControlClient::new(&node.address, Some(&node.credentials_of_client())).unwrap(),
     ] {
         let outcomes = [
-            stranger.set_partition(&[]).await.map(drop),
-            stranger.set_link_faults(&[]).await,
-            stranger.set_disk_fault(DiskFault::Fail).await,
-            stranger.set_misbehaviour(None).await,
-            stranger.status(true).await.map(drop),
-            stranger.evidence().await.map(drop),
-            stranger.transfer_leadership(None).await.map(drop),
+            unauthenticated.set_partition(&[]).await.map(drop),
+            unauthenticated.set_link_faults(&[]).await,
+            unauthenticated.set_disk_fault(DiskFault::Fail).await,
+            unauthenticated.set_misbehaviour(None).await,
+            unauthenticated.status(true).await.map(drop),
+            unauthenticated.evidence().await.map(drop),
+            unauthenticated.transfer_leadership(None).await.map(drop),
         ];
         for outcome in outcomes {
             let error = outcome.unwrap_err().to_string();
             assert!(error.contains("only the operator of the cluster can do this"), "{error}");
         }
-        assert_eq!(stranger.ping().await.unwrap().node, NodeId(1));
+        assert_eq!(unauthenticated.ping().await.unwrap().node, NodeId(1));
     }
 }
 
@@ -71,9 +71,9 @@ async fn a_partition_is_set_by_ids_and_addresses_and_all_or_nothing() {
     let node = start_among(&[(2, "127.0.0.1:2"), (3, "127.0.0.1:3")], true).await;
     let control = operator(&node);
     assert_eq!(control.set_partition(&[NodeId(2)]).await.unwrap(), [NodeId(2)]);
-    for (wrong, words) in [(7, "node 7 is not a member"), (1, "cannot be cut off from itself")] {
+    for (wrong, text) in [(7, "node 7 is not a member"), (1, "cannot be cut off from itself")] {
         let error = control.set_partition(&[NodeId(3), NodeId(wrong)]).await.unwrap_err();
-        assert!(matches!(&error, Error::Refused { message, .. } if message.contains(words)), "{error}");
+        assert!(matches!(&error, Error::Refused { message, .. } if message.contains(text)), "{error}");
     }
     assert_eq!(control.status(true).await.unwrap().blocked, [2], "unchanged");
     let mut raw = raw(&node).await;
@@ -107,7 +107,7 @@ async fn faults_are_refused_outside_laboratory_mode() {
 }
 
 #[tokio::test]
-async fn an_unsupported_misbehaviour_is_refused_and_clearing_it_is_not() {
+async fn an_unsupported_attack_is_refused_and_clearing_it_is_not() {
     let node = start(true).await;
     let client = operator(&node);
     let refused = client.set_misbehaviour(Some(&Attack::new("silent", 1))).await.unwrap_err();

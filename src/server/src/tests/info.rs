@@ -63,10 +63,10 @@ async fn health_and_version_are_served_over_http_and_grpc() {
     let expected =
         json!({"etcdserver": "3.4.0", "etcdcluster": "3.4.0", "consensusctl": env!("CARGO_PKG_VERSION")});
     assert_eq!((status, version), (200, expected));
-    let (status, words) = http(&served.address, "GET /v2/keys", "").await;
+    let (status, text) = http(&served.address, "GET /v2/keys", "").await;
     let expected = "this port serves etcd's API over gRPC and as JSON over HTTP, for example POST /v3/kv/range; there \
                     is also GET /health, /version and /metrics\n";
-    assert_eq!((status, &*words), (404, expected));
+    assert_eq!((status, &*text), (404, expected));
     let (status, metrics) = http(&served.address, "GET /metrics", "").await;
     assert_eq!(status, 200);
     for line in ["etcd_server_is_leader 1", "# TYPE etcd_server_proposals_applied_total gauge"] {
@@ -101,8 +101,8 @@ async fn unknown_services_and_methods_get_an_explanation() {
         let request = Request::new(pb::AlarmRequest::default());
         let status = grpc.unary(request, path.parse().unwrap(), codec).await.unwrap_err();
         assert_eq!(status.code(), Code::Unimplemented);
-        let words = "is not supported: the supported services are KV, Watch, Lease, Lock, Election, Auth, \
+        let text = "is not supported: the supported services are KV, Watch, Lease, Lock, Election, Auth, \
                      Maintenance and Cluster";
-        assert_eq!(status.message(), format!("{path} {words}"));
+        assert_eq!(status.message(), format!("{path} {text}"));
     }
 }

@@ -28,29 +28,29 @@ pub(crate) struct Served {
     pub(super) stop: oneshot::Sender<()>,
     pub(super) server: JoinHandle<Result<(), ServeError>>,
     pub(super) node: Node,
-    authority: CertificateAuthority,
+    ca: CertificateAuthority,
     _data: tempfile::TempDir,
 }
 
 impl Served {
     /// The operator's credentials.
     pub(super) fn operator(&self) -> ClientTls {
-        ClientTls::issued(&self.authority.issue_to_operator().unwrap()).unwrap()
+        ClientTls::issued(&self.ca.issue_to_operator().unwrap()).unwrap()
     }
 
     /// The credentials of another node of the cluster.
     pub(super) fn credentials_of_peer(&self) -> ClientTls {
-        ClientTls::issued(&self.authority.issue_to_node(NodeId(2), ["127.0.0.1"]).unwrap()).unwrap()
+        ClientTls::issued(&self.ca.issue_to_node(NodeId(2), ["127.0.0.1"]).unwrap()).unwrap()
     }
 
     /// Those of a client without a certificate.
     pub(super) fn tls_without_certificate(&self) -> ClientTls {
-        ClientTls::new(self.authority.certificate(), None).unwrap()
+        ClientTls::new(self.ca.certificate(), None).unwrap()
     }
 
     /// The credentials of a client.
     pub(super) fn credentials_of_client(&self) -> ClientTls {
-        ClientTls::issued(&self.authority.issue_to_client("alice", Vec::new()).unwrap()).unwrap()
+        ClientTls::issued(&self.ca.issue_to_client("alice", Vec::new()).unwrap()).unwrap()
     }
 }
 
@@ -74,8 +74,8 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
     let data = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let authority = CertificateAuthority::generate().unwrap();
-    let issued = authority.issue_to_node(NodeId(1), ["127.0.0.1"]).unwrap();
+    let ca = CertificateAuthority::generate().unwrap();
+    let issued = ca.issue_to_node(NodeId(1), ["127.0.0.1"]).unwrap();
     let members = std::iter::once((1, &*address)).chain(others.iter().copied());
     let config = NodeConfig {
         id: NodeId(1),
@@ -110,7 +110,7 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
     let server = tokio::spawn(serve(&node, clients, listener, async {
         let _ = stopped.await;
     }));
-    Served { address, stop, server, node, authority, _data: data }
+    Served { address, stop, server, node, ca, _data: data }
 }
 
 /// A client that does not repeat a call just because the machine is slow. A write that is repeated may find that its reply is

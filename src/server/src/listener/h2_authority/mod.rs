@@ -62,7 +62,7 @@ const CHUNK: usize = 4096;
 /// The incoming bytes of one connection, with every `:authority` replaced.
 #[derive(Default)]
 pub(crate) struct AuthorityRewriter {
-    position: Position,
+    position: StreamPosition,
     /// The beginning of a frame that must be complete before it can be examined.
     held: Vec<u8>,
     /// Bytes that were held and are now complete, and how many of them were passed on.
@@ -74,7 +74,7 @@ pub(crate) struct AuthorityRewriter {
 
 /// The position in the stream.
 #[derive(Default)]
-enum Position {
+enum StreamPosition {
     #[default]
     Preface,
     /// This many bytes pass unchanged before the next frame begins.
@@ -86,7 +86,7 @@ enum Position {
 impl AuthorityRewriter {
     /// Whether the connection is known to be HTTP/2.
     pub(crate) fn is_http2(&self) -> bool {
-        matches!(self.position, Position::Frames(_))
+        matches!(self.position, StreamPosition::Frames(_))
     }
 
     /// The frames that have arrived since this was last asked.
@@ -145,7 +145,7 @@ impl AuthorityRewriter {
     }
 }
 
-impl Position {
+impl StreamPosition {
     /// Replaces every complete `:authority` in `bytes`, the next bytes of the stream. Returns how many bytes are done;
     /// the rest must be passed again, followed by more.
     fn replace(&mut self, bytes: &mut [u8], frames: &mut Frames) -> usize {

@@ -1,4 +1,4 @@
-//! [`Answer`]: extracts the answer to a call from the store's reply.
+//! [`FromResponse`]: extracts the answer to a call from the store's reply.
 
 use consensusctl_kv::{
     AlarmResponse, AuthResponse, CompactionResponse, DeleteRangeResponse, LeaseResponse, MembershipResponse,
@@ -6,17 +6,17 @@ use consensusctl_kv::{
 };
 
 /// The answer to one kind of call.
-pub(crate) trait Answer: Sized {
+pub(crate) trait FromResponse: Sized {
     /// The answer, if the store's response is of this kind.
     fn of(response: Response) -> Option<Self>;
 }
 
-macro_rules! answers {
-    ($($kind:ident => $answer:ty),* $(,)?) => {$(
-        impl Answer for $answer {
+macro_rules! from_response {
+    ($($kind:ident => $response:ty),* $(,)?) => {$(
+        impl FromResponse for $response {
             fn of(response: Response) -> Option<Self> {
                 match response {
-                    Response::$kind(answer) => Some(answer),
+                    Response::$kind(response) => Some(response),
                     _ => None,
                 }
             }
@@ -24,7 +24,7 @@ macro_rules! answers {
     )*};
 }
 
-answers! {
+from_response! {
     Range => RangeResponse,
     Put => PutResponse,
     DeleteRange => DeleteRangeResponse,
