@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 /// elected.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The minimum timeout for a change of the members.
+/// The minimum timeout for a membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The size limit for a piece of evidence: two messages that each fit into a log segment of the default size.
@@ -49,11 +49,11 @@ pub struct ControlClient {
 /// The identity of the node at an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ping {
-    /// The node's id.
+    /// The id under which the node is a member.
     pub node: NodeId,
-    /// The id of its cluster.
+    /// Tells the nodes of different clusters apart.
     pub cluster_id: u64,
-    /// Its protocol.
+    /// The name of its protocol, such as `raft`.
     pub protocol: String,
     /// Increases with every start of the node.
     pub incarnation: u64,
@@ -98,7 +98,7 @@ impl ControlClient {
         self.call(self.client().set_certificate(request)).await.map(drop)
     }
 
-    /// Returns the node's signature of the state that was last frozen for a backup, unchecked.
+    /// Returns the node's attestation of the snapshot that was last pinned for a backup, unchecked.
     pub async fn sign_state(&self, state: Digest) -> Result<Attestation, Error> {
         let mut client = self.client().max_decoding_message_size(MAX_PIECE_BYTES);
         let answer = self.call(client.sign_state(pb::SignStateRequest { digest: state.to_bytes() })).await?;
@@ -117,8 +117,8 @@ impl ControlClient {
         Ok(answer.members.into_iter().filter_map(member).collect())
     }
 
-    /// Returns what has happened at the node: the events from this position on, but only the last `limit` of them. `node` is
-    /// its id.
+    /// Returns what has happened at the node: the events from this position on, but only the last `limit` of them.
+    /// `node` is its id.
     pub async fn events(&self, node: NodeId, from: Position, limit: u32) -> Result<Recorded, Error> {
         let mut client = self.client().max_decoding_message_size(MAX_PIECE_BYTES);
         let request = pb::GetEventsRequest { from: from.next, limit, run: from.run };
@@ -177,13 +177,13 @@ impl ControlClient {
         self.call(self.client().set_disk_fault(request)).await.map(drop)
     }
 
-    /// Makes the node lie to the others or, with `None`, makes it honest. Returns once the change is in effect.
+    /// Makes the node run an attack or, with `None`, makes it honest. Returns once the change is in effect.
     pub async fn set_misbehaviour(&self, attack: Option<&Attack>) -> Result<(), Error> {
         let request = pb::SetMisbehaviourRequest { attack: attack.cloned().map(Into::into) };
         self.call(self.client().set_misbehaviour(request)).await.map(drop)
     }
 
-    /// Begins a change of the members, which the leader completes. Returns the configuration with which it begins. The
+    /// Begins a membership change, which the leader completes. Returns the configuration with which it begins. The
     /// timeout is at least ten seconds, because the node repeats a change that cannot begin yet.
     pub async fn change_members(&self, change: &MembershipRequest) -> Result<ConfigurationReport, Error> {
         let client = self.clone().with_timeout(self.timeout.max(CHANGE_TIMEOUT));

@@ -17,7 +17,8 @@ use crate::proto::set_state;
 /// How long to wait for the next bytes. A node makes them from its memory, but may be busy.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The least rate of a download under BFT, in bytes per second. Without one, it could keep a download going for ever.
+/// The minimum rate of a download under BFT, in bytes per second. Without one, a Byzantine replica could keep a
+/// download going forever.
 const MIN_RATE: u32 = 16 << 10;
 
 /// The nodes from which a state can be downloaded.
@@ -34,12 +35,12 @@ impl Sources {
         Self { first: Some(download), others: None }
     }
 
-    /// Nodes that may lie, and the digest on which enough of them agree.
+    /// Replicas under BFT, and the digest on which enough of them agree.
     pub(crate) fn agreed(endpoints: &[Endpoint], digest: Digest) -> Self {
         Self { first: None, others: Some((endpoints.iter().cloned().collect(), digest)) }
     }
 
-    /// The digest on which the nodes agree, if they may lie.
+    /// The digest on which f + 1 replicas agree; `None` unless under BFT.
     pub fn agreed_digest(&self) -> Option<Digest> {
         self.others.as_ref().map(|(_, digest)| *digest)
     }
@@ -69,7 +70,7 @@ impl Sources {
 #[derive(Debug)]
 pub struct Download {
     responses: Streaming<SnapshotResponse>,
-    /// What the digest of the state must be, if the node may lie.
+    /// The digest that the state must have; `None` unless under BFT.
     pub expected: Option<Digest>,
     /// How long the next bytes may take.
     time_left: Duration,
@@ -99,7 +100,7 @@ impl Download {
     }
 }
 
-/// Waiting uses patience up, and bytes restore it.
+/// Waiting uses the time up, and received bytes restore it.
 fn time_left_after(time_left: Duration, waited: Duration, bytes: usize) -> Duration {
     (time_left.saturating_sub(waited) + Duration::from_secs(bytes as u64) / MIN_RATE).min(STALL_TIMEOUT)
 }

@@ -1,4 +1,5 @@
-//! Logging in: [`sign_token`] proves who a user is, [`Login`] holds the proof, and [`hash_password`] sets a new password.
+//! Logging in: [`sign_token`] proves who a user is, [`Login`] holds the proof, and [`hash_password`] sets a new
+//! password.
 
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -12,7 +13,7 @@ use crate::options::User;
 use crate::proto::{ANONYMOUS, Bearer, key_of_password};
 
 /// The proof of who makes a client's calls. Clones share it, so that a new token reaches all of its connections. By
-/// default there is none, and a node goes by the client's TLS certificate, if it has one.
+/// default there is none, and a node uses the client's TLS certificate, if it has one.
 #[derive(Clone, Default)]
 pub(crate) struct Login(Arc<RwLock<LoginProofs>>);
 
@@ -23,8 +24,8 @@ struct LoginProofs {
 }
 
 impl Login {
-    /// Makes the calls as the user of a token, or as nobody, whatever the certificate. `signer` is the id of a client that
-    /// signs its requests. Such a client does not trust the replicas, so they never get the token itself.
+    /// Makes the calls as the user of a token, or as nobody, whatever the certificate. `signer` is the id of a client
+    /// that signs its requests. Such a client does not trust the replicas, so they never get the token itself.
     pub(crate) fn set(&self, token: Option<&Token>, signer: Option<NodeId>) {
         let (text, credential) = match (token, signer) {
             (None, _) => (ANONYMOUS.to_owned(), Credential::Anonymous),

@@ -26,7 +26,7 @@ pub struct Options {
 /// A user of the store, with their password.
 #[derive(Clone)]
 pub struct User {
-    /// The name.
+    /// The name under which the user was added.
     pub name: String,
     /// The password. It never leaves this process.
     pub password: String,

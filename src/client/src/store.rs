@@ -32,7 +32,7 @@ const RELOGIN_INTERVAL: Duration = Duration::from_hours(1);
 const RELOGIN_PAUSE: Duration = Duration::from_secs(1);
 
 /// A client of a cluster's store. Clones share the connections, and the session or the identity that signs requests.
-/// See the [module](crate).
+/// See the [crate documentation](crate).
 #[derive(Clone, Debug)]
 pub struct Client(Arc<ClientKind>, Option<Arc<Relogin>>);
 
@@ -70,7 +70,7 @@ impl Client {
     }
 
     /// Creates a client that signs its requests, and trusts answers on which enough replicas agree. `C` is the client's
-    /// part of the cluster's protocol, as listed in the [registry](consensusctl_server::registry). If no replica can be reached, only
+    /// part of the cluster's protocol, as listed in `consensusctl_server::registry`. If no replica can be reached, only
     /// the first call fails. Must be called within a tokio runtime.
     ///
     /// # Errors
@@ -126,8 +126,8 @@ impl Client {
         }
     }
 
-    /// A client with the same connections for the user of a token, or for an anonymous caller. It has none of this client's
-    /// rights, neither those of its user nor those of its certificate, and does not share its session.
+    /// A client with the same connections for the user of a token, or for an anonymous caller. It has none of this
+    /// client's rights, neither those of its user nor those of its certificate, and does not share its session.
     pub fn acting_for(&self, token: Option<&Token>) -> Self {
         let client = Self::of(match &*self.0 {
             ClientKind::AnyNode(nodes) => ClientKind::AnyNode(Box::new(nodes.with_login(&Login::default()))),
@@ -150,9 +150,9 @@ impl Client {
         }
     }
 
-    /// Where to download the whole state, for a backup. It has everything that was acknowledged before this call. If
-    /// nodes may lie, enough replicas agree on the digest of the state, and each of them may have it: the first
-    /// download whose content has this [digest](crate::Download::expected) is right.
+    /// Where to download the whole state, for a backup. It has everything that was acknowledged before this call. Under
+    /// BFT, enough replicas agree on the digest of the state, and each of them may have it: the first download whose
+    /// content has this [digest](crate::Download::expected) is right.
     pub async fn download(&self) -> Result<Sources, Error> {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => Ok(Sources::trusted(nodes.download().await?)),
@@ -163,17 +163,18 @@ impl Client {
         }
     }
 
-    /// Requests a change of the members, which the operator has signed. The answer does not say whether the replicas
+    /// Requests a membership change, which the operator has signed. The answer does not say whether the replicas
     /// accept it: the configuration shows that.
     pub async fn change_members(&self, change: MembershipChange) -> Result<(), Error> {
         let done: MembershipResponse = match &*self.0 {
             ClientKind::AnyNode(_) => {
-                let why = "nodes of this cluster are trusted, so its members are changed by one of them";
+                let why =
+                    "this cluster takes no signed membership changes: ask one of its nodes for the change";
                 return Err(Error::refused_locally(why.to_owned()));
             }
             ClientKind::QuorumClient(quorum) => quorum.order(&Payload::MembershipChange(change)).await?,
         };
-        tracing::debug!(revision = done.revision, "a change of the members was ordered");
+        tracing::debug!(revision = done.revision, "a membership change was ordered");
         Ok(())
     }
 
@@ -239,7 +240,7 @@ impl Client {
         Ok(response.alarms)
     }
 
-    /// The remaining time of a lease. Replicas measure this on their own clocks. If some of them may lie, this is the
+    /// The remaining time of a lease. Replicas measure this on their own clocks. Under BFT, this is the
     /// median of several.
     pub async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Error> {
         match &*self.0 {
@@ -250,7 +251,7 @@ impl Client {
 
     /// Watches keys: returns each of their changes from revision `from` on. For those after this call, use the revision
     /// after the current [`revision`](Self::revision). The watch survives the failure of nodes, and waits while none
-    /// responds. It follows changes of a PBFT cluster's members only while the client exists.
+    /// responds. It follows a PBFT cluster's membership changes only while the client exists.
     pub fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => nodes.watch(keys, from),
@@ -282,12 +283,12 @@ impl Client {
         }
     }
 
-    /// Executes many operations with few messages, which is several times as fast as a call for each. Returns their results in
-    /// the same order. This is no transaction: each succeeds or fails by itself, and they may be executed in any order. Reads
-    /// are linearizable.
+    /// Executes many operations with few messages, which is several times as fast as a call for each. Returns their
+    /// results in the same order. This is not a transaction: each succeeds or fails by itself, and they may be executed
+    /// in any order. Reads are linearizable.
     ///
-    /// The operations are sent in batches of up to [`MAX_BATCH_COMMANDS`], one after the other. The timeout applies to each
-    /// batch, and once more to the operations that it leaves open, which are then sent on their own.
+    /// The operations are sent in batches of up to [`MAX_BATCH_COMMANDS`], one after the other. The timeout applies to
+    /// each batch, and once more to the operations that it leaves open, which are then sent on their own.
     pub async fn execute_all(&self, ops: Vec<Op>) -> Vec<Result<Reply, Error>> {
         let (mut results, mut ops) = (Vec::with_capacity(ops.len()), ops.into_iter());
         while ops.len() > 0 {
@@ -307,7 +308,7 @@ impl Client {
     pub(crate) fn any_node(&self) -> &AnyNode {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => nodes,
-            ClientKind::QuorumClient(_) => panic!("this client counts votes"),
+            ClientKind::QuorumClient(_) => panic!("this is a quorum client"),
         }
     }
 }

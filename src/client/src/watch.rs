@@ -54,7 +54,7 @@ pub enum WatchEnd {
     /// A revision has too many changes.
     #[error("revision {revision} has more than {} MiB of changes: continue after it", MAX_REVISION_BYTES >> 20)]
     TooLarge {
-        /// The revision.
+        /// The revision that was not returned.
         revision: i64,
     },
     /// The cluster refuses to serve it.

@@ -3,13 +3,46 @@
 //!
 //! A service turns a message into the store's own request, refuses what etcd's API layer would refuse, executes the
 //! request, and turns the result back into a message. On a node the request is executed through its
-//! [`Handle`](crate::Handle), on a gateway through its [`Client`](consensusctl_client::Client). Both therefore have the
+//! [`Handle`], on a gateway through its [`Client`](consensusctl_client::Client). Both therefore have the
 //! same semantics, limits, codes and texts.
+//!
+//! ```
+//! use consensusctl_client::{Client, Options};
+//! use consensusctl_node::NodeConfig;
+//! use consensusctl_raft::Raft;
+//! use consensusctl_server::{Node, StoreLimits, serve};
+//!
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let (data, port) = (tempfile::tempdir()?, tokio::net::TcpListener::bind("127.0.0.1:0").await?);
+//! let addresses = [port.local_addr()?.to_string()];
+//! let config = NodeConfig::bootstrap::<Raft>(&addresses, data.path())?.remove(0);
+//! let clients = config.clients;
+//! let node = Node::start::<Raft>(config, StoreLimits::default())?;
+//! tokio::spawn(serve(&node, clients, port, std::future::pending()));
+//!
+//! let client = Client::connect(&addresses, Options::default()).await?;
+//! assert_eq!(client.revision().await?, node.handle.status(false).await?.revision);
+//! # Ok(()) }
+//! ```
+//!
+//! # The path of a put
+//!
+//! 1. `listener/mod.rs` accepts the connection and does the TLS handshake.
+//! 2. `listener/router.rs` checks the port's policy for clients. A small put then takes `listener/fast_path.rs`; others
+//!    go through `listener/middleware.rs` and the gRPC library. Both paths reach `KvCall::execute` in `etcd/kv.rs`.
+//! 3. `backend/calls.rs` applies the size limit and the deadline, and calls `Backend::execute` in `backend/mod.rs`.
+//! 4. There the put is **authenticated**: `Authenticator::identify` in `admission/authenticator.rs` turns the caller's
+//!    token or certificate into a credential. The put is then validated, and waits in the fair queue.
+//! 5. `backend/upstream.rs` proposes it with that credential, and [`consensusctl_node`] has it ordered and logged.
+//! 6. Each replica **authorizes** it when it applies it: `Store::admit` in `src/kv/src/store.rs` verifies the
+//!    credential again, and calls `authorize` in `src/kv/src/auth/authorize.rs`. The reply returns the same way.
 //!
 //! # Semantics
 //!
 //! Codes and texts are those of etcd 3.4, exactly so where clients may match on them. Extensions use metadata
-//! ([`consensusctl_client::proto`]) that other clients ignore: sessions, and on errors whether the command may have been executed.
+//! ([`consensusctl_client::proto`]) that other clients ignore: sessions, and on errors whether the command may have
+//! been executed.
 //!
 //! 1. A request is checked before it is proposed: an invalid one takes no entry in the log.
 //! 2. Reads and read-only transactions are served from a linearizable read point. If all their ranges are serializable,
@@ -17,28 +50,29 @@
 //! 3. Every error says whether the command may have been executed.
 //! 4. A watch is served by the node that was asked, from its own store. A gateway returns what its client accepts.
 //! 5. Calls over plain HTTP become gRPC calls to the same services.
-//! 6. The store decides who may do what. A command is checked when it is executed, and everything else at a read point, or
-//!    at least against the state of a node that has caught up once since its start.
+//! 6. The store decides who may do what. A command is checked when it is executed, and everything else at a read point,
+//!    or at least against the state of a node that has caught up once since its start.
 //!
 //! # What a caller has to trust
 //!
 //! A caller of a gateway trusts that gateway, which belongs to the caller, and through it what the gateway's client
 //! accepts.
 //!
-//! A caller of a node trusts only that node. If the protocol tolerates only crashes, there is nothing else to trust. If
-//! its replicas may lie, the replica behind this API acts as a client on behalf of its caller: it has the command
-//! ordered under its own key, and responds once enough replicas have executed it with the same result. An honest
-//! replica therefore returns correct results even if others lie. A lying replica can return anything, since nothing in
-//! an etcd response proves it, and a serializable read always relies on a single replica.
+//! A caller of a node trusts only that node. If the protocol tolerates only crashes, there is nothing else to trust.
+//! Under BFT, the replica behind this API acts as a client on behalf of its caller: it has the command ordered under
+//! its own key, and responds once enough replicas have executed it with the same result. An honest replica therefore
+//! returns correct results even if others are Byzantine. A Byzantine replica can return anything, since nothing in an
+//! etcd response proves it, and a serializable read always relies on a single replica.
 //!
 //! To avoid trusting a single replica, use a gateway, `consensusctl kv` with a client's key, or
-//! [`Client::connect_as`](consensusctl_client::Client::connect_as). These ask all replicas themselves, with signed requests,
-//! and accept only results that f + 1 replicas (one more than may lie) have signed. Replicas do not sign the changes
-//! that a watch returns, so f + 1 of them must have sent the same changes.
+//! [`Client::connect_as`](consensusctl_client::Client::connect_as). These ask all replicas themselves, with signed
+//! requests, and accept only results that f + 1 replicas have signed. Replicas do not sign the changes that a watch
+//! returns, so f + 1 of them must have sent the same changes.
 //!
 //! # Left out
 //!
-//! Changes of the members work on Raft. The leader completes them, and promotes new members by itself.
+//! Membership changes through etcd's API work only on Raft. The leader completes them, and promotes new members by
+//! itself.
 
 mod admin;
 mod admission;

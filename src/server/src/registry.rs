@@ -25,7 +25,7 @@ use consensusctl_wal::{RealDisk, WalError, WalOptions};
 
 use crate::{Node, StoreLimits};
 
-/// A protocol, as the rest of the crate sees it.
+/// A protocol, as the rest of the program sees it.
 #[derive(Debug)]
 pub struct Entry {
     /// Its name on the command line, in the configuration and in data directories.
@@ -36,7 +36,7 @@ pub struct Entry {
     pub default_nodes: u64,
     /// The default port of node 1. Node 2 has the next port, and so on.
     pub default_port: u16,
-    /// Its own terms for what the crate's shared code has neutral terms for.
+    /// Its own words for the neutral terms of shared code.
     pub vocabulary: Vocabulary,
     /// Whether its members and clients sign their messages, and so need keys.
     pub signs: bool,
@@ -44,22 +44,22 @@ pub struct Entry {
     pub reconfigurable: bool,
     /// Whether a leader can hand over to a node of the operator's choice.
     pub chooses_successor: bool,
-    /// How it writes an epoch.
+    /// Formats an epoch in the protocol's terms.
     pub show_epoch: fn(u64) -> String,
-    /// Its kinds of messages.
+    /// The names and phases of its messages, for traces and diagrams.
     pub message_kinds: &'static [MessageKind],
-    /// The ways in which a node can be made to lie. The first is the default. Empty if the protocol tolerates only
+    /// The attacks that a node can be made to run. The first is the default. Empty if the protocol tolerates only
     /// crashes.
     pub attacks: &'static [AttackKind],
-    /// Checks that a node can be made to lie in this way.
+    /// Checks that the protocol supports an attack with these parameters.
     pub check_attack: fn(&Attack) -> Result<(), String>,
-    /// Creates a client that signs its requests and counts votes. `None` if clients trust a single node.
+    /// Creates a quorum client. `None` if clients trust a single node.
     pub connect: Option<Connect>,
     /// Creates a client that sends two different requests with the same id, for scenarios. See [`EquivocatingClient`].
     pub connect_equivocating: Option<Connect>,
-    /// Reads the data of nodes that do not run. See [`engine::salvage`].
+    /// Reads the data of stopped nodes. See [`engine::salvage`].
     pub salvage: fn(&[Survivor], &TrustedCluster, SalvageReport<'_, Store>) -> Option<Salvage<Store>>,
-    /// Writes the data directory of a founding member of a new cluster. See [`Backup::found`].
+    /// Writes the data directory of a bootstrap member of a new cluster. See [`Backup::found`].
     pub found: WriteBootstrap,
     /// Starts a node. Must be called within a tokio runtime.
     pub start: fn(NodeConfig, StoreLimits) -> Result<Node, StartError>,
@@ -71,14 +71,14 @@ pub struct Entry {
     pub render_record: fn(&[u8]) -> String,
     /// Checks a piece of evidence and explains it.
     pub judge_evidence: JudgeEvidence,
-    /// Checks the proofs of changes of the members, and returns the last configuration.
+    /// Checks the proofs of membership changes, and returns the last configuration.
     pub proven_members: fn(&TrustedCluster, &Bytes) -> Result<ProvenMembers, String>,
 }
 
-/// Creates a client that counts votes. Must be called within a tokio runtime.
+/// Creates a quorum client. Must be called within a tokio runtime.
 pub type Connect = fn(&QuorumConfig, client::Options) -> Result<Client, client::Error>;
 
-/// Writes the data directory of one of the founding members of a new cluster.
+/// Writes the data directory of one of the bootstrap members of a new cluster.
 pub type WriteBootstrap =
     fn(&mut Backup<Store>, &Path, (&BootstrapMember, &Configuration), WalOptions) -> Result<(), WalError>;
 
@@ -87,8 +87,8 @@ static REGISTERED: OnceLock<Vec<&'static Entry>> = OnceLock::new();
 
 /// Sets the protocols that this process knows. The first is the default. Only the first call has an effect.
 ///
-/// The list belongs to the process, not to a handle, because protocols are looked up by name wherever a configuration file, a
-/// backup or a supervisor's reply is read, and in shell completions.
+/// The list belongs to the process, not to a handle, because protocols are looked up by name wherever a configuration
+/// file, a backup or a supervisor's reply is read, and in shell completions.
 pub fn register(protocols: impl IntoIterator<Item = &'static Entry>) {
     REGISTERED.get_or_init(|| protocols.into_iter().collect());
 }
@@ -149,7 +149,7 @@ impl Entry {
         }
     }
 
-    /// The behaviour of this name, or the default without a name.
+    /// The attack with this name, or the default without a name.
     pub fn attack_kind(&self, name: Option<&str>) -> Option<&'static AttackKind> {
         self.attacks.iter().find(|attack_kind| name.is_none_or(|name| attack_kind.name == name))
     }
@@ -164,12 +164,12 @@ impl Entry {
         self.fault_model.max_faulty(nodes as usize) as u64
     }
 
-    /// How many nodes of a cluster of this size may lie.
+    /// How many Byzantine replicas a cluster of this size tolerates.
     pub const fn adversaries(&self, nodes: usize) -> usize {
         self.fault_model.max_byzantine(nodes)
     }
 
-    /// The size of a quorum in a cluster of this size. Any two quorums share a node, and if nodes may lie, an honest
+    /// The size of a quorum in a cluster of this size. Any two quorums share a node, and under BFT an honest
     /// one.
     pub const fn quorum(&self, nodes: u64) -> u64 {
         (nodes + 1 + self.adversaries(nodes as usize) as u64).div_ceil(2)
@@ -201,8 +201,8 @@ pub fn named(name: &str) -> Result<&'static Entry, String> {
     find(name).ok_or_else(|| format!("unknown protocol {name}; known protocols: {}", known()))
 }
 
-/// The kinds of messages of the first protocol that has all messages of a recorded run, which does not name its protocol. Empty
-/// if there is none.
+/// The kinds of messages of the first protocol that has all messages of a recorded run, which does not name its
+/// protocol. Empty if there is none.
 pub fn message_kinds_of(events: &[Event]) -> &'static [MessageKind] {
     let messages = events.iter().filter(|event| matches!(event.kind, EventKind::Send | EventKind::Receive));
     let names: BTreeSet<&str> = messages.filter_map(|event| event.message.as_deref()).collect();
@@ -211,7 +211,7 @@ pub fn message_kinds_of(events: &[Event]) -> &'static [MessageKind] {
     protocols().find(has_all).map_or(&[], |entry| entry.message_kinds)
 }
 
-/// The names of the protocols whose nodes can be made to lie.
+/// The names of the protocols that support attacks.
 pub fn byzantine_protocols() -> Vec<&'static str> {
     protocols().filter(|entry| !entry.attacks.is_empty()).map(|entry| entry.name).collect()
 }

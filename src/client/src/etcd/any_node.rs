@@ -246,7 +246,7 @@ impl AnyNode {
         }
     }
 
-    /// Numbers of this client's session for so many writes; none if the options disable sessions.
+    /// A sequence number of this client's session for each write; none if the options disable sessions.
     pub(crate) async fn numbers(
         &self,
         writes: usize,

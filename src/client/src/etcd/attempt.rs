@@ -88,7 +88,6 @@ impl Nodes {
         Self { ids, preferred: AtomicUsize::new(self.preferred()), ..nodes }
     }
 
-    /// All endpoints.
     pub(crate) fn endpoints(&self) -> &[Endpoint] {
         &self.endpoints
     }
@@ -218,8 +217,8 @@ impl FailedAttempts {
     }
 
     /// The error after a final refusal. The refusal may leave open whether an earlier attempt was executed, because the
-    /// session has expired, the reply is no longer kept, or the caller has lost a permission since. If there was such an
-    /// attempt, the outcome is unknown.
+    /// session has expired, the reply is no longer kept, or the caller has lost a permission since. If there was such
+    /// an attempt, the outcome is unknown.
     fn into_final_error(self, retry: Retry, endpoint: &Endpoint, status: &Status) -> Error {
         let is_denial = matches!(reason_of(status), Some(Reason::Store(error)) if error.is_denial());
         let is_open =

@@ -1,7 +1,7 @@
 //! Many commands in one message.
 //!
-//! A batch is sent once. Whatever it leaves open is then retried command by command, with the usual rules. So this also works
-//! with servers that do not know batches, such as etcd.
+//! A batch is sent once. Whatever it leaves open is then retried command by command, with the usual rules. So this also
+//! works with servers that do not know batches, such as etcd.
 
 use consensusctl_core::{Decode as _, Encode as _};
 use consensusctl_kv::{Command, KvError, Op, Reply};
@@ -19,8 +19,8 @@ use crate::proto::pb::session::{BatchRequest, BatchResult};
 
 const _: () = assert!(MAX_BATCH_COMMANDS as u64 <= MAX_IN_USE, "each command of a batch needs a number");
 
-/// The size of the commands in a batch, well below the limit for a message. The others are sent one by one, which costs little
-/// if they are that large.
+/// The size of the commands in a batch, well below the limit for a message. The others are sent one by one, which costs
+/// little if they are that large.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// What became of a command in a batch.

@@ -78,7 +78,7 @@ impl Endpoint {
             (Some("http"), _) | (None, None) => None,
             (Some("https") | None, Some(tls)) => Some(tls),
             (Some("https"), None) => {
-                let why = "uses TLS: name the certificate of the cluster's authority with --cacert FILE";
+                let why = "uses TLS: name the cluster's CA certificate with --cacert FILE";
                 return Err(refused(why.to_owned()));
             }
             (Some(_), _) => return Err(malformed("is not a valid address")),

@@ -46,7 +46,6 @@ impl ClientSession {
         Self { id, allocator: Arc::default() }
     }
 
-    /// The session's id.
     pub(crate) fn id(&self) -> u64 {
         self.id
     }
@@ -56,8 +55,8 @@ impl ClientSession {
         self.next_numbers(1).await.swap_remove(0)
     }
 
-    /// The same for up to [`MAX_IN_USE`] numbers. Callers are served in turn: otherwise, those who need one number could keep
-    /// those who need many waiting forever.
+    /// The same for up to [`MAX_IN_USE`] numbers. Callers are served in order: otherwise, those who need one number
+    /// could keep those who need many waiting forever.
     pub(crate) async fn next_numbers(&self, count: usize) -> Vec<SequenceNumber> {
         let number = |sequence| SequenceNumber {
             tag: SessionTag { session: self.id, sequence },

@@ -1,4 +1,4 @@
-//! Conversions of a node's status, misbehaviour and events to and from the messages of `ControlService`.
+//! Conversions of a node's status, attack and events to and from the messages of `ControlService`.
 
 use consensusctl_core::{Attack, NodeId};
 use consensusctl_engine::telemetry::{ConfigurationReport, Event, MemberReport, MessageId, NodeStatus};

@@ -1,7 +1,7 @@
 //! The messages that clients and nodes exchange: the generated types, and the conversions between them and the store's
 //! own types.
 //!
-//! Both ends use this module: [`crate`] turns requests into messages and messages into responses, and the
+//! Both ends use this module: the clients turn requests into messages and messages into responses, and the
 //! nodes' services do the reverse. Generated types are used only here and in those two places.
 //!
 //! # Invariants

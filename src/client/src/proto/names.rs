@@ -6,7 +6,7 @@ pub const SESSION: &str = "consensusctl-session";
 /// On calls: the id of the cluster that the caller means, in hexadecimal. Nodes of other clusters refuse the call.
 pub const CLUSTER: &str = "consensusctl-cluster";
 
-/// On downloads: the digest of the wanted state, in hexadecimal. It must have been frozen before.
+/// On downloads: the digest of the wanted state, in hexadecimal. It must have been pinned before.
 pub const STATE: &str = "consensusctl-state";
 
 /// On watches: end the stream if the node has no leader. etcd's name.
@@ -24,6 +24,6 @@ pub const REASON: &str = "consensusctl-reason";
 /// On calls: the token of a user. etcd's name.
 pub const TOKEN: &str = "token";
 
-/// As the value of [`TOKEN`]: the call is anonymous, even if its connection has a client certificate. Gateways send this
-/// for their anonymous callers.
+/// As the value of [`TOKEN`]: the call is anonymous, even if its connection has a client certificate. Gateways send
+/// this for their anonymous callers.
 pub const ANONYMOUS: &str = "anonymous";

@@ -7,15 +7,15 @@ use tonic::metadata::MetadataValue;
 
 use super::names::REASON;
 
-/// Why a command was refused. The texts of errors are for people, and differ between nodes, gateways and clients that
-/// count votes; programs use this.
+/// Why a command was refused. The texts of errors are for people, and differ between nodes, gateways and quorum
+/// clients; programs use this.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// The cluster did not accept it, or did not confirm it in time.
     Rejected(RejectReason),
     /// The store refused it.
     Store(KvError),
-    /// A gateway, or a client that counts votes, could not reach enough nodes.
+    /// A gateway, or a quorum client, could not reach enough nodes.
     Unreachable,
 }
 

@@ -11,7 +11,7 @@ use super::pb::{etcdserverpb as pb, mvccpb};
 /// What a node adds to the store's response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// The cluster's id.
+    /// The id of the responding node's cluster; 0 if a gateway does not know it.
     pub cluster_id: u64,
     /// The node that responds.
     pub member_id: NodeId,

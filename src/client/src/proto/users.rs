@@ -46,7 +46,7 @@ impl Bearer {
         })
     }
 
-    /// Reads what a client has sent. The delegations in a log are no secrets, so they are not accepted.
+    /// Reads what a client has sent. The delegations in a log are not secret, so they are not accepted.
     pub fn from_text(text: &[u8]) -> Option<Self> {
         if text.len() > MAX_TOKEN_BYTES {
             return None;

@@ -2,14 +2,14 @@
 //!
 //! Each replica reports changes in order of revision, without gaps. A revision is accepted once enough replicas report
 //! the same changes for it as the next ones. At least one of them is honest, so it has reported everything before it.
-//! Replicas that lag, lie or are silent delay nothing as long as enough others report.
+//! Slow, silent or Byzantine replicas delay nothing as long as enough others report.
 
 use std::collections::VecDeque;
 
 use consensusctl_kv::{Change, Changes, KeyValue};
 
 /// While a replica's reports that are not accepted yet take more bytes than this, no more are read from it. Either the
-/// others lag behind, or it lies.
+/// others lag behind, or it is Byzantine.
 const MAX_BYTES: usize = 4 << 20;
 
 /// Compares the reports of several replicas.
@@ -40,7 +40,7 @@ impl Reports {
             self.bytes += change.bytes();
             match self.changes.back_mut() {
                 Some((revision, same)) if *revision == change.revision() => same.push(change),
-                // Only a lying replica goes back.
+                // Only a Byzantine replica goes back.
                 Some((revision, _)) if *revision > change.revision() => {}
                 _ => self.changes.push_back((change.revision(), vec![change])),
             }

@@ -17,7 +17,7 @@ use crate::Error;
 use crate::error::THIS_CLIENT;
 use crate::proto::Reason;
 
-/// The error of a write that was in progress when the replicas dropped this client's life.
+/// The error of a write that was in progress when the replicas dropped this client's incarnation.
 const FORGOTTEN: &str =
     "the replicas have forgotten this client: too many other processes have used its key since";
 
@@ -32,14 +32,12 @@ pub(super) struct Call<T = Time> {
     pub(super) reads: bool,
     /// When the caller must get a result, even if the outcome is not known.
     pub(super) deadline: T,
-    /// Receives the result.
     pub(super) caller: oneshot::Sender<CallResult>,
 }
 
 /// The client's id, and the votes that it needs.
 #[derive(Clone, Debug)]
 pub(super) struct CallSettings {
-    /// The client's id.
     pub(super) id: NodeId,
     /// How many replicas the cluster has.
     pub(super) replicas: usize,
@@ -57,21 +55,22 @@ struct Pending {
     proposed: Option<Time>,
 }
 
-/// One life of the client. The replicas remember under its number what they have executed.
+/// One incarnation of the client. The replicas remember under its number what they have executed.
 struct Incarnation<C> {
     incarnation: u64,
     client: C,
-    /// Whether the replicas have answered anything in this life. Until then, only reads are sent. So if the replicas
-    /// refuse the life, because its number is below that of one they have dropped, certainly nothing was written.
+    /// Whether the replicas have answered anything in this incarnation. Until then, only reads are sent. So if the
+    /// replicas refuse the incarnation, because its number is below that of one they have dropped, certainly nothing
+    /// was written.
     open: bool,
-    /// The read that opens the life for waiting writes, and when it was sent. No caller waits for it.
+    /// The read that opens the incarnation for waiting writes, and when it was sent. No caller waits for it.
     opening: Option<(u64, Time)>,
 }
 
 /// All calls in progress, by the counters of their proposals.
 ///
 /// A call is handed to the sans-I/O client only while enough replicas are connected to answer it, and a write only in a
-/// life that the replicas know. Until then, nothing has left this process, so a call that ends was certainly not
+/// incarnation that the replicas know. Until then, nothing has left this process, so a call that ends was certainly not
 /// executed.
 pub(super) struct Calls<C: VotingClient> {
     settings: CallSettings,
@@ -97,7 +96,7 @@ impl<C> Incarnation<C> {
 }
 
 impl<C: VotingClient> Calls<C> {
-    /// Starts the client's first life.
+    /// Starts the client's first incarnation.
     pub(super) fn new(settings: CallSettings, create_client: impl FnOnce(u64) -> C) -> Self {
         let incarnation = new_incarnation(0);
         let client = create_client(incarnation);
@@ -115,12 +114,12 @@ impl<C: VotingClient> Calls<C> {
         }
     }
 
-    /// The checker for the replicas' messages. It is the same in every life of the client.
+    /// The checker for the replicas' messages. It is the same in every incarnation of the client.
     pub(super) fn checker(&self) -> <C::Protocol as Protocol>::Checker {
         self.current.client.checker()
     }
 
-    /// Asks whether the members have changed.
+    /// Polls for membership changes.
     pub(super) fn look_for_members(&mut self, now: Time) {
         self.current.client.look_for_members(now, &mut self.out);
     }
@@ -251,8 +250,8 @@ impl<C: VotingClient> Calls<C> {
         }
     }
 
-    /// Starts a life above `newest`, because the replicas have dropped this one and all others up to `newest`. Reads in
-    /// progress are proposed again. Whether writes in progress were executed is unknown.
+    /// Starts an incarnation above `newest`, because the replicas have dropped this one and all others up to `newest`.
+    /// Reads in progress are proposed again. Whether writes in progress were executed is unknown.
     fn start_incarnation(&mut self, newest: u64) {
         let proposed = self.pending.iter().filter(|(_, call)| call.proposed.is_some());
         let proposed: Vec<u64> = proposed.map(|(counter, _)| *counter).collect();
@@ -270,7 +269,7 @@ impl<C: VotingClient> Calls<C> {
         self.out = ClientOutput::default();
     }
 
-    /// Hands the waiting calls to the sans-I/O client. Writes keep waiting until the life is open.
+    /// Hands the waiting calls to the sans-I/O client. Writes keep waiting until the incarnation is open.
     fn propose_waiting(&mut self, now: Time) {
         let open = self.current.open;
         let mut proposals = Vec::new();
@@ -352,7 +351,7 @@ impl<C: VotingClient> Calls<C> {
 
 const NO_QUORUM: &str = "timed out waiting for a quorum";
 
-/// A command without effect. An answer to it shows that the replicas know the client's life.
+/// A command without effect. An answer to it shows that the replicas know the client's incarnation.
 fn opening_read() -> Bytes {
     let range = RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
     Command { session: None, op: Op::Range(range) }.to_bytes()

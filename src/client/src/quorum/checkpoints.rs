@@ -7,8 +7,8 @@ use consensusctl_core::{Configuration, TrustedCheckpoint};
 
 /// Keeps the [`TrustedCheckpoint`] of a client beyond the end of its process, and brings it the operator's later ones.
 pub trait CheckpointStore: Debug + Send + Sync {
-    /// Differs whenever [`given`](Self::given) may: for a file, its inode, length and time of modification. A client asks for it
-    /// before it counts replies, so it must be cheap.
+    /// Differs whenever [`given`](Self::given) may: for a file, its inode, length and time of modification. A client
+    /// asks for it before it counts replies, so it must be cheap.
     fn version(&self) -> Option<(u64, u64, SystemTime)>;
 
     /// The operator's checkpoint, and the members that may be able to prove it, if they can be read.

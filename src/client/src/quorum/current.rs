@@ -1,4 +1,4 @@
-//! [`CurrentMembers`]: the nodes that a client may ask one by one, as the members change.
+//! [`CurrentMembers`]: the nodes that a client may ask one by one, across membership changes.
 
 use std::sync::Arc;
 
@@ -13,14 +13,14 @@ use crate::login::Login;
 use crate::options::Options;
 use crate::watch::{Watch, WatchReport, follow};
 
-/// The present members. The driver updates them, and calls and watches that ask single replicas use them.
+/// The current members. The driver updates them, and calls and watches that ask single replicas use them.
 #[derive(Debug)]
 pub(super) struct CurrentMembers {
     options: Options,
     now: watch::Sender<Arc<MemberSet>>,
 }
 
-/// The members of one generation.
+/// The members of one configuration.
 #[derive(Debug)]
 pub(super) struct MemberSet {
     /// A client that trusts whichever replica answers.
@@ -41,7 +41,7 @@ impl CurrentMembers {
         Arc::clone(&self.now.borrow())
     }
 
-    /// The members have changed.
+    /// Switches to a new configuration.
     pub(super) fn follow(&self, configuration: &Configuration, votes: usize) {
         let members = configuration.members().filter(|(_, member)| member.votes());
         let addresses: Vec<_> = members.map(|(_, member)| &member.address).collect();
@@ -51,8 +51,8 @@ impl CurrentMembers {
         }
     }
 
-    /// Sends the changes of `keys` from revision `from` on, as enough of the members report them. When these change, it
-    /// continues with the new ones where it was.
+    /// Sends the changes of `keys` from revision `from` on, as enough of the members report them. After a membership
+    /// change, it resumes with the new members.
     pub(super) async fn watch(
         self: Arc<Self>,
         login: Login,

@@ -15,7 +15,7 @@ use super::current::CurrentMembers;
 /// How many calls can be in progress. As many more can wait in the queue; further callers wait until it has room.
 pub(super) const MAX_CALLS: usize = 1024;
 
-/// How often to ask whether the members have changed.
+/// How often to poll for membership changes.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many replies to handle before acting on their results.
@@ -26,7 +26,7 @@ pub(super) trait Replicas<P: Protocol>: Send + Sync + 'static {
     /// Sends a message, or drops it. Never waits.
     fn send(&self, to: NodeId, message: P::Message);
 
-    /// The members have changed: connects to these, and to no others.
+    /// After a membership change, connects to these members and to no others.
     fn set_members(&mut self, members: &Configuration);
 
     /// How many replicas are connected.
@@ -72,7 +72,7 @@ pub(super) async fn drive<C, R>(
             count = queue.recv_many(&mut queued, room), if room > 0 => count > 0,
             () = replicas.changed(), if calls.waits_for_replicas() => true,
             () = until(due) => true,
-            // Otherwise, a process that only watches would not notice that the members change.
+            // Otherwise, a process that only watches would not notice a membership change.
             _ = members_due.tick() => {
                 calls.look_for_members(time(Instant::now()));
                 true

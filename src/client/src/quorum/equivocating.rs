@@ -15,9 +15,9 @@ pub const VARIANT_A: &str = "variant-a";
 pub const VARIANT_B: &str = "variant-b";
 
 /// A client for scenarios that sends two different requests with the same id. It consists of two clients of the
-/// protocol with the same key, life and counters. One sends each command as it is, to one half of the replicas. The
-/// other sends it with [`VARIANT_B`] in place of [`VARIANT_A`], to the other half. Both requests are validly signed.
-/// The caller gets the answer that enough replicas agree on.
+/// protocol with the same key, incarnation and counters. One sends each command as it is, to one half of the replicas.
+/// The other sends it with [`VARIANT_B`] in place of [`VARIANT_A`], to the other half. Both requests are validly
+/// signed. The caller gets the answer that enough replicas agree on.
 #[derive(Debug)]
 pub struct EquivocatingClient<C> {
     client_a: C,

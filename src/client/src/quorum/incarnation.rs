@@ -1,4 +1,4 @@
-//! The numbers of a client's lives, and its clock.
+//! The numbers of a client's incarnations, and its clock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,22 +6,22 @@ use consensusctl_core::WallTime;
 
 use crate::login::since_epoch;
 
-/// How many of the low bits of a life's number contain the process id: enough for the largest one.
+/// How many of the low bits of an incarnation's number contain the process id: enough for the largest one.
 const PROCESS_BITS: u32 = 22;
 
 /// How many numbers one process can take in an hour.
 const TICKS_IN_AN_HOUR: u64 = 3_600_000_000_000 >> PROCESS_BITS;
 
-/// Returns the number of a new life of the client: the wall clock in nanoseconds, with the process id in place of the
-/// lowest bits, which span four milliseconds.
+/// Returns the number of a new incarnation of the client: the wall clock in nanoseconds, with the process id in place
+/// of the lowest bits, which span four milliseconds.
 ///
 /// Within a process, the number increases with every call. Two processes with the same key never get the same number on
 /// one host. On different hosts they do only if they start within the same four milliseconds and have the same process
 /// id.
 ///
-/// Replicas refuse lives up to the highest one that they have dropped: `above`, or 0 if they have not refused any. If
-/// the clock is behind that, the number is a random one within the hour after `above`, so that no other client takes
-/// the same one.
+/// Replicas refuse incarnations up to the highest one that they have dropped: `above`, or 0 if they have not refused
+/// any. If the clock is behind that, the number is a random one within the hour after `above`, so that no other client
+/// takes the same one.
 pub(super) fn new_incarnation(above: u64) -> u64 {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let mut ticks = (since_epoch().as_nanos() as u64) >> PROCESS_BITS;

@@ -18,8 +18,8 @@
 //!
 //! # Limits
 //!
-//! Each process that uses a key is a separate life of the client. The replicas remember a limited number of them, so
-//! only that many processes can use a key at the same time.
+//! Each process that uses a key is a separate incarnation of the client. The replicas remember a limited number of
+//! them, so only that many processes can use a key at the same time.
 
 mod agreement;
 mod calls;
@@ -76,20 +76,20 @@ pub const DEFAULT_RETRY: Duration = Duration::from_millis(300);
 /// The cluster and the identity of a client that compares the replicas' answers.
 #[derive(Clone, Debug)]
 pub struct QuorumConfig {
-    /// The id of the cluster.
+    /// The id of the cluster, as in its configuration.
     pub cluster_id: u64,
     /// Its members and their addresses (`host:port`), in ascending order of ids.
     pub members: Vec<(NodeId, String)>,
-    /// The members that it started with. They prove all later changes.
+    /// The members that it started with. They prove all later membership changes.
     pub bootstrap: Configuration,
     /// The client's id, which is above all members' ids.
     pub id: NodeId,
-    /// The client's secret key, the public ones of the members that the cluster started with, and its trusted checkpoint. The
-    /// replicas must know the client's public key.
+    /// The client's secret key, the public ones of the members that the cluster started with, and its trusted
+    /// checkpoint. The replicas must know the client's public key.
     pub keys: Keys,
     /// Where it keeps later checkpoints. Without this, they end with the client.
     pub checkpoints: Option<Arc<dyn CheckpointStore>>,
-    /// How many replicas must give the same answer: one more than may lie. While fewer are connected, nothing is sent.
+    /// How many replicas must give the same answer: f + 1. While fewer are connected, nothing is sent.
     pub votes: usize,
     /// After how long a request without enough replies is sent again, to all replicas.
     pub retry: Duration,
@@ -131,7 +131,7 @@ fn timeout_of(options: &Options) -> Duration {
 /// The checked messages from replicas.
 type ReplyInbox<P> = Inbox<<P as Protocol>::Message>;
 
-/// A client of replicas that vote on each answer.
+/// A client that accepts only answers on which f + 1 replicas agree.
 #[derive(Debug)]
 pub(crate) struct QuorumClient {
     queue: mpsc::Sender<Call<Instant>>,
@@ -140,7 +140,6 @@ pub(crate) struct QuorumClient {
     timeout: Duration,
     /// For calls that do not go through the protocol's client, such as serializable reads.
     members: Arc<CurrentMembers>,
-    /// The client's id.
     pub(crate) id: NodeId,
     pub(crate) login: Login,
 }
@@ -224,7 +223,7 @@ impl QuorumClient {
         self.order(&Payload::Client(self.login.credential(), Command { session: None, op })).await
     }
 
-    /// Has a payload ordered, and returns the answer on which enough replicas agree.
+    /// Submits a payload for ordering, and returns the answer on which enough replicas agree.
     pub(crate) async fn order<A: FromResponse>(&self, payload: &Payload) -> Result<A, Error> {
         match self.send(payload).await? {
             Ok(response) => A::of(response).ok_or_else(|| unreadable("it is for another kind of request")),

@@ -22,7 +22,7 @@ pub(super) const GARBLED: u64 = 1_000;
 pub(super) const STORE_ERROR: u64 = 2_000;
 /// From this number on, an answer is for another kind of request.
 pub(super) const MISMATCHED: u64 = 3_000;
-/// An answer with this number reports that the replicas have dropped the client's life.
+/// An answer with this number reports that the replicas have dropped the client's incarnation.
 pub(super) const INCARNATION_ENDED: u64 = 4_000;
 
 /// A client that sends each request to all members. `Answer { number }` is a vote on the first waiting call. Its number
@@ -75,7 +75,7 @@ impl VotingClient for ScriptedClient {
 
     fn propose(&mut self, now: Time, proposals: Vec<Proposal>, out: &mut ClientOutput<ToyMessage>) {
         for Proposal { id, command, .. } in proposals {
-            assert_eq!(id, self.id(id.counter), "the proposal belongs to another life");
+            assert_eq!(id, self.id(id.counter), "the proposal belongs to another incarnation");
             assert!(self.waiting.insert(id.counter), "a counter was used twice");
             for member in self.setup.bootstrap.ids() {
                 out.messages.push((member, ToyMessage::Ask { number: id.counter, payload: command.clone() }));

@@ -1,4 +1,4 @@
-//! Tests the client that counts votes, with a scripted sans-I/O client and replicas that the test controls.
+//! Tests the quorum client, with a scripted sans-I/O client and replicas that the test controls.
 
 use std::time::Duration;
 
@@ -163,13 +163,13 @@ fn a_write_is_sent_only_after_the_replicas_have_answered_this_incarnation() {
     assert_eq!(sent.len(), 1);
     let opening = Command::from_bytes(sent[0].clone()).unwrap();
     assert!(opening.op.is_read_only(), "{opening:?}");
-    assert!(calls.advance(at(1), 4).is_empty(), "one read opens the life");
+    assert!(calls.advance(at(1), 4).is_empty(), "one read opens the incarnation");
     assert_eq!(commands(&agree(&mut calls, at(2), 7)), ["write"]);
     agree(&mut calls, at(3), 42);
     let agreed = Reply::from_bytes(result.try_recv().unwrap().unwrap()).unwrap().unwrap();
     assert_eq!(PutResponse::of(agreed).unwrap().revision, 42);
     let _next = write(&mut calls, at(500));
-    assert_eq!(commands(&calls.advance(at(4), 4)), ["write"], "the life is open");
+    assert_eq!(commands(&calls.advance(at(4), 4)), ["write"], "the incarnation is open");
 }
 
 #[test]
@@ -189,9 +189,17 @@ fn a_write_in_an_incarnation_that_was_never_opened_is_certainly_not_executed() {
 fn if_the_replicas_refuse_an_incarnation_the_client_continues_in_a_higher_one_without_errors() {
     let mut calls = calls();
     let (mut first, mut second) = (read(&mut calls, at(500)), write(&mut calls, at(500)));
-    assert_eq!(commands(&calls.advance(at(0), 4)).len(), 2, "the read, and the one that opens the life");
+    assert_eq!(
+        commands(&calls.advance(at(0), 4)).len(),
+        2,
+        "the read, and the one that opens the incarnation"
+    );
     let again = commands(&agree(&mut calls, at(1), INCARNATION_ENDED));
-    assert_eq!((again.len(), &again[0][..]), (2, &b"read"[..]), "both are sent again in the next life");
+    assert_eq!(
+        (again.len(), &again[0][..]),
+        (2, &b"read"[..]),
+        "both are sent again in the next incarnation"
+    );
     agree(&mut calls, at(2), 41);
     assert!(first.try_recv().unwrap().is_ok());
     agree(&mut calls, at(3), 42);
@@ -282,7 +290,7 @@ async fn a_put_returns_the_answer_of_two_replicas() {
     });
     tokio::task::yield_now().await;
     harness.connected.send_replace(2);
-    harness.agree(1).await; // This opens the client's life.
+    harness.agree(1).await; // This opens the client's incarnation.
     let (_, sent) = harness.sent.recv().await.unwrap();
     let ToyMessage::Ask { payload, .. } = sent else { panic!("{sent:?} is not a request") };
     assert_eq!(Command::from_bytes(payload), Ok(Command { session: None, op: a_put() }));

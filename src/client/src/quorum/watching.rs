@@ -22,7 +22,7 @@ struct ReplicaWatch {
 impl ReplicaWatch {
     /// Whether its watch can be replaced by one that starts after revision `accepted`: the compaction that ended it no
     /// longer matters, because the other replicas have reported what it lacks. It is replaced only after progress, so a
-    /// replica that lies about compactions gains nothing.
+    /// Byzantine replica that reports false compactions gains nothing.
     fn can_start_again(&self, accepted: i64) -> bool {
         let Some(WatchEnd::Compacted(Compacted { revision })) = self.end else { return false };
         revision <= accepted + 1 && self.from <= accepted
@@ -43,7 +43,7 @@ pub(super) async fn agree(
     let mut replicas: Vec<ReplicaWatch> = (0..replicas).map(|replica| new(replica, from)).collect();
     let mut first = 0;
     loop {
-        // The replicas take turns, so that one with many reports does not keep the others waiting.
+        // The replicas are polled in round robin, so that one with many reports does not keep the others waiting.
         let next = poll_fn(|context| {
             for replica in (first..replicas.len()).chain(0..first) {
                 if replicas[replica].end.is_none()

@@ -56,7 +56,7 @@ impl Control {
         self.member(id)
     }
 
-    /// The status for a transfer that failed.
+    /// The status for a failed leadership transfer.
     fn transfer_error(&self, error: TransferError) -> Status {
         let me = self.node.id();
         match error {

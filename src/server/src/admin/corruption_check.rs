@@ -1,11 +1,12 @@
-//! [`CorruptionCheck`]: finds nodes whose data differs from that of the others, as etcd does with `--corrupt-check-time`.
+//! [`CorruptionCheck`]: finds nodes whose data differs from that of the others, as etcd does with
+//! `--corrupt-check-time`.
 //!
-//! Where replicas may lie, they compare their states with every checkpoint, and replace a wrong one. Elsewhere, a node
+//! Under BFT, replicas compare their states at every checkpoint, and replace a wrong one. Under crash faults, a node
 //! that has executed something wrongly, because of a memory error for example, would not be noticed. So the leader asks
-//! all nodes for a hash of their keys at the same revision: after it was elected, after a node has returned, and every hour. A node that
-//! differs from a majority gets the alarm `CORRUPT`, and no longer serves clients. If there is no majority, nobody can
-//! tell which data is right, and the whole cluster refuses writes. So it does if a node reports that committed writes
-//! [were lost](consensusctl_core::Status::lost).
+//! all nodes for a hash of their keys at the same revision: after it was elected, after a node has returned, and every
+//! hour. A node that differs from a majority gets the alarm `CORRUPT`, and no longer serves clients. If there is no
+//! majority, nobody can tell which data is right, and the whole cluster refuses writes. The same happens if a node
+//! reports that committed writes [were lost](consensusctl_core::Status::lost).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,14 +29,14 @@ use crate::Handle;
 const FIRST_CHECK: Duration = Duration::from_secs(10);
 /// How often it does so again. A check reads all keys on each node.
 const CHECK_INTERVAL: Duration = Duration::from_hours(1);
-/// The least time between two checks, however often nodes come and go. A returning node may have entries from another leader of
-/// the same term, if a third one has forgotten its vote; Raft itself cannot tell.
+/// The minimum time between two checks, however often nodes come and go. A returning node may have entries from another
+/// leader of the same term, if a third one has forgotten its vote; Raft itself cannot tell.
 const MIN_INTERVAL: Duration = Duration::from_mins(1);
-/// How often a node looks whether it has an alarm.
+/// How often a node checks whether it has an alarm.
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for the hash of a node, which may have to catch up first.
 const HASH_TIMEOUT: Duration = Duration::from_secs(30);
-/// A node gets another second for each this many bytes in its store. A small machine is about ten times as fast.
+/// The hashing speed that the timeout assumes, in bytes per second. A small machine is about ten times as fast.
 const HASHED_PER_SECOND: u64 = 16 << 20;
 /// How long to wait before a node is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -103,7 +104,7 @@ struct CorruptionChecker {
     /// When to compare the data, if this node leads.
     due: Option<Instant>,
     not_before: Instant,
-    /// The peers that it did not hear at the last look.
+    /// The peers that were inactive at the last check.
     absent: BTreeSet<u64>,
     has_reported_loss: bool,
 }

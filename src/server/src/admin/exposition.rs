@@ -110,7 +110,8 @@ fn add_process(metrics: &mut Metrics) {
     }
 }
 
-/// A metric for each value of a label. The library's `Family` cannot hold constant metrics, and does not keep their order.
+/// A metric for each value of a label. The library's `Family` cannot hold constant metrics, and does not keep their
+/// order.
 #[derive(Debug)]
 struct Family<M> {
     kind: MetricType,

@@ -1,4 +1,5 @@
-//! Metrics for Prometheus. Where etcd has the same thing, it has etcd's name, so that etcd's dashboards and alerts work.
+//! Metrics for Prometheus. Where etcd has the same thing, it has etcd's name, so that etcd's dashboards and alerts
+//! work.
 
 use consensusctl_core::Role;
 use consensusctl_engine::telemetry::{Histogram, NodeStatus};
@@ -30,11 +31,7 @@ pub(crate) fn add_gateway(metrics: &mut Metrics, has_leader: bool, requests: &Hi
 }
 
 fn add_requests(metrics: &mut Metrics, requests: &Histogram) {
-    metrics.histogram(
-        "consensusctl_request_duration_seconds",
-        "How long requests take that are answered",
-        requests,
-    );
+    metrics.histogram("consensusctl_request_duration_seconds", "The latency of answered requests", requests);
 }
 
 fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, bytes_on_disk: u64, pending: usize) {
@@ -47,7 +44,7 @@ fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, bytes_on_disk: u64, pendin
         "How many times the node has seen a new leader",
         counters.leader_changes,
     );
-    // etcd has these two as gauges, too: they go on after a restart, and can be queried as counters all the same.
+    // etcd has these two as gauges, too: they are not reset by a restart, and can still be queried as counters.
     metrics.gauge(
         "etcd_server_proposals_committed_total",
         "The index of the last committed slot",
@@ -87,7 +84,7 @@ fn add_own(metrics: &mut Metrics, node: &NodeStatus) {
     metrics.gauge("consensusctl_snapshot_index", "The index of the newest durable snapshot", status.snapshot);
     metrics.gauge(
         "consensusctl_problems",
-        "How many reasons the node has not to be healthy",
+        "The number of reasons why the node is unhealthy",
         status.why.len() as u64,
     );
     metrics.gauge("consensusctl_convicted_nodes", "Nodes that provably lied", status.convicted.len() as u64);

@@ -1,14 +1,14 @@
-//! [`Authenticator`]: finds out who a caller is, before anything is ordered for them.
+//! [`Authenticator`]: authenticates a caller, before anything is ordered for them.
 //!
-//! The store decides who may do what, when it executes a request. This is only the door in front of it, and may let in
-//! someone whom the store then refuses. It exists to bound what callers without a login can cost:
+//! The store decides who may do what, when it executes a request. This check comes before it, and may admit someone
+//! whom the store then refuses. It exists to bound the cost of unauthenticated clients:
 //!
 //! 1. While auth is known to be enabled, they get nothing but the port's [shared read](ReadPoints).
-//! 2. Whatever tests a secret, a password or a token that the port has not seen, waits in one [`FairQueue`]. A failure keeps
-//!    its permit for a while, so guessing is slow, however many callers guess and whether or not they wait for the answer.
-//!    Addresses that have failed lately share one turn, and so do connections, so they delay nobody else for long. On a node,
-//!    no holder of a permit waits for the cluster.
-//! 3. A token that has become invalid is let in for about [`RECHECK`] longer, whatever its calls do.
+//! 2. Whatever tests a secret, a password or a token that the port has not seen, waits in one [`FairQueue`]. A failure
+//!    keeps its permit for a while, so guessing is slow, however many callers guess and whether or not they wait for
+//!    the answer. Addresses that have failed lately share one flow, and so do connections, so they delay nobody else
+//!    for long. On a node, no holder of a permit waits for the cluster.
+//! 3. A token that has become invalid is admitted for about [`RECHECK`] longer, whatever its calls do.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -62,7 +62,7 @@ pub(crate) struct Authenticator {
 struct Tokens {
     /// Each with the time at which its last check began.
     valid: BTreeMap<TokenText, (UserIdentity, Instant)>,
-    /// To repeat one of these is no new guess.
+    /// Repeating one of these does not count as a guess.
     invalid: BTreeSet<TokenText>,
 }
 
@@ -142,8 +142,8 @@ impl Authenticator {
                 }
             }
         };
-        // Auth may have been disabled a moment ago, or enabled without a gateway's knowledge. In that case, the store would
-        // refuse a bad token too, but with the error for a missing one.
+        // Auth may have been disabled a moment ago, or enabled without a gateway's knowledge. In that case, the store
+        // would refuse a bad token too, but with the error for a missing one.
         let is_unsure = refusal == KvError::InvalidAuthToken && matches!(self.upstream, Upstream::Gateway(_));
         if (is_unsure || self.read_points.needs_login())
             && Box::pin(self.read_points.next()).await?.auth.enabled
@@ -153,7 +153,7 @@ impl Authenticator {
         Ok(UserIdentity::default())
     }
 
-    /// What was found out about a token earlier. If that was a while ago, checks it again in the background.
+    /// The cached status of a token. If that is old, checks the token again in the background.
     fn known(self: &Arc<Self>, text: &[u8]) -> Option<TokenStatus> {
         let mut tokens = self.tokens();
         let Some((identity, checked)) = tokens.valid.get_mut(text) else {
@@ -171,8 +171,8 @@ impl Authenticator {
         Some(TokenStatus::Valid(identity.clone()))
     }
 
-    /// Checks a token that is not known. A node needs no quorum to accept one, but catches up before it refuses one: the
-    /// user may be new.
+    /// Checks a token that is not known. A node needs no quorum to accept one, but catches up before it refuses one:
+    /// the user may be new.
     async fn check_new(
         self: &Arc<Self>,
         text: TokenText,
@@ -189,7 +189,7 @@ impl Authenticator {
         self.attempt(text, bearer, flow, true).await
     }
 
-    /// Checks a token when it is the caller's turn. A failure is remembered only if the attempt `is_last`.
+    /// Checks a token, subject to the login throttle. A failure is remembered only if the attempt `is_last`.
     async fn attempt(
         self: &Arc<Self>,
         text: TokenText,
@@ -269,8 +269,8 @@ impl Authenticator {
         read.await
     }
 
-    /// Does work on a secret when it is the caller's turn. Once begun, it keeps its permit even if the caller gives up, and
-    /// then for as long as `pause` says about its result.
+    /// The login throttle: does work on a secret once the caller has a permit. Once begun, it keeps its permit even if
+    /// the caller gives up, and then for as long as `pause` says about its result.
     pub(crate) async fn throttled<T: Send + 'static>(
         &self,
         flow: Option<&Flow>,
@@ -294,7 +294,8 @@ impl Authenticator {
         work.await.map_err(|_| stopped())
     }
 
-    /// Waits for a permit. A caller whose address or connection fails in the meantime waits again, with the others like it.
+    /// Waits for a permit. A caller whose address or connection fails in the meantime waits again, with the others like
+    /// it.
     async fn wait_for_permit(&self, flow: &Flow) -> (Permit, Option<Permit>) {
         let (mut queue, shared) = (None::<usize>, Flow::default());
         loop {

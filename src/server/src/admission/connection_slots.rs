@@ -9,9 +9,9 @@
 //! have proved who they are, always keep theirs. In addition, a connection that is not yet HTTP/2 must send something
 //! every few seconds.
 //!
-//! Connections also share a limit on the memory for their calls. When little is left, those that hold much are read slowly.
-//! When the limit is exceeded, a connection is closed: of the address that holds the most, the one that holds the most.
-//! Links between members hold none of it.
+//! Connections also share a limit on the memory for their calls. When little is left, those that hold much are read
+//! slowly. When the limit is exceeded, a connection is closed: of the address that holds the most, the one that holds
+//! the most. Links between members hold none of it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -37,8 +37,8 @@ const MAX_CONNECTIONS: u64 = 65_536;
 /// How much memory calls and their messages may take: enough for 256 of the largest requests.
 const MAX_HELD_BYTES: usize = 512 << 20;
 
-/// While all connections together hold more than the first number, those that hold more than the second, and more than an
-/// equal share, are read slowly.
+/// While all connections together hold more than the first number, those that hold more than the second, and more than
+/// an equal share, are read slowly.
 const SCARCE_BYTES: usize = MAX_HELD_BYTES / 4 * 3;
 const MUCH_BYTES: usize = 1 << 20;
 
@@ -152,8 +152,8 @@ impl ConnectionSlots {
 }
 
 impl OpenConnections {
-    /// Tells a connection to close, unless another is already closing: of the address whose connections have the most `weight`
-    /// together, the one with the lowest `key`. One without weight stays. Returns whether it did.
+    /// Tells a connection to close, unless another is already closing: of the address whose connections have the most
+    /// `weight` together, the one with the lowest `key`. One without weight stays. Returns whether it did.
     fn evict<K: Ord>(&mut self, weight: impl Fn(&SlotState) -> usize, key: impl Fn(&SlotState) -> K) -> bool {
         if self.closing.is_some() {
             return false;
@@ -225,7 +225,6 @@ impl ConnectionSlot {
                 > MUCH_BYTES.max(SCARCE_BYTES / self.slots.lock().slots.len().max(1))
     }
 
-    /// The connection's memory.
     pub(crate) fn memory(&self) -> ConnectionMemory {
         ConnectionMemory { state: Arc::clone(&self.state), slots: self.slots.clone() }
     }

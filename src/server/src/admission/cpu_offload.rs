@@ -23,8 +23,8 @@ fn thread(name: &str) -> Runtime {
     runtime.expect("the system can start a thread")
 }
 
-/// Serves a compressed request on its thread, which then also decodes its messages and encodes the response. This stops when the
-/// result is dropped.
+/// Serves a compressed request on its thread, which then also decodes its messages and encodes the response. This stops
+/// when the result is dropped.
 pub(crate) async fn serve_offloaded(serving: impl Future<Output = Response> + Send + 'static) -> Response {
     let (mut responded, response) = oneshot::channel();
     COMPRESSION.spawn(async move {

@@ -1,8 +1,9 @@
 //! [`FairQueue`]: a semaphore whose waiters are served in round robin.
 //!
-//! Anyone can open hundreds of connections, and make thousands of calls on each. In the order of arrival, everyone would
-//! wait for those who ask for the most. So principals take turns, and within a principal its connections do. The calls of
-//! one connection keep their order. Nobody is refused, and the queue remembers nothing about those who no longer wait.
+//! Anyone can open hundreds of connections, and make thousands of calls on each. In the order of arrival, everyone
+//! would wait for those who ask for the most. So principals are served in round robin, and so are the connections of
+//! each principal. The calls of one connection keep their order. Nobody is refused, and the queue remembers nothing
+//! about those who no longer wait.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -17,7 +18,7 @@ pub(crate) struct Flow {
     connection: u64,
 }
 
-/// Those between whom resources are shared equally.
+/// The unit of fairness: each principal gets an equal share of a resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Principal {
     #[default]
@@ -115,7 +116,7 @@ impl QueueState {
         waiter
     }
 
-    /// Takes the waiter whose turn it is out of the queue.
+    /// Takes the next waiter out of the queue.
     fn pop(&mut self) -> Option<oneshot::Sender<()>> {
         let (principal, connections) = self.waiting.rotate()?;
         let (connection, tickets) = connections.rotate()?;
@@ -137,7 +138,7 @@ impl Drop for Permit {
     }
 }
 
-/// A map whose keys take turns.
+/// A map whose keys are visited in round robin.
 #[derive(Debug, Default)]
 struct RoundRobin<K, V> {
     /// Each value with the position of its key in `order`.

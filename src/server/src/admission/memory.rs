@@ -4,8 +4,8 @@
 //! client could take all memory by beginning requests that it never ends, or, with a few bytes for each, by asking for
 //! large values that it never reads.
 //!
-//! A message takes up to a hundred times its size once it is decoded. So a large one is passed on only after its caller has been
-//! authenticated.
+//! A message takes up to a hundred times its size once it is decoded. So a large one is passed on only after its caller
+//! has been authenticated.
 
 use std::io::{self, Write};
 use std::pin::Pin;
@@ -30,7 +30,8 @@ use crate::listener::connection::ConnectionInfo;
 /// The length of the prefix of a gRPC message: a flag and the length of the rest.
 pub(crate) const PREFIX: usize = 5;
 
-/// The largest message of a caller who has not been authenticated, after decompression. It is also the largest frame of HTTP/2.
+/// The largest message of a caller who has not been authenticated, after decompression. It is also the largest frame of
+/// HTTP/2.
 pub(crate) const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
 
 /// Smaller parts of responses do not count, because that would cost more than they do.
@@ -56,9 +57,9 @@ pub(crate) fn hold_for_batch(commands: &[Bytes], memory: &ConnectionMemory) -> H
     memory.hold(commands.iter().map(|command| CALL + command.len()).sum())
 }
 
-/// Counts a request until it and the result have been dropped. Its largest message counts for all this time: it may wait for
-/// its turn, and the buffer of a stream never shrinks. Without gRPC, the whole body is one message. A large message waits
-/// for `authenticated`, whose error ends the request.
+/// Counts a request until it and the result have been dropped. Its largest message counts for all this time: it may
+/// wait in the fair queue, and the buffer of a stream never shrinks. Without gRPC, the whole body is one message. A
+/// large message waits for `authenticated`, whose error ends the request.
 pub(crate) fn count_request(
     request: Request,
     is_grpc: bool,
@@ -83,7 +84,8 @@ pub(crate) fn count_request(
             if let Some(authenticated) =
                 authenticated.take_if(|_| messages.longest > MAX_UNAUTHENTICATED_BYTES)
             {
-                // In a task, because a stream that is blocked on sending would keep its turn among the logins for ever.
+                // In a task, because a stream that is blocked on sending would keep its permit of the login throttle
+                // forever.
                 let mut task = JoinSet::new();
                 task.spawn(authenticated);
                 task.join_next().await.transpose()?.transpose()?;
@@ -93,7 +95,8 @@ pub(crate) fn count_request(
     (Request::from_parts(parts, Body::new(StreamBody::new(frames.fuse()))), held)
 }
 
-/// Passes on the body of a response. Its parts count until they have been sent, and `call` is kept until the body has ended.
+/// Passes on the body of a response. Its parts count until they have been sent, and `call` is kept until the body has
+/// ended.
 pub(crate) fn count_response(
     body: impl HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + Unpin + 'static,
     call: impl Send + Unpin + 'static,
@@ -164,7 +167,7 @@ struct ArrivingMessages {
     arrived: usize,
     /// Its length without the prefix, as far as that has arrived.
     length: usize,
-    /// Measures it, if it is compressed. The size in its trailer could be a lie.
+    /// Measures it, if it is compressed. The size in its trailer could be false.
     inflater: Option<GzDecoder<ByteCounter>>,
     /// The most memory that one of them can have taken.
     largest: usize,

@@ -1,8 +1,9 @@
 //! [`StreamLimit`]: a fixed bound on what streams hold, shared fairly.
 //!
-//! A stream need never end, so waiting in a [fair queue](super::fair_queue) could take forever. Instead, when the limit is
-//! reached, a stream of the principal that holds the most is ended, if that is more than the caller would hold. Otherwise
-//! the same applies between the caller's own connections. Only a caller that already has its fair share is refused.
+//! A stream need never end, so waiting in a [fair queue](super::fair_queue) could take forever. Instead, when the limit
+//! is reached, a stream of the principal that holds the most is ended, if that is more than the caller would hold.
+//! Otherwise the same applies between the caller's own connections. Only a caller that already has its fair share is
+//! refused.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -122,7 +123,8 @@ impl StreamHolder {
         Self { key: (flow, NEXT.fetch_add(1, Ordering::Relaxed)), evicted: Arc::default() }
     }
 
-    /// Passes on a stream's responses until it is evicted. They are then dropped at once, even if the client does not read.
+    /// Passes on a stream's responses until it is evicted. They are then dropped at once, even if the client does not
+    /// read.
     pub(crate) fn serve<T: 'static>(
         self,
         responses: impl Stream<Item = Result<T, Status>> + Send + 'static,

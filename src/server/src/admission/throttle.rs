@@ -1,11 +1,12 @@
 //! [`Throttle`]: bounds the processor time for work that leads to no answer.
 //!
 //! Handshakes, floods of frames and requests without an end never reach the queue for calls. So the work for a *new*
-//! connection is paid from a [`CpuBudget`], a token bucket that all connections share, and is refunded when a call on the
-//! connection is answered. Clients therefore leave the budget full, however many there are. While it is empty, new
+//! connection is paid from a [`CpuBudget`], a token bucket that all connections share, and is refunded when a call on
+//! the connection is answered. Clients therefore leave the budget full, however many there are. While it is empty, new
 //! connections wait for it in a [`FairQueue`]. No call is refused, and nothing is remembered about an address.
 //!
-//! A connection is new until it has taken an answer and has nothing more to send, and again after a flood of control frames.
+//! A connection is new until it has taken an answer and has nothing more to send, and again after a flood of control
+//! frames.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -24,8 +25,8 @@ const BURST: Duration = Duration::from_secs(1);
 /// How much work a connection may owe before it has to pay: enough for a client's first calls.
 const CREDIT: Duration = Duration::from_micros(500);
 
-/// The longest wait for the budget before a read, and before a connection is opened. Members have the second one, too,
-/// because they are not known by then.
+/// The longest wait for the budget before a read, and before a connection is opened. The second applies to members,
+/// too, because they are not authenticated yet.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 const MAX_FIRST_WAIT: Duration = Duration::from_millis(300);
 

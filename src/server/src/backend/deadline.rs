@@ -46,8 +46,8 @@ impl Deadline {
     }
 }
 
-/// How long a caller waits, less a little time in which a response that is already under way can still arrive. Responses of
-/// the services come earlier.
+/// How long a caller waits, less a little time in which a response that is already under way can still arrive.
+/// Responses of the services come earlier.
 pub(crate) fn latest_response(metadata: &MetadataMap) -> Option<Duration> {
     let time = timeout(metadata)?;
     Some(time.saturating_sub((time / 20).min(MARGIN / 2)))

@@ -1,6 +1,6 @@
 //! [`Gateway`]: etcd's API, served by a client of the cluster next to an application.
 //!
-//! A gateway returns only what its client accepts: where clients count votes, only what at least f + 1 replicas agree
+//! A gateway returns only what its client accepts: under BFT, only what at least f + 1 replicas agree
 //! on. This decides which parts of etcd's responses it can fill in:
 //!
 //! - The revision is part of the vote.
@@ -32,8 +32,8 @@ use crate::etcd::version::VERSION;
 /// what a replica keeps for one client. Commands above the limit wait, and other calls are refused.
 const MAX_UNITS: usize = 4096;
 
-/// A call takes one unit, and another for each time that its request fills this many bytes. In total, at most 64 MiB of
-/// requests are in progress.
+/// The size of a unit, in bytes. A call takes one unit, and one more for each unit that its request fills. In total, at
+/// most 64 MiB of requests are in progress.
 const UNIT: usize = 16 * 1024;
 
 fn units_of(bytes: usize) -> u32 {
@@ -43,7 +43,7 @@ fn units_of(bytes: usize) -> u32 {
 /// The settings of a gateway.
 #[derive(Clone, Debug)]
 pub struct GatewayConfig {
-    /// The client that passes on the requests of anonymous callers. Those of users take its connections.
+    /// The client that passes on the requests of anonymous callers. The clients for users share its connections.
     pub client: Client,
     /// The client that watches the cluster, which may have logged in.
     pub watcher: Client,

@@ -52,7 +52,7 @@ impl Feed {
         Self { client, publisher: Arc::default(), past_reads, is_running: Arc::default() }
     }
 
-    /// Adds a follower. It is up to date only after a [`sync`](Self::sync).
+    /// Adds a subscriber. It is up to date only after a [`sync`](Self::sync).
     pub(crate) fn subscribe(&self) -> watch::Receiver<EventBuffer> {
         let events = self.publisher.subscribe();
         let was_running = std::mem::replace(&mut *self.running(), true);

@@ -25,8 +25,9 @@ pub(crate) enum UserClaim {
 }
 
 impl UserClaim {
-    /// The claim of a call: its token, or else the certificate of its connection. `vouches` is whether the cluster accepts
-    /// this server's word for what a certificate says. Those of members and of the operator are no user's.
+    /// The claim of a call: its token, or else the certificate of its connection. `vouches` is whether the cluster
+    /// trusts this server to report what a certificate says. The certificates of members and of the operator name no
+    /// user.
     pub(crate) fn of(metadata: &MetadataMap, caller: Option<&PeerIdentity>, vouches: bool) -> Self {
         match metadata.get(TOKEN).or_else(|| metadata.get(AUTHORIZATION)) {
             Some(token) if token == ANONYMOUS => Self::Anonymous,

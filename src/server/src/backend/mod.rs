@@ -1,6 +1,11 @@
 //! [`Backend`]: executes the requests of the services, in the name of a caller.
 //!
-//! A request is authenticated, validated, waits for its turn, and is then passed on to the store, which authorizes it.
+//! A request is authenticated, validated, waits in the fair queue, and is then passed on to the store, which authorizes
+//! it.
+//!
+//! [`calls`], [`deadline`], [`session`] and [`subscription`] build on `Backend`. It passes requests to an [`upstream`]
+//! node or [`gateway`], and uses the authenticator of [`admission`](crate::admission), which reads through the same
+//! upstream: so these two folders import each other.
 
 pub(crate) mod calls;
 pub(crate) mod deadline;
@@ -42,15 +47,15 @@ use crate::etcd::membership;
 use crate::etcd::version::VERSION;
 use crate::listener::connection::ConnectionInfo;
 
-/// How long a gateway waits for the cluster before its status reports that it does not respond: less than etcd's tools wait
-/// for a status.
+/// How long a gateway waits for the cluster before its status reports that it does not respond: less than etcd's tools
+/// wait for a status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many calls of clients are executed at the same time: enough to use the capacity of a cluster. A call whose turn has
-/// come waits for these, so more would only add latency.
+/// How many calls of clients are executed at the same time: enough to use the capacity of a cluster. A call that has
+/// left the fair queue waits behind these, so more would only add latency.
 const MAX_EXECUTING: usize = 1024;
 
-/// The same where replicas may lie. There, it takes longer to execute a call, and if too many wait, replicas suspect that
+/// The same under BFT. There, it takes longer to execute a call, and if too many wait, replicas suspect that
 /// their primary is withholding them.
 const MAX_EXECUTING_BFT: usize = 256;
 
@@ -66,7 +71,7 @@ pub(crate) struct Backend {
     claim: UserClaim,
     /// The member or operator whose certificate the caller has.
     subject: Option<Subject>,
-    /// For what the whole cluster does, which may have to wait for it, and for what the server does alone.
+    /// One queue for requests that need the cluster, and may have to wait for it, and one for local requests.
     queue: FairQueue,
     local_queue: FairQueue,
     detached: FairQueue,
@@ -98,7 +103,6 @@ impl Backend {
         }
     }
 
-    /// What serves the port.
     pub(crate) fn upstream(&self) -> &Upstream {
         &self.upstream
     }
@@ -135,13 +139,13 @@ impl Backend {
         self.authenticator.identify(&self.claim, self.flow.as_ref()).await
     }
 
-    /// Which user the caller claims to be.
     pub(crate) fn claim(&self) -> &UserClaim {
         &self.claim
     }
 
-    /// When the streams of the caller must end, in seconds since 1970. Read-only proofs are given to replicas, which must not
-    /// be able to keep watching for ever once they have been removed. Other clients cannot be expected to log in again.
+    /// When the streams of the caller must end, in seconds since 1970. Read-only proofs are given to replicas, which
+    /// must not be able to keep watching forever once they have been removed. Other clients cannot be expected to log
+    /// in again.
     pub(crate) async fn end_of_streams(&self) -> Result<Option<u64>, Status> {
         self.identify().await.map(|identity| identity.expires().filter(|_| identity.is_read_only))
     }
@@ -174,7 +178,7 @@ impl Backend {
         Some(self.memory.as_ref()?.hold(bytes))
     }
 
-    /// Authenticates the caller, validates their operation, and waits for its turn.
+    /// Authenticates the caller, validates their operation, and waits in the fair queue.
     async fn admit(&self, op: &Op, queue: &FairQueue) -> Result<(UserIdentity, Option<Permit>), Status> {
         let identity = self.identify().await?;
         validate(op, &Limits::default()).map_err(store_error)?;
@@ -247,7 +251,7 @@ impl Backend {
         self.authenticator.read_points.next().await
     }
 
-    /// Refuses a caller who may not do this, by the permissions at some moment after this call.
+    /// Refuses a caller who may not do this, according to the permissions at some moment after this call.
     pub(crate) async fn check(&self, action: Action) -> Result<(), Status> {
         // A gateway asks the cluster in any case.
         if matches!(self.upstream, Upstream::Node(_)) && !self.is_open(&action) {
@@ -256,7 +260,7 @@ impl Backend {
         self.check_own(action).await
     }
 
-    /// The same by a node's own state, once it has caught up since its start. This needs no quorum.
+    /// The same according to a node's own state, once it has caught up since its start. This needs no quorum.
     pub(crate) async fn check_own(&self, action: Action) -> Result<(), Status> {
         if self.is_open(&action) {
             return Ok(());
@@ -276,7 +280,8 @@ impl Backend {
         self.upstream.read_own(identity, op, 0).await.map(drop)
     }
 
-    /// Waits until a node has executed its own log. Where a leader says what is committed, that takes a quorum after each start.
+    /// Waits until a node has executed its own log. Where a leader says what is committed, that takes a quorum after
+    /// each start.
     pub(crate) async fn await_own_data(&self) -> Result<(), Status> {
         if !matches!(&self.upstream, Upstream::Node(node) if node.fault_model() == FaultModel::Crash) {
             return Ok(());

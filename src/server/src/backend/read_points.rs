@@ -1,7 +1,7 @@
 //! [`ReadPoints`]: one linearizable read that all callers of a port share.
 //!
 //! Anyone may ask whether the cluster responds, and whether it needs a login. If each such call had a read of its own,
-//! callers without a login could fill the order of a PBFT cluster. The same read tells a node how far it has to come before
+//! callers without a login could saturate a PBFT cluster. The same read tells a node how far it has to catch up before
 //! its own state may decide who can do what.
 //!
 //! # Invariants
@@ -24,13 +24,13 @@ use super::identity::UserIdentity;
 use super::upstream::Upstream;
 use crate::etcd::errors::{mismatch, node_error, stopped};
 
-/// The least time from the beginning of one read to that of the next.
+/// The minimum time between the starts of two reads.
 const INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a port goes by what it has found out, about auth or about a token, before it asks again.
+/// How long a port caches whether auth is enabled, and whether a token is valid.
 pub(crate) const RECHECK: Duration = Duration::from_secs(5);
 
-/// How often a node that has had no read point since its start looks whether it can get one.
+/// How often a node that has had no read point since its start checks whether it can get one.
 const START_POLL: Duration = Duration::from_millis(25);
 
 /// The state of the cluster at some moment.

@@ -20,8 +20,8 @@ use crate::admission::memory::hold_for_batch;
 use crate::etcd::errors::{malformed, store_error, store_error_of, too_large};
 use crate::listener::connection::ConnectionInfo;
 
-/// The replies to reads are left out if those of a batch would exceed this size. Otherwise, a small request for many ranges
-/// could take gigabytes.
+/// The replies to reads are left out if those of a batch would exceed this size. Otherwise, a small request for many
+/// ranges could take gigabytes.
 const MAX_REPLY_BYTES: usize = 4 << 20;
 
 /// Serves `SessionService`.
@@ -102,7 +102,7 @@ async fn serve_in_batch(backend: &Backend, command: Bytes, metadata: &MetadataMa
     let Ok(command) = Command::from_bytes(command) else {
         return (false, result_of(Err(store_error(KvError::Malformed))));
     };
-    // There may be no room for its reply, which could then not be had again.
+    // There may be no room for its reply, which would then be lost.
     let op = &command.op;
     if op.may_write_and_return_much() || matches!(op, Op::Put(put) if put.prev_kv) {
         return (false, BatchResult { reply: Bytes::new(), never_executed: true });

@@ -1,4 +1,5 @@
-//! [`Upstream`]: passes requests on to the store, under an identity. It refuses nobody: see [`Backend`](super::Backend).
+//! [`Upstream`]: passes requests on to the store, under an identity. It refuses nobody: see
+//! [`Backend`](super::Backend).
 
 use std::sync::Arc;
 
@@ -36,7 +37,8 @@ impl Upstream {
         Some(UserIdentity { credential: Credential::Delegation(Arc::new(delegation)), client, is_read_only })
     }
 
-    /// The same server for a request with this permit. A node takes the permit, and keeps it even if the caller gives up.
+    /// The same server for a request with this permit. A node takes the permit, and keeps it even if the caller gives
+    /// up.
     pub(crate) fn holding(&self, permit: &mut Option<Permit>) -> Self {
         match self {
             Self::Node(node) => Self::Node(node.holding(permit.take())),
@@ -70,8 +72,8 @@ impl Upstream {
         }
     }
 
-    /// Reads a node's own state, which may be old. A gateway has no state of its own, and its purpose is that callers need
-    /// not trust a single replica, so it reads linearizably, which is always correct.
+    /// Reads a node's own state, which may be old. A gateway has no state of its own, and its purpose is that callers
+    /// need not trust a single replica, so it reads linearizably, which is always correct.
     pub(crate) async fn read_own(&self, identity: UserIdentity, op: Op, bytes: usize) -> ExecuteResult {
         match self {
             Self::Node(node) => {

@@ -27,7 +27,6 @@ pub(crate) struct ElectionService {
 }
 
 impl ElectionService {
-    /// Serves requests with `backend`.
     pub(crate) fn new(backend: Backend) -> Self {
         Self { backend, streams: StreamLimit::new(MAX_STREAMS) }
     }

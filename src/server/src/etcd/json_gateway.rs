@@ -7,11 +7,12 @@
 //! base64, 64-bit integers are strings, and fields with default values are left out. An error contains its text twice,
 //! and gRPC's code: `{"error": …, "message": …, "code": 3}`.
 //!
-//! The response of a stream has a line for each message: `{"result": …}`, or `{"error": …}` at the end. The body of such
-//! a call may contain several objects, one after another. The response begins after the whole body has arrived.
+//! The response of a stream has a line for each message: `{"result": …}`, or `{"error": …}` at the end. The body of
+//! such a call may contain several objects, one after another. The response begins after the whole body has arrived.
 //!
-//! A message takes many times its size while it is translated. So only encoded messages are kept, responses are limited, and
-//! large bodies and responses are translated one after the other, on a thread where they delay nothing else.
+//! A message takes many times its size while it is translated. So only encoded messages are kept, responses are
+//! limited, and large bodies and responses are translated one after the other, on a thread where they delay nothing
+//! else.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -209,8 +210,8 @@ impl Method {
     }
 }
 
-/// Encodes the messages in a body, each after its length. If the method takes only one, the rest is ignored, and no object means
-/// an empty one.
+/// Encodes the messages in a body, each after its length. If the method takes only one, the rest is ignored, and no
+/// object means an empty one.
 fn from_json(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
     let invalid = |error: serde_json::Error| Status::invalid_argument(error.to_string());
     let (options, mut encoded) = (DeserializeOptions::new().deny_unknown_fields(false), Vec::new());
@@ -244,7 +245,7 @@ struct Translations {
 
 impl Translations {
     async fn to_json(&self, kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
-        // It may have to wait for its turn.
+        // It may have to wait in the fair queue.
         let _held = self.connection.as_ref().map(|connection| connection.memory.hold(message.len()));
         let kind = kind.clone();
         self.run(message, |message| to_json(kind, message)).await

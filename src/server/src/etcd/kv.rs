@@ -1,4 +1,15 @@
 //! etcd's `KV` service.
+//!
+//! **A put normally bypasses [`KvService`].** So do `Range`, `Txn` and `DeleteRange`: `listener/router.rs` sends them
+//! down the fast path (`listener/fast_path.rs`) if all of this holds:
+//!
+//! - The call is a gRPC `POST` without compression.
+//! - Its body is one HTTP/2 data frame with exactly one message that decodes, at most 16 KiB with its prefix.
+//! - The node's data is not known to be corrupt.
+//!
+//! Other calls, JSON calls and `Compact` go through the gRPC library to `KvService`. Both paths end in
+//! [`KvCall::execute`], so code that must see every `Put` call belongs there. Puts in a batch of the
+//! [session service](crate::backend::session) use neither: they join at [`Backend::propose_command`].
 
 use std::pin::pin;
 

@@ -44,7 +44,7 @@ pub(crate) struct LeaseService {
 /// A request to keep a lease alive.
 struct KeepAlive {
     id: i64,
-    /// That of its caller.
+    /// Acts on behalf of the caller.
     backend: Arc<Backend>,
     reply: oneshot::Sender<KeptAlive>,
 }

@@ -21,7 +21,8 @@ use crate::admin::leadership::{TransferError, transfer};
 use crate::backend::Backend;
 use crate::backend::upstream::Upstream;
 
-/// How many copies of the store the calls to a port may use at the same time. Each of them keeps an old state in memory.
+/// How many copies of the store the calls to a port may use at the same time. Each of them keeps an old state in
+/// memory.
 const MAX_COPIES: usize = 4;
 
 /// Serves what concerns one server instead of the store: its status, its data, and the cluster's members.
@@ -32,7 +33,6 @@ pub(crate) struct MaintenanceService {
 }
 
 impl MaintenanceService {
-    /// Serves requests with `backend`.
     pub(crate) fn new(backend: Backend) -> Self {
         Self { backend, copies: Arc::new(Semaphore::new(MAX_COPIES)) }
     }
@@ -64,7 +64,7 @@ impl MaintenanceService {
         status.disk_full.then(|| Alarm { kind: AlarmKind::NoSpace, member: node.id() })
     }
 
-    /// The members after a change.
+    /// The members after a membership change.
     async fn members_now(&self) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
         let list = self.backend.members(None).await?;
         Ok((list.header, list.members))
@@ -281,7 +281,8 @@ impl Cluster for MaintenanceService {
     }
 }
 
-/// Refuses a long list before its call waits for anything. It takes many times the memory that was counted for its message.
+/// Refuses a long list before its call waits for anything. It takes many times the memory that was counted for its
+/// message.
 fn check_urls(urls: &[String]) -> Result<(), Status> {
     const MAX_URLS: usize = 16;
     if urls.len() > MAX_URLS { Err(super::errors::too_large()) } else { Ok(()) }

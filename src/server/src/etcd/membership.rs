@@ -1,4 +1,4 @@
-//! Changes the members, for operators and for etcd's `Cluster` service.
+//! Membership changes, for operators and for etcd's `Cluster` service.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use super::errors::node_error;
 use crate::Handle;
 
-/// Begins a change of the members. Returns the configuration with which it begins.
+/// Begins a membership change. Returns the configuration with which it begins.
 pub(crate) async fn change_members(
     node: &Handle,
     change: &MembershipRequest,
@@ -38,8 +38,8 @@ pub(crate) async fn change_members(
     })
 }
 
-/// etcd's `MemberAdd`: adds a node, and returns its id. A node's id is in its certificate, so the caller has to start the
-/// new node with this one.
+/// etcd's `MemberAdd`: adds a node, and returns its id. A node's id is in its certificate, so the caller has to start
+/// the new node with this one.
 pub(crate) async fn add(node: &Handle, urls: &[String], learner: bool) -> Result<NodeId, Status> {
     let address = address_of(urls)?;
     let configuration = node.configuration();
@@ -101,7 +101,7 @@ fn address_of(urls: &[String]) -> Result<String, Status> {
 pub(crate) fn members(configuration: &Configuration) -> Vec<pb::Member> {
     let member = |(id, member): (NodeId, &consensus::Member)| pb::Member {
         id: id.0,
-        // etcd's clients recognize by this that a member was never started.
+        // An empty name tells etcd's clients that a member was never started.
         name: member.data.map_or_else(String::new, |_| format!("node-{id}")),
         // One port serves peers and clients. Clients may use TLS; peers always do.
         peer_ur_ls: vec![format!("https://{}", member.address)],

@@ -23,7 +23,7 @@ const PIECE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The responses for a client.
 pub(crate) type Responses = ReceiverStream<Result<SnapshotResponse, Status>>;
 
-/// Sends the current state of a node, or the one with this digest, which must have been frozen before. The permit is
+/// Sends the current state of a node, or the one with this digest, which must have been pinned before. The permit is
 /// released when the client has read it, or is gone.
 pub(crate) async fn send(
     node: &Handle,

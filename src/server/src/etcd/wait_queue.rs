@@ -74,7 +74,6 @@ impl Drop for QueueEntry {
 }
 
 impl WaitQueue {
-    /// The queue with this name.
     pub(crate) fn new(backend: &Backend, name: &[u8]) -> Self {
         let key = Bytes::from([name, b"/"].concat());
         let range_end = Bytes::from([name, b"0"].concat()); // The character after the slash.

@@ -1,8 +1,8 @@
 //! etcd's `Watch` service.
 //!
-//! A stream begins at a read point. From then on, changes of permissions arrive in one order with the changes of keys, so
-//! a stream is checked again before it is sent anything that follows one. If it fails this check, it ends with an error
-//! after which clients open another stream, and create their watches again.
+//! A stream begins at a read point. From then on, changes of permissions arrive in one order with the changes of keys,
+//! so a stream is checked again before it is sent anything that follows one. If it fails this check, it ends with an
+//! error after which clients open another stream, and create their watches again.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -33,8 +33,8 @@ use crate::backend::Backend;
 use crate::backend::gateway_feed::PastChanges;
 use crate::backend::subscription::Subscription;
 
-/// The maximum number of streams on a port. For a client that does not read, up to one notice stays in memory, so this
-/// limits all notices to 512 MiB.
+/// The maximum number of streams on a port. For a client that does not read, up to one watch response stays in memory,
+/// so this limits all of them to 512 MiB.
 const MAX_STREAMS: usize = 4096;
 
 /// How much memory the keys of all watches of a port may take, in units of [`MEMORY_UNIT`]: 256 MiB.
@@ -146,7 +146,8 @@ impl pb::watch_server::Watch for WatchService {
     }
 }
 
-/// Keeps a stream open for a moment after its refusal. If both end at once, etcd's client may miss the refusal, and wait for ever.
+/// Keeps a stream open for a moment after its refusal. If both end at once, etcd's client may miss the refusal, and
+/// wait forever.
 fn linger<T>() -> impl Stream<Item = T> {
     once(tokio::time::sleep(Duration::from_millis(500))).flat_map(|()| futures_util::stream::empty())
 }
@@ -311,7 +312,8 @@ impl WatchSession {
     }
 }
 
-/// Waits until the waiting request can be handled, if there is one. Returns it, and whether the client may read the keys.
+/// Waits until the waiting request can be handled, if there is one. Returns it, and whether the client may read the
+/// keys.
 async fn admitted(
     waiting: &mut Option<(RequestUnion, PendingCheck)>,
 ) -> Result<(RequestUnion, Result<u64, KvError>), Status> {

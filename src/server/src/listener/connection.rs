@@ -52,13 +52,13 @@ pub(crate) struct Connection {
     rewriter: AuthorityRewriter,
     /// Completes when the connection must be closed; `None` afterwards.
     cut: Option<Wakeup>,
-    /// How many bytes were read since other tasks last had a turn.
+    /// How many bytes were read since the task last yielded.
     read_since_yield: usize,
 }
 
 type Wakeup = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
-/// How much is read before it is the turn of other tasks. This much can contain hundreds of frames, which take a tenth of
+/// How much is read before the task yields. This much can contain hundreds of frames, which take a tenth of
 /// a millisecond or two. The runtime itself would let a connection continue for a thousand times as long.
 const YIELD_BYTES: usize = 4 << 10;
 
@@ -201,7 +201,7 @@ impl Connection {
 }
 
 impl AsyncRead for Connection {
-    /// The shutdown signal is checked only when there is nothing to read, or when it is the turn of other tasks.
+    /// The shutdown signal is checked only when there is nothing to read, or when the task yields.
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -1,8 +1,9 @@
-//! The shortcut for the calls that clients make most: reads and writes whose message arrives in one piece.
+//! The fast path for the calls that clients make most: reads and writes whose message arrives in one piece.
 //!
-//! The router and the gRPC library are made for streams, and wrap each call in a dozen layers. For a small message, these take
-//! longer than consensus does. The shortcut decodes the message and executes it. It handles nothing that is unusual: a
-//! compressed, long or malformed message takes the usual way, so that each error is produced in one place only.
+//! The router and the gRPC library are made for streams, and wrap each call in a dozen layers. For a small message,
+//! these take longer than consensus does. The fast path decodes the message and executes it. It handles nothing
+//! unusual: a compressed, long or malformed message takes the general path, so that each error is produced in one place
+//! only.
 
 use std::convert::Infallible;
 
@@ -23,8 +24,8 @@ use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, PREFIX, count_response
 /// The body of a request, as the gRPC library passes it on.
 pub(crate) type RequestBody = tonic::body::Body;
 
-/// Reads a body that consists of one frame with one uncompressed message. Any other body is returned as it was. The message
-/// counts towards `held`, because the client decides when the body ends.
+/// Reads a body that consists of one frame with one uncompressed message. Any other body is returned as it was. The
+/// message counts towards `held`, because the client decides when the body ends.
 pub(crate) async fn read_message<M: Message + Default>(
     mut body: RequestBody,
     held: &mut HeldMemory,

@@ -1,4 +1,5 @@
-//! What happens to every request of a port before and after its service: checks, and responses as etcd would send them.
+//! Middleware: the checks before a service, and etcd's form of the response after it. The fast path passes only
+//! through [`PortPolicy`].
 
 use std::net::IpAddr;
 
@@ -25,7 +26,7 @@ use crate::etcd::json_gateway::{is_json, metadata_of};
 const ENCODING: &str = "grpc-encoding";
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 
-/// What everyone can ask for: whether the port serves.
+/// The health checks, which need no client certificate.
 const OPEN_TO_ALL: [&str; 3] = ["/health", "/version", "/grpc.health.v1.Health/"];
 
 /// Whose requests a port accepts.
@@ -58,8 +59,8 @@ impl PortPolicy {
     }
 }
 
-/// Counts the memory that a request and its response take, and tells the service which connection it came from. The path says
-/// how the body will be read; the caller's content type does not.
+/// Counts the memory that a request and its response take, and tells the service which connection it came from. The
+/// path says how the body will be read; the caller's content type does not.
 pub(crate) async fn serve_admitted<F>(
     backend: Backend,
     mut request: Request,
@@ -106,8 +107,8 @@ fn is_for_peers(path: &str) -> bool {
     service.is_some_and(|service| !service.starts_with("session.") && !service.starts_with("control."))
 }
 
-/// Whether a response answers a well-formed call, if only with an error. The messages of a gRPC call that succeeds count only
-/// once the caller takes them.
+/// Whether a response answers a well-formed call, if only with an error. The messages of a gRPC call that succeeds
+/// count only once the caller takes them.
 pub(crate) fn is_answer(response: &Response) -> bool {
     if !is_grpc(response.headers()) {
         return response.status().is_success()
@@ -125,9 +126,9 @@ fn is_outcome(code: Code) -> bool {
     matches!(code, NotFound | AlreadyExists | OutOfRange | Unavailable | Unknown)
 }
 
-/// Whether a request does not come from a foreign web page. Browsers let any page send requests to any address, including
-/// those that only this machine can reach, and name the page's origin. A foreign page can also use a name that it
-/// redirects to this machine once it is loaded, so other names than `localhost` are not trusted.
+/// Whether a request does not come from a foreign web page. Browsers let any page send requests to any address,
+/// including those that only this machine can reach, and name the page's origin. A foreign page can also use a name
+/// that it redirects to this machine once it is loaded, so other names than `localhost` are not trusted.
 fn is_from_here(headers: &HeaderMap) -> bool {
     let Some(origin) = headers.get(ORIGIN) else { return true };
     let page = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_, page)| page);

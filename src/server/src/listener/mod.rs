@@ -91,8 +91,8 @@ const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait after the system refused a connection, for example because no file descriptor is left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How many connections may wait to be accepted; the system may have a lower limit. If there are more, clients try again
-/// only after a second. The default of 128 is not enough for hundreds of clients that arrive at the same time.
+/// How many connections may wait to be accepted; the system may have a lower limit. If there are more, clients try
+/// again only after a second. The default of 128 is not enough for hundreds of clients that arrive at the same time.
 const BACKLOG: i32 = 4096;
 
 /// Why a port is no longer served.
@@ -122,8 +122,8 @@ where
     serve_routes(routes, backend, corruption_check, port, stop, shutdown, GRACE)
 }
 
-/// Serves the clients of a gateway until `shutdown`. Calls in progress then have `grace` to finish. Clients can use TLS if
-/// `tls` is given.
+/// Serves the clients of a gateway until `shutdown`. Calls in progress then have `grace` to finish. Clients can use TLS
+/// if `tls` is given.
 pub async fn serve_gateway(
     config: GatewayConfig,
     tls: Option<ServerTls>,

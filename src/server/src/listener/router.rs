@@ -1,4 +1,4 @@
-//! [`PortRouter`]: takes the requests of a port, and passes them to their services.
+//! [`PortRouter`]: passes the requests of a port to the fast path, or through the middleware to their services.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -52,14 +52,14 @@ impl PortRouter {
         Self(Arc::new(Services { policy, data, backend, router }))
     }
 
-    /// The usual way, through the router.
+    /// The general path, through the middleware and the gRPC library.
     fn route(&self, request: Request<RequestBody>) -> Responding {
         let mut router = self.0.router.clone();
         let serve = move |request: Request<Body>| router.call(request).map(|Ok(response)| response);
         Box::pin(serve_admitted(self.0.backend.clone(), request.map(Body::new), serve).map(Ok))
     }
 
-    /// Takes the [shortcut](super::fast_path) if the call allows it.
+    /// Takes the [fast path](super::fast_path) if the call allows it.
     async fn take_fast_path<C: KvCall>(self, request: Request<RequestBody>) -> Result<Response, Infallible> {
         let (mut parts, body) = request.into_parts();
         let Some(connection) = parts.extensions.get::<ConnectionInfo>() else {

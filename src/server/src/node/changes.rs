@@ -1,12 +1,12 @@
 //! The changes of a node's store, for everyone who watches it.
 //!
 //! ```text
-//!  store thread ──updates──► hub task ──► Recent ──► Follower of each stream
-//!        └──────► query thread ───── past changes ──────►┘
+//!  apply thread ──updates──► hub task ──► EventBuffer ──► Subscription of each stream
+//!        └──────► query thread ───────── past changes ─────────►┘
 //! ```
 //!
-//! The store thread reports changes only while there are followers. The hub task keeps the latest of them and wakes the
-//! followers, so the store thread needs no lock and does no work for each follower.
+//! The apply thread reports changes only while there are subscribers. The hub task keeps the latest of them and wakes
+//! the subscribers, so the apply thread needs no lock and does no work for each subscriber.
 
 use std::sync::Arc;
 
@@ -17,20 +17,20 @@ use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 /// The maximum number of updates that are published together.
 const MAX_BATCH: usize = 1024;
 
-/// Followers are woken in groups, so that the first changes are on their way to clients while the others are still being
-/// encoded. Each group takes this many followers in turn: enough to make a system call worth its time.
+/// Subscribers are woken in groups, so that the first changes are on their way to clients while the others are still
+/// being encoded. Groups are filled with this many subscribers at a time: enough to amortize a system call.
 const GROUP_SIZE: usize = 32;
 const GROUPS: usize = 8;
 
 /// How many reads of past changes may be in progress. The others wait, so that they do not delay other reads.
 const MAX_PAST_READS: usize = 2;
 
-/// What all followers of a node share.
+/// What all subscribers of a node share.
 #[derive(Clone, Debug)]
 pub(crate) struct Publisher {
     groups: Arc<[watch::Sender<EventBuffer>; GROUPS]>,
     past_reads: Arc<Semaphore>,
-    /// Weak, so that the hub ends with the store thread.
+    /// Weak, so that the hub ends with the apply thread.
     hub: async_mpsc::WeakUnboundedSender<ToHub>,
 }
 
@@ -48,7 +48,7 @@ impl Publisher {
         self.groups.iter().map(watch::Sender::receiver_count).sum()
     }
 
-    /// Adds a follower. It is up to date only after a [`sync`](Self::sync).
+    /// Adds a subscriber. It is up to date only after a [`sync`](Self::sync).
     pub(crate) fn subscribe(&self) -> watch::Receiver<EventBuffer> {
         self.groups[self.subscribers() / GROUP_SIZE % GROUPS].subscribe()
     }
@@ -57,7 +57,7 @@ impl Publisher {
     pub(crate) fn sync(&self, node: &Handle<Store>) -> impl Future<Output = Result<(), NodeError>> + use<> {
         let (reply, synced) = oneshot::channel();
         let hub = self.hub.clone();
-        // From the store thread, so that it follows the updates so far.
+        // From the apply thread, so that it follows the updates so far.
         drop(node.inspect(move |_| hub.upgrade().map(|hub| hub.send(ToHub::Sync(reply)).is_ok())));
         async move { synced.await.map_err(|_| NodeError::Stopped) }
     }
@@ -92,7 +92,7 @@ pub(crate) enum ToHub {
     Sync(oneshot::Sender<()>),
 }
 
-/// Publishes the store's changes until the store thread has ended.
+/// Publishes the store's changes until the apply thread has ended.
 pub(crate) async fn run_hub(mut messages: async_mpsc::UnboundedReceiver<ToHub>, publisher: Publisher) {
     let (mut batch, mut events) = (Vec::new(), EventBuffer::default());
     while messages.recv_many(&mut batch, MAX_BATCH).await > 0 {

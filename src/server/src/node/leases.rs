@@ -1,8 +1,8 @@
 //! Ends expired leases.
 //!
-//! A task checks the leases at regular intervals, and proposes its findings like commands of clients. Where nodes can
-//! only crash, only the leader does this, and a new leader gives all leases their full time again. Where replicas may
-//! lie, each reports its own findings.
+//! A task checks the leases at regular intervals, and proposes expiry votes like client commands. Under crash faults,
+//! only the leader does this, and a new leader gives all leases their full time again. Under BFT, each replica casts
+//! its own votes.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use super::Handle;
 /// How often to look for expired leases: the same as in etcd.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A question to the task that ends leases: how much of a renewal's time is left.
+/// A request to the expiry task: how much of a renewal's time is left.
 #[derive(Debug)]
 pub(crate) struct RemainingTime {
     pub(crate) renewal: Renewal,
@@ -46,7 +46,6 @@ pub(crate) async fn run_leases(node: Handle, mut questions: mpsc::UnboundedRecei
     }
 }
 
-/// The state of the task.
 struct LeaseExpirer {
     node: Handle,
     expiry: Expiry,
@@ -81,7 +80,7 @@ impl LeaseExpirer {
         Ok(())
     }
 
-    /// Whether this node's findings count.
+    /// Whether this node's expiry votes count.
     async fn may_report(&mut self) -> Result<bool, NodeError> {
         if self.node.fault_model() == FaultModel::Byzantine {
             return Ok(true);
@@ -95,7 +94,7 @@ impl LeaseExpirer {
     }
 }
 
-/// Proposes the findings. Returns whether they were ordered.
+/// Proposes the expiry votes. Returns whether they were ordered.
 async fn report(node: Handle, expiry_votes: Vec<ExpiryVote>) -> bool {
     let result = node.maintain(Maintenance::ExpireLeases(expiry_votes)).await;
     result.inspect_err(|error| tracing::debug!(%error, "cannot report leases whose time is over")).is_ok()

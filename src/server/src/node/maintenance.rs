@@ -1,6 +1,6 @@
-//! Regular work: votes on compactions, on the quota and on the time.
+//! Periodic maintenance: votes on compactions, on the quota and on the time.
 //!
-//! Each member says what its own settings and its own clock suggest. The store acts once enough of them agree.
+//! Each member votes according to its own settings and its own clock. The store acts once enough of them agree.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::{Handle, StoreLimits};
 
-/// How often to look whether there is something to do.
+/// How often to check whether maintenance is due.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Does the regular work until the node has stopped.
+/// Runs maintenance until the node has stopped.
 pub(crate) async fn run_maintenance(node: Handle, limits: StoreLimits) {
     let mut voter = MaintenanceVoter::new(node.id(), limits.history, limits.quota);
     let mut interval = interval(CHECK_INTERVAL);
@@ -34,7 +34,7 @@ pub(crate) async fn run_maintenance(node: Handle, limits: StoreLimits) {
 
 async fn check(node: &Handle, voter: &mut MaintenanceVoter) -> Result<(), NodeError> {
     let leads = node.status(false).await?.replica.leader == Some(node.id().0);
-    // A primary that lies might not continue a compaction.
+    // A Byzantine primary might not continue a compaction.
     let continues = leads || node.fault_model() == FaultModel::Byzantine;
     // The copy of the store is dropped at once: it would keep old versions in memory.
     let mut next = voter.next(&node.store().await?.machine, node.now(), wall_time(), continues);

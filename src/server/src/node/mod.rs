@@ -2,6 +2,8 @@
 //!
 //! One task passes the store's [changes] on to watches, one ends expired leases, and one votes on compactions,
 //! the quota and the time.
+//!
+//! The tasks use [`Handle`], and [`Node`] starts them, so their files and this one import each other.
 
 mod changes;
 mod leases;
@@ -25,8 +27,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// How large the store may become, and how much of its history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLimits {
-    /// The [memory](Store::memory) that the store may need, in bytes. Above it, writes that add data are refused until an
-    /// operator has made space and disarmed the alarm.
+    /// The [memory](Store::memory) that the store may need, in bytes. Above it, writes that add data are refused until
+    /// an operator has made space and disarmed the alarm.
     pub quota: u64,
     /// The history that is kept. Without limits, it is kept until a client compacts it.
     pub history: HistoryLimits,
@@ -99,8 +101,8 @@ impl Observer<Store> for StoreObserver {
         self.feed.on_replaced(store);
     }
 
-    /// A caller that gets a reply finds its effect in the status. The hub gives replies a turn after each group of watches, so
-    /// they leave with the first one.
+    /// A caller that gets a reply finds its effect in the status. The hub yields after each group of watches, so
+    /// replies leave with the first group.
     fn on_idle(&mut self, store: &Store) {
         self.status.send_replace(StoreStatus {
             revision: store.revision(),
@@ -145,7 +147,7 @@ impl Handle {
         Self { node: self.node.holding(permit), shared: Arc::clone(&self.shared) }
     }
 
-    /// Asks for maintenance in the name of this node.
+    /// Proposes a maintenance command on behalf of this node.
     pub(crate) async fn maintain(&self, maintenance: Maintenance) -> Result<NodeReply<Reply>, NodeError> {
         self.execute(&Payload::Maintenance(maintenance)).await
     }
@@ -181,7 +183,7 @@ impl Handle {
         Ok(NodeStatus { revision: store.revision, store_bytes: store.bytes, ..status }.reported())
     }
 
-    /// Signs that this node has a state. `None` unless it is the last one that was frozen, and the node has a key.
+    /// Attests that this node has a state. `None` unless it is the pinned snapshot, and the node has a key.
     pub(crate) async fn sign_state(&self, state: &Digest) -> Result<Option<Attestation>, NodeError> {
         let digest = *state;
         self.attest(digest, move |store| store.frozen(&digest).is_some()).await

@@ -113,8 +113,8 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
     Served { address, stop, server, node, ca, _data: data }
 }
 
-/// A client that does not repeat a call just because the machine is slow. A write that is repeated may find that its reply is
-/// no longer kept.
+/// A client that does not repeat a call just because the machine is slow. A write that is repeated may find that its
+/// reply is no longer kept.
 pub(super) async fn client(node: &Served) -> Client {
     let timeout = Duration::from_mins(2);
     let options = Options { timeout, attempt_timeout: timeout, ..Options::default() };

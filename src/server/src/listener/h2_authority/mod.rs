@@ -53,7 +53,7 @@ const CODES_BY_LENGTH: [u32; 31] =
 const SHORTEST_CODE: usize = 5;
 const LETTERS: [u8; 4] = [0x03, 0x23, 0x74, 0xfc];
 
-/// A control frame counts once more for each time that it has this many bytes.
+/// A long control frame counts as one more frame per this many bytes.
 const LONG_FRAME: usize = 128;
 
 /// How much is read at a time while a header block is incomplete.
