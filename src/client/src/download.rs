@@ -15,9 +15,10 @@ use crate::proto::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use crate::proto::set_state;
 
 /// How long to wait for the next bytes. A node makes them from its memory, but may be busy.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The least rate of a download under BFT, in bytes per second. Without one, it could keep a download going for ever.
+/// The minimum rate of a download under BFT, in bytes per second. Without one, a Byzantine replica could keep a
+/// download going forever.
 const MIN_RATE: u32 = 16 << 10;
 
 /// The nodes from which a state can be downloaded.
@@ -34,12 +35,12 @@ impl Sources {
         Self { first: Some(download), others: None }
     }
 
-    /// Nodes that may lie, and the digest on which enough of them agree.
+    /// Replicas under BFT, and the digest on which enough of them agree.
     pub(crate) fn agreed(endpoints: &[Endpoint], digest: Digest) -> Self {
         Self { first: None, others: Some((endpoints.iter().cloned().collect(), digest)) }
     }
 
-    /// The digest on which the nodes agree, if they may lie.
+    /// The digest on which f + 1 replicas agree; `None` unless under BFT.
     pub fn agreed_digest(&self) -> Option<Digest> {
         self.others.as_ref().map(|(_, digest)| *digest)
     }
@@ -55,7 +56,7 @@ impl Sources {
         let mut client = client.max_decoding_message_size(MAX_ANSWER_BYTES);
         let mut request = Request::new(SnapshotRequest {});
         set_state(request.metadata_mut(), digest);
-        Some(match timeout(PATIENCE, client.snapshot(request)).await {
+        Some(match timeout(STALL_TIMEOUT, client.snapshot(request)).await {
             Ok(Ok(responses)) => {
                 Ok(Download { expected: Some(*digest), ..Download::new(responses.into_inner()) })
             }
@@ -69,15 +70,15 @@ impl Sources {
 #[derive(Debug)]
 pub struct Download {
     responses: Streaming<SnapshotResponse>,
-    /// What the digest of the state must be, if the node may lie.
+    /// The digest that the state must have; `None` unless under BFT.
     pub expected: Option<Digest>,
     /// How long the next bytes may take.
-    patience: Duration,
+    time_left: Duration,
 }
 
 impl Download {
     pub(crate) const fn new(responses: Streaming<SnapshotResponse>) -> Self {
-        Self { responses, expected: None, patience: PATIENCE }
+        Self { responses, expected: None, time_left: STALL_TIMEOUT }
     }
 
     /// The next bytes, and how many follow them; `None` at the end.
@@ -87,21 +88,21 @@ impl Download {
     pub async fn next(&mut self) -> Result<Option<(Bytes, u64)>, Error> {
         let failed = |why| Error::Unreachable { message: format!("the download was cut off: {why}") };
         let began = Instant::now();
-        let part = match timeout(self.patience, self.responses.message()).await {
+        let part = match timeout(self.time_left, self.responses.message()).await {
             Ok(Ok(part)) => part.map(|part| (part.blob, part.remaining_bytes)),
             Ok(Err(status)) => return Err(failed(text_of(&status))),
-            Err(_) => return Err(failed(format!("too little has arrived for {PATIENCE:?}"))),
+            Err(_) => return Err(failed(format!("too little has arrived for {STALL_TIMEOUT:?}"))),
         };
         if let Some((bytes, _)) = part.as_ref().filter(|_| self.expected.is_some()) {
-            self.patience = patience_after(self.patience, began.elapsed(), bytes.len());
+            self.time_left = time_left_after(self.time_left, began.elapsed(), bytes.len());
         }
         Ok(part)
     }
 }
 
-/// Waiting uses patience up, and bytes restore it.
-fn patience_after(patience: Duration, waited: Duration, bytes: usize) -> Duration {
-    (patience.saturating_sub(waited) + Duration::from_secs(bytes as u64) / MIN_RATE).min(PATIENCE)
+/// Waiting uses the time up, and received bytes restore it.
+fn time_left_after(time_left: Duration, waited: Duration, bytes: usize) -> Duration {
+    (time_left.saturating_sub(waited) + Duration::from_secs(bytes as u64) / MIN_RATE).min(STALL_TIMEOUT)
 }
 
 #[cfg(test)]
@@ -110,9 +111,10 @@ mod tests {
 
     #[test]
     fn a_trickle_does_not_keep_a_download_going() {
-        let after_a_minute =
-            |bytes| (0..60).fold(PATIENCE, |left, _| patience_after(left, Duration::from_secs(1), bytes));
-        assert_eq!(after_a_minute(MIN_RATE as usize), PATIENCE);
+        let after_a_minute = |bytes| {
+            (0..60).fold(STALL_TIMEOUT, |left, _| time_left_after(left, Duration::from_secs(1), bytes))
+        };
+        assert_eq!(after_a_minute(MIN_RATE as usize), STALL_TIMEOUT);
         assert!(after_a_minute(100) < Duration::from_secs(1));
     }
 }

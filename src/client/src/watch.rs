@@ -43,7 +43,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// What a watch, or one node, reports next.
-pub(crate) type Report = Result<Changes, WatchEnd>;
+pub(crate) type WatchReport = Result<Changes, WatchEnd>;
 
 /// Why a watch has ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -54,7 +54,7 @@ pub enum WatchEnd {
     /// A revision has too many changes.
     #[error("revision {revision} has more than {} MiB of changes: continue after it", MAX_REVISION_BYTES >> 20)]
     TooLarge {
-        /// The revision.
+        /// The revision that was not returned.
         revision: i64,
     },
     /// The cluster refuses to serve it.
@@ -65,14 +65,14 @@ pub enum WatchEnd {
 /// The changes to some keys. Dropping it ends the watch.
 #[derive(Debug)]
 pub struct Watch {
-    reports: mpsc::Receiver<Report>,
+    reports: mpsc::Receiver<WatchReport>,
     /// Read the nodes' reports until this is dropped.
     _tasks: JoinSet<()>,
 }
 
 impl Watch {
     /// A watch whose reports `task` sends.
-    pub(crate) fn new<F>(task: impl FnOnce(mpsc::Sender<Report>) -> F) -> Self
+    pub(crate) fn new<F>(task: impl FnOnce(mpsc::Sender<WatchReport>) -> F) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -83,7 +83,7 @@ impl Watch {
     }
 
     /// Polls for what [`next`](Self::next) returns.
-    pub(crate) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Report> {
+    pub(crate) fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<WatchReport> {
         let ended = || WatchEnd::Refused(Error::Unreachable { message: "the watch has ended".to_owned() });
         self.reports.poll_recv(context).map(|report| report.unwrap_or_else(|| Err(ended())))
     }
@@ -101,24 +101,27 @@ pub(crate) async fn follow(
     endpoints: Vec<Endpoint>,
     keys: KeyRange,
     mut from: i64,
-    reports: mpsc::Sender<Report>,
+    reports: mpsc::Sender<WatchReport>,
 ) {
     for endpoint in endpoints.iter().cycle() {
-        match follow_connection(endpoint, &keys, &mut from, &reports).await {
-            Ended::Everywhere(end) => {
-                // The caller may have dropped the watch.
-                let _ = reports.send(Err(end)).await;
-                return;
+        let Err(ended) = try_to_follow(endpoint, &keys, &mut from, &reports).await;
+        let end = match ended {
+            Ended::Everywhere(end) => end,
+            Ended::Here(why) if why.code() == Code::Unimplemented => {
+                WatchEnd::Refused(endpoint.refusal(&why))
             }
             Ended::Dropped => return,
             Ended::Here(why) => {
                 tracing::debug!(endpoint = endpoint.name(), %why, "a watch continues at the next node");
+                tokio::select! {
+                    () = sleep(RETRY_PAUSE) => continue,
+                    () = reports.closed() => return,
+                }
             }
-        }
-        tokio::select! {
-            () = sleep(RETRY_PAUSE) => {}
-            () = reports.closed() => return,
-        }
+        };
+        // The caller may have dropped the watch.
+        let _ = reports.send(Err(end)).await;
+        return;
     }
 }
 
@@ -138,26 +141,11 @@ impl From<Status> for Ended {
     }
 }
 
-async fn follow_connection(
-    endpoint: &Endpoint,
-    keys: &KeyRange,
-    from: &mut i64,
-    reports: &mpsc::Sender<Report>,
-) -> Ended {
-    match try_to_follow(endpoint, keys, from, reports).await {
-        Ok(never) => match never {},
-        Err(Ended::Here(status)) if status.code() == Code::Unimplemented => {
-            Ended::Everywhere(WatchEnd::Refused(endpoint.refusal(&status)))
-        }
-        Err(ended) => ended,
-    }
-}
-
 async fn try_to_follow(
     endpoint: &Endpoint,
     keys: &KeyRange,
     from: &mut i64,
-    reports: &mpsc::Sender<Report>,
+    reports: &mpsc::Sender<WatchReport>,
 ) -> Result<Infallible, Ended> {
     let (requests, stream) = mpsc::channel(2);
     let create = pb::WatchCreateRequest {

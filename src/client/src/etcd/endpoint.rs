@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use consensusctl_core::text::one_line;
 use consensusctl_net::spans::propagate;
-use consensusctl_net::tls;
-use consensusctl_net::tls::ClientTls;
+use consensusctl_net::tls::{self, ClientTls};
 use consensusctl_net::transport::Connector;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
@@ -79,7 +78,7 @@ impl Endpoint {
             (Some("http"), _) | (None, None) => None,
             (Some("https") | None, Some(tls)) => Some(tls),
             (Some("https"), None) => {
-                let why = "uses TLS: name the certificate of the cluster's authority with --cacert FILE";
+                let why = "uses TLS: name the cluster's CA certificate with --cacert FILE";
                 return Err(refused(why.to_owned()));
             }
             (Some(_), _) => return Err(malformed("is not a valid address")),

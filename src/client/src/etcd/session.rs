@@ -13,7 +13,7 @@ pub(crate) const MAX_IN_USE: u64 = SESSION_WINDOW / 2;
 
 /// A session and its sequence numbers. Clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct Session {
+pub(crate) struct ClientSession {
     id: u64,
     allocator: Arc<Allocator>,
 }
@@ -23,7 +23,7 @@ pub(crate) struct Session {
 struct Allocator {
     allocated: Mutex<Allocated>,
     /// Held by the caller who gets the next numbers.
-    turn: tokio::sync::Mutex<()>,
+    queue: tokio::sync::Mutex<()>,
     released: Notify,
 }
 
@@ -40,13 +40,12 @@ pub(crate) struct SequenceNumber {
     allocator: Arc<Allocator>,
 }
 
-impl Session {
+impl ClientSession {
     /// The session that a node opened under this id.
     pub(crate) fn new(id: u64) -> Self {
         Self { id, allocator: Arc::default() }
     }
 
-    /// The session's id.
     pub(crate) fn id(&self) -> u64 {
         self.id
     }
@@ -56,14 +55,14 @@ impl Session {
         self.next_numbers(1).await.swap_remove(0)
     }
 
-    /// The same for up to [`MAX_IN_USE`] numbers. Callers are served in turn: otherwise, those who need one number could keep
-    /// those who need many waiting forever.
+    /// The same for up to [`MAX_IN_USE`] numbers. Callers are served in order: otherwise, those who need one number
+    /// could keep those who need many waiting forever.
     pub(crate) async fn next_numbers(&self, count: usize) -> Vec<SequenceNumber> {
         let number = |sequence| SequenceNumber {
             tag: SessionTag { session: self.id, sequence },
             allocator: Arc::clone(&self.allocator),
         };
-        let _turn = self.allocator.turn.lock().await;
+        let _first = self.allocator.queue.lock().await;
         loop {
             let released = self.allocator.released.notified();
             if let Some(sequences) = self.allocator.allocate(count as u64) {
@@ -117,7 +116,7 @@ mod tests {
     /// Retries must stay within the store's window, however many newer commands are sent in the meantime.
     #[tokio::test]
     async fn the_oldest_number_in_use_holds_back_newer_ones() {
-        let session = Session::new(7);
+        let session = ClientSession::new(7);
         let oldest = session.next_number().await;
         for _ in 1..MAX_IN_USE {
             drop(session.next_number().await);

@@ -1,4 +1,4 @@
-//! Conversions of a node's status, misbehaviour and events to and from the messages of `ControlService`.
+//! Conversions of a node's status, attack and events to and from the messages of `ControlService`.
 
 use consensusctl_core::{Attack, NodeId};
 use consensusctl_engine::telemetry::{ConfigurationReport, Event, MemberReport, MessageId, NodeStatus};
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misbehaviour_survives_conversion() {
+    fn an_attack_survives_conversion() {
         let attack = Attack { per_mille: 5, from_epoch: 3, ..Attack::new("lie", u64::MAX) };
         let attack = attack.aimed_at("client=7");
         assert_eq!(pb::Attack::from(attack.clone()).try_into(), Ok(attack.clone()));

@@ -1,20 +1,20 @@
-//! [`Agreement`]: the changes that enough replicas report.
+//! [`WatchAgreement`]: the changes that enough replicas report.
 //!
 //! Each replica reports changes in order of revision, without gaps. A revision is accepted once enough replicas report
 //! the same changes for it as the next ones. At least one of them is honest, so it has reported everything before it.
-//! Replicas that lag, lie or are silent delay nothing as long as enough others report.
+//! Slow, silent or Byzantine replicas delay nothing as long as enough others report.
 
 use std::collections::VecDeque;
 
 use consensusctl_kv::{Change, Changes, KeyValue};
 
 /// While a replica's reports that are not accepted yet take more bytes than this, no more are read from it. Either the
-/// others lag behind, or it lies.
+/// others lag behind, or it is Byzantine.
 const MAX_BYTES: usize = 4 << 20;
 
 /// Compares the reports of several replicas.
 #[derive(Debug)]
-pub(super) struct Agreement {
+pub(super) struct WatchAgreement {
     /// How many replicas must report the same changes.
     votes: usize,
     /// Everything up to this revision has been accepted.
@@ -40,7 +40,7 @@ impl Reports {
             self.bytes += change.bytes();
             match self.changes.back_mut() {
                 Some((revision, same)) if *revision == change.revision() => same.push(change),
-                // Only a lying replica goes back.
+                // Only a Byzantine replica goes back.
                 Some((revision, _)) if *revision > change.revision() => {}
                 _ => self.changes.push_back((change.revision(), vec![change])),
             }
@@ -55,7 +55,7 @@ impl Reports {
     }
 }
 
-impl Agreement {
+impl WatchAgreement {
     /// Accepts what `votes` of `replicas` replicas report after revision `accepted`.
     pub(super) fn new(replicas: usize, votes: usize, accepted: i64) -> Self {
         Self { votes, accepted, replicas: vec![Reports::default(); replicas] }
@@ -110,10 +110,15 @@ impl Agreement {
     /// The revision up to which enough replicas report no further changes.
     fn agreed_progress(&self) -> i64 {
         let without_changes = self.replicas.iter().filter(|replica| replica.changes.is_empty());
-        let mut through: Vec<i64> = without_changes.map(|replica| replica.through).collect();
-        through.sort_unstable_by(|a, b| b.cmp(a));
-        self.votes.checked_sub(1).and_then(|last| through.get(last)).copied().unwrap_or(0)
+        agreed_revision(without_changes.map(|replica| replica.through), self.votes).unwrap_or(0)
     }
+}
+
+/// The highest revision such that at least `votes` replicas name it or a higher one, so that one of them is honest.
+pub(super) fn agreed_revision(revisions: impl Iterator<Item = i64>, votes: usize) -> Option<i64> {
+    let mut revisions: Vec<i64> = revisions.collect();
+    revisions.sort_unstable_by(|a, b| b.cmp(a));
+    votes.checked_sub(1).and_then(|last| revisions.get(last)).copied()
 }
 
 /// Whether two replicas report the same writes.
@@ -138,8 +143,8 @@ mod tests {
     }
 
     /// Accepts what two of four replicas report after revision 1.
-    fn agreement() -> Agreement {
-        Agreement::new(4, 2, 1)
+    fn agreement() -> WatchAgreement {
+        WatchAgreement::new(4, 2, 1)
     }
 
     #[test]
@@ -157,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_liar_can_neither_add_change_omit_nor_hold_back_anything() {
+    fn a_byzantine_replica_can_neither_add_change_omit_nor_hold_back_anything() {
         for lie in [
             changes(9, &[(2, "wrong"), (3, "b")]),
             changes(9, &[(3, "b")]),
@@ -199,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_lies_is_bounded() {
+    fn a_flood_of_false_reports_is_bounded() {
         let mut agreement = agreement();
         let value: &'static str = Box::leak("x".repeat(MAX_BYTES).into_boxed_str());
         assert!(agreement.has_room_for(0));

@@ -12,34 +12,32 @@ use consensusctl_core::{
 use consensusctl_kv::{Command, Op, RangeRequest};
 use tokio::sync::oneshot;
 
-use super::incarnation::{new_life, wall_time};
+use super::incarnation::{new_incarnation, wall_time};
 use crate::Error;
 use crate::error::THIS_CLIENT;
 use crate::proto::Reason;
 
-/// The error of a write that was in progress when the replicas dropped this client's life.
+/// The error of a write that was in progress when the replicas dropped this client's incarnation.
 const FORGOTTEN: &str =
     "the replicas have forgotten this client: too many other processes have used its key since";
 
 /// The answer on which enough replicas agree, or why there is none.
 pub(super) type CallResult = Result<Bytes, Error>;
 
-/// A call: a command, and the caller who waits for its answer.
-pub(super) struct Call {
+/// A call: a command, and the caller who waits for its answer. On its way to the driver, the deadline is an `Instant`.
+pub(super) struct Call<T = Time> {
     /// An encoded command of the store.
     pub(super) command: Bytes,
     /// Whether the command only reads, so that executing it twice does no harm.
     pub(super) reads: bool,
     /// When the caller must get a result, even if the outcome is not known.
-    pub(super) deadline: Time,
-    /// Receives the result.
+    pub(super) deadline: T,
     pub(super) caller: oneshot::Sender<CallResult>,
 }
 
 /// The client's id, and the votes that it needs.
 #[derive(Clone, Debug)]
 pub(super) struct CallSettings {
-    /// The client's id.
     pub(super) id: NodeId,
     /// How many replicas the cluster has.
     pub(super) replicas: usize,
@@ -57,27 +55,28 @@ struct Pending {
     proposed: Option<Time>,
 }
 
-/// One life of the client. The replicas remember under its number what they have executed.
-struct Life<C> {
+/// One incarnation of the client. The replicas remember under its number what they have executed.
+struct Incarnation<C> {
     incarnation: u64,
     client: C,
-    /// Whether the replicas have answered anything in this life. Until then, only reads are sent. So if the replicas
-    /// refuse the life, because its number is below that of one they have dropped, certainly nothing was written.
+    /// Whether the replicas have answered anything in this incarnation. Until then, only reads are sent. So if the
+    /// replicas refuse the incarnation, because its number is below that of one they have dropped, certainly nothing
+    /// was written.
     open: bool,
-    /// The read that opens the life for waiting writes, and when it was sent. No caller waits for it.
+    /// The read that opens the incarnation for waiting writes, and when it was sent. No caller waits for it.
     opening: Option<(u64, Time)>,
 }
 
 /// All calls in progress, by the counters of their proposals.
 ///
 /// A call is handed to the sans-I/O client only while enough replicas are connected to answer it, and a write only in a
-/// life that the replicas know. Until then, nothing has left this process, so a call that ends was certainly not
+/// incarnation that the replicas know. Until then, nothing has left this process, so a call that ends was certainly not
 /// executed.
 pub(super) struct Calls<C: VotingClient> {
     settings: CallSettings,
     /// The members that the caller of [`changed_members`](Self::changed_members) knows.
     members: Arc<Configuration>,
-    life: Life<C>,
+    current: Incarnation<C>,
     last_counter: u64,
     pending: BTreeMap<u64, Pending>,
     deadlines: BTreeSet<(Time, u64)>,
@@ -90,21 +89,21 @@ pub(super) struct Calls<C: VotingClient> {
     out: ClientOutput<MessageOf<C>>,
 }
 
-impl<C> Life<C> {
+impl<C> Incarnation<C> {
     fn new(incarnation: u64, client: C) -> Self {
         Self { incarnation, client, open: false, opening: None }
     }
 }
 
 impl<C: VotingClient> Calls<C> {
-    /// Starts the client's first life.
+    /// Starts the client's first incarnation.
     pub(super) fn new(settings: CallSettings, create_client: impl FnOnce(u64) -> C) -> Self {
-        let incarnation = new_life(0);
+        let incarnation = new_incarnation(0);
         let client = create_client(incarnation);
         Self {
             settings,
             members: Arc::clone(client.configuration()),
-            life: Life::new(incarnation, client),
+            current: Incarnation::new(incarnation, client),
             last_counter: 0,
             pending: BTreeMap::new(),
             deadlines: BTreeSet::new(),
@@ -115,34 +114,34 @@ impl<C: VotingClient> Calls<C> {
         }
     }
 
-    /// The checker for the replicas' messages. It is the same in every life of the client.
+    /// The checker for the replicas' messages. It is the same in every incarnation of the client.
     pub(super) fn checker(&self) -> <C::Protocol as Protocol>::Checker {
-        self.life.client.checker()
+        self.current.client.checker()
     }
 
-    /// Asks whether the members have changed.
+    /// Polls for membership changes.
     pub(super) fn look_for_members(&mut self, now: Time) {
-        self.life.client.look_for_members(now, &mut self.out);
+        self.current.client.look_for_members(now, &mut self.out);
     }
 
     /// See [`VotingClient::checkpoint`].
     pub(super) fn checkpoint(&self) -> TrustedCheckpoint {
-        self.life.client.checkpoint()
+        self.current.client.checkpoint()
     }
 
     /// See [`VotingClient::trust`].
     pub(super) fn trust(&mut self, now: Time, given: TrustedCheckpoint, contacts: Vec<NodeId>) {
-        self.life.client.trust(now, given, contacts, &mut self.out);
+        self.current.client.trust(now, given, contacts, &mut self.out);
     }
 
     /// See [`VotingClient::distrust`].
     pub(super) fn distrust(&self) -> Option<Distrust> {
-        self.life.client.distrust()
+        self.current.client.distrust()
     }
 
     /// The members and how many of them must agree, if they have changed since the last call.
     pub(super) fn changed_members(&mut self) -> Option<(Arc<Configuration>, usize)> {
-        let members = self.life.client.configuration();
+        let members = self.current.client.configuration();
         if Arc::ptr_eq(members, &self.members) {
             return None;
         }
@@ -171,7 +170,7 @@ impl<C: VotingClient> Calls<C> {
     /// When [`advance`](Self::advance) must be called if nothing happens before.
     pub(super) fn deadline(&self) -> Option<Time> {
         let first = self.deadlines.first().map(|(deadline, _)| *deadline);
-        first.into_iter().chain(self.life.client.deadline()).min()
+        first.into_iter().chain(self.current.client.deadline()).min()
     }
 
     /// Accepts a call.
@@ -187,7 +186,7 @@ impl<C: VotingClient> Calls<C> {
     /// Handles a checked message from a replica.
     pub(super) fn on_message(&mut self, now: Time, from: NodeId, message: Checked<MessageOf<C>>) {
         self.last_heard.insert(from, now);
-        self.life.client.on_message(now, from, message, &mut self.out);
+        self.current.client.on_message(now, from, message, &mut self.out);
         for node in std::mem::take(&mut self.out.dissenters) {
             if self.dissenters.insert(node) {
                 let others = counted(self.settings.votes as u64, "other replica", "other replicas");
@@ -211,8 +210,8 @@ impl<C: VotingClient> Calls<C> {
         if connected >= self.settings.votes {
             self.propose_waiting(now);
         }
-        if self.life.client.deadline().is_some_and(|deadline| deadline <= now) {
-            self.life.client.on_timeout(now, &mut self.out);
+        if self.current.client.deadline().is_some_and(|deadline| deadline <= now) {
+            self.current.client.on_timeout(now, &mut self.out);
         }
         self.process_output();
         // Last, because the client may know more about a call than that its time is up.
@@ -225,7 +224,7 @@ impl<C: VotingClient> Calls<C> {
         while let Some(&counter) = self.pending.keys().next() {
             let message = why.to_string();
             let error = if self.waiting.remove(&counter) {
-                Error::Refused { reason: None, message, endpoint: THIS_CLIENT.to_owned() }
+                Error::refused_locally(message)
             } else {
                 Error::Unknown { message }
             };
@@ -236,30 +235,26 @@ impl<C: VotingClient> Calls<C> {
     /// Passes on the results of the sans-I/O client.
     fn process_output(&mut self) {
         for (id, answer) in std::mem::take(&mut self.out.answers) {
-            self.life.open = true;
+            self.current.open = true;
             self.complete(id.counter, |_| Ok(answer));
         }
         if let Some(newest) = self.out.ended.take() {
             self.out.rejected.clear();
-            return self.start_life(newest);
+            return self.start_incarnation(newest);
         }
         for (id, rejection) in std::mem::take(&mut self.out.rejected) {
-            if self.life.opening.is_some_and(|(counter, _)| counter == id.counter) {
-                self.life.opening = None;
+            if self.current.opening.is_some_and(|(counter, _)| counter == id.counter) {
+                self.current.opening = None;
             }
             self.reject(id.counter, &rejection);
         }
     }
 
-    /// Starts a life above `newest`, because the replicas have dropped this one and all others up to `newest`. Reads in
-    /// progress are proposed again. Whether writes in progress were executed is unknown.
-    fn start_life(&mut self, newest: u64) {
-        let proposed: Vec<u64> = self
-            .pending
-            .iter()
-            .filter(|(_, call)| call.proposed.is_some())
-            .map(|(counter, _)| *counter)
-            .collect();
+    /// Starts an incarnation above `newest`, because the replicas have dropped this one and all others up to `newest`.
+    /// Reads in progress are proposed again. Whether writes in progress were executed is unknown.
+    fn start_incarnation(&mut self, newest: u64) {
+        let proposed = self.pending.iter().filter(|(_, call)| call.proposed.is_some());
+        let proposed: Vec<u64> = proposed.map(|(counter, _)| *counter).collect();
         for counter in proposed {
             match self.pending.get_mut(&counter) {
                 Some(call) if call.reads => {
@@ -269,14 +264,14 @@ impl<C: VotingClient> Calls<C> {
                 _ => self.complete(counter, |answered| Err(unknown(FORGOTTEN, &answered))),
             }
         }
-        let incarnation = new_life(newest);
-        self.life = Life::new(incarnation, self.life.client.next_incarnation(incarnation));
+        let incarnation = new_incarnation(newest);
+        self.current = Incarnation::new(incarnation, self.current.client.next_incarnation(incarnation));
         self.out = ClientOutput::default();
     }
 
-    /// Hands the waiting calls to the sans-I/O client. Writes keep waiting until the life is open.
+    /// Hands the waiting calls to the sans-I/O client. Writes keep waiting until the incarnation is open.
     fn propose_waiting(&mut self, now: Time) {
-        let open = self.life.open;
+        let open = self.current.open;
         let mut proposals = Vec::new();
         for counter in std::mem::take(&mut self.waiting) {
             match self.pending.get_mut(&counter) {
@@ -290,18 +285,18 @@ impl<C: VotingClient> Calls<C> {
                 }
             }
         }
-        if !self.waiting.is_empty() && self.life.opening.is_none() {
+        if !self.waiting.is_empty() && self.current.opening.is_none() {
             self.last_counter += 1;
-            self.life.opening = Some((self.last_counter, now));
+            self.current.opening = Some((self.last_counter, now));
             proposals.push(self.proposal(self.last_counter, opening_read()));
         }
         if !proposals.is_empty() {
-            self.life.client.propose(now, proposals, &mut self.out);
+            self.current.client.propose(now, proposals, &mut self.out);
         }
     }
 
     fn proposal(&self, counter: u64, command: Bytes) -> Proposal {
-        let id = RequestId { origin: self.settings.id, incarnation: self.life.incarnation, counter };
+        let id = RequestId { origin: self.settings.id, incarnation: self.current.incarnation, counter };
         Proposal { id, time: wall_time(), command }
     }
 
@@ -316,7 +311,7 @@ impl<C: VotingClient> Calls<C> {
             let CallSettings { replicas, votes, .. } = self.settings;
             if !self.waiting.remove(&counter) {
                 self.complete(counter, |answered| Err(unknown(NO_QUORUM, &answered)));
-            } else if self.life.opening.is_some() && connected >= votes {
+            } else if self.current.opening.is_some() && connected >= votes {
                 let message = |answered| format!("{NO_QUORUM}; {answered}");
                 self.complete(counter, |answered| Err(Error::Unreachable { message: message(answered) }));
             } else {
@@ -339,7 +334,7 @@ impl<C: VotingClient> Calls<C> {
     /// Ends a call, unless it has ended before. `result` gets a text about how many replicas answered.
     fn complete(&mut self, counter: u64, result: impl FnOnce(String) -> CallResult) {
         let Some(Pending { deadline, caller, proposed, .. }) = self.pending.remove(&counter) else { return };
-        let since = proposed.or(self.life.opening.map(|(_, proposed)| proposed));
+        let since = proposed.or(self.current.opening.map(|(_, proposed)| proposed));
         self.deadlines.remove(&(deadline, counter));
         // The caller may have stopped waiting. Its command is executed all the same.
         let _ = caller.send(result(self.answered_since(since)));
@@ -356,7 +351,7 @@ impl<C: VotingClient> Calls<C> {
 
 const NO_QUORUM: &str = "timed out waiting for a quorum";
 
-/// A command without effect. An answer to it shows that the replicas know the client's life.
+/// A command without effect. An answer to it shows that the replicas know the client's incarnation.
 fn opening_read() -> Bytes {
     let range = RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
     Command { session: None, op: Op::Range(range) }.to_bytes()

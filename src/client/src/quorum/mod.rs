@@ -18,11 +18,10 @@
 //!
 //! # Limits
 //!
-//! Each process that uses a key is a separate life of the client. The replicas remember a limited number of them, so
-//! only that many processes can use a key at the same time.
+//! Each process that uses a key is a separate incarnation of the client. The replicas remember a limited number of
+//! them, so only that many processes can use a key at the same time.
 
 mod agreement;
-mod answer;
 mod calls;
 mod checkpoints;
 mod current;
@@ -30,6 +29,7 @@ mod driver;
 mod equivocating;
 mod incarnation;
 mod links;
+mod response;
 #[cfg(test)]
 mod scripted;
 #[cfg(test)]
@@ -39,8 +39,7 @@ mod watching;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use answer::Answer;
-use calls::{CallSettings, Calls};
+use calls::{Call, CallSettings, Calls};
 pub use checkpoints::CheckpointStore;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
@@ -48,9 +47,10 @@ use consensusctl_core::{
 };
 use consensusctl_kv::{Command, KeyRange, Limits, Op, Payload, Renewal, Reply, validate};
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
-use current::PresentMembers;
-use driver::{Inboxes, MAX_CALLS, QueuedCall, Replicas, drive};
+use current::CurrentMembers;
+use driver::{MAX_CALLS, Replicas, drive};
 pub use equivocating::{EquivocatingClient, VARIANT_A, VARIANT_B};
+pub(crate) use response::FromResponse;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
@@ -76,20 +76,20 @@ pub const DEFAULT_RETRY: Duration = Duration::from_millis(300);
 /// The cluster and the identity of a client that compares the replicas' answers.
 #[derive(Clone, Debug)]
 pub struct QuorumConfig {
-    /// The id of the cluster.
+    /// The id of the cluster, as in its configuration.
     pub cluster_id: u64,
     /// Its members and their addresses (`host:port`), in ascending order of ids.
     pub members: Vec<(NodeId, String)>,
-    /// The members that it started with. They prove all later changes.
+    /// The members that it started with. They prove all later membership changes.
     pub bootstrap: Configuration,
     /// The client's id, which is above all members' ids.
     pub id: NodeId,
-    /// The client's secret key, the public ones of the members that the cluster started with, and its trusted checkpoint. The
-    /// replicas must know the client's public key.
+    /// The client's secret key, the public ones of the members that the cluster started with, and its trusted
+    /// checkpoint. The replicas must know the client's public key.
     pub keys: Keys,
     /// Where it keeps later checkpoints. Without this, they end with the client.
     pub checkpoints: Option<Arc<dyn CheckpointStore>>,
-    /// How many replicas must give the same answer: one more than may lie. While fewer are connected, nothing is sent.
+    /// How many replicas must give the same answer: f + 1. While fewer are connected, nothing is sent.
     pub votes: usize,
     /// After how long a request without enough replies is sent again, to all replicas.
     pub retry: Duration,
@@ -115,14 +115,11 @@ impl QuorumConfig {
     /// Checks that the keys are complete; otherwise no request could get an answer.
     fn check(&self) -> Result<(), Error> {
         if self.keys.secret().is_none() {
-            return Err(misconfigured(format!("client {} has no private key", self.id)));
+            return Err(Error::refused_locally(format!("client {} has no private key", self.id)));
         }
-        let missing = self.bootstrap.ids().find(|id| self.keys.public(*id).is_none());
-        missing.map_or(Ok(()), |id| {
-            Err(misconfigured(format!(
-                "there is no public key for replica {id}, so its replies cannot be checked"
-            )))
-        })
+        let Some(id) = self.bootstrap.ids().find(|id| self.keys.public(*id).is_none()) else { return Ok(()) };
+        let why = format!("there is no public key for replica {id}, so its replies cannot be checked");
+        Err(Error::refused_locally(why))
     }
 }
 
@@ -132,18 +129,17 @@ fn timeout_of(options: &Options) -> Duration {
 }
 
 /// The checked messages from replicas.
-type Replies<P> = Inbox<<P as Protocol>::Message>;
+type ReplyInbox<P> = Inbox<<P as Protocol>::Message>;
 
-/// A client of replicas that vote on each answer.
+/// A client that accepts only answers on which f + 1 replicas agree.
 #[derive(Debug)]
 pub(crate) struct QuorumClient {
-    queue: mpsc::Sender<QueuedCall>,
+    queue: mpsc::Sender<Call<Instant>>,
     /// `None` if the driver belongs to another client.
     driver: Option<JoinHandle<()>>,
     timeout: Duration,
     /// For calls that do not go through the protocol's client, such as serializable reads.
-    members: Arc<PresentMembers>,
-    /// The client's id.
+    members: Arc<CurrentMembers>,
     pub(crate) id: NodeId,
     pub(crate) login: Login,
 }
@@ -166,7 +162,7 @@ impl QuorumClient {
             inbox: mailbox,
             tls: options.tls.clone(),
         });
-        let links = links.map_err(|error| misconfigured(error.to_string()))?;
+        let links = links.map_err(|error| Error::refused_locally(error.to_string()))?;
         Self::start(config, options, calls, links, replies)
     }
 
@@ -176,15 +172,14 @@ impl QuorumClient {
         options: Options,
         calls: Calls<C>,
         replicas: impl Replicas<C::Protocol>,
-        replies: Replies<C::Protocol>,
+        replies: ReplyInbox<C::Protocol>,
     ) -> Result<Self, Error> {
         let addresses: Vec<_> = config.members.iter().map(|(_, address)| address.clone()).collect();
         let timeout = timeout_of(&options);
-        let members = Arc::new(PresentMembers::new(&addresses, config.votes, options)?);
+        let members = Arc::new(CurrentMembers::new(&addresses, config.votes, options)?);
         let (queue, queued) = mpsc::channel(MAX_CALLS);
-        let inboxes = Inboxes { calls: queued, replies };
-        let driver =
-            tokio::spawn(drive(calls, replicas, inboxes, Arc::clone(&members), config.checkpoints.clone()));
+        let checkpoints = config.checkpoints.clone();
+        let driver = tokio::spawn(drive(calls, replicas, queued, replies, Arc::clone(&members), checkpoints));
         Ok(Self { queue, driver: Some(driver), timeout, members, id: config.id, login: Login::default() })
     }
 
@@ -223,13 +218,13 @@ impl QuorumClient {
     }
 
     /// Executes an operation, and returns the answer on which enough replicas agree.
-    pub(crate) async fn execute<A: Answer>(&self, op: Op) -> Result<A, Error> {
+    pub(crate) async fn execute<A: FromResponse>(&self, op: Op) -> Result<A, Error> {
         validate(&op, &Limits::default()).map_err(|error| Error::refused(THIS_CLIENT, error))?;
         self.order(&Payload::Client(self.login.credential(), Command { session: None, op })).await
     }
 
-    /// Has a payload ordered, and returns the answer on which enough replicas agree.
-    pub(crate) async fn order<A: Answer>(&self, payload: &Payload) -> Result<A, Error> {
+    /// Submits a payload for ordering, and returns the answer on which enough replicas agree.
+    pub(crate) async fn order<A: FromResponse>(&self, payload: &Payload) -> Result<A, Error> {
         match self.send(payload).await? {
             Ok(response) => A::of(response).ok_or_else(|| unreadable("it is for another kind of request")),
             Err(error) if error.never_executed() => Err(Error::refused("the replicas", error)),
@@ -250,7 +245,7 @@ impl QuorumClient {
         }
         let deadline = Instant::now() + self.timeout;
         let (caller, result) = oneshot::channel();
-        let call = QueuedCall { command, reads, deadline, caller };
+        let call = Call { command, reads, deadline, caller };
         match timeout_at(deadline, self.queue.send(call)).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => return Err(Error::Unreachable { message: "the client has stopped".to_owned() }),
@@ -265,9 +260,4 @@ impl QuorumClient {
 /// The error for an answer that the replicas agree on but this client does not understand.
 fn unreadable(why: &str) -> Error {
     Error::Unknown { message: format!("the replicas' answer cannot be read: {why}") }
-}
-
-/// The error for settings with which this client cannot work.
-fn misconfigured(message: String) -> Error {
-    Error::Refused { reason: None, message, endpoint: THIS_CLIENT.to_owned() }
 }

@@ -1,11 +1,12 @@
-//! [`DataCheck`]: finds nodes whose data differs from that of the others, as etcd does with `--corrupt-check-time`.
+//! [`CorruptionCheck`]: finds nodes whose data differs from that of the others, as etcd does with
+//! `--corrupt-check-time`.
 //!
-//! Where replicas may lie, they compare their states with every checkpoint, and replace a wrong one. Elsewhere, a node
+//! Under BFT, replicas compare their states at every checkpoint, and replace a wrong one. Under crash faults, a node
 //! that has executed something wrongly, because of a memory error for example, would not be noticed. So the leader asks
-//! all nodes for a hash of their keys at the same revision: after it was elected, after a node has returned, and every hour. A node that
-//! differs from a majority gets the alarm `CORRUPT`, and no longer serves clients. If there is no majority, nobody can
-//! tell which data is right, and the whole cluster refuses writes. So it does if a node reports that committed writes
-//! [were lost](consensusctl_core::Status::lost).
+//! all nodes for a hash of their keys at the same revision: after it was elected, after a node has returned, and every
+//! hour. A node that differs from a majority gets the alarm `CORRUPT`, and no longer serves clients. If there is no
+//! majority, nobody can tell which data is right, and the whole cluster refuses writes. The same happens if a node
+//! reports that committed writes [were lost](consensusctl_core::Status::lost).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,14 +29,14 @@ use crate::Handle;
 const FIRST_CHECK: Duration = Duration::from_secs(10);
 /// How often it does so again. A check reads all keys on each node.
 const CHECK_INTERVAL: Duration = Duration::from_hours(1);
-/// The least time between two checks, however often nodes come and go. A returning node may have entries from another leader of
-/// the same term, if a third one has forgotten its vote; Raft itself cannot tell.
+/// The minimum time between two checks, however often nodes come and go. A returning node may have entries from another
+/// leader of the same term, if a third one has forgotten its vote; Raft itself cannot tell.
 const MIN_INTERVAL: Duration = Duration::from_mins(1);
-/// How often a node looks whether it has an alarm.
+/// How often a node checks whether it has an alarm.
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for the hash of a node, which may have to catch up first.
 const HASH_TIMEOUT: Duration = Duration::from_secs(30);
-/// A node gets another second for each this many bytes in its store. A small machine is about ten times as fast.
+/// The hashing speed that the timeout assumes, in bytes per second. A small machine is about ten times as fast.
 const HASHED_PER_SECOND: u64 = 16 << 20;
 /// How long to wait before a node is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -52,45 +53,41 @@ const CLIENT_SERVICES: [&str; 6] = [
 
 /// Checks a node's data until this is dropped. Without a node, there is nothing to check.
 #[derive(Default)]
-pub(crate) struct DataCheck {
+pub(crate) struct CorruptionCheck {
     /// Whether this node's data is known to be wrong.
     is_wrong: Arc<AtomicBool>,
     task: JoinSet<()>,
 }
 
-impl DataCheck {
+impl CorruptionCheck {
     /// Starts to check. Must be called within a tokio runtime.
-    pub(crate) fn start(node: &Handle, credentials: Credentials) -> Self {
+    pub(crate) fn start(node: &Handle) -> Self {
         let mut check = Self::default();
         if node.fault_model() == FaultModel::Crash {
-            let is_wrong = Arc::clone(&check.is_wrong);
-            check.task.spawn(
-                Checker {
-                    node: node.clone(),
-                    credentials,
-                    is_wrong,
-                    due: None,
-                    not_before: Instant::now(),
-                    absent: BTreeSet::new(),
-                    has_reported_loss: false,
-                }
-                .run(),
-            );
+            let checker = CorruptionChecker {
+                node: node.clone(),
+                is_wrong: Arc::clone(&check.is_wrong),
+                due: None,
+                not_before: Instant::now(),
+                absent: BTreeSet::new(),
+                has_reported_loss: false,
+            };
+            check.task.spawn(checker.run());
         }
         check
     }
 
     /// What the services need to know about the result.
-    pub(crate) fn verdict(&self) -> DataVerdict {
-        DataVerdict(Arc::clone(&self.is_wrong))
+    pub(crate) fn verdict(&self) -> CorruptionFlag {
+        CorruptionFlag(Arc::clone(&self.is_wrong))
     }
 }
 
 /// Whether a node's data is known to be wrong.
 #[derive(Clone)]
-pub(crate) struct DataVerdict(Arc<AtomicBool>);
+pub(crate) struct CorruptionFlag(Arc<AtomicBool>);
 
-impl DataVerdict {
+impl CorruptionFlag {
     pub(crate) fn is_wrong(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
@@ -101,20 +98,18 @@ impl DataVerdict {
     }
 }
 
-struct Checker {
+struct CorruptionChecker {
     node: Handle,
-    /// For asking the other nodes.
-    credentials: Credentials,
     is_wrong: Arc<AtomicBool>,
     /// When to compare the data, if this node leads.
     due: Option<Instant>,
     not_before: Instant,
-    /// The peers that it did not hear at the last look.
+    /// The peers that were inactive at the last check.
     absent: BTreeSet<u64>,
     has_reported_loss: bool,
 }
 
-impl Checker {
+impl CorruptionChecker {
     /// Runs until the node has stopped.
     async fn run(mut self) {
         let mut interval = interval(ALARM_INTERVAL);
@@ -179,7 +174,7 @@ impl Checker {
         // An absent one may be refused for good reasons, and is compared when it returns.
         for member in self.node.members().iter().filter(|member| !self.absent.contains(&member.id.0)).cloned()
         {
-            let (id, credentials) = (member.id, self.credentials.clone());
+            let (id, credentials) = (member.id, self.node.credentials().clone());
             asked.spawn(async move {
                 Some((id, timeout(limit, hash(member, credentials, revision)).await.ok()?))
             });

@@ -9,9 +9,9 @@
 //! have proved who they are, always keep theirs. In addition, a connection that is not yet HTTP/2 must send something
 //! every few seconds.
 //!
-//! Connections also share a limit on the memory for their calls. When little is left, those that hold much are read slowly.
-//! When the limit is exceeded, a connection is closed: of the address that holds the most, the one that holds the most.
-//! Links between members hold none of it.
+//! Connections also share a limit on the memory for their calls. When little is left, those that hold much are read
+//! slowly. When the limit is exceeded, a connection is closed: of the address that holds the most, the one that holds
+//! the most. Links between members hold none of it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::fair_queue::{Flow, Principal};
-use super::throttle::{Budget, Throttle};
+use super::throttle::{CpuBudget, Throttle};
 
 /// At least this many descriptors stay free for logs, snapshots, links and everything else, if the process may have
 /// many.
@@ -37,8 +37,8 @@ const MAX_CONNECTIONS: u64 = 65_536;
 /// How much memory calls and their messages may take: enough for 256 of the largest requests.
 const MAX_HELD_BYTES: usize = 512 << 20;
 
-/// While all connections together hold more than the first number, those that hold more than the second, and more than an
-/// equal share, are read slowly.
+/// While all connections together hold more than the first number, those that hold more than the second, and more than
+/// an equal share, are read slowly.
 const SCARCE_BYTES: usize = MAX_HELD_BYTES / 4 * 3;
 const MUCH_BYTES: usize = 1 << 20;
 
@@ -55,13 +55,13 @@ struct Shared {
     freed: Notify,
     /// How much memory all connections hold together.
     held: AtomicUsize,
-    budget: Arc<Budget>,
+    budget: Arc<CpuBudget>,
 }
 
 #[derive(Default)]
 struct OpenConnections {
     next: u64,
-    slots: BTreeMap<u64, Arc<State>>,
+    slots: BTreeMap<u64, Arc<SlotState>>,
     /// The connection that has been told to close, until it has.
     closing: Option<u64>,
     /// Logged when connections are closed for others.
@@ -70,7 +70,8 @@ struct OpenConnections {
     memory_warning: RepeatedWarning,
 }
 
-struct State {
+#[derive(Default)]
+struct SlotState {
     /// When something was last received, in milliseconds.
     last_active: AtomicU64,
     /// How much memory the connection holds.
@@ -84,7 +85,7 @@ struct State {
 /// A connection's slot. Dropping it frees the slot.
 pub(crate) struct ConnectionSlot {
     number: u64,
-    state: Arc<State>,
+    state: Arc<SlotState>,
     throttle: Arc<Throttle>,
     slots: ConnectionSlots,
 }
@@ -110,7 +111,7 @@ impl ConnectionSlots {
             open,
             freed,
             held,
-            budget: Arc::new(Budget::new()),
+            budget: Arc::new(CpuBudget::new()),
         }))
     }
 
@@ -143,23 +144,17 @@ impl ConnectionSlots {
         let number = open.next;
         let flow = Flow::new(caller, number);
         let throttle = Arc::new(Throttle::new(Arc::clone(&self.0.budget), flow.clone()));
-        let state = State {
-            last_active: AtomicU64::new(self.now()),
-            held: AtomicUsize::new(0),
-            is_kept: false.into(),
-            flow,
-            evicted: Notify::new(),
-        };
-        let state = Arc::new(state);
+        let state =
+            Arc::new(SlotState { last_active: AtomicU64::new(self.now()), flow, ..SlotState::default() });
         open.slots.insert(number, Arc::clone(&state));
         Some(ConnectionSlot { number, state, throttle, slots: self.clone() })
     }
 }
 
 impl OpenConnections {
-    /// Tells a connection to close, unless another is already closing: of the address whose connections have the most `weight`
-    /// together, the one with the lowest `key`. One without weight stays. Returns whether it did.
-    fn evict<K: Ord>(&mut self, weight: impl Fn(&State) -> usize, key: impl Fn(&State) -> K) -> bool {
+    /// Tells a connection to close, unless another is already closing: of the address whose connections have the most
+    /// `weight` together, the one with the lowest `key`. One without weight stays. Returns whether it did.
+    fn evict<K: Ord>(&mut self, weight: impl Fn(&SlotState) -> usize, key: impl Fn(&SlotState) -> K) -> bool {
         if self.closing.is_some() {
             return false;
         }
@@ -168,7 +163,7 @@ impl OpenConnections {
         for (_, slot) in clients.clone() {
             *weights.entry(&slot.flow.principal).or_default() += weight(slot);
         }
-        let rank = |slot: &State| (Reverse(weights.get(&slot.flow.principal).copied()), key(slot));
+        let rank = |slot: &SlotState| (Reverse(weights.get(&slot.flow.principal).copied()), key(slot));
         let Some((number, slot)) = clients.min_by_key(|(_, slot)| rank(slot)) else { return false };
         slot.evicted.notify_one();
         self.closing = Some(*number);
@@ -176,7 +171,7 @@ impl OpenConnections {
     }
 
     fn evict_largest(&mut self) {
-        let held = |slot: &State| slot.held.load(Ordering::Relaxed);
+        let held = |slot: &SlotState| slot.held.load(Ordering::Relaxed);
         if self.evict(held, |slot| Reverse(held(slot)))
             && let Some(evicted) = self.memory_warning.record(Instant::now())
         {
@@ -230,7 +225,6 @@ impl ConnectionSlot {
                 > MUCH_BYTES.max(SCARCE_BYTES / self.slots.lock().slots.len().max(1))
     }
 
-    /// The connection's memory.
     pub(crate) fn memory(&self) -> ConnectionMemory {
         ConnectionMemory { state: Arc::clone(&self.state), slots: self.slots.clone() }
     }
@@ -254,7 +248,7 @@ impl Drop for ConnectionSlot {
 /// The memory of a connection, as far as it is counted. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ConnectionMemory {
-    state: Arc<State>,
+    state: Arc<SlotState>,
     slots: ConnectionSlots,
 }
 
@@ -264,12 +258,16 @@ pub(crate) struct HeldMemory {
     memory: ConnectionMemory,
 }
 
-impl HeldMemory {
-    /// Holds nothing yet.
-    pub(crate) fn new(memory: ConnectionMemory) -> Self {
-        Self { bytes: 0, memory }
+impl ConnectionMemory {
+    /// Counts `bytes` towards the connection until the result is dropped.
+    pub(crate) fn hold(&self, bytes: usize) -> HeldMemory {
+        let mut held = HeldMemory { bytes: 0, memory: self.clone() };
+        held.set(bytes);
+        held
     }
+}
 
+impl HeldMemory {
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -335,7 +333,7 @@ mod tests {
             [slots.take([127, 0, 0, 3].into()).await, slots.take([127, 0, 0, 2].into()).await];
         // A member gets no more memory than others.
         one.keep();
-        let mut held = [&third, &one, &two, &other].map(|slot| HeldMemory::new(slot.memory()));
+        let mut held = [&third, &one, &two, &other].map(|slot| slot.memory().hold(0));
         for (held, sixteenths) in held.iter_mut().zip([5, 0, 3, 5]) {
             held.set(MAX_HELD_BYTES / 16 * sixteenths);
         }

@@ -6,13 +6,12 @@ use std::sync::LazyLock;
 
 use axum::body::{Body, HttpBody as _};
 use axum::response::Response;
-use consensusctl_node::NodeError;
 use http_body_util::{BodyExt as _, StreamBody};
 use tokio::runtime::{self, Runtime};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::etcd::errors::node_error;
+use crate::etcd::errors::stopped;
 
 /// The threads, which all ports of this process share. Members need the first one, too.
 pub(crate) static HANDSHAKES: LazyLock<Runtime> = LazyLock::new(|| thread("handshakes"));
@@ -24,9 +23,9 @@ fn thread(name: &str) -> Runtime {
     runtime.expect("the system can start a thread")
 }
 
-/// Serves a compressed request on its thread, which then also decodes its messages and encodes the response. This stops when the
-/// result is dropped.
-pub(crate) async fn serve_aside(serving: impl Future<Output = Response> + Send + 'static) -> Response {
+/// Serves a compressed request on its thread, which then also decodes its messages and encodes the response. This stops
+/// when the result is dropped.
+pub(crate) async fn serve_offloaded(serving: impl Future<Output = Response> + Send + 'static) -> Response {
     let (mut responded, response) = oneshot::channel();
     COMPRESSION.spawn(async move {
         let response = tokio::select! {
@@ -51,5 +50,5 @@ pub(crate) async fn serve_aside(serving: impl Future<Output = Response> + Send +
             }
         }
     });
-    response.await.unwrap_or_else(|_| node_error(NodeError::Stopped).into_http())
+    response.await.unwrap_or_else(|_| stopped().into_http())
 }

@@ -1,8 +1,9 @@
 //! [`FairQueue`]: a semaphore whose waiters are served in round robin.
 //!
-//! Anyone can open hundreds of connections, and make thousands of calls on each. In the order of arrival, everyone would
-//! wait for those who ask for the most. So principals take turns, and within a principal its connections do. The calls of
-//! one connection keep their order. Nobody is refused, and the queue remembers nothing about those who no longer wait.
+//! Anyone can open hundreds of connections, and make thousands of calls on each. In the order of arrival, everyone
+//! would wait for those who ask for the most. So principals are served in round robin, and so are the connections of
+//! each principal. The calls of one connection keep their order. Nobody is refused, and the queue remembers nothing
+//! about those who no longer wait.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -17,7 +18,7 @@ pub(crate) struct Flow {
     connection: u64,
 }
 
-/// Those between whom resources are shared equally.
+/// The unit of fairness: each principal gets an equal share of a resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Principal {
     #[default]
@@ -44,11 +45,11 @@ impl Flow {
 
 /// A fixed number of permits. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct FairQueue(Arc<Mutex<State>>);
+pub(crate) struct FairQueue(Arc<Mutex<QueueState>>);
 
 /// Invariant: if anyone waits, no permit is free.
 #[derive(Debug)]
-struct State {
+struct QueueState {
     free: usize,
     next_ticket: u64,
     /// By principal, connection and ticket.
@@ -65,7 +66,11 @@ pub(crate) struct Permit {
 
 impl FairQueue {
     pub(crate) fn new(capacity: usize) -> Self {
-        Self(Arc::new(Mutex::new(State { free: capacity, next_ticket: 0, waiting: RoundRobin::default() })))
+        Self(Arc::new(Mutex::new(QueueState {
+            free: capacity,
+            next_ticket: 0,
+            waiting: RoundRobin::default(),
+        })))
     }
 
     /// Waits for a permit. Cancel safe: a waiter that gives up leaves nothing behind.
@@ -80,12 +85,12 @@ impl FairQueue {
         permit
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.0.lock().expect("no panic while the lock is held")
     }
 }
 
-impl State {
+impl QueueState {
     fn take_or_enqueue(&mut self, flow: &Flow) -> Option<(u64, oneshot::Receiver<()>)> {
         if self.free > 0 {
             self.free -= 1;
@@ -111,7 +116,7 @@ impl State {
         waiter
     }
 
-    /// Takes the waiter whose turn it is out of the queue.
+    /// Takes the next waiter out of the queue.
     fn pop(&mut self) -> Option<oneshot::Sender<()>> {
         let (principal, connections) = self.waiting.rotate()?;
         let (connection, tickets) = connections.rotate()?;
@@ -133,7 +138,7 @@ impl Drop for Permit {
     }
 }
 
-/// A map whose keys take turns.
+/// A map whose keys are visited in round robin.
 #[derive(Debug, Default)]
 struct RoundRobin<K, V> {
     /// Each value with the position of its key in `order`.
@@ -197,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn principals_take_turns_and_within_them_connections() {
+    fn principals_are_served_in_round_robin_and_within_them_connections() {
         let (one, two, other) = (flow("10.0.0.1", 1), flow("10.0.0.1", 2), flow("10.0.0.2", 3));
         let user = one.as_user("alice");
         let flows = [&one, &one, &one, &two, &other, &other, &user].map(Flow::clone);

@@ -11,8 +11,8 @@ use tonic::Status;
 use tonic::metadata::MetadataMap;
 
 use super::Backend;
-use super::upstream::Server;
-use crate::etcd::errors::ExecuteResult;
+use super::upstream::Upstream;
+use crate::etcd::errors::{ExecuteResult, deadline_exceeded};
 
 /// The header with the caller's timeout: see "Requests" in the specification of gRPC over HTTP/2.
 pub(crate) const TIMEOUT: &str = "grpc-timeout";
@@ -46,8 +46,8 @@ impl Deadline {
     }
 }
 
-/// How long a caller waits, less a little time in which a response that is already under way can still arrive. Responses of
-/// the services come earlier.
+/// How long a caller waits, less a little time in which a response that is already under way can still arrive.
+/// Responses of the services come earlier.
 pub(crate) fn latest_response(metadata: &MetadataMap) -> Option<Duration> {
     let time = timeout(metadata)?;
     Some(time.saturating_sub((time / 20).min(MARGIN / 2)))
@@ -77,14 +77,10 @@ fn duration(text: &str) -> Option<Duration> {
 impl Backend {
     /// The error for a caller whose deadline has passed.
     async fn deadline_exceeded(&self, writes: bool) -> Status {
-        match self.server() {
-            Server::Node(node) => {
-                let leaderless = node.status(false).await.is_ok_and(|status| status.replica.leader.is_none());
-                crate::etcd::errors::deadline_exceeded(leaderless, writes)
-            }
-            // There, the leader's identity would only be one replica's claim.
-            Server::Gateway(_) => crate::etcd::errors::deadline_exceeded(false, writes),
-        }
+        // On a gateway, the leader's identity would only be one replica's claim.
+        let Upstream::Node(node) = self.upstream() else { return deadline_exceeded(false, writes) };
+        let leaderless = node.status(false).await.is_ok_and(|status| status.replica.leader.is_none());
+        deadline_exceeded(leaderless, writes)
     }
 }
 

@@ -9,8 +9,7 @@ use consensusctl_client::proto::pb::session::{
 };
 use consensusctl_client::proto::{Execution, MAX_BATCH_COMMANDS, outcome_of, session_of};
 use consensusctl_core::{Decode, Encode};
-use consensusctl_kv as kv;
-use consensusctl_kv::{Command, KvError, Op, Reply};
+use consensusctl_kv::{self as kv, Command, KvError, Op, Reply};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
@@ -21,25 +20,18 @@ use crate::admission::memory::hold_for_batch;
 use crate::etcd::errors::{malformed, store_error, store_error_of, too_large};
 use crate::listener::connection::ConnectionInfo;
 
-/// The replies to reads are left out if those of a batch would exceed this size. Otherwise, a small request for many ranges
-/// could take gigabytes.
+/// The replies to reads are left out if those of a batch would exceed this size. Otherwise, a small request for many
+/// ranges could take gigabytes.
 const MAX_REPLY_BYTES: usize = 4 << 20;
 
 /// Serves `SessionService`.
 #[derive(Clone)]
-pub(crate) struct Sessions {
-    backend: Backend,
-}
-
-impl Sessions {
-    /// Serves requests with `backend`.
-    pub(crate) fn new(backend: Backend) -> Self {
-        Self { backend }
-    }
+pub(crate) struct SessionHandler {
+    pub(crate) backend: Backend,
 }
 
 #[tonic::async_trait]
-impl SessionService for Sessions {
+impl SessionService for SessionHandler {
     async fn open(&self, request: Request<OpenRequest>) -> Result<Response<OpenResponse>, Status> {
         let command = Command { session: None, op: Op::OpenSession };
         let backend = self.backend.on_behalf_of(&request);
@@ -69,7 +61,7 @@ impl SessionService for Sessions {
             return Err(too_large());
         }
         let connection = extensions.get::<ConnectionInfo>();
-        let mut held = connection.map(|connection| hold_for_batch(&commands, connection.memory.clone()));
+        let mut held = connection.map(|connection| hold_for_batch(&commands, &connection.memory));
         let mut results = vec![BatchResult::default(); commands.len()];
         let (backend, metadata) = (&backend, &metadata);
         let serve = |(place, bytes)| async move { (place, serve_in_batch(backend, bytes, metadata).await) };
@@ -110,7 +102,7 @@ async fn serve_in_batch(backend: &Backend, command: Bytes, metadata: &MetadataMa
     let Ok(command) = Command::from_bytes(command) else {
         return (false, result_of(Err(store_error(KvError::Malformed))));
     };
-    // There may be no room for its reply, which could then not be had again.
+    // There may be no room for its reply, which would then be lost.
     let op = &command.op;
     if op.may_write_and_return_much() || matches!(op, Op::Put(put) if put.prev_kv) {
         return (false, BatchResult { reply: Bytes::new(), never_executed: true });

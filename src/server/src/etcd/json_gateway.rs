@@ -7,11 +7,12 @@
 //! base64, 64-bit integers are strings, and fields with default values are left out. An error contains its text twice,
 //! and gRPC's code: `{"error": …, "message": …, "code": 3}`.
 //!
-//! The response of a stream has a line for each message: `{"result": …}`, or `{"error": …}` at the end. The body of such
-//! a call may contain several objects, one after another. The response begins after the whole body has arrived.
+//! The response of a stream has a line for each message: `{"result": …}`, or `{"error": …}` at the end. The body of
+//! such a call may contain several objects, one after another. The response begins after the whole body has arrived.
 //!
-//! A message takes many times its size while it is translated. So only encoded messages are kept, responses are limited, and
-//! large bodies and responses are translated one after the other, on a thread where they delay nothing else.
+//! A message takes many times its size while it is translated. So only encoded messages are kept, responses are
+//! limited, and large bodies and responses are translated one after the other, on a thread where they delay nothing
+//! else.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -26,7 +27,6 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use consensusctl_client::proto::pb::DESCRIPTORS;
-use consensusctl_node::NodeError;
 use prost_reflect::prost::{Message as _, decode_length_delimiter};
 use prost_reflect::{
     DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions,
@@ -41,8 +41,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use super::errors::{node_error, too_large};
-use crate::admission::connection_slots::HeldMemory;
+use super::errors::{stopped, too_large};
 use crate::admission::fair_queue::{FairQueue, Flow};
 use crate::backend::calls::MAX_MESSAGE_BYTES;
 use crate::backend::deadline::{TIMEOUT, latest_response};
@@ -146,8 +145,8 @@ pub(crate) fn is_json(path: &str) -> bool {
 }
 
 async fn not_a_post() -> Response {
-    let words = "send a POST request with a JSON object\n";
-    (StatusCode::METHOD_NOT_ALLOWED, words).into_response()
+    let text = "send a POST request with a JSON object\n";
+    (StatusCode::METHOD_NOT_ALLOWED, text).into_response()
 }
 
 /// A method that can be called with JSON.
@@ -211,8 +210,8 @@ impl Method {
     }
 }
 
-/// Encodes the messages in a body, each after its length. If the method takes only one, the rest is ignored, and no object means
-/// an empty one.
+/// Encodes the messages in a body, each after its length. If the method takes only one, the rest is ignored, and no
+/// object means an empty one.
 fn from_json(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
     let invalid = |error: serde_json::Error| Status::invalid_argument(error.to_string());
     let (options, mut encoded) = (DeserializeOptions::new().deny_unknown_fields(false), Vec::new());
@@ -246,11 +245,8 @@ struct Translations {
 
 impl Translations {
     async fn to_json(&self, kind: &MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
-        // It may have to wait for its turn.
-        let mut held = self.connection.as_ref().map(|connection| HeldMemory::new(connection.memory.clone()));
-        if let Some(held) = &mut held {
-            held.set(message.len());
-        }
+        // It may have to wait in the fair queue.
+        let _held = self.connection.as_ref().map(|connection| connection.memory.hold(message.len()));
         let kind = kind.clone();
         self.run(message, |message| to_json(kind, message)).await
     }
@@ -270,7 +266,7 @@ impl Translations {
             translate(input)
         });
         // The task fails only if the runtime is shutting down.
-        output.await.map_err(|_| node_error(NodeError::Stopped))?
+        output.await.map_err(|_| stopped())?
     }
 }
 
@@ -315,7 +311,8 @@ fn line_of(message: Result<Vec<u8>, Status>) -> Bytes {
     line.into()
 }
 
-fn document(status: StatusCode, body: impl Into<Body>) -> Response {
+/// A response with a JSON body.
+pub(crate) fn document(status: StatusCode, body: impl Into<Body>) -> Response {
     (status, [(CONTENT_TYPE, "application/json")], body.into()).into_response()
 }
 

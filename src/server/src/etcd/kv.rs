@@ -1,4 +1,15 @@
 //! etcd's `KV` service.
+//!
+//! **A put normally bypasses [`KvService`].** So do `Range`, `Txn` and `DeleteRange`: `listener/router.rs` sends them
+//! down the fast path (`listener/fast_path.rs`) if all of this holds:
+//!
+//! - The call is a gRPC `POST` without compression.
+//! - Its body is one HTTP/2 data frame with exactly one message that decodes, at most 16 KiB with its prefix.
+//! - The node's data is not known to be corrupt.
+//!
+//! Other calls, JSON calls and `Compact` go through the gRPC library to `KvService`. Both paths end in
+//! [`KvCall::execute`], so code that must see every `Put` call belongs there. Puts in a batch of the
+//! [session service](crate::backend::session) use neither: they join at [`Backend::propose_command`].
 
 use std::pin::pin;
 
@@ -6,8 +17,7 @@ use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::kv_server::Kv;
 use consensusctl_client::proto::pb::etcdserverpb::request_op;
-use consensusctl_kv as kv;
-use consensusctl_kv::{Command, CompactionResponse, Op};
+use consensusctl_kv::{self as kv, Command, CompactionResponse, Op};
 use prost::Message;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
@@ -19,14 +29,7 @@ use crate::backend::deadline::Deadline;
 /// Serves etcd's `KV`.
 #[derive(Clone)]
 pub(crate) struct KvService {
-    backend: Backend,
-}
-
-impl KvService {
-    /// Serves requests with `backend`.
-    pub(crate) fn new(backend: Backend) -> Self {
-        Self { backend }
-    }
+    pub(crate) backend: Backend,
 }
 
 /// A request that reads or writes keys.

@@ -8,22 +8,21 @@ use consensusctl_client::proto::pb::etcdserverpb::cluster_server::Cluster;
 use consensusctl_client::proto::pb::etcdserverpb::maintenance_server::Maintenance;
 use consensusctl_client::proto::state_of;
 use consensusctl_core::{Digest, NodeId, Role};
-use consensusctl_kv as kv;
-use consensusctl_kv::{Action, Alarm, AlarmKind, AlarmOp, AlarmResponse, KvError, Op, Store};
+use consensusctl_kv::{self as kv, Action, Alarm, AlarmKind, AlarmOp, AlarmResponse, KvError, Op, Store};
 use consensusctl_net::tls::PeerIdentity;
-use consensusctl_node::NodeError;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
-use super::errors::{malformed, mismatch, node_error, store_error, too_many_streams};
+use super::errors::{malformed, mismatch, node_error, stopped, store_error, too_many_streams};
 use super::{membership, snapshot};
 use crate::Handle;
 use crate::admin::leadership::{TransferError, transfer};
 use crate::backend::Backend;
-use crate::backend::upstream::Server;
+use crate::backend::upstream::Upstream;
 
-/// How many copies of the store the calls to a port may use at the same time. Each of them keeps an old state in memory.
+/// How many copies of the store the calls to a port may use at the same time. Each of them keeps an old state in
+/// memory.
 const MAX_COPIES: usize = 4;
 
 /// Serves what concerns one server instead of the store: its status, its data, and the cluster's members.
@@ -34,7 +33,6 @@ pub(crate) struct MaintenanceService {
 }
 
 impl MaintenanceService {
-    /// Serves requests with `backend`.
     pub(crate) fn new(backend: Backend) -> Self {
         Self { backend, copies: Arc::new(Semaphore::new(MAX_COPIES)) }
     }
@@ -61,9 +59,15 @@ impl MaintenanceService {
     /// An alarm for the node's own disk while it is full. It is not part of the store: others have space, and this node
     /// could not write it.
     async fn full_disk(&self) -> Option<Alarm> {
-        let Server::Node(node) = self.backend.server() else { return None };
+        let Upstream::Node(node) = self.backend.upstream() else { return None };
         let status = node.status(false).await.ok()?;
         status.disk_full.then(|| Alarm { kind: AlarmKind::NoSpace, member: node.id() })
+    }
+
+    /// The members after a membership change.
+    async fn members_now(&self) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
+        let list = self.backend.members(None).await?;
+        Ok((list.header, list.members))
     }
 
     /// Refuses a caller who may not do this.
@@ -73,17 +77,13 @@ impl MaintenanceService {
 
     /// The node that is asked. A gateway has no data and no role, and which node to believe is up to the caller.
     fn node(&self) -> Result<&Handle, Status> {
-        match self.backend.server() {
-            Server::Node(node) => Ok(node),
-            Server::Gateway(_) => Err(Status::unimplemented(
+        match self.backend.upstream() {
+            Upstream::Node(node) => Ok(node),
+            Upstream::Gateway(_) => Err(Status::unimplemented(
                 "a gateway has no data of its own: send this call to a node of the cluster",
             )),
         }
     }
-}
-
-fn stopped() -> Status {
-    node_error(NodeError::Stopped)
 }
 
 /// etcd's hashes have only 32 bits.
@@ -281,16 +281,9 @@ impl Cluster for MaintenanceService {
     }
 }
 
-/// Refuses a long list before its call waits for anything. It takes many times the memory that was counted for its message.
+/// Refuses a long list before its call waits for anything. It takes many times the memory that was counted for its
+/// message.
 fn check_urls(urls: &[String]) -> Result<(), Status> {
     const MAX_URLS: usize = 16;
     if urls.len() > MAX_URLS { Err(super::errors::too_large()) } else { Ok(()) }
-}
-
-impl MaintenanceService {
-    /// The members after a change.
-    async fn members_now(&self) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
-        let list = self.backend.members(None).await?;
-        Ok((list.header, list.members))
-    }
 }

@@ -1,11 +1,11 @@
-//! Changes the members, for operators and for etcd's `Cluster` service.
+//! Membership changes, for operators and for etcd's `Cluster` service.
 
 use std::sync::Arc;
 
 use consensusctl_client::proto::pb::etcdserverpb as pb;
-use consensusctl_core as consensus;
 use consensusctl_core::{
-    Configuration, DesiredMember, InvalidMembershipRequest, MemberRole, MembershipRequest, NodeId,
+    self as consensus, Configuration, DesiredMember, InvalidMembershipRequest, MemberRole, MembershipRequest,
+    NodeId,
 };
 use consensusctl_net::transport::is_valid_address;
 use consensusctl_node::{Member, MembershipRequestError};
@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use super::errors::node_error;
 use crate::Handle;
 
-/// Begins a change of the members. Returns the configuration with which it begins.
+/// Begins a membership change. Returns the configuration with which it begins.
 pub(crate) async fn change_members(
     node: &Handle,
     change: &MembershipRequest,
@@ -26,24 +26,20 @@ pub(crate) async fn change_members(
     node.change_members(change).await.map_err(|error| {
         let code = match error {
             MembershipRequestError::Node(error) => return node_error(error),
-            MembershipRequestError::Unsuitable(InvalidMembershipRequest::NotAMember(_)) => Code::NotFound,
-            MembershipRequestError::Unsuitable(InvalidMembershipRequest::NoAddress(_)) => {
-                Code::InvalidArgument
-            }
-            MembershipRequestError::Unsuitable(InvalidMembershipRequest::AddressInUse(..)) => {
-                Code::AlreadyExists
-            }
-            MembershipRequestError::Unsuitable(InvalidMembershipRequest::Outdated(_)) => {
-                Code::FailedPrecondition
-            }
+            MembershipRequestError::Unsuitable(ref why) => match why {
+                InvalidMembershipRequest::NotAMember(_) => Code::NotFound,
+                InvalidMembershipRequest::NoAddress(_) => Code::InvalidArgument,
+                InvalidMembershipRequest::AddressInUse(..) => Code::AlreadyExists,
+                InvalidMembershipRequest::Outdated(_) => Code::FailedPrecondition,
+            },
             MembershipRequestError::NeedsSignature(_) => Code::PermissionDenied,
         };
         Status::new(code, error.to_string())
     })
 }
 
-/// etcd's `MemberAdd`: adds a node, and returns its id. A node's id is in its certificate, so the caller has to start the
-/// new node with this one.
+/// etcd's `MemberAdd`: adds a node, and returns its id. A node's id is in its certificate, so the caller has to start
+/// the new node with this one.
 pub(crate) async fn add(node: &Handle, urls: &[String], learner: bool) -> Result<NodeId, Status> {
     let address = address_of(urls)?;
     let configuration = node.configuration();
@@ -105,7 +101,7 @@ fn address_of(urls: &[String]) -> Result<String, Status> {
 pub(crate) fn members(configuration: &Configuration) -> Vec<pb::Member> {
     let member = |(id, member): (NodeId, &consensus::Member)| pb::Member {
         id: id.0,
-        // etcd's clients recognize by this that a member was never started.
+        // An empty name tells etcd's clients that a member was never started.
         name: member.data.map_or_else(String::new, |_| format!("node-{id}")),
         // One port serves peers and clients. Clients may use TLS; peers always do.
         peer_ur_ls: vec![format!("https://{}", member.address)],

@@ -1,4 +1,5 @@
-//! What happens to every request of a port before and after its service: checks, and responses as etcd would send them.
+//! Middleware: the checks before a service, and etcd's form of the response after it. The fast path passes only
+//! through [`PortPolicy`].
 
 use std::net::IpAddr;
 
@@ -14,8 +15,8 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::connection::ConnectionInfo;
-use crate::admin::corruption_check::DataVerdict;
-use crate::admission::cpu_offload::serve_aside;
+use crate::admin::corruption_check::CorruptionFlag;
+use crate::admission::cpu_offload::serve_offloaded;
 use crate::admission::memory::{count_request, count_response};
 use crate::backend::Backend;
 use crate::etcd::errors::{invalid_message, other_cluster, wrong_data};
@@ -25,25 +26,25 @@ use crate::etcd::json_gateway::{is_json, metadata_of};
 const ENCODING: &str = "grpc-encoding";
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 
-/// What everyone can ask for: whether the port serves.
+/// The health checks, which need no client certificate.
 const OPEN_TO_ALL: [&str; 3] = ["/health", "/version", "/grpc.health.v1.Health/"];
 
 /// Whose requests a port accepts.
 #[derive(Clone, Copy)]
-pub(crate) struct Admission {
+pub(crate) struct PortPolicy {
     /// The cluster that the port belongs to; 0 if that is unknown.
     pub(crate) cluster_id: u64,
     pub(crate) clients: ClientPolicy,
 }
 
-impl Admission {
+impl PortPolicy {
     /// Checks who sends a request and to whom. Returns the response if the request is refused.
     pub(crate) fn refusal<B>(self, request: &Request<B>) -> Option<Response> {
         let Self { cluster_id, clients } = self;
         if !is_from_here(request.headers()) {
-            let words = "requests from web pages are accepted only if the page was loaded from this port, at an IP address \
+            let text = "requests from web pages are accepted only if the page was loaded from this port, at an IP address \
                          or at localhost\n";
-            return Some((StatusCode::FORBIDDEN, words).into_response());
+            return Some((StatusCode::FORBIDDEN, text).into_response());
         }
         // A client's configuration may contain a wrong address.
         let meant =
@@ -58,8 +59,8 @@ impl Admission {
     }
 }
 
-/// Counts the memory that a request and its response take, and tells the service which connection it came from. The path says
-/// how the body will be read; the caller's content type does not.
+/// Counts the memory that a request and its response take, and tells the service which connection it came from. The
+/// path says how the body will be read; the caller's content type does not.
 pub(crate) async fn serve_admitted<F>(
     backend: Backend,
     mut request: Request,
@@ -84,7 +85,7 @@ where
             let authenticated =
                 async move { if is_for_peers { Ok(()) } else { backend.identify().await.map(drop) } };
             let call;
-            (request, call) = count_request(request, !is_json, connection.memory.clone(), authenticated);
+            (request, call) = count_request(request, !is_json, &connection.memory, authenticated);
             if is_compressed(&request) {
                 connection.throttle.on_compressed_call();
             }
@@ -92,7 +93,7 @@ where
         }
     }
     let response =
-        if is_compressed(&request) { serve_aside(serve(request)).await } else { serve(request).await };
+        if is_compressed(&request) { serve_offloaded(serve(request)).await } else { serve(request).await };
     let Some((call, connection)) = counted else { return response };
     if is_answer(&response) {
         connection.throttle.on_answer();
@@ -106,8 +107,8 @@ fn is_for_peers(path: &str) -> bool {
     service.is_some_and(|service| !service.starts_with("session.") && !service.starts_with("control."))
 }
 
-/// Whether a response answers a well-formed call, if only with an error. The messages of a gRPC call that succeeds count only
-/// once the caller takes them.
+/// Whether a response answers a well-formed call, if only with an error. The messages of a gRPC call that succeeds
+/// count only once the caller takes them.
 pub(crate) fn is_answer(response: &Response) -> bool {
     if !is_grpc(response.headers()) {
         return response.status().is_success()
@@ -125,9 +126,9 @@ fn is_outcome(code: Code) -> bool {
     matches!(code, NotFound | AlreadyExists | OutOfRange | Unavailable | Unknown)
 }
 
-/// Whether a request does not come from a foreign web page. Browsers let any page send requests to any address, including
-/// those that only this machine can reach, and name the page's origin. A foreign page can also use a name that it
-/// redirects to this machine once it is loaded, so other names than `localhost` are not trusted.
+/// Whether a request does not come from a foreign web page. Browsers let any page send requests to any address,
+/// including those that only this machine can reach, and name the page's origin. A foreign page can also use a name
+/// that it redirects to this machine once it is loaded, so other names than `localhost` are not trusted.
 fn is_from_here(headers: &HeaderMap) -> bool {
     let Some(origin) = headers.get(ORIGIN) else { return true };
     let page = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_, page)| page);
@@ -144,7 +145,7 @@ fn is_from_here(headers: &HeaderMap) -> bool {
 /// errors: the one for an unknown method, which has no text, and the one for a message that is too large, which has
 /// another code. Refuses calls that need data which is known to be wrong.
 pub(crate) async fn as_in_etcd<F: Future<Output = Response>>(
-    data: DataVerdict,
+    data: CorruptionFlag,
     mut request: Request,
     serve: impl FnOnce(Request) -> F,
 ) -> Response {
@@ -189,9 +190,9 @@ fn refuse(why: &str, headers: &HeaderMap) -> Response {
 /// Responds to requests for unknown services with an explanation, which the library's own response lacks.
 pub(crate) async fn not_served(request: Request) -> Response {
     if !is_grpc(request.headers()) {
-        let words = "this port serves etcd's API over gRPC and as JSON over HTTP, for example POST /v3/kv/range; \
+        let text = "this port serves etcd's API over gRPC and as JSON over HTTP, for example POST /v3/kv/range; \
                      there is also GET /health, /version and /metrics\n";
-        return (StatusCode::NOT_FOUND, words).into_response();
+        return (StatusCode::NOT_FOUND, text).into_response();
     }
     unimplemented(request.uri())
 }

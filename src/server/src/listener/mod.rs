@@ -26,8 +26,8 @@ use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::tls::{ClientPolicy, ServerStream, ServerTls};
 use consensusctl_net::transport::{Acceptor, Gate};
 use consensusctl_node::CLIENT_THREADS;
-use middleware::Admission;
-use router::Front;
+use middleware::PortPolicy;
+use router::PortRouter;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
@@ -41,14 +41,14 @@ use tonic::transport::Server;
 
 use crate::Node;
 use crate::admin::control::Control;
-use crate::admin::corruption_check::DataCheck;
+use crate::admin::corruption_check::CorruptionCheck;
 use crate::admin::health::HealthService;
 use crate::admin::reflection::with_reflection;
 use crate::admission::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::admission::cpu_offload::HANDSHAKES;
 use crate::backend::calls::MAX_MESSAGE_BYTES;
 use crate::backend::gateway::{Gateway, GatewayConfig};
-use crate::backend::session::Sessions;
+use crate::backend::session::SessionHandler;
 use crate::backend::{Backend, upstream};
 use crate::etcd::auth::AuthService;
 use crate::etcd::election::ElectionService;
@@ -91,8 +91,8 @@ const OPENING_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait after the system refused a connection, for example because no file descriptor is left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How many connections may wait to be accepted; the system may have a lower limit. If there are more, clients try again
-/// only after a second. The default of 128 is not enough for hundreds of clients that arrive at the same time.
+/// How many connections may wait to be accepted; the system may have a lower limit. If there are more, clients try
+/// again only after a second. The default of 128 is not enough for hundreds of clients that arrive at the same time.
 const BACKLOG: i32 = 4096;
 
 /// Why a port is no longer served.
@@ -114,16 +114,16 @@ where
 {
     let handle = node.handle.clone();
     let port = Port { listener, acceptor: Some(node.replica.acceptor()), clients, gate: node.replica.gate() };
-    let backend = Backend::new(upstream::Server::Node(handle.clone()));
-    let data_check = DataCheck::start(&handle, handle.credentials().clone());
+    let backend = Backend::new(upstream::Upstream::Node(handle.clone()));
+    let corruption_check = CorruptionCheck::start(&handle);
     let stop = watch::Sender::new(false);
-    let routes = with_clients(node.replica.peer_routes(), &backend, &data_check, &stop)
-        .add_service(ControlServiceServer::new(Control::new(handle)));
-    serve_routes(routes, backend, data_check, port, stop, shutdown, GRACE)
+    let routes = with_clients(node.replica.peer_routes(), &backend, &corruption_check, &stop)
+        .add_service(ControlServiceServer::new(Control { node: handle }));
+    serve_routes(routes, backend, corruption_check, port, stop, shutdown, GRACE)
 }
 
-/// Serves the clients of a gateway until `shutdown`. Calls in progress then have `grace` to finish. Clients can use TLS if
-/// `tls` is given.
+/// Serves the clients of a gateway until `shutdown`. Calls in progress then have `grace` to finish. Clients can use TLS
+/// if `tls` is given.
 pub async fn serve_gateway(
     config: GatewayConfig,
     tls: Option<ServerTls>,
@@ -131,13 +131,13 @@ pub async fn serve_gateway(
     shutdown: impl Future<Output = ()>,
     grace: Duration,
 ) -> Result<(), ServeError> {
-    let backend = Backend::new(upstream::Server::Gateway(Gateway::new(config)));
+    let backend = Backend::new(upstream::Upstream::Gateway(Gateway::new(config)));
     let stop = watch::Sender::new(false);
-    let data_check = DataCheck::default();
-    let routes = with_clients(Routes::default(), &backend, &data_check, &stop);
+    let corruption_check = CorruptionCheck::default();
+    let routes = with_clients(Routes::default(), &backend, &corruption_check, &stop);
     let (acceptor, clients) = (tls.map(Acceptor::new), ClientPolicy::default());
     let port = Port { listener, acceptor, clients, gate: Gate::new() };
-    serve_routes(routes, backend, data_check, port, stop, shutdown, grace).await
+    serve_routes(routes, backend, corruption_check, port, stop, shutdown, grace).await
 }
 
 /// Adds services with etcd's limit for requests, and with gzip for clients that use it.
@@ -156,48 +156,51 @@ macro_rules! with_services {
 fn with_clients(
     routes: Routes,
     backend: &Backend,
-    data_check: &DataCheck,
+    corruption_check: &CorruptionCheck,
     stop: &watch::Sender<bool>,
 ) -> Routes {
     let maintenance = MaintenanceService::new(backend.clone());
     let routes = with_services!(
         routes,
-        KvServer(KvService::new(backend.clone())),
-        AuthServer(AuthService::new(backend.clone())),
+        KvServer(KvService { backend: backend.clone() }),
+        AuthServer(AuthService { backend: backend.clone() }),
         LeaseServer(LeaseService::new(backend.clone())),
-        LockServer(LockService::new(backend.clone())),
+        LockServer(LockService { backend: backend.clone() }),
         ElectionServer(ElectionService::new(backend.clone())),
         WatchServer(WatchService::new(backend.clone(), stop.subscribe())),
-        SessionServiceServer(Sessions::new(backend.clone())),
+        SessionServiceServer(SessionHandler { backend: backend.clone() }),
         MaintenanceServer(maintenance.clone()),
         ClusterServer(maintenance),
     );
-    with_reflection(routes.add_service(HealthService::new(backend.clone(), data_check.verdict()).service()))
+    with_reflection(
+        routes.add_service(HealthService::new(backend.clone(), corruption_check.verdict()).service()),
+    )
 }
 
 async fn serve_routes(
     routes: Routes,
     backend: Backend,
-    data_check: DataCheck,
+    corruption_check: CorruptionCheck,
     port: Port,
     stop: watch::Sender<bool>,
     shutdown: impl Future<Output = ()>,
     grace: Duration,
 ) -> Result<(), ServeError> {
-    let admission = Admission { cluster_id: backend.cluster_id(), clients: port.clients };
-    let front = Front::new(admission, data_check.verdict(), routes, backend);
+    let policy = PortPolicy { cluster_id: backend.cluster_id(), clients: port.clients };
+    let router = PortRouter::new(policy, corruption_check.verdict(), routes, backend);
     // Dropped at the end of this function, or with its future, which closes all connections.
     let (disconnect, disconnected) = watch::channel(false);
     let (members, from_members) = mpsc::channel(ACCEPT_QUEUE);
     let (clients, from_clients) = mpsc::channel(ACCEPT_QUEUE);
-    let accepted = Accepted { members, clients };
+    let accepted = AcceptQueues { members, clients };
     let serve_each = |connections: mpsc::Receiver<(ServerStream, ConnectionSlot)>, windows| {
         let (gate, disconnected) = (port.gate.clone(), disconnected.clone());
         let incoming = ReceiverStream::new(connections)
             .map(move |(stream, slot)| Connection::new(stream, slot, gate.clone(), disconnected.clone()))
             .map(Ok::<_, Infallible>);
-        let stopped = wait_for_signal(stop.subscribe());
-        builder(windows).serve_with_incoming_shutdown(front.clone(), incoming, stopped)
+        let mut stop = stop.subscribe();
+        let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
+        builder(windows).serve_with_incoming_shutdown(router.clone(), incoming, stopped)
     };
     let mut servers = JoinSet::new();
     servers.spawn(serve_each(from_members, FOR_MEMBERS));
@@ -225,7 +228,7 @@ async fn serve_routes(
         end = served => end,
         () = accepting => Ok(()),
     };
-    drop((disconnect, data_check));
+    drop((disconnect, corruption_check));
     Ok(end?)
 }
 
@@ -239,13 +242,9 @@ fn builder(windows: Windows) -> Server {
         .http2_keepalive_interval(Some(KEEPALIVE))
 }
 
-async fn wait_for_signal(mut signal: watch::Receiver<bool>) {
-    let _ = signal.wait_for(|on| *on).await;
-}
-
 /// Where accepted connections go: members have a server of their own.
 #[derive(Clone)]
-struct Accepted {
+struct AcceptQueues {
     members: mpsc::Sender<(ServerStream, ConnectionSlot)>,
     clients: mpsc::Sender<(ServerStream, ConnectionSlot)>,
 }
@@ -261,7 +260,7 @@ struct Port {
 
 impl Port {
     /// Accepts connections until the server no longer takes them.
-    async fn accept(self, accepted: Accepted) {
+    async fn accept(self, accepted: AcceptQueues) {
         if let Err(error) = SockRef::from(&self.listener).listen(BACKLOG) {
             tracing::warn!(%error, "cannot let more connections wait");
         }
@@ -293,7 +292,7 @@ async fn open(
     slot: ConnectionSlot,
     acceptor: Option<Acceptor>,
     gate: Gate,
-    accepted: Accepted,
+    accepted: AcceptQueues,
 ) {
     let opened = async {
         gate.wait_until_open().await;

@@ -1,12 +1,12 @@
 //! The changes of a node's store, for everyone who watches it.
 //!
 //! ```text
-//!  store thread ──updates──► hub task ──► Recent ──► Follower of each stream
-//!        └──────► query thread ───── past changes ──────►┘
+//!  apply thread ──updates──► hub task ──► EventBuffer ──► Subscription of each stream
+//!        └──────► query thread ───────── past changes ─────────►┘
 //! ```
 //!
-//! The store thread reports changes only while there are followers. The hub task keeps the latest of them and wakes the
-//! followers, so the store thread needs no lock and does no work for each follower.
+//! The apply thread reports changes only while there are subscribers. The hub task keeps the latest of them and wakes
+//! the subscribers, so the apply thread needs no lock and does no work for each subscriber.
 
 use std::sync::Arc;
 
@@ -17,20 +17,20 @@ use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 /// The maximum number of updates that are published together.
 const MAX_BATCH: usize = 1024;
 
-/// Followers are woken in groups, so that the first changes are on their way to clients while the others are still being
-/// encoded. Each group takes this many followers in turn: enough to make a system call worth its time.
+/// Subscribers are woken in groups, so that the first changes are on their way to clients while the others are still
+/// being encoded. Groups are filled with this many subscribers at a time: enough to amortize a system call.
 const GROUP_SIZE: usize = 32;
 const GROUPS: usize = 8;
 
 /// How many reads of past changes may be in progress. The others wait, so that they do not delay other reads.
 const MAX_PAST_READS: usize = 2;
 
-/// What all followers of a node share.
+/// What all subscribers of a node share.
 #[derive(Clone, Debug)]
 pub(crate) struct Publisher {
     groups: Arc<[watch::Sender<EventBuffer>; GROUPS]>,
     past_reads: Arc<Semaphore>,
-    /// Weak, so that the hub ends with the store thread.
+    /// Weak, so that the hub ends with the apply thread.
     hub: async_mpsc::WeakUnboundedSender<ToHub>,
 }
 
@@ -40,23 +40,43 @@ impl Publisher {
     }
 
     /// Whether anyone follows the changes.
-    pub(crate) fn has_followers(&self) -> bool {
-        self.followers() > 0
+    pub(crate) fn has_subscribers(&self) -> bool {
+        self.subscribers() > 0
     }
 
-    fn followers(&self) -> usize {
+    fn subscribers(&self) -> usize {
         self.groups.iter().map(watch::Sender::receiver_count).sum()
     }
 
-    /// Adds a follower.
-    fn subscribe(&self) -> watch::Receiver<EventBuffer> {
-        self.groups[self.followers() / GROUP_SIZE % GROUPS].subscribe()
+    /// Adds a subscriber. It is up to date only after a [`sync`](Self::sync).
+    pub(crate) fn subscribe(&self) -> watch::Receiver<EventBuffer> {
+        self.groups[self.subscribers() / GROUP_SIZE % GROUPS].subscribe()
+    }
+
+    /// Waits until everything that the store had executed before the call has been published.
+    pub(crate) fn sync(&self, node: &Handle<Store>) -> impl Future<Output = Result<(), NodeError>> + use<> {
+        let (reply, synced) = oneshot::channel();
+        let hub = self.hub.clone();
+        // From the apply thread, so that it follows the updates so far.
+        drop(node.inspect(move |_| hub.upgrade().map(|hub| hub.send(ToHub::Sync(reply)).is_ok())));
+        async move { synced.await.map_err(|_| NodeError::Stopped) }
+    }
+
+    /// Reads changes from revision `from` on, including those that are no longer among the latest.
+    pub(crate) async fn past(
+        &self,
+        node: &Handle<Store>,
+        keys: KeyRange,
+        from: i64,
+    ) -> Result<Result<Changes, Compacted>, NodeError> {
+        let _permit = self.past_reads.acquire().await.map_err(|_| NodeError::Stopped)?;
+        node.scan(move |store| store.changes(&keys, from, WATCH_RESPONSE_BYTES)).await
     }
 
     /// Wakes one group after the other.
-    async fn publish(&self, recent: &EventBuffer) {
+    async fn publish(&self, events: &EventBuffer) {
         for group in self.groups.iter() {
-            group.send_replace(recent.clone());
+            group.send_replace(events.clone());
             if !group.is_closed() {
                 tokio::task::yield_now().await;
             }
@@ -72,75 +92,26 @@ pub(crate) enum ToHub {
     Sync(oneshot::Sender<()>),
 }
 
-/// Publishes the store's changes until the store thread has ended.
+/// Publishes the store's changes until the apply thread has ended.
 pub(crate) async fn run_hub(mut messages: async_mpsc::UnboundedReceiver<ToHub>, publisher: Publisher) {
-    let (mut batch, mut recent) = (Vec::new(), EventBuffer::default());
+    let (mut batch, mut events) = (Vec::new(), EventBuffer::default());
     while messages.recv_many(&mut batch, MAX_BATCH).await > 0 {
         let (mut is_new, mut waiting) = (false, Vec::new());
         for message in batch.drain(..) {
             match message {
                 ToHub::Update(update) => {
-                    recent.push(update);
+                    events.push(update);
                     is_new = true;
                 }
                 ToHub::Sync(reply) => waiting.push(reply),
             }
         }
         if is_new {
-            publisher.publish(&recent).await;
+            publisher.publish(&events).await;
         }
         for reply in waiting {
             // The caller may have given up.
             let _ = reply.send(());
-        }
-    }
-}
-
-/// Follows the changes of a node's store.
-#[derive(Debug)]
-pub(crate) struct Follower {
-    recent: watch::Receiver<EventBuffer>,
-    publisher: Publisher,
-    node: Handle<Store>,
-}
-
-impl Follower {
-    /// Starts to follow. [`recent`](Self::recent) then includes everything that the store had executed before the call.
-    pub(crate) async fn start(publisher: Publisher, node: Handle<Store>) -> Result<Self, NodeError> {
-        let follower = Self { recent: publisher.subscribe(), publisher, node };
-        follower.sync().await?;
-        Ok(follower)
-    }
-
-    /// The latest changes.
-    pub(crate) fn recent(&mut self) -> EventBuffer {
-        self.recent.borrow_and_update().clone()
-    }
-
-    /// Waits for changes that [`recent`](Self::recent) has not returned yet.
-    pub(crate) async fn changed(&mut self) -> Result<(), NodeError> {
-        self.recent.changed().await.map_err(|_| NodeError::Stopped)
-    }
-
-    /// Waits until [`recent`](Self::recent) includes everything that the store had executed before the call.
-    pub(crate) fn sync(&self) -> impl Future<Output = Result<(), NodeError>> + Send + use<> {
-        let (reply, synced) = oneshot::channel();
-        let hub = self.publisher.hub.clone();
-        // From the store thread, so that it follows the updates so far.
-        drop(self.node.inspect(move |_| hub.upgrade().map(|hub| hub.send(ToHub::Sync(reply)).is_ok())));
-        async move { synced.await.map_err(|_| NodeError::Stopped) }
-    }
-
-    /// Reads changes from revision `from` on, including those that are no longer among the latest.
-    pub(crate) fn past(
-        &self,
-        keys: KeyRange,
-        from: i64,
-    ) -> impl Future<Output = Result<Result<Changes, Compacted>, NodeError>> + Send + use<> {
-        let (node, past_reads) = (self.node.clone(), Arc::clone(&self.publisher.past_reads));
-        async move {
-            let _permit = past_reads.acquire().await.map_err(|_| NodeError::Stopped)?;
-            node.scan(move |store| store.changes(&keys, from, WATCH_RESPONSE_BYTES)).await
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Ends expired leases.
 //!
-//! A task checks the leases at regular intervals, and proposes its findings like commands of clients. Where nodes can
-//! only crash, only the leader does this, and a new leader gives all leases their full time again. Where replicas may
-//! lie, each reports its own findings.
+//! A task checks the leases at regular intervals, and proposes expiry votes like client commands. Under crash faults,
+//! only the leader does this, and a new leader gives all leases their full time again. Under BFT, each replica casts
+//! its own votes.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use super::Handle;
 /// How often to look for expired leases: the same as in etcd.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A question to the task that ends leases: how much of a renewal's time is left.
+/// A request to the expiry task: how much of a renewal's time is left.
 #[derive(Debug)]
 pub(crate) struct RemainingTime {
     pub(crate) renewal: Renewal,
@@ -27,40 +27,35 @@ pub(crate) struct RemainingTime {
 
 /// Ends expired leases until the node has stopped.
 pub(crate) async fn run_leases(node: Handle, mut questions: mpsc::UnboundedReceiver<RemainingTime>) {
-    let mut keeper = Keeper { node, expiry: Expiry::default(), epoch: 0, report: JoinSet::new() };
+    let mut expirer = LeaseExpirer { node, expiry: Expiry::default(), epoch: 0, report: JoinSet::new() };
     let mut interval = interval(CHECK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        tokio::select! {
-            _ = interval.tick() => {
-                if keeper.check().await.is_err() {
-                    return;
-                }
-            }
-            Some(reported) = keeper.report.join_next() => {
-                if keeper.on_reported(reported.unwrap_or(Reported::Failed)).await.is_err() {
-                    return;
-                }
-            }
+        let result = tokio::select! {
+            _ = interval.tick() => expirer.check().await,
+            Some(is_ordered) = expirer.report.join_next() => expirer.on_reported(is_ordered.unwrap_or(false)).await,
             Some(RemainingTime { renewal, reply }) = questions.recv() => {
                 // The caller may have given up.
-                let _ = reply.send(keeper.expiry.remaining(renewal, keeper.node.now()));
+                let _ = reply.send(expirer.expiry.remaining(renewal, expirer.node.now()));
+                Ok(())
             }
+        };
+        if result.is_err() {
+            return;
         }
     }
 }
 
-/// The state of the task.
-struct Keeper {
+struct LeaseExpirer {
     node: Handle,
     expiry: Expiry,
     /// The epoch at the last check.
     epoch: u64,
     /// The report that is in progress, if there is one.
-    report: JoinSet<Reported>,
+    report: JoinSet<bool>,
 }
 
-impl Keeper {
+impl LeaseExpirer {
     /// Reports expired leases, unless a report is in progress.
     async fn check(&mut self) -> Result<(), NodeError> {
         if !self.report.is_empty() {
@@ -76,18 +71,16 @@ impl Keeper {
     }
 
     /// A report has ended. If thousands of leases expire together, they do not fit into one.
-    async fn on_reported(&mut self, reported: Reported) -> Result<(), NodeError> {
-        match reported {
-            Reported::Ordered => self.check().await,
-            Reported::Failed => {
-                // While nothing can be ordered, clients cannot keep their leases alive, either.
-                self.expiry.restart();
-                Ok(())
-            }
+    async fn on_reported(&mut self, is_ordered: bool) -> Result<(), NodeError> {
+        if is_ordered {
+            return self.check().await;
         }
+        // While nothing can be ordered, clients cannot keep their leases alive, either.
+        self.expiry.restart();
+        Ok(())
     }
 
-    /// Whether this node's findings count.
+    /// Whether this node's expiry votes count.
     async fn may_report(&mut self) -> Result<bool, NodeError> {
         if self.node.fault_model() == FaultModel::Byzantine {
             return Ok(true);
@@ -101,20 +94,8 @@ impl Keeper {
     }
 }
 
-/// The outcome of a report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Reported {
-    Ordered,
-    Failed,
-}
-
-/// Proposes the findings.
-async fn report(node: Handle, expiry_votes: Vec<ExpiryVote>) -> Reported {
-    match node.maintain(Maintenance::ExpireLeases(expiry_votes)).await {
-        Ok(_) => Reported::Ordered,
-        Err(error) => {
-            tracing::debug!(%error, "cannot report leases whose time is over");
-            Reported::Failed
-        }
-    }
+/// Proposes the expiry votes. Returns whether they were ordered.
+async fn report(node: Handle, expiry_votes: Vec<ExpiryVote>) -> bool {
+    let result = node.maintain(Maintenance::ExpireLeases(expiry_votes)).await;
+    result.inspect_err(|error| tracing::debug!(%error, "cannot report leases whose time is over")).is_ok()
 }

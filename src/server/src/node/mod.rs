@@ -1,7 +1,9 @@
 //! A [node](consensusctl_node) whose state machine is the key-value store, with the tasks that the store needs.
 //!
-//! One task passes the store's [changes](Follower) on to watches, one ends expired leases, and one votes on compactions,
+//! One task passes the store's [changes] on to watches, one ends expired leases, and one votes on compactions,
 //! the quota and the time.
+//!
+//! The tasks use [`Handle`], and [`Node`] starts them, so their files and this one import each other.
 
 mod changes;
 mod leases;
@@ -11,7 +13,6 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) use changes::Follower;
 use changes::{Publisher, ToHub};
 use consensusctl_core::machine::Observer;
 use consensusctl_core::transport::Wire;
@@ -26,8 +27,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// How large the store may become, and how much of its history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLimits {
-    /// The [memory](Store::memory) that the store may need, in bytes. Above it, writes that add data are refused until an
-    /// operator has made space and disarmed the alarm.
+    /// The [memory](Store::memory) that the store may need, in bytes. Above it, writes that add data are refused until
+    /// an operator has made space and disarmed the alarm.
     pub quota: u64,
     /// The history that is kept. Without limits, it is kept until a client compacts it.
     pub history: HistoryLimits,
@@ -69,7 +70,7 @@ impl Node {
         // Next to the streams that it wakes.
         CLIENT_THREADS.spawn(changes::run_hub(updates, publisher));
         tokio::spawn(leases::run_leases(handle.clone(), questions));
-        tokio::spawn(maintenance::run_upkeep(handle.clone(), limits));
+        tokio::spawn(maintenance::run_maintenance(handle.clone(), limits));
         Ok(Self { replica, handle })
     }
 }
@@ -100,8 +101,8 @@ impl Observer<Store> for StoreObserver {
         self.feed.on_replaced(store);
     }
 
-    /// A caller that gets a reply finds its effect in the status. The hub gives replies a turn after each group of watches, so
-    /// they leave with the first one.
+    /// A caller that gets a reply finds its effect in the status. The hub yields after each group of watches, so
+    /// replies leave with the first group.
     fn on_idle(&mut self, store: &Store) {
         self.status.send_replace(StoreStatus {
             revision: store.revision(),
@@ -109,7 +110,7 @@ impl Observer<Store> for StoreObserver {
             refusal: store.refusal(),
             needs_login: store.auth_status().enabled,
         });
-        self.feed.set_watched(self.publisher.has_followers(), store);
+        self.feed.set_watched(self.publisher.has_subscribers(), store);
         for update in self.feed.drain() {
             // The hub ends only with the runtime.
             let _ = self.hub.send(ToHub::Update(update));
@@ -146,7 +147,7 @@ impl Handle {
         Self { node: self.node.holding(permit), shared: Arc::clone(&self.shared) }
     }
 
-    /// Asks for maintenance in the name of this node.
+    /// Proposes a maintenance command on behalf of this node.
     pub(crate) async fn maintain(&self, maintenance: Maintenance) -> Result<NodeReply<Reply>, NodeError> {
         self.execute(&Payload::Maintenance(maintenance)).await
     }
@@ -156,9 +157,9 @@ impl Handle {
         self.shared.store_status.borrow().needs_login
     }
 
-    /// Follows the changes of this node's store, which may be behind the leader's.
-    pub(crate) async fn follow(&self) -> Result<Follower, NodeError> {
-        Follower::start(self.shared.publisher.clone(), self.node.clone()).await
+    /// Publishes the changes of this node's store, which may be behind the leader's.
+    pub(crate) fn publisher(&self) -> &Publisher {
+        &self.shared.publisher
     }
 
     /// A copy of this node's store, to be read while the node continues. It holds all data that is overwritten in the
@@ -182,7 +183,7 @@ impl Handle {
         Ok(NodeStatus { revision: store.revision, store_bytes: store.bytes, ..status }.reported())
     }
 
-    /// Signs that this node has a state. `None` unless it is the last one that was frozen, and the node has a key.
+    /// Attests that this node has a state. `None` unless it is the pinned snapshot, and the node has a key.
     pub(crate) async fn sign_state(&self, state: &Digest) -> Result<Option<Attestation>, NodeError> {
         let digest = *state;
         self.attest(digest, move |store| store.pinned_snapshot(&digest).is_some()).await

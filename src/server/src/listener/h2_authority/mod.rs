@@ -53,15 +53,16 @@ const CODES_BY_LENGTH: [u32; 31] =
 const SHORTEST_CODE: usize = 5;
 const LETTERS: [u8; 4] = [0x03, 0x23, 0x74, 0xfc];
 
-/// A control frame counts once more for each time that it has this many bytes.
+/// A long control frame counts as one more frame per this many bytes.
 const LONG_FRAME: usize = 128;
 
 /// How much is read at a time while a header block is incomplete.
 const CHUNK: usize = 4096;
 
 /// The incoming bytes of one connection, with every `:authority` replaced.
+#[derive(Default)]
 pub(crate) struct AuthorityRewriter {
-    position: Position,
+    position: StreamPosition,
     /// The beginning of a frame that must be complete before it can be examined.
     held: Vec<u8>,
     /// Bytes that were held and are now complete, and how many of them were passed on.
@@ -72,7 +73,9 @@ pub(crate) struct AuthorityRewriter {
 }
 
 /// The position in the stream.
-enum Position {
+#[derive(Default)]
+enum StreamPosition {
+    #[default]
     Preface,
     /// This many bytes pass unchanged before the next frame begins.
     Frames(usize),
@@ -81,19 +84,9 @@ enum Position {
 }
 
 impl AuthorityRewriter {
-    pub(crate) fn new() -> Self {
-        Self {
-            position: Position::Preface,
-            held: Vec::new(),
-            ready: Vec::new(),
-            passed: 0,
-            frames: Frames::default(),
-        }
-    }
-
     /// Whether the connection is known to be HTTP/2.
     pub(crate) fn is_http2(&self) -> bool {
-        matches!(self.position, Position::Frames(_))
+        matches!(self.position, StreamPosition::Frames(_))
     }
 
     /// The frames that have arrived since this was last asked.
@@ -152,7 +145,7 @@ impl AuthorityRewriter {
     }
 }
 
-impl Position {
+impl StreamPosition {
     /// Replaces every complete `:authority` in `bytes`, the next bytes of the stream. Returns how many bytes are done;
     /// the rest must be passed again, followed by more.
     fn replace(&mut self, bytes: &mut [u8], frames: &mut Frames) -> usize {
