@@ -2,10 +2,7 @@
 //!
 //! Patroni uses etcd's API as JSON over HTTP: a lease for the leader's key, transactions, and watches.
 
-#![expect(
-    clippy::disallowed_methods,
-    reason = "tests wait in real time"
-)]
+#![expect(clippy::disallowed_methods, reason = "tests wait in real time")]
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -38,7 +38,11 @@ fn main() {
         }
     }
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
-    let found = sweep(simulator, &Sweep { options, seeds, jobs, guided: std::env::var_os("GUIDED").is_some() }, &|_| {});
+    let found = sweep(
+        simulator,
+        &Sweep { options, seeds, jobs, guided: std::env::var_os("GUIDED").is_some() },
+        &|_| {},
+    );
     let failure = found.failure.and_then(|report| report.failure);
     if let Some(failure) = &failure {
         eprintln!("{}", failure.detail);

@@ -35,7 +35,7 @@
 //! 4. There the put is **authenticated**: `Authenticator::identify` in `admission/authenticator.rs` turns the caller's
 //!    token or certificate into a credential. The put is then validated, and waits in the fair queue.
 //! 5. `backend/upstream.rs` proposes it with that credential, and [`consensusctl_node`] has it ordered and logged.
-//! 6. Each replica **authorizes** it when it applies it: `Store::admit` in `src/kv/src/store.rs` verifies the
+//! 6. Each replica **authorizes** it when it applies it: `Store::authenticate_and_authorize` in `src/kv/src/store.rs` verifies the
 //!    credential again, and calls `authorize` in `src/kv/src/auth/authorize.rs`. The reply returns the same way.
 //!
 //! # Semantics

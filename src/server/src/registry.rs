@@ -117,7 +117,9 @@ impl Entry {
             connect: None,
             connect_equivocating: None,
             salvage: |nodes, trusted, report| engine::salvage::<P, Store>(&RealDisk, nodes, trusted, report),
-            found: |backup, dir, member, options| backup.restore_to::<P>(Arc::new(RealDisk), dir, member, options),
+            found: |backup, dir, member, options| {
+                backup.restore_to::<P>(Arc::new(RealDisk), dir, member, options)
+            },
             start: Node::start::<P>,
             check_options: check_options::<P>,
             default_options: default_options::<P>,

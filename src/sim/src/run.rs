@@ -195,8 +195,9 @@ pub(crate) fn run<P: Simulated, W: Workload>(options: &RunOptions) -> Report {
         coverage: std::mem::take(&mut world.observed.coverage),
         trace: world.trace.take(),
         earlier_roles: world.trace.earlier_roles(),
-        history: world.workload.take_history(),
+        history: History::default(),
     };
+    world.workload.finish(&mut report);
     let violation = ended.and_then(|()| W::judge(&world, &mut report)).err();
     report.failure =
         violation.map(|Violation { invariant, detail }| Failure { invariant, detail, at: world.now });

@@ -3,7 +3,6 @@
 pub(crate) mod kv;
 pub(crate) mod simple;
 
-use consensusctl_check::History;
 use consensusctl_core::machine::Observer;
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::{Proposal, StateMachine};
@@ -64,10 +63,8 @@ pub(crate) trait Workload: Sized {
     /// Judges a run in which no invariant was violated. Sets [`Report::unknown`] if there is no verdict.
     fn judge<P: Simulated>(world: &World<P, Self>, report: &mut Report) -> CheckResult;
 
-    /// The clients' history, if the checker can judge it.
-    fn take_history(&mut self) -> History {
-        History::default()
-    }
+    /// Adds what only the workload knows to the report, such as the clients' history.
+    fn finish(&mut self, _report: &mut Report) {}
 
     /// A node has started.
     fn on_start<P: Simulated>(_world: &mut World<P, Self>, _node: usize) {}

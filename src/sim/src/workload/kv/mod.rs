@@ -40,8 +40,7 @@ pub(crate) struct Kv {
     /// For each node.
     programs: Vec<Programs>,
     recorder: Recorder,
-    /// The store's revision after each slot, and the first node that reported it; zero if it is unknown.
-    revisions: Vec<(i64, NodeId)>,
+    revisions: Revisions,
     /// How many bytes of changes a node keeps for watches, and the approximate size of its watch responses.
     buffer_bytes: usize,
     response_bytes: usize,
@@ -102,7 +101,7 @@ impl Workload for Kv {
                 started: String::new(),
                 about,
             }),
-            revisions: Vec::new(),
+            revisions: Revisions::default(),
             buffer_bytes: *settings.pick(&[1 << 10, 16 << 10, 8 << 20]),
             response_bytes: *settings.pick(&[1 << 10, WATCH_RESPONSE_BYTES]),
             config: StoreConfig {
@@ -156,8 +155,6 @@ impl Workload for Kv {
     /// The order that the nodes agreed on only guides the checker's search.
     fn judge<P: Simulated>(world: &World<P, Self>, report: &mut Report) -> CheckResult {
         let programs = &world.workload.programs;
-        report.stats.changes_watched = programs.iter().map(|programs| programs.watcher.changes()).sum();
-        report.stats.locks_taken = programs.iter().map(|programs| programs.locker.taken).sum();
         let (witness, expected) = world.replay(&report.history)?;
         for (node, programs) in world.nodes.iter().zip(programs) {
             programs.watcher.judge(node.name(), &expected)?;
@@ -170,8 +167,10 @@ impl Workload for Kv {
         Ok(())
     }
 
-    fn take_history(&mut self) -> History {
-        std::mem::replace(&mut self.recorder, Recorder::new(Header::default())).finish()
+    fn finish(&mut self, report: &mut Report) {
+        report.history = std::mem::replace(&mut self.recorder, Recorder::new(Header::default())).finish();
+        report.stats.changes_watched = self.programs.iter().map(|programs| programs.watcher.changes()).sum();
+        report.stats.locks_taken = self.programs.iter().map(|programs| programs.locker.taken).sum();
     }
 
     fn on_start<P: Simulated>(world: &mut World<P, Self>, node: usize) {
@@ -204,7 +203,7 @@ impl Workload for Kv {
         let (id, most) = (world.nodes[node].id, world.workload.config.max_sessions);
         let store = world.replica(node).executor.state();
         let (applied, revision, sessions) = (store.applied, store.revision(), store.sessions());
-        world.workload.revision(id, applied, revision)?;
+        world.workload.revisions.compare(id, applied, revision)?;
         if sessions > most {
             let detail = format!("node {id} keeps {sessions} sessions, but at most {most} are allowed");
             return Err(Violation::new("sessions-are-bounded", detail));
@@ -239,16 +238,20 @@ impl Workload for Kv {
     }
 }
 
-impl Kv {
+/// The store's revision after each slot, and the first node that reported it; zero if it is unknown.
+#[derive(Default)]
+struct Revisions(Vec<(i64, NodeId)>);
+
+impl Revisions {
     /// Compares states at the same index by their revision. This is cheap enough for every slot.
-    fn revision(&mut self, node: NodeId, applied: Index, revision: i64) -> CheckResult {
+    fn compare(&mut self, node: NodeId, applied: Index, revision: i64) -> CheckResult {
         let position = applied.0 as usize;
-        if self.revisions.len() <= position {
-            self.revisions.resize(position + 1, (0, NodeId::ZERO));
+        if self.0.len() <= position {
+            self.0.resize(position + 1, (0, NodeId::ZERO));
         }
-        let (known, first) = self.revisions[position];
+        let (known, first) = self.0[position];
         if known == 0 {
-            self.revisions[position] = (revision, node);
+            self.0[position] = (revision, node);
         } else if known != revision {
             return Err(Violation::new(
                 "equal-states",
@@ -303,5 +306,17 @@ impl<P: Simulated> World<P, Kv> {
             }
         }
         Ok((witness, answers.finish()?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn different_revisions_at_one_index_are_found() {
+        let mut revisions = Revisions::default();
+        revisions.compare(NodeId(1), Index(4), 9).unwrap();
+        assert_eq!(revisions.compare(NodeId(2), Index(4), 8).unwrap_err().invariant, "equal-states");
     }
 }
