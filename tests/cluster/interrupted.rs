@@ -1,6 +1,6 @@
 //! Membership changes that are interrupted by SIGKILL. Not part of the usual tests, because it takes minutes:
 //!
-//! cargo test --release --test cluster interrupted:: -- --ignored --nocapture --test-threads 1
+//! `cargo test --release --test cluster interrupted:: -- --ignored --nocapture --test-threads 1`
 //!
 //! `INTERRUPTED_ROUNDS` sets the number of interruptions for each protocol; the default is 150.
 

@@ -128,6 +128,7 @@ impl Client {
 
     /// A client with the same connections for the user of a token, or for an anonymous caller. It has none of this
     /// client's rights, neither those of its user nor those of its certificate, and does not share its session.
+    #[must_use]
     pub fn acting_for(&self, token: Option<&Token>) -> Self {
         let client = Self::of(match &*self.0 {
             ClientKind::AnyNode(nodes) => ClientKind::AnyNode(Box::new(nodes.with_login(&Login::default()))),

@@ -112,7 +112,7 @@ impl Model {
     }
 
     /// A model of the store in a cluster with this config.
-    pub fn under(config: StoreConfig) -> Self {
+    pub fn with_config(config: StoreConfig) -> Self {
         Self { config, ..Self::default() }
     }
 

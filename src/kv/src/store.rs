@@ -60,7 +60,7 @@ impl Store {
     }
 
     /// An empty store at revision 1 of a cluster with this config.
-    pub fn under(config: StoreConfig) -> Self {
+    pub fn with_config(config: StoreConfig) -> Self {
         Self { config, ..Self::default() }
     }
 

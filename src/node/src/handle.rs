@@ -36,6 +36,8 @@ const READ_GRACE: Duration = Duration::from_millis(250);
 /// How long a status waits for the digest: less than callers wait for the status.
 const DIGEST_TIMEOUT: Duration = Duration::from_millis(250);
 
+type ReplyChannel<R> = (Responder<R>, ReplyReceiver<R>);
+
 /// A running node, with any protocol. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Handle<M: StateMachine> {
@@ -239,7 +241,7 @@ impl<M: StateMachine> Handle<M> {
         result.await.map_err(|_| NodeError::Stopped)
     }
 
-    fn admit(&self) -> Result<(Responder<M::Reply>, ReplyReceiver<M::Reply>), NodeError> {
+    fn admit(&self) -> Result<ReplyChannel<M::Reply>, NodeError> {
         let (mut reply, answer) = Responder::admit(&self.shared.permits, &self.shared.parts.counters)
             .ok_or_else(|| rejected(RejectReason::TooManyRequests))?;
         reply.held.clone_from(&self.held);

@@ -58,9 +58,9 @@ pub struct Entry {
     /// Creates a client that sends two different requests with the same id, for scenarios. See [`EquivocatingClient`].
     pub connect_equivocating: Option<Connect>,
     /// Reads the data of stopped nodes. See [`engine::salvage`].
-    pub salvage: fn(&[Survivor], &TrustedCluster, SalvageReport<'_, Store>) -> Option<Salvage<Store>>,
+    pub salvage: ReadSurvivors,
     /// Writes the data directory of a bootstrap member of a new cluster. See [`Backup::found`].
-    pub found: WriteBootstrap,
+    pub write_bootstrap: WriteBootstrap,
     /// Starts a node. Must be called within a tokio runtime.
     pub start: fn(NodeConfig, StoreLimits) -> Result<Node, StartError>,
     /// Checks the protocol's section of the configuration.
@@ -81,6 +81,8 @@ pub type Connect = fn(&QuorumConfig, client::Options) -> Result<Client, client::
 /// Writes the data directory of one of the bootstrap members of a new cluster.
 pub type WriteBootstrap =
     fn(&mut Backup<Store>, &Path, (&BootstrapMember, &Configuration), WalOptions) -> Result<(), WalError>;
+
+type ReadSurvivors = fn(&[Survivor], &TrustedCluster, SalvageReport<'_, Store>) -> Option<Salvage<Store>>;
 
 /// The protocols of this process.
 static REGISTERED: OnceLock<Vec<&'static Entry>> = OnceLock::new();
@@ -117,7 +119,7 @@ impl Entry {
             connect: None,
             connect_equivocating: None,
             salvage: |nodes, trusted, report| engine::salvage::<P, Store>(&RealDisk, nodes, trusted, report),
-            found: |backup, dir, member, options| {
+            write_bootstrap: |backup, dir, member, options| {
                 backup.restore_to::<P>(Arc::new(RealDisk), dir, member, options)
             },
             start: Node::start::<P>,

@@ -86,7 +86,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
         }
         BackupCommand::Restore { new, anew, file } => {
             let Backup { origin, state: store, .. } = read_backup(&file, |input| context.out.reading(input))?;
-            let changed = anew.then(|| write_temporary(&origin, store.begun_anew())).transpose()?;
+            let changed = anew.then(|| write_temporary(&origin, store.without_history())).transpose()?;
             drop(store);
             new.start(context, changed.as_ref().map_or(&file, |changed| changed.path()), &origin.protocol)
                 .await

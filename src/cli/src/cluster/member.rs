@@ -317,8 +317,9 @@ async fn list(context: &mut Context<'_>, cluster: &mut AnyCluster) -> CliResult 
     if context.out.is_json() {
         return context.out.document(&members);
     }
-    let row =
-        |member: &MemberReport| vec![member.id.to_string(), member.address.clone(), member.standing.clone()];
+    let row = |member: &MemberReport| {
+        vec![member.id.to_string(), member.address.clone(), member.member_role.clone()]
+    };
     context.out.table(&["id", "address", "member"], members.members.iter().map(row).collect())?;
     let change = if members.is_settled() { "" } else { "; a change is in progress" };
     context.out.note(&format!("configuration {}{change}", members.index));
@@ -345,7 +346,7 @@ mod tests {
     fn the_quorums_are_explained() {
         let member = |id| MemberReport {
             id,
-            standing: MemberRole::Voter.name().to_owned(),
+            member_role: MemberRole::Voter.name().to_owned(),
             ..MemberReport::default()
         };
         let members = [1, 2, 3].map(member).to_vec();

@@ -19,7 +19,7 @@ pub fn status_of(response: &pb::GetStatusResponse) -> Result<NodeStatus, String>
 
 impl From<ConfigurationReport> for pb::Configuration {
     fn from(configuration: ConfigurationReport) -> Self {
-        let member = |MemberReport { id, address, standing }| pb::Member { id, address, standing };
+        let member = |MemberReport { id, address, member_role }| pb::Member { id, address, member_role };
         let ConfigurationReport { index, joint, members, .. } = configuration;
         Self { index, joint, members: members.into_iter().map(member).collect() }
     }
@@ -27,7 +27,7 @@ impl From<ConfigurationReport> for pb::Configuration {
 
 impl From<pb::Configuration> for ConfigurationReport {
     fn from(configuration: pb::Configuration) -> Self {
-        let member = |pb::Member { id, address, standing }| MemberReport { id, address, standing };
+        let member = |pb::Member { id, address, member_role }| MemberReport { id, address, member_role };
         let pb::Configuration { index, joint, members } = configuration;
         Self { index, joint, members: members.into_iter().map(member).collect(), ..Self::default() }
     }

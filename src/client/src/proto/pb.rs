@@ -1,11 +1,6 @@
 //! The code that the build generates from `protos/`.
 
-#![expect(
-    missing_docs,
-    clippy::pedantic,
-    clippy::enum_variant_names,
-    reason = "generated code: the documentation is in the protos"
-)]
+#![expect(missing_docs, clippy::pedantic, reason = "generated code: the documentation is in the protos")]
 
 /// The descriptors of all protos, as an encoded `FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

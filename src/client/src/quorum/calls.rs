@@ -57,7 +57,7 @@ struct Pending {
 
 /// One incarnation of the client. The replicas remember under its number what they have executed.
 struct Incarnation<C> {
-    incarnation: u64,
+    number: u64,
     client: C,
     /// Whether the replicas have answered anything in this incarnation. Until then, only reads are sent. So if the
     /// replicas refuse the incarnation, because its number is below that of one they have dropped, certainly nothing
@@ -91,7 +91,7 @@ pub(super) struct Calls<C: VotingClient> {
 
 impl<C> Incarnation<C> {
     fn new(incarnation: u64, client: C) -> Self {
-        Self { incarnation, client, open: false, opening: None }
+        Self { number: incarnation, client, open: false, opening: None }
     }
 }
 
@@ -296,7 +296,7 @@ impl<C: VotingClient> Calls<C> {
     }
 
     fn proposal(&self, counter: u64, command: Bytes) -> Proposal {
-        let id = RequestId { origin: self.settings.id, incarnation: self.current.incarnation, counter };
+        let id = RequestId { origin: self.settings.id, incarnation: self.current.number, counter };
         Proposal { id, time: wall_time(), command }
     }
 

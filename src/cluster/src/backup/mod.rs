@@ -68,7 +68,7 @@ pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -
         let member = BootstrapMember { id: NodeId(*id), cluster_id: config.cluster_id, keys };
         let options = WalOptions::with_segment_bytes(config.segment_bytes);
         restore_into(&RealDisk, data_dir, backup.digest, || {
-            (entry.found)(&mut backup, data_dir, (&member, &bootstrap), options)
+            (entry.write_bootstrap)(&mut backup, data_dir, (&member, &bootstrap), options)
         })?;
     }
     Ok(())

@@ -24,8 +24,8 @@ pub struct DesiredMembers {
 impl DesiredMembers {
     /// The current members, or those after the membership change in progress.
     pub fn from(now: &ConfigurationReport) -> Self {
-        let stays = now.members.iter().filter(|member| member.standing != MemberRole::Leaving.name());
-        let votes = |member: &MemberReport| member.standing != MemberRole::Learner.name();
+        let stays = now.members.iter().filter(|member| member.member_role != MemberRole::Leaving.name());
+        let votes = |member: &MemberReport| member.member_role != MemberRole::Learner.name();
         Self {
             members: stays.map(|member| (member.id, (None, votes(member)))).collect(),
             removed: BTreeSet::new(),
@@ -198,10 +198,10 @@ mod tests {
     use crate::observe::status::samples as status;
 
     fn members(roles: &[(u64, &str)]) -> ConfigurationReport {
-        let member = |(id, standing): &(u64, &str)| MemberReport {
+        let member = |(id, member_role): &(u64, &str)| MemberReport {
             id: *id,
             address: format!("127.0.0.1:{}", 5000 + id),
-            standing: (*standing).to_owned(),
+            member_role: (*member_role).to_owned(),
         };
         ConfigurationReport {
             index: 7,

@@ -310,11 +310,11 @@ fn waits_for(status: &ClusterStatus, catch_up: &mut CatchUpEstimator) -> String 
     let waits = status
         .nodes
         .iter()
-        .filter(|node| !node.votes() && node.standing.as_deref() != Some("learner") || is_fetching(node));
+        .filter(|node| !node.votes() && node.member_role.as_deref() != Some("learner") || is_fetching(node));
     let each = |node: &ObservedNode| {
         let what = match node.why.first() {
             Some(why) => format!("node {} {why}", node.id),
-            None => format!("node {} is {}", node.id, node.standing.as_deref().unwrap_or_default()),
+            None => format!("node {} is {}", node.id, node.member_role.as_deref().unwrap_or_default()),
         };
         catch_up.of(node).map_or(what.clone(), |lag| format!("{what}: {lag}"))
     };

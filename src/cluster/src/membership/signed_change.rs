@@ -272,7 +272,7 @@ fn roles(now: &ConfigurationReport) -> BTreeMap<u64, bool> {
 }
 
 fn votes(member: &MemberReport) -> bool {
-    member.standing == MemberRole::Voter.name()
+    member.member_role == MemberRole::Voter.name()
 }
 
 /// Whether a node has caught up, as far as it matters for its vote: its own progress is compared with what f + 1 voters
@@ -348,9 +348,9 @@ mod tests {
     use crate::observe::status::samples as status;
 
     fn report(voters: &[u64], learners: &[u64]) -> ConfigurationReport {
-        let member = |id: &u64, standing: MemberRole| MemberReport {
+        let member = |id: &u64, member_role: MemberRole| MemberReport {
             id: *id,
-            standing: standing.name().to_owned(),
+            member_role: member_role.name().to_owned(),
             ..MemberReport::default()
         };
         let voters = voters.iter().map(|id| member(id, MemberRole::Voter));

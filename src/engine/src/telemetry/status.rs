@@ -184,24 +184,28 @@ pub struct MemberReport {
     /// Its address, as `host:port`.
     pub address: String,
     /// `voter`, or another name of a [`MemberRole`].
-    pub standing: String,
+    #[serde(rename = "standing")]
+    pub member_role: String,
 }
 
 impl ConfigurationReport {
     /// The members with this role.
-    pub fn with(&self, standing: MemberRole) -> impl Iterator<Item = u64> {
-        self.members.iter().filter(move |member| member.standing == standing.name()).map(|member| member.id)
+    pub fn with(&self, member_role: MemberRole) -> impl Iterator<Item = u64> {
+        self.members
+            .iter()
+            .filter(move |member| member.member_role == member_role.name())
+            .map(|member| member.id)
     }
 
     /// The members that vote now.
     pub fn voters(&self) -> impl Iterator<Item = u64> {
-        [MemberRole::Voter, MemberRole::Leaving].into_iter().flat_map(|standing| self.with(standing))
+        [MemberRole::Voter, MemberRole::Leaving].into_iter().flat_map(|member_role| self.with(member_role))
     }
 
     /// Whether no membership change is in progress.
     pub fn is_settled(&self) -> bool {
         let settled = [MemberRole::Voter, MemberRole::Learner].map(MemberRole::name);
-        !self.joint && self.members.iter().all(|member| settled.contains(&&*member.standing))
+        !self.joint && self.members.iter().all(|member| settled.contains(&&*member.member_role))
     }
 
     /// A member; `None` if there is none with this id.
@@ -215,7 +219,7 @@ impl From<&Configuration> for ConfigurationReport {
         let member = |(id, member): (NodeId, &Member)| MemberReport {
             id: id.0,
             address: member.address.clone(),
-            standing: member.role().name().to_owned(),
+            member_role: member.role().name().to_owned(),
         };
         let members = configuration.members().map(member).collect();
         let of_members = configuration.members().filter_map(|(id, member)| Some((id, Some(member.key?))));

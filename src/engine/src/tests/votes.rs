@@ -50,7 +50,7 @@ impl Replica {
         let stages = open::<SingleNode, _>(
             Arc::new(disk.clone()),
             config,
-            Store::under(consensusctl_kv::StoreConfig { compaction_step, ..Default::default() }),
+            Store::with_config(consensusctl_kv::StoreConfig { compaction_step, ..Default::default() }),
         )
         .unwrap();
         Self { stages, effects: Effects::default() }

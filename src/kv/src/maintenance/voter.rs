@@ -62,8 +62,12 @@ mod tests {
     /// maintenance.
     fn after_maintenance(trusts_nodes: bool, settings: &[(Option<u64>, u64)]) -> Store {
         let members = (1..=settings.len() as u64).map(NodeId).collect();
-        let mut store =
-            Store::under(StoreConfig { members, trusts_nodes, expiry_votes: 2, ..StoreConfig::default() });
+        let mut store = Store::with_config(StoreConfig {
+            members,
+            trusts_nodes,
+            expiry_votes: 2,
+            ..StoreConfig::default()
+        });
         for _ in 0..20 {
             store.execute(&Op::Put(PutRequest { key: "k".into(), ..PutRequest::default() })).unwrap();
         }

@@ -22,7 +22,7 @@ impl Store {
     /// The same values, users and roles, as if the first command of a new store had written them. Leases and their keys
     /// are left out.
     #[must_use]
-    pub fn begun_anew(&self) -> Self {
+    pub fn without_history(&self) -> Self {
         const FIRST_WRITE: i64 = 2;
         let now = self.revision();
         let all = self.mvcc.scan(Interval::From(&[]), now).filter_map(|history| history.at(now));

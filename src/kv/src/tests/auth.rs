@@ -87,7 +87,7 @@ fn role(user: &str, role: &str) -> Op {
 
 /// A store in which `root` has the password 0, and `alice` has the password 1 and the role `shop`.
 fn protected(config: StoreConfig) -> Store {
-    let mut store = Store::from(crate::Store::under(config));
+    let mut store = Store::from(crate::Store::with_config(config));
     assert_eq!(store.execute(&Op::Auth(AuthOp::Enable)), Err(KvError::RootUserMissing));
     store.execute(&add_user(ROOT, 0)).unwrap();
     assert_eq!(store.execute(&Op::Auth(AuthOp::Enable)), Err(KvError::RootRoleMissing));

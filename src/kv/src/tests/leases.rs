@@ -30,8 +30,11 @@ fn expire(store: &mut Store, by: u64, lease: i64, renewal: u64) -> Result<LeaseR
 /// A store of four replicas, of which one may be Byzantine.
 fn store() -> Store {
     let members = [1, 2, 3, 4].map(NodeId).into();
-    let mut store =
-        Store::from(crate::Store::under(StoreConfig { members, expiry_votes: 2, ..StoreConfig::default() }));
+    let mut store = Store::from(crate::Store::with_config(StoreConfig {
+        members,
+        expiry_votes: 2,
+        ..StoreConfig::default()
+    }));
     execute(&mut store, LeaseOp::Grant { id: 7, ttl: 10 }).unwrap();
     store.execute(&Op::Put(PutRequest { lease: 7, ..put("a", "x") })).unwrap();
     store

@@ -26,7 +26,7 @@ type Store = State<crate::Store>;
 
 /// An empty store with this config, and the client table for this fault model.
 fn store_under(config: StoreConfig, fault_model: FaultModel) -> Store {
-    Store { clients: ClientTable::new(fault_model), ..crate::Store::under(config).into() }
+    Store { clients: ClientTable::new(fault_model), ..crate::Store::with_config(config).into() }
 }
 
 /// Applies a slot as the engine does.

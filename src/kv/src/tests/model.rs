@@ -21,7 +21,7 @@ proptest! {
         reports in proptest::collection::vec(proptest::option::weighted(0.2, generate::report()), 40),
         config in generate::config(),
     ) {
-        let (mut store, mut model) = (Store::from(crate::Store::under(config.clone())), Model::under(config));
+        let (mut store, mut model) = (Store::from(crate::Store::with_config(config.clone())), Model::with_config(config));
         let steps = ops.iter().zip(&reports).flat_map(|(op, report)| [Some(Ok(op)), report.as_ref().map(Err)]);
         for op in steps.flatten() {
             let before = store.revision();
@@ -81,7 +81,7 @@ proptest! {
     #[test]
     fn a_compaction_in_steps_changes_no_answer(ops in generate::ops(40), step in 1..5000_usize) {
         let slow = StoreConfig { compaction_step: step, ..StoreConfig::default() };
-        let (mut store, mut model) = (Store::from(crate::Store::under(slow)), Model::default());
+        let (mut store, mut model) = (Store::from(crate::Store::with_config(slow)), Model::default());
         for op in &ops {
             let mut reply = store.execute(op);
             if let Ok(Response::Compact(compaction)) = &mut reply {

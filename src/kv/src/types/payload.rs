@@ -94,7 +94,7 @@ impl fmt::Display for Payload {
         match self {
             Self::Client(_, command) => command.op.fmt(f),
             Self::Maintenance(maintenance) => write!(f, "{maintenance:?}"),
-            Self::MembershipChange(_) => f.write_str("change the members"),
+            Self::MembershipChange(_) => f.write_str("membership change"),
         }
     }
 }

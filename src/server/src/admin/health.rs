@@ -96,7 +96,7 @@ async fn metrics_of(backend: &Backend, headers: &HeaderMap) -> Response {
             }
         }
         Upstream::Gateway(gateway) => {
-            add_gateway(&mut metrics, backend.has_leader().await, gateway.requests())
+            add_gateway(&mut metrics, backend.has_leader().await, gateway.requests());
         }
     }
     metrics.into_response()

@@ -62,14 +62,14 @@ pub(crate) async fn remove(node: &Handle, id: NodeId) -> Result<(), Status> {
 pub(crate) async fn update(node: &Handle, id: NodeId, urls: &[String]) -> Result<(), Status> {
     let address = Some(address_of(urls)?);
     find(node, id)?;
-    let votes = standing(node, id) != Some(MemberRole::Learner);
+    let votes = member_role(node, id) != Some(MemberRole::Learner);
     set(node, DesiredMember { id, address, votes }).await
 }
 
 /// etcd's `MemberPromote`. The member votes as soon as it has caught up.
 pub(crate) async fn promote(node: &Handle, id: NodeId) -> Result<(), Status> {
     find(node, id)?;
-    if standing(node, id) != Some(MemberRole::Learner) {
+    if member_role(node, id) != Some(MemberRole::Learner) {
         return Err(Status::failed_precondition("etcdserver: can only promote a learner member"));
     }
     set(node, DesiredMember { id, address: None, votes: true }).await
@@ -80,7 +80,7 @@ async fn set(node: &Handle, member: DesiredMember) -> Result<(), Status> {
     change_members(node, &change).await.map(drop)
 }
 
-fn standing(node: &Handle, id: NodeId) -> Option<MemberRole> {
+fn member_role(node: &Handle, id: NodeId) -> Option<MemberRole> {
     node.configuration().get(id).map(consensus::Member::role)
 }
 

@@ -187,7 +187,7 @@ async fn serve_routes(
     grace: Duration,
 ) -> Result<(), ServeError> {
     let policy = PortPolicy { cluster_id: backend.cluster_id(), clients: port.clients };
-    let router = PortRouter::new(policy, corruption_check.verdict(), routes, backend);
+    let port_router = PortRouter::new(policy, corruption_check.verdict(), routes, backend);
     // Dropped at the end of this function, or with its future, which closes all connections.
     let (disconnect, disconnected) = watch::channel(false);
     let (members, from_members) = mpsc::channel(ACCEPT_QUEUE);
@@ -200,7 +200,7 @@ async fn serve_routes(
             .map(Ok::<_, Infallible>);
         let mut stop = stop.subscribe();
         let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
-        builder(windows).serve_with_incoming_shutdown(router.clone(), incoming, stopped)
+        builder(windows).serve_with_incoming_shutdown(port_router.clone(), incoming, stopped)
     };
     let mut servers = JoinSet::new();
     servers.spawn(serve_each(from_members, FOR_MEMBERS));

@@ -135,7 +135,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let others_vote = |known: &Configuration| known.ids().any(|id| id != node.id && known.is_voter(id));
         let (latest, applied) =
             (replica.sequencer.protocol().configuration(), replica.executor.configuration());
-        latest.trusts(node.id, node.storage.data) && others_vote(latest) && others_vote(&applied)
+        latest.trusts(node.id, node.storage.data) && others_vote(latest) && others_vote(applied)
     }
 
     /// Whether a node lacks something that it had before its disk was replaced by an older copy. Until then, the others

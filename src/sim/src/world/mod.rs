@@ -280,17 +280,17 @@ impl<P: Simulated, W: Workload> World<P, W> {
             // Events of an earlier incarnation are dropped.
             SimEvent::Node { node, incarnation, .. } if !self.nodes[node].runs(incarnation) => {}
             SimEvent::Deliver { to, .. } if self.nodes[to].replica.is_none() => {
-                self.observed.stats.messages_lost += 1
+                self.observed.stats.messages_lost += 1;
             }
             SimEvent::Request { node, caller, .. } if self.nodes[node].replica.is_none() => {
-                self.answer(node, caller, AttemptResult::Unreachable)
+                self.answer(node, caller, AttemptResult::Unreachable);
             }
             SimEvent::Node { node, .. }
             | SimEvent::Deliver { to: node, .. }
             | SimEvent::Request { node, .. }
                 if self.nodes[node].pause.faults > 0 =>
             {
-                self.nodes[node].pause.events.push(what)
+                self.nodes[node].pause.events.push(what);
             }
             SimEvent::Node { node, incarnation, step } => {
                 self.mix(node as u64 | u64::from(incarnation) << 8);

@@ -209,8 +209,12 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
             or_dash(node.replica().and_then(|replica| replica.details.get(name)))
         }));
     }
-    if status.nodes.iter().any(|node| node.standing.as_ref().is_some_and(|standing| standing != "voter")) {
-        columns.push(column("member", 5, |node| or_dash(node.standing.as_ref())));
+    if status
+        .nodes
+        .iter()
+        .any(|node| node.member_role.as_ref().is_some_and(|member_role| member_role != "voter"))
+    {
+        columns.push(column("member", 5, |node| or_dash(node.member_role.as_ref())));
     }
     if status.nodes.iter().any(|node| !node.is_honest()) {
         columns.push(column("malicious", 6, |node| or_dash(node.attack.as_ref())));

@@ -181,8 +181,8 @@ fn assess(entry: &Entry, info: &Roster, answers: &StatusReplies, goal: u64) -> C
     let newest = newest_members(entry, info, answers);
     if let Some(members) = newest.filter(|configuration| !configuration.members.is_empty()) {
         for node in &mut nodes {
-            let standing = members.get(node.id).map_or(NOT_A_MEMBER, |member| &member.standing);
-            node.standing = Some(standing.to_owned());
+            let member_role = members.get(node.id).map_or(NOT_A_MEMBER, |member| &member.member_role);
+            node.member_role = Some(member_role.to_owned());
         }
     }
     for node in &mut nodes {
@@ -244,7 +244,7 @@ fn of_node(node: NodeInfo, answer: Option<StatusReply>, partition: &Partition) -
     let mut status = ObservedNode {
         id: node.id,
         address: node.address,
-        standing: None,
+        member_role: None,
         pid: node.pid,
         state: node.state,
         reachable: false,

@@ -53,7 +53,8 @@ pub struct ObservedNode {
     pub address: String,
     /// Its member role: `voter`, or another name of a [`MemberRole`]; `none` if it is not a member. `None` if no node
     /// has reported a configuration.
-    pub standing: Option<String>,
+    #[serde(rename = "standing")]
+    pub member_role: Option<String>,
     /// The pid of its process, if it has one.
     pub pid: Option<u32>,
     /// Its state as seen from outside.
@@ -243,7 +244,7 @@ impl ObservedNode {
     /// Whether it votes, as far as known.
     pub fn votes(&self) -> bool {
         let voters = [MemberRole::Voter, MemberRole::Leaving].map(MemberRole::name);
-        self.standing.as_ref().is_none_or(|standing| voters.contains(&&**standing))
+        self.member_role.as_ref().is_none_or(|member_role| voters.contains(&&**member_role))
     }
 
     /// Whether it says that it has forgotten what it signed.
@@ -253,7 +254,7 @@ impl ObservedNode {
 
     /// Whether it belongs to the cluster, as far as known.
     pub fn is_member(&self) -> bool {
-        self.standing.as_deref() != Some(NOT_A_MEMBER)
+        self.member_role.as_deref() != Some(NOT_A_MEMBER)
     }
 
     /// Whether it is not an injected adversary.

@@ -199,7 +199,9 @@ impl ClientTable {
         self.digests();
         let parts = self.parts();
         buf.put_u32_le(parts.len() as u32);
-        parts.into_iter().for_each(|(part, _)| self.encode_part(part, buf));
+        for (part, _) in parts {
+            self.encode_part(part, buf);
+        }
     }
 
     /// Adds a whole table, whose bytes were verified, to this empty one.

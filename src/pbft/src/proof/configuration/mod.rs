@@ -256,10 +256,9 @@ impl ConfigurationChain {
             bootstrap.iter().flat_map(|bootstrap| bootstrap.configuration.ids()).map(|id| (id, None));
         let members = configuration.members().map(|(id, member)| (id, member.key));
         let changes = bootstrap.chain(members).chain(configuration.keys.clone()).collect();
-        let verifier = Verifier::new(self.cluster_id, self.keys.with(&changes));
         let verified = Arc::new(VerifiedConfiguration::new(
             configuration,
-            verifier,
+            Verifier::new(self.cluster_id, self.keys.with(&changes)),
             Some(stable),
             self.latest().history,
         ));

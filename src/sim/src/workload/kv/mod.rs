@@ -115,7 +115,7 @@ impl Workload for Kv {
     }
 
     fn machine(&self) -> Store {
-        Store::under(self.config.clone())
+        Store::with_config(self.config.clone())
     }
 
     fn on_client<P: Simulated>(world: &mut World<P, Self>, client: usize) {

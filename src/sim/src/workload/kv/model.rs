@@ -52,7 +52,7 @@ impl<'a> Oracle<'a> {
         Self {
             kept: Vec::new(),
             max_sessions: config.max_sessions,
-            model: Model::under(config),
+            model: Model::with_config(config),
             sessions: BTreeMap::new(),
             reads,
             expiry_votes: ExpiryVotes::new(adversaries),
