@@ -13,6 +13,7 @@ fn config(data: &TempDir, attack_kind: Option<&str>) -> NodeConfig {
     let config =
         NodeConfig::bootstrap::<SingleNode>(&["127.0.0.1:1".to_owned()], data.path()).unwrap().remove(0);
     NodeConfig {
+        cluster_id: 7,
         laboratory: true,
         wal: WalOptions::with_segment_bytes(64 << 10),
         attack: attack_kind.map(attack),

@@ -59,7 +59,7 @@ pub struct Entry {
     pub connect_equivocating: Option<Connect>,
     /// Reads the data of stopped nodes. See [`engine::salvage`].
     pub salvage: ReadSurvivors,
-    /// Writes the data directory of a bootstrap member of a new cluster. See [`Backup::found`].
+    /// Writes the data directory of a bootstrap member of a new cluster. See [`Backup::restore_to`].
     pub write_bootstrap: WriteBootstrap,
     /// Starts a node. Must be called within a tokio runtime.
     pub start: fn(NodeConfig, StoreLimits) -> Result<Node, StartError>,

@@ -27,7 +27,7 @@ use crate::{
 /// How long the supervisor waits before it exits, so that clients can read its last reply.
 const FINAL_REPLY: Duration = Duration::from_millis(50);
 
-/// The parameters with which a supervisor starts. [`up`](super::up()) passes them to the `supervisor` subcommand as
+/// The parameters with which a supervisor starts. [`up`](crate::up()) passes them to the `supervisor` subcommand as
 /// JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Boot {

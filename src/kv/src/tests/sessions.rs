@@ -201,7 +201,7 @@ fn sessions_duplicates_and_no_ops_do_not_change_the_revision() {
 }
 
 #[test]
-#[should_panic(expected = "invariant 1")]
+#[should_panic(expected = "slots are applied in order")]
 fn a_gap_in_the_order_is_not_executed() {
     let mut store = Store::default();
     apply_committed(&mut store, &Committed::new(consensusctl_core::Index(2), Epoch(1), Vec::new()));

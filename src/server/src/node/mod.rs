@@ -1,4 +1,4 @@
-//! A [node](consensusctl_node) whose state machine is the key-value store, with the tasks that the store needs.
+//! A [node] whose state machine is the key-value store, with the tasks that the store needs.
 //!
 //! One task passes the store's [changes] on to watches, one ends expired leases, and one votes on compactions,
 //! the quota and the time.

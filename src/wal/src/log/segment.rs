@@ -1,4 +1,4 @@
-//! The byte format of a segment: its header and its batches. The [crate](crate) documents the layout.
+//! The byte format of a segment: its header and its batches. The [crate] documents the layout.
 
 use std::cmp::Ordering;
 use std::path::{Path, PathBuf};

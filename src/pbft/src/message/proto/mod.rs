@@ -2,7 +2,7 @@
 //!
 //! Proto types are used only here. [`pack`] converts the core's messages to them, and [`unpack`] converts them back.
 //! The result has the same canonical encoding, bit for bit, so the signatures stay valid. The content of a message is
-//! checked later, by [`crate::Checker`].
+//! checked later, by `proof::Checker`.
 
 mod pack;
 mod pb;
