@@ -1,6 +1,7 @@
 //! What the registry derives for the built-in protocols.
 
 use consensusctl_protocols::{PBFT, RAFT};
+use consensusctl_server::registry::Entry;
 
 #[test]
 fn two_quorums_share_an_honest_node_and_faults_leave_a_quorum() {
