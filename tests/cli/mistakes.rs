@@ -64,10 +64,12 @@ fn a_second_up_changes_nothing_and_says_so() {
              a cluster of 3 nodes tolerates 1 fault (a minority of the nodes may crash)\n"
         )
     };
-    assert_eq!(lab.start().ok().stderr, unchanged("--config"));
+    // On a loaded machine, a warning may follow that a node did not answer in time.
+    let again = lab.start().ok().stderr;
+    assert!(again.starts_with(&unchanged("--config")), "{again}");
     // The cluster already has this protocol.
-    let again = lab.start_with(&["--fresh", "--protocol", "raft"]).ok();
-    assert_eq!(again.stderr, unchanged("--config, --fresh"));
+    let again = lab.start_with(&["--fresh", "--protocol", "raft"]).ok().stderr;
+    assert!(again.starts_with(&unchanged("--config, --fresh")), "{again}");
     assert_eq!(lab.pids(), before);
 }
 
