@@ -29,7 +29,7 @@ use crate::{DiskFault, Error, ErrorKind, LinkFault, Result};
 pub struct NodeStart {
     /// The id of a member in the configuration.
     pub id: u64,
-    /// Its data directory.
+    /// The directory with the node's log and snapshots.
     pub data_dir: PathBuf,
     /// The id of the data directory if it is empty and may be initialised: zero in a new cluster.
     pub create: Option<u64>,

@@ -23,7 +23,7 @@ use crate::recovery::{OpenError, decode, load_state};
 pub struct Survivor {
     /// The node that these files belong to.
     pub id: NodeId,
-    /// Its data directory.
+    /// The directory with the node's log and snapshots.
     pub dir: PathBuf,
     /// The file with its [`RollbackMarker`], which need not exist.
     pub marker: PathBuf,

@@ -284,7 +284,7 @@ fn unknown_adversaries_are_refused_and_too_many_cause_a_warning() {
         .fails(2, "error: there is no node 9\nhint: the nodes are 1, 2, 3, 4");
     lab.start_with(&["--malicious", "4=rude"]).fails(2, &unknown_attack("rude", signing()));
     lab.start_with(&["--malicious", "none,4"])
-        .fails(2, "error: --malicious none cannot be combined with nodes that lie");
+        .fails(2, "error: --malicious none cannot be combined with Byzantine nodes");
     let warning = "2 of 4 replicas lie: outside the fault model, which tolerates 1";
     let up = lab.start_with(&["--malicious", "3,4"]).ok();
     assert!(up.stderr.ends_with(&format!("\nwarning: {warning}\n")), "{up:#?}");

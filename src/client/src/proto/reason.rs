@@ -20,7 +20,7 @@ pub enum Reason {
 }
 
 impl Reason {
-    /// Its name in metadata.
+    /// The name that gRPC metadata carries.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Rejected(RejectReason::NoLeader) => "no-leader",

@@ -168,7 +168,7 @@ impl ClusterConfig {
         }
     }
 
-    /// Its protocol's registry entry.
+    /// The registry's entry for the configured protocol.
     pub fn entry(&self) -> &'static Entry {
         // The name was looked up in the registry when the configuration was created.
         registry::find(self.protocol).expect("a configuration names a registered protocol")

@@ -79,7 +79,7 @@ impl Adversaries {
             return Ok(Self::default());
         }
         if nodes.len() < wanted.len() {
-            return Err(Error::usage("--malicious none cannot be combined with nodes that lie"));
+            return Err(Error::usage("--malicious none cannot be combined with Byzantine nodes"));
         }
         let mut adversaries = BTreeMap::new();
         for (id, attack_kind) in nodes {

@@ -107,7 +107,7 @@ pub enum Phase {
 }
 
 impl Phase {
-    /// Its name in tables.
+    /// The word that tables show.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Starting => "starting",
@@ -202,7 +202,7 @@ pub enum NodeState {
 }
 
 impl NodeState {
-    /// Its name in tables.
+    /// The word that tables show.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Running => "running",

@@ -12,7 +12,7 @@ use crate::types::{Epoch, Index, NodeId};
 pub struct Status {
     /// [`Vocabulary::role`](crate::Vocabulary::role) gives the protocol's own term for it.
     pub role: Role,
-    /// Its current term or view.
+    /// The current term (Raft) or view (PBFT).
     pub epoch: u64,
     /// The leader, as far as the replica knows.
     pub leader: Option<u64>,

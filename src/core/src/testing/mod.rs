@@ -41,7 +41,7 @@ pub struct Toy;
 pub enum ToyMessage {
     /// A request of the first lane.
     Ask { number: u64, payload: Bytes },
-    /// Its response.
+    /// The response to the `Ask` with this number.
     Answer { number: u64 },
     /// A request of the second lane.
     Tell { number: u64 },

@@ -61,9 +61,9 @@ impl MessageRecord {
 /// The vocabulary of a protocol and a state machine, for describing raw events.
 #[derive(Clone, Copy)]
 pub struct Terms {
-    /// Its word for an epoch.
+    /// The word for an epoch, such as "term" or "view".
     pub epoch: &'static str,
-    /// Its word for an index.
+    /// The word for a position in the log.
     pub index: &'static str,
     /// How it writes an epoch.
     pub show_epoch: fn(u64) -> String,

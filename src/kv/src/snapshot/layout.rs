@@ -60,7 +60,7 @@ pub(crate) struct Layout(Vec<Piece>);
 #[derive(Debug, Default)]
 struct Piece {
     nodes: Vec<PieceNode>,
-    /// Their approximate size.
+    /// The approximate size of `nodes`.
     bytes: usize,
 }
 

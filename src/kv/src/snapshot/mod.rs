@@ -28,6 +28,8 @@
 //!      7     a section of leases
 //!      8     a section of sessions
 //! ```
+//!
+//! This module and `store` import each other, because a command can pin a snapshot, which is then a part of the state.
 
 mod bootstrap;
 mod layout;

@@ -6,7 +6,7 @@ use consensusctl_core::MessageKind;
 use consensusctl_engine::telemetry::Event;
 use serde_json::json;
 
-/// The modules of the page, in the order in which they use each other.
+/// The modules of the web UI, in the order in which they use each other.
 const MODULES: [&str; 4] = [
     include_str!("page/dom.js"),
     include_str!("page/timeline.js"),

@@ -204,7 +204,6 @@ impl Replica {
 
 /// Where the replica stands.
 impl Replica {
-    /// Its identity and settings.
     pub(crate) fn context(&self) -> &Context {
         &self.ctx
     }
@@ -229,7 +228,6 @@ impl Replica {
         self.ordering.applied()
     }
 
-    /// Its view and window.
     fn position(&self) -> Position {
         Position {
             view: self.views.view(),

@@ -18,7 +18,7 @@ pub(super) enum Fact {
     Prepared(View, Sequence, Digest),
     /// It knows that the slot is decided.
     Committed(Sequence, Digest),
-    /// Its CHECKPOINT.
+    /// It has reached this checkpoint, and may send a matching CHECKPOINT.
     Checkpoint(Sequence, Digest),
     /// It knows that the checkpoint is stable.
     Stable(Sequence, Digest),

@@ -24,7 +24,7 @@ use crate::options::WalOptions;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FullSegment {
     pub(crate) id: u64,
-    /// Its last record.
+    /// The last record in the segment.
     pub(crate) last: Lsn,
 }
 

@@ -44,7 +44,7 @@ pub struct SegmentReport {
     pub file: PathBuf,
     /// Its id, from the file's name.
     pub id: u64,
-    /// Its length in bytes.
+    /// The length of the file.
     pub bytes: u64,
     /// How many of those bytes are in use; the rest is for future batches.
     pub used: u64,
@@ -74,7 +74,7 @@ pub enum BatchState {
 pub struct BatchReport {
     /// The segment's id.
     pub segment: u64,
-    /// Its offset in the segment.
+    /// Bytes from the start of the segment.
     pub offset: u64,
     /// Its length there; zero if nothing is left of it.
     pub bytes: u64,
@@ -91,7 +91,7 @@ pub struct BatchReport {
 /// A record of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct RecordReport {
-    /// Its log sequence number.
+    /// The log sequence number.
     pub lsn: u64,
     /// Its length in bytes, without framing.
     pub bytes: u64,

@@ -73,7 +73,7 @@ impl RecordingClient {
         Ok(Self { id, node: None, client, journal: Arc::clone(journal) })
     }
 
-    /// Its client id in the history.
+    /// The number by which the history knows this client.
     pub(crate) fn id(&self) -> u64 {
         self.id
     }

@@ -26,7 +26,7 @@ pub(crate) struct Slot {
     pub(super) commits: BTreeMap<NodeId, Signed<Commit>>,
     /// P: the certificate from the latest view in which the slot prepared here (TOCS §4.5).
     pub(crate) prepared: Option<Prepared>,
-    /// Its record.
+    /// The log record that makes `prepared` durable.
     pub(crate) prepared_lsn: Lsn,
     /// The digest of the decided batch.
     pub(crate) decided: Option<Digest>,
@@ -43,7 +43,7 @@ pub(crate) struct Slot {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Accepted {
     pub(crate) pre_prepare: Signed<PrePrepare>,
-    /// Its record.
+    /// The log record that makes `pre_prepare` durable.
     pub(crate) lsn: Lsn,
 }
 

@@ -43,7 +43,7 @@ impl ViewChanges {
         self.own.as_ref().map(|(view_change, _)| view_change)
     }
 
-    /// Its record.
+    /// The log record that makes this replica's VIEW-CHANGE durable.
     pub(super) fn own_lsn(&self) -> Lsn {
         self.own.as_ref().map_or(Lsn::ZERO, |(_, lsn)| *lsn)
     }
