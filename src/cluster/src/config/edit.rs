@@ -40,11 +40,7 @@ impl ClusterConfig {
         set(document, "operator_key", self.operator_key.map(|key| key.to_string()));
         set_sections(document, "member", self.members.iter().map(member));
         set_sections(document, "client", clients);
-        // Earlier versions wrote these sections under another name.
-        if let Some(sections) = document.remove("founder") {
-            document["bootstrap_member"] = sections;
-        }
-        set_sections(document, "bootstrap_member", self.bootstrap_members.iter().map(member));
+        set_sections(document, "founder", self.bootstrap_members.iter().map(member));
         if self.first_keys.is_empty() {
             document.remove("first_keys");
         } else {
@@ -112,19 +108,6 @@ fn set(table: &mut Table, key: &str, text: Option<String>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_old_name_of_the_bootstrap_members_is_read_and_replaced() {
-        consensusctl_protocols::register();
-        let temp = tempfile::tempdir().unwrap();
-        let path = temp.path().join("cluster.toml");
-        fs::write(&path, "cluster_id = 7\n\n[[founder]]\nid = 9\naddress = 'a:1'\n").unwrap();
-        let config = ClusterConfig::load(&path).unwrap();
-        assert_eq!(config.bootstrap_members, [MemberConfig::new(9, "a:1")]);
-        config.update_file(&path).unwrap();
-        assert!(!fs::read_to_string(&path).unwrap().contains("founder"));
-        assert_eq!(ClusterConfig::load(&path).unwrap(), config);
-    }
 
     #[test]
     fn members_change_and_comments_stay() {

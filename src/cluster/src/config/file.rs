@@ -65,8 +65,8 @@ struct ConfigFile {
     operator_key: Option<Spanned<String>>,
     #[serde(default)]
     member: Vec<FileMember>,
-    #[serde(default, alias = "founder")]
-    bootstrap_member: Vec<FileMember>,
+    #[serde(default)]
+    founder: Vec<FileMember>,
     #[serde(default)]
     client: Vec<FileClient>,
     #[serde(default)]
@@ -126,7 +126,7 @@ impl ClusterConfig {
         }
         let members = self.members.iter().map(|member| ("member", member));
         for (section, member) in
-            members.chain(self.bootstrap_members.iter().map(|member| ("bootstrap_member", member)))
+            members.chain(self.bootstrap_members.iter().map(|founder| ("founder", founder)))
         {
             let address = quoted(&member.address);
             let _ = writeln!(text, "\n[[{section}]]\nid = {}\naddress = {address}", member.id);
@@ -190,7 +190,7 @@ pub(super) fn parse(
     config.clients = keys.clients(&file.client)?;
     config.operator_key = keys.key("the operator", file.operator_key.as_ref(), None)?.0;
     // Most bootstrap members are still members, with the same keys.
-    config.bootstrap_members = listed(&file.bootstrap_member, &mut KeyReader::new(entry))?;
+    config.bootstrap_members = listed(&file.founder, &mut KeyReader::new(entry))?;
     config.first_keys = KeyReader::new(entry).first_keys(&file.first_keys)?;
     config.checkpoint = file.checkpoint.as_ref().map(FileCheckpoint::parse).transpose()?;
     config.client_tls = client_policy(&file.client_tls, &config.members)?;
