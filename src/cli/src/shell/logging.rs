@@ -39,18 +39,22 @@ fn quiet_libraries(filter: &str) -> String {
 
 /// The crate that a directive names: `h2` for `h2::codec=trace`.
 fn target_of(directive: &str) -> &str {
-    directive.split(['=', ':', '[']).next().unwrap_or_default()
+    directive.split(['=', ':']).next().unwrap_or_default()
 }
 
 fn parse(filter: &str) -> CliResult<Targets> {
+    let invalid = |why: &dyn Display| {
+        CliError::usage(format!("invalid log filter `{filter}`: {why}"))
+            .hint("for example --log debug, or --log info,consensusctl::storage=debug")
+    };
+    if filter.contains('[') {
+        return Err(invalid(&"it cannot select spans or fields"));
+    }
     let quiet = quiet_libraries(filter);
     // `Targets` would take a space as part of a name, and an empty directive as the level `error`.
     let directives: Vec<&str> =
         quiet.split(',').map(str::trim).filter(|directive| !directive.is_empty()).collect();
-    directives.join(",").parse().map_err(|error| {
-        CliError::usage(format!("invalid log filter `{filter}`: {error}"))
-            .hint("for example --log debug, or --log info,consensusctl::storage=debug")
-    })
+    directives.join(",").parse().map_err(|error| invalid(&error))
 }
 
 /// Starts logging to `file`, or to standard error if there is none. The filter is `flag`, else `RUST_LOG`, else
@@ -111,6 +115,8 @@ mod tests {
         let spaced = parse("warn, consensusctl::storage=debug,").unwrap();
         assert!(spaced.would_enable("consensusctl::storage", &tracing::Level::DEBUG));
         assert_eq!(spaced.default_level(), Some(tracing::Level::WARN.into()));
-        assert!(parse("consensusctl=loud").unwrap_err().message.contains("invalid log filter"));
+        for filter in ["consensusctl=loud", "h2[span]=debug", "[{a=b}]=debug"] {
+            assert!(parse(filter).unwrap_err().message.contains("invalid log filter"), "{filter}");
+        }
     }
 }
