@@ -16,6 +16,9 @@ use crate::{Error, Result};
 /// 32768) and macOS (from 49152) use for outgoing connections, so these cannot take a port in the meantime.
 const FREE_RANGE: std::ops::Range<u16> = 20_000..32_000;
 
+/// How many ports [`free_ports`] reserves beyond those that it returns. New members get them from [`next_free`].
+const SPARE_PORTS: u16 = 8;
+
 /// Checks that every member can listen on its address. If not, the error names the process that uses it.
 pub(crate) fn check_free(members: &[MemberConfig]) -> Result<()> {
     members.iter().try_for_each(check_member)
@@ -156,12 +159,13 @@ impl FreePorts {
 /// take a port before a node listens on it.
 pub fn free_ports(count: u16) -> Result<FreePorts> {
     let dir = lock_dir()?;
-    let slots = (FREE_RANGE.end - FREE_RANGE.start) / count.max(1);
+    let width = count.saturating_add(SPARE_PORTS);
+    let slots = (FREE_RANGE.end - FREE_RANGE.start) / width;
     // Start at a position derived from the pid, so that parallel runs do not compete for the same locks.
     let start = (std::process::id() as u16).wrapping_mul(37);
     for i in 0..slots {
-        let first = FREE_RANGE.start + start.wrapping_add(i) % slots * count;
-        if let Some(locks) = (first..first + count).map(|port| reserve(&dir, port)).collect() {
+        let first = FREE_RANGE.start + start.wrapping_add(i) % slots * width;
+        if let Some(locks) = (first..first + width).map(|port| reserve(&dir, port)).collect() {
             return Ok(FreePorts { first, count, _locks: locks });
         }
     }
@@ -239,5 +243,6 @@ mod tests {
         assert!(one.ports().all(|port| other.ports().all(|taken| taken != port)));
         let (dir, port) = (lock_dir().unwrap(), one.first());
         assert!(reserve(&dir, port).is_none());
+        assert!(reserve(&dir, port + 5).is_none(), "the port of the next member");
     }
 }
