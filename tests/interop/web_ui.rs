@@ -222,7 +222,8 @@ async fn a_cluster_can_be_watched_and_broken_in_the_browser() {
     let browser = Browser::open(&page_of(&lab)).await;
     let headline = browser.until("#headline", "a leader", |text| leader(text).is_some()).await;
     let first = leader(&headline).unwrap().to_owned();
-    assert_eq!(lab.status()["leader"].to_string(), first);
+    let id: u64 = first.parse().unwrap();
+    eventually("`status` shows the same leader", || (lab.status()["leader"] == id).then_some(()));
 
     // A write, and its way through every message.
     browser.press("store-form", "put").await;

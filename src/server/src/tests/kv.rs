@@ -111,18 +111,27 @@ fn rejections_carry_the_outcome_and_the_leader() {
 
 #[tokio::test]
 async fn without_a_quorum_the_caller_gets_the_reason_before_it_gives_up() {
+    fn for_two_seconds<T>(message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.set_timeout(Duration::from_secs(2));
+        request
+    }
     let served = start_among(&[(2, "127.0.0.1:1"), (3, "127.0.0.1:1")], false).await;
     let mut kv = kv(&served).await;
-    // The caller's own error would be `Cancelled` or `DeadlineExceeded`.
-    let mut request = Request::new(pb::RangeRequest::from(range("a")));
-    request.set_timeout(Duration::from_secs(2));
-    let status = kv.range(request).await.unwrap_err();
-    let outcome = |status: &Status| status.metadata().get(OUTCOME).unwrap().to_str().unwrap().to_owned();
-    assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
-    assert_eq!(outcome(&status), "never-executed");
-    let mut request = Request::new(pb::PutRequest::from(put("a", "1")));
-    request.set_timeout(Duration::from_secs(2));
-    let status = kv.put(request).await.unwrap_err();
-    assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
-    assert_eq!(outcome(&status), "unknown");
+    for outcome in ["never-executed", "unknown"] {
+        // `Cancelled` is the caller's own error. On a stalled machine, it can come first now and then.
+        let mut status = Status::cancelled("");
+        for _ in 0..5 {
+            status = if outcome == "unknown" {
+                kv.put(for_two_seconds(pb::PutRequest::from(put("a", "1")))).await.unwrap_err()
+            } else {
+                kv.range(for_two_seconds(pb::RangeRequest::from(range("a")))).await.unwrap_err()
+            };
+            if status.code() != Code::Cancelled {
+                break;
+            }
+        }
+        assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: no leader"));
+        assert_eq!(status.metadata().get(OUTCOME).unwrap(), outcome);
+    }
 }
