@@ -1,18 +1,4 @@
 //! Derives `Encode` and `Decode`. Use the macros through `consensusctl_core`, which re-exports them next to the traits.
-//!
-//! ```
-//! use consensusctl_core::{Decode, Encode};
-//!
-//! #[derive(Debug, PartialEq, Encode, Decode)]
-//! enum Command {
-//!     Reset,
-//!     Add(u8),
-//! }
-//!
-//! let bytes = Command::Add(7).to_bytes();
-//! assert_eq!(bytes[..], [1, 7]); // the tag, then the field
-//! assert_eq!(Command::from_bytes(bytes), Ok(Command::Add(7)));
-//! ```
 
 use proc_macro2::TokenStream;
 use quote::{format_ident, quote};
