@@ -152,7 +152,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// Proposes a command, and waits until this node has executed it; under BFT, until f + 1 replies match.
     ///
-    /// Any node takes commands, and retries them across a change of the leader; each is applied at most once. After an
+    /// Any node takes commands, and retries them across a leader change; each is applied at most once. After an
     /// error, the command may still be applied, unless [`Rejection::never_executed`] says otherwise. Calling this again
     /// makes a new command.
     pub async fn execute(&self, command: &M::Command) -> Result<NodeReply<M::Reply>, NodeError> {

@@ -34,7 +34,7 @@ pub(crate) struct GlobalArgs {
         help_heading = "Global options"
     )]
     pub(crate) cluster: Option<String>,
-    /// The log filter, in the syntax of `RUST_LOG`: for example `debug` or `info,consensusctl::storage=debug`
+    /// The log filter, instead of `RUST_LOG`: levels and `TARGET=LEVEL` pairs, such as `debug` or `info,consensusctl::storage=debug`
     #[arg(long, global = true, value_name = "FILTER", help_heading = "Global options")]
     pub(crate) log: Option<String>,
 }

@@ -45,7 +45,7 @@ fn target_of(directive: &str) -> &str {
 fn parse(filter: &str) -> CliResult<Targets> {
     let invalid = |why: &dyn Display| {
         CliError::usage(format!("invalid log filter `{filter}`: {why}"))
-            .hint("for example --log debug, or --log info,consensusctl::storage=debug")
+            .hint("set --log or RUST_LOG to, for example, debug or info,consensusctl::storage=debug")
     };
     if filter.contains('[') {
         return Err(invalid(&"it cannot select spans or fields"));

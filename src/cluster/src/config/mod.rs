@@ -135,7 +135,7 @@ pub struct ClusterConfig {
     pub history: HistoryLimits,
     /// Where `consensusctl node` stores its data. A supervised cluster stores everything in its state directory.
     pub data_dir: Option<PathBuf>,
-    /// The log filter, in the syntax of `RUST_LOG`.
+    /// The log filter: levels and `TARGET=LEVEL` pairs.
     pub log: String,
     /// Whether nodes record what happens, for `ui`, `top` and `trace`.
     pub record_events: bool,

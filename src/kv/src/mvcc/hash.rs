@@ -20,7 +20,7 @@ pub(crate) enum Domain {
     Bucket,
     /// The buckets of a group.
     Group,
-    /// The groups.
+    /// All groups of buckets: the root of the Merkle tree.
     Root,
     /// One session.
     Session,

@@ -78,7 +78,7 @@ pub struct BatchReport {
     pub offset: u64,
     /// Its length there; zero if nothing is left of it.
     pub bytes: u64,
-    /// Its number, if known.
+    /// The batch's number in the log, if known.
     pub batch: Option<u64>,
     /// Its first record, if known.
     pub first_lsn: Option<u64>,

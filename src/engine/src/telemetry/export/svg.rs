@@ -93,7 +93,7 @@ pub fn svg(events: &[Event], kinds: &[MessageKind]) -> Result<String, String> {
             drawing,
             "<circle cx=\"{x:.1}\" cy=\"{y}\" r=\"{size}\" fill=\"{colour}\"><title>{text}</title></circle>"
         );
-        // Changes of the leader get a label.
+        // Leader changes get a label.
         if let Some(role @ ("leader" | "down")) = event.role.as_deref() {
             let _ = writeln!(
                 drawing,

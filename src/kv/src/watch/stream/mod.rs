@@ -41,7 +41,7 @@ const ALL_WATCHES: i64 = -1;
 /// The watches of one stream.
 #[derive(Debug)]
 pub struct Watches {
-    by_id: BTreeMap<i64, Watch>,
+    by_id: BTreeMap<i64, WatchState>,
     /// The watches of each key, and those of each range.
     by_key: BTreeMap<Bytes, BTreeSet<i64>>,
     by_range: BTreeMap<KeyRange, BTreeSet<i64>>,
@@ -59,7 +59,7 @@ pub struct Watches {
 }
 
 #[derive(Debug)]
-struct Watch {
+struct WatchState {
     request: WatchRequest,
     /// Changes before this revision are not sent to it.
     next: i64,
@@ -69,7 +69,7 @@ struct Watch {
     is_quiet: bool,
 }
 
-impl Watch {
+impl WatchState {
     fn wants(&self, change: &Change) -> bool {
         let filtered = if change.is_deletion { self.request.no_delete } else { self.request.no_put };
         change.revision() >= self.next && !filtered
@@ -155,7 +155,7 @@ impl Watches {
         } else {
             self.by_range.entry(request.keys.clone()).or_default().insert(id);
         }
-        self.by_id.insert(id, Watch { request, next, is_behind, is_quiet: true });
+        self.by_id.insert(id, WatchState { request, next, is_behind, is_quiet: true });
     }
 
     /// Cancels a watch. An unknown id has no effect, as in etcd.

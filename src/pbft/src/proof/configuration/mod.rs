@@ -232,7 +232,7 @@ impl ConfigurationChain {
         let new = chain.iter().filter(|next| next.configuration.index > known);
         let new: Vec<_> = new.map(|next| apart.check_and_add(next.clone())).collect::<Result<_, _>>()?;
         let reaches = |last: &Arc<VerifiedConfiguration>| last.configuration.index >= apart.trusted().index;
-        require(new.last().is_none_or(reaches), "the configurations  end before the trusted checkpoint")?;
+        require(new.last().is_none_or(reaches), "the configurations end before the trusted checkpoint")?;
         Ok(new)
     }
 
@@ -244,7 +244,7 @@ impl ConfigurationChain {
         let arrives =
             before.configuration.index < trusted.index && trusted.index <= added.configuration.index;
         let agrees = !arrives || added.history == trusted.digest;
-        require(agrees, "the configurations  contradict the trusted checkpoint")?;
+        require(agrees, "the configurations contradict the trusted checkpoint")?;
         Ok(added)
     }
 

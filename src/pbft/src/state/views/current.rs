@@ -129,7 +129,7 @@ impl Views {
     }
 }
 
-/// The timers.
+/// The timers that start a view change.
 impl Views {
     /// How long a request may wait.
     pub(crate) fn request_timeout(&self, options: &Options) -> Duration {
