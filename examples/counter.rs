@@ -22,8 +22,8 @@ use consensusctl_sim::{RunOptions, SimulatedMachine, Simulator};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-/// The replicated state. `Default` is its first value, and its encoding is its snapshot. Integers, `bool`, `String`, `Vec`,
-/// `VecDeque`, `Option`, `BTreeMap` and `BTreeSet` can be encoded, and so can structs and enums of them.
+/// The replicated state. `Default` is its first value, and its encoding is its snapshot. `u64`, `i64`, `bool`, `String`, `Vec`,
+/// `VecDeque`, `Option`, `BTreeMap`, `BTreeSet` and more can be encoded, and so can structs and enums of them.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 struct Counter {
     value: u64,

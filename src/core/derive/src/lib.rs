@@ -2,7 +2,9 @@
 
 use proc_macro2::TokenStream;
 use quote::{format_ident, quote};
-use syn::{Data, DeriveInput, Error, Fields, Ident, LitInt, Variant, parse_macro_input, parse_quote};
+use syn::{
+    Attribute, Data, DeriveInput, Error, Fields, Ident, LitInt, Variant, parse_macro_input, parse_quote,
+};
 
 /// Marks the error in the encoding of a `Result`, so no variant may have it.
 const ERROR_TAG: u8 = 255;
@@ -105,7 +107,8 @@ struct Case {
 
 impl Case {
     /// With `is_some`, the case covers only the values whose last field is `Some`, or only those where it is `None`.
-    fn new(tag: Option<u8>, path: &TokenStream, fields: &Fields, is_some: Option<bool>) -> Self {
+    fn new(tag: Option<u8>, path: &TokenStream, fields: &Fields, is_some: Option<bool>) -> syn::Result<Self> {
+        fields.iter().try_for_each(|field| refuse_attributes(&field.attrs))?;
         let mut bindings: Vec<_> = (0..fields.len()).map(|number| format_ident!("field{number}")).collect();
         let mut values: Vec<_> = bindings.iter().map(|binding| quote!(#binding)).collect();
         match (is_some, values.last_mut()) {
@@ -117,13 +120,14 @@ impl Case {
             _ => {}
         }
         let members = fields.members();
-        Self { tag, shape: quote!(#path { #(#members: #values),* }), bindings }
+        Ok(Self { tag, shape: quote!(#path { #(#members: #values),* }), bindings })
     }
 }
 
 fn cases(input: &DeriveInput) -> syn::Result<Vec<Case>> {
+    refuse_attributes(&input.attrs)?;
     let variants = match &input.data {
-        Data::Struct(data) => return Ok(vec![Case::new(None, &quote!(Self), &data.fields, None)]),
+        Data::Struct(data) => return Ok(vec![Case::new(None, &quote!(Self), &data.fields, None)?]),
         Data::Enum(data) => &data.variants,
         Data::Union(_) => return Err(Error::new_spanned(&input.ident, "a union has no canonical encoding")),
     };
@@ -142,11 +146,18 @@ fn cases(input: &DeriveInput) -> syn::Result<Vec<Case>> {
                     format!("duplicate tag {tag}: an earlier variant has it"),
                 ));
             }
-            cases.push(Case::new(Some(tag), &quote!(Self::#name), &variant.fields, *is_some));
+            cases.push(Case::new(Some(tag), &quote!(Self::#name), &variant.fields, *is_some)?);
             tag += 1;
         }
     }
     Ok(cases)
+}
+
+/// The compiler accepts `#[codec(…)]` anywhere, but only variants have options.
+fn refuse_attributes(attributes: &[Attribute]) -> syn::Result<()> {
+    let found = attributes.iter().find(|attribute| attribute.path().is_ident("codec"));
+    found
+        .map_or(Ok(()), |found| Err(Error::new_spanned(found, "`codec` is only for the variants of an enum")))
 }
 
 /// The content of a variant's `#[codec(…)]`.
@@ -170,6 +181,9 @@ impl Attributes {
                 }
                 Ok(())
             })?;
+        }
+        if variant.discriminant.is_some() && found.tag.is_none() {
+            return Err(Error::new_spanned(variant, "a discriminant is not a tag: add `#[codec(tag = N)]`"));
         }
         Ok(found)
     }
@@ -206,6 +220,14 @@ mod tests {
                 A
             ))
             .starts_with("expected `tag = N`")
+        );
+        assert!(error(quote!(A = 5)).starts_with("a discriminant is not a tag"));
+        assert!(
+            error(quote!(A(
+                #[codec(skip)]
+                u8
+            )))
+            .starts_with("`codec` is only for the variants")
         );
     }
 }

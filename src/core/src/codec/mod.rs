@@ -42,6 +42,9 @@ thread_local! {
 /// let queue = Queue(["first".to_owned()].into());
 /// assert_eq!(Queue::from_bytes(queue.to_bytes()), Ok(queue));
 /// ```
+#[diagnostic::on_unimplemented(
+    note = "derive `Encode` and `Decode`; floats and hash maps have no canonical encoding, but `BTreeMap` has"
+)]
 pub trait Encode {
     /// Appends the value to `buf`.
     fn encode(&self, buf: &mut BytesMut);
@@ -76,6 +79,9 @@ pub trait Encode {
 ///
 /// The input need not be trusted, so two kinds of values are refused even though they can be encoded: those whose
 /// lists, maps and pointers nest more than 128 levels deep, and lists of items that take no bytes, such as `vec![()]`.
+#[diagnostic::on_unimplemented(
+    note = "derive `Encode` and `Decode`; floats and hash maps have no canonical encoding, but `BTreeMap` has"
+)]
 pub trait Decode: Sized {
     /// Reads the value from the front of `reader`. Arbitrary bytes cause an error, never a panic.
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError>;

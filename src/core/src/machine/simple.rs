@@ -20,7 +20,8 @@ const COMMAND: u8 = 0;
 const QUERY: u8 = 1;
 
 /// A deterministic state machine that is small enough to be encoded for every snapshot and every checkpoint. Each is a
-/// [`StateMachine`]. [`Default`] is the state before the first command.
+/// [`StateMachine`]. [`Default`] is the state before the first command. A snapshot cannot be restored if the state
+/// breaks the limits of [`Decode`], for example as a long linked list.
 ///
 /// ```
 /// use consensusctl_core::{Decode, Encode, SimpleStateMachine};

@@ -99,17 +99,34 @@ pub(crate) fn spawn(
     failed: watch::Sender<Option<NodeFailure>>,
     work: impl FnOnce() -> Result<(), NodeFailure> + Send + 'static,
 ) -> std::io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name).spawn(move || {
+    std::thread::Builder::new().name(name.clone()).spawn(move || {
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
         let why = match result {
             Ok(Ok(())) => return,
             Ok(Err(why)) => why,
-            Err(_) => NodeFailure::Broken(format!(
-                "thread {} panicked",
-                std::thread::current().name().unwrap_or_default()
-            )),
+            Err(panic) => {
+                let message = panic.downcast_ref::<String>().map(String::as_str);
+                let message = message.or_else(|| panic.downcast_ref().copied()).unwrap_or("no message");
+                NodeFailure::Broken(format!("thread {name} panicked: {message}"))
+            }
         };
         tracing::error!("the node is stopping: {why}");
         failed.send_replace(Some(why));
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_has_the_message_of_its_panic() {
+        let failure_of = |work: fn() -> Result<(), NodeFailure>| {
+            let (failed, failure) = watch::channel(None);
+            spawn("apply".to_owned(), failed, work).unwrap().join().unwrap();
+            failure.borrow().as_ref().unwrap().to_string()
+        };
+        assert!(failure_of(|| panic!("empty")).contains("thread apply panicked: empty"));
+        assert!(failure_of(|| panic!("slot {}", NodeId(3))).contains("thread apply panicked: slot 3"));
+    }
 }
