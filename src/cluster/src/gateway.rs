@@ -73,7 +73,7 @@ pub async fn serve_gateway(
     options: Options,
     tls: Option<ServerTls>,
     listener: TcpListener,
-    shutdown: impl Future<Output = ()>,
+    shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<()> {
     let grace = options.timeout;
     let unusable = |error: ClientError| Error::usage(error.to_string());

@@ -1,6 +1,7 @@
 //! Alarms, for clients that trust the node that answers.
 
 use consensusctl_kv::{Alarm, AlarmOp, AlarmResponse, SessionTag};
+use futures_util::future::BoxFuture;
 
 use super::any_node::AnyNode;
 use super::attempt::Retry;
@@ -12,25 +13,33 @@ use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 
 impl AnyNode {
     /// Raises, disarms or lists alarms.
-    pub(crate) async fn alarm(&self, op: AlarmOp, tag: Option<SessionTag>) -> Result<AlarmResponse, Error> {
-        let (action, alarm) = match op {
-            AlarmOp::Raise(alarm) => (AlarmAction::Activate, Some(alarm)),
-            AlarmOp::Disarm(alarm) => (AlarmAction::Deactivate, Some(alarm)),
-            AlarmOp::List => (AlarmAction::Get, None),
-        };
-        let pb::AlarmMember { member_id, alarm } = alarm.map(Into::into).unwrap_or_default();
-        let request = pb::AlarmRequest { action: action.into(), member_id, alarm };
-        let answer = if op == AlarmOp::List {
-            let send = |connection| async move { MaintenanceClient::new(connection).alarm(request).await };
-            self.nodes.call(Retry::Always, self.timeouts(), send).await?
-        } else {
-            let send =
-                |connection, request| async move { MaintenanceClient::new(connection).alarm(request).await };
-            self.write(tag, request, send).await?
-        };
-        let alarms = answer.alarms.into_iter().map(Alarm::try_from).collect::<Result<_, _>>();
-        let alarms =
-            alarms.map_err(|error: UnexpectedResponse| Error::Unknown { message: error.to_string() })?;
-        Ok(AlarmResponse { revision: answer.header.map_or(0, |header| header.revision), alarms })
+    pub(crate) fn alarm(
+        &self,
+        op: AlarmOp,
+        tag: Option<SessionTag>,
+    ) -> BoxFuture<'_, Result<AlarmResponse, Error>> {
+        Box::pin(async move {
+            let (action, alarm) = match op {
+                AlarmOp::Raise(alarm) => (AlarmAction::Activate, Some(alarm)),
+                AlarmOp::Disarm(alarm) => (AlarmAction::Deactivate, Some(alarm)),
+                AlarmOp::List => (AlarmAction::Get, None),
+            };
+            let pb::AlarmMember { member_id, alarm } = alarm.map(Into::into).unwrap_or_default();
+            let request = pb::AlarmRequest { action: action.into(), member_id, alarm };
+            let answer = if op == AlarmOp::List {
+                let send =
+                    |connection| async move { MaintenanceClient::new(connection).alarm(request).await };
+                self.nodes.call(Retry::Always, self.timeouts(), send).await?
+            } else {
+                let send = |connection, request| async move {
+                    MaintenanceClient::new(connection).alarm(request).await
+                };
+                self.write(tag, request, send).await?
+            };
+            let alarms = answer.alarms.into_iter().map(Alarm::try_from).collect::<Result<_, _>>();
+            let alarms =
+                alarms.map_err(|error: UnexpectedResponse| Error::Unknown { message: error.to_string() })?;
+            Ok(AlarmResponse { revision: answer.header.map_or(0, |header| header.revision), alarms })
+        })
     }
 }

@@ -8,6 +8,7 @@ use consensusctl_kv::{
     KvError, Op, OpenSessionResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, Reply, Response,
     SessionTag, TxnRequest, TxnResponse,
 };
+use futures_util::future::{BoxFuture, TryFutureExt};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -33,6 +34,8 @@ use crate::watch::{Watch, follow};
 const LEADER_SEARCH: Duration = Duration::from_millis(300);
 
 /// A client of nodes that can each serve every request.
+///
+/// Calls return boxed futures, because an `async fn` would be compiled again in each crate that awaits it.
 #[derive(Debug)]
 pub(crate) struct AnyNode {
     pub(crate) nodes: Nodes,
@@ -66,22 +69,24 @@ impl AnyNode {
     }
 
     /// Executes an operation that etcd's API does not have.
-    pub(crate) async fn raw(&self, op: Op, tag: Option<SessionTag>) -> Result<Response, Error> {
-        let request = ExecuteRequest { command: op.to_bytes() };
-        let send = |connection, request: Request<ExecuteRequest>| async move {
-            let mut client =
-                SessionServiceClient::new(connection).max_decoding_message_size(MAX_ANSWER_BYTES);
-            client.execute(request).await
-        };
-        let answer = if op.is_read_only() {
-            let send = |connection| send(connection, Request::new(request.clone()));
-            self.nodes.call(Retry::Always, self.timeouts(), send).await?
-        } else {
-            self.write(tag, request, send).await?
-        };
-        let reply = Reply::from_bytes(answer.reply);
-        let unreadable = |error: DecodeError| Error::Unknown { message: error.to_string() };
-        reply.map_err(unreadable)?.map_err(|error| Error::refused("the cluster", error))
+    pub(crate) fn raw(&self, op: Op, tag: Option<SessionTag>) -> BoxFuture<'_, Result<Response, Error>> {
+        Box::pin(async move {
+            let request = ExecuteRequest { command: op.to_bytes() };
+            let send = |connection, request: Request<ExecuteRequest>| async move {
+                let mut client =
+                    SessionServiceClient::new(connection).max_decoding_message_size(MAX_ANSWER_BYTES);
+                client.execute(request).await
+            };
+            let answer = if op.is_read_only() {
+                let send = |connection| send(connection, Request::new(request.clone()));
+                self.nodes.call(Retry::Always, self.timeouts(), send).await?
+            } else {
+                self.write(tag, request, send).await?
+            };
+            let reply = Reply::from_bytes(answer.reply);
+            let unreadable = |error: DecodeError| Error::Unknown { message: error.to_string() };
+            reply.map_err(unreadable)?.map_err(|error| Error::refused("the cluster", error))
+        })
     }
 
     /// Looks for the leader for a short time. If that fails, calls still work, because every node can serve them.
@@ -118,18 +123,20 @@ impl AnyNode {
     }
 
     /// Reads a key or a range of keys.
-    pub(crate) async fn get(
+    pub(crate) fn get(
         &self,
         range: RangeRequest,
         consistency: Consistency,
-    ) -> Result<RangeResponse, Error> {
-        let serializable = consistency == Consistency::Serializable;
-        let request = pb::RangeRequest { serializable, ..range.into() };
-        let send = |connection| {
-            let request = request.clone();
-            async move { kv(connection).range(request).await }
-        };
-        self.nodes.call(Retry::Always, self.timeouts(), send).await.map(Into::into)
+    ) -> BoxFuture<'_, Result<RangeResponse, Error>> {
+        Box::pin(async move {
+            let serializable = consistency == Consistency::Serializable;
+            let request = pb::RangeRequest { serializable, ..range.into() };
+            let send = |connection| {
+                let request = request.clone();
+                async move { kv(connection).range(request).await }
+            };
+            self.nodes.call(Retry::Always, self.timeouts(), send).await.map(Into::into)
+        })
     }
 
     /// The state of a node that has everything that was acknowledged before this call.
@@ -144,47 +151,60 @@ impl AnyNode {
     }
 
     /// Writes one key.
-    pub(crate) async fn put(&self, put: PutRequest, tag: Option<SessionTag>) -> Result<PutResponse, Error> {
+    pub(crate) fn put(
+        &self,
+        put: PutRequest,
+        tag: Option<SessionTag>,
+    ) -> BoxFuture<'_, Result<PutResponse, Error>> {
         let send = |connection, request| async move { kv(connection).put(request).await };
-        self.write(tag, pb::PutRequest::from(put), send).await.map(Into::into)
+        Box::pin(self.write(tag, pb::PutRequest::from(put), send).ok_into())
     }
 
     /// Deletes a key or a range of keys.
-    pub(crate) async fn delete(
+    pub(crate) fn delete(
         &self,
         delete: DeleteRangeRequest,
         tag: Option<SessionTag>,
-    ) -> Result<DeleteRangeResponse, Error> {
+    ) -> BoxFuture<'_, Result<DeleteRangeResponse, Error>> {
         let send = |connection, request| async move { kv(connection).delete_range(request).await };
-        self.write(tag, pb::DeleteRangeRequest::from(delete), send).await.map(Into::into)
+        Box::pin(self.write(tag, pb::DeleteRangeRequest::from(delete), send).ok_into())
     }
 
     /// Executes a transaction: compares, then runs one of two lists of operations, in one step.
-    pub(crate) async fn txn(&self, txn: TxnRequest, tag: Option<SessionTag>) -> Result<TxnResponse, Error> {
-        let read_only = txn.is_read_only();
-        let request = pb::TxnRequest::from(txn);
-        let answer = if read_only {
-            let send = |connection| {
-                let request = request.clone();
-                async move { kv(connection).txn(request).await }
-            };
-            self.nodes.call(Retry::Always, self.timeouts(), send).await?
-        } else {
-            self.write(tag, request, |connection, request| async move { kv(connection).txn(request).await })
-                .await?
-        };
-        // The transaction was executed, but an invalid answer does not show what it did.
-        TxnResponse::try_from(answer).map_err(|error| Error::Unknown { message: error.to_string() })
+    pub(crate) fn txn(
+        &self,
+        txn: TxnRequest,
+        tag: Option<SessionTag>,
+    ) -> BoxFuture<'_, Result<TxnResponse, Error>> {
+        Box::pin(async move {
+            let read_only = txn.is_read_only();
+            let request = pb::TxnRequest::from(txn);
+            let answer =
+                if read_only {
+                    let send = |connection| {
+                        let request = request.clone();
+                        async move { kv(connection).txn(request).await }
+                    };
+                    self.nodes.call(Retry::Always, self.timeouts(), send).await?
+                } else {
+                    self.write(tag, request, |connection, request| async move {
+                        kv(connection).txn(request).await
+                    })
+                    .await?
+                };
+            // The transaction was executed, but an invalid answer does not show what it did.
+            TxnResponse::try_from(answer).map_err(|error| Error::Unknown { message: error.to_string() })
+        })
     }
 
     /// Discards all values that were replaced or deleted before a revision.
-    pub(crate) async fn compact(
+    pub(crate) fn compact(
         &self,
         compaction: CompactionRequest,
         tag: Option<SessionTag>,
-    ) -> Result<CompactionResponse, Error> {
+    ) -> BoxFuture<'_, Result<CompactionResponse, Error>> {
         let send = |connection, request| async move { kv(connection).compact(request).await };
-        self.write(tag, pb::CompactionRequest::from(compaction), send).await.map(Into::into)
+        Box::pin(self.write(tag, pb::CompactionRequest::from(compaction), send).ok_into())
     }
 
     /// Watches keys from revision `from` on, and returns the changes that a node reports.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use consensusctl_kv::{LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Renewal, SessionTag};
+use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 use tonic::{Response, Status};
@@ -16,44 +17,52 @@ use crate::proto::pb::etcdserverpb::lease_client::LeaseClient;
 
 impl AnyNode {
     /// Executes an operation on leases.
-    pub(crate) async fn lease(&self, op: LeaseOp, tag: Option<SessionTag>) -> Result<LeaseResponse, Error> {
-        match op {
-            LeaseOp::Grant { id, ttl } => {
-                let request = pb::LeaseGrantRequest { id, ttl };
-                let grant =
-                    |connection, request| async move { client(connection).lease_grant(request).await };
-                let pb::LeaseGrantResponse { header, id, ttl, .. } = self.write(tag, request, grant).await?;
-                Ok(response(header, LeaseResult::Granted { id, ttl }))
+    pub(crate) fn lease(
+        &self,
+        op: LeaseOp,
+        tag: Option<SessionTag>,
+    ) -> BoxFuture<'_, Result<LeaseResponse, Error>> {
+        Box::pin(async move {
+            match op {
+                LeaseOp::Grant { id, ttl } => {
+                    let request = pb::LeaseGrantRequest { id, ttl };
+                    let grant =
+                        |connection, request| async move { client(connection).lease_grant(request).await };
+                    let pb::LeaseGrantResponse { header, id, ttl, .. } =
+                        self.write(tag, request, grant).await?;
+                    Ok(response(header, LeaseResult::Granted { id, ttl }))
+                }
+                LeaseOp::Revoke(id) => {
+                    let request = pb::LeaseRevokeRequest { id };
+                    let revoke =
+                        |connection, request| async move { client(connection).lease_revoke(request).await };
+                    let revoked = self.write(tag, request, revoke).await?;
+                    Ok(response(revoked.header, LeaseResult::Revoked))
+                }
+                LeaseOp::KeepAlive(ids) => {
+                    let send = |connection| keep_alive(connection, ids.clone());
+                    self.nodes.call(Retry::Always, self.timeouts(), send).await
+                }
+                LeaseOp::Show { id, keys } => {
+                    let request = pb::LeaseTimeToLiveRequest { id, keys };
+                    let send =
+                        |connection| async move { client(connection).lease_time_to_live(request).await };
+                    let pb::LeaseTimeToLiveResponse { header, ttl, granted_ttl, keys, .. } =
+                        self.nodes.call(Retry::Always, self.timeouts(), send).await?;
+                    // The number of the renewal concerns only the replicas.
+                    let lease = LeaseInfo { ttl: granted_ttl, renewal: 0, keys };
+                    Ok(response(header, LeaseResult::Shown((ttl >= 0).then_some(lease))))
+                }
+                LeaseOp::List => {
+                    let send = |connection| async move {
+                        client(connection).lease_leases(pb::LeaseLeasesRequest {}).await
+                    };
+                    let listed = self.nodes.call(Retry::Always, self.timeouts(), send).await?;
+                    let ids = listed.leases.into_iter().map(|lease| lease.id).collect();
+                    Ok(response(listed.header, LeaseResult::Listed(ids)))
+                }
             }
-            LeaseOp::Revoke(id) => {
-                let request = pb::LeaseRevokeRequest { id };
-                let revoke =
-                    |connection, request| async move { client(connection).lease_revoke(request).await };
-                let revoked = self.write(tag, request, revoke).await?;
-                Ok(response(revoked.header, LeaseResult::Revoked))
-            }
-            LeaseOp::KeepAlive(ids) => {
-                let send = |connection| keep_alive(connection, ids.clone());
-                self.nodes.call(Retry::Always, self.timeouts(), send).await
-            }
-            LeaseOp::Show { id, keys } => {
-                let request = pb::LeaseTimeToLiveRequest { id, keys };
-                let send = |connection| async move { client(connection).lease_time_to_live(request).await };
-                let pb::LeaseTimeToLiveResponse { header, ttl, granted_ttl, keys, .. } =
-                    self.nodes.call(Retry::Always, self.timeouts(), send).await?;
-                // The number of the renewal concerns only the replicas.
-                let lease = LeaseInfo { ttl: granted_ttl, renewal: 0, keys };
-                Ok(response(header, LeaseResult::Shown((ttl >= 0).then_some(lease))))
-            }
-            LeaseOp::List => {
-                let send = |connection| async move {
-                    client(connection).lease_leases(pb::LeaseLeasesRequest {}).await
-                };
-                let listed = self.nodes.call(Retry::Always, self.timeouts(), send).await?;
-                let ids = listed.leases.into_iter().map(|lease| lease.id).collect();
-                Ok(response(listed.header, LeaseResult::Listed(ids)))
-            }
-        }
+        })
     }
 
     /// The remaining time of a lease: the median of the first `2 * votes - 1` answers. So at least one honest node

@@ -158,7 +158,7 @@ pub async fn compare(
                     measure_loads(plan, &etcd.target(), &run, None, &interrupted, &mut on_update).await?;
                 }
                 System::Echo => {
-                    let echo = Echo::start().await?;
+                    let echo = Echo::start()?;
                     let run = RunInfo { system: system.name(), nodes: 1, round, fault: Fault::None };
                     measure_loads(plan, &echo.target(), &run, None, &interrupted, &mut on_update).await?;
                 }

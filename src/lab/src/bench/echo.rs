@@ -6,13 +6,13 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::{Ready, ready};
+use std::net::Ipv4Addr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use consensusctl_cluster::{Access, Connector, Error};
 use consensusctl_net::ProstCodec;
 use consensusctl_node::CLIENT_THREADS;
-use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
@@ -34,12 +34,11 @@ pub(super) struct Echo {
 
 impl Echo {
     /// Starts the server in this process, on the same kind of threads on which a node serves its clients.
-    pub(super) async fn start() -> Result<Self, Error> {
-        let failed =
-            |error: &std::io::Error| Error::failed(format!("the echo server does not start: {error}"));
-        let listener = TcpListener::bind("127.0.0.1:0").await.map_err(|error| failed(&error))?;
-        let address = listener.local_addr().map_err(|error| failed(&error))?.to_string();
-        let connections = TcpIncoming::from(listener).with_nodelay(Some(true));
+    pub(super) fn start() -> Result<Self, Error> {
+        let failed = |error| Error::failed(format!("the echo server does not start: {error}"));
+        let connections = TcpIncoming::bind((Ipv4Addr::LOCALHOST, 0).into()).map_err(failed)?;
+        let address = connections.local_addr().map_err(failed)?.to_string();
+        let connections = connections.with_nodelay(Some(true));
         let never = std::future::pending::<()>();
         let serving = Server::builder().serve_with_incoming_shutdown(EchoService, connections, never);
         let mut server = JoinSet::new();

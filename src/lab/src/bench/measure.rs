@@ -9,6 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use consensusctl_client::Error;
 use consensusctl_cluster::wait_for_interrupt;
 use consensusctl_kv::Change;
+use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -100,53 +101,56 @@ impl LoadState {
 ///
 /// # Errors
 /// If no connection can be made, or if the keys to read cannot be written first. Failed calls are part of the figures.
-pub async fn measure(
-    target: &BenchTarget,
-    load: &Load,
+pub fn measure<'a>(
+    target: &'a BenchTarget,
+    load: &'a Load,
     mut interrupted: watch::Receiver<bool>,
-) -> Result<Figures, Error> {
-    let callers = target.connect(load).await?;
-    let meter = Meter::new(&target.endpoints, target.connector.access())?;
-    let shared = Arc::new(LoadState::new(load));
-    if load.operation.reads() {
-        fill(&callers, &shared).await?;
-    }
-    let watching = start_watching(&callers, &shared).await?;
-    let (over, is_over) = watch::channel(false);
-    let mut calling = JoinSet::new();
-    for (number, caller) in callers.iter().cycle().take(load.concurrency).enumerate() {
-        let schedule = Schedule::of(number, load);
-        calling.spawn(keep_calling(caller.clone(), Arc::clone(&shared), schedule, is_over.clone()));
-    }
-    drop(is_over);
-    pause(load.warm_up_seconds, &mut interrupted).await;
-    let counter = if load.system_calls && !target.processes.is_empty() {
-        SystemCalls::start(&target.processes).await.ok()
-    } else {
-        None
-    };
-    let before = (meter.read().await, processor_time(&target.processes));
-    let started = Instant::now();
-    shared.counting.store(true, Relaxed);
-    pause(load.seconds, &mut interrupted).await;
-    let after = (meter.read().await, processor_time(&target.processes));
-    shared.counting.store(false, Relaxed);
-    let took = started.elapsed();
-    over.send_replace(true);
-    let calls = match counter {
-        Some(counter) => counter.finish().await.ok(),
-        None => None,
-    };
-    calling.join_all().await;
-    drop(watching);
-    let tally = lock(&shared.tally);
-    let costs = meter::costs(&before.0, &after.0, tally.commands());
-    let per_command = |total: f64| (tally.commands() > 0).then(|| total / tally.commands() as f64);
-    let cpu = before.1.zip(after.1).map(|(before, after)| after.saturating_sub(before));
-    let cpu_us = cpu.and_then(|cpu| per_command(cpu.as_secs_f64() * 1e6));
-    let system_calls = calls.and_then(|calls| per_command(calls as f64));
-    let changes = (load.watchers > 0).then(|| lock(&shared.arrivals).arrivals(took));
-    Ok(Figures { cpu_us, system_calls, changes, ..tally.figures(took, costs) })
+) -> BoxFuture<'a, Result<Figures, Error>> {
+    // An `async fn` would be compiled with the CLI, which is not optimised.
+    Box::pin(async move {
+        let callers = target.connect(load).await?;
+        let meter = Meter::new(&target.endpoints, target.connector.access())?;
+        let shared = Arc::new(LoadState::new(load));
+        if load.operation.reads() {
+            fill(&callers, &shared).await?;
+        }
+        let watching = start_watching(&callers, &shared).await?;
+        let (over, is_over) = watch::channel(false);
+        let mut calling = JoinSet::new();
+        for (number, caller) in callers.iter().cycle().take(load.concurrency).enumerate() {
+            let schedule = Schedule::of(number, load);
+            calling.spawn(keep_calling(caller.clone(), Arc::clone(&shared), schedule, is_over.clone()));
+        }
+        drop(is_over);
+        pause(load.warm_up_seconds, &mut interrupted).await;
+        let counter = if load.system_calls && !target.processes.is_empty() {
+            SystemCalls::start(&target.processes).await.ok()
+        } else {
+            None
+        };
+        let before = (meter.read().await, processor_time(&target.processes));
+        let started = Instant::now();
+        shared.counting.store(true, Relaxed);
+        pause(load.seconds, &mut interrupted).await;
+        let after = (meter.read().await, processor_time(&target.processes));
+        shared.counting.store(false, Relaxed);
+        let took = started.elapsed();
+        over.send_replace(true);
+        let calls = match counter {
+            Some(counter) => counter.finish().await.ok(),
+            None => None,
+        };
+        calling.join_all().await;
+        drop(watching);
+        let tally = lock(&shared.tally);
+        let costs = meter::costs(&before.0, &after.0, tally.commands());
+        let per_command = |total: f64| (tally.commands() > 0).then(|| total / tally.commands() as f64);
+        let cpu = before.1.zip(after.1).map(|(before, after)| after.saturating_sub(before));
+        let cpu_us = cpu.and_then(|cpu| per_command(cpu.as_secs_f64() * 1e6));
+        let system_calls = calls.and_then(|calls| per_command(calls as f64));
+        let changes = (load.watchers > 0).then(|| lock(&shared.arrivals).arrivals(took));
+        Ok(Figures { cpu_us, system_calls, changes, ..tally.figures(took, costs) })
+    })
 }
 
 fn lock(tally: &Mutex<LatencyRecorder>) -> MutexGuard<'_, LatencyRecorder> {

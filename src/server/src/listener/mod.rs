@@ -26,6 +26,7 @@ use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::tls::{ClientPolicy, ServerStream, ServerTls};
 use consensusctl_net::transport::{Acceptor, Gate};
 use consensusctl_node::CLIENT_THREADS;
+use futures_util::future::BoxFuture;
 use middleware::PortPolicy;
 use router::PortRouter;
 use socket2::{SockRef, TcpKeepalive};
@@ -103,15 +104,12 @@ pub struct ServeError(#[from] tonic::transport::Error);
 /// Serves peers, clients and control on one port until `shutdown`. Calls in progress then have a moment to finish. If
 /// the future is dropped instead, all connections break immediately. The future does not borrow the node, which may be
 /// stopped or killed in the meantime.
-pub fn serve<F>(
+pub fn serve(
     node: &Node,
     clients: ClientPolicy,
     listener: TcpListener,
-    shutdown: F,
-) -> impl Future<Output = Result<(), ServeError>> + use<F>
-where
-    F: Future<Output = ()>,
-{
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> BoxFuture<'static, Result<(), ServeError>> {
     let handle = node.handle.clone();
     let port = Port { listener, acceptor: Some(node.replica.acceptor()), clients, gate: node.replica.gate() };
     let backend = Backend::new(upstream::Upstream::Node(handle.clone()));
@@ -119,7 +117,7 @@ where
     let stop = watch::Sender::new(false);
     let routes = with_clients(node.replica.peer_routes(), &backend, &corruption_check, &stop)
         .add_service(ControlServiceServer::new(Control { node: handle }));
-    serve_routes(routes, backend, corruption_check, port, stop, shutdown, GRACE)
+    serve_routes(routes, backend, corruption_check, port, stop, Box::pin(shutdown), GRACE)
 }
 
 /// Serves the clients of a gateway until `shutdown`. Calls in progress then have `grace` to finish. Clients can use TLS
@@ -128,7 +126,7 @@ pub async fn serve_gateway(
     config: GatewayConfig,
     tls: Option<ServerTls>,
     listener: TcpListener,
-    shutdown: impl Future<Output = ()>,
+    shutdown: impl Future<Output = ()> + Send + 'static,
     grace: Duration,
 ) -> Result<(), ServeError> {
     let backend = Backend::new(upstream::Upstream::Gateway(Gateway::new(config)));
@@ -136,8 +134,8 @@ pub async fn serve_gateway(
     let corruption_check = CorruptionCheck::default();
     let routes = with_clients(Routes::default(), &backend, &corruption_check, &stop);
     let (acceptor, clients) = (tls.map(Acceptor::new), ClientPolicy::default());
-    let port = Port { listener, acceptor, clients, gate: Gate::new() };
-    serve_routes(routes, backend, corruption_check, port, stop, shutdown, grace).await
+    let port = Port { listener, acceptor, clients, gate: Gate::default() };
+    serve_routes(routes, backend, corruption_check, port, stop, Box::pin(shutdown), grace).await
 }
 
 /// Adds services with etcd's limit for requests, and with gzip for clients that use it.
@@ -177,59 +175,62 @@ fn with_clients(
     )
 }
 
-async fn serve_routes(
+/// Neither generic nor `async`, so that the HTTP/2 server is compiled once, and with this crate's optimisation level.
+fn serve_routes(
     routes: Routes,
     backend: Backend,
     corruption_check: CorruptionCheck,
     port: Port,
     stop: watch::Sender<bool>,
-    shutdown: impl Future<Output = ()>,
+    shutdown: BoxFuture<'static, ()>,
     grace: Duration,
-) -> Result<(), ServeError> {
-    let policy = PortPolicy { cluster_id: backend.cluster_id(), clients: port.clients };
-    let port_router = PortRouter::new(policy, corruption_check.verdict(), routes, backend);
-    // Dropped at the end of this function, or with its future, which closes all connections.
-    let (disconnect, disconnected) = watch::channel(false);
-    let (members, from_members) = mpsc::channel(ACCEPT_QUEUE);
-    let (clients, from_clients) = mpsc::channel(ACCEPT_QUEUE);
-    let accepted = AcceptQueues { members, clients };
-    let serve_each = |connections: mpsc::Receiver<(ServerStream, ConnectionSlot)>, windows| {
-        let (gate, disconnected) = (port.gate.clone(), disconnected.clone());
-        let incoming = ReceiverStream::new(connections)
-            .map(move |(stream, slot)| Connection::new(stream, slot, gate.clone(), disconnected.clone()))
-            .map(Ok::<_, Infallible>);
-        let mut stop = stop.subscribe();
-        let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
-        builder(windows).serve_with_incoming_shutdown(port_router.clone(), incoming, stopped)
-    };
-    let mut servers = JoinSet::new();
-    servers.spawn(serve_each(from_members, FOR_MEMBERS));
-    servers.spawn_on(serve_each(from_clients, FOR_CLIENTS), CLIENT_THREADS.handle());
-    let served = async {
-        while let Some(end) = servers.join_next().await {
-            match end.map_err(JoinError::try_into_panic) {
-                Ok(end) => end?,
-                Err(Ok(panic)) => resume_unwind(panic),
-                // The runtime is shutting down.
-                Err(Err(_)) => {}
+) -> BoxFuture<'static, Result<(), ServeError>> {
+    Box::pin(async move {
+        let policy = PortPolicy { cluster_id: backend.cluster_id(), clients: port.clients };
+        let port_router = PortRouter::new(policy, corruption_check.verdict(), routes, backend);
+        // Dropped at the end of this function, or with its future, which closes all connections.
+        let (disconnect, disconnected) = watch::channel(false);
+        let (members, from_members) = mpsc::channel(ACCEPT_QUEUE);
+        let (clients, from_clients) = mpsc::channel(ACCEPT_QUEUE);
+        let accepted = AcceptQueues { members, clients };
+        let serve_each = |connections: mpsc::Receiver<(ServerStream, ConnectionSlot)>, windows| {
+            let (gate, disconnected) = (port.gate.clone(), disconnected.clone());
+            let incoming = ReceiverStream::new(connections)
+                .map(move |(stream, slot)| Connection::new(stream, slot, gate.clone(), disconnected.clone()))
+                .map(Ok::<_, Infallible>);
+            let mut stop = stop.subscribe();
+            let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
+            builder(windows).serve_with_incoming_shutdown(port_router.clone(), incoming, stopped)
+        };
+        let mut servers = JoinSet::new();
+        servers.spawn(serve_each(from_members, FOR_MEMBERS));
+        servers.spawn_on(serve_each(from_clients, FOR_CLIENTS), CLIENT_THREADS.handle());
+        let served = async {
+            while let Some(end) = servers.join_next().await {
+                match end.map_err(JoinError::try_into_panic) {
+                    Ok(end) => end?,
+                    Err(Ok(panic)) => resume_unwind(panic),
+                    // The runtime is shutting down.
+                    Err(Err(_)) => {}
+                }
             }
-        }
-        Ok::<_, tonic::transport::Error>(())
-    };
-    let accepting = async move {
-        tokio::select! {
-            () = shutdown => {}
-            () = port.accept(accepted) => {}
-        }
-        stop.send_replace(true);
-        tokio::time::sleep(grace).await;
-    };
-    let end = tokio::select! {
-        end = served => end,
-        () = accepting => Ok(()),
-    };
-    drop((disconnect, corruption_check));
-    Ok(end?)
+            Ok::<_, tonic::transport::Error>(())
+        };
+        let accepting = async move {
+            tokio::select! {
+                () = shutdown => {}
+                () = port.accept(accepted) => {}
+            }
+            stop.send_replace(true);
+            tokio::time::sleep(grace).await;
+        };
+        let end = tokio::select! {
+            end = served => end,
+            () = accepting => Ok(()),
+        };
+        drop((disconnect, corruption_check));
+        Ok(end?)
+    })
 }
 
 fn builder(windows: Windows) -> Server {
