@@ -570,9 +570,19 @@ async fn compare_watches(generator: &mut Generator, etcd: &str, ours: &[(&str, &
 }
 
 #[test]
-fn every_answer_is_equal_to_etcds() {
+fn every_answer_is_equal_to_etcds_with_even_seeds() {
+    compare_with_every_second_seed(0);
+}
+
+#[test]
+fn every_answer_is_equal_to_etcds_with_odd_seeds() {
+    compare_with_every_second_seed(1);
+}
+
+/// A comparison mostly waits for disks, so two tests share the seeds.
+fn compare_with_every_second_seed(first: u64) {
     let seeds = std::env::var("COMPARE_WITH_ETCD_SEEDS").map_or(4, |text| text.parse().unwrap());
-    for seed in 0..seeds {
+    for seed in (first..seeds).step_by(2) {
         beside_etcd(|etcd, ours| {
             tokio::runtime::Runtime::new().unwrap().block_on(compare(seed, etcd, ours));
         });
