@@ -90,12 +90,12 @@ impl<M: StateMachine> Node<M> {
         mut observer: Box<dyn Observer<M> + Send>,
     ) -> Result<Self, StartError> {
         let clock = Clock::start();
-        let disk = DiskFaults::new();
+        let disk = DiskFaults::default();
         disk.set(config.disk_fault);
         let (options, mut markers) =
             (options::<P>(&config)?, MarkerFiles::read(&config).map_err(OpenError::from)?);
         let opened = open::<P, M>(&config, options, &markers, &disk, &clock)?;
-        let gate = Gate::new();
+        let gate = Gate::default();
         let killed = Arc::new(AtomicBool::new(false));
         let counters = Arc::new(Counters::new(config.keys.clone()));
         let recorder = recorder::<P, M>(&config, &clock);

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use consensusctl_client::{self as client, Client, EquivocatingClient, QuorumConfig};
-use consensusctl_core::text::counted;
+use consensusctl_core::text::{counted, joined};
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Attack, AttackKind, BootstrapMember, Configuration, Decode, FaultModel, InvalidOption, JudgeEvidence,
@@ -201,7 +201,7 @@ pub fn find(name: &str) -> Option<&'static Entry> {
 
 /// Finds a protocol by its name. The error message lists the known ones.
 pub fn named(name: &str) -> Result<&'static Entry, String> {
-    let known = || protocols().map(|entry| entry.name).collect::<Vec<_>>().join(", ");
+    let known = || joined(protocols().map(|entry| entry.name));
     find(name).ok_or_else(|| format!("unknown protocol {name}; known protocols: {}", known()))
 }
 
@@ -236,8 +236,7 @@ fn check_options<P: Protocol>(section: &toml::Table) -> Result<(), InvalidOption
             Some(toml::Value::Integer(_)) => check_whole_number(name, value)?,
             Some(_) => {}
             None => {
-                let known: Vec<&str> = defaults.keys().map(String::as_str).collect();
-                let why = format!("is unknown, expected one of {}", known.join(", "));
+                let why = format!("is unknown, expected one of {}", joined(defaults.keys()));
                 return Err(InvalidOption::new(name, why));
             }
         }

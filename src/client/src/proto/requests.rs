@@ -31,6 +31,27 @@ pub enum Malformed {
     State,
 }
 
+/// Converts both ways between an enum of the store and etcd's enum with the same variants.
+macro_rules! same_variants {
+    ($to_pb:ident, $of:ident, pb::$module:ident::$name:ident { $($variant:ident),+ }) => {
+        fn $to_pb(value: $name) -> pb::$module::$name {
+            match value {
+                $($name::$variant => pb::$module::$name::$variant,)+
+            }
+        }
+
+        fn $of(number: i32) -> Option<$name> {
+            Some(match pb::$module::$name::try_from(number).ok()? {
+                $(pb::$module::$name::$variant => $name::$variant,)+
+            })
+        }
+    };
+}
+
+same_variants! { sort_order_to_pb, sort_order_of, pb::range_request::SortOrder { None, Ascend, Descend } }
+same_variants! { sort_target_to_pb, sort_target_of, pb::range_request::SortTarget { Key, Version, Create, Mod, Value } }
+same_variants! { compare_result_to_pb, compare_result_of, pb::compare::CompareResult { Equal, Greater, Less, NotEqual } }
+
 impl From<RangeRequest> for pb::RangeRequest {
     /// Gives a linearizable read. `serializable` does not concern the store; the sender sets it.
     fn from(range: RangeRequest) -> Self {
@@ -71,46 +92,6 @@ impl TryFrom<pb::RangeRequest> for RangeRequest {
             max_create_revision: range.max_create_revision,
         })
     }
-}
-
-fn sort_order_to_pb(order: SortOrder) -> pb::range_request::SortOrder {
-    use pb::range_request::SortOrder as Wire;
-    match order {
-        SortOrder::None => Wire::None,
-        SortOrder::Ascend => Wire::Ascend,
-        SortOrder::Descend => Wire::Descend,
-    }
-}
-
-fn sort_order_of(order: i32) -> Option<SortOrder> {
-    use pb::range_request::SortOrder as Wire;
-    Some(match Wire::try_from(order).ok()? {
-        Wire::None => SortOrder::None,
-        Wire::Ascend => SortOrder::Ascend,
-        Wire::Descend => SortOrder::Descend,
-    })
-}
-
-fn sort_target_to_pb(target: SortTarget) -> pb::range_request::SortTarget {
-    use pb::range_request::SortTarget as Wire;
-    match target {
-        SortTarget::Key => Wire::Key,
-        SortTarget::Version => Wire::Version,
-        SortTarget::Create => Wire::Create,
-        SortTarget::Mod => Wire::Mod,
-        SortTarget::Value => Wire::Value,
-    }
-}
-
-fn sort_target_of(target: i32) -> Option<SortTarget> {
-    use pb::range_request::SortTarget as Wire;
-    Some(match Wire::try_from(target).ok()? {
-        Wire::Key => SortTarget::Key,
-        Wire::Version => SortTarget::Version,
-        Wire::Create => SortTarget::Create,
-        Wire::Mod => SortTarget::Mod,
-        Wire::Value => SortTarget::Value,
-    })
 }
 
 impl From<PutRequest> for pb::PutRequest {
@@ -234,26 +215,6 @@ impl TryFrom<pb::Compare> for Compare {
             range_end: compare.range_end,
         })
     }
-}
-
-fn compare_result_to_pb(result: CompareResult) -> pb::compare::CompareResult {
-    use pb::compare::CompareResult as Wire;
-    match result {
-        CompareResult::Equal => Wire::Equal,
-        CompareResult::Greater => Wire::Greater,
-        CompareResult::Less => Wire::Less,
-        CompareResult::NotEqual => Wire::NotEqual,
-    }
-}
-
-fn compare_result_of(result: i32) -> Option<CompareResult> {
-    use pb::compare::CompareResult as Wire;
-    Some(match Wire::try_from(result).ok()? {
-        Wire::Equal => CompareResult::Equal,
-        Wire::Greater => CompareResult::Greater,
-        Wire::Less => CompareResult::Less,
-        Wire::NotEqual => CompareResult::NotEqual,
-    })
 }
 
 /// A missing value counts as zero or empty, since some client libraries omit default values.

@@ -66,11 +66,6 @@ impl TemporaryCluster {
         self.temp.path()
     }
 
-    /// The cluster's directory in the temporary directory.
-    pub fn dir(&self) -> &ClusterDir {
-        &self.dir
-    }
-
     /// Keeps the temporary directory and returns its path.
     pub fn keep(mut self) -> PathBuf {
         self.temp.disable_cleanup(true);

@@ -60,7 +60,7 @@ impl<P: Wire> ClientLinks<P> {
     /// Starts connecting to the replicas. Must be called within a tokio runtime.
     pub fn open(setup: ClientLinkSetup<P>) -> Result<Self, BadAddress> {
         let ClientLinkSetup { me, cluster_id, keys, members, checker, inbox, tls } = setup;
-        let context = LinkContext::new(Gate::new(), LinkFaults::new(rand::random()), Recorder::default());
+        let context = LinkContext::new(Gate::default(), LinkFaults::new(rand::random()), Recorder::default());
         let mut links = Self {
             replicas: BTreeMap::new(),
             identity: Identity { cluster_id, me, protocol: P::NAME, instance: rand::random(), keys },

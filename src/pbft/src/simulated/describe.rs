@@ -1,5 +1,6 @@
 //! Descriptions of PBFT's messages and records, for traces.
 
+use consensusctl_core::text::joined;
 use consensusctl_core::{Digest, Member, NodeId, RequestId};
 
 use crate::evidence::SignedStatement;
@@ -62,8 +63,7 @@ pub(super) fn message(message: &Message) -> String {
             format!("State {} piece {} of {}{gone}", state.sequence, state.number, state.pieces)
         }
         Message::Evidence(evidence) => {
-            let statements: Vec<_> = evidence.statements().iter().map(statement).collect();
-            format!("Evidence: {}", statements.join(", "))
+            format!("Evidence: {}", joined(evidence.statements().iter().map(statement)))
         }
         Message::FetchMembers(fetch) => format!("FetchMembers after {}", fetch.after),
         Message::Members(successors) => format!("Members {}", members(successors)),
@@ -101,8 +101,7 @@ fn members(successors: &[ConfigurationCertificate]) -> String {
         let member = |(id, member): (NodeId, &Member)| {
             if member.votes() { id.to_string() } else { format!("{id} (learner)") }
         };
-        let members: Vec<_> = configuration.members().map(member).collect();
-        format!("after {}: {}", configuration.index, members.join(", "))
+        format!("after {}: {}", configuration.index, joined(configuration.members().map(member)))
     };
     successors.iter().map(of).collect::<Vec<_>>().join("; ")
 }
@@ -132,8 +131,8 @@ fn certificate(prepared: &Prepared) -> String {
 }
 
 fn view_change(view_change: &ViewChange) -> String {
-    let prepared: Vec<_> = view_change.prepared.iter().map(certificate).collect();
-    let (stable, prepared) = (view_change.stable.sequence(), prepared.join(", "));
+    let (stable, prepared) =
+        (view_change.stable.sequence(), joined(view_change.prepared.iter().map(certificate)));
     format!("{} from n{}: stable {stable}, prepared [{prepared}]", view_change.view, view_change.replica)
 }
 

@@ -312,7 +312,7 @@ mod tests {
         let (stream, caller) = listener.accept().await.unwrap();
         let (_stop, stopped) = watch::channel(false);
         let slot = ConnectionSlots::of_this_process().take(caller.ip()).await;
-        let mut connection = Connection::new(stream.into(), slot, Gate::new(), stopped);
+        let mut connection = Connection::new(stream.into(), slot, Gate::default(), stopped);
         let response = connection.connect_info().keep_open();
         let read = async |connection: &mut Connection, limit| {
             connection.idle_timer = Some(Box::pin(tokio::time::sleep(Duration::ZERO)));

@@ -156,11 +156,6 @@ impl DataDir {
         &*self.disk
     }
 
-    /// The directory's path.
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Opens and recovers the log; see [`Wal::open`].
     pub fn open_wal(&self) -> Result<(Wal, Opened), WalError> {
         Wal::open(Arc::clone(&self.disk), &self.path.join(LOG), self.identity.clone(), self.options)

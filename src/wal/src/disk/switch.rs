@@ -42,11 +42,6 @@ struct SwitchState {
 }
 
 impl DiskFaults {
-    /// Starts without a fault.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Changes the fault and wakes all waiting syncs.
     pub fn set(&self, fault: DiskFault) {
         let mut state = self.state();

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use consensusctl_cluster::{ClusterStatus, Condition, NodeState, ObservedNode};
+use consensusctl_cluster::{ClusterStatus, Condition, NodeState, ObservedNode, node_list};
 
 use crate::shell::parse;
 use crate::shell::select::SelectArgs;
@@ -158,20 +158,16 @@ fn other_reasons<'a>(status: &ClusterStatus, node: &'a ObservedNode) -> &'a [Str
 
 /// Why nodes are unhealthy. Nodes with the same reasons share a line.
 fn reasons(status: &ClusterStatus) -> Vec<(Tone, String)> {
-    let mut reasons: Vec<(Tone, String, Vec<String>)> = Vec::new();
+    let mut reasons: Vec<(Tone, String, Vec<u64>)> = Vec::new();
     for node in &status.nodes {
         let why = other_reasons(status, node).join("; ");
         match reasons.iter_mut().find(|(_, known, _)| *known == why) {
             _ if why.is_empty() => {}
-            Some((_, _, ids)) => ids.push(node.id.to_string()),
-            None => reasons.push((tone(node), why, vec![node.id.to_string()])),
+            Some((_, _, ids)) => ids.push(node.id),
+            None => reasons.push((tone(node), why, vec![node.id])),
         }
     }
-    let line = |(tone, why, ids): (Tone, String, Vec<String>)| {
-        let nodes = if ids.len() == 1 { "node" } else { "nodes" };
-        (tone, format!("{nodes} {}: {why}", ids.join(", ")))
-    };
-    reasons.into_iter().map(line).collect()
+    reasons.into_iter().map(|(tone, why, ids)| (tone, format!("{}: {why}", node_list(&ids)))).collect()
 }
 
 /// A column of the table.

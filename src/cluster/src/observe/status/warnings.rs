@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consensusctl_core::text::counted;
+use consensusctl_core::text::{counted, joined};
 
 use super::types::ObservedNode;
 use crate::config::MemberConfig;
@@ -39,10 +39,7 @@ fn mixed_versions(nodes: &[ObservedNode]) -> Option<String> {
     let each = by_version
         .iter()
         .map(|((wire, release), ids)| format!("{release} (wire version {wire}) on {}", node_list(ids)));
-    Some(format!(
-        "versions are mixed: {}; all nodes speak wire version {lowest}",
-        each.collect::<Vec<_>>().join(", ")
-    ))
+    Some(format!("versions are mixed: {}; all nodes speak wire version {lowest}", joined(each)))
 }
 
 fn exposed_laboratory(nodes: &[ObservedNode]) -> Option<String> {

@@ -206,11 +206,6 @@ impl Configuration {
         self.members.values().any(|member| member.outgoing != member.incoming)
     }
 
-    /// Whether no change is in progress.
-    pub fn is_settled(&self) -> bool {
-        self.members.values().all(|member| matches!(member.role(), MemberRole::Voter | MemberRole::Learner))
-    }
-
     /// Whether the member is in either group of voters.
     pub fn is_voter(&self, id: NodeId) -> bool {
         self.get(id).is_some_and(Member::votes)
@@ -312,7 +307,7 @@ fn unasked(id: NodeId, voters: &[NodeId]) -> usize {
 }
 
 /// The desired settings of a member.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MemberSpec {
     /// Its address as `host:port`.
     pub address: String,
@@ -330,7 +325,7 @@ impl MemberSpec {
 }
 
 /// A membership change that an operator requests.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MembershipChange {
     /// The index of the configuration that the operator has seen. If there is a newer one, the change is refused.
     pub base: Index,

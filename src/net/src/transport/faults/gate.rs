@@ -8,15 +8,12 @@ use tokio::sync::watch;
 ///
 /// Code that must stop while the node is paused calls [`wait_until_open`](Self::wait_until_open) before each step. A
 /// step that has begun is finished.
+///
+/// It is open at first.
 #[derive(Clone, Debug, Default)]
 pub struct Gate(Arc<watch::Sender<bool>>);
 
 impl Gate {
-    /// Creates an open gate.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Pauses everything that waits for the gate.
     pub fn pause(&self) {
         self.0.send_replace(true);

@@ -149,7 +149,7 @@ impl Replica {
         bound: usize,
     ) -> Self {
         let (sender, inbox) = crate::transport::inbox(bound);
-        let (faults, gate) = (LinkFaults::new(me.0), Gate::new());
+        let (faults, gate) = (LinkFaults::new(me.0), Gate::default());
         let terms = Terms {
             describe_command: |_| None,
             epoch: Toy::VOCABULARY.epoch,
