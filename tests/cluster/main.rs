@@ -13,6 +13,7 @@ mod large_states;
 mod leases;
 mod membership;
 mod operations;
+mod port;
 mod protocols;
 mod recovery;
 mod security;

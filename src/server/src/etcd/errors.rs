@@ -220,7 +220,8 @@ fn never_executed(code: Code, text: String) -> Status {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_client::proto::outcome_of;
+    use consensusctl_client::proto::{LEADER, OUTCOME, outcome_of};
+    use consensusctl_core::NodeId;
 
     use super::*;
 
@@ -250,5 +251,27 @@ mod tests {
         let status = client_error(client::Error::Unknown { message: "0 of 4 replicas answered".to_owned() });
         assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: request timed out"));
         assert_eq!(outcome_of(&status), Some(Execution::Unknown));
+    }
+
+    #[test]
+    fn rejections_carry_the_outcome_and_the_leader() {
+        for (reason, code, text) in [
+            (RejectReason::NoLeader, Code::Unavailable, "etcdserver: no leader"),
+            (RejectReason::TimedOut, Code::Unavailable, "etcdserver: request timed out"),
+            (RejectReason::TooManyRequests, Code::ResourceExhausted, "etcdserver: too many requests"),
+            (RejectReason::TooLarge, Code::InvalidArgument, "etcdserver: request is too large"),
+            (RejectReason::StorageFull, Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
+            (RejectReason::Stopping, Code::Unavailable, "etcdserver: server stopped"),
+        ] {
+            let rejection = Rejection { reason, never_executed: false, leader: Some(NodeId(2)) };
+            let status = node_error(NodeError::Rejected(rejection));
+            assert_eq!((status.code(), status.message()), (code, text));
+            assert_eq!(status.metadata().get(OUTCOME).unwrap(), "unknown");
+            assert_eq!(status.metadata().get(LEADER).unwrap(), "2");
+        }
+        let rejection = Rejection { reason: RejectReason::NoLeader, never_executed: true, leader: None };
+        let status = node_error(NodeError::Rejected(rejection));
+        assert_eq!(status.metadata().get(OUTCOME).unwrap(), "never-executed");
+        assert!(status.metadata().get(LEADER).is_none());
     }
 }

@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use consensusctl_client::proto::pb::etcdserverpb::{PutRequest, RangeRequest};
-use consensusctl_kv::{Command, Op};
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::rig::{TIMEOUT, client, http, kv, put, start};
-use crate::admission::fair_queue::{FairQueue, Flow};
 
 /// The types of some frames of HTTP/2.
 const HEADERS: u8 = 1;
@@ -107,19 +105,6 @@ async fn unused_connections_cost_the_clients_at_their_address_no_call() {
         tokio::try_join!(put, range)
     });
     futures_util::future::try_join_all(calls).await.unwrap();
-}
-
-#[tokio::test]
-async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
-    let node = start(true).await;
-    let (queue, flow) = (FairQueue::new(1), Flow::default());
-    let handle = node.node.handle.clone();
-    node.node.replica.pause();
-    let command = Command { session: None, op: Op::Put(put("a", "1")) }.into();
-    assert!(handle.holding(queue.acquire(&flow).await).execute(&command).now_or_never().is_none());
-    assert!(queue.acquire(&flow).now_or_never().is_none());
-    node.node.replica.resume();
-    tokio::time::timeout(TIMEOUT, queue.acquire(&flow)).await.unwrap();
 }
 
 #[tokio::test]

@@ -35,7 +35,7 @@ const MEMBER: [(&str, &str); 7] = [
 
 /// The table: who can use a service or a single call.
 fn table() -> BTreeMap<String, String> {
-    let page = fs::read_to_string("../../docs/security.md").unwrap();
+    let page = fs::read_to_string("docs/security.md").unwrap();
     let row = |line: &str| {
         let (name, who) = line.strip_prefix("| `")?.strip_suffix(" |")?.split_once("` | ")?;
         Some((name.to_owned(), who.to_owned()))

@@ -9,15 +9,13 @@ use consensusctl_core::{Configuration, DataId, Keys, NodeId};
 use consensusctl_kv::{PutRequest, RangeRequest};
 use consensusctl_net::tls::{CertificateAuthority, ClientPolicy, ClientTls, Credentials};
 use consensusctl_node::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig};
-use consensusctl_raft::Raft;
+use consensusctl_server::{Node, ServeError, StoreLimits, serve};
 use consensusctl_wal::{DiskFault, WalOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
-
-use crate::{Node, ServeError, StoreLimits, serve};
 
 /// How long any step may take on a loaded machine.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -105,7 +103,7 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         disk_fault: DiskFault::Ok,
         attack: None,
     };
-    let node = Node::start::<Raft>(config, StoreLimits::default()).unwrap();
+    let node = (consensusctl_protocols::raft().start)(config, StoreLimits::default()).unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let server = tokio::spawn(serve(&node, clients, listener, async {
         let _ = stopped.await;

@@ -5,16 +5,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_client::Consistency;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
-use consensusctl_client::proto::{LEADER, OUTCOME, SESSION, reason_of};
-use consensusctl_core::{NodeId, RejectReason, Rejection};
+use consensusctl_client::proto::{OUTCOME, SESSION, reason_of};
+use consensusctl_core::RejectReason;
 use consensusctl_kv::{
     CompactionRequest, DeleteRangeRequest, MAX_TXN_DEPTH, PutRequest, TxnOp, TxnOpResponse, TxnRequest,
 };
-use consensusctl_node::NodeError;
 use tonic::{Code, Request, Status};
 
 use super::rig::{client, kv, put, range, start, start_among};
-use crate::etcd::errors;
 
 #[tokio::test]
 async fn a_client_can_write_read_change_and_delete() {
@@ -85,28 +83,6 @@ async fn invalid_requests_are_refused_with_etcds_errors() {
     let text = "grpc: received message larger than max (3000008 vs. 2097152)";
     check(status, Code::ResourceExhausted, text);
     assert_eq!(kv.range(pb::RangeRequest::from(range("a"))).await.unwrap().into_inner().count, 0);
-}
-
-#[test]
-fn rejections_carry_the_outcome_and_the_leader() {
-    for (reason, code, text) in [
-        (RejectReason::NoLeader, Code::Unavailable, "etcdserver: no leader"),
-        (RejectReason::TimedOut, Code::Unavailable, "etcdserver: request timed out"),
-        (RejectReason::TooManyRequests, Code::ResourceExhausted, "etcdserver: too many requests"),
-        (RejectReason::TooLarge, Code::InvalidArgument, "etcdserver: request is too large"),
-        (RejectReason::StorageFull, Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
-        (RejectReason::Stopping, Code::Unavailable, "etcdserver: server stopped"),
-    ] {
-        let rejection = Rejection { reason, never_executed: false, leader: Some(NodeId(2)) };
-        let status = errors::node_error(NodeError::Rejected(rejection));
-        assert_eq!((status.code(), status.message()), (code, text));
-        assert_eq!(status.metadata().get(OUTCOME).unwrap(), "unknown");
-        assert_eq!(status.metadata().get(LEADER).unwrap(), "2");
-    }
-    let rejection = Rejection { reason: RejectReason::NoLeader, never_executed: true, leader: None };
-    let status = errors::node_error(NodeError::Rejected(rejection));
-    assert_eq!(status.metadata().get(OUTCOME).unwrap(), "never-executed");
-    assert!(status.metadata().get(LEADER).is_none());
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Logins, and what callers without one can cost. `tests/access.rs` tests who may do what.
+//! Logins, and what callers without one can cost. `security/access.rs` tests who may do what.
 
 use std::time::Duration;
 
@@ -10,16 +10,13 @@ use consensusctl_core::NodeId;
 use consensusctl_kv::{AuthOp, AuthResult, KvError, Token};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tonic::Request;
 use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
 
-use super::rig::{Served, TIMEOUT, channel, http, kv, put, start};
-use crate::admission::authenticator::Authenticator;
-use crate::backend::upstream::Upstream;
+use super::rig::{Served, channel, http, kv, put, start};
 
 fn root(password: &str) -> User {
     User { name: "root".to_owned(), password: password.to_owned() }
@@ -201,36 +198,4 @@ async fn nobody_gets_the_empty_password() {
         put_with(&node, &Bearer::Token(own).to_text()).await,
         Err(KvError::InvalidAuthToken.to_string())
     );
-}
-
-fn authenticator(node: &Served) -> Authenticator {
-    Authenticator::new(Upstream::Node(node.node.handle.clone()))
-}
-
-/// On PBFT, each of these reads is ordered.
-#[tokio::test]
-async fn callers_without_a_login_share_reads_whose_rate_is_bounded() {
-    let node = start(false).await;
-    let (authenticator, began) = (authenticator(&node), Instant::now());
-    for _ in 0..11 {
-        let reads = join_all((0..1000).map(|_| authenticator.read_points.next()));
-        assert!(timeout(TIMEOUT, reads).await.unwrap().iter().all(Result::is_ok));
-    }
-    assert!(began.elapsed() >= Duration::from_millis(100), "eleven reads took {:?}", began.elapsed());
-}
-
-/// Argon2 cannot be cancelled, so it keeps its memory.
-#[tokio::test]
-async fn an_abandoned_login_counts_until_its_work_has_ended() {
-    let node = start(false).await;
-    let authenticator = authenticator(&node);
-    let abandoned = [(); 2].map(|()| {
-        let (end, ended) = oneshot::channel::<()>();
-        assert!(authenticator.throttled(None, ended, |_| None).now_or_never().is_none());
-        end
-    });
-    let third = || authenticator.throttled(None, async {}, |()| None);
-    assert!(timeout(Duration::from_millis(100), third()).await.is_err(), "there was a third permit");
-    drop(abandoned);
-    timeout(TIMEOUT, third()).await.unwrap().unwrap();
 }

@@ -1,0 +1,74 @@
+//! Admission control in front of a real node. `tests/cluster/port` tests what callers see.
+
+use std::time::Duration;
+
+use consensusctl_kv::{Command, Op, PutRequest};
+use consensusctl_node::NodeConfig;
+use consensusctl_raft::Raft;
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use tempfile::TempDir;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+
+use crate::admission::authenticator::Authenticator;
+use crate::admission::fair_queue::{FairQueue, Flow};
+use crate::backend::upstream::Upstream;
+use crate::{Node, StoreLimits};
+
+/// How long any step may take on a loaded machine.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Starts the only member of a cluster, without a port, and waits until it is the leader.
+async fn start() -> (Node, TempDir) {
+    let data = tempfile::tempdir().unwrap();
+    let config = NodeConfig::bootstrap::<Raft>(&["127.0.0.1:1".to_owned()], data.path()).unwrap().remove(0);
+    let node = Node::start::<Raft>(config, StoreLimits::default()).unwrap();
+    while node.handle.status(false).await.unwrap().replica.committed == 0 {
+        tokio::task::yield_now().await;
+    }
+    (node, data)
+}
+
+/// On PBFT, each of these reads is ordered.
+#[tokio::test]
+async fn callers_without_a_login_share_reads_whose_rate_is_bounded() {
+    let (node, _data) = start().await;
+    let (authenticator, began) = (Authenticator::new(Upstream::Node(node.handle.clone())), Instant::now());
+    for _ in 0..11 {
+        let reads = join_all((0..1000).map(|_| authenticator.read_points.next()));
+        assert!(timeout(TIMEOUT, reads).await.unwrap().iter().all(Result::is_ok));
+    }
+    assert!(began.elapsed() >= Duration::from_millis(100), "eleven reads took {:?}", began.elapsed());
+}
+
+/// Argon2 cannot be cancelled, so it keeps its memory.
+#[tokio::test]
+async fn an_abandoned_login_counts_until_its_work_has_ended() {
+    let (node, _data) = start().await;
+    let authenticator = Authenticator::new(Upstream::Node(node.handle.clone()));
+    let abandoned = [(); 2].map(|()| {
+        let (end, ended) = oneshot::channel::<()>();
+        assert!(authenticator.throttled(None, ended, |_| None).now_or_never().is_none());
+        end
+    });
+    let third = || authenticator.throttled(None, async {}, |()| None);
+    assert!(timeout(Duration::from_millis(100), third()).await.is_err(), "there was a third permit");
+    drop(abandoned);
+    timeout(TIMEOUT, third()).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_cancelled_call_keeps_its_permit_until_its_request_ends() {
+    let (node, _data) = start().await;
+    let (queue, flow) = (FairQueue::new(1), Flow::default());
+    let handle = node.handle.clone();
+    node.replica.pause();
+    let command =
+        Command { session: None, op: Op::Put(PutRequest { key: "a".into(), ..PutRequest::default() }) }
+            .into();
+    assert!(handle.holding(queue.acquire(&flow).await).execute(&command).now_or_never().is_none());
+    assert!(queue.acquire(&flow).now_or_never().is_none());
+    node.replica.resume();
+    timeout(TIMEOUT, queue.acquire(&flow)).await.unwrap();
+}
