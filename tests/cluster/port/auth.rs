@@ -8,7 +8,6 @@ use consensusctl_client::proto::{ANONYMOUS, Bearer, TOKEN, key_of_password};
 use consensusctl_client::{Client, Options, User, sign_token};
 use consensusctl_core::NodeId;
 use consensusctl_kv::{AuthOp, AuthResult, KvError, Token};
-use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use consensusctl_client::proto::pb::etcdserverpb::{PutRequest, RangeRequest};
-use futures_util::FutureExt as _;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
