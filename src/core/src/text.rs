@@ -1,5 +1,6 @@
 //! Helpers for composing messages, used by all layers.
 
+use std::borrow::Cow;
 use std::path::Path;
 
 /// Formats a number with its noun, such as `1 index` or `3 indices`.
@@ -24,6 +25,20 @@ pub fn shell_word(text: &str) -> String {
         return text.to_owned();
     }
     format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+/// Whether a character is a control character, or changes the writing direction.
+pub fn is_hidden(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Replaces each [hidden](is_hidden) character by its escape, unless it is to be kept.
+pub fn escape_hidden(text: &str, keep: fn(char) -> bool, escape: fn(char) -> String) -> Cow<'_, str> {
+    let must_escape = |c| is_hidden(c) && !keep(c);
+    if !text.chars().any(must_escape) {
+        return Cow::Borrowed(text);
+    }
+    Cow::Owned(text.chars().map(|c| if must_escape(c) { escape(c) } else { c.to_string() }).collect())
 }
 
 /// Escapes line breaks and other control characters in a text from elsewhere.

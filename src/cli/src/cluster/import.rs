@@ -65,7 +65,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResu
     let contents = read(&etcd, None, context.out.progress(0, "reading keys")).await?;
     let spinner = context.out.spinner("preparing the data");
     let Contents { revision, keys, leases } = &contents;
-    let store = Store::with_keys(*revision, keys.iter().cloned(), leases.iter().map(|(id, ttl)| (*id, *ttl)));
+    let store = Store::with_keys(*revision, &mut keys.iter().cloned(), leases);
     let store = store.map_err(|error| CliError::failed(format!("the data cannot be imported: {error}")))?;
     let protocol = registry::default_protocol().name;
     let backup = write_temporary(&BackupOrigin { cluster_id: 0, protocol: protocol.to_owned() }, store)?;

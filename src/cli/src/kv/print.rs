@@ -151,11 +151,11 @@ fn branch(txn: &TxnResponse) -> &'static str {
 }
 
 fn lines(range: &RangeResponse) -> Vec<u8> {
-    range.kvs.iter().flat_map(|kv| [&kv.key, &b" "[..], &kv.value, b"\n"]).flatten().copied().collect()
+    range.kvs.iter().flat_map(|kv| [&kv.key, &b" "[..], &kv.value, b"\n"]).collect::<Vec<_>>().concat()
 }
 
 fn keys(range: &RangeResponse) -> Vec<u8> {
-    range.kvs.iter().flat_map(|kv| [&kv.key, &b"\n"[..]]).flatten().copied().collect()
+    range.kvs.iter().flat_map(|kv| [&kv.key, &b"\n"[..]]).collect::<Vec<_>>().concat()
 }
 
 fn kv_to_json(kv: &KeyValue) -> Map<String, Value> {

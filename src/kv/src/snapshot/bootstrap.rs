@@ -26,13 +26,13 @@ impl Store {
         const FIRST_WRITE: i64 = 2;
         let now = self.revision();
         let all = self.mvcc.scan(Interval::From(&[]), now).filter_map(|history| history.at(now));
-        let keys = all.filter(|kv| kv.lease == 0).map(|kv| KeyValue {
+        let mut keys = all.filter(|kv| kv.lease == 0).map(|kv| KeyValue {
             create_revision: FIRST_WRITE,
             mod_revision: FIRST_WRITE,
             version: 1,
             ..kv
         });
-        let new = Self::with_keys(FIRST_WRITE, keys, []).expect("no key has a lease");
+        let new = Self::with_keys(FIRST_WRITE, &mut keys, &BTreeMap::new()).expect("no key has a lease");
         Self { auth: self.auth.clone(), ..new }.for_new_cluster(0, self.applied)
     }
 
@@ -43,12 +43,12 @@ impl Store {
     /// If a lease is not valid, or a key is attached to one that is missing.
     pub fn with_keys(
         revision: i64,
-        keys: impl IntoIterator<Item = KeyValue>,
-        leases: impl IntoIterator<Item = (i64, i64)>,
+        keys: &mut dyn Iterator<Item = KeyValue>,
+        leases: &BTreeMap<i64, i64>,
     ) -> Result<Self, KvError> {
         let mut store = Self::new();
         (store.mvcc.revision, store.mvcc.compacted) = (revision, revision);
-        for (id, ttl) in leases {
+        for (&id, &ttl) in leases {
             store.mvcc.leases.grant(id, ttl)?;
         }
         // The order of writes within a revision is not known.

@@ -14,6 +14,7 @@ use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use consensusctl_core::text::escape_hidden;
 use console::Term;
 use indicatif::{ProgressBar, ProgressBarIter, ProgressDrawTarget, ProgressState, ProgressStyle};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -312,29 +313,17 @@ fn capabilities(terminal: bool, term: Option<&OsStr>, no_color: Option<&OsStr>) 
 /// Escapes control characters, with which nodes and files could move the cursor, set the title or type for the user,
 /// and characters that change the writing direction. Line breaks and tabs stay.
 fn visible(text: &str) -> Cow<'_, str> {
-    escape(text, |c| !matches!(c, '\n' | '\t') && is_hidden(c), |c| c.escape_unicode().to_string())
+    escape_hidden(text, |c| matches!(c, '\n' | '\t'), |c| c.escape_unicode().to_string())
 }
 
 /// The same for JSON, with its own escapes. Control characters below 0x20 are already escaped there.
 fn json_visible(text: &str) -> Cow<'_, str> {
-    escape(text, |c| c >= '\u{7f}' && is_hidden(c), |c| format!("\\u{:04x}", u32::from(c)))
+    escape_hidden(text, |c| c < ' ', |c| format!("\\u{:04x}", u32::from(c)))
 }
 
 /// The same for a table cell, where line breaks and tabs are escaped, too.
 fn cell_visible(text: &str) -> Cow<'_, str> {
-    escape(text, is_hidden, |c| c.escape_default().to_string())
-}
-
-fn escape(text: &str, hidden: impl Fn(char) -> bool, escaped: impl Fn(char) -> String) -> Cow<'_, str> {
-    if !text.chars().any(&hidden) {
-        return Cow::Borrowed(text);
-    }
-    let write = |c| if hidden(c) { escaped(c) } else { String::from(c) };
-    Cow::Owned(text.chars().map(write).collect())
-}
-
-fn is_hidden(c: char) -> bool {
-    c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    escape_hidden(text, |_| false, |c| c.escape_default().to_string())
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "the signature that map_err expects")]
@@ -344,6 +333,8 @@ fn not_json(error: serde_json::Error) -> CliError {
 
 #[cfg(test)]
 mod tests {
+    use consensusctl_core::text::is_hidden;
+
     use std::sync::{Arc, Mutex};
 
     use super::*;
