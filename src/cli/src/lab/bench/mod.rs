@@ -120,7 +120,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> Cli
             .hint("install perf (on Debian: package linux-perf), and run this as root"));
     }
     if cfg!(debug_assertions) {
-        context.out.warn("this is a debug build, so the results mean little; use cargo build --release");
+        context.out.warn("this is a debug build, so the results mean little; use cargo build --profile dist");
     }
     let interrupt = Interrupt::listen()?;
     let mut measured = Vec::new();
