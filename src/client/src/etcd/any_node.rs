@@ -35,7 +35,7 @@ const LEADER_SEARCH: Duration = Duration::from_millis(300);
 
 /// A client of nodes that can each serve every request.
 ///
-/// Calls return boxed futures, because an `async fn` would be compiled again in each crate that awaits it.
+/// Most calls return boxed futures, because an `async fn` would be compiled again in each crate that awaits it.
 #[derive(Debug)]
 pub(crate) struct AnyNode {
     pub(crate) nodes: Nodes,
