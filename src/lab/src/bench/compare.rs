@@ -14,9 +14,8 @@ use consensusctl_server::registry::Entry;
 use serde::Serialize;
 use tokio::sync::watch;
 
-use super::echo::Echo;
 use super::etcd::Etcd;
-use super::{BenchTarget, Fault, Figures, Load, measure};
+use super::{BenchTarget, Echo, Fault, Figures, Load, measure};
 
 /// How long to wait for a cluster's leader before a measurement.
 const LEADER_TIMEOUT: Duration = Duration::from_mins(1);

@@ -86,16 +86,16 @@ pub struct Load {
     pub watchers: usize,
     /// How many commands a call contains. More than one only for puts through [`Api::Client`].
     pub batch: usize,
-    /// Whether to count the [system calls](super::SystemCalls) of the nodes.
+    /// Whether to count the [system calls](crate::SystemCalls) of the nodes.
     pub system_calls: bool,
 }
 
 impl Load {
-    pub(super) fn connections(&self) -> usize {
+    pub(crate) fn connections(&self) -> usize {
         self.connections.min(self.concurrency).max(1)
     }
 
-    pub(super) fn consistency(&self) -> Consistency {
+    pub(crate) fn consistency(&self) -> Consistency {
         if self.serializable { Consistency::Serializable } else { Consistency::Linearizable }
     }
 }

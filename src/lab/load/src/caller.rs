@@ -9,7 +9,7 @@ use consensusctl_kv::{
     Change, Compare, CompareResult, CompareTarget, KeyRange, Op, PutRequest, RangeRequest, TxnOp, TxnRequest,
 };
 
-use super::{Api, CALL_TIMEOUT, Load, Operation};
+use crate::{Api, CALL_TIMEOUT, Load, Operation};
 
 /// The options of the library's clients. Their retries are part of what is measured. With protocols whose clients trust
 /// a single node they use no session, like etcd's clients.
@@ -57,7 +57,7 @@ impl BenchTarget {
 
 impl Caller {
     /// Makes the call with this number. Calls use the load's keys in turn.
-    pub(super) async fn call(&self, load: &Load, number: u64, value: Bytes) -> Result<(), Error> {
+    pub(crate) async fn call(&self, load: &Load, number: u64, value: Bytes) -> Result<(), Error> {
         if let (Self::Library(client), 2..) = (self, load.batch) {
             return put_batch(client, load, number, value).await;
         }
@@ -86,7 +86,7 @@ impl Caller {
         }
     }
 
-    pub(super) async fn put(&self, key: u64, value: Bytes) -> Result<(), Error> {
+    pub(crate) async fn put(&self, key: u64, value: Bytes) -> Result<(), Error> {
         let put = PutRequest { key: name(key), value, ..PutRequest::default() };
         match self {
             Self::Node(node) => node.put(put).await.map(drop),
@@ -95,7 +95,7 @@ impl Caller {
     }
 
     /// Watches all keys of the load from now on.
-    pub(super) async fn watch(&self) -> Result<BenchWatch, Error> {
+    pub(crate) async fn watch(&self) -> Result<BenchWatch, Error> {
         match self {
             Self::Node(node) => Ok(BenchWatch::Node(Box::new(node.watch(&names()).await?))),
             Self::Library(client) => {
@@ -128,7 +128,7 @@ async fn put_batch(client: &Client, load: &Load, number: u64, value: Bytes) -> R
 
 /// A watch of all keys of the load.
 #[derive(Debug)]
-pub(super) enum BenchWatch {
+pub(crate) enum BenchWatch {
     /// At one node.
     Node(Box<NodeWatch>),
     /// By a client of the library.
@@ -137,7 +137,7 @@ pub(super) enum BenchWatch {
 
 impl BenchWatch {
     /// The next changes. There may be none.
-    pub(super) async fn next(&mut self) -> Result<Vec<Change>, Error> {
+    pub(crate) async fn next(&mut self) -> Result<Vec<Change>, Error> {
         match self {
             Self::Node(watch) => watch.next().await,
             Self::Library(watch) => match watch.next().await {

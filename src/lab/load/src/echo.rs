@@ -21,20 +21,21 @@ use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
-use super::BenchTarget;
+use crate::BenchTarget;
 
 /// What the paths of etcd's `KV` service begin with.
 const KV: &str = "/etcdserverpb.KV/";
 
 /// A running server. It stops when this is dropped.
-pub(super) struct Echo {
+#[derive(Debug)]
+pub struct Echo {
     address: String,
     _server: JoinSet<Result<(), tonic::transport::Error>>,
 }
 
 impl Echo {
     /// Starts the server in this process, on the same kind of threads on which a node serves its clients.
-    pub(super) fn start() -> Result<Self, Error> {
+    pub fn start() -> Result<Self, Error> {
         let failed = |error| Error::failed(format!("the echo server does not start: {error}"));
         let connections = TcpIncoming::bind((Ipv4Addr::LOCALHOST, 0).into()).map_err(failed)?;
         let address = connections.local_addr().map_err(failed)?.to_string();
@@ -47,7 +48,7 @@ impl Echo {
     }
 
     /// The server as a target for a load.
-    pub(super) fn target(&self) -> BenchTarget {
+    pub fn target(&self) -> BenchTarget {
         let endpoints = vec![self.address.clone()];
         let connector = Connector::to_any_node(endpoints.clone(), Access::default());
         BenchTarget { endpoints, connector, processes: BTreeSet::new() }

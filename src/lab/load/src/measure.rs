@@ -14,10 +14,10 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::caller::BenchWatch;
-use super::figures::LatencyRecorder;
-use super::meter::{self, processor_time};
-use super::{BenchTarget, Caller, Figures, Load, MIN_WATCHED_BYTES, Meter, SystemCalls};
+use crate::caller::BenchWatch;
+use crate::figures::LatencyRecorder;
+use crate::meter::{self, processor_time};
+use crate::{BenchTarget, Caller, Figures, Load, MIN_WATCHED_BYTES, Meter, SystemCalls};
 
 /// How long a caller pauses after a failed call, so that refused calls do not become a load of their own.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);

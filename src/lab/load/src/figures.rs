@@ -6,16 +6,16 @@ use consensusctl_client as client;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::Costs;
+use crate::Costs;
 
 /// The longest latency that the histogram can distinguish, in microseconds. It is far above every timeout.
 const LONGEST_US: u64 = 60_000_000;
 
 /// What all callers saw during the measurement window.
 #[derive(Debug)]
-pub(super) struct LatencyRecorder {
+pub(crate) struct LatencyRecorder {
     latencies: Histogram<u64>,
-    pub(super) errors: Errors,
+    pub(crate) errors: Errors,
 }
 
 /// Failed calls, by what the caller knows about their effect.
@@ -37,7 +37,7 @@ impl Errors {
         self.refused + self.unknown + self.unreachable
     }
 
-    pub(super) fn record(&mut self, error: &client::Error) {
+    pub(crate) fn record(&mut self, error: &client::Error) {
         match error {
             client::Error::Refused { .. } => self.refused += 1,
             client::Error::Unknown { .. } => self.unknown += 1,
@@ -58,20 +58,20 @@ impl Errors {
 }
 
 impl LatencyRecorder {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let latencies = Histogram::new_with_bounds(1, LONGEST_US, 3);
         Self { latencies: latencies.expect("bounds and precision are valid"), errors: Errors::default() }
     }
 
-    pub(super) fn record_latency(&mut self, took: Duration) {
+    pub(crate) fn record_latency(&mut self, took: Duration) {
         self.latencies.saturating_record(took.as_micros() as u64);
     }
 
-    pub(super) fn commands(&self) -> u64 {
+    pub(crate) fn commands(&self) -> u64 {
         self.latencies.len()
     }
 
-    pub(super) fn figures(&self, took: Duration, costs: Option<Costs>) -> Figures {
+    pub(crate) fn figures(&self, took: Duration, costs: Option<Costs>) -> Figures {
         Figures {
             seconds: took.as_secs_f64(),
             commands: self.commands(),
@@ -86,7 +86,7 @@ impl LatencyRecorder {
     }
 
     /// The figures of changes that were recorded when they arrived.
-    pub(super) fn arrivals(&self, took: Duration) -> Arrivals {
+    pub(crate) fn arrivals(&self, took: Duration) -> Arrivals {
         Arrivals { per_second: self.per_second(took), latency_ms: Latency::of(&self.latencies) }
     }
 

@@ -16,13 +16,13 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reads the counters of a set of nodes.
 #[derive(Debug)]
-pub(super) struct Meter {
+pub(crate) struct Meter {
     nodes: Vec<ControlClient>,
 }
 
 /// The counters of all nodes at one time, by address. Each comes with the incarnation of the node, since a restart
 /// resets them.
-pub(super) type Reading = BTreeMap<String, (u64, Totals)>;
+pub(crate) type Reading = BTreeMap<String, (u64, Totals)>;
 
 /// What one command cost all nodes together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
@@ -43,13 +43,13 @@ pub struct Costs {
 
 impl Meter {
     /// Creates a meter for the nodes at these addresses. Must be called within a tokio runtime.
-    pub(super) fn new(addresses: &[String], access: &Access) -> Result<Self, Error> {
+    pub(crate) fn new(addresses: &[String], access: &Access) -> Result<Self, Error> {
         let client = |address: &String| Ok(access.control_client(address)?.with_timeout(REPORT_TIMEOUT));
         Ok(Self { nodes: addresses.iter().map(client).collect::<Result<_, Error>>()? })
     }
 
     /// Reads the counters of all nodes in parallel. Nodes that do not report any are left out.
-    pub(super) async fn read(&self) -> Reading {
+    pub(crate) async fn read(&self) -> Reading {
         let mut asked = JoinSet::new();
         for node in &self.nodes {
             let node = node.clone();
@@ -66,7 +66,7 @@ impl Meter {
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// The processor time that these processes have used so far. `None` if there are none, or the system does not say.
-pub(super) fn processor_time(processes: &BTreeSet<u32>) -> Option<Duration> {
+pub(crate) fn processor_time(processes: &BTreeSet<u32>) -> Option<Duration> {
     let stat = |pid: &u32| Stat::from_file(format!("/proc/{pid}/stat")).ok();
     let ticks = |pid| stat(pid).map(|stat| stat.utime + stat.stime);
     let all = processes.iter().map(ticks).sum::<Option<u64>>()?;
@@ -74,7 +74,7 @@ pub(super) fn processor_time(processes: &BTreeSet<u32>) -> Option<Duration> {
 }
 
 /// The cost of one command, if `commands` were executed between two readings (invariant 3).
-pub(super) fn costs(before: &Reading, after: &Reading, commands: u64) -> Option<Costs> {
+pub(crate) fn costs(before: &Reading, after: &Reading, commands: u64) -> Option<Costs> {
     let incarnations = |reading: &Reading| {
         reading.iter().map(|(address, (incarnation, _))| (address.clone(), *incarnation)).collect::<Vec<_>>()
     };

@@ -21,7 +21,7 @@ impl SystemCalls {
     }
 
     /// Returns once the calls of these processes are being counted.
-    pub(super) async fn start(processes: &BTreeSet<u32>) -> io::Result<Self> {
+    pub(crate) async fn start(processes: &BTreeSet<u32>) -> io::Result<Self> {
         let processes = processes.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
         // `perf` counts for as long as a command runs. `cat` shows when it has started, and ends with its input.
         let mut perf = Command::new("perf")
@@ -38,7 +38,7 @@ impl SystemCalls {
     }
 
     /// The number of calls since the start.
-    pub(super) async fn finish(self) -> io::Result<u64> {
+    pub(crate) async fn finish(self) -> io::Result<u64> {
         count_in(&String::from_utf8_lossy(&self.0.wait_with_output().await?.stderr))
     }
 }
