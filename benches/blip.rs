@@ -1,7 +1,7 @@
 //! Measures how long a PBFT cluster of processes is slower than before, after its primary was paused for a second.
 //!
 //! ```text
-//! cargo bench --bench blip [-- ROUNDS]
+//! cargo bench --profile dist --bench blip [-- ROUNDS]
 //! ```
 //!
 //! Some callers write continuously. The cluster has recovered when the median latency of their writes, in each tenth of

@@ -1,7 +1,7 @@
 //! Measures how long a cluster of processes is unavailable after its leader is killed.
 //!
 //! ```text
-//! cargo bench --bench failover [-- ROUNDS]
+//! cargo bench --profile dist --bench failover [-- ROUNDS]
 //! ```
 //!
 //! A client writes continuously, one write at a time. Each round kills the leader with SIGKILL and measures the longest

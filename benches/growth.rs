@@ -1,7 +1,7 @@
 //! Measures what a large store costs: memory, the time for a restart, and how long work on all keys holds up a writer.
 //!
 //! ```text
-//! cargo bench --bench growth [-- KEYS [NODES]]
+//! cargo bench --profile dist --bench growth [-- KEYS [NODES]]
 //! ```
 //!
 //! The defaults are a million keys and three nodes. Values have 256 bytes. With more keys, the limits of the log grow

@@ -2,7 +2,7 @@
 //! per acknowledged write on each node, from the nodes' own counters.
 //!
 //! ```text
-//! cargo bench --bench write_path [-- SECONDS]
+//! cargo bench --profile dist --bench write_path [-- SECONDS]
 //! ```
 //!
 //! One fsync serves all waiting writes, so more writers mean fewer fsyncs per write. The limits per write and node are

@@ -33,6 +33,7 @@ pub fn is_hidden(c: char) -> bool {
 }
 
 /// Replaces each [hidden](is_hidden) character by its escape, unless it is to be kept.
+// Not generic: it would be compiled with the command line, which is not optimised.
 pub fn escape_hidden(text: &str, keep: fn(char) -> bool, escape: fn(char) -> String) -> Cow<'_, str> {
     let must_escape = |c| is_hidden(c) && !keep(c);
     if !text.chars().any(must_escape) {

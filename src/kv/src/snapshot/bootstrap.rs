@@ -41,6 +41,7 @@ impl Store {
     ///
     /// # Errors
     /// If a lease is not valid, or a key is attached to one that is missing.
+    // Not generic: it would be compiled with the command line, which is not optimised.
     pub fn with_keys(
         revision: i64,
         keys: &mut dyn Iterator<Item = KeyValue>,

@@ -333,9 +333,9 @@ fn not_json(error: serde_json::Error) -> CliError {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_core::text::is_hidden;
-
     use std::sync::{Arc, Mutex};
+
+    use consensusctl_core::text::is_hidden;
 
     use super::*;
     use crate::Exit;
