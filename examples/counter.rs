@@ -35,12 +35,13 @@ enum Command {
     Reset,
 }
 
-/// Both methods must be deterministic: no clocks, no random numbers, no `HashMap`.
+/// Both methods must be deterministic: no clocks, no random numbers, no `HashMap`. `apply` must not panic: every
+/// replica would, and again after each restart. Reply with an error instead.
 impl SimpleStateMachine for Counter {
     type Command = Command;
     /// There is only one thing to ask.
     type Query = ();
-    /// Commands and queries share this type, which needs a `Default`.
+    /// Commands and queries share this type, which needs `Clone`, `Debug`, `Default` and an encoding.
     type Reply = u64;
 
     fn apply(&mut self, command: Command) -> u64 {
@@ -80,7 +81,8 @@ async fn demonstrate<P: Wire>(size: usize) -> Result<()> {
     let ports = (0..size).map(|_| Ok(TcpListener::bind("127.0.0.1:0")?)).collect::<Result<Vec<_>>>()?;
     let addresses =
         ports.iter().map(|port| Ok(port.local_addr()?.to_string())).collect::<Result<Vec<_>>>()?;
-    // Generates the cluster's id, certificates and keys.
+    // Generates the cluster's id, certificates and keys, but does not save them. A node needs the same ones at every
+    // start, so a program that outlives its process stores its own: see docs/embedding.md.
     let configs = NodeConfig::bootstrap::<P>(&addresses, data.path())?;
     let start_all = || configs.iter().zip(&ports).map(|(config, port)| start::<P>(config, port)).collect();
 

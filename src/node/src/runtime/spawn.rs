@@ -76,18 +76,22 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     Ok((vec![log_thread, apply_thread, query_thread, snapshot_thread], work))
 }
 
-/// Runs the core as a task. A panic in it means a broken invariant, and becomes the node's failure.
+/// Runs the core as a task. A panic in it means a broken invariant, and becomes the node's failure. It ends once any
+/// part of the node is broken, so that no request waits for a thread that is gone.
 pub(crate) fn spawn_core(
     core: impl Future<Output = ()> + Send + 'static,
     failed: watch::Sender<Option<NodeFailure>>,
 ) -> AbortHandle {
     let core = tokio::spawn(core);
-    let abort = core.abort_handle();
+    let (abort, abort_if_broken) = (core.abort_handle(), core.abort_handle());
+    let mut failure = failed.subscribe();
     tokio::spawn(async move {
-        if core.await.is_err_and(|error| error.is_panic()) {
-            failed.send_replace(Some(NodeFailure::Broken(
-                "the protocol's task panicked: see the log".to_owned(),
-            )));
+        tokio::select! {
+            ended = core => if ended.is_err_and(|error| error.is_panic()) {
+                let why = "the protocol's task panicked: see the log".to_owned();
+                failed.send_replace(Some(NodeFailure::Broken(why)));
+            },
+            _ = failure.wait_for(|why| matches!(why, Some(NodeFailure::Broken(_)))) => abort_if_broken.abort(),
         }
     });
     abort
@@ -128,5 +132,18 @@ mod tests {
         };
         assert!(failure_of(|| panic!("empty")).contains("thread apply panicked: empty"));
         assert!(failure_of(|| panic!("slot {}", NodeId(3))).contains("thread apply panicked: slot 3"));
+    }
+
+    #[tokio::test]
+    async fn the_core_ends_when_a_thread_has_panicked() {
+        let (failed, _failure) = watch::channel(None);
+        let (responder, caller) = tokio::sync::oneshot::channel::<()>();
+        let idle_core = async move {
+            let _waiting = responder;
+            std::future::pending().await
+        };
+        spawn_core(idle_core, failed.clone());
+        spawn("apply".to_owned(), failed, || panic!("empty")).unwrap();
+        tokio::time::timeout(std::time::Duration::from_mins(1), caller).await.unwrap().unwrap_err();
     }
 }
