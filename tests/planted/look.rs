@@ -1,7 +1,10 @@
-//! Looks for a planted bug: runs a protocol on up to N seeds, or with `GUIDED` set, in a guided sweep. Prints the invariant that
-//! caught the bug, the number of runs and the CPU time in seconds. `tests/planted/run` builds it for each bug.
+//! Looks for a planted bug: `look SECONDS PROTOCOL [OPTIONS]` sweeps until a run fails or the CPU time is used up. Prints
+//! the invariant that caught the bug, the number of runs and the CPU time, and exits with 3 if it was caught.
+//! `tests/planted/run` builds and calls it.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "prints a row of the table")]
+
+use std::process::ExitCode;
 
 use consensusctl_pbft::Pbft;
 use consensusctl_raft::Raft;
@@ -18,15 +21,15 @@ fn cpu_seconds() -> f64 {
     (usage.user_time() + usage.system_time()).num_milliseconds() as f64 / 1000.0
 }
 
-fn main() {
+fn main() -> ExitCode {
     let mut args = std::env::args().skip(1);
-    let seeds = args.next().and_then(|seeds| seeds.parse().ok()).unwrap_or(500);
+    let seconds: f64 = args.next().and_then(|seconds| seconds.parse().ok()).expect("a number of seconds");
     let simulator = match args.next().as_deref() {
         None | Some("raft") => Simulator::of::<Raft>(),
         Some("pbft") => Simulator::of::<Pbft>(),
         Some(other) => panic!("no protocol is called {other}"),
     };
-    let mut options = RunOptions { time_us: 40_000_000, ..RunOptions::default() };
+    let mut options = RunOptions::default();
     while let (Some(name), Some(value)) = (args.next(), args.next()) {
         match name.as_str() {
             "--nodes" => options.nodes = Some(value.parse().expect("a number of nodes")),
@@ -38,15 +41,17 @@ fn main() {
         }
     }
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
-    let found = sweep(
-        simulator,
-        &Sweep { options, seeds, jobs, guided: std::env::var_os("GUIDED").is_some() },
-        &|_| {},
-    );
-    let failure = found.failure.and_then(|report| report.failure);
-    if let Some(failure) = &failure {
-        eprintln!("{}", failure.detail);
+    let mut round = Sweep { options, seeds: 4 * jobs as u64, jobs, guided: false };
+    let (mut runs, mut failed) = (0, None);
+    while failed.is_none() && cpu_seconds() < seconds {
+        let found = sweep(simulator, &round, &|_| {});
+        runs += found.runs;
+        failed = found.failure.and_then(|report| Some((report.seed, report.failure?)));
+        round.options.seed += round.seeds;
     }
-    let caught_by = failure.map_or("NOT CAUGHT", |failure| failure.invariant);
-    println!("{caught_by:<30} {:>6} {:>8.1}", found.runs, cpu_seconds());
+    let caught_by = failed.as_ref().map_or("NOT CAUGHT", |(_, failure)| failure.invariant);
+    println!("{caught_by:<30} {runs:>6} {:>8.1}", cpu_seconds());
+    let Some((seed, failure)) = failed else { return ExitCode::SUCCESS };
+    eprintln!("seed {seed}: {}", failure.detail);
+    ExitCode::from(3)
 }
