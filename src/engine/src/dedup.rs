@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use consensusctl_core::machine::{Context, Observer};
 use consensusctl_core::{
-    Committed, Encode, FaultModel, Outcome, RequestId, RequestStatus, State, StateMachine,
+    Committed, Encode, FaultModel, Outcome, RequestId, RequestStatus, State, StateMachine, probe,
 };
 
 /// The result of a request in the order.
@@ -52,6 +52,7 @@ pub fn apply_slot<M: StateMachine>(
     let mut results = Vec::with_capacity(slot.proposals.len());
     for proposal in &slot.proposals {
         if let RequestStatus::Executed(outcome) = context.clients.request_status(proposal.id) {
+            probe!(Rare, "a request is ordered twice");
             results.push((proposal.id, ApplyResult::Before(outcome)));
             continue;
         }

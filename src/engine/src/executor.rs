@@ -9,7 +9,7 @@ use std::sync::Arc;
 use consensusctl_core::machine::Observer;
 use consensusctl_core::{
     Committed, Configuration, Digest, Epoch, FaultModel, Index, NodeId, Outcome, Proposal, ReadId, RequestId,
-    RequestStatus, SnapshotMeta, State, StateMachine,
+    RequestStatus, SnapshotMeta, State, StateMachine, probe,
 };
 
 use crate::Ticket;
@@ -282,6 +282,7 @@ impl<M: StateMachine> Executor<M> {
     ) {
         let Installed { meta, repair } = &installed;
         if *repair {
+            probe!(Rare, "a repair rolls the state back", if meta.index < self.state.applied);
             self.repaired |= meta.index < self.state.applied;
             done.snapshot_store.push(SnapshotWork::Discard);
         }

@@ -9,7 +9,7 @@ use consensusctl_core::text::shell_path;
 use consensusctl_core::{
     Attack, CommitPoint, Configuration, DataId, Decode, DecodeError, Epoch, FaultModel, Index, Keys, Lsn,
     NodeId, Protocol, RecoverError, Recovered, SecretKey, Setup, SnapshotMeta, State, StateMachine, Time,
-    WallTime,
+    WallTime, probe,
 };
 use consensusctl_wal::{
     DataDir, Disk, Identity, RollbackMarker, Run, SnapshotReader, TornTail, WalError, WalOptions,
@@ -142,11 +142,13 @@ pub fn open<P: Protocol, M: StateMachine>(
     let snapshots = data_dir.open_snapshots()?;
     let (wal, log) = data_dir.open_wal()?;
     let last_lsn = log.next_lsn.prev();
+    probe!("a log ends with a torn batch", if log.torn.is_some());
     let run = Run::new(&data_dir, last_lsn);
     // A directory that was just created is no copy: an operator has started over.
     let newer = config.known.filter(|(marker, _)| !run.is_first() && run.lacks(marker));
     if let Some((_, new_id)) = newer {
         key.iter().try_for_each(|key| mark_spent(data_dir.disk(), &path, key))?;
+        probe!("a node notices an older copy of its data");
         data_dir.renew(new_id)?;
     }
     let key_is_spent = key.map_or(Ok(false), |key| is_spent(data_dir.disk(), &path, &key))?;

@@ -1,11 +1,12 @@
 //! A single run, from a seed to a report.
 
+use std::any::type_name;
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
 use consensusctl_check::History;
-use consensusctl_core::simulation::{CheckResult, Fingerprint, Simulated, Violation};
+use consensusctl_core::simulation::{CheckResult, Fingerprint, Probe, Simulated, Violation};
 use consensusctl_core::{NodeId, Scheme};
 use consensusctl_engine::telemetry::Event;
 use serde::Serialize;
@@ -179,10 +180,23 @@ pub struct Failure {
     pub at: u64,
 }
 
+/// The probes of a protocol, a workload and the engine, in order.
+pub(crate) fn probes<P: Simulated, W: Workload>() -> Vec<&'static Probe> {
+    let crate_of = |name: &'static str| name.split("::").next().unwrap_or(name);
+    let owners = [type_name::<P>(), type_name::<W::Machine>(), "consensusctl_engine"].map(crate_of);
+    let is_run = |probe: &&Probe| owners.contains(&probe.owner) || W::CRATES.contains(&probe.owner);
+    let mut probes: Vec<_> = Probe::all().filter(is_run).collect();
+    probes.sort();
+    probes
+}
+
 /// Runs one seed.
 pub(crate) fn run<P: Simulated, W: Workload>(options: &RunOptions) -> Report {
     let mut world = World::<P, W>::new(options.clone(), Trace::new(options.tracing));
+    Probe::set_recording(true);
     let ended = catching(|| world.run());
+    Probe::set_recording(false);
+    world.count_probes();
     let mut report = Report {
         seed: options.seed,
         variant: options.variant,

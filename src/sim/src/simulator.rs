@@ -1,9 +1,9 @@
 //! [`Simulator`]: the simulator of one protocol and one state machine.
 
 use consensusctl_core::NodeId;
-use consensusctl_core::simulation::Simulated;
+use consensusctl_core::simulation::{Probe, Simulated};
 
-use crate::run::{Report, RunOptions, run};
+use crate::run::{Report, RunOptions, probes, run};
 use crate::workload::kv::Kv;
 use crate::workload::simple::{Simple, SimulatedMachine};
 use crate::world::participants::check_adversaries;
@@ -15,23 +15,33 @@ type Adversaries = [(NodeId, String)];
 #[derive(Clone, Copy, Debug)]
 pub struct Simulator {
     run: fn(&RunOptions) -> Report,
+    probes: fn() -> Vec<&'static Probe>,
     check_adversaries: fn(&Adversaries, Option<usize>) -> Result<(), String>,
 }
 
 impl Simulator {
     /// The simulator of `P` with the key-value store.
     pub const fn of<P: Simulated>() -> Self {
-        Self { run: run::<P, Kv>, check_adversaries: check_adversaries::<P> }
+        Self { run: run::<P, Kv>, probes: probes::<P, Kv>, check_adversaries: check_adversaries::<P> }
     }
 
     /// The simulator of `P` with another state machine.
     pub const fn with_machine<P: Simulated, M: SimulatedMachine>() -> Self {
-        Self { run: run::<P, Simple<M>>, check_adversaries: check_adversaries::<P> }
+        Self {
+            run: run::<P, Simple<M>>,
+            probes: probes::<P, Simple<M>>,
+            check_adversaries: check_adversaries::<P>,
+        }
     }
 
     /// Runs one seed.
     pub fn run(self, options: &RunOptions) -> Report {
         (self.run)(options)
+    }
+
+    /// The probes in the code that it runs, in order.
+    pub fn probes(self) -> Vec<&'static Probe> {
+        (self.probes)()
     }
 
     /// Checks a choice of Byzantine nodes and their attacks. The number of nodes is given if it is known.

@@ -63,6 +63,8 @@ pub struct Stats {
     pub locks_taken: u64,
     /// Injected faults, by name.
     pub injected: BTreeMap<&'static str, u64>,
+    /// How often each [probe](consensusctl_core::simulation::Probe) was reached, if at all.
+    pub probes: BTreeMap<&'static str, u64>,
 }
 
 impl Stats {
@@ -102,6 +104,9 @@ impl Stats {
         }
         for (fault, count) in &other.injected {
             *self.injected.entry(fault).or_default() += count;
+        }
+        for (probe, count) in &other.probes {
+            *self.probes.entry(probe).or_default() += count;
         }
     }
 }

@@ -20,7 +20,7 @@
 //! other information, and cannot be deceived about them unless more than f members of a former configuration are
 //! Byzantine.
 
-use consensusctl_core::{ClientOutput, Configuration, Index, Lsn, NodeId, TraceEvent};
+use consensusctl_core::{ClientOutput, Configuration, Index, Lsn, NodeId, TraceEvent, probe};
 
 use super::Replica;
 use crate::message::{
@@ -46,11 +46,13 @@ impl Replica {
         let (after, stable) = (next.stable.sequence(), next.stable.clone());
         let former = self.ctx.configurations.latest();
         let lsn = self.ctx.write(crate::state::record::Record::Members(next.clone()), out);
+        probe!(Trigger, "a replica adopts a configuration");
         self.ctx.reconfigure(next);
         out.trace.push(TraceEvent::Noted { what: "the membership has changed", index: Index(after.0) });
         let first = (View::first_after(after), lsn);
         self.views.reconfigure(first, "the membership has changed", &self.ctx, out);
         for void in self.ordering.reconfigure(after) {
+            probe!("a membership change voids a slot");
             self.pool.take_back(&void);
         }
         let latest = self.ctx.configurations.latest();
@@ -96,6 +98,7 @@ impl Replica {
             if self.ctx.disk.is_behind() {
                 return Err("the disk does not keep up");
             }
+            probe!("a replica learns a configuration from another one");
             self.reconfigure(next, out);
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! The normal case: connects the slots with the requests, the pace of the primary, and the evidence.
 
-use consensusctl_core::{NodeId, Pressure};
+use consensusctl_core::{NodeId, Pressure, probe};
 
 use super::Replica;
 use crate::evidence::Retained;
@@ -42,6 +42,7 @@ impl Replica {
     /// Handles a batch that this replica requested.
     pub(super) fn on_batch(&mut self, sequence: Sequence, batch: Batch, out: &mut Out) -> Handled {
         let accepted = self.ordering.on_batch(sequence, batch, &self.position(), &mut self.ctx, out)?;
+        probe!("a replica has fetched a batch");
         self.note_accepted(accepted);
         Ok(())
     }

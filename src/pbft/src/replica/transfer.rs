@@ -1,7 +1,7 @@
 //! State transfer: connects it with the slots and checkpoints, and serves the pieces that other replicas request.
 
 use consensusctl_core::{
-    Index, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece, TraceEvent,
+    Index, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece, TraceEvent, probe,
 };
 
 use super::Replica;
@@ -71,6 +71,7 @@ impl Replica {
             }
             InstallProgress::Failed { index, why: _ } => {
                 if let Some(source) = self.transfer.on_install_failed(index.into(), &self.ctx) {
+                    probe!("a replica has received a wrong state");
                     out.trace.push(TraceEvent::Noted { what: "received a wrong state", index });
                     self.suspicions.suspect(source, Symptom::WrongState, &self.ctx);
                 }
@@ -82,7 +83,9 @@ impl Replica {
     fn on_installed(&mut self, meta: SnapshotMeta, out: &mut Out) {
         let sequence = Sequence::from(meta.index);
         out.trace.push(TraceEvent::Noted { what: "installed a state", index: meta.index });
+        probe!(Trigger, "a replica installs a state");
         let repaired = self.transfer.finish();
+        probe!("a replica repairs its state", if repaired);
         if sequence < self.ordering.executed() && !repaired {
             return;
         }

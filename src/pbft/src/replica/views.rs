@@ -1,6 +1,6 @@
 //! View changes: connects the views with the slots, the checkpoints, and the requests.
 
-use consensusctl_core::{Lsn, NodeId, TraceEvent};
+use consensusctl_core::{Lsn, NodeId, TraceEvent, probe};
 
 use super::Replica;
 use crate::message::{NewView, Signed, View, ViewChange};
@@ -21,6 +21,7 @@ impl Replica {
             prepared: self.ordering.prepared_above(self.checkpoints.low_water_mark()),
             replica: self.ctx.id,
         };
+        probe!(Trigger, "a replica leaves its view");
         self.views.leave(body, why, &mut self.ctx, out);
         self.settle_view_change(out);
     }
@@ -48,12 +49,14 @@ impl Replica {
     /// Takes the steps that the received VIEW-CHANGEs allow.
     pub(super) fn settle_view_change(&mut self, out: &mut Out) {
         if let Some(view) = self.views.view_to_join(&self.ctx) {
+            probe!("a replica joins a view change");
             self.start_view_change(view, "f + 1 replicas want another view", out);
         }
         if self.views.has_primary_resigned(&self.ctx) {
             self.start_view_change(self.view().next(), "the primary has resigned", out);
         }
         if let Some((new_view, lsn)) = self.views.try_new_view(&mut self.ctx, out) {
+            probe!(Trigger, "a primary announces its view");
             self.enter_view(new_view, lsn, out);
         }
         self.views.start_timer(&self.ctx);
@@ -62,6 +65,7 @@ impl Replica {
     pub(super) fn on_view_change_timer(&mut self, out: &mut Out) {
         if self.views.is_overdue(&self.ctx) {
             self.suspicions.suspect(self.primary(), Symptom::Stalls, &self.ctx);
+            probe!("a view change times out");
             self.start_view_change(self.view().next(), "the view change took too long", out);
         }
     }
@@ -71,6 +75,7 @@ impl Replica {
         let (peers, evidence, ctx) = (&self.peers, self.detector.evidence(), &self.ctx);
         let may_follow = |id| peers.hears(id, ctx) && !evidence.convicted().any(|convicted| convicted == id);
         if self.views.follows_lone_view_change(ctx, may_follow) {
+            probe!("a replica follows a lone view change");
             self.start_view_change(self.view().next(), "follows a replica that left on its own", out);
         }
     }
@@ -88,10 +93,12 @@ impl Replica {
         let pre_prepares = new_view.body.pre_prepares.clone();
         self.pace.on_left(self.ctx.quorum.weak());
         self.views.enter(new_view, lsn, &self.ctx, out);
+        probe!("a new view begins above the stable checkpoint", if plan.stable.sequence() > self.checkpoints.low_water_mark());
         self.become_stable(plan.stable.clone(), out);
         let at = self.position();
         self.ordering.begin_view(plan.last().max(at.low_water_mark));
         self.pool.restart(self.ctx.now);
+        probe!(Trigger, "a new view takes over slots", if !pre_prepares.is_empty());
         for pre_prepare in pre_prepares {
             let accepted = self.ordering.accept_again(pre_prepare, &at, &mut self.ctx, out);
             self.note_accepted(accepted);

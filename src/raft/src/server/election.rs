@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use consensusctl_core::{Lsn, NodeId, Role, Time, TraceEvent};
+use consensusctl_core::{Lsn, NodeId, Role, Time, TraceEvent, probe};
 
 use super::{Out, Raft, RoleState, Server, ignore_kind};
 use crate::message::{Body, RequestVote, RequestVoteResponse};
@@ -237,6 +237,7 @@ impl Raft {
         server.clients.reads.forget_attempts();
         server.write_hard_state(out);
         server.reset_election_timer();
+        probe!(Trigger, "a server campaigns");
         let campaign = Campaign { transfer, ..server.new_campaign() };
         self.start_campaign(campaign, why, out);
     }
@@ -292,10 +293,13 @@ impl Raft {
             vote => vote.is_none_or(|node| node == from),
         };
         let granted = !has_live_leader && up_to_date && may_vote && server.is_trusted();
+        probe!("a server that has lost its data is asked to vote", if !server.is_trusted());
+        probe!("a server may have voted before its rollback", if !may_vote && server.recovery.may_have_voted(server.term));
         if granted && !request.pre_vote {
             // The vote is granted here.
             assert!(!server.is_leader(), "a leader has voted for itself");
             if server.election.voted_for.is_none() {
+                probe!(Trigger, "a server votes");
                 server.election.voted_for = Some(from);
                 server.write_hard_state(out);
             }

@@ -1,6 +1,6 @@
 //! The follower's side of replication: §5.3.
 
-use consensusctl_core::{Index, Lsn, NodeId, TraceEvent};
+use consensusctl_core::{Index, Lsn, NodeId, TraceEvent, probe};
 
 use super::{Out, Raft, Server, ignore_kind};
 use crate::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Body};
@@ -43,6 +43,7 @@ impl Server {
         }
         // Entries up to the base are committed, so any leader's log matches there.
         if prev_index < base {
+            probe!("entries arrive that a snapshot covers");
             entries.retain(|entry| entry.index > base);
         }
         self.abandon_receiving(out);
@@ -59,6 +60,7 @@ impl Server {
         // could not even serve reads after an election.
         let is_small = entries.iter().all(|entry| entry.proposal().is_none());
         if self.disk.pressure.is_full() && last_new > self.log.last_index() && !is_small {
+            probe!("a follower has no room for entries");
             return Some((AppendOutcome::Full, Lsn::ZERO));
         }
         self.append_new(entries, out);
@@ -84,6 +86,7 @@ impl Server {
                     assert!(entry.index > self.commit_index, "a committed entry is never replaced");
                     out.trace
                         .push(TraceEvent::Noted { what: "replaced uncommitted entries", index: entry.index });
+                    probe!(Trigger, "a follower truncates its log");
                     self.log.truncate_from(entry.index);
                     self.configurations.truncate_from(entry.index);
                 }

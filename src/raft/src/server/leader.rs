@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use consensusctl_core::{Index, NodeId, RequestId, Role, Tally, Time};
+use consensusctl_core::{Index, NodeId, RequestId, Role, Tally, Time, probe};
 
 use super::election::Elected;
 use super::progress::{Mode, Progress};
@@ -96,6 +96,9 @@ impl Raft {
             server.log.last_index(),
             "invariant 3: a new leader's log is durable, because its vote was written after everything in it"
         );
+        probe!(Trigger, "a candidate becomes leader");
+        probe!("a leader is elected by joint consensus", if server.configuration().is_joint());
+        probe!(Rare, "a leader is elected that does not vote", if !server.is_voter());
         let mut leader = Box::new(Leader::new(server));
         server.election.leader = Some(server.id);
         server.trace_role(Role::Leader, "a quorum voted for it", out);

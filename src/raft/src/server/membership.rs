@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use consensusctl_core::{
-    Configuration, Index, MembershipChange, MembershipError, NodeId, Observed, Proposal,
+    Configuration, Index, MembershipChange, MembershipError, NodeId, Observed, Proposal, probe,
 };
 
 use super::leader::Leading;
@@ -63,6 +63,7 @@ impl Configurations {
     /// The entries from `index` on were removed.
     pub(crate) fn truncate_from(&mut self, index: Index) {
         while self.history.len() > 1 && self.latest().index >= index {
+            probe!("a configuration is truncated");
             self.history.pop_back();
         }
     }
@@ -123,6 +124,7 @@ impl Leading<'_> {
     /// Checks an operator's request, and returns the configuration with which the change begins.
     pub(crate) fn plan_change(&self, change: &MembershipChange) -> Result<Configuration, MembershipError> {
         if self.server.commit_index < self.leader.term_start {
+            probe!("a new leader refuses a membership change");
             return Err(MembershipError::NewLeader);
         }
         let now = self.server.configuration();
@@ -132,6 +134,7 @@ impl Leading<'_> {
         let planned = now.towards(change)?;
         // New members are waited for, but those who vote already are needed at once.
         if !planned.will_have_quorum(|id| !now.is_voter(id) || self.responds(id)) {
+            probe!("a membership change is refused for lack of a quorum");
             return Err(MembershipError::NoQuorum);
         }
         Ok(planned.next(|id| self.observe(id)).unwrap_or(planned))
@@ -154,6 +157,7 @@ impl Leading<'_> {
             self.broadcast_append_entries(out);
         } else if !server.is_voter() {
             // Diss. §4.2.2: a leader that has removed itself manages the cluster until this is committed.
+            probe!("a leader has removed itself");
             self.hand_over_leadership("transfers leadership because it was removed", out);
         }
     }
@@ -195,6 +199,7 @@ impl Leading<'_> {
             now.overlaps(&next),
             "invariant 9: quorums of neighbouring configurations have a member in common"
         );
+        probe!(Trigger, "a leader appends a configuration");
         self.append_entry(Payload::Configuration(Arc::new(next), proposal), out);
         let (server, peers) = (&*self.server, &mut self.leader.peers);
         for id in server.configuration().ids().filter(|id| *id != server.id) {
@@ -226,6 +231,7 @@ impl Raft {
     pub(crate) fn on_removed(&mut self, from: NodeId, index: Index, out: &mut Out) {
         let server = &mut self.server;
         if index > server.configuration().index && server.election.removed.is_none() {
+            probe!("a candidate learns that it was removed");
             server.election.removed = Some(index);
             server.note("this server was removed from the cluster", out);
         } else {

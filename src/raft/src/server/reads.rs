@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use consensusctl_core::{Lsn, NodeId, ReadId, RejectReason, Rejection, Time};
+use consensusctl_core::{Lsn, NodeId, ReadId, RejectReason, Rejection, Time, probe};
 
 use super::leader::Leading;
 use super::{Out, Raft, Server, ignore_kind};
@@ -143,6 +143,7 @@ impl Leading<'_> {
                 return;
             }
             leader.round += 1;
+            probe!("reads are confirmed by joint consensus", if self.server.configuration().is_joint());
             leader.confirming = Some((self.server.commit_index, std::mem::take(&mut leader.reads)));
             for peer in self.followers() {
                 self.send_empty(peer, true, out);
@@ -196,6 +197,7 @@ impl Server {
     /// Handles the leader's answer to an attempt of this server. If the attempt was given up, no reads match it.
     pub(crate) fn on_read_index_response(&mut self, response: ReadIndexResponse, out: &mut Out) {
         let ReadIndexResponse { attempt, index } = response;
+        probe!("a read point arrives for an earlier incarnation", if attempt.incarnation != self.clients.reads.attempt.incarnation);
         let ids = self.clients.reads.take(|group| group.asked.is_some_and(|(asked, _)| asked == attempt));
         out.reads.extend(ids.into_iter().map(|id| (id, Ok(index))));
     }

@@ -2,7 +2,8 @@
 
 use consensusctl_core::text::counted;
 use consensusctl_core::{
-    Index, Install, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece, Time, TraceEvent,
+    Index, Install, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece, Time,
+    TraceEvent, probe,
 };
 
 use super::leader::Leading;
@@ -112,6 +113,7 @@ impl Server {
             self.write_hard_state(out);
         }
         if std::mem::take(&mut self.snapshots.reset_pending) {
+            probe!("a server has crashed between a snapshot and the reset of its log");
             self.reset_log(self.log.base_index(), self.log.base_term(), out);
         }
     }
@@ -138,6 +140,7 @@ impl Leading<'_> {
         let deadline = self.server.now + self.server.options.retry_interval();
         let Some(meta) = &self.server.snapshots.newest else { return };
         let Some(peer) = self.leader.peers.get_mut(&to) else { return };
+        probe!(Trigger, "a leader starts to send a snapshot");
         peer.become_snapshot(meta.clone(), deadline);
         out.trace.push(TraceEvent::Noted { what: "started sending a snapshot", index: meta.index });
         self.request_pieces(to, out);
@@ -265,6 +268,7 @@ impl Raft {
             return server.answer_install(from, index, InstallOutcome::Done, out);
         }
         if server.log_continues(&piece.meta) {
+            probe!("the log already has the last entry of a snapshot");
             // The entries after it stay.
             server.abandon_receiving(out);
             server.commit_to(index, out);
@@ -289,6 +293,8 @@ impl Raft {
             meta.index > self.server.commit_index,
             "invariant 8: nothing is committed while a snapshot is being installed"
         );
+        probe!(Trigger, "a follower installs a snapshot");
+        probe!(Rare, "a leader installs a snapshot", if self.server.is_leader());
         out.trace.push(TraceEvent::Noted { what: "installed a snapshot", index: meta.index });
         if self.server.is_leader() && !self.server.log_continues(&meta) {
             self.become_follower(self.server.term, "its log lacks committed entries", out);
@@ -312,9 +318,11 @@ impl Server {
         let index = meta.index;
         if self.log_continues(&meta) {
             self.log.compact_to(index);
+            probe!(Rare, "the log continues after an installed snapshot");
             self.configurations.install(&meta.configuration, index);
             self.retain_needed(out);
         } else {
+            probe!("a snapshot brings another configuration", if meta.configuration != *self.configuration());
             self.configurations = Configurations::new(meta.configuration.clone());
             self.reset_log(index, meta.epoch, out);
         }
@@ -331,6 +339,7 @@ impl Server {
         let deadline = self.now + self.options.retry_interval() * PATIENCE;
         let same = |receiving: &IncomingSnapshot| receiving.from == from && receiving.meta == piece.meta;
         if self.is_installing() && !self.snapshots.receiving.as_ref().is_some_and(same) {
+            probe!("a snapshot arrives during an installation");
             return ignore_kind(out, from, "InstallSnapshot", "another snapshot is being installed");
         }
         if !self.snapshots.receiving.as_ref().is_some_and(same) {
@@ -342,6 +351,7 @@ impl Server {
         let Some(receiving) = &mut self.snapshots.receiving else { return };
         if piece.number == receiving.handed {
             receiving.handed += 1;
+            probe!(Trigger, "a follower gets the last piece of a snapshot", if receiving.is_complete());
             receiving.deadline = deadline;
             let InstallSnapshot { meta, number, data } = piece;
             let piece = SnapshotPiece { peer: from, meta, number, data: Some(data) };
@@ -377,6 +387,7 @@ impl Server {
         else {
             return;
         };
+        probe!(Rare, "the installation of a snapshot fails");
         out.trace.push(TraceEvent::Noted { what: "could not install a snapshot", index });
         if self.election.leader == Some(receiving.from) {
             self.answer_install(receiving.from, index, InstallOutcome::Failed, out);

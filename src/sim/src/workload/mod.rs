@@ -33,6 +33,9 @@ pub(crate) trait Workload: Sized {
     /// The next step of one of its tasks at a node.
     type Task;
 
+    /// The crates that its clients and tasks run, apart from that of the state machine.
+    const CRATES: &[&str] = &[];
+
     fn new(setup: &WorkloadSetup<'_>) -> Self;
 
     /// The state machine before its first command.

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::simulation::{
-    CheckResult, Fingerprint, InvariantChecker as _, Rng, Simulated, Violation,
+    CheckResult, Fingerprint, InvariantChecker as _, Probe, Rng, Simulated, Violation,
 };
 use consensusctl_core::{Keys, Message as _, NodeId, WallTime};
 use consensusctl_engine::telemetry::MessageId;
@@ -316,6 +316,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
             SimEvent::Phase(phase) => self.enter(phase)?,
         }
         Ok(())
+    }
+
+    /// Counts the probes that were reached since the last call, and returns them.
+    pub(crate) fn count_probes(&mut self) -> Vec<&'static Probe> {
+        let reached = Probe::take_reached();
+        for probe in &reached {
+            *self.observed.stats.probes.entry(probe.name).or_default() += 1;
+        }
+        reached
     }
 
     /// Adds to the digest of everything that happened.

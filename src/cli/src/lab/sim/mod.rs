@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
+use consensusctl_core::simulation::ProbeKind;
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{NodeId, Scheme};
 use consensusctl_engine::telemetry::Event;
@@ -38,12 +39,13 @@ invariants are checked after every step. Then the faults end, and every client m
 must be equal, and the clients' history must be linearizable. A failure is reduced to the faults that cause it, and \
 printed with the command that repeats it.
 
-Exit codes: 0 all passed, 2 wrong usage, 3 an invariant was violated, 4 no verdict on a history.";
+Exit codes: 0 all passed, 2 wrong usage, 3 an invariant was violated, 4 no verdict on a history, or a required probe was not reached.";
 
 /// How many seeds to run.
 const DEFAULT_SEEDS: u64 = 100;
 
 #[derive(Debug, clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags")]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct SimArgs {
     /// The protocol to simulate
@@ -61,6 +63,9 @@ pub(crate) struct SimArgs {
     /// Use half of the runs for variants of the seeds that reached new coverage
     #[arg(long, conflicts_with_all = ["trace", "history", "variant"])]
     guided: bool,
+    /// Fail if the sweep does not reach all code probes, apart from the rare ones
+    #[arg(long, conflicts_with_all = ["trace", "history", "when"])]
+    require_probes: bool,
     /// The number of nodes in a cluster [default: 1 to 9 for raft and 4 to 13 for pbft, depending on the seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=15))]
     nodes: Option<u8>,
@@ -160,7 +165,16 @@ struct SweepSummary<'a> {
     /// tolerates.
     violations: &'a BTreeMap<&'static str, u64>,
     unknown: &'a [(u64, String)],
+    /// The code probes that no run has reached.
+    unreached: Vec<Unreached>,
     failure: Option<FailureReport>,
+}
+
+#[derive(Debug, Serialize)]
+struct Unreached {
+    probe: &'static str,
+    /// Whether only a long sweep is expected to reach it.
+    rare: bool,
 }
 
 /// A failure in the summary.
@@ -222,6 +236,8 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
     }
     let failure = shrunk.as_ref().map(|shrunk| report_failure(program, entry.name, shrunk));
     let simulated = outcome.stats.simulated_us as f64 / 1e6;
+    let unreached =
+        simulator.probes().into_iter().filter(|probe| !outcome.stats.probes.contains_key(probe.name));
     let summary = SweepSummary {
         protocol: entry.name,
         first_seed: sweep.options.seed,
@@ -233,18 +249,34 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
         stats: &outcome.stats,
         violations: &outcome.violations,
         unknown: &outcome.unknown,
+        unreached: unreached
+            .map(|probe| Unreached { probe: probe.name, rare: probe.kind == ProbeKind::Rare })
+            .collect(),
         failure,
     };
     print(out, &summary)?;
+    verdict(summary, &outcome, args.require_probes)?;
+    if out.is_json() { Ok(()) } else { out.line("passed") }
+}
+
+fn verdict(summary: SweepSummary<'_>, outcome: &SweepReport, require_probes: bool) -> CliResult {
     if let Some(failure) = summary.failure {
-        return Err(CliError::new(Exit::Violated, violation_message(&failure, &outcome)).hint(failure.replay));
+        return Err(CliError::new(Exit::Violated, violation_message(&failure, outcome)).hint(failure.replay));
     }
-    let Some((seed, why)) = outcome.unknown.first() else { return Ok(()) };
-    let (unknown, all) = (outcome.unknown.len(), counted(outcome.runs, "history", "histories"));
-    let message = format!("no verdict on {unknown} of {all}; the first is from seed {seed}: {why}");
-    Err(CliError::unknown(message).hint(format!(
-        "search longer: consensusctl sim --seed {seed} --history FILE; consensusctl check --time 10m FILE"
-    )))
+    if let Some((seed, why)) = outcome.unknown.first() {
+        let (unknown, all) = (outcome.unknown.len(), counted(outcome.runs, "history", "histories"));
+        let message = format!("no verdict on {unknown} of {all}; the first is from seed {seed}: {why}");
+        return Err(CliError::unknown(message).hint(format!(
+            "search longer: consensusctl sim --seed {seed} --history FILE; consensusctl check --time 10m FILE"
+        )));
+    }
+    match summary.unreached.iter().find(|unreached| require_probes && !unreached.rare) {
+        Some(Unreached { probe, .. }) => {
+            Err(CliError::unknown(format!("no run has reached the probe \"{probe}\""))
+                .hint("run more seeds, or add the faults and requests that lead there"))
+        }
+        None => Ok(()),
+    }
 }
 
 /// The error for a failure: which invariant was violated, and whether that may happen with these adversaries.
@@ -443,7 +475,14 @@ fn print(out: &mut Output, summary: &SweepSummary<'_>) -> CliResult {
     );
     rows.push(vec!["faults injected".to_owned(), stats.injected.values().sum::<u64>().to_string()]);
     rows.extend(stats.injected.iter().map(|(fault, count)| vec![format!("  {fault}"), count.to_string()]));
+    rows.push(vec!["probes reached".to_owned(), stats.probes.len().to_string()]);
     out.table(&["what", "count"], rows)?;
+    if summary.failure.is_none() && summary.runs > 1 && !summary.unreached.is_empty() {
+        out.line("\nprobes that no run has reached:")?;
+        for Unreached { probe, rare } in &summary.unreached {
+            out.line(&format!("  {probe}{}", if *rare { " (rare)" } else { "" }))?;
+        }
+    }
     out.line(&format!(
         "\n{} in {:.1} s on {}: {:.0} times real time",
         counted(summary.runs, "run", "runs"),
