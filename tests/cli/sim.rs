@@ -99,3 +99,34 @@ fn a_trace_can_be_filtered_by_node_and_kind_and_contains_no_debug_output() {
         assert!(!stdout.contains(debug), "{debug}");
     }
 }
+
+fn sim(args: &[&str]) -> std::process::Output {
+    let quick = ["sim", "--faults", "none", "--time", "1s", "--nodes", "1"];
+    Command::new(env!("CARGO_BIN_EXE_consensusctl")).args(quick).args(args).output().unwrap()
+}
+
+#[test]
+fn shards_divide_the_seeds_among_them() {
+    let part = |shard| {
+        let output = sim(&["--seed", "5", "--seeds", "7", "--shard", shard, "--output", "json"]);
+        let summary: Value = serde_json::from_slice(&output.stdout).unwrap();
+        (summary["first_seed"].as_u64().unwrap(), summary["runs"].as_u64().unwrap())
+    };
+    assert_eq!(["0/3", "1/3", "2/3"].map(part), [(5, 2), (7, 2), (9, 3)]);
+    for wrong in ["3/3", "0/0", "1", "-1/3", "0/8"] {
+        assert_eq!(sim(&["--seeds", "7", "--shard", wrong]).status.code(), Some(2), "{wrong}");
+    }
+}
+
+#[test]
+fn a_clean_sweep_passes_unless_it_must_reach_all_probes() {
+    let stdout = String::from_utf8(sim(&["--seeds", "2"]).stdout).unwrap();
+    assert!(
+        stdout.contains("  a follower truncates its log\n") && stdout.ends_with("\npassed\n"),
+        "{stdout}"
+    );
+    assert!(!stdout.contains("a replica leaves its view"), "it is a probe of another protocol");
+    let strict = sim(&["--seeds", "2", "--require-probes"]);
+    assert_eq!(strict.status.code(), Some(4));
+    assert!(!String::from_utf8(strict.stdout).unwrap().contains("passed"));
+}

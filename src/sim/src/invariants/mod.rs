@@ -1,4 +1,5 @@
 //! The invariants that apply to every protocol.
 
 pub(crate) mod agreement;
+pub(crate) mod difference;
 pub(crate) mod overhead;

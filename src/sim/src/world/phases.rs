@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
+use consensusctl_core::MemberRole;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
+use consensusctl_core::text::joined;
 use consensusctl_wal::Disk as _;
 
 use super::event::{Phase, SimEvent};
@@ -212,15 +214,22 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 return format!("{} is down ({:?})", node.name(), node.availability);
             };
             let status = replica.sequencer.status();
+            let configuration = replica.sequencer.protocol().configuration();
+            let members = configuration.members().map(|(id, member)| match member.role() {
+                MemberRole::Voter => id.to_string(),
+                role => format!("{id} ({})", role.name()),
+            });
             format!(
-                "{} is {} of epoch {}, leader {:?}, last {}, committed {}, applied {}: {}",
+                "{} is {} of epoch {}, leader {}, last {}, committed {}, applied {}, members [{}] since {}: {}",
                 node.name(),
                 status.role.name(),
                 status.epoch,
-                status.leader,
+                status.leader.map_or("unknown".to_owned(), |leader| leader.to_string()),
                 status.last,
                 status.committed,
                 replica.executor.state().applied,
+                joined(members),
+                configuration.index,
                 if status.why.is_empty() { "healthy".to_owned() } else { status.why.join("; ") }
             )
         });

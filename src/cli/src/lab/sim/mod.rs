@@ -31,6 +31,7 @@ Examples:
   consensusctl sim --seed 42 --trace --trace-nodes 1,3 --trace-kinds send,receive,fault
   consensusctl sim --faults=crashes,partitions --nodes 3
   consensusctl sim --faults=-rot,loss=20
+  consensusctl sim --seeds 10000 --shard 0/4      a quarter of the sweep, for one of four machines
   consensusctl sim --seed 42 --html run.html      the messages of the run as a diagram
 
 Each seed determines one run of a whole cluster, in one thread and on a virtual clock. First, faults occur, which also \
@@ -57,6 +58,9 @@ pub(crate) struct SimArgs {
     /// Run only this seed; with `--seeds`, start at this seed
     #[arg(long)]
     seed: Option<u64>,
+    /// Run only part I of N equal parts of the seeds, with I from 0 to N - 1
+    #[arg(long, value_name = "I/N", requires = "seeds", conflicts_with_all = ["trace", "history", "when"])]
+    shard: Option<Shard>,
     /// Keep the cluster and the faults of `--seed`, but change the timing and the requests
     #[arg(long, value_name = "N", requires = "seed")]
     variant: Option<u64>,
@@ -133,6 +137,38 @@ impl FromStr for Keep {
         let number = |part: &str| part.trim().parse().map_err(|_| format!("`{part}` is not a number"));
         text.split(',').map(number).collect::<Result<_, _>>().map(Self)
     }
+}
+
+/// One of several equal parts of a sweep.
+#[derive(Clone, Copy, Debug)]
+struct Shard {
+    index: u64,
+    count: u64,
+}
+
+impl FromStr for Shard {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parsed =
+            text.split_once('/').and_then(|(index, count)| index.parse().ok().zip(count.parse().ok()));
+        let (index, count) = parsed.ok_or("expected I/N, such as 0/4")?;
+        if index < count { Ok(Self { index, count }) } else { Err("I must be from 0 to N - 1") }
+    }
+}
+
+/// The first seed of a sweep, and the number of seeds.
+fn seeds(args: &SimArgs, first: u64) -> Result<(u64, u64), CliError> {
+    let all = args.seeds.unwrap_or(if args.seed.is_some() { 1 } else { DEFAULT_SEEDS });
+    let Shard { index, count } = args.shard.unwrap_or(Shard { index: 0, count: 1 });
+    if first.checked_add(all - 1).is_none() {
+        return Err(CliError::usage(format!("--seeds: the last seed is {}", u64::MAX)));
+    }
+    if count > all {
+        return Err(CliError::usage(format!("--shard: {count} shards need at least {count} seeds")));
+    }
+    let start = |index: u64| (u128::from(all) * u128::from(index) / u128::from(count)) as u64;
+    Ok((first + start(index), start(index + 1) - start(index)))
 }
 
 /// A node and its attack, or `None` for an honest cluster.
@@ -217,8 +253,8 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
         return run_one(args, &options, (entry, simulator), out);
     }
     let jobs = args.jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
-    let seeds = if is_single { 1 } else { args.seeds.unwrap_or(DEFAULT_SEEDS) };
-    let sweep = Sweep { options, seeds, jobs, guided: args.guided };
+    let (seed, seeds) = seeds(args, options.seed)?;
+    let sweep = Sweep { options: RunOptions { seed, ..options }, seeds, jobs, guided: args.guided };
     let progress = out.progress(seeds, "simulating");
     let begun = Instant::now();
     let outcome = consensusctl_sim::sweep(simulator, &sweep, &|_| progress.inc(1));

@@ -16,6 +16,7 @@ use consensusctl_kv::{
 
 use super::leases::ExpiryVotes;
 use super::watchers::Expected;
+use crate::invariants::difference::first_difference;
 
 /// Follows the agreed order.
 #[derive(Debug)]
@@ -153,7 +154,7 @@ impl<'a> Oracle<'a> {
 }
 
 fn wrong(op: &impl std::fmt::Debug, found: &Reply, expected: &Reply) -> Violation {
-    let detail = format!("{op:?} is answered with {found:?}, but the right answer is {expected:?}");
+    let detail = format!("in the answer to {op:?}, {}", first_difference(found, expected));
     Violation::new("answers-are-right", detail)
 }
 
