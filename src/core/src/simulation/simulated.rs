@@ -2,7 +2,8 @@
 
 use super::rng::Rng;
 use crate::{
-    Committed, DataId, FaultModel, Lsn, NodeId, Outcome, Proposal, Protocol, RequestId, Role, SnapshotMeta,
+    Committed, DataId, FaultModel, Lsn, NodeId, Outcome, Proposal, Protocol, ReadId, RequestId, Role,
+    SnapshotMeta,
 };
 
 /// A violated invariant.
@@ -201,6 +202,14 @@ pub trait InvariantChecker<P: Protocol>: Send {
 
     /// Clients of the node propose these commands.
     fn proposed(&mut self, _node: NodeId, _proposals: &[Proposal]) {}
+
+    /// A client of the node begins a linearizable read.
+    fn read_arrived(&mut self, _node: NodeId, _read: ReadId) {}
+
+    /// The node's protocol has given that read a read point.
+    fn read_granted(&mut self, _node: NodeId, _read: ReadId) -> CheckResult {
+        Ok(())
+    }
 
     /// The node's state machine has executed these requests with these outcomes. Only under BFT.
     fn executed(&mut self, _node: NodeId, _outcomes: &[(RequestId, Outcome)]) -> CheckResult {

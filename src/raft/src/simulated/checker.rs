@@ -1,7 +1,7 @@
 //! The events that the invariant checker receives, and the invariants that they are checked against.
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker, Simulated as _, Violation};
-use consensusctl_core::{Committed, DataId, Index, Lsn, NodeId, SnapshotMeta};
+use consensusctl_core::{Committed, DataId, Index, Lsn, NodeId, ReadId, SnapshotMeta};
 
 use super::disk::{DiskState, DiskWrite, NodeView, matches};
 use super::invariants::RaftInvariants;
@@ -24,6 +24,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
         if let Record::Entry(entry) = &record {
             let prev_term = self.view(node).written.term_at(entry.index.prev());
             self.log_matching(node, entry, prev_term)?;
+            self.quorums.wrote(entry);
         }
         let view = self.view(node);
         view.written.apply(write);
@@ -54,10 +55,12 @@ impl InvariantChecker<Raft> for RaftInvariants {
         let before = std::mem::replace(self.view(node), NodeView { data, ..NodeView::default() });
         self.lost.entry((node, Some(before.data))).or_default().push(before);
         self.overhead.forget(node);
+        self.quorums.started(node, None);
     }
 
     fn replaced(&mut self, node: NodeId, data: DataId, replica: &Raft, snapshot: Option<&SnapshotMeta>) {
         self.emptied(node, data);
+        self.quorums.started(node, Some(replica));
         let view = self.view(node);
         view.incarnation = replica.server.recovery.crash_vector.incarnation_of(node);
         view.forgot_votes = true;
@@ -81,6 +84,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
         }
         self.answers_its_request(node, to, message)?;
         self.overhead.sent(node, to, message)?;
+        self.quorums.sent(node, to, message)?;
         let view = &self.views[node.prev().0 as usize];
         let held = view.durable.last_index().max(view.snapshot.0);
         let missing = match &message.body {
@@ -107,6 +111,15 @@ impl InvariantChecker<Raft> for RaftInvariants {
 
     fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
         self.overhead.arrived(node, from, message);
+        self.quorums.arrived(node, from, message);
+    }
+
+    fn read_arrived(&mut self, node: NodeId, read: ReadId) {
+        self.quorums.read_arrived(node, read);
+    }
+
+    fn read_granted(&mut self, node: NodeId, read: ReadId) -> CheckResult {
+        self.quorums.read_granted(node, read)
     }
 
     /// State machine safety, in Raft's terms: all entries committed at an index have the same term.
@@ -136,6 +149,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
     fn stepped(&mut self, node: NodeId, replica: &Raft) -> CheckResult {
         replica.assert_log_invariants();
         self.release_forgotten_votes(node, replica);
+        self.quorums.stepped(node, replica, &self.committed)?;
         let view = &self.views[node.prev().0 as usize];
         let (term, commit, leads) = (replica.term(), replica.commit_index(), replica.leads());
         if term < view.term || commit < view.commit {
@@ -213,6 +227,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
         view.last = replica.last_index();
         view.full_at = None;
         self.votes.extend(vote);
+        self.quorums.started(node, Some(replica));
         Ok(())
     }
 

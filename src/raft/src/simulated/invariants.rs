@@ -8,6 +8,7 @@ use consensusctl_core::{Configuration, DataId, Encode as _, Index, NodeId, Proto
 
 use super::disk::{DiskWrite, NodeView};
 use super::overhead::Overhead;
+use super::quorums::{Quorums, is_quorum, those};
 use crate::message::{Body, Message};
 use crate::server::Raft;
 use crate::storage::record::{Entry, Term};
@@ -35,6 +36,7 @@ pub struct RaftInvariants {
     /// The terms in which each server has asked for votes (`false`) or pre-votes (`true`).
     pub(super) campaigns: BTreeSet<(Term, NodeId, bool)>,
     pub(super) overhead: Overhead,
+    pub(super) quorums: Quorums,
     /// The entries known at each index, one per term. Indices start at 1.
     pub(super) entries: Vec<Vec<KnownEntry>>,
     /// For each index, starting at 1: the term of the committed entry, and the highest term that had a leader when the
@@ -219,16 +221,19 @@ impl RaftInvariants {
     /// the directories that the configuration names count.
     fn elected(&self, node: NodeId, replica: &Raft) -> CheckResult {
         let (term, configuration) = (replica.term(), replica.configuration());
-        let votes = configuration.tally(|id| {
+        let has_voted = |id| {
             let data = configuration.get(id).and_then(|member| member.data);
             data.is_some_and(|data| self.votes.get(&(term, id, data)) == Some(&node))
-        });
+        };
         let mut undecided = (replica.commit_index().0..=replica.last_index().0).map(Index);
         let may_lead = undecided.any(|index| replica.configuration_at(index).is_voter(node));
-        if votes.is_quorum() && may_lead {
+        if is_quorum(configuration, has_voted) && may_lead {
             return Ok(());
         }
-        let detail = format!("node {node} leads term {term} with these durable votes: {votes:?}");
+        let detail = format!(
+            "node {node} leads term {term} with the durable votes of {}",
+            those(configuration, has_voted)
+        );
         Err(Violation::new("durable-before-counted", detail))
     }
 
@@ -238,7 +243,10 @@ impl RaftInvariants {
             return Ok(());
         }
         let before = self.configuration.replace(Arc::clone(next));
-        if before.as_ref().is_none_or(|before| before.overlaps(next)) {
+        let shares_voters = |before: &Arc<Configuration>| {
+            before.voters()[..2].iter().any(|group| next.voters()[..2].contains(group))
+        };
+        if before.as_ref().is_none_or(shares_voters) {
             return Ok(());
         }
         let detail =
@@ -259,19 +267,20 @@ impl RaftInvariants {
         }
         // The one that applied before this step: the leader may have appended the next one.
         let configuration = replica.configuration_at(self.views[node.prev().0 as usize].last);
-        let holders = configuration.tally(|id| {
+        let holds = |id: NodeId| {
             let data = configuration.get(id).and_then(|member| member.data);
             let view = &self.views[id.prev().0 as usize];
             // An acknowledgement may arrive after its sender has lost its data.
             let lost = self.lost.get(&(id, data)).into_iter().flatten();
             let mut views = lost.chain((data == Some(view.data)).then_some(view));
             views.any(|view| view.holds(commit, term))
-        });
-        if holders.is_quorum() {
+        };
+        if is_quorum(configuration, holds) {
             return Ok(());
         }
         let detail = format!(
-            "node {node} commits entry {commit}@{term}, but too few voters have it on disk: {holders:?}"
+            "node {node} commits entry {commit}@{term}, but it is only on the disks of {}",
+            those(configuration, holds)
         );
         Err(Violation::new("durable-before-counted", detail))
     }

@@ -9,6 +9,7 @@ pub(crate) mod describe;
 mod disk;
 mod invariants;
 mod overhead;
+mod quorums;
 
 use consensusctl_core::Role;
 use consensusctl_core::simulation::{Rng, Simulated};

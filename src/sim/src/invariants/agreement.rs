@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Violation};
-use consensusctl_core::{Committed, Digest, Encode as _, Epoch, Index, NodeId};
+use consensusctl_core::{Committed, Digest, Encode as _, Epoch, Index, NodeId, SnapshotMeta};
 
 /// What all nodes have agreed on so far, as reported by the first node.
 #[derive(Debug, Default)]
@@ -71,6 +71,22 @@ impl Agreement {
                 "node {node} reads at index {at}, though {committed} was committed when the read was requested"
             ),
         ))
+    }
+
+    /// A snapshot has the members as of its own index, not those that its node has learned since.
+    pub(crate) fn snapshot(&self, node: NodeId, meta: &SnapshotMeta) -> CheckResult {
+        let covered = self.order.iter().take(meta.index.0 as usize);
+        let applies = covered.rev().find_map(|slot| slot.configuration.as_deref());
+        if applies.map_or(meta.configuration.index == Index::ZERO, |applies| *applies == meta.configuration) {
+            return Ok(());
+        }
+        let detail = format!(
+            "the snapshot of node {node} at index {} has configuration {}, but configuration {} applies there",
+            meta.index,
+            meta.configuration.index,
+            applies.map_or(Index::ZERO, |applies| applies.index)
+        );
+        Err(Violation::new("snapshots-have-their-members", detail))
     }
 
     /// Compares states at the same index by their digest.

@@ -15,7 +15,8 @@ pub(crate) fn first_difference(found: &impl Debug, expected: &impl Debug) -> Str
     while let (Some(line), Some(right)) = (lines.0.next(), lines.1.next()) {
         if line != right {
             let path: String = open.iter().map(|(line, items)| step(line, *items)).collect();
-            let path = format!("{path}{}", field(line).map_or_else(String::new, |(name, _)| format!(".{name}")));
+            let path =
+                format!("{path}{}", field(line).map_or_else(String::new, |(name, _)| format!(".{name}")));
             let path = if path.is_empty() { "it" } else { path.trim_start_matches('.') };
             return format!("{path} is {}, but should be {}", value(line, lines.0), value(right, lines.1));
         }
@@ -73,7 +74,8 @@ mod tests {
     use super::*;
 
     fn range(versions: &[i64]) -> Reply {
-        let kvs = versions.iter().map(|version| KeyValue { version: *version, ..KeyValue::default() }).collect();
+        let kvs =
+            versions.iter().map(|version| KeyValue { version: *version, ..KeyValue::default() }).collect();
         Ok(Response::Range(RangeResponse { revision: 1, kvs, more: false, count: 2 }))
     }
 
@@ -82,7 +84,10 @@ mod tests {
         let wrong = first_difference(&range(&[1, 3]), &range(&[1, 4]));
         assert_eq!(wrong, "Ok.Range.kvs[1].version is 3, but should be 4");
         let missing = first_difference(&range(&[1]), &range(&[1, 4]));
-        assert!(missing.starts_with("Ok.Range.kvs[1] is missing, but should be KeyValue { key:"), "{missing}");
+        assert!(
+            missing.starts_with("Ok.Range.kvs[1] is missing, but should be KeyValue { key:"),
+            "{missing}"
+        );
         let refused = first_difference(&Reply::Err(KvError::Compacted), &range(&[]));
         assert!(refused.starts_with("it is Err(Compacted), but should be Ok(Range("), "{refused}");
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
+use consensusctl_core::text::joined;
 use consensusctl_core::{
     Configuration, DataId, FaultModel, Index, MemberSpec, MembershipChange, NodeId, Scheme, SecretKey,
 };
@@ -159,6 +160,17 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.are_quorum(nodes, &groups)
     }
 
+    /// A membership change must end once the clients have stopped, if all who should vote are among these nodes.
+    pub(crate) fn unfinished_change(&self, nodes: &[usize]) -> Option<Violation> {
+        let committed = &self.observed.members.committed;
+        let groups = committed.voters();
+        let goal = groups.last()?;
+        let can_end = goal.iter().all(|id| nodes.iter().any(|n| self.nodes[*n].id == *id));
+        let has_ended = groups.iter().all(|group| group == goal);
+        let detail = format!("the voters should be {}, but the change does not end", joined(goal));
+        (can_end && !has_ended).then(|| Violation::new("membership-changes-end", detail))
+    }
+
     fn are_quorum(&self, nodes: &[usize], groups: &[BTreeSet<NodeId>]) -> bool {
         let has = |id: &NodeId| nodes.iter().any(|n| self.nodes[*n].id == *id) && self.is_trusted(*id);
         groups.iter().all(|group| {
@@ -169,14 +181,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// An operator requests other voters, or without `rng` the same ones with their current keys.
     /// Enough of them must work. Until it is known what became of a request, only the
     /// same one is repeated.
-    pub(crate) fn request_members(&mut self, n: usize, rng: Option<&mut Rng>) -> bool {
+    pub(crate) fn request_members(&mut self, n: usize, mut rng: Option<&mut Rng>) -> bool {
         if !P::RECONFIGURABLE || self.nodes[n].replica.is_none() {
             return false;
         }
         let members = &self.observed.members;
         let base = members.committed.index;
         let repeated = members.requested.as_ref().filter(|(before, _)| *before == base);
-        let voters = match (repeated, rng) {
+        let voters = match (repeated, rng.as_deref_mut()) {
             (Some((_, voters)), _) => voters.clone(),
             (None, Some(rng)) => self.draw_voters(rng),
             (None, None) => members.committed.voters().swap_remove(0),
@@ -188,7 +200,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let spec = |(id, votes): (NodeId, bool)| {
             (id, MemberSpec { key: self.key_of(id), ..MemberSpec::new(String::new(), votes) })
         };
-        let members = voters.iter().map(|id| (*id, true)).chain(self.leaving(&voters));
+        let learners = rng.map(|rng| self.draw_learners(&voters, rng)).unwrap_or_default();
+        let members = voters.iter().map(|id| (*id, true)).chain(self.leaving(&voters)).chain(learners);
         let mut change = MembershipChange::new(base, members.map(spec).collect());
         self.observed.members.requested = Some((base, voters));
         let [current, void] = self.operator_keys();
@@ -253,6 +266,16 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let odds = rng.between(300, 1000);
         (1..=all).map(NodeId).filter(|id| rng.chance(odds) && is_free(id)).collect()
+    }
+
+    /// Some of the nodes that do not vote, and are not to: they become learners, or stay so.
+    fn draw_learners(&self, voters: &BTreeSet<NodeId>, rng: &mut Rng) -> Vec<(NodeId, bool)> {
+        let committed = &self.observed.members.committed;
+        let is_free = |id: &NodeId| {
+            !voters.contains(id) && !committed.is_voter(*id) && !committed.removed().contains(id)
+        };
+        let free = self.plan.participants.members().into_iter().filter(is_free);
+        free.filter(|_| rng.chance(500)).map(|id| (id, false)).collect()
     }
 
     /// The id of a data directory that a node creates now.

@@ -157,6 +157,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.core(n, Input::Propose(proposals))?;
         }
         if !reads.is_empty() && self.nodes[n].runs(incarnation) {
+            for (read, _) in &reads {
+                self.observed.invariants.read_arrived(id, *read);
+            }
             let input = self.replica(n).sequencer.hold_reads(reads);
             self.core(n, input)?;
         }
@@ -371,7 +374,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }),
             ExecutorWork::Read { id, at, .. } => {
                 let committed = self.replica(n).core.asked_at.remove(id).unwrap_or_default();
-                Agreement::read_point(node, *at, committed)
+                Agreement::read_point(node, *at, committed)?;
+                self.observed.invariants.read_granted(node, *id)
             }
             ExecutorWork::Checkpoint(_)
             | ExecutorWork::Continue

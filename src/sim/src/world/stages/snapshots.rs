@@ -41,7 +41,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         replica.apply.snapshotting = false;
         let idle = replica.snapshot_store.is_idle();
         if let Some(result) = result {
-            self.on_snapshot_result(n, result);
+            self.on_snapshot_result(n, result)?;
         }
         if !idle {
             self.wake_snapshot_store(n);
@@ -62,12 +62,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Err(Violation::new("states-are-released", detail))
     }
 
-    pub(super) fn on_snapshot_result(&mut self, n: usize, result: SnapshotResult<W::Machine>) {
+    pub(super) fn on_snapshot_result(&mut self, n: usize, result: SnapshotResult<W::Machine>) -> CheckResult {
         let id = self.nodes[n].id;
         match result {
             SnapshotResult::Saved(meta) => {
                 self.observed.stats.snapshots += 1;
                 if !self.nodes[n].byzantine {
+                    self.observed.agreement.snapshot(id, &meta)?;
                     self.observed.invariants.snapshot(id, &meta);
                 }
                 self.trace_at(n, EventKind::Snapshot, || {
@@ -81,6 +82,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 let received = self.replica(n).sequencer.status().receiving;
                 self.observed.overload.received(received.unwrap_or_default());
                 if !self.nodes[n].byzantine {
+                    self.observed.agreement.snapshot(id, &meta)?;
                     self.observed.invariants.snapshot(id, &meta);
                 }
                 self.trace_at(n, EventKind::Snapshot, || {
@@ -90,5 +92,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             SnapshotResult::Full => self.later(n, FULL_DISK_RETRY, Step::Retry),
         }
+        Ok(())
     }
 }
