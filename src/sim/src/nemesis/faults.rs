@@ -96,7 +96,7 @@ const FAULTS: [(Fault, &str, &str, u32); 30] = [
     (Fault::FullDisk, "full-disk", "disks", 2),
     (Fault::Rot, "rot", "disks", 1),
     (Fault::Transfer, "transfer", "nodes", 6),
-    (Fault::Members, "members", "nodes", 4),
+    (Fault::Members, "members", "nodes", 10),
     (Fault::Wipe, "wipe", "disks", 4),
     (Fault::OldCopy, "old-copy", "disks", 4),
     (Fault::WrongState, "wrong-state", "nodes", 4),

@@ -17,9 +17,41 @@ use crate::world::node::{Availability, NodeCrash, PendingCrash, WrongState};
 use crate::world::{DATA_DIR, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
+    /// A fault is due: it starts, or waits for its trigger.
+    pub(crate) fn on_due(&mut self, position: usize) -> CheckResult {
+        if self.plan.schedule[position].trigger.is_none() {
+            return self.inject(position);
+        }
+        self.waiting.push(position);
+        Ok(())
+    }
+
+    /// A node's protocol has handled an input, and the effects have not happened yet. Each probe that it has reached
+    /// sets off one of the faults that wait for it: a partition before the effects, or any fault shortly after them.
+    pub(crate) fn pull_triggers(&mut self, n: usize) -> CheckResult {
+        for probe in self.count_probes() {
+            let waits = |position: &usize| self.plan.schedule[*position].trigger == Some(probe.name);
+            let Some(found) = self.waiting.iter().position(waits) else { continue };
+            let position = self.waiting.remove(found);
+            let injection = &mut self.plan.schedule[position];
+            if injection.target != Target::Leader {
+                injection.target = Target::Node(n.min(self.plan.participants.nodes - 1));
+            }
+            match *Rng::new(injection.seed, 3).pick(&[0, 0, 500, 3_000, 20_000]) {
+                0 if is_partition(injection.fault) => self.inject(position)?,
+                delay => self.queue.at(self.now + delay, SimEvent::Triggered(position)),
+            }
+        }
+        Ok(())
+    }
+
     /// Starts a fault. If it has no effect, such as the crash of a node that is down, it is skipped and not counted.
     pub(crate) fn inject(&mut self, position: usize) -> CheckResult {
-        let injection = self.plan.schedule[position].clone();
+        if self.progress.calm.is_some() {
+            return Ok(());
+        }
+        let scheduled = self.plan.schedule[position].clone();
+        let injection = Injection { at: self.now, ..scheduled };
         let n = match injection.target {
             Target::Leader => self.leader().unwrap_or(0),
             Target::Node(n) => n,
@@ -29,8 +61,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Ok(());
         }
         *self.observed.stats.injected.entry(injection.fault.name()).or_default() += 1;
-        self.trace_at(n, EventKind::Fault, || format!("✗ {injection}"));
-        self.workload.on_fault(self.now, injection.to_string());
+        self.trace_at(n, EventKind::Fault, || format!("✗ {scheduled}"));
+        self.workload.on_fault(self.now, scheduled.to_string());
         self.plan.schedule[position].target = Target::Node(n);
         self.queue.at(self.now + injection.lasts, SimEvent::Heal(position));
         Ok(())
@@ -387,7 +419,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if !partitions.is_empty() && !self.restarts_in_doubt() {
             let (fault, target) = (*rng.pick(&partitions), Target::Node(n));
             let lasts = u64::MAX - self.now;
-            let injection = Injection { number: STAYS, at: self.now, lasts, fault, target, seed: rng.any() };
+            let injection = Injection {
+                number: STAYS,
+                at: self.now,
+                trigger: None,
+                lasts,
+                fault,
+                target,
+                seed: rng.any(),
+            };
             self.network.begin(&injection, n);
             if self.will_suffice(&self.connected_nodes()) {
                 self.trace_at(n, EventKind::Fault, || format!("✗ {} stays", fault.name()));

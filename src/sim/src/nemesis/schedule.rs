@@ -11,8 +11,11 @@ use super::faults::Fault;
 pub struct Injection {
     /// Its number in the whole schedule, which `--keep` uses.
     pub number: usize,
-    /// When it starts, in microseconds of the run.
+    /// When it starts, or begins to wait for its trigger, in microseconds of the run.
     pub at: u64,
+    /// The [probe](consensusctl_core::simulation::Probe) that it waits for. The node that reaches it is the target,
+    /// unless that is the leader.
+    pub trigger: Option<&'static str>,
     /// How long it lasts, in microseconds. For a crash, this is the time until the restart.
     pub lasts: u64,
     /// The kind of fault.
@@ -34,9 +37,13 @@ pub enum Target {
 
 impl fmt::Display for Injection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { number, at, lasts, fault, target, .. } = self;
+        let Self { number, at, lasts, fault, target, trigger, .. } = self;
         let (at, lasts) = (*at as f64 / 1e6, *lasts as f64 / 1e6);
-        write!(f, "#{number} at {at:.3} s: {} {target} for {lasts:.3} s", fault.name())
+        match trigger {
+            None => write!(f, "#{number} at {at:.3} s")?,
+            Some(trigger) => write!(f, "#{number} after {at:.3} s, when {trigger}")?,
+        }
+        write!(f, ": {} {target} for {lasts:.3} s", fault.name())
     }
 }
 
@@ -49,29 +56,66 @@ impl fmt::Display for Target {
     }
 }
 
+/// The faults that may wait for a trigger: those that take effect at once.
+const SUDDEN: [Fault; 11] = [
+    Fault::Isolate,
+    Fault::Halves,
+    Fault::OneWay,
+    Fault::Clog,
+    Fault::Kill,
+    Fault::PowerLoss,
+    Fault::Pause,
+    Fault::StallSync,
+    Fault::Transfer,
+    Fault::Members,
+    Fault::OldCopy,
+];
+
 /// Draws the faults for a cluster of `nodes` nodes until `end`, in microseconds. Some runs have few faults and others
-/// many, because both find bugs.
-pub(crate) fn draw(rng: &mut Rng, faults: &[(Fault, u32)], nodes: usize, end: u64) -> Vec<Injection> {
+/// many, because both find bugs. In two runs of three, further faults wait for a few of the `triggers`.
+pub(crate) fn draw(
+    rng: &mut Rng,
+    faults: &[(Fault, u32)],
+    triggers: &[&'static str],
+    nodes: usize,
+    end: u64,
+) -> Vec<Injection> {
     let gap_ms = *rng.pick(&[200, 500, 500, 1000, 1000, 2000]);
-    // Some runs have only a few kinds of faults, and so more combinations of these.
-    let narrow = rng.chance(400);
-    let all: Vec<u32> = faults.iter().map(|(_, weight)| *weight).collect();
-    let some: Vec<u32> =
-        all.iter().map(|weight| if narrow && rng.chance(600) { 0 } else { *weight }).collect();
-    let weights = if some.iter().all(|weight| *weight == 0) { all } else { some };
+    let timed = theme(rng, faults.iter().map(|(_, weight)| *weight));
+    let sudden = theme(rng, faults.iter().map(|(fault, weight)| u32::from(SUDDEN.contains(fault)) * weight));
+    let mut triggers = triggers.to_vec();
+    rng.shuffle(&mut triggers);
+    triggers.truncate(*rng.pick(&[0, 2, 3]));
     let mut injections = Vec::new();
     let mut at = 500_000;
     while at < end {
         at += rng.between(1, 2 * gap_ms * 1000);
-        let Some(drawn) = rng.weighted(&weights) else { break };
-        let (fault, _) = faults[drawn];
-        let target =
-            if rng.chance(450) { Target::Leader } else { Target::Node(rng.below(nodes as u64) as usize) };
-        let lasts = duration(rng, fault);
-        injections.push(Injection { number: injections.len(), at, lasts, fault, target, seed: rng.any() });
+        let trigger = (!triggers.is_empty() && rng.chance(400)).then(|| *rng.pick(&triggers));
+        for (weights, trigger) in [(&timed, None)].into_iter().chain(trigger.map(|_| (&sudden, trigger))) {
+            let Some(drawn) = rng.weighted(weights) else { continue };
+            let (number, (fault, _)) = (injections.len(), faults[drawn]);
+            let target =
+                if rng.chance(450) { Target::Leader } else { Target::Node(rng.below(nodes as u64) as usize) };
+            let lasts = duration(rng, fault);
+            injections.push(Injection { number, at, trigger, lasts, fault, target, seed: rng.any() });
+        }
     }
     injections.retain(|injection| injection.at < end);
     injections
+}
+
+/// The weights of the faults in one run: up to three are very frequent, and in some runs, most others are left out.
+/// Faults that are mixed evenly undo each other's work (Groce et al., "Swarm Testing", 2012).
+fn theme(rng: &mut Rng, usual: impl Iterator<Item = u32>) -> Vec<u32> {
+    let usual: Vec<u32> = usual.collect();
+    let left_out = *rng.pick(&[0, 0, 600]);
+    let mut weights: Vec<u32> =
+        usual.iter().map(|weight| if rng.chance(left_out) { 0 } else { *weight }).collect();
+    let factor = *rng.pick(&[3, 10, 20]);
+    for _ in 0..rng.between(1, 3) {
+        rng.weighted(&usual).inspect(|&drawn| weights[drawn] = usual[drawn].saturating_mul(factor));
+    }
+    weights
 }
 
 /// Short and long durations: close to an election timeout, and far above it.
@@ -112,7 +156,8 @@ mod tests {
     #[test]
     fn a_seed_has_one_schedule_and_only_wanted_faults() {
         let mix = FaultMix::parse("crashes").unwrap();
-        let draw = |seed| draw(&mut Rng::new(seed, 0), &mix.applicable(false, false), 5, 30_000_000);
+        let draw =
+            |seed| draw(&mut Rng::new(seed, 0), &mix.applicable(false, false), &["it rains"], 5, 30_000_000);
         assert_eq!(draw(3), draw(3));
         assert_ne!(draw(3), draw(4));
         assert!(draw(3).iter().all(|injection| mix.has(injection.fault) && injection.at < 30_000_000));

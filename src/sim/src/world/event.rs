@@ -46,8 +46,9 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     },
     /// A client starts its next call, or the next attempt.
     Client(usize),
-    /// A fault starts or ends.
-    Inject(usize),
+    /// A fault is due, starts after its trigger, or ends.
+    Due(usize),
+    Triggered(usize),
     Heal(usize),
     /// A crashed node restarts.
     Restart {

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::simulation::{
-    CheckResult, Fingerprint, InvariantChecker as _, Probe, Rng, Simulated, Violation,
+    CheckResult, Fingerprint, InvariantChecker as _, Probe, ProbeKind, Rng, Simulated, Violation,
 };
 use consensusctl_core::{Keys, Message as _, NodeId, WallTime};
 use consensusctl_engine::telemetry::MessageId;
@@ -34,7 +34,7 @@ use crate::nemesis::faults::Fault;
 use crate::nemesis::membership::Members;
 use crate::nemesis::schedule;
 use crate::nemesis::schedule::Injection;
-use crate::run::RunOptions;
+use crate::run::{RunOptions, probes};
 use crate::search::coverage::Coverage;
 use crate::stats::Stats;
 use crate::trace::Trace;
@@ -78,6 +78,8 @@ pub(crate) struct World<P: Simulated, W: Workload> {
     pub(crate) now: u64,
     pub(crate) queue: EventQueue<P, W>,
     pub(crate) network: Network,
+    /// The faults that wait for their triggers, by their positions in the schedule.
+    pub(crate) waiting: Vec<usize>,
     pub(crate) nodes: Vec<Node<P, W>>,
     pub(crate) workload: W,
     pub(crate) trace: Trace,
@@ -162,7 +164,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
         });
         let mut schedule = {
             let faults = options.faults.applicable(!P::TOLERATED_ATTACKS.is_empty(), P::RECONFIGURABLE);
-            schedule::draw(&mut stream(RngStream::Faults), &faults, participants.nodes, options.calm_at())
+            let triggers = probes::<P, W>().into_iter().filter(|probe| probe.kind == ProbeKind::Trigger);
+            let triggers: Vec<_> = triggers.map(|probe| probe.name).collect();
+            schedule::draw(
+                &mut stream(RngStream::Faults),
+                &faults,
+                &triggers,
+                participants.nodes,
+                options.calm_at(),
+            )
         };
         if let Some(keep) = &options.keep {
             schedule.retain(|injection| keep.contains(&injection.number));
@@ -208,6 +218,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             now: 0,
             queue: EventQueue::new(),
             network: Network::new(nodes.len(), varied(RngStream::Network)),
+            waiting: Vec::new(),
             nodes,
             workload,
             trace,
@@ -240,7 +251,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.queue.at(1000 + client as u64 * 997, SimEvent::Client(client));
         }
         for position in 0..self.plan.schedule.len() {
-            self.queue.at(self.plan.schedule[position].at, SimEvent::Inject(position));
+            self.queue.at(self.plan.schedule[position].at, SimEvent::Due(position));
         }
         self.queue.at(1, SimEvent::Unauthenticated);
         let calm = self.plan.options.calm_at();
@@ -304,7 +315,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             SimEvent::AttemptResult { caller, node, answer } => W::on_answer(self, caller, node, answer)?,
             SimEvent::GiveUp { client, attempt } => W::on_give_up(self, client, attempt),
             SimEvent::Client(client) => W::on_client(self, client),
-            SimEvent::Inject(position) => self.inject(position)?,
+            SimEvent::Due(position) => self.on_due(position)?,
+            SimEvent::Triggered(position) => self.inject(position)?,
             SimEvent::Heal(position) => self.heal(position),
             SimEvent::Restart { node, incarnation } => {
                 if self.nodes[node].incarnation == incarnation && self.nodes[node].replica.is_none() {

@@ -212,8 +212,15 @@ mod tests {
 
     fn network(fault: Fault, node: usize) -> Network {
         let mut network = Network::new(5, Rng::new(1, 1));
-        let injection =
-            Injection { number: 0, at: 0, lasts: 1_000_000, fault, target: Target::Node(node), seed: 9 };
+        let injection = Injection {
+            number: 0,
+            at: 0,
+            trigger: None,
+            lasts: 1_000_000,
+            fault,
+            target: Target::Node(node),
+            seed: 9,
+        };
         network.begin(&injection, node);
         network
     }
@@ -256,7 +263,10 @@ mod tests {
         let mut clogged = Network::new(2, Rng::new(1, 1));
         let fault = Fault::Clog;
         let lasts = 500_000;
-        clogged.begin(&Injection { number: 0, at: 0, lasts, fault, target: Target::Node(0), seed: 0 }, 0);
+        clogged.begin(
+            &Injection { number: 0, at: 0, trigger: None, lasts, fault, target: Target::Node(0), seed: 0 },
+            0,
+        );
         assert!(at(&clogged.route(0, 0, 1)) >= lasts);
     }
 }

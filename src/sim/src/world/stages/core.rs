@@ -221,6 +221,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let before = self.observed.reported.entry(n).or_default();
             effects.trace.iter().for_each(|reported| self.observed.coverage.reached(cause, before, reported));
         }
+        self.pull_triggers(n)?;
         self.carry_out(n, &mut effects)?;
         if self.nodes[n].runs(incarnation) {
             self.replica(n).core.effects = effects;
