@@ -1,10 +1,10 @@
 //! Alarms, for clients that trust the node that answers.
 
+use consensusctl_coordination::Retry;
 use consensusctl_kv::{Alarm, AlarmOp, AlarmResponse, SessionTag};
 use futures_util::future::BoxFuture;
 
 use super::any_node::AnyNode;
-use super::attempt::Retry;
 use crate::Error;
 use crate::proto::UnexpectedResponse;
 use crate::proto::pb::etcdserverpb as pb;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use consensusctl_coordination::Retry;
 use consensusctl_core::{Decode, DecodeError, Encode, NodeId};
 use consensusctl_kv::{
     Command, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyRange,
@@ -14,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Request;
 
-use super::attempt::{MAX_TIMEOUT, Nodes, Retry, Timeouts};
+use super::attempt::{MAX_TIMEOUT, Nodes, Timeouts};
 use super::endpoint::{Connection, Endpoint, MAX_ANSWER_BYTES};
 use super::session::{ClientSession, SequenceNumber};
 use crate::Error;

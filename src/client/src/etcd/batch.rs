@@ -3,13 +3,14 @@
 //! A batch is sent once. Whatever it leaves open is then retried command by command, with the usual rules. So this also
 //! works with servers that do not know batches, such as etcd.
 
+use consensusctl_coordination::Retry;
 use consensusctl_core::{Decode as _, Encode as _};
 use consensusctl_kv::{Command, KvError, Op, Reply};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
 use super::any_node::AnyNode;
-use super::attempt::{Retry, Timeouts};
+use super::attempt::Timeouts;
 use super::endpoint::MAX_ANSWER_BYTES;
 use super::session::{MAX_IN_USE, SequenceNumber};
 use crate::Error;

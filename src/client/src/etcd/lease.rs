@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use consensusctl_coordination::Retry;
 use consensusctl_kv::{LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Renewal, SessionTag};
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
@@ -9,7 +10,6 @@ use tokio::time::timeout_at;
 use tonic::{Response, Status};
 
 use super::any_node::AnyNode;
-use super::attempt::Retry;
 use super::endpoint::{Connection, MAX_ANSWER_BYTES};
 use crate::Error;
 use crate::proto::pb::etcdserverpb as pb;

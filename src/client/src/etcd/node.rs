@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use consensusctl_coordination::AttemptFailure;
 use consensusctl_kv::{
     Change, KeyRange, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
 };
@@ -10,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::attempt::{AttemptFailure, classify};
+use super::attempt::classify;
 use super::endpoint::{Endpoint, text_of};
 use crate::Error;
 use crate::options::Consistency;
@@ -91,9 +92,9 @@ impl NodeClient {
     fn error(&self, status: &Status) -> Error {
         let message = || format!("{}: {}", self.endpoint.name(), text_of(status));
         match classify(status) {
-            AttemptFailure::Final | AttemptFailure::NotExecuted => self.endpoint.refusal(status),
+            AttemptFailure::Final(_) | AttemptFailure::NotExecuted => self.endpoint.refusal(status),
             AttemptFailure::NotConnected => Error::Unreachable { message: message() },
-            AttemptFailure::Unknown => Error::Unknown { message: message() },
+            AttemptFailure::Unknown | AttemptFailure::TimedOut => Error::Unknown { message: message() },
         }
     }
 }

@@ -1,15 +1,14 @@
-//! The client's side of a session: which sequence numbers are in use.
+//! [`ClientSession`]: the [`SequenceNumbers`] of a session, shared by concurrent calls.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use consensusctl_coordination::SequenceNumbers;
 use consensusctl_kv::{SESSION_WINDOW, SessionTag};
 use tokio::sync::Notify;
 
-/// The sequence numbers in use always lie within a span of this size. It is half of the store's own window, so retries
-/// never fall out of that window.
-pub(crate) const MAX_IN_USE: u64 = SESSION_WINDOW / 2;
+/// How many sequence numbers can be in use at a time.
+pub(crate) const MAX_IN_USE: u64 = SequenceNumbers::span(SESSION_WINDOW);
 
 /// A session and its sequence numbers. Clones share them.
 #[derive(Clone, Debug)]
@@ -19,18 +18,12 @@ pub(crate) struct ClientSession {
 }
 
 /// Hands out a session's sequence numbers.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Allocator {
-    allocated: Mutex<Allocated>,
+    numbers: Mutex<SequenceNumbers>,
     /// Held by the caller who gets the next numbers.
     queue: tokio::sync::Mutex<()>,
     released: Notify,
-}
-
-#[derive(Debug, Default)]
-struct Allocated {
-    last: u64,
-    in_use: BTreeSet<u64>,
 }
 
 /// A sequence number in use. Dropping it declares that the command will not be sent again.
@@ -43,7 +36,9 @@ pub(crate) struct SequenceNumber {
 impl ClientSession {
     /// The session that a node opened under this id.
     pub(crate) fn new(id: u64) -> Self {
-        Self { id, allocator: Arc::default() }
+        let numbers = Mutex::new(SequenceNumbers::new(SESSION_WINDOW));
+        let allocator = Allocator { numbers, queue: tokio::sync::Mutex::default(), released: Notify::new() };
+        Self { id, allocator: Arc::new(allocator) }
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -75,21 +70,11 @@ impl ClientSession {
 
 impl Allocator {
     fn allocate(&self, count: u64) -> Option<Range<u64>> {
-        let mut allocated = self.allocated.lock().unwrap_or_else(PoisonError::into_inner);
-        let next = allocated.last + 1..allocated.last + 1 + count;
-        let oldest = allocated.in_use.first().copied().unwrap_or(next.start);
-        if next.end - oldest > MAX_IN_USE {
-            return None;
-        }
-        allocated.last += count;
-        allocated.in_use.extend(next.clone());
-        Some(next)
+        self.numbers.lock().unwrap_or_else(PoisonError::into_inner).allocate(count)
     }
 
     fn release(&self, sequence: u64) {
-        let mut allocated = self.allocated.lock().unwrap_or_else(PoisonError::into_inner);
-        allocated.in_use.remove(&sequence);
-        drop(allocated);
+        self.numbers.lock().unwrap_or_else(PoisonError::into_inner).release(sequence);
         self.released.notify_waiters();
     }
 }

@@ -5,13 +5,15 @@ use consensusctl_client::proto::pb::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
+use consensusctl_coordination::WaitQueue;
+use consensusctl_kv::RangeResponse;
 use futures_util::stream::BoxStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::errors::too_many_streams;
-use super::wait_queue::WaitQueue;
+use super::wait_queue::{Queue, wait};
 use crate::admission::stream_limit::{StreamHolder, StreamLimit};
 use crate::backend::Backend;
 use crate::backend::subscription::Subscription;
@@ -40,7 +42,7 @@ impl Election for ElectionService {
     ) -> Result<Response<CampaignResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let queue = WaitQueue::new(&backend, &name);
+        let queue = Queue::new(&backend, &name);
         let mut entry = queue.enter(lease, value).await?;
         let header = queue.wait_until_first(&entry).await?;
         entry.keep();
@@ -55,8 +57,8 @@ impl Election for ElectionService {
         let backend = self.backend.on_behalf_of(&request);
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { name, key, rev, .. } = leader.ok_or_else(no_key)?;
-        let (is_leader, header) = WaitQueue::new(&backend, &name).replace(key, rev, value).await?;
-        if !is_leader {
+        let (replaced, header) = Queue::new(&backend, &name).txn(WaitQueue::replace(key, rev, value)).await?;
+        if !replaced.succeeded {
             return Err(not_leader());
         }
         Ok(Response::new(ProclaimResponse { header: Some(header) }))
@@ -64,9 +66,10 @@ impl Election for ElectionService {
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
-        let (first, revision, header) = WaitQueue::new(&backend, &request.into_inner().name).first().await?;
+        let queue = Queue::new(&backend, &request.into_inner().name);
+        let (RangeResponse { kvs, revision, .. }, header) = queue.read(queue.requests.first()).await?;
         // The code and the text are those of etcd.
-        let kv = first.ok_or_else(|| Status::unknown("election: no leader"))?;
+        let kv = kvs.into_iter().next().ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(Response::new(LeaderResponse { header: Some(header.at(revision)), kv: Some(kv.into()) }))
     }
 
@@ -80,7 +83,7 @@ impl Election for ElectionService {
         let holder = StreamHolder::new(backend.flow().await?);
         let permit =
             self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("observer", MAX_STREAMS))?;
-        let queue = WaitQueue::new(&backend, &request.into_inner().name);
+        let queue = Queue::new(&backend, &request.into_inner().name);
         let subscription = Subscription::start(&self.backend).await?;
         let (responses, stream) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -99,28 +102,28 @@ impl Election for ElectionService {
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let LeaderKey { name, key, rev, .. } = request.into_inner().leader.ok_or_else(no_key)?;
-        let header = WaitQueue::new(&backend, &name).leave(key, rev).await?;
+        let (_, header) = Queue::new(&backend, &name).txn(WaitQueue::leave(key, rev)).await?;
         Ok(Response::new(ResignResponse { header: Some(header) }))
     }
 }
 
 /// Reports each leader and its values until an error occurs. If they change quickly, some may be left out.
 async fn observe(
-    queue: &WaitQueue,
+    queue: &Queue,
     mut subscription: Subscription,
     responses: &mpsc::Sender<Result<LeaderResponse, Status>>,
 ) -> Result<(), Status> {
     let mut reported = 0;
     loop {
-        let (first, revision, header) = queue.first().await?;
-        if let Some(kv) = first.as_ref().filter(|kv| kv.mod_revision != reported) {
+        let (RangeResponse { kvs, revision, .. }, header) = queue.read(queue.requests.first()).await?;
+        if let Some(kv) = kvs.first().filter(|kv| kv.mod_revision != reported) {
             reported = kv.mod_revision;
             let response = LeaderResponse { header: Some(header.at(revision)), kv: Some(kv.clone().into()) };
             if responses.send(Ok(response)).await.is_err() {
                 return Ok(());
             }
         }
-        queue.changed(&mut subscription, first.as_ref(), revision).await?;
+        wait(queue.requests.after_first(kvs.first(), revision), &mut subscription).await?;
     }
 }
 

@@ -9,7 +9,7 @@ use consensusctl_kv::{self as kv, DeleteRangeRequest, Op};
 use tonic::{Request, Response, Status};
 
 use super::errors::mismatch;
-use super::wait_queue::WaitQueue;
+use super::wait_queue::Queue;
 use crate::backend::Backend;
 use crate::backend::gateway::{Gateway, GatewayConfig};
 use crate::backend::upstream::Upstream;
@@ -25,7 +25,7 @@ impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let LockRequest { name, lease } = request.into_inner();
-        let queue = WaitQueue::new(&backend, &name);
+        let queue = Queue::new(&backend, &name);
         let mut entry = queue.enter(lease, Bytes::new()).await?;
         let header = queue.wait_until_first(&entry).await?;
         entry.keep();
@@ -57,7 +57,7 @@ impl HeldLock {
     pub async fn acquire(client: Client, name: &[u8], lease: i64) -> Result<Self, Status> {
         let watcher = client.clone();
         let config = GatewayConfig { client, watcher, cluster_id: 0, id: NodeId::ZERO, members: Vec::new() };
-        let queue = WaitQueue::new(&Backend::new(Upstream::Gateway(Gateway::new(config))), name);
+        let queue = Queue::new(&Backend::new(Upstream::Gateway(Gateway::new(config))), name);
         let mut entry = queue.enter(lease, Bytes::new()).await?;
         let revision = queue.wait_until_first(&entry).await?.revision;
         entry.keep();

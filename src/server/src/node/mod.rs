@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use changes::{Publisher, ToHub};
+use consensusctl_coordination::Leadership;
 use consensusctl_core::machine::Observer;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{Digest, State};
@@ -150,6 +151,11 @@ impl Handle {
     /// Proposes a maintenance command on behalf of this node.
     pub(crate) async fn maintain(&self, maintenance: Maintenance) -> Result<NodeReply<Reply>, NodeError> {
         self.execute(&Payload::Maintenance(maintenance)).await
+    }
+
+    async fn leadership(&self) -> Result<Leadership, NodeError> {
+        let status = self.node.status(false).await?.replica;
+        Ok(Leadership { epoch: status.epoch, leads: status.leader == Some(self.id().0) })
     }
 
     /// Whether auth is enabled, as of the last slot that this node has executed.

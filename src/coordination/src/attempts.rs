@@ -1,0 +1,158 @@
+//! [`Attempts`]: one call of a client that trusts any node, and its retries.
+//!
+//! # Invariants
+//!
+//! 1. A write is repeated only if it cannot be executed twice.
+//! 2. A call is reported as refused only if none of its attempts can have had an effect.
+
+use std::time::Duration;
+
+use consensusctl_core::{Backoff, Time, probe};
+use consensusctl_kv::KvError;
+
+/// The pause after each round without success. An election takes a few hundred milliseconds, and the client should not
+/// wait much longer.
+const BACKOFF: Backoff = Backoff { first: Duration::from_millis(10), limit: Duration::from_millis(100) };
+
+/// No further attempt starts with less time than this left. It would end without an answer, and so make an outcome
+/// unknown that was clear before.
+const ATTEMPT_MIN: Duration = Duration::from_millis(20);
+
+/// When a call may be sent again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retry {
+    /// After any failure: the call changes nothing that matters.
+    Always,
+    /// After any failure: the call is a write that is executed once however often it is sent.
+    InSession,
+    /// Only while no earlier attempt can have been executed.
+    IfNotExecuted,
+}
+
+/// How an attempt failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AttemptFailure {
+    /// The request was refused, with this error if it is one of the store's, and every node would refuse it.
+    Final(Option<KvError>),
+    /// The request had no effect. Another node may execute it, or the same one later.
+    NotExecuted,
+    /// There was no connection to the node.
+    NotConnected,
+    /// The request may have been executed, or may be later.
+    Unknown,
+    /// The same, because there was no answer in time.
+    TimedOut,
+}
+
+/// What follows a failed attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AfterFailure {
+    /// Another attempt, at this time and at the [next endpoint](next_endpoint).
+    Again(Time),
+    /// The call ends, and has had no effect.
+    Refused,
+    /// The call ends, but may have been executed, or may be later.
+    Unknown,
+}
+
+/// The attempts of one call.
+#[derive(Clone, Debug)]
+pub struct Attempts {
+    retry: Retry,
+    deadline: Time,
+    /// How long the next attempt may take, if there can be one after it.
+    timeout: Duration,
+    failed: usize,
+    maybe_executed: bool,
+}
+
+impl Attempts {
+    /// A call that ends at `deadline`. Its first attempt may take `timeout`, and each one after an unanswered one twice
+    /// as long.
+    pub fn new(retry: Retry, deadline: Time, timeout: Duration) -> Self {
+        Self { retry, deadline, timeout, failed: 0, maybe_executed: false }
+    }
+
+    /// When an attempt that begins now times out. If none can follow an unanswered one, it gets all remaining time.
+    pub fn times_out(&self, now: Time) -> Time {
+        match self.retry {
+            Retry::Always | Retry::InSession => now + self.timeout.min(self.deadline.since(now)),
+            Retry::IfNotExecuted => self.deadline,
+        }
+    }
+
+    /// An attempt has failed. The client pauses each time that it has tried all of its `endpoints`.
+    pub fn on_failure(&mut self, now: Time, failure: AttemptFailure, endpoints: usize) -> AfterFailure {
+        match failure {
+            AttemptFailure::Final(error) => return self.after_refusal(error),
+            AttemptFailure::NotExecuted | AttemptFailure::NotConnected => {}
+            AttemptFailure::Unknown => self.maybe_executed = true,
+            // The node may only be slow, so the next one gets more time.
+            AttemptFailure::TimedOut => {
+                (self.maybe_executed, self.timeout) = (true, self.timeout.saturating_mul(2))
+            }
+        }
+        self.failed += 1;
+        let rounds = self.failed.is_multiple_of(endpoints).then(|| self.failed / endpoints);
+        let next = now + rounds.map_or(Duration::ZERO, |rounds| BACKOFF.delay(rounds as u32 - 1));
+        let is_safe = self.retry != Retry::IfNotExecuted || !self.maybe_executed;
+        if is_safe && next + ATTEMPT_MIN <= self.deadline {
+            AfterFailure::Again(next)
+        } else if self.maybe_executed {
+            AfterFailure::Unknown
+        } else {
+            AfterFailure::Refused
+        }
+    }
+
+    /// A refusal leaves open whether an earlier attempt was executed if the session has expired, the reply is no longer
+    /// kept, or the caller has lost a permission since.
+    fn after_refusal(&self, error: Option<KvError>) -> AfterFailure {
+        let is_open =
+            |error: KvError| !error.never_executed() || (self.retry == Retry::InSession && error.is_denial());
+        if self.maybe_executed && error.is_some_and(is_open) {
+            probe!("a refusal leaves open whether an earlier attempt was executed");
+            return AfterFailure::Unknown;
+        }
+        AfterFailure::Refused
+    }
+}
+
+/// The position of the endpoint to try after `from`: the leader's if it is known and a different one, otherwise the next.
+pub fn next_endpoint(from: usize, leader: Option<usize>, endpoints: usize) -> usize {
+    leader.filter(|leader| *leader != from).unwrap_or((from + 1) % endpoints)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::AttemptFailure::{Final, NotExecuted, TimedOut};
+    use super::*;
+
+    fn at(ms: u64) -> Time {
+        Time::from_origin(Duration::from_millis(ms))
+    }
+
+    fn after(retry: Retry, failures: &[AttemptFailure]) -> AfterFailure {
+        let mut attempts = Attempts::new(retry, at(1000), Duration::from_millis(100));
+        failures.iter().map(|failure| attempts.on_failure(at(0), *failure, 2)).last().unwrap()
+    }
+
+    #[test]
+    fn only_a_session_makes_an_unanswered_write_safe_to_repeat() {
+        assert_eq!(after(Retry::IfNotExecuted, &[NotExecuted, NotExecuted]), AfterFailure::Again(at(10)));
+        assert_eq!(after(Retry::IfNotExecuted, &[TimedOut]), AfterFailure::Unknown);
+        assert_eq!(after(Retry::InSession, &[TimedOut]), AfterFailure::Again(at(0)));
+    }
+
+    #[test]
+    fn a_refusal_before_the_reply_cache_says_nothing_about_earlier_attempts() {
+        for error in [KvError::SessionExpired, KvError::PermissionDenied] {
+            assert_eq!(after(Retry::InSession, &[TimedOut, Final(Some(error))]), AfterFailure::Unknown);
+            assert_eq!(after(Retry::InSession, &[NotExecuted, Final(Some(error))]), AfterFailure::Refused);
+        }
+        assert_eq!(
+            after(Retry::InSession, &[TimedOut, Final(Some(KvError::NoSpace))]),
+            AfterFailure::Refused
+        );
+    }
+}

@@ -1,0 +1,112 @@
+//! [`LeaseKeeper`] and [`Maintainer`]: what a member proposes on its own.
+//!
+//! Each has at most one proposal in progress. The caller checks at a regular interval, proposes what it is given like a
+//! client's command, and reports the outcome.
+
+use std::time::Duration;
+
+use consensusctl_core::{FaultModel, Time, WallTime, probe};
+use consensusctl_kv::{
+    CompactionResponse, Expiry, Leases, Maintenance, MaintenanceVoter, Renewal, Reply, Response, Store,
+};
+
+/// How often to check: as often as etcd looks for expired leases.
+pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A member's place in the cluster, as far as it knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leadership {
+    /// Its term or view.
+    pub epoch: u64,
+    /// Whether it is the leader or primary.
+    pub leads: bool,
+}
+
+/// Ends expired leases. Under crash faults, only the leader votes, and a new leader gives all leases their full time
+/// again. Under BFT, each replica casts its own votes.
+#[derive(Clone, Debug)]
+pub struct LeaseKeeper {
+    fault_model: FaultModel,
+    expiry: Expiry,
+    /// The epoch at the last check.
+    epoch: u64,
+    is_proposing: bool,
+}
+
+impl LeaseKeeper {
+    /// The keeper of a node that has just started: all leases have their full time.
+    pub fn new(fault_model: FaultModel) -> Self {
+        Self { fault_model, expiry: Expiry::default(), epoch: 0, is_proposing: false }
+    }
+
+    /// The expiry votes to propose now, if there are any.
+    pub fn check(&mut self, now: Time, leases: &Leases, leadership: Leadership) -> Option<Maintenance> {
+        if self.is_proposing {
+            return None;
+        }
+        let follows_leader = self.fault_model == FaultModel::Crash;
+        if std::mem::replace(&mut self.epoch, leadership.epoch) != leadership.epoch && follows_leader {
+            self.expiry.restart();
+        }
+        let votes = self.expiry.check(now, leases);
+        self.is_proposing = !votes.is_empty() && (leadership.leads || !follows_leader);
+        self.is_proposing.then_some(Maintenance::ExpireLeases(votes))
+    }
+
+    /// The proposal was ordered, or not. Returns whether to check again at once: if thousands of leases expire together,
+    /// they do not fit into one.
+    pub fn on_outcome(&mut self, is_ordered: bool) -> bool {
+        self.is_proposing = false;
+        if !is_ordered {
+            // While nothing can be ordered, clients cannot keep their leases alive, either.
+            probe!("expiry votes cannot be ordered");
+            self.expiry.restart();
+        }
+        is_ordered
+    }
+
+    /// How much of a renewal's time is left.
+    pub fn remaining(&self, renewal: Renewal, now: Time) -> Duration {
+        self.expiry.remaining(renewal, now)
+    }
+}
+
+/// Votes on compactions, the quota and the time, and drives compactions to their end.
+#[derive(Clone, Debug)]
+pub struct Maintainer {
+    fault_model: FaultModel,
+    voter: MaintenanceVoter,
+    continues: bool,
+    is_proposing: bool,
+}
+
+impl Maintainer {
+    /// The maintainer of a member that votes according to `voter`.
+    pub fn new(fault_model: FaultModel, voter: MaintenanceVoter) -> Self {
+        Self { fault_model, voter, continues: false, is_proposing: false }
+    }
+
+    /// What to propose now, if anything.
+    pub fn check(
+        &mut self,
+        store: &Store,
+        now: Time,
+        wall: WallTime,
+        leadership: Leadership,
+    ) -> Option<Maintenance> {
+        if self.is_proposing {
+            return None;
+        }
+        // A Byzantine primary might not continue a compaction.
+        self.continues = leadership.leads || self.fault_model == FaultModel::Byzantine;
+        self.voter.next(store, now, wall, self.continues).inspect(|_| self.is_proposing = true)
+    }
+
+    /// The proposal got this reply, or none. Returns what to propose next; otherwise the next check tries again.
+    pub fn on_outcome(&mut self, reply: Option<&Reply>) -> Option<Maintenance> {
+        let is_pending =
+            matches!(reply, Some(Ok(Response::Compact(CompactionResponse { pending: true, .. }))));
+        self.is_proposing = is_pending && self.continues;
+        self.is_proposing.then_some(Maintenance::ContinueCompaction)
+    }
+}

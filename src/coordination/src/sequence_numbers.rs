@@ -1,0 +1,44 @@
+//! [`SequenceNumbers`]: the client's side of a session.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use consensusctl_core::probe;
+
+/// The sequence numbers of a session that are in use: those of commands that may be sent again.
+#[derive(Clone, Debug)]
+pub struct SequenceNumbers {
+    span: u64,
+    last: u64,
+    in_use: BTreeSet<u64>,
+}
+
+impl SequenceNumbers {
+    /// The numbers of a new session in a store with this [window](consensusctl_kv::StoreConfig::session_window).
+    pub const fn new(window: u64) -> Self {
+        Self { span: Self::span(window), last: 0, in_use: BTreeSet::new() }
+    }
+
+    /// The numbers in use always lie within a span of this size, so that retries never fall out of the store's window.
+    pub const fn span(window: u64) -> u64 {
+        window / 2
+    }
+
+    /// The next `count` numbers; `None` while the oldest one in use is too far behind them.
+    pub fn allocate(&mut self, count: u64) -> Option<Range<u64>> {
+        let next = self.last + 1..self.last + 1 + count;
+        let oldest = self.in_use.first().copied().unwrap_or(next.start);
+        if next.end - oldest > self.span {
+            probe!("a write waits for a sequence number");
+            return None;
+        }
+        self.last += count;
+        self.in_use.extend(next.clone());
+        Some(next)
+    }
+
+    /// The command with this number will not be sent again.
+    pub fn release(&mut self, sequence: u64) {
+        self.in_use.remove(&sequence);
+    }
+}
