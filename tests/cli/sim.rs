@@ -12,16 +12,6 @@ fn passes(seed: u64, seconds: u64) {
     assert_eq!((failure, report.unknown), (None, None), "{}", options.command("raft"));
 }
 
-/// A follower never caught up if its next entries were compacted while its window was full: the leader mistook its
-/// answers about the base of the log for late ones. The reduced test is in the tests of `consensusctl-raft`. The first
-/// seed finds the planted bug; the others did so before the simulator used smaller segments.
-#[test]
-fn a_follower_behind_a_compacted_log_catches_up() {
-    for seed in [33, 61, 66, 205, 211] {
-        passes(seed, 40);
-    }
-}
-
 /// A server that had accepted more entries than its log may hold became leader and refused all proposals. So nothing
 /// was committed any more, and only a commit could request the snapshot that would have made room.
 #[test]

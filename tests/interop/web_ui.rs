@@ -481,7 +481,7 @@ async fn the_diagram_draws_exactly_the_messages_that_the_simulator_delivered() {
     }
     let lab = Lab::new(1, Mode::InProcess);
     let file = lab.dir.path().join("run.html").display().to_string();
-    let run = ["sim", "--seed", "1", "--nodes", "3", "--time", "3s"];
+    let run = ["sim", "--seed", "1", "--nodes", "3", "--time", "3s", "--faults=-members"];
     let mut recorded =
         recorded_arrows(&lab.run(&[&run[..], &["--trace", "--output", "json"]].concat()).ok().stdout);
     lab.run(&[&run[..], &["--html", &file]].concat()).ok();
@@ -497,8 +497,12 @@ async fn the_diagram_draws_exactly_the_messages_that_the_simulator_delivered() {
     let all = recorded.len();
     assert_eq!(drawn().await, recorded);
 
-    browser.choose("#place", "n2").await;
-    recorded.retain(|(from, _, to, _)| from == "n2" || to == "n2");
+    // All messages may be those of the leader.
+    let concerns = |(from, _, to, _): &Arrow, place: &str| from == place || to == place;
+    let arrows_of = |place: &&str| recorded.iter().filter(|arrow| concerns(arrow, place)).count();
+    let follower = ["n1", "n2", "n3"].into_iter().min_by_key(arrows_of).unwrap();
+    browser.choose("#place", follower).await;
+    recorded.retain(|arrow| concerns(arrow, follower));
     assert!((20..all).contains(&recorded.len()), "{} of {all}", recorded.len());
     assert_eq!(drawn().await, recorded);
     browser.close().await;

@@ -35,8 +35,8 @@ pub struct LeaseKeeper {
 
 impl LeaseKeeper {
     /// The keeper of a node that has just started: all leases have their full time.
-    pub fn new(fault_model: FaultModel) -> Self {
-        Self { fault_model, expiry: Expiry::default(), epoch: 0, is_proposing: false }
+    pub fn new(fault_model: FaultModel, expiry: Expiry) -> Self {
+        Self { fault_model, expiry, epoch: 0, is_proposing: false }
     }
 
     /// The expiry votes to propose now, if there are any.

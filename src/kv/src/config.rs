@@ -4,12 +4,15 @@ use std::sync::Arc;
 
 use consensusctl_core::NodeId;
 
-use crate::session::MAX_SESSIONS;
+use crate::session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
+use crate::types::request::MAX_LEASES;
+use crate::types::response::MAX_RESULT_BYTES;
 
 /// How much work a step of a compaction usually does: a few milliseconds.
 pub const COMPACTION_STEP: usize = 10_000;
 
-/// The settings that must be the same for all stores of a cluster, because the state depends on them.
+/// The settings that must be the same for all stores of a cluster, because the state depends on them. Nodes use the
+/// default limits, and the simulator shrinks them, so that its runs reach them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreConfig {
     /// The replicas, in ascending order: at most 64. Only they can ask for [maintenance](crate::Maintenance).
@@ -21,9 +24,24 @@ pub struct StoreConfig {
     pub trusts_nodes: bool,
     /// How many sessions are kept. Beyond that, the user with the most sessions loses the least recently used one.
     pub max_sessions: usize,
-    /// How much work a step of a compaction does, as the number of keys and versions that it examines. Large deletions
-    /// and digests take steps of about the same length.
+    /// See [`SESSION_WINDOW`].
+    pub session_window: u64,
+    /// See [`SESSION_REPLY_BYTES`].
+    pub session_reply_bytes: usize,
+    /// See [`MAX_LEASES`].
+    pub max_leases: usize,
+    /// See [`MAX_RESULT_BYTES`].
+    pub max_result_bytes: usize,
+    /// How many keys a transaction may examine, apart from those of its largest range. By default, about as many fit
+    /// into the largest result.
+    pub max_examined: usize,
+    /// How many changes of one command are reported to watches. If there are more, the watches read them from a copy of
+    /// the store, so that other commands need not wait for it.
+    pub max_reported_changes: usize,
+    /// How much work a step of a compaction does, as the number of keys and versions that it examines.
     pub compaction_step: usize,
+    /// The same for the steps of large deletions and of digests, which change nothing that can be observed.
+    pub background_step: usize,
 }
 
 impl StoreConfig {
@@ -42,7 +60,18 @@ impl StoreConfig {
     /// How many deletions are completed together with the command that made them. The others are completed
     /// in the background, or when their keys are read.
     pub(crate) fn settled_at_once(&self) -> usize {
-        self.compaction_step / 10
+        self.background_step / 10
+    }
+
+    /// Results up to this size are possible however large the others of their slot are: 64 KiB by default.
+    pub(crate) fn small_result_bytes(&self) -> usize {
+        self.max_result_bytes / (MAX_RESULT_BYTES / (64 << 10))
+    }
+
+    /// How many changes are examined at a time for a watch that is behind, so that a read ends soon even if none of them
+    /// concerns it. More than those that are reported, which are read in the same way.
+    pub(crate) fn max_visited_changes(&self) -> usize {
+        5 * self.max_reported_changes
     }
 }
 
@@ -54,7 +83,14 @@ impl Default for StoreConfig {
             expiry_votes: 1,
             trusts_nodes: true,
             max_sessions: MAX_SESSIONS,
+            session_window: SESSION_WINDOW,
+            session_reply_bytes: SESSION_REPLY_BYTES,
+            max_leases: MAX_LEASES,
+            max_result_bytes: MAX_RESULT_BYTES,
+            max_examined: 1_000_000,
+            max_reported_changes: 10_000,
             compaction_step: COMPACTION_STEP,
+            background_step: COMPACTION_STEP,
         }
     }
 }

@@ -127,6 +127,7 @@ pub use maintenance::expiry::Expiry;
 pub use maintenance::voter::MaintenanceVoter;
 pub use maintenance::votes::Vote;
 pub use model::Model;
+pub use model::generator::Generator;
 pub use mvcc::lease::{Leases, MAX_LEASE_TTL, MIN_LEASE_TTL, Renewal};
 pub use session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
 pub use store::Store;
@@ -140,7 +141,7 @@ pub use types::validate::{Limits, validate};
 pub use watch::event_buffer::{EventBuffer, Update};
 pub use watch::feed::ChangeFeed;
 pub use watch::response::{CatchUpRead, WatchError, WatchRequest, WatchResponse, WatchResponseKind};
-pub use watch::stream::{WATCH_RESPONSE_BYTES, Watches};
+pub use watch::stream::{WATCH_RESPONSE_BYTES, WatchLimits, Watches};
 
 #[cfg(test)]
 mod tests;

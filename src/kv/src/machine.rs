@@ -81,7 +81,7 @@ impl StateMachine for Store {
 
     /// Continues large deletions.
     fn do_background_work(&mut self) {
-        self.mvcc.settle(self.config.compaction_step);
+        self.mvcc.settle(self.config.background_step);
     }
 
     /// Hashes everything but the keys first, because clones do not share these digests once they have diverged.
@@ -91,7 +91,7 @@ impl StateMachine for Store {
     }
 
     fn prepare_digest(&self) -> bool {
-        self.mvcc.tree.hash_some(self.config.compaction_step)
+        self.mvcc.tree.hash_some(self.config.background_step)
     }
 
     fn describe_command(bytes: Bytes) -> Option<String> {

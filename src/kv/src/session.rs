@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 
 use bytes::{BufMut, BytesMut};
 use consensusctl_core::machine::{Lookup, ReplyCache, ReplyLimits};
-use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader};
+use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader, probe};
 use imbl::OrdMap;
 
 use crate::mvcc::hash::{Domain, Hasher};
-use crate::{KvError, Reply, SessionTag};
+use crate::{KvError, Reply, SessionTag, StoreConfig};
 
 /// How many sessions are usually [kept](crate::StoreConfig::max_sessions).
 pub const MAX_SESSIONS: usize = 10_000;
@@ -25,11 +25,9 @@ pub const SESSION_WINDOW: u64 = 256;
 pub const SESSION_REPLY_BYTES: usize = 16 * 1024;
 
 /// How much a session keeps.
-const LIMITS: ReplyLimits = ReplyLimits {
-    window: SESSION_WINDOW,
-    reply_bytes: SESSION_REPLY_BYTES,
-    total_bytes: SESSION_REPLY_BYTES,
-};
+fn limits(&StoreConfig { session_window, session_reply_bytes, .. }: &StoreConfig) -> ReplyLimits {
+    ReplyLimits { window: session_window, reply_bytes: session_reply_bytes, total_bytes: session_reply_bytes }
+}
 
 /// How many consecutive session ids share a section. A snapshot transfers a section as a whole.
 const SECTION: u64 = 64;
@@ -84,6 +82,7 @@ impl Sessions {
     }
 
     fn evict(&mut self) {
+        probe!("a session is evicted while several users have some", if self.by_use.len() > 1);
         let Some((&owner, _)) = self.by_use.iter().max_by_key(|(_, sessions)| sessions.len()) else { return };
         let sessions = self.by_use.entry(owner).or_default();
         if let Some((last_use, id)) = sessions.get_min().copied() {
@@ -107,7 +106,12 @@ impl Sessions {
     }
 
     /// Decides what to do with a command of `sender`. It counts as a use of their session in any case.
-    pub(crate) fn admit(&mut self, tag: SessionTag, sender: Owner) -> Result<Admission, KvError> {
+    pub(crate) fn admit(
+        &mut self,
+        tag: SessionTag,
+        sender: Owner,
+        config: &StoreConfig,
+    ) -> Result<Admission, KvError> {
         let session = self.table.get_mut(&tag.session).filter(|session| session.owner == sender);
         let session = session.ok_or(KvError::SessionExpired)?;
         self.uses += 1;
@@ -116,13 +120,13 @@ impl Sessions {
         by_use.insert(self.uses, tag.session);
         session.last_use = self.uses;
         session.digest = None;
-        session.admit(tag.sequence)
+        session.admit(tag.sequence, limits(config))
     }
 
     /// Keeps the reply of a command that was executed.
-    pub(crate) fn executed(&mut self, tag: SessionTag, reply: &Reply) {
+    pub(crate) fn executed(&mut self, tag: SessionTag, reply: &Reply, config: &StoreConfig) {
         if let Some(session) = self.table.get_mut(&tag.session) {
-            session.replies.executed(tag.sequence, reply.to_bytes(), LIMITS);
+            session.replies.executed(tag.sequence, reply.to_bytes(), limits(config));
         }
     }
 
@@ -200,10 +204,11 @@ impl Sessions {
 pub(crate) struct Section(Vec<(u64, Session)>);
 
 impl Session {
-    fn admit(&self, sequence: u64) -> Result<Admission, KvError> {
-        match self.replies.find(sequence, LIMITS) {
+    fn admit(&self, sequence: u64, limits: ReplyLimits) -> Result<Admission, KvError> {
+        match self.replies.find(sequence, limits) {
             Lookup::Reply(reply) => {
                 let reply = Reply::from_bytes(reply).expect("a kept reply was encoded by this store");
+                probe!("a retry gets the cached reply");
                 Ok(Admission::Duplicate(reply))
             }
             Lookup::Lost => Err(KvError::SessionReplyLost),

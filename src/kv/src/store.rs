@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use consensusctl_core::machine::{ClientTable, Context, PIECE_BYTES, Snapshot};
-use consensusctl_core::{Decode, Digest, Encode, Index, NodeId, Proposal};
+use consensusctl_core::{Decode, Digest, Encode, Index, NodeId, Proposal, probe};
 
 use crate::apply;
 use crate::apply::txn;
@@ -23,16 +23,13 @@ use crate::types::response::Budget;
 use crate::types::validate::check;
 use crate::{
     Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, AuthStatus, Changes, Command,
-    Compacted, Credential, KeyValue, KvError, Leases, MAX_RESULT_BYTES, Maintenance, MembershipResponse, Op,
+    Compacted, Credential, KeyValue, KvError, Leases, Maintenance, MembershipResponse, Op,
     OpenSessionResponse, Payload, PinSnapshotResponse, RangeRequest, RangeResponse, Read, Reply, Response,
     StoreConfig, Validity,
 };
 
 /// What a value takes in addition to its content, in bytes.
-const VALUE_MEMORY: u64 = 256;
-
-/// Results up to this size are possible however large the others of their slot are.
-const SMALL_RESULT_BYTES: usize = 64 << 10;
+pub(crate) const VALUE_MEMORY: u64 = 256;
 
 /// The state that the cluster replicates; see [the crate](crate).
 ///
@@ -167,7 +164,7 @@ impl Store {
         let user = self.authenticate_and_authorize(credential, Some(proposal.id.origin), &command.op)?;
         let owner = user.map(|user| self.auth.owner(user));
         if let Some(tag) = command.session
-            && let Admission::Duplicate(reply) = self.sessions.admit(tag, owner)?
+            && let Admission::Duplicate(reply) = self.sessions.admit(tag, owner, &self.config)?
         {
             return reply;
         }
@@ -176,7 +173,7 @@ impl Store {
             op => self.execute_admitted(op, context),
         };
         if let Some(tag) = command.session {
-            self.sessions.executed(tag, &reply);
+            self.sessions.executed(tag, &reply, &self.config);
         }
         reply
     }
@@ -226,6 +223,7 @@ impl Store {
             Maintenance::Compact(before) => {
                 let agreed = self.votes.cast(member, |vote| &mut vote.compact, before.min(revision), needed);
                 if agreed > self.mvcc.compacted.max(0) {
+                    probe!("the members agree on a compaction");
                     self.compact(agreed)?;
                 }
                 Ok(apply::continue_compaction(&mut self.mvcc, &self.config))
@@ -236,17 +234,20 @@ impl Store {
                     return Ok(Response::Alarm(AlarmResponse { revision, alarms: Vec::new() }));
                 }
                 self.votes.withdraw(|vote| &mut vote.no_space);
+                probe!("the members agree that the quota is reached");
                 self.alarm(AlarmOp::Raise(Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO }))
             }
             Maintenance::Raise(alarm) if self.config.trusts_nodes => self.alarm(AlarmOp::Raise(alarm)),
             Maintenance::Raise(_) => Err(KvError::PermissionDenied),
             Maintenance::Withdraw => {
+                probe!("a member withdraws its votes");
                 self.votes.0.remove(&member);
                 Ok(Response::Auth(AuthResponse { revision, result: AuthResult::Done }))
             }
             Maintenance::Time(now) => {
                 // The clock never goes back, so that no token becomes valid again.
                 let agreed = self.votes.cast(member, |vote| &mut vote.time, now, needed);
+                probe!("the clock of the cluster passes the expiry of tokens", if self.validity.clock > 0 && agreed > self.validity.clock + crate::TOKEN_LIFETIME);
                 self.validity.clock = self.validity.clock.max(agreed);
                 Ok(Response::Auth(AuthResponse { revision, result: AuthResult::Done }))
             }
@@ -302,13 +303,15 @@ impl Store {
         let was_settled = self.is_settled();
         let can_be_refused = before.is_some() || op.is_read_only();
         // Under BFT, every replica holds all replies of a slot.
-        let room = MAX_RESULT_BYTES.saturating_sub(context.reply_bytes).max(SMALL_RESULT_BYTES);
+        let most = self.config.max_result_bytes;
+        let room = most.saturating_sub(context.reply_bytes).max(self.config.small_result_bytes());
         let fitting = |response: Response| match response.bytes() {
-            bytes if bytes > MAX_RESULT_BYTES => Err(KvError::ResultTooLarge),
+            bytes if bytes > most => Err(KvError::ResultTooLarge),
             bytes if bytes > room && can_be_refused => Err(KvError::SlotResultsTooLarge),
             _ => Ok(response),
         };
         let reply = self.execute_checked(op, context.clients).and_then(fitting);
+        probe!("a write is undone because its result is too large", if before.as_ref().is_some_and(|before| before.revision < self.mvcc.revision) && reply.is_err());
         match (&reply, before) {
             (Ok(_), _) => self.settle_own_deletions(was_settled),
             (Err(_), Some(before)) => self.mvcc = before,
@@ -329,24 +332,24 @@ impl Store {
             Op::Range(request) => self.range(request).map(Response::Range),
             Op::Put(request) => {
                 let mut writer = self.mvcc.write();
-                let response = apply::put(&mut writer, request, &mut Budget::default())?;
+                let response = apply::put(&mut writer, request, &mut Budget::new(&self.config))?;
                 writer.finish();
                 Ok(Response::Put(response))
             }
             Op::DeleteRange(request) => {
                 let mut writer = self.mvcc.write();
-                let response = apply::delete_range(&mut writer, request, &mut Budget::default())?;
+                let response = apply::delete_range(&mut writer, request, &mut Budget::new(&self.config))?;
                 writer.finish();
                 Ok(Response::DeleteRange(response))
             }
-            Op::Txn(request) => txn::txn(&mut self.mvcc, request),
+            Op::Txn(request) => txn::txn(&mut self.mvcc, request, Budget::new(&self.config)),
             Op::Compact(request) => {
                 self.compact(request.revision)?;
                 Ok(apply::continue_compaction(&mut self.mvcc, &self.config))
             }
             Op::ContinueCompaction => Ok(apply::continue_compaction(&mut self.mvcc, &self.config)),
             Op::OpenSession => Ok(self.open_session(None, 0)),
-            Op::Lease(op) => apply::lease(&mut self.mvcc, op),
+            Op::Lease(op) => apply::lease(&mut self.mvcc, &self.config, op),
             Op::Alarm(op) => self.alarm(*op),
             Op::Auth(op) => {
                 if *op == AuthOp::Disable && self.auth.enabled {
@@ -385,13 +388,13 @@ impl Store {
         if request.key.is_empty() {
             return Err(KvError::EmptyKey);
         }
-        apply::range(&self.mvcc, request, self.mvcc.revision, &mut Budget::default())
+        apply::range(&self.mvcc, request, self.mvcc.revision, &mut Budget::new(&self.config))
     }
 
     /// The changes of the selected keys from revision `from` on, up to about `max_bytes`. The result
     /// [tells](Changes::through) where to continue.
     pub fn changes(&self, keys: &KeyRange, from: i64, max_bytes: usize) -> Result<Changes, Compacted> {
-        self.mvcc.changes(keys, from, max_bytes)
+        self.mvcc.changes(keys, from, max_bytes, self.config.max_visited_changes())
     }
 
     /// Answers an operation from the current state. If it writes, it is answered as if it were executed, but nothing

@@ -51,32 +51,21 @@
 //!
 //! They are checked incrementally: the cost of a check depends only on what the step changed. For any protocol:
 //!
-//! 1. `state-machine-safety`, `order-without-gaps`: all nodes execute the same slot at an index, in order.
-//! 2. `equal-states`: all nodes have the same revision after every slot, and the same digest at every checkpoint and
-//!    every 64 slots.
-//! 3. `record-numbers-once`: no record number is used twice, even after a restart.
-//! 4. `promises-survive`: nothing that was durable is missing after a restart.
-//! 5. `honest-messages-pass`, `records-decode`: no message or record of an honest node is refused.
-//! 6. `restart`, `disk-errors-have-causes`: a node starts after any crash, and stops only for a reason.
-//! 7. `reads-delay-no-commands`: the apply thread does not wait for long reads.
-//! 8. `undurable-is-bounded`, `pending-is-bounded`, `states-are-released`, `records-are-released`,
-//!    `snapshots-are-deleted`, `segments-are-deleted`: what a node keeps stays within its limits.
-//! 9. `answers-are-right`: the store's answers equal those of a second implementation, [`consensusctl_kv::Model`].
-//! 10. `watches-miss-nothing`: each watch is sent all changes to its keys, once and in order.
-//! 11. `leases-last`, `leases-end`: a lease ends after its time, not before, and never because of adversaries alone.
-//! 12. `locks-exclude`: no two programs have the same lock at the same time.
-//! 13. `elections-end`, `messages-are-needed`, `bytes-are-needed`, `syncs-are-needed`: without faults, the nodes do not
-//!     do much more than the calls need.
-//! 14. `panic`: no assertion fails.
+//! 1. Agreement: all nodes execute the same slot at an index, and then have the same state. Reads are fresh.
+//! 2. Durability: nothing that was durable is missing after a restart, and a node starts after any crash.
+//! 3. Bounds: what a node keeps stays within its limits, and without faults, it does little more than the calls need.
+//! 4. For the key-value store: all answers, denials and sizes equal those of [`consensusctl_kv::Model`]; watches miss
+//!    nothing; leases last, and end; locks exclude; maintenance follows the members' settings.
+//! 5. No assertion fails.
 //!
-//! Numbers 9 to 12, and the comparison of revisions, apply only to the key-value store. Each protocol's own invariants
-//! are documented in its `simulated` module, and all of them in `docs/simulator.md`.
+//! Each protocol's own invariants are documented in its `simulated` module, and all of them, with their names, in
+//! `docs/simulator.md`.
 //!
 //! # Limits
 //!
 //! - gRPC, tokio and threads are not simulated. Scenarios on real clusters test these.
 //! - Directory entries are never lost. Whether a new file survives a crash depends only on the disk's model.
-//! - Clocks never go backward, because the contract excludes this.
+//! - Monotonic clocks never go backward, because the contract excludes this. Wall clocks do.
 
 mod invariants;
 mod nemesis;

@@ -97,6 +97,14 @@ fn faults_are_injected_and_counted() {
 }
 
 #[test]
+fn probes_have_different_names() {
+    for probes in [Simulator::of::<Raft>().probes(), Simulator::of::<Pbft>().probes()] {
+        let names: std::collections::BTreeSet<_> = probes.iter().map(|probe| probe.name).collect();
+        assert!(names.len() == probes.len() && names.len() > 20, "{probes:?}");
+    }
+}
+
+#[test]
 fn a_calm_run_answers_everything() {
     let report = passes(&RunOptions { faults: FaultMix::none(), ..short(3) });
     assert_eq!((report.stats.crashes, report.stats.unknown), (0, 0));
@@ -147,7 +155,8 @@ fn a_byzantine_primary_causes_at_most_two_view_changes() {
             let options = RunOptions { time_us: 5_000_000, ..options };
             let report = pbft_passes(&RunOptions { faults: FaultMix::none(), ..options });
             assert!(report.stats.elections <= 2, "seed {seed}, {attack}: {}", report.stats.elections);
-            assert!(report.stats.answered > 100, "seed {seed}, {attack}: {}", report.stats.answered);
+            let Stats { answered, operations, .. } = report.stats;
+            assert!(10 * answered > 9 * operations, "seed {seed}, {attack}: {answered} of {operations}");
         }
     }
 }

@@ -108,6 +108,7 @@ fn refusals(run: &Run<'_>, chain: &mut [Compaction]) -> Result<(), Verdict> {
         // A read at the compacted revision succeeds, but a compaction there is refused.
         let above = match &op.operation.op {
             Op::Compact(request) => Some(request.revision),
+            Op::Range(request) => (request.revision > 0).then(|| request.revision + 1),
             op => Footprint::of(op).asks_for.map(|asked| asked + 1),
         };
         let Some(above) = above else {
@@ -115,7 +116,9 @@ fn refusals(run: &Run<'_>, chain: &mut [Compaction]) -> Result<(), Verdict> {
                 format!("{} was refused as compacted, but does not ask for a revision", name(op.operation));
             return Err(violated(&story, &[op.operation]));
         };
-        if maybe.iter().any(|&(invoked, revision)| revision >= above && invoked <= op.completed) {
+        // As in etcd, a new store counts as compacted at -1, and a transaction is checked against that.
+        if above < 0 || maybe.iter().any(|&(invoked, revision)| revision >= above && invoked <= op.completed)
+        {
             continue;
         }
         let cause = chain.iter_mut().find(|compaction| compaction.below >= above);

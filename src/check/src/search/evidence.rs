@@ -52,7 +52,7 @@ impl Footprint {
 
     fn range(&mut self, request: &RangeRequest) {
         self.reads.push(KeyRange::new(&request.key, &request.range_end));
-        if request.revision > 0 {
+        if request.revision != 0 {
             self.asks_for =
                 Some(self.asks_for.map_or(request.revision, |lowest| lowest.min(request.revision)));
         }

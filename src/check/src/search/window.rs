@@ -48,11 +48,7 @@ pub(crate) fn windows(run: &Run<'_>) -> Vec<ErrorWindow> {
     }
     let first_maybe = run.at(Place::MaybeWrite).map(|index| run.ops[index].invoked).min();
     let errors = run.ops.iter().enumerate().filter_map(|(index, op)| match op.operation.outcome {
-        // `compaction` checks errors about compacted revisions. Which leases exist is not checked.
-        CallOutcome::Error(error)
-            if op.place == Place::Floating
-                && !matches!(error, KvError::Compacted | KvError::LeaseNotFound) =>
-        {
+        CallOutcome::Error(error) if op.place == Place::Floating && depends_on_keys(error) => {
             let earlier = returned.partition_point(|(completed, _)| *completed < op.invoked);
             let later = called.partition_point(|(invoked, _)| *invoked <= op.completed);
             let first = if op.operation.consistency == Consistency::Serializable || earlier == 0 {
@@ -71,4 +67,12 @@ pub(crate) fn windows(run: &Run<'_>) -> Vec<ErrorWindow> {
         _ => None,
     });
     errors.collect()
+}
+
+/// `compaction` checks errors about compacted revisions. A history does not show leases, alarms, permissions, or which
+/// commands shared a slot.
+fn depends_on_keys(error: KvError) -> bool {
+    use KvError::{Compacted, Corrupt, LeaseNotFound, NoSpace, SlotResultsTooLarge};
+    !matches!(error, Compacted | LeaseNotFound | NoSpace | Corrupt | SlotResultsTooLarge)
+        && !error.is_denial()
 }

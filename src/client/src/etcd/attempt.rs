@@ -136,6 +136,7 @@ pub(crate) fn classify(status: &Status) -> AttemptFailure {
     }
     match (reason_of(status), outcome_of(status)) {
         (Some(Reason::Store(error)), _) => AttemptFailure::Final(Some(error)),
+        (_, Some(Execution::Unknown)) => AttemptFailure::Unknown,
         _ if is_final(status) => AttemptFailure::Final(None),
         (_, Some(Execution::NeverExecuted)) => AttemptFailure::NotExecuted,
         _ => AttemptFailure::Unknown,

@@ -2,7 +2,8 @@
 //!
 //! A sweep that passes says nothing about a branch that it never took. So [`probe!`](crate::probe) marks the branches
 //! that matter, and a sweep reports those that it missed. Outside the simulator, a probe reads one thread-local flag.
-//! Nothing that is simulated can read the counters, so they cannot change a run.
+//! The marked code cannot read the counters. But faults wait for [triggers](ProbeKind::Trigger), so a new trigger
+//! changes what each seed does.
 
 use std::cell::{Cell, RefCell};
 

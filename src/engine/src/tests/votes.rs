@@ -27,7 +27,7 @@ impl Replica {
         Self::with_steps_of(consensusctl_kv::COMPACTION_STEP, disk)
     }
 
-    fn with_steps_of(compaction_step: usize, disk: &FaultyDisk) -> Self {
+    fn with_steps_of(background_step: usize, disk: &FaultyDisk) -> Self {
         let config = EngineConfig {
             keys: Keys::default(),
             id: NodeId(1),
@@ -50,7 +50,7 @@ impl Replica {
         let stages = open::<SingleNode, _>(
             Arc::new(disk.clone()),
             config,
-            Store::with_config(consensusctl_kv::StoreConfig { compaction_step, ..Default::default() }),
+            Store::with_config(consensusctl_kv::StoreConfig { background_step, ..Default::default() }),
         )
         .unwrap();
         Self { stages, effects: Effects::default() }

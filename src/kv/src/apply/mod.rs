@@ -4,6 +4,8 @@ pub(crate) mod txn;
 
 use bytes::Bytes;
 
+use consensusctl_core::probe;
+
 use crate::codec::own;
 use crate::mvcc::{Mvcc, Writer};
 use crate::types::interval::Interval;
@@ -50,6 +52,7 @@ pub(crate) fn range(
         kvs.push(kv);
         if kvs.len() > 2 * (limit + 1) {
             sort(request, &mut kvs);
+            probe!("a sorted read discards keys before it has seen all");
             kvs.truncate(limit + 1);
         }
     }
@@ -128,9 +131,11 @@ pub(crate) fn delete_range(
     Ok(DeleteRangeResponse { revision: writer.current(), deleted, prev_kvs })
 }
 
-pub(crate) fn lease(mvcc: &mut Mvcc, op: &LeaseOp) -> Result<Response, KvError> {
+pub(crate) fn lease(mvcc: &mut Mvcc, config: &StoreConfig, op: &LeaseOp) -> Result<Response, KvError> {
     let result = match op {
-        LeaseOp::Grant { id, ttl } => LeaseResult::Granted { id: *id, ttl: mvcc.leases.grant(*id, *ttl)? },
+        LeaseOp::Grant { id, ttl } => {
+            LeaseResult::Granted { id: *id, ttl: mvcc.leases.grant(*id, *ttl, config.max_leases)? }
+        }
         LeaseOp::Revoke(id) => {
             let mut writer = mvcc.write();
             if !writer.revoke(*id) {

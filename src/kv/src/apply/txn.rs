@@ -26,8 +26,7 @@ enum Step<'a> {
 
 /// Executes a transaction that [`check`](crate::types::validate::check) accepted. If it exceeds its [`Budget`], the
 /// caller must undo its writes.
-pub(crate) fn txn(mvcc: &mut Mvcc, request: &TxnRequest) -> Result<Response, KvError> {
-    let mut budget = Budget::default();
+pub(crate) fn txn(mvcc: &mut Mvcc, request: &TxnRequest, mut budget: Budget) -> Result<Response, KvError> {
     let branch = decide(mvcc, request, &mut budget)?;
     branch.check_puts(mvcc)?;
     branch.check_ranges(mvcc)?;

@@ -127,6 +127,14 @@ impl Delegation {
         self.certificate.expires
     }
 
+    pub(crate) fn origin(&self) -> NodeId {
+        self.origin
+    }
+
+    pub(crate) fn epoch(&self) -> u64 {
+        self.certificate.epoch
+    }
+
     /// Whether it was made by [`Token::read_only`].
     pub fn is_read_only(&self) -> bool {
         self.origin == NodeId::ZERO

@@ -11,16 +11,14 @@ use crate::{ExpiryVote, Leases, Renewal};
 /// yet, or the report may be lost.
 const REPEAT: Duration = Duration::from_secs(1);
 
-/// The maximum number of expiry votes returned at once, so that no command takes long.
-const MAX_VOTES: usize = 1000;
-
 /// A replica's measure of the time since each renewal.
 ///
 /// The time of a renewal starts when the replica first [sees](Self::check) it, which is after it was executed. So a
 /// finding may be late, but never early. After a restart of the node, all leases get their full time again. After the
 /// replica has fetched a state, so do leases with renewals that it had not seen.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Expiry {
+    max_votes: usize,
     /// All renewals up to this one have been seen.
     seen: u64,
     /// The latest renewal seen of each lease, and when it expires.
@@ -29,10 +27,21 @@ pub struct Expiry {
     due: BTreeSet<(Time, i64)>,
 }
 
+impl Default for Expiry {
+    fn default() -> Self {
+        Self::new(1000)
+    }
+}
+
 impl Expiry {
+    /// Returns at most `max_votes` expiry votes at once, so that no command takes long.
+    pub fn new(max_votes: usize) -> Self {
+        Self { max_votes, seen: 0, timers: BTreeMap::new(), due: BTreeSet::new() }
+    }
+
     /// Gives all leases their full time again, for example because a new leader does not know how much has passed.
     pub fn restart(&mut self) {
-        *self = Self::default();
+        *self = Self::new(self.max_votes);
     }
 
     /// Takes new renewals into account, and returns the leases that have expired.
@@ -46,7 +55,7 @@ impl Expiry {
             self.reconcile(now, leases);
         }
         let mut expiry_votes = Vec::new();
-        while expiry_votes.len() < MAX_VOTES
+        while expiry_votes.len() < self.max_votes
             && let Some((at, lease)) = self.due.first().copied().filter(|(at, _)| *at <= now)
         {
             self.due.remove(&(at, lease));

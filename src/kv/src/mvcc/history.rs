@@ -4,7 +4,7 @@ use std::ops::{AddAssign, SubAssign};
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader, put_bytes};
+use consensusctl_core::{Decode, DecodeError, Digest, Encode, Reader, probe, put_bytes};
 
 use super::version::{Content, Moment, Version};
 use crate::codec::own;
@@ -34,6 +34,7 @@ impl Past {
         }
         self.open.push(version);
         if self.open.len() == CHUNK {
+            probe!("the history of a key fills a chunk");
             self.full.push(self.open.drain(..).collect());
         }
     }

@@ -5,6 +5,7 @@
 
 use std::ops::Bound;
 
+use consensusctl_core::probe;
 use imbl::OrdMap;
 
 use super::leaf::{Entry, LEAF, Leaf, Positions};
@@ -68,6 +69,7 @@ impl KeyIndex {
             return;
         };
         if let Some(upper) = leaf.insert(entry) {
+            probe!("a leaf of the index is split");
             self.leaves.insert(Key::clone(upper.first()), upper);
         }
     }

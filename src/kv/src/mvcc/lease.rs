@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{BufMut, BytesMut};
-use consensusctl_core::{Decode, DecodeError, Digest, Encode, NodeId, Reader};
+use consensusctl_core::{Decode, DecodeError, Digest, Encode, NodeId, Reader, probe};
 use imbl::{OrdMap, Vector};
 
 use super::hash::{Domain, Hasher};
@@ -17,7 +17,7 @@ use super::index::KeyIndex;
 use super::leaf::{Entry, Leaf};
 use crate::types::interval::Bounds;
 use crate::types::key::Key;
-use crate::{ExpiryVote, KvError, MAX_LEASES};
+use crate::{ExpiryVote, KvError};
 
 /// The shortest time to live, in seconds. A lease with a shorter one gets this one: it must outlast an election. The
 /// same as in etcd with its default settings.
@@ -120,8 +120,8 @@ impl Leases {
         Some((Renewal { number: terms.renewal, lease: id, ttl: terms.ttl }, keys))
     }
 
-    /// Creates a lease, and returns its time to live.
-    pub(crate) fn grant(&mut self, id: i64, ttl: i64) -> Result<i64, KvError> {
+    /// Creates a lease unless there are `most` already, and returns its time to live.
+    pub(crate) fn grant(&mut self, id: i64, ttl: i64, most: usize) -> Result<i64, KvError> {
         if id == 0 {
             return Err(KvError::LeaseNotFound);
         }
@@ -131,7 +131,8 @@ impl Leases {
         if self.contains(id) {
             return Err(KvError::LeaseExists);
         }
-        if self.table.len() >= MAX_LEASES {
+        if self.table.len() >= most {
+            probe!("there are too many leases");
             return Err(KvError::TooManyLeases);
         }
         let ttl = ttl.max(MIN_LEASE_TTL);

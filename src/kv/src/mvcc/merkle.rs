@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-use consensusctl_core::Digest;
+use consensusctl_core::{Digest, probe};
 
 use super::bucket::{Bucket, BucketSlot, HashPrefix, Reclaimed};
 use super::hash::{Domain, EMPTY, Hasher};
@@ -89,6 +89,7 @@ impl PendingDeletions {
 
     fn after(&self, before: &Bucket) -> &Arc<Bucket> {
         self.after.get_or_init(|| {
+            probe!("a bucket is read while deletions are pending");
             let mut bucket = before.clone();
             self.carry_out(&mut bucket);
             Arc::new(bucket)
@@ -106,6 +107,7 @@ impl LazyBucket {
         let pending = Arc::make_mut(self.pending.get_or_insert_default());
         // Only now, because a clone on another thread may read the bucket as long as it shares `pending`.
         if let Some(after) = pending.after.take() {
+            probe!("deletions meet a bucket that was read since the last ones");
             self.bucket = after;
             pending.deletions.clear();
         }

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bucket::HashPrefix;
-use consensusctl_core::{Decode, Encode};
+use consensusctl_core::{Decode, Encode, probe};
 use history::History;
 use index::KeyIndex;
 use leaf::{Deleted, Entry, Leaf};
@@ -26,9 +26,6 @@ use writes::Writes;
 use crate::types::interval::{Interval, KeyRange};
 use crate::types::key::Key;
 use crate::{Changes, Compacted, KeyValue, KvError};
-
-/// How many writes are examined before a partial result is returned, if few of them are selected.
-const MAX_VISITED: usize = 50_000;
 
 /// The keys, all their versions since the last compaction, and the revision.
 #[derive(Clone, Debug)]
@@ -153,6 +150,7 @@ impl Mvcc {
         }
         self.compacted = revision;
         // A compaction in progress need not start again: the buckets that it has not reached are visited only once.
+        probe!("a compaction overtakes another", if self.sweep.left > 0);
         self.sweep.left = BUCKETS as u32;
         Ok(())
     }
@@ -177,13 +175,20 @@ impl Mvcc {
     }
 
     /// The changes of the selected keys from revision `from` on, up to about `max_bytes`.
-    pub(crate) fn changes(&self, keys: &KeyRange, from: i64, max_bytes: usize) -> Result<Changes, Compacted> {
+    pub(crate) fn changes(
+        &self,
+        keys: &KeyRange,
+        from: i64,
+        max_bytes: usize,
+        max_visited: usize,
+    ) -> Result<Changes, Compacted> {
         if from < self.compacted {
             return Err(Compacted { revision: self.compacted });
         }
         let (mut changes, mut bytes, mut last) = (Vec::new(), 0, from);
         for (visited, (at, key)) in self.writes.since(from).enumerate() {
-            if at.revision > last && (bytes >= max_bytes || visited >= MAX_VISITED) {
+            if at.revision > last && (bytes >= max_bytes || visited >= max_visited) {
+                probe!("a read of changes ends before it has found any", if changes.is_empty());
                 return Ok(Changes { through: last, changes });
             }
             last = at.revision;

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use consensusctl_core::machine::TablePartId;
-use consensusctl_core::{Digest, Encode, State, put_bytes};
+use consensusctl_core::{Digest, Encode, State, probe, put_bytes};
 
 use crate::mvcc::bucket::{BLOCK, Bucket, BucketSlot, HashPrefix};
 use crate::mvcc::history::History;
@@ -117,6 +117,7 @@ impl LayoutBuilder {
     /// Adds a bucket's blocks, the last one first.
     fn add_bucket(&mut self, number: u32, bucket: &Bucket) {
         for (block, before) in bucket.before_blocks().into_iter().enumerate().rev() {
+            probe!("a bucket has several blocks", if block > 0);
             let first = block * BLOCK;
             let slots = first..bucket.slots().len().min(first + BLOCK);
             let content = &bucket.slots()[slots.clone()];
@@ -137,6 +138,7 @@ impl LayoutBuilder {
     fn add_history(&mut self, place: &SlotRange, history: &History) {
         let starts = starts_of_runs(history, self.limit);
         let chains = chains_at(history, &starts);
+        probe!("the history of a key spans several pieces", if starts.len() > 1);
         let mut end = history.len();
         for (start, before) in starts.into_iter().zip(chains).rev() {
             let weight = (start..end).map(|version| history.version(version).weight()).sum::<usize>();

@@ -42,7 +42,7 @@ proptest! {
     fn nobody_can_tell_when_deletions_are_completed(
         script in proptest::collection::vec((commands(), 0..20_usize, any::<bool>()), 1..12),
     ) {
-        let mut lazy = Store::from(crate::Store::with_config(StoreConfig { compaction_step: 9, ..StoreConfig::default() }));
+        let mut lazy = Store::from(crate::Store::with_config(StoreConfig { background_step: 9, ..StoreConfig::default() }));
         let (mut eager, mut model) = (Store::default(), Model::default());
         let (mut changes, mut clones) = (Vec::new(), Vec::new());
         let grants = (1..3).map(|id| Op::Lease(LeaseOp::Grant { id, ttl: 10 })).collect();
@@ -80,7 +80,7 @@ proptest! {
 #[test]
 fn a_large_deletion_is_completed_by_steps_and_not_by_the_next_commands() {
     let mut store = Store::from(crate::Store::with_config(StoreConfig {
-        compaction_step: 100,
+        background_step: 100,
         ..StoreConfig::default()
     }));
     for number in 0..KEYS {

@@ -28,7 +28,9 @@ proptest! {
             let (reply, expected) = match op {
                 Ok(op) => (store.execute(op), model.execute(op)),
                 Err((by, expiry_votes)) => {
-                    (store.maintain(*by, &Maintenance::ExpireLeases(expiry_votes.clone())), model.expire(*by, expiry_votes))
+                    let votes = Maintenance::ExpireLeases(expiry_votes.clone());
+                    let reply = store.maintain(*by, &votes);
+                    (reply.clone(), model.apply(*by, &Payload::Maintenance(votes), &reply))
                 }
             };
             prop_assert_eq!(reply, expected, "{:?}", op);
@@ -96,6 +98,7 @@ proptest! {
             store.execute(&Op::ContinueCompaction).unwrap();
         }
         prop_assert_eq!((store.bytes(), store.memory()), (fast.bytes(), fast.memory()));
+        prop_assert_eq!((store.bytes(), store.memory()), model.size());
         prop_assert_eq!(store.revision(), fast.revision());
     }
 

@@ -2,7 +2,7 @@
 //! the only field that honest replicas agree on.
 
 use bytes::Bytes;
-use consensusctl_core::{Decode, Digest, Encode};
+use consensusctl_core::{Decode, Digest, Encode, probe};
 use serde::{Deserialize, Serialize};
 
 use super::error::KvError;
@@ -112,10 +112,6 @@ impl KeyValue {
     }
 }
 
-/// How many keys a transaction may examine, apart from those of its largest range. About as many fit into the largest
-/// result.
-const MAX_EXAMINED: usize = 1_000_000;
-
 /// What a command may still cost, so that a result that is too large is never built, and no command scans the store
 /// many times.
 #[derive(Clone, Copy, Debug)]
@@ -125,20 +121,20 @@ pub(crate) struct Budget {
     /// The keys of the largest range so far, and those of all others.
     largest: usize,
     examined: usize,
-}
-
-impl Default for Budget {
-    fn default() -> Self {
-        Self { bytes: MAX_RESULT_BYTES, largest: 0, examined: 0 }
-    }
+    max_examined: usize,
 }
 
 impl Budget {
+    pub(crate) fn new(config: &crate::StoreConfig) -> Self {
+        Self { bytes: config.max_result_bytes, largest: 0, examined: 0, max_examined: config.max_examined }
+    }
+
     /// Counts the keys that a range or a comparison has examined.
     pub(crate) fn examine(&mut self, keys: usize) -> Result<(), KvError> {
         self.examined += keys.min(self.largest);
         self.largest = keys.max(self.largest);
-        if self.examined > MAX_EXAMINED { Err(KvError::TooManyOps) } else { Ok(()) }
+        probe!("a transaction examines too many keys", if self.examined > self.max_examined);
+        if self.examined > self.max_examined { Err(KvError::TooManyOps) } else { Ok(()) }
     }
 
     /// Counts a key-value pair that becomes part of the result.

@@ -1,13 +1,10 @@
 //! [`ChangeFeed`]: turns what happens to a store into updates for its watches.
 
 use consensusctl_core::machine::Observer;
+use consensusctl_core::probe;
 
 use super::event_buffer::Update;
 use crate::{KeyRange, Store};
-
-/// How many changes of one command are reported to watches. If there are more, the watches read them from a copy of the
-/// store, so that other commands need not wait for it.
-const MAX_REPORTED: usize = 10_000;
 
 /// Collects the changes of a store while somebody watches it.
 #[derive(Debug, Default)]
@@ -32,7 +29,8 @@ impl ChangeFeed {
     }
 
     fn report(&mut self, store: &Store, from: i64) {
-        if store.mvcc.writes.exceed(from, MAX_REPORTED) {
+        if store.mvcc.writes.exceed(from, store.config.max_reported_changes) {
+            probe!("a command has too many changes to report");
             self.updates.push(Update::Jump(store.revision()));
             return;
         }

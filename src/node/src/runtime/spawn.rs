@@ -140,7 +140,7 @@ mod tests {
         let (responder, caller) = tokio::sync::oneshot::channel::<()>();
         let idle_core = async move {
             let _waiting = responder;
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         spawn_core(idle_core, failed.clone());
         spawn("apply".to_owned(), failed, || panic!("empty")).unwrap();

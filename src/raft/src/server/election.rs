@@ -294,7 +294,7 @@ impl Raft {
         };
         let granted = !has_live_leader && up_to_date && may_vote && server.is_trusted();
         probe!("a server that has lost its data is asked to vote", if !server.is_trusted());
-        probe!("a server may have voted before its rollback", if !may_vote && server.recovery.may_have_voted(server.term));
+        probe!(Rare, "a server may have voted before its rollback", if !may_vote && server.recovery.may_have_voted(server.term));
         if granted && !request.pre_vote {
             // The vote is granted here.
             assert!(!server.is_leader(), "a leader has voted for itself");

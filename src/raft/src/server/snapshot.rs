@@ -268,7 +268,7 @@ impl Raft {
             return server.answer_install(from, index, InstallOutcome::Done, out);
         }
         if server.log_continues(&piece.meta) {
-            probe!("the log already has the last entry of a snapshot");
+            probe!(Rare, "the log already has the last entry of a snapshot");
             // The entries after it stay.
             server.abandon_receiving(out);
             server.commit_to(index, out);
@@ -339,7 +339,7 @@ impl Server {
         let deadline = self.now + self.options.retry_interval() * PATIENCE;
         let same = |receiving: &IncomingSnapshot| receiving.from == from && receiving.meta == piece.meta;
         if self.is_installing() && !self.snapshots.receiving.as_ref().is_some_and(same) {
-            probe!("a snapshot arrives during an installation");
+            probe!(Rare, "a snapshot arrives during an installation");
             return ignore_kind(out, from, "InstallSnapshot", "another snapshot is being installed");
         }
         if !self.snapshots.receiving.as_ref().is_some_and(same) {

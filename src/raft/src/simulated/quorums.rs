@@ -132,7 +132,7 @@ impl Quorums {
         let (now, server) = self.tick(node);
         match &message.body {
             Body::AppendEntries(append) => {
-                _ = server.rounds.entry((message.term, append.round)).or_insert(now)
+                _ = server.rounds.entry((message.term, append.round)).or_insert(now);
             }
             Body::ReadIndex(attempt) => _ = server.attempts.entry(*attempt).or_insert(now),
             Body::ReadIndexResponse(response) => {

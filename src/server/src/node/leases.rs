@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use consensusctl_coordination::{CHECK_INTERVAL, LeaseKeeper};
-use consensusctl_kv::{Maintenance, Renewal};
+use consensusctl_kv::{Expiry, Maintenance, Renewal};
 use consensusctl_node::NodeError;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -23,7 +23,8 @@ pub(crate) async fn run_leases(
     node: Handle,
     mut questions: mpsc::UnboundedReceiver<RemainingTime>,
 ) -> Result<(), NodeError> {
-    let (mut keeper, mut proposal) = (LeaseKeeper::new(node.fault_model()), JoinSet::new());
+    let (mut keeper, mut proposal) =
+        (LeaseKeeper::new(node.fault_model(), Expiry::default()), JoinSet::new());
     let mut interval = interval(CHECK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

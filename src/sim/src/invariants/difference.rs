@@ -73,22 +73,19 @@ mod tests {
 
     use super::*;
 
-    fn range(versions: &[i64]) -> Reply {
+    fn range(versions: &[i64]) -> Response {
         let kvs =
             versions.iter().map(|version| KeyValue { version: *version, ..KeyValue::default() }).collect();
-        Ok(Response::Range(RangeResponse { revision: 1, kvs, more: false, count: 2 }))
+        Response::Range(RangeResponse { revision: 1, kvs, more: false, count: 2 })
     }
 
     #[test]
     fn the_path_and_both_values_are_named() {
         let wrong = first_difference(&range(&[1, 3]), &range(&[1, 4]));
-        assert_eq!(wrong, "Ok.Range.kvs[1].version is 3, but should be 4");
+        assert_eq!(wrong, "Range.kvs[1].version is 3, but should be 4");
         let missing = first_difference(&range(&[1]), &range(&[1, 4]));
-        assert!(
-            missing.starts_with("Ok.Range.kvs[1] is missing, but should be KeyValue { key:"),
-            "{missing}"
-        );
-        let refused = first_difference(&Reply::Err(KvError::Compacted), &range(&[]));
+        assert!(missing.starts_with("Range.kvs[1] is missing, but should be KeyValue { key:"), "{missing}");
+        let refused = first_difference(&Reply::Err(KvError::Compacted), &Reply::Ok(range(&[])));
         assert!(refused.starts_with("it is Err(Compacted), but should be Ok(Range("), "{refused}");
     }
 }

@@ -43,6 +43,8 @@ pub enum Fault {
     ClockRate,
     /// A node's clock jumps forward.
     ClockJump,
+    /// A node's wall clock is set wrongly, by seconds or by years, or correctly again.
+    WallClock,
     /// Syncs are slow.
     SlowSync,
     /// Syncs do not return for seconds.
@@ -69,7 +71,7 @@ pub enum Fault {
 }
 
 /// All faults in the order of their numbers, each with its name, its group on the command line and its default weight.
-const FAULTS: [(Fault, &str, &str, u32); 30] = [
+const FAULTS: [(Fault, &str, &str, u32); 31] = [
     (Fault::Loss, "loss", "links", 6),
     (Fault::Delay, "delay", "links", 6),
     (Fault::Duplicate, "duplicate", "links", 8),
@@ -89,6 +91,7 @@ const FAULTS: [(Fault, &str, &str, u32); 30] = [
     (Fault::Pause, "pause", "nodes", 4),
     (Fault::ClockRate, "clock-rate", "nodes", 4),
     (Fault::ClockJump, "clock-jump", "nodes", 4),
+    (Fault::WallClock, "wall-clock", "nodes", 4),
     (Fault::SlowSync, "slow-sync", "disks", 4),
     (Fault::StallSync, "stall-sync", "disks", 4),
     (Fault::FailSync, "fail-sync", "disks", 4),

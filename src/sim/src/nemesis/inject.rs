@@ -109,6 +109,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             Fault::Pause => self.nodes[n].pause.faults += 1,
             Fault::ClockRate | Fault::ClockJump => self.turn_clock(n, injection.fault, rng),
+            Fault::WallClock => {
+                let seconds: i64 = *rng.pick(&[0, 1, 120, 3600, 2 * 86_400, 2 * 86_400, 3650 * 86_400]);
+                self.nodes[n].wall_clock_error = seconds * rng.pick(&[-1000, 1000, 1000]);
+            }
             Fault::SlowSync => {
                 self.nodes[n].storage.slow_sync =
                     rng.between(5_000, *rng.clone().pick(&[20_000, 100_000, 800_000]));

@@ -280,7 +280,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// The id of a data directory that a node creates now.
     pub(crate) fn new_data_id(&self, n: usize) -> DataId {
-        DataId::new(self.wall_time().0, self.nodes[n].id.0 as u16)
+        DataId::new(self.wall_time(n).0, self.nodes[n].id.0 as u16).above(self.nodes[n].floor)
     }
 
     /// The node's disk is replaced by an empty one, unless too many nodes are faulty already.

@@ -5,12 +5,13 @@ pub(crate) mod simple;
 
 use consensusctl_core::machine::Observer;
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
-use consensusctl_core::{Proposal, StateMachine};
+use consensusctl_core::{Index, Proposal, ReadId, StateMachine};
+use consensusctl_engine::Ticket;
 
 use crate::run::{Report, RunOptions};
 use crate::world::World;
 use crate::world::event::AttemptResult;
-use crate::world::node::ReplyTo;
+use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::participants::Participants;
 
 pub(crate) type ReplyOf<W> = <<W as Workload>::Machine as StateMachine>::Reply;
@@ -41,6 +42,11 @@ pub(crate) trait Workload: Sized {
     /// The state machine before its first command.
     fn machine(&self) -> Self::Machine {
         Self::Machine::default()
+    }
+
+    /// Whether its states are so large that their snapshots need large pieces and quick disks.
+    fn is_large(&self) -> bool {
+        false
     }
 
     /// A client starts its next call, or the next attempt.
@@ -80,6 +86,25 @@ pub(crate) trait Workload: Sized {
         None
     }
 
+    /// An honest node accepts a request. `committed` is the last slot that any node has committed.
+    fn on_request(
+        &mut self,
+        _node: usize,
+        _ticket: Ticket,
+        _request: &ClientRequest<Self::Machine>,
+        _committed: Index,
+    ) -> CheckResult {
+        Ok(())
+    }
+
+    /// A node serves a read from its state after this slot.
+    fn on_served(&mut self, _node: usize, _read: ReadId, _applied: Index) -> CheckResult {
+        Ok(())
+    }
+
+    /// An honest node answers a request.
+    fn on_reply(&mut self, _node: usize, _ticket: Ticket, _answer: &AttemptResult<ReplyOf<Self>>) {}
+
     /// A node's apply thread has done a piece of work. `compares` is whether it is an honest node that has applied
     /// slots.
     fn on_executed<P: Simulated>(_world: &mut World<P, Self>, _node: usize, _compares: bool) -> CheckResult {
@@ -87,7 +112,9 @@ pub(crate) trait Workload: Sized {
     }
 
     /// The results of that work leave the thread.
-    fn on_results<P: Simulated>(_world: &mut World<P, Self>, _node: usize) {}
+    fn on_results<P: Simulated>(_world: &mut World<P, Self>, _node: usize) -> CheckResult {
+        Ok(())
+    }
 
     /// A fault begins.
     fn on_fault(&mut self, _now: u64, _what: String) {}

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use consensusctl_core::Configuration;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::text::counted;
+use consensusctl_core::{Configuration, WallTime};
 use consensusctl_engine as engine;
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{EngineConfig, OpenError, Opened};
@@ -42,7 +42,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             known: known.map(|marker| (marker, node.storage.data)),
             set_aside: None,
             committed: node.storage.committed,
-            started: self.wall_time(),
+            started: self.wall_time(n).max(WallTime(node.floor + 1)),
             seed: salt.value(),
             now: node.clock.at(self.now),
             request_timeout: REQUEST_TIMEOUT,
@@ -96,6 +96,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         node.storage.highest_lsn = last_lsn;
         let (data_id, incarnation) = (node.storage.data, recovery.incarnation);
+        node.floor = node.floor.max(incarnation);
         node.storage.marker = Some(RollbackMarker { data_id, incarnation, last_lsn });
         let old_segments = node.disk.list(&Path::new(DATA_DIR).join("wal")).map_or(0, |files| files.len());
         node.replica = Some(Box::new(Replica::new(opened, old_segments)));

@@ -46,6 +46,10 @@ const TWINS_PERIOD_US: u64 = 2_000_000;
 /// No run needs more steps per simulated second. Above this, something is looping.
 const STEPS_PER_SECOND: u64 = 200_000;
 
+/// What a correct wall clock shows at the beginning of a run, in milliseconds since 1970. Incarnations follow it, so a
+/// small number keeps traces readable.
+const WALL_CLOCK_START_MS: u64 = 1_000_000;
+
 /// The node's data directory on its disk.
 pub(crate) const DATA_DIR: &str = "/data";
 /// The id of the simulated cluster.
@@ -113,8 +117,6 @@ pub(crate) struct RunProgress {
     pub(crate) overhead_until_calm: Option<Overhead>,
     /// When the clients stopped.
     pub(crate) quiet: Option<u64>,
-    /// When a leader last proposed a step of a compaction.
-    pub(crate) compacting: u64,
     pub(crate) done: bool,
 }
 
@@ -203,8 +205,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             schedule,
             settings: protocol,
             // If snapshots are slow, the log grows by whole segments in the meantime.
-            piece_delay: *settings.pick(&[3_000, 3_000, P::SLOW_PIECE_US]),
-            piece_bytes: *settings.pick(&[512, 4096, PIECE_BYTES]),
+            piece_delay: *settings
+                .pick(&[P::SLOW_PIECE_US, 3_000, 3_000][usize::from(workload.is_large())..]),
+            piece_bytes: *settings.pick(&[512, 4096, PIECE_BYTES][usize::from(workload.is_large())..]),
             wal,
             keys: participants::keys(seed, options.signatures, &members, participants.bootstrap().len()),
             participants,
@@ -228,9 +231,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The time that all wall clocks show.
-    pub(crate) fn wall_time(&self) -> WallTime {
-        WallTime(1_000_000 + self.now / 1000)
+    /// The time that a node's wall clock shows.
+    pub(crate) fn wall_time(&self, n: usize) -> WallTime {
+        WallTime(
+            (WALL_CLOCK_START_MS + self.now / 1000).saturating_add_signed(self.nodes[n].wall_clock_error),
+        )
     }
 
     /// Whether a node that restarts asks the others what it may have forgotten.

@@ -145,6 +145,10 @@ pub(crate) struct Node<P: Simulated, W: Workload> {
     pub(crate) storage: Storage,
     pub(crate) key: KeyState,
     pub(crate) clock: SimClock,
+    /// How far its wall clock is ahead, in milliseconds.
+    pub(crate) wall_clock_error: i64,
+    /// Its highest incarnation so far. A real node learns this from the other members.
+    pub(crate) floor: u64,
     /// The number of its crashes. Events of an earlier incarnation are dropped.
     pub(crate) incarnation: u32,
     pub(crate) replica: Option<Box<Replica<P, W>>>,
@@ -213,6 +217,8 @@ impl<P: Simulated, W: Workload> Node<P, W> {
             storage: Storage::default(),
             key: KeyState::Valid,
             clock: SimClock::new(shows),
+            wall_clock_error: 0,
+            floor: 0,
             incarnation: 0,
             replica: None,
             availability: Availability::InService,

@@ -20,10 +20,6 @@ pub(crate) const SERVED_BOUND: u64 = 15_000_000;
 /// How long it may take, in microseconds, until all connected replicas have the same state once the clients stop.
 const CONVERGED_BOUND: u64 = 30_000_000;
 
-/// How long a compaction may continue after that, in microseconds: two steps per second, and one for each of 4096
-/// buckets.
-const COMPACTED_BOUND: u64 = 2_048_000_000;
-
 /// How often convergence is checked, in microseconds.
 const CONVERGE_EVERY: u64 = 50_000;
 
@@ -136,9 +132,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.overhead_is_bounded()?;
             return self.logs_are_short(&able);
         }
-        // The steps of a compaction are writes, too. Slow disks may not deliver a snapshot before the next one is due.
-        let quiet = self.progress.quiet.unwrap_or(self.now);
-        let since = self.now - self.progress.compacting.clamp(quiet, quiet + COMPACTED_BOUND);
+        let since = self.now - self.progress.quiet.unwrap_or(self.now);
         // One node may have to read two snapshots for all others: the one that is under way, and its last one.
         if since > CONVERGED_BOUND + 2 * self.nodes.len() as u64 * self.snapshot_time() {
             if let Some(Violation { invariant, detail }) = unfinished {

@@ -16,6 +16,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use consensusctl_core::probe;
+
 use super::event_buffer::EventBuffer;
 use super::response::{
     CatchUpRead, MAX_WATCHES_PER_STREAM, WatchError, WatchRequest, WatchResponse, WatchResponseKind,
@@ -25,15 +27,33 @@ use crate::{Change, Changes, Compacted, KeyRange};
 /// The approximate size of a node's responses, in bytes. A response is larger only if a single revision is.
 pub const WATCH_RESPONSE_BYTES: usize = 128 << 10;
 
-/// The size above which a response is split, if the client accepts fragments, as in etcd.
-const FRAGMENT_BYTES: usize = 3 << 19;
+/// The limits of a stream. Nodes use the defaults, and the simulator shrinks them, so that its runs reach them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WatchLimits {
+    /// See [`WATCH_RESPONSE_BYTES`].
+    pub response_bytes: usize,
+    /// The size above which a response is split, if the client accepts fragments, as in etcd.
+    pub fragment_bytes: usize,
+    /// How many changes may be queued at a time. A change counts for each watch that gets it.
+    pub max_queued: usize,
+    /// How many changes are compared with the ranges of watches at a time, counted for each range. By default, this
+    /// takes about a millisecond.
+    pub max_compared: usize,
+    /// How many watches there may be.
+    pub max_watches: usize,
+}
 
-/// How many changes may be queued for a stream at a time. A change counts for each watch that gets it.
-const MAX_QUEUED: usize = 50_000;
-
-/// How many changes are compared with the ranges of watches at a time, counted for each range. This takes about a
-/// millisecond.
-const MAX_COMPARED: usize = 20_000;
+impl Default for WatchLimits {
+    fn default() -> Self {
+        Self {
+            response_bytes: WATCH_RESPONSE_BYTES,
+            fragment_bytes: 3 << 19,
+            max_queued: 50_000,
+            max_compared: 20_000,
+            max_watches: MAX_WATCHES_PER_STREAM,
+        }
+    }
+}
 
 /// The id in a response about all watches of a stream.
 const ALL_WATCHES: i64 = -1;
@@ -55,7 +75,7 @@ pub struct Watches {
     next_id: i64,
     responses: VecDeque<WatchResponse>,
     progress_requested: bool,
-    response_bytes: usize,
+    limits: WatchLimits,
 }
 
 #[derive(Debug)]
@@ -78,13 +98,13 @@ impl WatchState {
 
 impl Default for Watches {
     fn default() -> Self {
-        Self::new(WATCH_RESPONSE_BYTES)
+        Self::new(WatchLimits::default())
     }
 }
 
 impl Watches {
-    /// A stream without watches, with responses of about `response_bytes`.
-    pub fn new(response_bytes: usize) -> Self {
+    /// A stream without watches.
+    pub fn new(limits: WatchLimits) -> Self {
         Self {
             by_id: BTreeMap::new(),
             by_key: BTreeMap::new(),
@@ -96,7 +116,7 @@ impl Watches {
             next_id: 0,
             responses: VecDeque::new(),
             progress_requested: false,
-            response_bytes,
+            limits,
         }
     }
 
@@ -129,7 +149,7 @@ impl Watches {
         if request.keys.is_empty() {
             return Err(WatchError::EmptyRange);
         }
-        if self.by_id.len() >= MAX_WATCHES_PER_STREAM {
+        if self.by_id.len() >= self.limits.max_watches {
             return Err(WatchError::TooMany);
         }
         if request.id != 0 {
@@ -193,6 +213,7 @@ impl Watches {
             let is_quiet = std::mem::replace(&mut watch.is_quiet, true);
             let has_begun = !watch.is_behind && watch.next <= self.position + 1;
             if watch.request.progress_notify && is_quiet && has_begun {
+                probe!("a quiet watch is notified of progress");
                 let (id, revision) = (*id, self.position);
                 self.responses.push_back(WatchResponse { id, revision, what: WatchResponseKind::Progress });
             }
@@ -227,6 +248,7 @@ impl Watches {
             if buffer.has_all_from(self.position + 1) {
                 self.pass_on(buffer);
             } else {
+                probe!("a stream falls behind the event buffer");
                 self.fall_behind(buffer);
             }
         }
@@ -249,7 +271,9 @@ impl Watches {
         let (mut bytes, mut compared, mut queued) = (0, 0, 0);
         let mut through = buffer.through();
         for change in buffer.from(self.position + 1) {
-            let is_enough = bytes > self.response_bytes || compared > MAX_COMPARED || queued > MAX_QUEUED;
+            let is_enough = bytes > self.limits.response_bytes
+                || compared > self.limits.max_compared
+                || queued > self.limits.max_queued;
             if is_enough && change.revision() > through {
                 break; // `through` is complete.
             }
@@ -263,8 +287,9 @@ impl Watches {
                 if watch.is_behind || !watch.wants(change) {
                     continue;
                 }
-                if queued > 2 * MAX_QUEUED {
+                if queued > 2 * self.limits.max_queued {
                     // A huge revision for many watches: this watch reads its changes separately, once there is room.
+                    probe!("a revision is too large for all watches of a stream");
                     queued -= selected.remove(id).map_or(0, |changes| changes.len());
                     watch.next = watch.next.max(self.position + 1);
                     watch.is_behind = true;
@@ -316,7 +341,7 @@ impl Watches {
                 |change: &&Arc<Change>| watch.request.keys.contains(&change.kv.key) && watch.wants(change);
             let later: Vec<_> = later.filter(wanted).cloned().collect();
             // If there are too many for one response, the watch reads them next.
-            if later.iter().map(|change| change.bytes()).sum::<usize>() <= self.response_bytes {
+            if later.iter().map(|change| change.bytes()).sum::<usize>() <= self.limits.response_bytes {
                 changes.extend(later);
                 through = self.position;
             }
@@ -325,6 +350,7 @@ impl Watches {
         if watch.is_behind {
             self.behind.push_back(id);
             if changes.is_empty() && self.progress_requested {
+                probe!("a watch that is behind reports progress");
                 // Reading can take a long time, and the client should see progress.
                 let (revision, what) = (through, WatchResponseKind::Progress);
                 self.responses.push_back(WatchResponse { id, revision, what });
@@ -359,7 +385,8 @@ impl Watches {
         let mut bytes = 0;
         for change in changes {
             bytes += change.bytes();
-            if bytes > FRAGMENT_BYTES && parts.last().is_some_and(|part| !part.is_empty()) {
+            if bytes > self.limits.fragment_bytes && parts.last().is_some_and(|part| !part.is_empty()) {
+                probe!("a response is split into fragments");
                 parts.push(Vec::new());
                 bytes = change.bytes();
             }

@@ -228,7 +228,8 @@ fn a_huge_revision_for_many_watches_is_queued_for_only_some_of_them_at_a_time() 
 
 #[test]
 fn a_watch_that_joins_the_others_gets_no_response_above_the_usual_size() {
-    let (mut node, mut watches) = (Node::default(), Watches::new(1000));
+    let (mut node, mut watches) =
+        (Node::default(), Watches::new(WatchLimits { response_bytes: 1000, ..WatchLimits::default() }));
     (0..50).for_each(|number| node.put("a", &number.to_string()));
     watches.create(watch(KeyRange::ALL, 2), &node.buffer);
     let responses = node.serve(&mut watches);

@@ -1,278 +1,227 @@
-//! The clients: what they request, how they retry, and what they know about the outcome.
-//!
-//! A client has one call at a time. If it uses a session, it repeats a write at other nodes until it gets an answer,
-//! because the store executes the write only once. Otherwise, it repeats only what was certainly not executed. If the
-//! outcome of a call cannot be known, it is recorded as unknown, and the client continues.
+//! The clients. Each has one call at a time, and retries it as the client library does: by [`Attempts`].
+
+use std::time::Duration;
 
 use consensusctl_check::{Call, CallOutcome, Consistency, Ticket};
+use consensusctl_coordination::{
+    AfterFailure, AttemptFailure, Attempts, Retry, SequenceNumbers, next_endpoint,
+};
 use consensusctl_core::simulation::{Rng, Simulated};
-use consensusctl_core::{Encode as _, FaultModel};
+use consensusctl_core::{NodeId, RejectReason, Rejection, Time};
 use consensusctl_engine::telemetry::EventKind;
-use consensusctl_kv::{Command, KvError, Op, Reply, Response, SessionTag};
+use consensusctl_kv::{Command, Generator, KvError, Op, ROOT, Reply, Response, SessionTag};
 
 use super::Kv;
 use super::requests::Requests;
+use super::settings::Settings;
 use crate::world::World;
 use crate::world::event::{AttemptResult, SimEvent};
-use crate::world::node::{ClientRequest, ReplyTo};
-use crate::world::phases::SERVED_BOUND;
+use crate::world::node::ReplyTo;
 
-/// The shortest time that a client waits for an attempt, in microseconds.
-const SHORTEST_ATTEMPT: u64 = 150_000;
-/// The longest time that a client waits for an attempt, in microseconds.
-const LONGEST_ATTEMPT: u64 = 1_500_000;
+/// How long a client waits for its first attempt, and for a whole call: at least and at most, in microseconds.
+const FIRST_ATTEMPT: (u64, u64) = (150_000, 1_500_000);
+const CALL: (u64, u64) = (500_000, 4_000_000);
+
 /// The longest time that a client waits for an attempt if disks are slow once the faults have ended, in microseconds.
 /// The cluster is slow, too, but still serves everyone who waits.
 const LONGEST_SLOW_ATTEMPT: u64 = 6_000_000;
-/// A client makes no new attempt at a call once this much time has passed, in microseconds.
-const LONGEST_CALL: u64 = 4_000_000;
+
+/// A session with its id, as its clients know it.
+pub(super) type Session = (u64, SequenceNumbers);
 
 #[derive(Debug)]
-pub(crate) struct Client {
-    number: usize,
+pub(super) struct Client {
     rng: Rng,
-    workload: Requests,
-    /// Whether it uses a session.
-    sessions: bool,
-    session: Option<u64>,
-    sequence: u64,
+    requests: Requests,
+    user: &'static str,
+    /// Which of the sessions it uses, if any.
+    session: Option<usize>,
     /// The mean time between an answer and the next call, in microseconds.
     pause: u64,
-    /// How long it waits for an attempt, and for the whole call.
-    patience: (u64, u64),
+    /// Whether it knows which node has which id, so that it can turn to the leader.
+    follows_hints: bool,
     /// The node that it tries first.
     node: usize,
     attempt: u64,
     current: Option<PendingCall>,
-    /// Whether it has got an answer to a call that started after the faults had ended.
-    pub(crate) served: bool,
+    /// Whether the store has answered a command that it began after the faults had ended.
+    pub(super) served: bool,
 }
 
 /// A call in progress.
 #[derive(Debug)]
 struct PendingCall {
-    ticket: Ticket,
-    op: Op,
-    tag: Option<SessionTag>,
+    /// Its place in the history, which has only the operations on keys and sessions.
+    ticket: Option<Ticket>,
+    command: Command,
     consistency: Consistency,
     began: u64,
-    until: u64,
-    /// Whether an attempt may have been executed without an answer.
-    maybe: bool,
-    attempts: u64,
+    attempts: Attempts,
 }
 
-impl PendingCall {
-    fn reads(&self) -> bool {
-        self.op.is_read_only() && self.tag.is_none()
-    }
+fn time(micros: u64) -> Time {
+    Time::from_origin(Duration::from_micros(micros))
+}
 
-    /// Whether another attempt is safe.
-    fn repeatable(&self) -> bool {
-        !self.maybe || self.tag.is_some() || self.reads()
-    }
+fn micros(time: Time) -> u64 {
+    time.since_origin().as_micros() as u64
 }
 
 impl Client {
-    /// A client whose calls are `pause` microseconds apart on average.
-    pub(crate) fn new(number: usize, mut rng: Rng, pause: u64, endpoints: &[usize]) -> Self {
+    /// One of `clients`, whose calls are `pause` microseconds apart on average.
+    pub(super) fn new(
+        (number, clients): (usize, usize),
+        mut rng: Rng,
+        pause: u64,
+        endpoints: &[usize],
+        settings: &Settings,
+    ) -> Self {
+        let user = if number == 0 { 0 } else { 1 + (number - 1) % Generator::USERS.len() };
         Self {
-            number,
-            sessions: rng.chance(500),
-            session: None,
-            sequence: 0,
+            requests: Requests::new(number, clients, settings, &mut rng),
+            user: user.checked_sub(1).map_or(ROOT, |user| Generator::USERS[user]),
+            session: rng.chance(600).then_some(if settings.shares_sessions { user } else { number }),
             pause,
-            patience: (rng.between(SHORTEST_ATTEMPT, LONGEST_ATTEMPT), rng.between(500_000, LONGEST_CALL)),
+            follows_hints: rng.chance(500),
             node: *rng.pick(endpoints),
             attempt: 0,
             current: None,
             served: false,
-            workload: Requests::new(number, &mut rng),
             rng,
         }
     }
 
-    /// How long it waits for the next attempt. Once the faults have ended, every client waits up to `longest` at times.
-    fn attempt_patience(&mut self, longest: Option<u64>) -> u64 {
-        longest.map_or(self.patience.0, |longest| self.rng.between(SHORTEST_ATTEMPT, longest))
-    }
-
-    /// Switches to another node, because the last one did not answer.
-    fn turn_away(&mut self, endpoints: &[usize]) {
-        let others: Vec<usize> = endpoints.iter().copied().filter(|node| *node != self.node).collect();
-        if !others.is_empty() {
-            self.node = *self.rng.pick(&others);
-        }
-    }
-
     /// How long a request or an answer takes.
-    pub(crate) fn delay(&mut self) -> u64 {
+    pub(super) fn delay(&mut self) -> u64 {
         self.rng.between(50, 400)
     }
 }
 
 impl<P: Simulated> World<P, Kv> {
     /// Starts the client's next call, or the next attempt of the current one.
-    pub(crate) fn on_client(&mut self, c: usize) {
-        let now = self.now;
-        let client = &mut self.workload.clients[c];
-        if client.current.is_none() {
-            if self.progress.quiet.is_some() {
-                return;
-            }
-            let (op, consistency) = if client.sessions && client.session.is_none() {
-                (Op::OpenSession, Consistency::Linearizable)
-            } else {
-                client.workload.next(&mut client.rng)
-            };
-            let tag = client.session.filter(|_| !op.is_read_only()).map(|session| {
-                client.sequence += 1;
-                SessionTag { session, sequence: client.sequence }
-            });
-            let call = Call { client: client.number as u64, session: tag, op: op.clone(), consistency };
-            let ticket = self.workload.recorder.invoke(now, call);
-            let until = now + client.patience.1;
-            let current =
-                PendingCall { ticket, op, tag, consistency, began: now, until, maybe: false, attempts: 0 };
-            client.current = Some(current);
-            self.observed.stats.operations += 1;
+    pub(super) fn on_client(&mut self, c: usize) {
+        if self.workload.clients[c].current.is_some() {
+            self.observed.stats.retries += 1;
+        } else if self.progress.quiet.is_none() {
+            self.begin_call(c);
         }
         self.attempt(c);
     }
 
-    fn attempt(&mut self, c: usize) {
-        let longest = if self.has_slow_disks() { LONGEST_SLOW_ATTEMPT } else { LONGEST_ATTEMPT };
-        let longest = self.progress.calm.map(|_| longest);
+    fn begin_call(&mut self, c: usize) {
+        let is_slow = self.progress.calm.is_some() && self.has_slow_disks();
         let client = &mut self.workload.clients[c];
-        let patience = client.attempt_patience(longest);
-        let Some(current) = client.current.as_mut() else { return };
-        client.attempt += 1;
-        current.attempts += 1;
-        self.observed.stats.retries += u64::from(current.attempts > 1);
-        let attempt = client.attempt;
-        let request = match (current.consistency, current.reads()) {
-            (Consistency::Serializable, _) => ClientRequest::Serializable(current.op.clone().into()),
-            // A few reads are sent as commands, as some clients do. Under BFT, all reads are.
-            (_, true) if P::FAULT_MODEL == FaultModel::Crash && !client.rng.chance(50) => {
-                ClientRequest::Linearizable(current.op.clone().into())
+        let (op, consistency, tag) = match client
+            .session
+            .map(|session| self.workload.sessions.get_mut(&session))
+        {
+            Some(None) => (Op::OpenSession, Consistency::Linearizable, None),
+            session => {
+                let (op, consistency) = client.requests.next(&mut client.rng);
+                let mut tag = None;
+                if let Some((session, numbers)) = session.flatten().filter(|_| !op.is_read_only()) {
+                    let Some(numbers) = numbers.allocate(1) else {
+                        client.requests.put_back(op);
+                        return self.queue.at(self.now + client.rng.between(1, 20_000), SimEvent::Client(c));
+                    };
+                    tag = Some(SessionTag { session: *session, sequence: numbers.start });
+                }
+                (op, consistency, tag)
             }
-            _ => ClientRequest::Command(Command { session: current.tag, op: current.op.clone() }.to_bytes()),
         };
-        let node = client.node;
+        let retry = match tag {
+            Some(_) => Retry::InSession,
+            None if op.is_read_only() || op == Op::OpenSession => Retry::Always,
+            None => Retry::IfNotExecuted,
+        };
+        let first =
+            client.rng.between(FIRST_ATTEMPT.0, if is_slow { LONGEST_SLOW_ATTEMPT } else { FIRST_ATTEMPT.1 });
+        let deadline = self.now + client.rng.between(CALL.0, CALL.1).max(first);
+        let attempts = Attempts::new(retry, time(deadline), Duration::from_micros(first));
+        let is_recorded = !matches!(op, Op::Lease(_) | Op::Alarm(_) | Op::Auth(_) | Op::PinSnapshot);
+        let call = || Call { client: c as u64, session: tag, op: op.clone(), consistency };
+        let ticket = is_recorded.then(|| self.workload.recorder.invoke(self.now, call()));
+        let command = Command { session: tag, op };
+        client.current = Some(PendingCall { ticket, command, consistency, began: self.now, attempts });
+        self.observed.stats.operations += 1;
+    }
+
+    fn attempt(&mut self, c: usize) {
+        let client = &mut self.workload.clients[c];
+        let Some(current) = &client.current else { return };
+        let (command, consistency) = (current.command.clone(), current.consistency);
+        let times_out = micros(current.attempts.times_out(time(self.now)));
+        client.attempt += 1;
+        let (node, attempt, user, delay) = (client.node, client.attempt, client.user, client.delay());
+        // A few reads are sent as commands, as some clients do.
+        let (is_ordered, mut abuse) =
+            (client.rng.chance(50), client.rng.chance(100).then(|| Rng::new(client.rng.any(), 0)));
         if self.trace.is_on() {
-            let text = format!("→ n{} {}", node + 1, Requests::describe(&current.op, current.tag));
+            let text = format!("→ n{} {}", node + 1, Requests::describe(&command.op, command.session));
             self.trace_elsewhere(format!("client {c}"), EventKind::Client, text);
         }
-        let delay = self.workload.clients[c].delay();
+        let credential = self.credential(node, user, abuse.as_mut());
+        let request = Self::request_for(credential, command, Some(consistency).filter(|_| !is_ordered));
         let caller = ReplyTo::Client { client: c, attempt };
         self.queue.at(self.now + delay, SimEvent::Request { node, caller, request });
-        self.queue.at(self.now + patience, SimEvent::GiveUp { client: c, attempt });
+        self.queue.at(times_out, SimEvent::GiveUp { client: c, attempt });
     }
 
-    /// Handles an answer. Answers to earlier attempts are ignored.
-    pub(crate) fn on_answer(&mut self, c: usize, attempt: u64, node: usize, answer: AttemptResult<Reply>) {
+    /// Handles an answer, or `None` if there was none in time. Answers to earlier attempts are ignored.
+    pub(super) fn on_answer(&mut self, c: usize, attempt: u64, answer: Option<AttemptResult<Reply>>) {
+        let (now, endpoints) = (self.now, self.endpoints());
         let client = &mut self.workload.clients[c];
-        if client.attempt != attempt {
-            return;
-        }
-        let Some(current) = client.current.as_mut() else { return };
-        match answer {
-            AttemptResult::Reply(reply) => self.on_reply(c, node, reply),
-            AttemptResult::Unreachable => self.try_elsewhere(c, "the node is down"),
-            AttemptResult::Broken => {
-                current.maybe = true;
-                self.try_elsewhere(c, "the connection broke");
-            }
-            AttemptResult::Rejected(rejection) => {
-                current.maybe |= !rejection.never_executed;
-                // The client may switch away from the leader again below, so a starving client ignores the hint.
-                let is_starving =
-                    !client.served && self.progress.calm.is_some_and(|calm| self.now > calm + SERVED_BOUND);
-                if let Some(leader) = rejection.leader.map(|leader| leader.prev().0 as usize)
-                    && !is_starving
-                    && self.plan.endpoints.contains(&leader)
-                {
-                    client.node = leader;
-                }
-                self.try_elsewhere(c, "rejected");
-            }
-        }
-    }
-
-    fn on_reply(&mut self, c: usize, node: usize, reply: Reply) {
-        let client = &mut self.workload.clients[c];
-        let Some(current) = client.current.as_ref() else { return };
-        let writes = !current.reads();
-        match reply {
-            Ok(response) => {
-                if let Response::OpenSession(opened) = &response {
-                    client.session = Some(opened.session);
-                    client.sequence = 0;
-                }
-                client.workload.learn(&response);
-                let counts = writes || current.consistency == Consistency::Linearizable;
-                client.served |= counts && self.progress.calm.is_some_and(|calm| calm <= current.began);
-                self.observed.stats.answered += 1;
-                self.end(c, Some(node), CallOutcome::Ok(response));
-            }
-            Err(error) => {
-                if error == KvError::SessionExpired {
-                    client.session = None;
-                }
-                if matches!(error, KvError::Compacted | KvError::FutureRevision) {
-                    client.workload.forget_revision();
-                }
-                // The session has executed the command before, but its reply may be gone.
-                if error.never_executed() {
-                    self.observed.stats.answered += 1;
-                    self.end(c, Some(node), CallOutcome::Error(error));
-                } else {
-                    self.observed.stats.unknown += 1;
-                    self.end(c, Some(node), CallOutcome::Unknown(error.to_string()));
-                }
-            }
-        }
-    }
-
-    /// The client stops waiting for an attempt, which may still be executed.
-    pub(crate) fn on_give_up(&mut self, c: usize, attempt: u64) {
-        let client = &mut self.workload.clients[c];
-        if client.attempt != attempt {
-            return;
-        }
-        if let Some(current) = client.current.as_mut() {
-            current.maybe = true;
-            self.try_elsewhere(c, "no answer in time");
-        }
-    }
-
-    /// Tries another node if this is safe and there is time. Otherwise, the call ends without a reply.
-    fn try_elsewhere(&mut self, c: usize, why: &str) {
-        let (endpoints, now) = (&self.endpoints(), self.now);
-        let client = &mut self.workload.clients[c];
-        let Some(current) = client.current.as_ref() else { return };
-        let is_unknown = current.maybe && !current.reads();
-        let repeats = current.repeatable() && now < current.until;
+        let Some(current) = client.current.as_mut().filter(|_| client.attempt == attempt) else { return };
         client.attempt += 1;
-        if repeats {
-            if client.rng.chance(700) {
-                client.turn_away(endpoints);
+        let is_command = !current.command.op.is_read_only();
+        let is_calm = self.progress.calm.is_some_and(|calm| calm <= current.began);
+        client.served |= is_command && is_calm && matches!(answer, Some(AttemptResult::Reply(_)));
+        let (failure, why, leader) = match answer {
+            Some(AttemptResult::Reply(Ok(response))) => return self.end(c, CallOutcome::Ok(response)),
+            Some(AttemptResult::Reply(Err(error))) => {
+                (AttemptFailure::Final(Some(error)), error.to_string(), None)
             }
-            let pause = client.rng.between(1000, 100_000);
-            self.queue.at(now + pause, SimEvent::Client(c));
-            return;
+            Some(AttemptResult::Rejected(Rejection { reason, never_executed, leader })) => {
+                let failure = match reason {
+                    RejectReason::TooLarge => AttemptFailure::Final(None),
+                    _ if never_executed => AttemptFailure::NotExecuted,
+                    _ => AttemptFailure::Unknown,
+                };
+                (failure, reason.to_string(), leader.filter(|_| client.follows_hints))
+            }
+            Some(AttemptResult::Unreachable) => {
+                (AttemptFailure::NotConnected, "the node is down".to_owned(), None)
+            }
+            Some(AttemptResult::Broken) => (AttemptFailure::Unknown, "the connection broke".to_owned(), None),
+            None => (AttemptFailure::TimedOut, "no answer in time".to_owned(), None),
+        };
+        if failure == AttemptFailure::Final(Some(KvError::SessionExpired)) {
+            let expired = current.command.session.map(|tag| tag.session);
+            self.workload.sessions.retain(|_, (id, _)| Some(*id) != expired);
         }
-        client.turn_away(endpoints);
-        if is_unknown {
-            self.observed.stats.unknown += 1;
-            self.end(c, None, CallOutcome::Unknown(why.to_owned()));
-        } else {
-            self.observed.stats.refused += 1;
-            self.end(c, None, CallOutcome::Refused(why.to_owned()));
+        if !matches!(failure, AttemptFailure::Final(_)) && !endpoints.is_empty() {
+            let position = |node| endpoints.iter().position(|endpoint| *endpoint == node);
+            let leader = leader.and_then(|leader: NodeId| position(leader.prev().0 as usize));
+            client.node =
+                endpoints[next_endpoint(position(client.node).unwrap_or(0), leader, endpoints.len())];
+        }
+        match (current.attempts.on_failure(time(now), failure, endpoints.len().max(1)), failure) {
+            (AfterFailure::Again(at), _) => self.queue.at(micros(at), SimEvent::Client(c)),
+            (AfterFailure::Unknown, _) => self.end(c, CallOutcome::Unknown(why)),
+            (AfterFailure::Refused, AttemptFailure::Final(Some(error))) => {
+                self.end(c, super::outcome_of(Err(error)));
+            }
+            (AfterFailure::Refused, _) => self.end(c, CallOutcome::Refused(why)),
         }
     }
 
-    fn end(&mut self, c: usize, node: Option<usize>, outcome: CallOutcome) {
+    fn end(&mut self, c: usize, outcome: CallOutcome) {
+        let stats = &mut self.observed.stats;
+        *match outcome {
+            CallOutcome::Ok(_) | CallOutcome::Error(_) => &mut stats.answered,
+            CallOutcome::Refused(_) => &mut stats.refused,
+            CallOutcome::Unknown(_) => &mut stats.unknown,
+        } += 1;
         if self.trace.is_on() {
             let text = match &outcome {
                 CallOutcome::Ok(response) => format!("done, at revision {}", response.revision()),
@@ -284,11 +233,24 @@ impl<P: Simulated> World<P, Kv> {
         }
         if let CallOutcome::Ok(response) = &outcome {
             self.mix(response.revision() as u64 ^ (c as u64) << 48);
+            self.workload.clients[c].requests.learn(response);
         }
-        let client = &mut self.workload.clients[c];
+        let Kv { clients, sessions, settings, recorder, .. } = &mut self.workload;
+        let client = &mut clients[c];
         let Some(current) = client.current.take() else { return };
-        self.workload.recorder.complete(self.now, current.ticket, node.map(|node| node as u64 + 1), outcome);
-        client.attempt += 1;
+        if let (CallOutcome::Ok(Response::OpenSession(opened)), Some(session)) = (&outcome, client.session) {
+            sessions
+                .entry(session)
+                .or_insert((opened.session, SequenceNumbers::new(settings.store.session_window)));
+        }
+        if let Some(tag) = current.command.session {
+            let own = sessions.values_mut().filter(|(id, _)| *id == tag.session);
+            own.for_each(|(_, numbers)| numbers.release(tag.sequence));
+        }
+        if let Some(ticket) = current.ticket {
+            let is_answered = matches!(outcome, CallOutcome::Ok(_) | CallOutcome::Error(_));
+            recorder.complete(self.now, ticket, is_answered.then_some(client.node as u64 + 1), outcome);
+        }
         let pause = client.rng.below(2 * client.pause) + 1;
         self.queue.at(self.now + pause, SimEvent::Client(c));
     }

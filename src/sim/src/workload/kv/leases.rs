@@ -4,18 +4,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_core::simulation::{CheckResult, Rng, Violation};
+use consensusctl_check::{Call, Consistency};
+use consensusctl_coordination::Leadership;
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{NodeId, Time};
 use consensusctl_kv::{
-    Compare, CompareResult, CompareTarget, Expiry, ExpiryVote, LeaseOp, Leases, Op, PutRequest, Renewal,
-    TxnOp, TxnRequest,
+    Command, Compare, CompareResult, CompareTarget, ExpiryVote, LeaseOp, Leases, Maintenance, Op, PutRequest,
+    ROOT, Renewal, TxnOp, TxnRequest,
 };
 
-/// The keys that the programs attach to their leases. No other client uses them.
-const KEYS: [&str; 3] = ["zz0", "zz1", "zz2"];
+use super::Kv;
+use crate::world::World;
+use crate::world::node::ReplyTo;
+
+/// The first id in the history of the programs that hold leases.
+const HOLDERS: u64 = 1000;
+
+/// The keys that the programs attach to their leases. No other client writes keys that are so low.
+const KEYS: [&str; 3] = ["#0", "#1", "#2"];
 
 /// A program at a node that keeps a lease alive for a while, then lets it expire, and begins again. In the meantime, it
-/// may attach keys to the lease, and take locks.
+/// may attach keys to the lease.
 #[derive(Debug)]
 pub(crate) struct LeaseHolder {
     rng: Rng,
@@ -68,12 +77,34 @@ impl LeaseHolder {
     }
 }
 
-/// A node's lease timers, and the simulator's own.
+impl<P: Simulated> World<P, Kv> {
+    /// Notes when the node has executed renewals, or found them in a snapshot.
+    pub(super) fn note_renewals(&mut self, n: usize) {
+        let now = self.nodes[n].clock.at(self.now);
+        let replica = self.nodes[n].replica.as_ref().expect("steps reach only running nodes");
+        self.workload.programs[n].keepers.times.note(now, replica.executor.state().leases());
+    }
+
+    /// The program at a node makes its next request, and does not wait for the answer.
+    pub(super) fn hold_lease(&mut self, n: usize) {
+        let leases = self.store(n).leases().clone();
+        let Some(op) = self.workload.programs[n].holder.next(self.now, &leases) else { return };
+        if !matches!(op, Op::Lease(_)) {
+            let (client, op, consistency) = (HOLDERS + n as u64, op.clone(), Consistency::Linearizable);
+            let _ = self.workload.recorder.invoke(self.now, Call { client, session: None, op, consistency });
+        }
+        let request = Self::request_for(self.credential(n, ROOT, None), Command { session: None, op }, None);
+        self.request(n, ReplyTo::Nobody, request);
+    }
+}
+
+/// The simulator's own measure of a node's leases.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTimes {
-    pub(crate) expiry: Expiry,
-    /// The epoch at the last check.
-    pub(crate) epoch: u64,
+    /// The node's place at the last check, if only leaders vote.
+    leadership: Option<Leadership>,
+    /// When all leases last got their full time again.
+    since: Time,
     /// All renewals up to this one have been noted.
     noted: u64,
     /// When the node first executed each renewal, by its own clock. When its state is repaired, it executes the latest
@@ -93,13 +124,30 @@ impl LeaseTimes {
         self.noted = leases.latest_renewal();
     }
 
-    /// An honest node votes to expire a lease only after its TTL has passed since it first executed the
-    /// last renewal.
-    pub(crate) fn check(&self, now: Time, expiry_votes: &[ExpiryVote], leases: &Leases) -> CheckResult {
+    /// Clients may have been unable to keep their leases alive until now.
+    pub(crate) fn start_over(&mut self, now: Time) {
+        self.since = now;
+    }
+
+    /// Only leaders vote, and a new one does not know how much time has passed.
+    pub(crate) fn follow(&mut self, now: Time, leadership: Leadership) {
+        if self.leadership.replace(leadership).is_none_or(|before| before.epoch != leadership.epoch) {
+            self.start_over(now);
+        }
+    }
+
+    /// An honest node votes to expire a lease only after its TTL has passed since it first executed the last renewal.
+    pub(crate) fn check(&self, now: Time, votes: &Maintenance, leases: &Leases) -> CheckResult {
+        let (Maintenance::ExpireLeases(expiry_votes), true) =
+            (votes, self.leadership.is_none_or(|it| it.leads))
+        else {
+            return Err(Violation::new("leases-last", format!("a follower proposes {votes:?}")));
+        };
         for renewal in leases.renewed_after(0) {
             let expiry_vote = expiry_vote(renewal);
             let Some(executed) = self.executed.get(&expiry_vote) else { continue };
-            let (passed, ttl) = (now.since(*executed), Duration::from_secs(renewal.ttl.unsigned_abs()));
+            let (passed, ttl) =
+                (now.since(self.since.max(*executed)), Duration::from_secs(renewal.ttl.unsigned_abs()));
             if expiry_votes.contains(&expiry_vote) && passed < ttl {
                 let detail = format!("lease {} is over after {passed:?}, but lasts {ttl:?}", renewal.lease);
                 return Err(Violation::new("leases-last", detail));

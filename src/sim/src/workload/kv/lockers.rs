@@ -1,5 +1,5 @@
-//! Programs that compete for a lock, as `consensusctl kv lock` does, and what must hold: no two of them have it at the
-//! same time.
+//! Programs that compete for a lock through the [`WaitQueue`] of etcd's `Lock` service, and what must hold: a program gets
+//! the lock only as the first in the queue, no two have it at the same time, and none sleeps through its turn.
 //!
 //! A program believes only the answers that it gets. It relies on its lease for the lease's time to live, measured from
 //! when it sent the last renewal that was answered.
@@ -7,16 +7,18 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use consensusctl_check::{Call, CallOutcome, Consistency, Recorder, Ticket};
+use consensusctl_check::{Call, Consistency, Ticket};
+use consensusctl_coordination::{QueueEntry, Turn, WaitQueue, Waiter, Wakeup};
 use consensusctl_core::NodeId;
-use consensusctl_core::simulation::Rng;
-use consensusctl_kv::{
-    Compare, CompareResult, CompareTarget, DeleteRangeRequest, LeaseOp, LeaseResult, Op, PutRequest, Reply,
-    Response, TxnOp, TxnRequest,
-};
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
+use consensusctl_kv::{Change, Command, LeaseOp, LeaseResult, Op, ROOT, RangeRequest, Reply, Response};
 
-/// Whoever creates this key has the lock. No other client uses it.
-const LOCK: Bytes = Bytes::from_static(b"zz-lock");
+use super::{Asker, Kv, outcome_of};
+use crate::world::World;
+use crate::world::event::SimEvent;
+
+/// The name of the lock. No other client writes keys that are so low.
+const LOCK: &[u8] = b"!lock";
 
 /// The first id in the history of the calls for a lock.
 const LOCKERS: u64 = 1_000_000;
@@ -26,215 +28,261 @@ const PATIENCE: u64 = 2_000_000;
 
 /// A program at a node. If the node is down, it waits for the node.
 #[derive(Debug)]
-pub(crate) struct Locker {
+pub(super) struct Locker {
     rng: Rng,
-    node: NodeId,
-    /// The number of its last request.
-    last: u64,
-    /// The requests without an answer.
-    asked: BTreeMap<u64, Asked>,
-    /// How many leases it has requested.
-    leases: i64,
+    queue: WaitQueue,
+    /// The id of the last lease that it has requested, and when it did.
+    requested: (i64, u64),
     lease: Option<HeldLease>,
-    /// How many times it has got the lock.
-    pub(crate) taken: u64,
+    /// The number of its calls so far.
+    calls: u64,
+    /// Each time that it got the lock: the store's revision, and its key.
+    pub(super) taken: Vec<(i64, QueueEntry)>,
 }
 
-/// A request that waits for its answer.
+/// A call that waits for its answer.
 #[derive(Debug)]
-struct Asked {
-    what: Ask,
-    /// When it was sent.
+pub(super) struct LockerCall {
+    lease: i64,
     sent: u64,
-    /// Its place in the history, if it may write a key.
+    /// Its place in the history, if it concerns keys.
     ticket: Option<Ticket>,
+    /// Whether the program's [`Stage`] waits for it.
+    is_awaited: bool,
 }
 
-/// What a request is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ask {
-    Grant,
-    KeepAlive,
-    Lock,
-    Unlock,
-}
-
-/// The lease of a program.
-#[derive(Clone, Copy, Debug)]
+/// The lease of a program, and what it does with it.
+#[derive(Debug)]
 struct HeldLease {
-    id: i64,
     /// The time to live, in microseconds.
     ttl: u64,
     /// When the last answered renewal was sent.
     renewed: u64,
-    has_lock: bool,
+    stage: Stage,
 }
 
-/// A lock that a program relies on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LockHold {
-    /// When the last answered renewal of its lease was sent.
-    pub(crate) since: u64,
-    /// When the program stops relying on it.
-    pub(crate) until: u64,
+#[derive(Debug, Default)]
+enum Stage {
+    #[default]
+    Idle,
+    Entering,
+    Reading(QueueEntry, Waiter),
+    Sleeping(QueueEntry, Waiter, Wakeup),
+    Holding(QueueEntry),
+    Leaving,
 }
+
+/// The next call of a program, and whether its stage waits for the answer.
+type Next = Option<(Op, bool)>;
 
 impl Locker {
-    pub(crate) fn new(node: NodeId, rng: Rng) -> Self {
-        Self { rng, node, last: 0, asked: BTreeMap::new(), leases: 0, lease: None, taken: 0 }
+    pub(super) fn new(node: NodeId, rng: Rng) -> Self {
+        let requested = (1_000_000 + node.0 as i64 * 10_000, 0);
+        Self { rng, queue: WaitQueue::new(LOCK), requested, lease: None, calls: 0, taken: Vec::new() }
     }
 
-    /// The lock, if the program relies on it now.
-    pub(crate) fn held(&self, now: u64) -> Option<LockHold> {
-        let lease = self.lease.filter(|lease| lease.has_lock && now < lease.renewed + lease.ttl)?;
-        Some(LockHold { since: lease.renewed, until: lease.renewed + lease.ttl })
+    /// Since and until when the program relies on the lock, if it does now.
+    fn held(&self, now: u64) -> Option<(u64, u64)> {
+        let lease = self.lease.as_ref().filter(|lease| matches!(lease.stage, Stage::Holding(_)))?;
+        Some((lease.renewed, lease.renewed + lease.ttl)).filter(|(_, until)| now < *until)
     }
 
-    /// The next request and its number, if there is one.
-    pub(crate) fn next(&mut self, now: u64, recorder: &Recorder) -> Option<(u64, Op)> {
-        self.lease.take_if(|lease| now >= lease.renewed + lease.ttl);
-        let (what, op) = match &mut self.lease {
-            None => {
-                let waits = |asked: &Asked| asked.what == Ask::Grant && now < asked.sent + PATIENCE;
-                if self.asked.values().any(waits) {
-                    return None;
-                }
-                self.asked.clear(); // Late answers are about earlier leases.
-                self.leases += 1;
-                let (id, ttl) = (self.id(), self.rng.between(2, 4) as i64);
-                (Ask::Grant, Op::Lease(LeaseOp::Grant { id, ttl }))
+    /// Its node has restarted, so a call that slept there has ended, and has left its key behind.
+    pub(super) fn on_disconnected(&mut self) {
+        if let Some(HeldLease { stage: stage @ Stage::Sleeping(..), .. }) = &mut self.lease {
+            *stage = Stage::Idle;
+        }
+    }
+
+    fn on_tick(&mut self, now: u64) -> Next {
+        // It may also stop without unlocking. Then the lock is free when the lease ends.
+        self.lease.take_if(|lease| now >= lease.renewed + lease.ttl || self.rng.chance(50));
+        let Some(lease) = &mut self.lease else {
+            if now < self.requested.1 + PATIENCE {
+                return None;
             }
-            Some(lease) => match self.rng.below(10) {
-                // It may also stop without unlocking. Then the lock is free when the lease ends.
-                0 => {
-                    self.lease = None;
-                    return None;
-                }
-                1..=2 if lease.has_lock => {
-                    lease.has_lock = false;
-                    (Ask::Unlock, unlock(lease.id))
-                }
-                3..=6 if !lease.has_lock => (Ask::Lock, lock(lease.id)),
-                _ => (Ask::KeepAlive, Op::Lease(LeaseOp::KeepAlive(vec![lease.id]))),
-            },
+            self.requested = (self.requested.0 + 1, now);
+            return Some((
+                Op::Lease(LeaseOp::Grant { id: self.requested.0, ttl: self.rng.between(2, 4) as i64 }),
+                false,
+            ));
         };
-        self.last += 1;
-        let writes = matches!(what, Ask::Lock | Ask::Unlock);
-        let ticket = writes.then(|| {
-            // The program may have several calls at a time, so in the history, each has a client of its own.
-            let client = LOCKERS + self.node.0 * 10_000 + self.last;
-            let call = Call { client, session: None, op: op.clone(), consistency: Consistency::Linearizable };
-            recorder.invoke(now, call)
-        });
-        self.asked.insert(self.last, Asked { what, sent: now, ticket });
-        Some((self.last, op))
-    }
-
-    /// How long an answer takes to reach it, in microseconds.
-    pub(crate) fn delay(&mut self) -> u64 {
-        self.rng.between(50, 400)
-    }
-
-    fn id(&self) -> i64 {
-        1_000_000 + self.node.0 as i64 * 10_000 + self.leases
-    }
-
-    /// Handles the answer to a request. Returns whether the program has just got the lock.
-    pub(crate) fn on_reply(&mut self, now: u64, number: u64, reply: &Reply, recorder: &Recorder) -> bool {
-        let Some(Asked { what, sent, ticket }) = self.asked.remove(&number) else { return false };
-        if let Some(ticket) = ticket {
-            let outcome = match reply {
-                Ok(response) => CallOutcome::Ok(response.clone()),
-                Err(error) => CallOutcome::Error(*error),
-            };
-            recorder.complete(now, ticket, Some(self.node.0), outcome);
-        }
-        match reply {
-            Ok(Response::Lease(response)) => self.on_lease_reply(sent, &response.result),
-            Ok(Response::Txn(txn)) if what == Ask::Lock && txn.succeeded => {
-                if let Some(lease) = &mut self.lease {
-                    lease.has_lock = true;
-                    self.taken += 1;
-                    return true;
-                }
+        let (txn, stage) = match (&lease.stage, self.rng.below(10)) {
+            (Stage::Idle, 0..7) => (self.queue.enter(self.requested.0, Bytes::new()), Stage::Entering),
+            (Stage::Sleeping(entry, ..), 0) => (entry.withdraw(), Stage::Idle),
+            (Stage::Holding(entry), 0..5) => {
+                (WaitQueue::leave(entry.key.clone(), entry.revision), Stage::Leaving)
             }
-            _ => {}
-        }
-        false
+            _ => return Some((Op::Lease(LeaseOp::KeepAlive(vec![self.requested.0])), false)),
+        };
+        lease.stage = stage;
+        Some((Op::Txn(txn), !matches!(lease.stage, Stage::Idle)))
     }
 
-    fn on_lease_reply(&mut self, sent: u64, result: &LeaseResult) {
-        match result {
-            LeaseResult::Granted { id, ttl } if *id == self.id() => {
-                let ttl = ttl.unsigned_abs() * 1_000_000;
-                self.lease = Some(HeldLease { id: *id, ttl, renewed: sent, has_lock: false });
-            }
-            LeaseResult::KeptAlive(ttls) if ttls == &[0] => self.lease = None,
-            LeaseResult::KeptAlive(_) => {
-                if let Some(lease) = &mut self.lease {
-                    lease.renewed = lease.renewed.max(sent);
+    /// Handles the response to a call; `None` if it has failed.
+    fn on_response(&mut self, call: &LockerCall, response: Option<Response>) -> Next {
+        if call.lease != self.requested.0 {
+            return None;
+        }
+        if let Some(Response::Lease(response)) = &response {
+            match (&response.result, &mut self.lease) {
+                (LeaseResult::Granted { ttl, .. }, lease) => {
+                    *lease = Some(HeldLease {
+                        ttl: ttl.unsigned_abs() * 1_000_000,
+                        renewed: call.sent,
+                        stage: Stage::Idle,
+                    });
                 }
+                (LeaseResult::KeptAlive(ttls), lease) if ttls == &[0] => *lease = None,
+                (_, lease) => lease.iter_mut().for_each(|lease| lease.renewed = lease.renewed.max(call.sent)),
             }
-            _ => {}
         }
-    }
-}
-
-/// Creates the key, unless it exists.
-fn lock(lease: i64) -> Op {
-    let put = PutRequest { key: LOCK, lease, ..PutRequest::default() };
-    only_if(CompareTarget::Create(0), TxnOp::Put(put))
-}
-
-/// Deletes the key, if it still belongs to this lease.
-fn unlock(lease: i64) -> Op {
-    let delete = DeleteRangeRequest { key: LOCK, ..DeleteRangeRequest::default() };
-    only_if(CompareTarget::Lease(lease), TxnOp::DeleteRange(delete))
-}
-
-fn only_if(target: CompareTarget, op: TxnOp) -> Op {
-    let compare = Compare { result: CompareResult::Equal, target, key: LOCK, range_end: Bytes::new() };
-    Op::Txn(TxnRequest { compare: vec![compare], success: vec![op], failure: Vec::new() })
-}
-
-#[cfg(test)]
-mod tests {
-    use consensusctl_kv::Store;
-
-    use super::*;
-
-    fn act(locker: &mut Locker, store: &mut Store, now: u64) {
-        let recorder = Recorder::default();
-        if let Some((number, op)) = locker.next(now, &recorder) {
-            locker.on_reply(now, number, &store.execute(&op), &recorder);
-        }
-    }
-
-    /// If leases also end while their programs rely on them, two programs have the lock at once.
-    #[test]
-    fn programs_take_turns_while_their_leases_last() {
-        for ends_early in [false, true] {
-            let mut store = Store::new();
-            let mut lockers = [1, 2].map(|id| Locker::new(NodeId(id), Rng::new(id, 1)));
-            let mut both = false;
-            for step in 0..2000 {
-                let now = step * 100_000;
-                for turn in 0..lockers.len() {
-                    act(&mut lockers[turn], &mut store, now);
-                    both |= lockers.iter().all(|locker| locker.held(now).is_some());
-                }
-                let relies_on = |locker: &Locker, id| locker.lease.is_some_and(|lease| lease.id == id);
-                let over = |id| {
-                    ends_early && step % 7 == 0 && relies_on(&lockers[1], id)
-                        || !lockers.iter().any(|locker| relies_on(locker, id))
+        let stage = &mut self.lease.as_mut().filter(|_| call.is_awaited)?.stage;
+        let (entry, waiter) = match (std::mem::take(stage), response) {
+            (Stage::Entering, Some(Response::Txn(entered))) => {
+                let entry = self.queue.entry(call.lease, &entered);
+                let waiter = Waiter::new(&self.queue, &entry);
+                (entry, waiter)
+            }
+            (Stage::Reading(entry, mut waiter), Some(Response::Range(range))) => {
+                let revision = range.revision;
+                *stage = match waiter.on_read(range) {
+                    Ok(Turn::Read) => Stage::Reading(entry, waiter),
+                    Ok(Turn::Wait(wakeup)) => Stage::Sleeping(entry, waiter, wakeup),
+                    Ok(Turn::First) => {
+                        self.taken.push((revision, entry.clone()));
+                        Stage::Holding(entry)
+                    }
+                    Err(_) => Stage::Idle,
                 };
-                let ids = store.leases().renewed_after(0).map(|renewal| renewal.lease);
-                for id in ids.filter(|id| over(*id)).collect::<Vec<_>>() {
-                    store.execute(&Op::Lease(LeaseOp::Revoke(id))).unwrap();
-                }
+                let Stage::Reading(_, waiter) = stage else { return None };
+                return Some((Op::Range(waiter.read()), true));
             }
-            assert_eq!(both, ends_early);
-            assert!(lockers[0].taken > 5);
+            (Stage::Reading(entry, _), _) => return Some((Op::Txn(entry.withdraw()), false)),
+            // The key may still be deleted at any time, so it must not be used again.
+            (Stage::Leaving, None) => {
+                self.lease = None;
+                return None;
+            }
+            _ => return None,
+        };
+        let read = waiter.read();
+        *stage = Stage::Reading(entry, waiter);
+        Some((Op::Range(read), true))
+    }
+
+    /// Each time that it got the lock, its key was the oldest one.
+    pub(super) fn judge(&self, node: &str, changes: &[Change]) -> CheckResult {
+        let mut changes =
+            changes.iter().filter(|change| self.queue.keys().contains(&change.kv.key)).peekable();
+        let mut created = BTreeMap::new();
+        for (revision, entry) in &self.taken {
+            while let Some(change) = changes.next_if(|change| change.revision() <= *revision) {
+                created.insert(&change.kv.key, change.kv.create_revision);
+            }
+            let oldest = created.values().copied().filter(|created| *created > 0).min();
+            if oldest != Some(entry.revision) {
+                let detail = format!(
+                    "the program at {node} gets the lock at revision {revision} with the key from revision {}, but the oldest is from {oldest:?}",
+                    entry.revision
+                );
+                return Err(Violation::new("locks-go-in-order", detail));
+            }
         }
+        Ok(())
+    }
+}
+
+impl<P: Simulated> World<P, Kv> {
+    pub(super) fn compete_for_lock(&mut self, n: usize) {
+        if self.workload.settings.has_locks {
+            let next = self.workload.programs[n].locker.on_tick(self.now);
+            self.call_for_lock(n, next);
+        }
+    }
+
+    fn call_for_lock(&mut self, n: usize, next: Next) {
+        let Some((op, is_awaited)) = next else { return };
+        let (credential, consistency) = (self.credential(n, ROOT, None), Consistency::Linearizable);
+        let programs = &mut self.workload.programs[n];
+        programs.locker.calls += 1;
+        // The program may have several calls at a time, so in the history, each has a client of its own.
+        let client = LOCKERS + n as u64 * 10_000 + programs.locker.calls;
+        let call = || Call { client, session: None, op: op.clone(), consistency };
+        let ticket = (!matches!(op, Op::Lease(_))).then(|| self.workload.recorder.invoke(self.now, call()));
+        let call = LockerCall { lease: programs.locker.requested.0, sent: self.now, ticket, is_awaited };
+        let caller = programs.ask(n, Asker::Locker(call));
+        let request = Self::request_for(credential, Command { session: None, op }, Some(consistency));
+        self.queue.immediately(SimEvent::Request { node: n, caller, request });
+    }
+
+    /// A program gets a reply, or none. While it has the lock, no other program may have it, unless a clock was wrong and
+    /// ended the other one's lease early.
+    pub(super) fn on_lock_reply(
+        &mut self,
+        n: usize,
+        mut call: LockerCall,
+        reply: Option<Reply>,
+    ) -> CheckResult {
+        if let (Some(ticket), Some(reply)) = (call.ticket.take(), reply.clone()) {
+            self.workload.recorder.complete(self.now, ticket, Some(self.nodes[n].id.0), outcome_of(reply));
+        }
+        let locker = &mut self.workload.programs[n].locker;
+        let taken = locker.taken.len();
+        let next = locker.on_response(&call, reply.and_then(Result::ok));
+        let got = locker.held(self.now).filter(|_| locker.taken.len() > taken);
+        self.call_for_lock(n, next);
+        self.wake_locker(n);
+        let Some((_, until)) = got else { return Ok(()) };
+        let honest = self.nodes.iter().filter(|node| !node.byzantine);
+        let exact_since = honest.map(|node| node.clock.exact_since()).max().unwrap_or_default();
+        let others = self.workload.programs.iter().enumerate().filter(|(other, _)| *other != n);
+        let mut holders =
+            others.filter_map(|(other, programs)| Some((other, programs.locker.held(self.now)?)));
+        let Some((other, (_, other_until))) = holders.find(|(_, (since, _))| *since >= exact_since) else {
+            return Ok(());
+        };
+        let detail = format!(
+            "the program at {} has the lock until {:.3} s, although the one at {} has it until {:.3} s",
+            self.nodes[n].name(),
+            until as f64 / 1e6,
+            self.nodes[other].name(),
+            other_until as f64 / 1e6
+        );
+        Err(Violation::new("locks-exclude", detail))
+    }
+
+    /// Shows a sleeping program the changes so far.
+    pub(super) fn wake_locker(&mut self, n: usize) {
+        let programs = &mut self.workload.programs[n];
+        let (Some(HeldLease { stage, .. }), Some(stream)) = (&mut programs.locker.lease, &programs.stream)
+        else {
+            return;
+        };
+        if let Stage::Sleeping(entry, waiter, wakeup) = stage
+            && wakeup.is_due(&stream.buffer)
+        {
+            let read = waiter.read();
+            *stage = Stage::Reading(entry.clone(), waiter.clone());
+            self.call_for_lock(n, Some((Op::Range(read), true)));
+        }
+    }
+
+    /// After the program has seen all changes of its node, the key that it waits for still exists, or not yet.
+    pub(super) fn check_sleep(&self, n: usize) -> CheckResult {
+        let programs = &self.workload.programs[n];
+        let (Some(HeldLease { stage: Stage::Sleeping(entry, _, wakeup), .. }), Some(_)) =
+            (&programs.locker.lease, &programs.stream)
+        else {
+            return Ok(());
+        };
+        let (store, key) = (self.store(n), wakeup.keys().key.clone());
+        let exists =
+            store.range(&RangeRequest { key, ..RangeRequest::default() }).is_ok_and(|range| range.count > 0);
+        if exists || store.revision() < entry.revision {
+            return Ok(());
+        }
+        let detail = format!("the program at {} waits for a key that is gone", self.nodes[n].name());
+        Err(Violation::new("waiters-wake", detail))
     }
 }

@@ -1,52 +1,57 @@
-//! [`Kv`]: the key-value store as a workload, with clients, watches, leases and locks.
+//! [`Kv`]: the key-value store as a workload, with clients, users, watches, leases, locks and maintenance.
 
 mod client;
-mod lease_tasks;
+mod keepers;
 mod leases;
 mod lockers;
-mod model;
+mod logins;
+mod oracle;
 mod requests;
+mod settings;
 mod watch_tasks;
 mod watchers;
 mod work;
 
-use client::Client;
-use consensusctl_check::{Header, History, Limits, Recorder, Verdict, Witness};
+use std::collections::BTreeMap;
+
+use client::{Client, Session};
+use consensusctl_check::{CallOutcome, Consistency, Header, Limits, Recorder, Verdict};
+use consensusctl_coordination::CHECK_INTERVAL;
 use consensusctl_core::machine::Observer;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::text::counted;
-use consensusctl_core::{Configuration, Decode as _, Index, NodeId, Proposal, State};
-use consensusctl_engine::{ApplyResult, apply_slot};
+use consensusctl_core::{Encode as _, FaultModel, Index, NodeId, Proposal, ReadId};
+use consensusctl_engine::Ticket;
 use consensusctl_kv::{
-    COMPACTION_STEP, ChangeFeed, Changes, Command, Compacted, MAX_SESSIONS, Op, Payload, Reply, Store,
-    StoreConfig, WATCH_RESPONSE_BYTES,
+    ChangeFeed, Changes, Command, Compacted, Credential, KvError, Payload, Read, Reply, Store,
 };
-use leases::{LeaseHolder, LeaseTimes};
-use lockers::Locker;
-use model::Oracle;
-use watchers::{Expected, WatchStream, Watcher};
+use keepers::Keepers;
+use leases::LeaseHolder;
+use lockers::{Locker, LockerCall};
+use logins::Logins;
+use oracle::Answers;
+use settings::Settings;
+use watchers::{WatchStream, Watcher};
 
 use super::{Workload, WorkloadSetup};
 use crate::run::Report;
-use crate::world::event::AttemptResult;
-use crate::world::node::ReplyTo;
+use crate::world::event::{AttemptResult, Step};
+use crate::world::node::{ClientRequest, ReplyTo};
 use crate::world::{RngStream, World};
 
 /// The budget for checking a history. It is counted in steps, so that the verdict is the same on any machine.
 const CHECK_STEPS: u64 = 3_000_000;
 
 pub(crate) struct Kv {
+    settings: Settings,
     clients: Vec<Client>,
+    sessions: BTreeMap<usize, Session>,
+    logins: Logins,
     /// For each node.
     programs: Vec<Programs>,
     recorder: Recorder,
-    revisions: Revisions,
-    /// How many bytes of changes a node keeps for watches, and the approximate size of its watch responses.
-    buffer_bytes: usize,
-    response_bytes: usize,
-    config: StoreConfig,
-    /// Whether programs attach keys to leases, and take locks.
-    leased_keys: bool,
+    answers: Answers,
+    summaries: Summaries,
 }
 
 /// The programs that use a node, and the node's tasks that serve them. The tasks start over with the node.
@@ -55,45 +60,124 @@ struct Programs {
     watcher: Watcher,
     holder: LeaseHolder,
     locker: Locker,
-    leases: LeaseTimes,
+    keepers: Keepers,
     feed: ChangeFeed,
     /// The watcher's stream, unless the node is Byzantine.
     stream: Option<WatchStream>,
+    /// Who waits for the answer to each request, and the number of the last one.
+    asked: BTreeMap<u64, Asker>,
+    last: u64,
+}
+
+#[derive(Debug)]
+enum Asker {
+    LeaseKeeper,
+    Maintainer,
+    Locker(LockerCall),
+}
+
+impl Programs {
+    fn ask(&mut self, node: usize, asker: Asker) -> ReplyTo {
+        self.last += 1;
+        self.asked.insert(self.last, asker);
+        ReplyTo::Program { node, number: self.last }
+    }
 }
 
 pub(crate) enum Task {
-    /// The expiry task checks the leases.
-    Leases,
+    /// The tasks and programs that act at an interval do so.
+    Tick,
+    /// The lease keeper learns whether its proposal was ordered.
+    ExpiryOutcome(bool),
+    /// The maintainer gets a reply, or none.
+    MaintenanceOutcome(Option<Box<Reply>>),
     /// The client that watches keys is served.
     Watches,
     /// Past changes were read for a watch.
     PastRead(Box<Result<Changes, Compacted>>),
 }
 
+/// A reply as the history has it. The checker's store has the default limits, so it would not give some of the errors.
+fn outcome_of(reply: Reply) -> CallOutcome {
+    match reply {
+        Ok(response) => CallOutcome::Ok(response),
+        Err(error)
+            if matches!(error, KvError::ResultTooLarge | KvError::TooManyOps) || !error.never_executed() =>
+        {
+            CallOutcome::Refused(error.to_string())
+        }
+        Err(error) => CallOutcome::Error(error),
+    }
+}
+
+impl<P: Simulated> World<P, Kv> {
+    /// The store of a running node.
+    fn store(&self, n: usize) -> &Store {
+        self.nodes[n].replica.as_ref().expect("the node is running").executor.state()
+    }
+
+    /// The credential of a user at a node; with `abuse`, any other.
+    fn credential(&mut self, n: usize, user: &'static str, abuse: Option<&mut Rng>) -> Credential {
+        let (node, now) = (&self.nodes[n], self.wall_time(n));
+        let Some(replica) = node.replica.as_ref().filter(|_| self.workload.settings.has_users) else {
+            return Credential::Anonymous;
+        };
+        match abuse {
+            Some(rng) => self.workload.logins.abuse(node.id, replica.executor.state(), now, rng),
+            None => self.workload.logins.log_in(user, node.id, replica.executor.state(), now),
+        }
+    }
+
+    /// A command, unless it is a read with this consistency that need not be ordered. Under BFT, linearizable reads are.
+    fn request_for(
+        credential: Credential,
+        command: Command,
+        consistency: Option<Consistency>,
+    ) -> ClientRequest<Store> {
+        match consistency.filter(|_| command.op.is_read_only()) {
+            Some(Consistency::Serializable) => {
+                ClientRequest::Serializable(Read { credential, op: command.op })
+            }
+            Some(_) if P::FAULT_MODEL == FaultModel::Crash => {
+                ClientRequest::Linearizable(Read { credential, op: command.op })
+            }
+            _ => ClientRequest::Command(Payload::Client(credential, command).to_bytes()),
+        }
+    }
+}
+
 impl Workload for Kv {
     type Machine = Store;
     type Task = Task;
 
+    const CRATES: &[&str] = &["consensusctl_coordination"];
+
     fn new(&WorkloadSetup { options, protocol, participants, endpoints, pause }: &WorkloadSetup<'_>) -> Self {
         let varied =
             |stream: RngStream, number: u64| Rng::new(options.variant_seed(), stream as u64 + number);
-        let leased_keys = Rng::new(options.seed, RngStream::Holders as u64).chance(250);
+        let settings =
+            Settings::draw(&mut Rng::new(options.seed, RngStream::Watchers as u64), participants.nodes);
         let programs = |id: NodeId| Programs {
-            watcher: Watcher::new(varied(RngStream::Watchers, id.0)),
-            holder: LeaseHolder::new(id, leased_keys, varied(RngStream::Holders, id.0)),
+            watcher: Watcher::new(varied(RngStream::Watchers, id.0), &settings),
+            holder: LeaseHolder::new(id, settings.has_locks, varied(RngStream::Holders, id.0)),
             locker: Locker::new(id, varied(RngStream::Lockers, id.0)),
-            leases: LeaseTimes::default(),
+            keepers: Keepers::new(id, FaultModel::Crash, &settings), // Replaced when the node starts.
             feed: ChangeFeed::default(),
             stream: None,
+            asked: BTreeMap::new(),
+            last: 0,
         };
-        let client =
-            |number| Client::new(number, varied(RngStream::Clients, number as u64), pause, endpoints);
+        let client = |number| {
+            let rng = varied(RngStream::Clients, number as u64);
+            Client::new((number, options.clients), rng, pause, endpoints, &settings)
+        };
         let clients = counted(options.clients as u64, "client", "clients");
         let about = format!("{participants}, {clients}, faults {}", options.faults);
         let source = format!("sim --seed {}", options.seed);
-        let mut settings = Rng::new(options.seed, RngStream::Watchers as u64);
         Self {
             clients: (0..options.clients).map(client).collect(),
+            sessions: BTreeMap::new(),
+            logins: Logins::default(),
             programs: participants.members().into_iter().chain(participants.twins()).map(programs).collect(),
             recorder: Recorder::new(Header {
                 protocol: protocol.to_owned(),
@@ -101,21 +185,18 @@ impl Workload for Kv {
                 started: String::new(),
                 about,
             }),
-            revisions: Revisions::default(),
-            buffer_bytes: *settings.pick(&[1 << 10, 16 << 10, 8 << 20]),
-            response_bytes: *settings.pick(&[1 << 10, WATCH_RESPONSE_BYTES]),
-            config: StoreConfig {
-                max_sessions: *settings.pick(&[2, MAX_SESSIONS]),
-                // A compaction is complete at once, or takes hundreds of slots.
-                compaction_step: *settings.pick(&[4, 20, COMPACTION_STEP]),
-                ..StoreConfig::default()
-            },
-            leased_keys,
+            answers: Answers::default(),
+            summaries: Summaries::default(),
+            settings,
         }
     }
 
     fn machine(&self) -> Store {
-        Store::with_config(self.config.clone())
+        Store::with_config(self.settings.store.clone())
+    }
+
+    fn is_large(&self) -> bool {
+        self.settings.keys.len() > 100
     }
 
     fn on_client<P: Simulated>(world: &mut World<P, Self>, client: usize) {
@@ -123,18 +204,29 @@ impl Workload for Kv {
     }
 
     fn on_give_up<P: Simulated>(world: &mut World<P, Self>, client: usize, attempt: u64) {
-        world.on_give_up(client, attempt);
+        world.on_answer(client, attempt, None);
     }
 
     fn on_answer<P: Simulated>(
         world: &mut World<P, Self>,
         caller: ReplyTo,
-        node: usize,
+        _node: usize,
         answer: AttemptResult<Reply>,
     ) -> CheckResult {
         match caller {
-            ReplyTo::Client { client, attempt } => world.on_answer(client, attempt, node, answer),
-            ReplyTo::Program { node, number } => world.on_lock_answer(node, number, &answer)?,
+            ReplyTo::Client { client, attempt } => world.on_answer(client, attempt, Some(answer)),
+            ReplyTo::Program { node, number } => {
+                let reply = if let AttemptResult::Reply(reply) = answer { Some(reply) } else { None };
+                let task = match world.workload.programs[node].asked.remove(&number) {
+                    Some(Asker::LeaseKeeper) => Task::ExpiryOutcome(reply.is_some()),
+                    Some(Asker::Maintainer) => Task::MaintenanceOutcome(reply.map(Box::new)),
+                    Some(Asker::Locker(call)) => return world.on_lock_reply(node, call, reply),
+                    None => return Ok(()),
+                };
+                if world.nodes[node].replica.is_some() {
+                    world.later(node, 0, Step::Task(task));
+                }
+            }
             ReplyTo::Nobody => {}
         }
         Ok(())
@@ -143,8 +235,7 @@ impl Workload for Kv {
     fn delay(&mut self, caller: ReplyTo) -> u64 {
         match caller {
             ReplyTo::Client { client, .. } => self.clients[client].delay(),
-            ReplyTo::Program { node, .. } => self.programs[node].locker.delay(),
-            ReplyTo::Nobody => 0,
+            ReplyTo::Program { .. } | ReplyTo::Nobody => 50,
         }
     }
 
@@ -154,10 +245,10 @@ impl Workload for Kv {
 
     /// The order that the nodes agreed on only guides the checker's search.
     fn judge<P: Simulated>(world: &World<P, Self>, report: &mut Report) -> CheckResult {
-        let programs = &world.workload.programs;
-        let (witness, expected) = world.replay(&report.history)?;
-        for (node, programs) in world.nodes.iter().zip(programs) {
+        let (witness, expected) = world.replay()?;
+        for (node, programs) in world.nodes.iter().zip(&world.workload.programs) {
             programs.watcher.judge(node.name(), &expected)?;
+            programs.locker.judge(node.name(), &expected.changes)?;
         }
         match consensusctl_check::check_with(&report.history, &witness, &Limits::steps(CHECK_STEPS)) {
             Verdict::Passed { .. } => {}
@@ -170,29 +261,53 @@ impl Workload for Kv {
     fn finish(&mut self, report: &mut Report) {
         report.history = std::mem::replace(&mut self.recorder, Recorder::new(Header::default())).finish();
         report.stats.changes_watched = self.programs.iter().map(|programs| programs.watcher.changes()).sum();
-        report.stats.locks_taken = self.programs.iter().map(|programs| programs.locker.taken).sum();
+        report.stats.locks_taken =
+            self.programs.iter().map(|programs| programs.locker.taken.len() as u64).sum();
     }
 
     fn on_start<P: Simulated>(world: &mut World<P, Self>, node: usize) {
         let programs = &mut world.workload.programs[node];
-        (programs.leases, programs.feed, programs.stream) = Default::default();
+        (programs.feed, programs.stream) = Default::default();
+        programs.keepers = Keepers::new(world.nodes[node].id, P::FAULT_MODEL, &world.workload.settings);
+        programs.keepers.times.start_over(world.nodes[node].clock.at(world.now));
+        programs.asked.retain(|_, asker| matches!(asker, Asker::Locker(_)));
+        programs.locker.on_disconnected();
         world.open_stream(node);
-        world.start_leases(node);
+        world.note_renewals(node);
+        world.later(node, CHECK_INTERVAL.as_micros() as u64, Step::Task(Task::Tick));
     }
 
     fn on_task<P: Simulated>(world: &mut World<P, Self>, node: usize, task: Task) -> CheckResult {
         match task {
-            Task::Leases => world.check_leases(node),
-            Task::Watches => world.serve_watches(node),
-            Task::PastRead(result) => {
-                world.past_read(node, *result);
-                Ok(())
-            }
+            Task::Tick => world.on_tick(node)?,
+            Task::ExpiryOutcome(is_ordered) => world.on_expiry_outcome(node, is_ordered)?,
+            Task::MaintenanceOutcome(reply) => world.on_maintenance_outcome(node, reply.as_deref()),
+            Task::Watches => world.serve_watches(node)?,
+            Task::PastRead(result) => world.past_read(node, *result),
         }
+        Ok(())
     }
 
     fn observer(&mut self, node: usize) -> Option<&mut dyn Observer<Store>> {
         Some(&mut self.programs[node].feed)
+    }
+
+    fn on_request(
+        &mut self,
+        node: usize,
+        ticket: Ticket,
+        request: &ClientRequest<Store>,
+        committed: Index,
+    ) -> CheckResult {
+        self.answers.asked(node, ticket, request, committed)
+    }
+
+    fn on_served(&mut self, node: usize, read: ReadId, applied: Index) -> CheckResult {
+        self.answers.served(node, read, applied)
+    }
+
+    fn on_reply(&mut self, node: usize, ticket: Ticket, answer: &AttemptResult<Reply>) {
+        self.answers.answered(node, ticket, answer);
     }
 
     fn on_executed<P: Simulated>(world: &mut World<P, Self>, node: usize, compares: bool) -> CheckResult {
@@ -200,10 +315,11 @@ impl Workload for Kv {
         if !compares {
             return Ok(());
         }
-        let (id, most) = (world.nodes[node].id, world.workload.config.max_sessions);
-        let store = world.replica(node).executor.state();
-        let (applied, revision, sessions) = (store.applied, store.revision(), store.sessions());
-        world.workload.revisions.compare(id, applied, revision)?;
+        let (id, most, store) =
+            (world.nodes[node].id, world.workload.settings.store.max_sessions, world.store(node));
+        let (applied, summary, sessions) =
+            (store.applied(), (store.revision(), store.memory()), store.sessions());
+        world.workload.summaries.compare(id, applied, summary)?;
         if sessions > most {
             let detail = format!("node {id} keeps {sessions} sessions, but at most {most} are allowed");
             return Err(Violation::new("sessions-are-bounded", detail));
@@ -211,8 +327,8 @@ impl Workload for Kv {
         Ok(())
     }
 
-    fn on_results<P: Simulated>(world: &mut World<P, Self>, node: usize) {
-        world.publish(node);
+    fn on_results<P: Simulated>(world: &mut World<P, Self>, node: usize) -> CheckResult {
+        world.publish(node)
     }
 
     fn on_fault(&mut self, now: u64, what: String) {
@@ -220,13 +336,10 @@ impl Workload for Kv {
     }
 
     fn unfinished<P: Simulated>(world: &mut World<P, Self>, nodes: &[usize]) -> Option<Violation> {
-        let uninformed = world.uninformed(nodes);
-        let name = |n: usize| world.nodes[n].name();
-        let leases =
-            |n| Violation::new("leases-end", format!("{} has leases that nobody keeps alive", name(n)));
+        let uninformed = world.uninformed(nodes).map(|n| world.nodes[n].name());
         let watches =
-            |n| Violation::new("convergence", format!("the watches at {} are missing changes", name(n)));
-        world.holds_leases(nodes).map(leases).or(uninformed.map(watches))
+            |name| Violation::new("convergence", format!("the watches at {name} are missing changes"));
+        world.unfinished_maintenance(nodes).or(uninformed.map(watches))
     }
 
     fn work_of_command(proposal: &Proposal, store: &Store) -> u64 {
@@ -238,74 +351,21 @@ impl Workload for Kv {
     }
 }
 
-/// The store's revision after each slot, and the first node that reported it; zero if it is unknown.
+/// The store's revision and memory after each slot, and the first node that reported them.
 #[derive(Default)]
-struct Revisions(Vec<(i64, NodeId)>);
+struct Summaries(BTreeMap<Index, ((i64, u64), NodeId)>);
 
-impl Revisions {
-    /// Compares states at the same index by their revision. This is cheap enough for every slot.
-    fn compare(&mut self, node: NodeId, applied: Index, revision: i64) -> CheckResult {
-        let position = applied.0 as usize;
-        if self.0.len() <= position {
-            self.0.resize(position + 1, (0, NodeId::ZERO));
+impl Summaries {
+    /// Compares states at the same index. Unlike a digest, this is cheap enough for every slot.
+    fn compare(&mut self, node: NodeId, applied: Index, summary: (i64, u64)) -> CheckResult {
+        let (known, first) = *self.0.entry(applied).or_insert((summary, node));
+        if known == summary {
+            return Ok(());
         }
-        let (known, first) = self.0[position];
-        if known == 0 {
-            self.0[position] = (revision, node);
-        } else if known != revision {
-            return Err(Violation::new(
-                "equal-states",
-                format!(
-                    "after index {applied} node {node} is at revision {revision}, node {first} at {known}"
-                ),
-            ));
-        }
-        Ok(())
-    }
-}
-
-impl<P: Simulated> World<P, Kv> {
-    /// Executes the agreed slots once more, to find the command behind each revision and all changes, and to judge the
-    /// store's answers.
-    fn replay(&self, history: &History) -> CheckResult<(Witness, Expected)> {
-        let participants = &self.plan.participants;
-        let bootstrap = Configuration::without_addresses(participants.bootstrap());
-        let mut store = State::new(self.workload.machine(), &bootstrap, P::FAULT_MODEL);
-        let mut answers =
-            Oracle::new(store.config().clone(), participants.adversaries().into_iter().collect(), history);
-        let mut witness = Witness::default();
-        for slot in self.observed.agreement.order() {
-            let executed = apply_slot(&mut store, slot, P::FAULT_MODEL, &mut ());
-            if slot.configuration.is_some() {
-                answers.change_members(store.config().members.to_vec(), store.config().expiry_votes);
-            }
-            for (proposal, (_, answered)) in slot.proposals.iter().zip(executed) {
-                let ApplyResult::Now { reply, .. } = answered else { continue };
-                match Payload::from_bytes(proposal.command.clone()) {
-                    // The model knows no users, and auth is never enabled.
-                    Ok(
-                        Payload::Client(_, Command { op: Op::Auth(_), .. }) | Payload::MembershipChange(_),
-                    )
-                    | Err(_) => {
-                        continue;
-                    }
-                    Ok(Payload::Maintenance(maintenance)) => {
-                        answers.maintained(proposal.id.origin, &maintenance, &reply)?;
-                    }
-                    Ok(Payload::Client(_, command)) => {
-                        answers.executed(&command, &reply)?;
-                        if !matches!(command.op, Op::Lease(_)) {
-                            if let Ok(response) = &reply {
-                                witness.executed(command.op, response);
-                            }
-                            continue;
-                        }
-                    }
-                }
-                answers.ended_leases().for_each(|(revision, lease)| witness.lease_ended(revision, lease));
-            }
-        }
-        Ok((witness, answers.finish()?))
+        let detail = format!(
+            "after index {applied}, revision and memory are {summary:?} at node {node}, but {known:?} at node {first}"
+        );
+        Err(Violation::new("equal-states", detail))
     }
 }
 
@@ -315,8 +375,8 @@ mod tests {
 
     #[test]
     fn different_revisions_at_one_index_are_found() {
-        let mut revisions = Revisions::default();
-        revisions.compare(NodeId(1), Index(4), 9).unwrap();
-        assert_eq!(revisions.compare(NodeId(2), Index(4), 8).unwrap_err().invariant, "equal-states");
+        let mut summaries = Summaries::default();
+        summaries.compare(NodeId(1), Index(4), (9, 0)).unwrap();
+        assert_eq!(summaries.compare(NodeId(2), Index(4), (8, 0)).unwrap_err().invariant, "equal-states");
     }
 }

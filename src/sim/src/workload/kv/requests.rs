@@ -1,102 +1,140 @@
-//! The requests of clients: everything that the store offers, on a few keys, so that clients interfere with each other.
+//! The requests of clients. About half are plain puts, reads and compare-and-swaps, which show best whether a history is
+//! linearizable. The others come from the [`Generator`] of the store's own tests.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_check::Consistency;
+use consensusctl_core::NodeId;
 use consensusctl_core::simulation::Rng;
 use consensusctl_kv::{
-    CompactionRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, Op, PutRequest,
-    RangeRequest, Response, SessionTag, TxnOp, TxnOpResponse, TxnRequest,
+    Access, Alarm, AlarmKind, AlarmOp, AuthOp, Compare, CompareResult, CompareTarget, Generator, KeyRange,
+    LeaseOp, Op, Permission, PutRequest, ROOT, RangeRequest, Response, SessionTag, TxnOp, TxnOpResponse,
+    TxnRequest,
 };
 
-/// Draws requests.
+use super::settings::Settings;
+
+/// How many keys a transaction writes to fill the store. The protocols' small limit for requests allows this.
+const BULK: usize = 50;
+
+/// Draws the requests of one client.
 #[derive(Debug)]
-pub(crate) struct Requests {
+pub(super) struct Requests {
     client: usize,
-    keys: u64,
-    /// The maximum size of the padding of values, in bytes.
-    padding: u64,
+    generator: Generator,
+    /// The weights of: puts, reads, serializable reads, compare-and-swaps, any operation on keys, bulk puts, compactions,
+    /// leases, users, alarms, the end of alarms, a snapshot.
+    weights: [u32; 12],
+    /// What it asks for before anything else, the last one first.
+    planned: Vec<Op>,
     written: u64,
-    /// The last key that it read or wrote, with its revision and value.
+    /// The last key that it read, with its revision and value.
     seen: Option<(Bytes, i64, Bytes)>,
-    /// The highest revision in any answer so far.
-    revision: i64,
 }
 
 impl Requests {
-    pub(crate) fn new(client: usize, rng: &mut Rng) -> Self {
-        let (keys, padding) = (*rng.pick(&[3, 10, 10, 30]), *rng.pick(&[0, 20, 100, 400]));
-        Self { client, keys, padding, written: 0, seen: None, revision: 1 }
-    }
-
-    /// The next request.
-    pub(crate) fn next(&mut self, rng: &mut Rng) -> (Op, Consistency) {
-        let linearizable = Consistency::Linearizable;
-        match rng.weighted(&[30, 16, 10, 8, 6, 12, 8, 4, 3, 1]) {
-            Some(0) => (Op::Put(self.put(rng)), linearizable),
-            Some(1) => (Op::Range(self.get(rng)), linearizable),
-            Some(2) => (Op::Range(self.get(rng)), Consistency::Serializable),
-            Some(3) => (Op::Range(self.range(rng)), linearizable),
-            Some(4) => (Op::DeleteRange(self.delete(rng)), linearizable),
-            Some(5) => (Op::Txn(self.compare_and_swap(rng)), linearizable),
-            Some(6) => (Op::Txn(self.transaction(rng)), linearizable),
-            Some(7) => (Op::Txn(self.reading_transaction(rng)), linearizable),
-            Some(8) => (Op::Range(self.old_range(rng)), linearizable),
-            _ => {
-                let revision = self.revision - rng.below(60) as i64;
-                (Op::Compact(CompactionRequest { revision: revision.max(1) }), linearizable)
-            }
+    /// The first of the `clients` is the administrator.
+    pub(super) fn new(client: usize, clients: usize, settings: &Settings, rng: &mut Rng) -> Self {
+        let generator = Generator {
+            keys: Arc::clone(&settings.keys),
+            revision: 1,
+            leases: Vec::new(),
+            new_leases: vec![(client as i64 + 1) << 32],
+            padding: *rng.pick(&[0, 20, 100, 400]),
+        };
+        let of_admin =
+            |is_used: bool, admin, others| u32::from(is_used) * if client == 0 { admin } else { others };
+        let is_large = settings.keys.len() > BULK;
+        let (users, alarms) = (of_admin(settings.has_users, 80, 8), of_admin(settings.has_alarms, 6, 0));
+        let weights =
+            [44, 20, 10, 16, 90, 3 * u32::from(is_large), 1, 6, users, alarms, of_admin(true, 8, 0), 1];
+        let mut requests = Self { client, generator, weights, planned: Vec::new(), written: 0, seen: None };
+        let share = (client * BULK..settings.keys.len()).step_by(clients * BULK).filter(|_| is_large);
+        requests.planned = share.map(|first| requests.bulk_put(first)).collect();
+        if settings.has_users && client == 0 {
+            requests.planned.splice(..0, enable_auth(rng));
         }
+        requests
     }
 
-    fn key(&self, rng: &mut Rng) -> Bytes {
-        format!("k{:02}", rng.below(self.keys)).into()
+    pub(super) fn next(&mut self, rng: &mut Rng) -> (Op, Consistency) {
+        if let Some(planned) = self.planned.pop() {
+            return (planned, Consistency::Linearizable);
+        }
+        let kind = rng.weighted(&self.weights);
+        let generator = &mut self.generator;
+        let op = match kind {
+            Some(0) => {
+                let key = generator.key(rng);
+                Op::Put(PutRequest {
+                    key,
+                    value: self.value(rng),
+                    prev_kv: rng.chance(500),
+                    ..Default::default()
+                })
+            }
+            Some(1 | 2) => Op::Range(RangeRequest { key: generator.key(rng), ..RangeRequest::default() }),
+            Some(3) => Op::Txn(self.compare_and_swap(rng)),
+            Some(4) => generator.key_op(rng),
+            Some(5) => self.bulk_put(rng.below(self.generator.keys.len() as u64) as usize),
+            Some(6) => generator.compaction(rng),
+            Some(7) => Op::Lease(self.lease_op(rng)),
+            // This also repairs what random changes have removed.
+            Some(8) if self.client == 0 && rng.chance(50) => {
+                self.planned = enable_auth(rng);
+                Op::Auth(AuthOp::Status)
+            }
+            Some(8) => Op::Auth(generator.auth_op(rng)),
+            Some(9) => Op::Alarm(Generator::alarm_op(rng)),
+            Some(10) => {
+                let kind = *rng.pick(&[AlarmKind::NoSpace, AlarmKind::Corrupt]);
+                Op::Alarm(AlarmOp::Disarm(Alarm { kind, member: NodeId::ZERO }))
+            }
+            _ if rng.chance(100) => Op::PinSnapshot,
+            _ => Op::Range(RangeRequest::only_revision()),
+        };
+        let is_serializable = kind == Some(2) || (op.is_read_only() && kind != Some(1) && rng.chance(200));
+        (op, if is_serializable { Consistency::Serializable } else { Consistency::Linearizable })
+    }
+
+    /// Makes this the next request.
+    pub(super) fn put_back(&mut self, op: Op) {
+        self.planned.push(op);
     }
 
     /// A unique value.
     fn value(&mut self, rng: &mut Rng) -> Bytes {
         self.written += 1;
-        let mut value = format!("{}-{}", self.client, self.written);
-        if self.padding > 0 {
-            let padding = rng.below(self.padding) as usize;
-            value.push_str(&".".repeat(padding));
+        format!(
+            "{}-{}{}",
+            self.client,
+            self.written,
+            ".".repeat(rng.below(self.generator.padding + 1) as usize)
+        )
+        .into()
+    }
+
+    fn bulk_put(&self, first: usize) -> Op {
+        let put = |key: &Bytes| TxnOp::Put(PutRequest { key: key.clone(), ..PutRequest::default() });
+        let success = self.generator.keys[first..].iter().take(BULK).map(put).collect();
+        Op::Txn(TxnRequest { compare: Vec::new(), success, failure: Vec::new() })
+    }
+
+    /// No id is granted twice, because a history does not show when a lease ends.
+    fn lease_op(&mut self, rng: &mut Rng) -> LeaseOp {
+        let op = self.generator.lease_op(rng);
+        if let LeaseOp::Grant { id, .. } = op {
+            let leases = self.generator.leases.last().copied().into_iter().chain([id]).collect();
+            (self.generator.leases, self.generator.new_leases) = (leases, vec![id + 1]);
         }
-        value.into()
-    }
-
-    fn put(&mut self, rng: &mut Rng) -> PutRequest {
-        let (key, value) = (self.key(rng), self.value(rng));
-        PutRequest { key, value, prev_kv: rng.chance(500), ..PutRequest::default() }
-    }
-
-    fn get(&self, rng: &mut Rng) -> RangeRequest {
-        RangeRequest { key: self.key(rng), ..RangeRequest::default() }
-    }
-
-    fn range(&self, rng: &mut Rng) -> RangeRequest {
-        let limit = if rng.chance(300) { rng.between(1, 5) as i64 } else { 0 };
-        RangeRequest {
-            key: self.key(rng),
-            range_end: Bytes::from_static(b"z"),
-            limit,
-            ..RangeRequest::default()
-        }
-    }
-
-    fn old_range(&self, rng: &mut Rng) -> RangeRequest {
-        let revision = (self.revision - rng.below(20) as i64).max(1);
-        RangeRequest { revision, ..self.range(rng) }
-    }
-
-    fn delete(&self, rng: &mut Rng) -> DeleteRangeRequest {
-        let key = self.key(rng);
-        let range_end = if rng.chance(150) { Bytes::from_static(b"k\xff") } else { Bytes::new() };
-        DeleteRangeRequest { key, range_end, prev_kv: rng.chance(500) }
+        op
     }
 
     /// Writes a key if it has not changed since this client last saw it.
     fn compare_and_swap(&mut self, rng: &mut Rng) -> TxnRequest {
         let (key, revision, value) =
-            self.seen.clone().unwrap_or_else(|| (Bytes::from_static(b"k00"), 0, Bytes::new()));
+            self.seen.clone().unwrap_or_else(|| (self.generator.key(rng), 0, Bytes::new()));
         let by_value = !value.is_empty() && rng.chance(300);
         let target = if by_value { CompareTarget::Value(value) } else { CompareTarget::Mod(revision) };
         let compare =
@@ -110,38 +148,9 @@ impl Requests {
         }
     }
 
-    /// Several writes in one transaction, with a condition on a range.
-    fn transaction(&mut self, rng: &mut Rng) -> TxnRequest {
-        let compare = Compare {
-            result: *rng.pick(&[CompareResult::Greater, CompareResult::Less, CompareResult::NotEqual]),
-            target: CompareTarget::Version(rng.below(6) as i64),
-            key: self.key(rng),
-            range_end: if rng.chance(300) { Bytes::from_static(b"z") } else { Bytes::new() },
-        };
-        let (first, second) = (rng.below(self.keys), rng.below(self.keys));
-        let mut success = vec![self.put_at(first, rng)];
-        if first != second {
-            success.push(self.put_at(second, rng));
-        }
-        success.push(TxnOp::Range(self.get(rng)));
-        let failure =
-            vec![TxnOp::DeleteRange(DeleteRangeRequest { key: self.key(rng), ..Default::default() })];
-        TxnRequest { compare: vec![compare], success, failure }
-    }
-
-    fn put_at(&mut self, key: u64, rng: &mut Rng) -> TxnOp {
-        let key = format!("k{key:02}").into();
-        TxnOp::Put(PutRequest { key, value: self.value(rng), ..PutRequest::default() })
-    }
-
-    fn reading_transaction(&self, rng: &mut Rng) -> TxnRequest {
-        let ops = vec![TxnOp::Range(self.get(rng)), TxnOp::Range(self.range(rng))];
-        TxnRequest { compare: Vec::new(), success: ops, failure: Vec::new() }
-    }
-
     /// Remembers what an answer shows, for later requests.
-    pub(crate) fn learn(&mut self, response: &Response) {
-        self.revision = self.revision.max(response.revision());
+    pub(super) fn learn(&mut self, response: &Response) {
+        self.generator.revision = self.generator.revision.max(response.revision());
         let kvs = match response {
             Response::Range(range) => &range.kvs,
             Response::Txn(txn) => match txn.responses.first() {
@@ -155,15 +164,28 @@ impl Requests {
         }
     }
 
-    /// The known revision can no longer be read.
-    pub(crate) fn forget_revision(&mut self) {
-        self.revision = self.seen.as_ref().map_or(1, |(_, revision, _)| (*revision).max(1));
-    }
-
-    pub(crate) fn describe(op: &Op, tag: Option<SessionTag>) -> String {
+    pub(super) fn describe(op: &Op, tag: Option<SessionTag>) -> String {
         match tag {
             Some(tag) => format!("{op} (session {}, number {})", tag.session, tag.sequence),
             None => op.to_string(),
         }
     }
+}
+
+/// Creates the users, gives each a role with some of the keys, and enables auth; the last step first.
+fn enable_auth(rng: &mut Rng) -> Vec<Op> {
+    let add =
+        |name: &str| AuthOp::AddUser { name: name.to_owned(), password: Some(Generator::password(1).0) };
+    let grant = |user: &str, role: &str| AuthOp::GrantRole { user: user.to_owned(), role: role.to_owned() };
+    let mut steps = vec![add(ROOT), grant(ROOT, ROOT), AuthOp::Enable];
+    for (user, role) in Generator::USERS.into_iter().zip(Generator::ROLES) {
+        let (key, range_end) = *rng.pick(&[("a", "c"), ("b", "\0"), ("ba", "k0020"), ("a\0", "z")]);
+        let permission = Permission {
+            keys: KeyRange { key: key.into(), range_end: range_end.into() },
+            access: Access::ReadWrite,
+        };
+        let permit = AuthOp::GrantPermission { role: role.to_owned(), permission };
+        steps.extend([add(user), AuthOp::AddRole(role.to_owned()), grant(user, role), permit]);
+    }
+    steps.into_iter().rev().map(Op::Auth).collect()
 }

@@ -18,7 +18,7 @@ impl<P: Simulated> World<P, Kv> {
         }
         let programs = &mut self.workload.programs[n];
         let replica = self.nodes[n].replica.as_ref().expect("the node has just started");
-        let mut stream = WatchStream::new(self.workload.buffer_bytes, self.workload.response_bytes);
+        let mut stream = WatchStream::new(&self.workload.settings);
         programs.feed.set_watched(true, replica.executor.state());
         programs.feed.drain().for_each(|update| stream.buffer.push(update));
         for request in programs.watcher.reconnect() {
@@ -37,12 +37,21 @@ impl<P: Simulated> World<P, Kv> {
     }
 
     /// Passes on what the store has changed.
-    pub(super) fn publish(&mut self, n: usize) {
+    pub(super) fn publish(&mut self, n: usize) -> CheckResult {
         let programs = &mut self.workload.programs[n];
-        let Some(stream) = &mut programs.stream else { return };
-        if programs.feed.drain().map(|update| stream.buffer.push(update)).count() > 0 {
-            self.wake_stream(n, 0);
+        let Some(stream) = &mut programs.stream else { return Ok(()) };
+        if programs.feed.drain().map(|update| stream.buffer.push(update)).count() == 0 {
+            return Ok(());
         }
+        self.wake_stream(n, 0);
+        self.wake_locker(n);
+        self.check_sleep(n)
+    }
+
+    /// The interval of progress notifications has passed.
+    pub(super) fn notify_progress(&mut self, n: usize) {
+        self.workload.programs[n].stream.iter_mut().for_each(|stream| stream.watches.notify_progress());
+        self.wake_stream(n, 0);
     }
 
     /// Changes were read for a watch.
@@ -55,7 +64,8 @@ impl<P: Simulated> World<P, Kv> {
 
     /// Does the same as the task in production each time that it wakes up.
     pub(super) fn serve_watches(&mut self, n: usize) -> CheckResult {
-        let (is_calm, response_bytes) = (self.progress.calm.is_some(), self.workload.response_bytes);
+        let (is_calm, response_bytes) =
+            (self.progress.calm.is_some(), self.workload.settings.watches.response_bytes);
         let (node, programs) = (&mut self.nodes[n], &mut self.workload.programs[n]);
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
         let Some(stream) = &mut programs.stream else { return Ok(()) };
@@ -110,7 +120,8 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// The first of these nodes whose client does not know that it has seen everything. All such clients ask.
+    /// The first of these nodes whose client does not know that it has seen everything. All such clients ask,
+    /// or wait for a notification.
     pub(crate) fn uninformed(&mut self, nodes: &[usize]) -> Option<usize> {
         let mut first = None;
         for n in nodes.iter().copied() {
@@ -118,8 +129,10 @@ impl<P: Simulated> World<P, Kv> {
             let Some(replica) = &mut node.replica else { continue };
             let Some(stream) = &mut programs.stream else { continue };
             if !programs.watcher.has_seen(replica.executor.state().revision()) {
-                stream.watches.request_progress();
-                self.wake_stream(n, 0);
+                if !programs.watcher.is_notified() {
+                    stream.watches.request_progress();
+                }
+                self.notify_progress(n);
                 first = first.or(Some(n));
             }
         }

@@ -6,12 +6,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, Rng, Violation};
 use consensusctl_kv::{
-    Change, Changes, Compacted, EventBuffer, KeyRange, WatchRequest, WatchResponse, WatchResponseKind,
-    Watches,
+    Change, Changes, Compacted, EventBuffer, Generator, KeyRange, WatchRequest, WatchResponse,
+    WatchResponseKind, Watches,
 };
+
+use super::settings::Settings;
+use crate::invariants::difference::first_difference;
+
+/// How many watches a client has.
+pub(super) const WATCHES: usize = 4;
 
 /// The maximum number of revisions that a watch goes back when it is created again.
 const GOES_BACK: u64 = 200;
@@ -30,8 +35,8 @@ pub(crate) struct WatchStream {
 }
 
 impl WatchStream {
-    pub(crate) fn new(buffer_bytes: usize, response_bytes: usize) -> Self {
-        let (buffer, watches) = (EventBuffer::new(buffer_bytes), Watches::new(response_bytes));
+    pub(super) fn new(settings: &Settings) -> Self {
+        let (buffer, watches) = (EventBuffer::new(settings.buffer_bytes), Watches::new(settings.watches));
         Self { buffer, watches, past: None, is_due: false }
     }
 }
@@ -53,11 +58,16 @@ pub(crate) struct Watcher {
     watches: Vec<Watched>,
     /// The revisions that were compacted, according to the node.
     compactions: Vec<i64>,
+    /// The size of a fragment with several changes, at most.
+    fragment_bytes: usize,
 }
 
 #[derive(Debug)]
 struct Watched {
-    keys: KeyRange,
+    /// Its keys and options.
+    request: WatchRequest,
+    /// The fragments of a response so far.
+    fragments: Vec<Arc<Change>>,
     /// Whether the node has confirmed it. Until then, responses are about an earlier watch with the same id.
     is_created: bool,
     /// What it was sent, in parts without gaps. The last one continues.
@@ -86,11 +96,31 @@ impl Watched {
 }
 
 impl Watcher {
-    pub(crate) fn new(rng: Rng) -> Self {
-        let range = |key, end| KeyRange { key: Bytes::from_static(key), range_end: Bytes::from_static(end) };
-        let watch = |keys| Watched { keys, is_created: false, parts: vec![WatchSpan::default()] };
-        let watches = [KeyRange::ALL, range(b"k00", b""), range(b"k01", b"k09")].map(watch).into();
-        Self { rng, watches, compactions: Vec::new() }
+    /// A client whose first watch gets all changes, and whose others have random keys and filters.
+    pub(super) fn new(mut rng: Rng, settings: &Settings) -> Self {
+        let generator = Generator { keys: Arc::clone(&settings.keys), ..Generator::default() };
+        let progress_notify = rng.chance(300);
+        let watch = |id| {
+            let keys = Some(generator.key_range(&mut rng)).filter(|keys| id > 1 && !keys.is_empty());
+            let request = WatchRequest {
+                id,
+                keys: keys.unwrap_or(KeyRange::ALL),
+                start_revision: 0,
+                prev_kv: rng.chance(700),
+                no_put: id > 1 && rng.chance(200),
+                no_delete: id > 1 && rng.chance(200),
+                progress_notify,
+                fragment: rng.chance(500),
+            };
+            Watched { request, fragments: Vec::new(), is_created: false, parts: vec![WatchSpan::default()] }
+        };
+        let watches = (1..=WATCHES as i64).map(watch).collect();
+        Self { rng, watches, compactions: Vec::new(), fragment_bytes: settings.watches.fragment_bytes }
+    }
+
+    /// Whether it relies on periodic progress notifications, instead of asking for progress.
+    pub(crate) fn is_notified(&self) -> bool {
+        self.watches.iter().all(|watch| watch.request.progress_notify)
     }
 
     /// How long it takes, in microseconds, to receive what was sent. In the meantime, the node sends nothing else.
@@ -111,13 +141,7 @@ impl Watcher {
 
     fn request(&mut self, position: usize) -> WatchRequest {
         let watch = &mut self.watches[position];
-        WatchRequest {
-            id: position as i64 + 1,
-            keys: watch.keys.clone(),
-            start_revision: watch.current().next,
-            prev_kv: true,
-            ..WatchRequest::default()
-        }
+        WatchRequest { start_revision: watch.current().next, ..watch.request.clone() }
     }
 
     /// Whether it asks now up to which revision it has seen everything.
@@ -161,6 +185,21 @@ impl Watcher {
             }
             return Ok(None);
         }
+        let what = match what {
+            WatchResponseKind::Changes { changes, prev_kv, more } => {
+                let is_large = changes.len() > 1
+                    && changes.iter().map(|it| it.bytes()).sum::<usize>() > self.fragment_bytes;
+                if prev_kv != watch.request.prev_kv || if watch.request.fragment { is_large } else { more } {
+                    return Err(format!("watch {id} was sent a response that its options do not allow"));
+                }
+                watch.fragments.extend(changes);
+                if more {
+                    return Ok(None);
+                }
+                WatchResponseKind::Changes { changes: std::mem::take(&mut watch.fragments), prev_kv, more }
+            }
+            what => what,
+        };
         let part = watch.current();
         match what {
             WatchResponseKind::Changes { changes, .. } => {
@@ -206,15 +245,16 @@ impl Watcher {
         }
         for watch in &self.watches {
             for part in &watch.parts {
-                let (mut wanted, mut found) = (expected.select(&watch.keys, part), part.changes.iter());
+                let (mut wanted, mut found) = (expected.select(&watch.request, part), part.changes.iter());
                 loop {
                     match (wanted.next(), found.next()) {
                         (None, None) => break,
                         (Some(wanted), Some(found)) if expected.allows(wanted, found) => {}
                         (wanted, found) => {
+                            let (id, from) = (watch.request.id, part.from);
+                            let difference = first_difference(&found.map(Arc::as_ref), &wanted);
                             return wrong(format!(
-                                "the watch of {:?} from revision {} on was sent {found:?}, but {wanted:?} comes next",
-                                watch.keys, part.from
+                                "in the next change for watch {id} from revision {from} on, {difference}"
                             ));
                         }
                     }
@@ -226,10 +266,16 @@ impl Watcher {
 }
 
 impl Expected {
-    fn select<'a>(&'a self, keys: &'a KeyRange, part: &'a WatchSpan) -> impl Iterator<Item = &'a Change> {
+    fn select<'a>(
+        &'a self,
+        request: &'a WatchRequest,
+        part: &'a WatchSpan,
+    ) -> impl Iterator<Item = &'a Change> {
         let first = self.changes.partition_point(|change| change.revision() < part.from);
         let inside = self.changes[first..].iter().take_while(|change| change.revision() < part.next);
-        inside.filter(|change| keys.contains(&change.kv.key))
+        let is_left_out =
+            |change: &Change| if change.is_deletion { request.no_delete } else { request.no_put };
+        inside.filter(move |change| request.keys.contains(&change.kv.key) && !is_left_out(change))
     }
 
     /// Whether a change may be sent as `found`. A compaction at its revision removes the key before it.
@@ -261,8 +307,10 @@ mod tests {
 
     /// A watcher whose first watch, of all keys, begins at revision 4.
     fn watcher() -> Watcher {
-        let mut watcher = Watcher::new(Rng::new(1, 1));
-        assert_eq!(watcher.reconnect().len(), 3);
+        let mut watcher = Watcher::new(Rng::new(1, 1), &Settings::draw(&mut Rng::new(1, 1), 1));
+        watcher.watches[0].request =
+            WatchRequest { id: 1, keys: KeyRange::ALL, prev_kv: true, ..Default::default() };
+        assert_eq!(watcher.reconnect().len(), WATCHES);
         assert_eq!(watcher.on_response(response(3, WatchResponseKind::Created)), Ok(None));
         watcher
     }

@@ -68,8 +68,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let mut done = std::mem::take(&mut replica.apply.done);
         replica.executor.handle(work, self.workload.observer(n).unwrap_or(&mut ()), &mut done);
+        let applied = replica.executor.state().applied;
+        done.queries.iter().try_for_each(|query| self.workload.on_served(n, query.id, applied))?;
         for (ticket, reply) in &done.answers {
             if let Ticket::Read(id) = ticket {
+                self.workload.on_served(n, *id, applied)?;
                 cost += self.costs.of_read(W::work_of_read(reply), replica.apply.listings.remove(id));
             }
         }
@@ -125,7 +128,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if std::mem::take(&mut done.unfinished) {
             self.give_executor(n, ExecutorWork::Continue);
         }
-        W::on_results(self, n);
+        W::on_results(self, n)?;
         self.report_executed(n, &mut done)?;
         self.replica(n).apply.done = done;
         self.execute(n)
@@ -172,6 +175,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Answers the caller that waits for this ticket, if there still is one.
     pub(super) fn reply(&mut self, n: usize, ticket: Ticket, answer: AttemptResult<ReplyOf<W>>) {
         if let Some(caller) = self.replica(n).core.waiting.remove(&ticket) {
+            if !self.nodes[n].byzantine {
+                self.workload.on_reply(n, ticket, &answer);
+            }
             self.answer(n, caller, answer);
         }
     }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{
     Checked, Decode as _, Index, Input, Message as _, NodeId, Proposal, ReadId, RejectReason, RequestId,
-    WallTime,
 };
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{Effects, Event, ExecutorWork, Ticket};
@@ -116,35 +115,33 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     pub(super) fn wake(&mut self, n: usize) -> CheckResult {
-        let (id, now, committed) = (self.nodes[n].id, self.now, self.observed.agreement.last());
-        let replica = self.replica(n);
-        replica.core.waking = false;
+        let (time, committed) = (self.wall_time(n), self.observed.agreement.last());
+        let node = &mut self.nodes[n];
+        let (id, core) = (node.id, &mut node.replica.as_mut().expect("steps reach only running nodes").core);
+        core.waking = false;
         let (mut proposals, mut reads, mut work) = (Vec::new(), Vec::new(), Vec::new());
-        for (caller, request) in std::mem::take(&mut replica.core.requests) {
+        for (caller, request) in std::mem::take(&mut core.requests) {
+            let is_command = matches!(request, ClientRequest::Command(_));
+            (core.commands, core.reads) =
+                (core.commands + u64::from(is_command), core.reads + u64::from(!is_command));
+            let request_id = RequestId { origin: id, incarnation: core.incarnation, counter: core.commands };
+            let read_id = ReadId(core.reads);
+            let ticket = if is_command { Ticket::Command(request_id) } else { Ticket::Read(read_id) };
+            core.waiting.insert(ticket, caller);
+            if !node.byzantine {
+                self.workload.on_request(n, ticket, &request, committed)?;
+            }
             match request {
                 ClientRequest::Command(command) => {
-                    replica.core.commands += 1;
-                    let request = RequestId {
-                        origin: id,
-                        incarnation: replica.core.incarnation,
-                        counter: replica.core.commands,
-                    };
-                    replica.core.waiting.insert(Ticket::Command(request), caller);
-                    replica.core.pending.insert(request);
-                    proposals.push(Proposal { id: request, time: WallTime(now / 1000), command });
+                    core.pending.insert(request_id);
+                    proposals.push(Proposal { id: request_id, time, command });
                 }
-                ClientRequest::Linearizable(op) => {
-                    replica.core.reads += 1;
-                    let id = ReadId(replica.core.reads);
-                    replica.core.waiting.insert(Ticket::Read(id), caller);
-                    replica.core.asked_at.insert(id, committed);
-                    reads.push((id, op));
+                ClientRequest::Linearizable(read) => {
+                    core.asked_at.insert(read_id, committed);
+                    reads.push((read_id, read));
                 }
-                ClientRequest::Serializable(op) => {
-                    replica.core.reads += 1;
-                    let id = ReadId(replica.core.reads);
-                    replica.core.waiting.insert(Ticket::Read(id), caller);
-                    work.push(ExecutorWork::Read { id, read: op, at: Index::ZERO });
+                ClientRequest::Serializable(read) => {
+                    work.push(ExecutorWork::Read { id: read_id, read, at: Index::ZERO });
                 }
             }
         }

@@ -1,51 +1,31 @@
-//! A second implementation of the store's rules, to judge its answers.
-//!
-//! The [`Model`] is as simple as possible and slow: it keeps a complete map for every revision that can still be read,
-//! and shares no code with the store except for the check of a request's form. Unit tests compare the two with random
-//! operations, and the simulator judges the answers in its runs by the model. Otherwise, a wrong answer that all
-//! replicas give would look right.
-//!
-//! It does not model request ids, sessions' replies or size limits of results.
+//! The model's keys and leases.
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use consensusctl_core::NodeId;
+use imbl::OrdMap;
 
-use crate::types::validate::check;
+use super::Model;
+use crate::store::VALUE_MEMORY;
 use crate::{
-    Alarm, AlarmKind, AlarmOp, AlarmResponse, Change, CompactionResponse, Compare, CompareResult,
-    CompareTarget, DeleteRangeRequest, DeleteRangeResponse, ExpiryVote, KeyValue, KvError, LeaseInfo,
-    LeaseOp, LeaseResponse, LeaseResult, MAX_LEASE_TTL, MIN_LEASE_TTL, Op, OpenSessionResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, Reply, Response, SortOrder, SortTarget, StoreConfig, TxnOp,
-    TxnOpResponse, TxnRequest, TxnResponse,
+    Change, Compare, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, ExpiryVote,
+    KeyRange, KeyValue, KvError, LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, MAX_LEASE_TTL,
+    MIN_LEASE_TTL, Op, PutRequest, PutResponse, RangeRequest, RangeResponse, Reply, Response, SortOrder,
+    SortTarget, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
 };
 
 /// Why an operation of a transaction cannot fail.
 const CHECKED: &str = "a transaction is checked before it is executed";
 
-type KeySpace = BTreeMap<Bytes, KeyValue>;
-
-/// The complete state of every revision.
-#[derive(Clone, Debug)]
-pub struct Model {
-    states: BTreeMap<i64, KeySpace>,
-    compacted: i64,
-    sessions: u64,
-    config: StoreConfig,
-    leases: BTreeMap<i64, ModelLease>,
-    /// The number of the latest renewal of any lease.
-    renewals: u64,
-    alarms: BTreeSet<Alarm>,
-    last_changes: Vec<Change>,
-}
+pub(super) type KeySpace = OrdMap<Bytes, KeyValue>;
 
 #[derive(Clone, Debug)]
-struct ModelLease {
+pub(super) struct ModelLease {
     ttl: i64,
     renewal: u64,
-    voters: BTreeSet<NodeId>,
+    pub(super) voters: BTreeSet<NodeId>,
 }
 
 /// A transaction in progress.
@@ -62,7 +42,7 @@ impl PendingTxn {
 }
 
 /// Whether a transaction may put keys, and whether it may delete some.
-fn writes(txn: &TxnRequest) -> (bool, bool) {
+pub(super) fn writes(txn: &TxnRequest) -> (bool, bool) {
     let ops = txn.success.iter().chain(&txn.failure);
     ops.fold((false, false), |(puts, deletes), op| match op {
         TxnOp::Range(_) => (puts, deletes),
@@ -72,66 +52,40 @@ fn writes(txn: &TxnRequest) -> (bool, bool) {
     })
 }
 
-/// The keys that are attached to a lease.
-fn attached(work: &PendingTxn, id: i64) -> Vec<Bytes> {
-    work.state.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect()
+pub(super) fn contains(KeyRange { key, range_end }: &KeyRange, candidate: &Bytes) -> bool {
+    match &range_end[..] {
+        [] => candidate == key,
+        [0] => candidate >= key,
+        _ => candidate >= key && candidate < range_end,
+    }
 }
 
 fn select<'a>(state: &'a KeySpace, key: &Bytes, end: &Bytes) -> Vec<&'a KeyValue> {
-    let inside = |candidate: &Bytes| match &end[..] {
-        [] => candidate == key,
-        [0] => candidate >= key,
-        _ => candidate >= key && candidate < end,
-    };
-    state.iter().filter(|(candidate, _)| inside(candidate)).map(|(_, kv)| kv).collect()
-}
-
-impl Default for Model {
-    fn default() -> Self {
-        let states = BTreeMap::from([(1, KeySpace::new())]);
-        Self {
-            states,
-            compacted: -1,
-            sessions: 0,
-            config: StoreConfig::default(),
-            leases: BTreeMap::new(),
-            renewals: 0,
-            alarms: BTreeSet::new(),
-            last_changes: Vec::new(),
-        }
-    }
+    let keys = KeyRange::new(key, end);
+    state.range(key.clone()..).map(|(_, kv)| kv).take_while(|kv| contains(&keys, &kv.key)).collect()
 }
 
 impl Model {
-    /// Applies a membership change.
-    pub fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
-        for lease in self.leases.values_mut() {
-            lease.voters.retain(|voter| members.contains(voter));
-        }
-        (self.config.members, self.config.expiry_votes) = (members.into(), expiry_votes);
+    /// The store's [bytes](crate::Store::bytes) and [memory](crate::Store::memory) once a compaction has ended. It keeps
+    /// the keys as of the compacted revision, and all changes from that revision on.
+    pub fn size(&self) -> (u64, u64) {
+        let oldest = self.states.values().take(1).flat_map(KeySpace::values);
+        let older = oldest.filter(|kv| kv.mod_revision < self.compacted).map(|kv| (kv, false));
+        let later = self.changes.iter().filter(|change| change.revision() >= self.compacted);
+        let versions: Vec<_> = older.chain(later.map(|change| (&change.kv, change.is_deletion))).collect();
+        let keys: BTreeSet<_> = versions.iter().map(|(kv, _)| &kv.key).collect();
+        let values: Vec<_> =
+            versions.iter().filter(|(_, is_deletion)| !is_deletion).map(|(kv, _)| &kv.value).collect();
+        let bytes = keys.iter().chain(&values).map(|bytes| bytes.len() as u64).sum();
+        (bytes, bytes + VALUE_MEMORY * values.len() as u64)
     }
 
-    /// A model of the store in a cluster with this config.
-    pub fn with_config(config: StoreConfig) -> Self {
-        Self { config, ..Self::default() }
+    /// The keys that are attached to a lease.
+    pub(super) fn attached(&self, id: i64) -> Vec<Bytes> {
+        self.newest().1.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect()
     }
 
-    /// The number of the last change.
-    pub fn revision(&self) -> i64 {
-        self.newest().0
-    }
-
-    /// The oldest revision that can be read; -1 before the first compaction.
-    pub fn compacted(&self) -> i64 {
-        self.compacted
-    }
-
-    /// What the last operation changed, in order.
-    pub fn last_changes(&self) -> &[Change] {
-        &self.last_changes
-    }
-
-    fn newest(&self) -> (i64, &KeySpace) {
+    pub(super) fn newest(&self) -> (i64, &KeySpace) {
         let (revision, state) = self.states.last_key_value().expect("the newest state is never removed");
         (*revision, state)
     }
@@ -150,92 +104,37 @@ impl Model {
             *prev_kv = before.get(&kv.key).filter(|_| !creates).cloned();
         }
         self.states.insert(revision, work.state);
-        self.last_changes.append(&mut work.changes);
+        self.changes.append(&mut work.changes);
         revision
     }
 
-    /// Executes an operation, and returns the answer that the store must give. Commands of sessions that were executed
-    /// before must not be executed again.
-    pub fn execute(&mut self, op: &Op) -> Reply {
-        self.last_changes.clear();
-        check(op)?;
-        self.check_alarms(op)?;
+    /// Executes a read, put, deletion or transaction, unless its result exceeds `most_bytes`.
+    pub(super) fn execute_on_keys(&mut self, op: &Op, most_bytes: usize) -> Reply {
         let mut work = self.begin();
-        match op {
-            Op::Range(request) => self.range(&work, request).map(Response::Range),
+        let response = match op {
+            Op::Range(request) => Response::Range(self.range(&work, request)?),
             Op::Put(request) => {
                 self.check_lease(request)?;
-                let response = Self::put(&mut work, request)?;
-                self.end(work);
-                Ok(Response::Put(response))
+                Response::Put(Self::put(&mut work, request)?)
             }
-            Op::DeleteRange(request) => {
-                let response = Self::delete(&mut work, request);
-                self.end(work);
-                Ok(Response::DeleteRange(response))
-            }
+            Op::DeleteRange(request) => Response::DeleteRange(Self::delete(&mut work, request)),
             Op::Txn(request) => {
                 self.check_puts(&work, request)?;
                 self.check_ranges(&work, request)?;
-                let initial = work.state.clone();
-                let mut response = self.txn(&initial, &mut work, request);
-                response.revision = self.end(work);
-                Ok(Response::Txn(response))
+                let response = self.txn(self.newest().1, &mut work, request);
+                Response::Txn(TxnResponse { revision: work.revision(), ..response })
             }
-            Op::Compact(request) => {
-                if request.revision <= self.compacted {
-                    return Err(KvError::Compacted);
-                }
-                if request.revision > self.revision() {
-                    return Err(KvError::FutureRevision);
-                }
-                self.compacted = request.revision;
-                self.states.retain(|revision, _| *revision >= request.revision);
-                Ok(self.compaction())
-            }
-            Op::ContinueCompaction => Ok(self.compaction()),
-            Op::OpenSession => {
-                self.sessions += 1;
-                let (revision, session) = (self.revision(), self.sessions);
-                Ok(Response::OpenSession(OpenSessionResponse { revision, session }))
-            }
-            Op::Lease(op) => self.lease(work, op),
-            // The model knows no users and no digests.
-            Op::Auth(_) | Op::PinSnapshot => Err(KvError::Malformed),
-            Op::Alarm(op) => {
-                let revision = self.revision();
-                let alarms = match *op {
-                    AlarmOp::Raise(Alarm { member, .. })
-                        if member.0 > 0 && !self.config.members.contains(&member) =>
-                    {
-                        return Err(KvError::MemberNotFound);
-                    }
-                    AlarmOp::Raise(alarm) => {
-                        self.alarms.insert(alarm);
-                        vec![alarm]
-                    }
-                    AlarmOp::Disarm(alarm) if self.alarms.remove(&alarm) => vec![alarm],
-                    AlarmOp::Disarm(_) => Vec::new(),
-                    AlarmOp::List => self.alarms.iter().copied().collect(),
-                };
-                Ok(Response::Alarm(AlarmResponse { revision, alarms }))
-            }
+            _ => return Err(KvError::Malformed),
+        };
+        if response.bytes() > most_bytes {
+            return Err(KvError::ResultTooLarge);
         }
-    }
-
-    /// Numbers the sessions from `first` on, unless there already are some. The store derives this id from a proposal.
-    pub fn begin_sessions_at(&mut self, first: u64) {
-        if self.sessions == 0 {
-            self.sessions = first.saturating_sub(1);
-        }
+        self.end(work);
+        Ok(response)
     }
 
     /// Executes a member's report that leases have expired.
-    pub fn expire(&mut self, by: NodeId, expiry_votes: &[ExpiryVote]) -> Reply {
-        self.last_changes.clear();
-        if !self.config.members.contains(&by) {
-            return Err(KvError::PermissionDenied);
-        }
+    pub(super) fn expire(&mut self, by: NodeId, expiry_votes: &[ExpiryVote]) -> Response {
         let mut expired = Vec::new();
         for ExpiryVote { lease: id, renewal } in expiry_votes {
             let Some(lease) = self.leases.get_mut(id).filter(|lease| lease.renewal == *renewal) else {
@@ -245,39 +144,17 @@ impl Model {
             if lease.voters.len() >= self.config.expiry_votes {
                 self.leases.remove(id);
                 let mut work = self.begin();
-                let keys = attached(&work, *id);
+                let keys = self.attached(*id);
                 Self::delete_keys(&mut work, keys);
                 self.end(work);
                 expired.push(*id);
             }
         }
-        Ok(Response::Lease(LeaseResponse {
-            revision: self.revision(),
-            result: LeaseResult::Expired(expired),
-        }))
+        Response::Lease(LeaseResponse { revision: self.revision(), result: LeaseResult::Expired(expired) })
     }
 
-    /// The answer to a compaction. The model does not know the store's progress with it.
-    fn compaction(&self) -> Response {
-        Response::Compact(CompactionResponse { revision: self.revision(), pending: false })
-    }
-
-    /// Refuses operations while there are alarms.
-    fn check_alarms(&self, op: &Op) -> Result<(), KvError> {
-        let has = |kind| self.alarms.iter().any(|alarm| alarm.kind == kind && alarm.member.0 == 0);
-        let (adds, removes) = match op {
-            Op::Put(_) | Op::Lease(LeaseOp::Grant { .. }) => (true, false),
-            Op::DeleteRange(_) | Op::Compact(_) | Op::Lease(LeaseOp::Revoke(_)) => (false, true),
-            Op::Txn(txn) => writes(txn),
-            _ => (false, false),
-        };
-        if has(AlarmKind::Corrupt) && (adds || removes) {
-            return Err(KvError::Corrupt);
-        }
-        if has(AlarmKind::NoSpace) && adds { Err(KvError::NoSpace) } else { Ok(()) }
-    }
-
-    fn lease(&mut self, mut work: PendingTxn, op: &LeaseOp) -> Reply {
+    pub(super) fn lease(&mut self, op: &LeaseOp) -> Reply {
+        let mut work = self.begin();
         let result = match op {
             LeaseOp::Grant { id, ttl } => {
                 if *id == 0 {
@@ -289,6 +166,9 @@ impl Model {
                 if self.leases.contains_key(id) {
                     return Err(KvError::LeaseExists);
                 }
+                if self.leases.len() >= self.config.max_leases {
+                    return Err(KvError::TooManyLeases);
+                }
                 let ttl = if *ttl < MIN_LEASE_TTL { MIN_LEASE_TTL } else { *ttl };
                 self.renewals += 1;
                 let lease = ModelLease { ttl, renewal: self.renewals, voters: BTreeSet::new() };
@@ -297,7 +177,7 @@ impl Model {
             }
             LeaseOp::Revoke(id) => {
                 self.leases.remove(id).ok_or(KvError::LeaseNotFound)?;
-                let keys = attached(&work, *id);
+                let keys = self.attached(*id);
                 Self::delete_keys(&mut work, keys);
                 LeaseResult::Revoked
             }
@@ -307,7 +187,7 @@ impl Model {
             LeaseOp::Show { id, keys } => LeaseResult::Shown(self.leases.get(id).map(|lease| LeaseInfo {
                 ttl: lease.ttl,
                 renewal: lease.renewal,
-                keys: if *keys { attached(&work, *id) } else { Vec::new() },
+                keys: if *keys { self.attached(*id) } else { Vec::new() },
             })),
             LeaseOp::List => LeaseResult::Listed(self.leases.keys().copied().collect()),
         };

@@ -1,0 +1,276 @@
+//! [`Generator`]: random requests, for the store's own tests and for the simulator's clients.
+
+use std::sync::{Arc, LazyLock};
+
+use bytes::Bytes;
+use consensusctl_core::simulation::Rng;
+use consensusctl_core::{NodeId, Scheme, SecretKey};
+
+use crate::mvcc::bucket::{BLOCK, HashPrefix};
+use crate::{
+    Access, Action, Alarm, AlarmKind, AlarmOp, AuthOp, CompactionRequest, Compare, CompareResult,
+    CompareTarget, DeleteRangeRequest, KeyRange, LeaseOp, MAX_LEASE_TTL, Op, Password, Permission,
+    PutRequest, ROOT, RangeRequest, SortOrder, SortTarget, TxnOp, TxnRequest,
+};
+
+/// One key is a prefix of another, and one is the immediate successor of another.
+const KEYS: [&[u8]; 6] = [b"a", b"a\0", b"b", b"ba", b"c", b"\xff"];
+
+/// Most ranges have at most this many of the keys, so that a large store is not deleted all the time.
+const NEAR: u64 = 8;
+
+/// Draws requests with all options, on so few keys, revisions and names that they often conflict. Some are invalid.
+#[derive(Clone, Debug)]
+pub struct Generator {
+    /// The keys in use, in ascending order. No write touches a key below `a`.
+    pub keys: Arc<[Bytes]>,
+    /// Revisions are drawn near this one: some exist, some were compacted, and some are in the future.
+    pub revision: i64,
+    /// The ids of the leases that requests use, and of those that they grant.
+    pub leases: Vec<i64>,
+    /// See [`leases`](Self::leases).
+    pub new_leases: Vec<i64>,
+    /// The approximate size of the largest values, in bytes.
+    pub padding: u64,
+}
+
+impl Default for Generator {
+    /// For a few dozen requests to a new store.
+    fn default() -> Self {
+        let leases = vec![-1, 0, 1, 2];
+        Self { keys: Self::keys_with([]), revision: 16, new_leases: leases.clone(), leases, padding: 0 }
+    }
+}
+
+/// Keys.
+impl Generator {
+    /// The usual keys and these, in ascending order.
+    pub fn keys_with(more: impl IntoIterator<Item = Bytes>) -> Arc<[Bytes]> {
+        let mut keys: Vec<Bytes> = KEYS.map(Bytes::from_static).into_iter().chain(more).collect();
+        keys.sort();
+        keys.into()
+    }
+
+    /// Keys whose hashes collide in one bucket, enough for several blocks. Otherwise, that takes a million keys.
+    pub fn colliding_keys() -> &'static [Bytes] {
+        static KEYS: LazyLock<Vec<Bytes>> = LazyLock::new(|| {
+            let keys = (0..u32::MAX).map(|number| format!("h{number:x}"));
+            let colliding = keys.filter(|key| HashPrefix::of(key.as_bytes()).bucket() == 0);
+            colliding.take(2 * BLOCK + 8).map(Bytes::from).collect()
+        });
+        &KEYS
+    }
+
+    /// One of the keys.
+    pub fn key(&self, rng: &mut Rng) -> Bytes {
+        rng.pick(&self.keys).clone()
+    }
+
+    /// A key, or a range, which may be empty or have no end.
+    pub fn key_range(&self, rng: &mut Rng) -> KeyRange {
+        let (count, first) = (self.keys.len() as u64, rng.below(self.keys.len() as u64));
+        let is_wide = rng.below(count.min(50 * NEAR)) < NEAR;
+        let range_end = match rng.below(7) {
+            0..4 => Bytes::new(),
+            4 if is_wide => Bytes::from_static(b"\0"),
+            _ if is_wide => self.key(rng),
+            _ => self.keys[(first + rng.below(NEAR)).min(count - 1) as usize].clone(),
+        };
+        KeyRange { key: self.keys[first as usize].clone(), range_end }
+    }
+
+    /// A value that often equals others, or one that never does.
+    pub fn value(&self, rng: &mut Rng) -> Bytes {
+        if rng.chance(400) {
+            return several(rng, 2, |rng| rng.below(3) as u8).into();
+        }
+        format!("{:x}{}", rng.any() as u32, ".".repeat(rng.below(self.padding + 1) as usize)).into()
+    }
+
+    fn near_revision(&self, rng: &mut Rng) -> i64 {
+        self.revision + 3
+            - rng.below(*rng.clone().pick(&[22, 22, 22, 200]).min(&(self.revision as u64 + 6))) as i64
+    }
+
+    fn revision_or_none(&self, rng: &mut Rng, per_mille: u64) -> i64 {
+        if rng.chance(per_mille) { self.near_revision(rng) } else { 0 }
+    }
+
+    fn lease_or_none(&self, rng: &mut Rng) -> i64 {
+        if !self.leases.is_empty() && rng.chance(300) { *rng.pick(&self.leases) } else { 0 }
+    }
+
+    /// A read with any options.
+    pub fn range(&self, rng: &mut Rng) -> RangeRequest {
+        use SortTarget::{Create, Key, Mod, Value, Version};
+        let KeyRange { key, range_end } = self.key_range(rng);
+        RangeRequest {
+            key,
+            range_end,
+            limit: rng.below(5) as i64 - 1,
+            revision: self.revision_or_none(rng, 300),
+            sort_order: *rng.pick(&[SortOrder::None, SortOrder::None, SortOrder::Ascend, SortOrder::Descend]),
+            sort_target: *rng.pick(&[Key, Version, Create, Mod, Value]),
+            keys_only: rng.chance(200),
+            count_only: rng.chance(200),
+            min_mod_revision: self.revision_or_none(rng, 150),
+            max_mod_revision: self.revision_or_none(rng, 150),
+            min_create_revision: self.revision_or_none(rng, 150),
+            max_create_revision: self.revision_or_none(rng, 150),
+        }
+    }
+
+    fn put(&self, rng: &mut Rng) -> PutRequest {
+        let (ignore_value, ignore_lease) = (rng.chance(150), rng.chance(100));
+        let value = if ignore_value { Bytes::new() } else { self.value(rng) };
+        let (key, lease, prev_kv) = (self.key(rng), self.lease_or_none(rng), rng.chance(500));
+        PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease }
+    }
+
+    fn delete(&self, rng: &mut Rng) -> DeleteRangeRequest {
+        let KeyRange { key, range_end } = self.key_range(rng);
+        DeleteRangeRequest { key, range_end, prev_kv: rng.chance(500) }
+    }
+
+    fn compare(&self, rng: &mut Rng) -> Compare {
+        use CompareResult::{Equal, Greater, Less, NotEqual};
+        let target = match rng.below(5) {
+            0 => CompareTarget::Version(rng.below(4) as i64),
+            1 => CompareTarget::Create(self.revision_or_none(rng, 800)),
+            2 => CompareTarget::Mod(self.revision_or_none(rng, 800)),
+            3 => CompareTarget::Value(self.value(rng)),
+            _ => CompareTarget::Lease(self.lease_or_none(rng)),
+        };
+        let KeyRange { key, range_end } = self.key_range(rng);
+        Compare { result: *rng.pick(&[Equal, Greater, Less, NotEqual]), target, key, range_end }
+    }
+
+    /// A transaction with up to `depth` levels of nested ones.
+    fn txn(&self, rng: &mut Rng, depth: u32, is_read_only: bool) -> TxnRequest {
+        let writes = u32::from(!is_read_only);
+        let op = |rng: &mut Rng| match rng.weighted(&[2, 3 * writes, writes, depth.min(1)]) {
+            Some(0) => TxnOp::Range(self.range(rng)),
+            Some(1) => TxnOp::Put(self.put(rng)),
+            Some(2) => TxnOp::DeleteRange(self.delete(rng)),
+            _ => TxnOp::Txn(self.txn(rng, depth - 1, is_read_only)),
+        };
+        let most = u64::from(depth).clamp(2, 3);
+        let compare = several(rng, 2, |rng| self.compare(rng));
+        TxnRequest { compare, success: several(rng, most, op), failure: several(rng, most, op) }
+    }
+
+    /// A read, put, deletion or transaction.
+    pub fn key_op(&self, rng: &mut Rng) -> Op {
+        match rng.weighted(&[4, 4, 2, 4, 1]) {
+            Some(0) => Op::Range(self.range(rng)),
+            Some(1) => Op::Put(self.put(rng)),
+            Some(2) => Op::DeleteRange(self.delete(rng)),
+            Some(3) => Op::Txn(self.txn(rng, 3, false)),
+            _ => Op::Txn(self.txn(rng, 3, true)),
+        }
+    }
+
+    /// A compaction near the revision.
+    pub fn compaction(&self, rng: &mut Rng) -> Op {
+        Op::Compact(CompactionRequest { revision: self.near_revision(rng) })
+    }
+}
+
+/// Leases, alarms and users.
+impl Generator {
+    /// The users that requests name, apart from `root`.
+    pub const USERS: [&str; 2] = ["ann", "bob"];
+    /// The roles that requests name, apart from `root`.
+    pub const ROLES: [&str; 2] = ["editor", "guest"];
+
+    /// An operation on leases, which last for a few seconds.
+    pub fn lease_op(&self, rng: &mut Rng) -> LeaseOp {
+        let lease = |rng: &mut Rng| if self.leases.is_empty() { 0 } else { *rng.pick(&self.leases) };
+        match rng.weighted(&[6, 1, 2, 1, 1]) {
+            Some(0) => {
+                let ttl = if rng.chance(100) { MAX_LEASE_TTL + 1 } else { rng.below(5) as i64 };
+                LeaseOp::Grant { id: *rng.pick(&self.new_leases), ttl }
+            }
+            Some(1) => LeaseOp::Revoke(lease(rng)),
+            Some(2) => LeaseOp::KeepAlive(several(rng, 2, lease)),
+            Some(3) => LeaseOp::Show { id: lease(rng), keys: rng.chance(500) },
+            _ => LeaseOp::List,
+        }
+    }
+
+    /// An operation on alarms. Most operations must not be refused, so alarms do not last.
+    pub fn alarm_op(rng: &mut Rng) -> AlarmOp {
+        let kind = *rng.pick(&[AlarmKind::NoSpace, AlarmKind::Corrupt]);
+        let alarm = Alarm { kind, member: NodeId(*rng.pick(&[0, 0, 1, 99])) };
+        *rng.pick(&[AlarmOp::Raise(alarm), AlarmOp::Disarm(alarm), AlarmOp::Disarm(alarm), AlarmOp::List])
+    }
+
+    /// A password, and the key that its user derives from it. Each byte of the salt is `number`.
+    pub fn password(number: u8) -> (Password, SecretKey) {
+        let key = SecretKey::from_seed(Scheme::Ed25519, [number; 32]);
+        (Password::new([number; 16], &key), key)
+    }
+
+    /// An operation on users, roles and permissions. The user `root` keeps its password.
+    pub fn auth_op(&self, rng: &mut Rng) -> AuthOp {
+        let name = (*rng.pick(&Self::USERS)).to_owned();
+        let user = if rng.chance(100) { ROOT.to_owned() } else { name.clone() };
+        let role = if rng.chance(50) { ROOT } else { rng.pick(&Self::ROLES) }.to_owned();
+        let password = |rng: &mut Rng| Self::password(rng.between(1, 3) as u8).0;
+        match rng.weighted(&[2, 1, 1, 2, 2, 2, 1, 1, 8, 4, 6]) {
+            Some(0) => AuthOp::AddUser { name, password: rng.chance(800).then(|| password(rng)) },
+            Some(1) => AuthOp::DeleteUser(user),
+            Some(2) => AuthOp::Disable,
+            Some(3) => AuthOp::SetPassword { name, password: password(rng) },
+            Some(4) => AuthOp::GrantRole { user, role },
+            Some(5) => AuthOp::RevokeRole { user, role },
+            Some(6) => AuthOp::AddRole(role),
+            Some(7) => AuthOp::DeleteRole(role),
+            Some(8) => {
+                let access = *rng.pick(&[Access::Read, Access::Write, Access::ReadWrite]);
+                AuthOp::GrantPermission { role, permission: Permission { keys: self.key_range(rng), access } }
+            }
+            Some(9) => AuthOp::RevokePermission { role, keys: self.key_range(rng) },
+            _ => {
+                let watch = Action::Watch(several(rng, 2, |rng| self.key_range(rng)));
+                let actions = [
+                    watch,
+                    Action::LogIn,
+                    Action::Inspect,
+                    Action::Hash,
+                    Action::Snapshot,
+                    Action::Administer,
+                ];
+                let (check, challenge) = (AuthOp::Check(rng.pick(&actions).clone()), AuthOp::Challenge(name));
+                let (user, role) = (AuthOp::ShowUser(user), AuthOp::ShowRole(role));
+                rng.pick(&[
+                    check,
+                    challenge,
+                    user,
+                    role,
+                    AuthOp::Status,
+                    AuthOp::ListUsers,
+                    AuthOp::ListRoles,
+                ])
+                .clone()
+            }
+        }
+    }
+
+    /// Any operation that does not concern users.
+    pub fn op(&self, rng: &mut Rng) -> Op {
+        match rng.weighted(&[14, 3, 1, 1, 1, 1]) {
+            Some(0) => self.key_op(rng),
+            Some(1) => Op::Lease(self.lease_op(rng)),
+            Some(2) => self.compaction(rng),
+            Some(3) => Op::Alarm(Self::alarm_op(rng)),
+            Some(4) => Op::OpenSession,
+            _ => Op::ContinueCompaction,
+        }
+    }
+}
+
+/// Up to `most` items.
+fn several<T>(rng: &mut Rng, most: u64, draw: impl Fn(&mut Rng) -> T) -> Vec<T> {
+    (0..rng.below(most + 1)).map(|_| draw(rng)).collect()
+}

@@ -1,0 +1,299 @@
+//! A second implementation of the store's rules, to judge its answers, and a generator of requests.
+//!
+//! The [`Model`] is as simple as possible and slow: it keeps a complete map for every revision that can still be read,
+//! and shares no decision with the store except for the check of a request's form. Unit tests compare the two with
+//! random operations, and the simulator judges the answers in its runs by the model. Otherwise, a wrong answer that all
+//! replicas give would look right.
+//!
+//! A few things are the store's own choice, so the model takes them from the answer that it judges: the id of the first
+//! session, the progress of a compaction, a digest, and whether a command just exceeds a limit of its work.
+//!
+//! The other files extend [`Model`], so they and this one import each other.
+
+pub(crate) mod generator;
+mod keys;
+mod sessions;
+mod users;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_core::{Configuration, Encode as _, FaultModel, Index, NodeId};
+use keys::{KeySpace, ModelLease};
+use sessions::Sessions;
+use users::{Users, require};
+
+use crate::mvcc::hash::{Domain, EMPTY, Hasher};
+use crate::session::Owner;
+use crate::types::validate::{check, scans};
+use crate::{
+    Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthResponse, AuthResult, Change, Command, CompactionResponse,
+    Credential, Delegation, KvError, LeaseOp, Maintenance, MembershipResponse, Op, OpenSessionResponse,
+    Payload, PinSnapshotResponse, Read, Reply, Response, StoreConfig, Vote,
+};
+
+/// By how many bytes a result may exceed its limit: a read does not count the fields around its keys.
+const RESULT_TOLERANCE: usize = 256;
+
+/// The complete state of every revision.
+#[derive(Clone, Debug)]
+pub struct Model {
+    config: StoreConfig,
+    applied: Index,
+    states: BTreeMap<i64, KeySpace>,
+    compacted: i64,
+    /// All changes so far, and where those of the last operation begin.
+    changes: Vec<Change>,
+    last_changes: usize,
+    leases: BTreeMap<i64, ModelLease>,
+    /// The number of the latest renewal of any lease.
+    renewals: u64,
+    sessions: Sessions,
+    users: Users,
+    alarms: BTreeSet<Alarm>,
+    votes: BTreeMap<NodeId, Vote>,
+}
+
+impl Default for Model {
+    fn default() -> Self {
+        Self::with_config(StoreConfig::default())
+    }
+}
+
+impl Model {
+    /// A model of the store in a cluster with this config.
+    pub fn with_config(config: StoreConfig) -> Self {
+        Self {
+            config,
+            applied: Index::ZERO,
+            states: BTreeMap::from([(1, KeySpace::new())]),
+            compacted: -1,
+            changes: Vec::new(),
+            last_changes: 0,
+            leases: BTreeMap::new(),
+            renewals: 0,
+            sessions: Sessions::default(),
+            users: Users::default(),
+            alarms: BTreeSet::new(),
+            votes: BTreeMap::new(),
+        }
+    }
+
+    /// The owner of this public key has made a delegation. All others count as forged.
+    pub fn learn(&mut self, delegation: &Delegation, signer: [u8; 32]) {
+        self.users.signers.insert(delegation.to_bytes(), signer);
+    }
+
+    /// Applies a membership change.
+    pub fn reconfigure(&mut self, configuration: &Configuration, fault_model: FaultModel) {
+        let trusts_nodes = fault_model == FaultModel::Crash;
+        let members: Vec<_> =
+            configuration.ids().filter(|id| trusts_nodes || configuration.is_voter(*id)).collect();
+        self.leases.values_mut().for_each(|lease| lease.voters.retain(|voter| members.contains(voter)));
+        self.votes.retain(|voter, _| members.contains(voter));
+        let expiry_votes = if trusts_nodes { 1 } else { members.len().div_ceil(3) };
+        self.config = StoreConfig { members: members.into(), expiry_votes, trusts_nodes, ..self.config };
+    }
+
+    /// The following commands are those of this slot.
+    pub fn begin_slot(&mut self, index: Index) {
+        self.applied = index;
+    }
+
+    /// The number of the last change.
+    pub fn revision(&self) -> i64 {
+        self.newest().0
+    }
+
+    /// The oldest revision that can be read; -1 before the first compaction.
+    pub fn compacted(&self) -> i64 {
+        self.compacted
+    }
+
+    /// All changes so far, in order.
+    pub fn changes(&self) -> &[Change] {
+        &self.changes
+    }
+
+    /// What the last operation changed, in order.
+    pub fn last_changes(&self) -> &[Change] {
+        &self.changes[self.last_changes..]
+    }
+
+    /// Executes an operation of an anonymous caller, and returns the answer that a store must give.
+    pub fn execute(&mut self, op: &Op) -> Reply {
+        let command = Command { session: None, op: op.clone() };
+        self.apply(NodeId::ZERO, &command.into(), &Err(KvError::Malformed))
+    }
+
+    /// Executes a proposal of `origin`, which a store has answered with `actual`. Returns the right answer.
+    pub fn apply(&mut self, origin: NodeId, payload: &Payload, actual: &Reply) -> Reply {
+        self.last_changes = self.changes.len();
+        match payload {
+            Payload::Client(credential, command) => self.command(origin, credential, command, actual),
+            Payload::Maintenance(maintenance) => self.maintain(origin, maintenance, actual),
+            Payload::MembershipChange(change) => {
+                require(self.config.trusts_nodes || change.signature.is_some(), KvError::Malformed)?;
+                Ok(Response::MembershipChange(MembershipResponse { revision: self.revision() }))
+            }
+        }
+    }
+
+    /// The right answer to a read that a store has answered with `actual`.
+    pub fn read(&mut self, Read { credential, op }: &Read, actual: &Reply) -> Reply {
+        self.last_changes = self.changes.len();
+        self.admit(credential, None, op)?;
+        require(op.is_read_only(), KvError::Malformed)?;
+        self.execute_admitted(op, None, actual)
+    }
+
+    fn owner(&self, user: Option<&str>) -> Owner {
+        user.map(|user| {
+            Hasher::new(Domain::Owner).bytes(&self.users.salt_of(user)).bytes(user.as_bytes()).finish()
+        })
+    }
+
+    fn command(
+        &mut self,
+        origin: NodeId,
+        credential: &Credential,
+        command: &Command,
+        actual: &Reply,
+    ) -> Reply {
+        let owner = self.owner(self.admit(credential, Some(origin), &command.op)?);
+        if let Some(reply) = command.session.and_then(|tag| self.sessions.answer(tag, owner, &self.config)) {
+            return reply;
+        }
+        let reply = self.execute_admitted(&command.op, owner, actual);
+        command.session.inspect(|tag| self.sessions.executed(*tag, &reply, &self.config));
+        reply
+    }
+
+    fn execute_admitted(&mut self, op: &Op, owner: Owner, actual: &Reply) -> Reply {
+        check(op)?;
+        self.check_alarms(op)?;
+        let revision = self.revision();
+        match (op, actual) {
+            (_, Err(KvError::SlotResultsTooLarge)) if !self.config.trusts_nodes => actual.clone(),
+            (Op::Txn(txn), Err(KvError::TooManyOps))
+                if scans(txn) * self.changes.len() > self.config.max_examined =>
+            {
+                actual.clone()
+            }
+            (Op::Range(_) | Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_), _) => {
+                let tolerance = if actual.is_ok() { RESULT_TOLERANCE } else { 0 };
+                self.execute_on_keys(op, self.config.max_result_bytes + tolerance)
+            }
+            (Op::Compact(request), _) => self.compact(request.revision).map(|()| self.compaction(actual)),
+            (Op::ContinueCompaction, _) => Ok(self.compaction(actual)),
+            (Op::OpenSession, _) => {
+                let first = if let Ok(Response::OpenSession(opened)) = actual { opened.session } else { 1 };
+                let session = self.sessions.open(owner, first, &self.config);
+                Ok(Response::OpenSession(OpenSessionResponse { revision, session }))
+            }
+            (Op::Lease(op), _) => self.lease(op),
+            (Op::Alarm(op), _) => self.alarm(*op),
+            (Op::Auth(op), _) => Ok(Response::Auth(AuthResponse { revision, result: self.auth(op)? })),
+            (Op::PinSnapshot, Ok(Response::PinSnapshot(pinned))) => {
+                Ok(Response::PinSnapshot(PinSnapshotResponse { revision, digest: pinned.digest }))
+            }
+            (Op::PinSnapshot, _) => {
+                Ok(Response::PinSnapshot(PinSnapshotResponse { revision, digest: EMPTY }))
+            }
+        }
+    }
+
+    fn compact(&mut self, revision: i64) -> Result<(), KvError> {
+        require(revision > self.compacted, KvError::Compacted)?;
+        require(revision <= self.revision(), KvError::FutureRevision)?;
+        self.compacted = revision;
+        self.states.retain(|kept, _| *kept >= revision);
+        self.votes.values_mut().for_each(|vote| vote.no_space = false);
+        Ok(())
+    }
+
+    fn compaction(&self, actual: &Reply) -> Response {
+        let pending = matches!(actual, Ok(Response::Compact(CompactionResponse { pending: true, .. })));
+        Response::Compact(CompactionResponse { revision: self.revision(), pending })
+    }
+
+    fn maintain(&mut self, member: NodeId, maintenance: &Maintenance, actual: &Reply) -> Reply {
+        require(self.config.members.contains(&member), KvError::PermissionDenied)?;
+        let revision = self.revision();
+        let done = Ok(Response::Auth(AuthResponse { revision, result: AuthResult::Done }));
+        match *maintenance {
+            Maintenance::ExpireLeases(ref votes) => Ok(self.expire(member, votes)),
+            Maintenance::Compact(before) => {
+                require(!self.has_alarm(AlarmKind::Corrupt), KvError::Corrupt)?;
+                self.votes.entry(member).or_default().compact = before.min(revision);
+                if let Some(agreed) =
+                    self.agreed(|vote| vote.compact).filter(|at| *at > self.compacted.max(0))
+                {
+                    self.compact(agreed)?;
+                }
+                Ok(self.compaction(actual))
+            }
+            Maintenance::ContinueCompaction => Ok(self.compaction(actual)),
+            Maintenance::NoSpace => {
+                self.votes.entry(member).or_default().no_space = true;
+                if self.agreed(|vote| vote.no_space) != Some(true) {
+                    return Ok(Response::Alarm(AlarmResponse { revision, alarms: Vec::new() }));
+                }
+                self.votes.values_mut().for_each(|vote| vote.no_space = false);
+                self.alarm(AlarmOp::Raise(Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO }))
+            }
+            Maintenance::Raise(alarm) => {
+                require(self.config.trusts_nodes, KvError::PermissionDenied)?;
+                self.alarm(AlarmOp::Raise(alarm))
+            }
+            Maintenance::Time(now) => {
+                self.votes.entry(member).or_default().time = now;
+                let agreed = self.agreed(|vote| vote.time).unwrap_or_default();
+                self.users.validity.clock = self.users.validity.clock.max(agreed);
+                done
+            }
+            Maintenance::Withdraw => {
+                self.votes.remove(&member);
+                done
+            }
+        }
+    }
+
+    /// The highest value that more members have voted for than may be faulty.
+    fn agreed<T: Ord + Copy>(&self, field: fn(&Vote) -> T) -> Option<T> {
+        let faulty = (self.config.members.len() - 1) / if self.config.trusts_nodes { 2 } else { 3 };
+        let supporters = |value: &T| self.votes.values().filter(|vote| field(vote) >= *value).count();
+        self.votes.values().map(field).filter(|value| supporters(value) > faulty).max()
+    }
+
+    fn alarm(&mut self, op: AlarmOp) -> Reply {
+        let alarms = match op {
+            AlarmOp::Raise(alarm) => {
+                require(
+                    alarm.member.0 == 0 || self.config.members.contains(&alarm.member),
+                    KvError::MemberNotFound,
+                )?;
+                self.alarms.insert(alarm);
+                vec![alarm]
+            }
+            AlarmOp::Disarm(alarm) => self.alarms.take(&alarm).into_iter().collect(),
+            AlarmOp::List => self.alarms.iter().copied().collect(),
+        };
+        Ok(Response::Alarm(AlarmResponse { revision: self.revision(), alarms }))
+    }
+
+    fn has_alarm(&self, kind: AlarmKind) -> bool {
+        self.alarms.contains(&Alarm { kind, member: NodeId::ZERO })
+    }
+
+    /// Refuses operations while there are alarms.
+    fn check_alarms(&self, op: &Op) -> Result<(), KvError> {
+        let (adds, removes) = match op {
+            Op::Put(_) | Op::Lease(LeaseOp::Grant { .. }) => (true, false),
+            Op::DeleteRange(_) | Op::Compact(_) | Op::Lease(LeaseOp::Revoke(_)) => (false, true),
+            Op::Txn(txn) => keys::writes(txn),
+            _ => (false, false),
+        };
+        require(!(self.has_alarm(AlarmKind::Corrupt) && (adds || removes)), KvError::Corrupt)?;
+        require(!(self.has_alarm(AlarmKind::NoSpace) && adds), KvError::NoSpace)
+    }
+}

@@ -1,0 +1,172 @@
+//! The tasks of a node that propose on their own: the [`LeaseKeeper`] and the [`Maintainer`] of real nodes, and the checks
+//! of what they propose.
+
+use consensusctl_check::{Call, Consistency};
+use consensusctl_coordination::{CHECK_INTERVAL, Leadership, LeaseKeeper, Maintainer};
+use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
+use consensusctl_core::{Encode as _, FaultModel, NodeId, Time, WallTime};
+use consensusctl_kv::{
+    CompactionRequest, Expiry, KvError, Maintenance, MaintenanceVoter, Op, Payload, Reply, Store,
+};
+
+use super::leases::{LeaseTimes, expiry_vote};
+use super::settings::{MemberLimits, Settings};
+use super::{Asker, Kv, Task};
+use crate::world::World;
+use crate::world::event::Step;
+use crate::world::node::{ClientRequest, ReplyTo};
+
+/// The first id in the history of the members' votes for compactions.
+const MEMBERS: u64 = 2000;
+
+/// The tasks of a node since its start, and what the simulator has seen of them.
+#[derive(Debug)]
+pub(super) struct Keepers {
+    leases: LeaseKeeper,
+    maintainer: Maintainer,
+    limits: MemberLimits,
+    pub(super) times: LeaseTimes,
+    /// The store's revision at each check.
+    revisions: Vec<(Time, i64)>,
+}
+
+impl Keepers {
+    pub(super) fn new(id: NodeId, fault_model: FaultModel, settings: &Settings) -> Self {
+        let limits = settings.limits_of(id);
+        Self {
+            leases: LeaseKeeper::new(fault_model, Expiry::new(settings.max_expiry_votes)),
+            maintainer: Maintainer::new(fault_model, MaintenanceVoter::new(id, limits.history, limits.quota)),
+            limits,
+            times: LeaseTimes::default(),
+            revisions: Vec::new(),
+        }
+    }
+
+    /// Whether the member's settings and clock give it a reason for a vote.
+    fn is_justified(&self, vote: &Maintenance, store: &Store, now: Time, wall: WallTime) -> bool {
+        let history = self.limits.history;
+        match *vote {
+            Maintenance::Compact(before) => {
+                let was_reached =
+                    |kept| self.revisions.iter().any(|(at, it)| *it >= before && now.since(*at) >= kept);
+                (history.revisions.is_some() || history.time.is_some())
+                    && history.revisions.is_none_or(|kept| before + kept as i64 <= store.revision())
+                    && history.time.is_none_or(was_reached)
+            }
+            Maintenance::NoSpace => store.memory() > self.limits.quota,
+            Maintenance::Time(seconds) => seconds <= wall.0 / 1000,
+            Maintenance::ContinueCompaction | Maintenance::Withdraw => true,
+            Maintenance::ExpireLeases(_) | Maintenance::Raise(_) => false,
+        }
+    }
+}
+
+impl<P: Simulated> World<P, Kv> {
+    /// The interval of a node's tasks has passed. A Byzantine node votes to expire all leases at once.
+    pub(super) fn on_tick(&mut self, n: usize) -> CheckResult {
+        self.later(n, CHECK_INTERVAL.as_micros() as u64, Step::Task(Task::Tick));
+        if self.nodes[n].byzantine {
+            let votes: Vec<_> = self.store(n).leases().renewed_after(0).map(expiry_vote).collect();
+            if !votes.is_empty() {
+                let payload = Payload::Maintenance(Maintenance::ExpireLeases(votes));
+                self.request(n, ReplyTo::Nobody, ClientRequest::Command(payload.to_bytes()));
+            }
+            return Ok(());
+        }
+        self.check_leases(n)?;
+        self.check_maintenance(n)?;
+        if self.progress.quiet.is_none() {
+            self.hold_lease(n);
+            self.compete_for_lock(n);
+            self.notify_progress(n);
+        }
+        Ok(())
+    }
+
+    fn leadership(&mut self, n: usize) -> Leadership {
+        let status = self.replica(n).sequencer.status();
+        Leadership { epoch: status.epoch, leads: status.leader == Some(self.nodes[n].id.0) }
+    }
+
+    fn check_leases(&mut self, n: usize) -> CheckResult {
+        let (now, leadership) = (self.nodes[n].clock.at(self.now), self.leadership(n));
+        let leases = self.store(n).leases().clone();
+        let keepers = &mut self.workload.programs[n].keepers;
+        if P::FAULT_MODEL == FaultModel::Crash {
+            keepers.times.follow(now, leadership);
+        }
+        let Some(votes) = keepers.leases.check(now, &leases, leadership) else { return Ok(()) };
+        keepers.times.check(now, &votes, &leases)?;
+        self.propose(n, Asker::LeaseKeeper, votes);
+        Ok(())
+    }
+
+    fn check_maintenance(&mut self, n: usize) -> CheckResult {
+        let (now, wall, leadership) =
+            (self.nodes[n].clock.at(self.now), self.wall_time(n), self.leadership(n));
+        let (node, keepers) = (&self.nodes[n], &mut self.workload.programs[n].keepers);
+        let store = node.replica.as_ref().expect("steps reach only running nodes").executor.state();
+        keepers.revisions.push((now, store.revision()));
+        let Some(vote) = keepers.maintainer.check(store, now, wall, leadership) else { return Ok(()) };
+        if !keepers.is_justified(&vote, store, now, wall) {
+            let (name, revision, limits) = (node.name(), store.revision(), keepers.limits);
+            let detail = format!("{name} votes {vote:?} at revision {revision}, with {limits:?}");
+            return Err(Violation::new("votes-follow-settings", detail));
+        }
+        if let Maintenance::Compact(revision) = vote {
+            // It explains why reads are refused later.
+            let (client, op) = (MEMBERS + n as u64, Op::Compact(CompactionRequest { revision }));
+            let call = Call { client, session: None, op, consistency: Consistency::Linearizable };
+            let _ = self.workload.recorder.invoke(self.now, call);
+        }
+        self.propose(n, Asker::Maintainer, vote);
+        Ok(())
+    }
+
+    fn propose(&mut self, n: usize, asker: Asker, maintenance: Maintenance) {
+        let caller = self.workload.programs[n].ask(n, asker);
+        self.request(n, caller, ClientRequest::Command(Payload::Maintenance(maintenance).to_bytes()));
+    }
+
+    /// The lease keeper's proposal was ordered, or not.
+    pub(super) fn on_expiry_outcome(&mut self, n: usize, is_ordered: bool) -> CheckResult {
+        let keepers = &mut self.workload.programs[n].keepers;
+        if !is_ordered {
+            keepers.times.start_over(self.nodes[n].clock.at(self.now));
+        }
+        if keepers.leases.on_outcome(is_ordered) { self.check_leases(n) } else { Ok(()) }
+    }
+
+    /// The maintainer's proposal got this reply, or none.
+    pub(super) fn on_maintenance_outcome(&mut self, n: usize, reply: Option<&Reply>) {
+        if let Some(next) = self.workload.programs[n].keepers.maintainer.on_outcome(reply) {
+            self.propose(n, Asker::Maintainer, next);
+        }
+    }
+
+    /// What these nodes, whose states are equal, still have to do. Nobody keeps leases alive at the end of a run.
+    pub(super) fn unfinished_maintenance(&self, nodes: &[usize]) -> Option<Violation> {
+        let (store, settings) = (self.store(*nodes.first()?), &self.workload.settings);
+        if !store.leases().is_empty() {
+            return Some(Violation::new("leases-end", "there are leases that nobody keeps alive"));
+        }
+        let ids = nodes.iter().map(|n| self.nodes[*n].id);
+        let agree =
+            ids.filter(|id| store.has_member(*id) && settings.limits_of(*id) == settings.usual).count();
+        let MemberLimits { history, quota } = settings.usual;
+        let kept = store.revision() - store.compacted().max(1);
+        let is_too_long = |most: u64| history.time.is_none() && kept as u64 > most + most / 10;
+        let what = if store.is_compacting() {
+            "a compaction does not end"
+        } else if agree < store.config().votes() {
+            return None;
+        } else if store.memory() > quota && store.refusal().is_none() {
+            "the store exceeds its quota without an alarm"
+        } else if history.revisions.is_some_and(is_too_long) && store.refusal() != Some(KvError::Corrupt) {
+            "the history is longer than the members want"
+        } else {
+            return None;
+        };
+        Some(Violation::new("maintenance-is-done", what))
+    }
+}

@@ -1,0 +1,81 @@
+//! [`Logins`]: the credentials of clients, and those that they steal or forge.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use consensusctl_core::simulation::Rng;
+use consensusctl_core::{NodeId, WallTime};
+use consensusctl_kv::{
+    AuthOp, AuthResponse, AuthResult, Challenge, Credential, Delegation, Generator, Op, ROOT, Response,
+    Store, Token, Validity,
+};
+
+/// A user, the number of a password, the cluster's epoch and clock, the hour of the login, and the origin.
+type Login = (&'static str, u8, u64, u64, u64, NodeId);
+
+#[derive(Debug, Default)]
+pub(super) struct Logins {
+    /// All delegations so far, each with the public key of the password that made it. Signing is slow.
+    made: BTreeMap<Login, (Arc<Delegation>, [u8; 32])>,
+}
+
+impl Logins {
+    pub(super) fn all(&self) -> impl Iterator<Item = &(Arc<Delegation>, [u8; 32])> {
+        self.made.values()
+    }
+
+    /// What a user gets who logs in at a node now, with the password that this node knows.
+    pub(super) fn log_in(
+        &mut self,
+        user: &'static str,
+        node: NodeId,
+        store: &Store,
+        now: WallTime,
+    ) -> Credential {
+        challenge(store, user).map_or(Credential::Anonymous, |Challenge { salt, validity }| {
+            self.delegate(user, salt[0], validity, node, now)
+        })
+    }
+
+    /// A credential that may or may not work: none, a name, a guessed password, or a delegation from the log.
+    pub(super) fn abuse(&mut self, node: NodeId, store: &Store, now: WallTime, rng: &mut Rng) -> Credential {
+        let user = if rng.chance(500) { ROOT } else { rng.pick(&Generator::USERS) };
+        match (rng.below(6), challenge(store, user)) {
+            (0, _) => Credential::Certificate(user.to_owned()),
+            (1, Some(challenge)) => {
+                self.delegate(user, rng.between(1, 3) as u8, challenge.validity, node, now)
+            }
+            (2..5, _) if !self.made.is_empty() => {
+                let stolen = self.all().nth(rng.below(self.made.len() as u64) as usize);
+                stolen.map_or(Credential::Anonymous, |(stolen, _)| Credential::Delegation(Arc::clone(stolen)))
+            }
+            _ => Credential::Anonymous,
+        }
+    }
+
+    fn delegate(
+        &mut self,
+        user: &'static str,
+        password: u8,
+        validity: Validity,
+        node: NodeId,
+        now: WallTime,
+    ) -> Credential {
+        let hour = now.0 / 3_600_000;
+        let login = (user, password, validity.epoch, validity.clock, hour, node);
+        let (delegation, _) = self.made.entry(login).or_insert_with(|| {
+            let (password, key) = Generator::password(password);
+            let token = Token::new(user.to_owned(), &key, validity, hour * 3600, [0; 32]);
+            (Arc::new(token.delegate_to(node)), password.key)
+        });
+        Credential::Delegation(Arc::clone(delegation))
+    }
+}
+
+/// `None` while auth is not enabled.
+fn challenge(store: &Store, user: &str) -> Option<Challenge> {
+    match store.auth_status().enabled.then(|| store.peek(&Op::Auth(AuthOp::Challenge(user.to_owned()))))? {
+        Ok(Response::Auth(AuthResponse { result: AuthResult::Challenge(challenge), .. })) => Some(challenge),
+        _ => None,
+    }
+}

@@ -1,0 +1,247 @@
+//! Judges all answers by the [`Model`], a second implementation of the store's rules.
+//!
+//! The checker replays a history with the store itself, so it accepts an answer that all replicas got wrong. This oracle
+//! follows the order that the nodes agreed on. It sees the answer to every command, including errors and retries, what
+//! each caller was told, and each read at the index at which it was served.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use consensusctl_check::Witness;
+use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
+use consensusctl_core::{Configuration, Decode as _, Index, Proposal, ReadId, RequestId, State};
+use consensusctl_engine::{ApplyResult, Ticket, apply_slot};
+use consensusctl_kv::{
+    KvError, LeaseOp, LeaseResponse, LeaseResult, Maintenance, Model, Op, Payload, Read, Reply, Response,
+};
+
+use super::Kv;
+use super::leases::ExpiryVotes;
+use super::watchers::Expected;
+use crate::invariants::difference::first_difference;
+use crate::workload::Workload as _;
+use crate::world::World;
+use crate::world::event::AttemptResult;
+use crate::world::node::ClientRequest;
+
+/// What callers have asked honest nodes, and were told.
+#[derive(Debug, Default)]
+pub(super) struct Answers {
+    commands: BTreeMap<RequestId, (Bytes, Option<AttemptResult<Reply>>)>,
+    /// The reads without an answer, by the position of their node, each with the index that it must see or has seen.
+    waiting: BTreeMap<(usize, ReadId), (Read, Index)>,
+    reads: BTreeMap<Index, Vec<(Read, Reply)>>,
+}
+
+impl Answers {
+    /// `committed` is the last slot that any node has committed.
+    pub(super) fn asked(
+        &mut self,
+        node: usize,
+        ticket: Ticket,
+        request: &ClientRequest<consensusctl_kv::Store>,
+        committed: Index,
+    ) -> CheckResult {
+        match (ticket, request) {
+            (Ticket::Command(id), ClientRequest::Command(command)) => {
+                if self.commands.insert(id, (command.clone(), None)).is_some() {
+                    let detail = format!("node {} uses incarnation {} again", id.origin, id.incarnation);
+                    return Err(Violation::new("request-ids-once", detail));
+                }
+            }
+            (Ticket::Read(id), ClientRequest::Linearizable(read)) => {
+                self.waiting.insert((node, id), (read.clone(), committed));
+            }
+            (Ticket::Read(id), ClientRequest::Serializable(read)) => {
+                self.waiting.insert((node, id), (read.clone(), Index::ZERO));
+            }
+            _ => unreachable!("a request has a ticket of its kind"),
+        }
+        Ok(())
+    }
+
+    /// A read is served from the state after this slot.
+    pub(super) fn served(&mut self, node: usize, id: ReadId, applied: Index) -> CheckResult {
+        let Some((_, index)) = self.waiting.get_mut(&(node, id)) else { return Ok(()) };
+        let committed = std::mem::replace(index, applied);
+        if applied >= committed {
+            return Ok(());
+        }
+        let detail =
+            format!("a read is served at index {applied}, though {committed} was committed when it arrived");
+        Err(Violation::new("read-points-are-fresh", detail))
+    }
+
+    pub(super) fn answered(&mut self, node: usize, ticket: Ticket, answer: &AttemptResult<Reply>) {
+        match ticket {
+            Ticket::Command(id) => {
+                self.commands.entry(id).and_modify(|(_, told)| *told = Some(answer.clone()));
+            }
+            Ticket::Read(id) => {
+                if let (Some((read, index)), AttemptResult::Reply(reply)) =
+                    (self.waiting.remove(&(node, id)), answer)
+                {
+                    self.reads.entry(index).or_default().push((read, reply.clone()));
+                }
+            }
+        }
+    }
+
+    /// The caller of a command that was executed has got its reply or none, and no assurance that it had no effect.
+    fn judge_caller(&self, proposal: &Proposal, payload: &Payload, reply: &Reply) -> CheckResult {
+        let what = match self.commands.get(&proposal.id) {
+            Some((command, _)) if *command != proposal.command => "has the id of another command".to_owned(),
+            Some((_, Some(AttemptResult::Reply(told)))) if told != reply => {
+                format!("has another reply than its caller got: {}", first_difference(told, reply))
+            }
+            Some((_, Some(AttemptResult::Rejected(rejection)))) if rejection.never_executed => {
+                format!("is executed, but its caller was told that it would not be: {rejection}")
+            }
+            _ => return Ok(()),
+        };
+        Err(Violation::new(
+            "answers-reach-their-callers",
+            format!("`{payload}` of node {} {what}", proposal.id.origin),
+        ))
+    }
+}
+
+/// An answer that should have been a denial, or the other way round, is a violation of its own.
+fn compare(request: &impl std::fmt::Display, index: Index, found: &Reply, expected: &Reply) -> CheckResult {
+    if found == expected {
+        return Ok(());
+    }
+    let is_denial = |reply: &Reply| reply.as_ref().is_err_and(|error| error.is_denial());
+    let invariant =
+        if is_denial(found) == is_denial(expected) { "answers-are-right" } else { "permissions-hold" };
+    let detail =
+        format!("in the answer to `{request}` at index {index}, {}", first_difference(found, expected));
+    Err(Violation::new(invariant, detail))
+}
+
+/// Follows the agreed order.
+struct Oracle<'a> {
+    model: Model,
+    answers: &'a Answers,
+    executed: BTreeSet<RequestId>,
+    expiry_votes: ExpiryVotes,
+    compactions: BTreeSet<i64>,
+    witness: Witness,
+}
+
+impl Oracle<'_> {
+    fn judge_reads(&mut self, index: Index) -> CheckResult {
+        let mut reads = self.answers.reads.get(&index).into_iter().flatten();
+        reads.try_for_each(|(read, reply)| compare(&read.op, index, reply, &self.model.read(read, reply)))
+    }
+
+    fn judge_command(&mut self, index: Index, proposal: &Proposal, reply: &Reply) -> CheckResult {
+        let origin = proposal.id.origin;
+        let Ok(payload) = Payload::from_bytes(proposal.command.clone()) else {
+            return compare(&"bytes that are no command", index, reply, &Err(KvError::Malformed));
+        };
+        if !self.executed.insert(proposal.id) {
+            return Err(Violation::new(
+                "at-most-once",
+                format!("`{payload}` is executed again at index {index}"),
+            ));
+        }
+        compare(&payload, index, reply, &self.model.apply(origin, &payload, reply))?;
+        self.answers.judge_caller(proposal, &payload, reply)?;
+        self.compactions.insert(self.model.compacted());
+        match (payload, reply) {
+            (Payload::Client(_, command), Ok(response)) => match command.op {
+                Op::Lease(LeaseOp::KeepAlive(_)) if command.session.is_some() => {} // It may be a retry.
+                Op::Lease(LeaseOp::KeepAlive(ids)) => self.expiry_votes.renewed(&ids),
+                Op::Lease(_) => {}
+                op => {
+                    self.witness.executed(op, response);
+                    return Ok(());
+                }
+            },
+            (
+                Payload::Maintenance(Maintenance::ExpireLeases(votes)),
+                Ok(Response::Lease(LeaseResponse { result: LeaseResult::Expired(expired), .. })),
+            ) => self.expiry_votes.reported(origin, &votes, expired)?,
+            _ => {}
+        }
+        for change in self.model.last_changes() {
+            change
+                .prev_kv
+                .iter()
+                .for_each(|before| self.witness.lease_ended(change.revision(), before.lease));
+        }
+        Ok(())
+    }
+}
+
+impl<P: Simulated> World<P, Kv> {
+    /// Executes the agreed slots once more and judges all answers. Returns the command behind each revision, and what
+    /// watches must have been sent.
+    pub(super) fn replay(&self) -> CheckResult<(Witness, Expected)> {
+        let participants = &self.plan.participants;
+        let bootstrap = Configuration::without_addresses(participants.bootstrap());
+        let mut store = State::new(self.workload.machine(), &bootstrap, P::FAULT_MODEL);
+        let mut oracle = Oracle {
+            model: Model::with_config(self.workload.settings.store.clone()),
+            answers: &self.workload.answers,
+            executed: BTreeSet::new(),
+            expiry_votes: ExpiryVotes::new(participants.adversaries().into_iter().collect()),
+            compactions: BTreeSet::new(),
+            witness: Witness::default(),
+        };
+        self.workload.logins.all().for_each(|(delegation, signer)| oracle.model.learn(delegation, *signer));
+        oracle.model.reconfigure(&bootstrap, P::FAULT_MODEL);
+        oracle.judge_reads(Index::ZERO)?;
+        let (order, mut measured) = (self.observed.agreement.order(), -1);
+        for slot in order {
+            slot.configuration.iter().for_each(|members| oracle.model.reconfigure(members, P::FAULT_MODEL));
+            oracle.model.begin_slot(slot.index);
+            for (proposal, (_, result)) in
+                slot.proposals.iter().zip(apply_slot(&mut store, slot, P::FAULT_MODEL, &mut ()))
+            {
+                if let ApplyResult::Now { reply, .. } = result {
+                    oracle.judge_command(slot.index, proposal, &reply)?;
+                }
+            }
+            oracle.judge_reads(slot.index)?;
+            if !store.is_compacting() && (store.compacted() > measured || slot.index.0 == order.len() as u64)
+            {
+                measured = store.compacted();
+                let (found, expected) = ((store.bytes(), store.memory()), oracle.model.size());
+                if found != expected {
+                    let detail = format!(
+                        "at index {}, bytes and memory are {found:?}, but should be {expected:?}",
+                        slot.index
+                    );
+                    return Err(Violation::new("sizes-are-right", detail));
+                }
+            }
+        }
+        let is_answered = |told: &Option<_>| matches!(told, Some(AttemptResult::Reply(_)));
+        let mut commands = oracle.answers.commands.iter();
+        if let Some((id, _)) =
+            commands.find(|(id, (_, told))| is_answered(told) && !oracle.executed.contains(id))
+        {
+            let detail = format!("node {} has answered a command that was never executed", id.origin);
+            return Err(Violation::new("answers-reach-their-callers", detail));
+        }
+        let expected = Expected { changes: oracle.model.changes().to_vec(), compactions: oracle.compactions };
+        Ok((oracle.witness, expected))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_denial_is_told_from_a_wrong_answer() {
+        let judge = |found, expected| {
+            compare(&"put", Index(1), &Err(found), &Err(expected)).map_err(|it| it.invariant)
+        };
+        assert_eq!(judge(KvError::NoSpace, KvError::NoSpace), Ok(()));
+        assert_eq!(judge(KvError::NoSpace, KvError::Corrupt), Err("answers-are-right"));
+        assert_eq!(judge(KvError::NoSpace, KvError::PermissionDenied), Err("permissions-hold"));
+    }
+}

@@ -1,0 +1,99 @@
+//! [`Settings`]: the features and sizes of a run. Each limit is small in some runs, so that they reach it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_core::NodeId;
+use consensusctl_core::simulation::Rng;
+use consensusctl_kv::{Generator, HistoryLimits, StoreConfig, WatchLimits};
+
+/// What a member's own configuration file says about the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct MemberLimits {
+    pub(super) history: HistoryLimits,
+    /// In bytes.
+    pub(super) quota: u64,
+}
+
+#[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
+pub(super) struct Settings {
+    pub(super) store: StoreConfig,
+    pub(super) watches: WatchLimits,
+    /// How many bytes of changes a node keeps for watches.
+    pub(super) buffer_bytes: usize,
+    pub(super) max_expiry_votes: usize,
+    pub(super) keys: Arc<[Bytes]>,
+    /// Whether programs attach keys to leases, and take locks.
+    pub(super) has_locks: bool,
+    /// Whether the first client enables auth, and keeps changing the permissions of the others.
+    pub(super) has_users: bool,
+    /// Whether it raises alarms.
+    pub(super) has_alarms: bool,
+    /// Whether the clients of a user share a session, as the callers of a gateway do.
+    pub(super) shares_sessions: bool,
+    pub(super) usual: MemberLimits,
+    /// A member that would keep no history, and allow no data.
+    misconfigured: Option<NodeId>,
+}
+
+impl Settings {
+    pub(super) fn draw(rng: &mut Rng, nodes: usize) -> Self {
+        let numbered = |count: usize| (0..count).map(|number| Bytes::from(format!("k{number:04}"))).collect();
+        let keys: Vec<Bytes> = match rng.weighted(&[25, 25, 25, 12, 10, 3]) {
+            Some(0) => Vec::new(),
+            Some(1) => numbered(6),
+            Some(2) => numbered(30),
+            Some(3) => numbered(400),
+            Some(4) => Generator::colliding_keys().to_vec(),
+            _ => numbered(3000),
+        };
+        let (store, watches) = (StoreConfig::default(), WatchLimits::default());
+        let history = HistoryLimits {
+            revisions: rng.chance(250).then(|| *rng.pick(&[100, 400])),
+            time: rng.chance(150).then(|| Duration::from_secs(*rng.pick(&[3, 15]))),
+        };
+        Self {
+            store: StoreConfig {
+                max_sessions: *rng.pick(&[2, 4, store.max_sessions, store.max_sessions]),
+                session_window: *rng.pick(&[2, 4, store.session_window]),
+                session_reply_bytes: *rng.pick(&[200, store.session_reply_bytes]),
+                max_leases: *rng.pick(&[6, store.max_leases, store.max_leases]),
+                max_result_bytes: *rng.pick(&[4 << 10, store.max_result_bytes]),
+                max_examined: *rng.pick(&[10, store.max_examined, store.max_examined]),
+                max_reported_changes: *rng.pick(&[1, 20, store.max_reported_changes]),
+                // A compaction visits 4096 buckets: at once, or in dozens of steps.
+                compaction_step: *rng.pick(&[150, 1000, store.compaction_step]),
+                background_step: *rng.pick(&[4, 20, store.background_step]),
+                ..store
+            },
+            watches: WatchLimits {
+                response_bytes: *rng.pick(&[1 << 10, watches.response_bytes]),
+                fragment_bytes: *rng.pick(&[600, watches.fragment_bytes]),
+                max_queued: *rng.pick(&[2, 20, watches.max_queued]),
+                max_compared: *rng.pick(&[4, watches.max_compared]),
+                max_watches: *rng.pick(&[super::watchers::WATCHES, watches.max_watches]),
+            },
+            buffer_bytes: *rng.pick(&[1 << 10, 16 << 10, 8 << 20]),
+            max_expiry_votes: *rng.pick(&[1, 1000]),
+            has_locks: rng.chance(400),
+            has_users: rng.chance(350),
+            has_alarms: rng.chance(150),
+            shares_sessions: rng.chance(400),
+            usual: MemberLimits {
+                history,
+                quota: if rng.chance(150) { 100_000 + 300 * keys.len() as u64 } else { u64::MAX },
+            },
+            misconfigured: (nodes > 2 && rng.chance(150)).then(|| NodeId(rng.between(1, nodes as u64))),
+            keys: Generator::keys_with(keys),
+        }
+    }
+
+    pub(super) fn limits_of(&self, member: NodeId) -> MemberLimits {
+        if self.misconfigured == Some(member) {
+            return MemberLimits { history: HistoryLimits { revisions: Some(1), time: None }, quota: 0 };
+        }
+        self.usual
+    }
+}
