@@ -127,6 +127,8 @@ impl Sessions {
     pub(crate) fn executed(&mut self, tag: SessionTag, reply: &Reply, config: &StoreConfig) {
         if let Some(session) = self.table.get_mut(&tag.session) {
             session.replies.executed(tag.sequence, reply.to_bytes(), limits(config));
+            // The command itself may have had it computed.
+            session.digest = None;
         }
     }
 

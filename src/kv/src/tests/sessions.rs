@@ -206,3 +206,13 @@ fn a_gap_in_the_order_is_not_executed() {
     let mut store = Store::default();
     apply_committed(&mut store, &Committed::new(consensusctl_core::Index(2), Epoch(1), Vec::new()));
 }
+
+/// The command computes the session's digest between its admission and its reply.
+#[test]
+fn a_snapshot_can_be_restored_after_one_was_pinned_in_a_session() {
+    let mut client = Client::new();
+    let session = client.open();
+    client.call(session, 1, Op::PinSnapshot).unwrap();
+    let snapshot = <crate::Store as consensusctl_core::StateMachine>::snapshot(&mut client.store, 1 << 20);
+    assert_eq!(super::restored(Store::default(), &*snapshot).digest(), client.store.digest());
+}
