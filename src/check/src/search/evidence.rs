@@ -78,7 +78,9 @@ impl Footprint {
     fn txn(&mut self, request: &TxnRequest) {
         self.compares
             .extend(request.compare.iter().map(|compare| KeyRange::new(&compare.key, &compare.range_end)));
-        for op in request.success.iter().chain(&request.failure) {
+        // Without comparisons, all writes are certain, so those of the other branch must not count.
+        let failure = request.failure.iter().filter(|_| !request.compare.is_empty());
+        for op in request.success.iter().chain(failure) {
             match op {
                 TxnOp::Range(request) => self.range(request),
                 TxnOp::Put(request) => self.put(&request.key, &request.value, request.ignore_value),
@@ -215,5 +217,21 @@ impl Observations {
                 _ => {}
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_kv::PutRequest;
+
+    use super::*;
+
+    #[test]
+    fn a_branch_that_cannot_be_taken_writes_nothing() {
+        let put =
+            |key: &'static str| vec![TxnOp::Put(PutRequest { key: key.into(), ..PutRequest::default() })];
+        let txn = TxnRequest { compare: Vec::new(), success: put("a"), failure: put("b") };
+        let footprint = Footprint::of(&Op::Txn(txn));
+        assert!(footprint.may_write(b"a") && !footprint.may_write(b"b"));
     }
 }
