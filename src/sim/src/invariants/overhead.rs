@@ -27,6 +27,7 @@ pub(crate) struct Overhead {
     elections: u64,
     calls: u64,
     slots: u64,
+    executed: u64,
     messages: u64,
     bytes: u64,
     syncs: u64,
@@ -61,6 +62,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             elections: self.observed.invariants.elections(),
             calls: self.observed.stats.operations + self.observed.stats.retries,
             slots: self.observed.agreement.last().0,
+            executed: self.observed.executed,
             messages: honest.map(|(_, count)| count).sum(),
             bytes: self.observed.bytes,
             syncs: self.observed.syncs,
@@ -104,7 +106,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 "syncs-are-needed",
                 "syncs were made",
                 now.syncs - before.syncs,
-                P::SYNCS_PER_TEN_SLOTS.map(|syncs| nodes * (syncs * slots / 10 + SYNCS_TO_CATCH_UP)),
+                P::SYNCS_PER_TEN_SLOTS
+                    .map(|syncs| syncs * (now.executed - before.executed) / 10 + nodes * SYNCS_TO_CATCH_UP),
             ),
         ];
         for (invariant, what, count, most) in bounds {

@@ -134,6 +134,8 @@ pub(crate) struct RunObservations<P: Simulated> {
     pub(crate) traffic: BTreeMap<(usize, usize, &'static str), u64>,
     /// The size of all messages of honest nodes, in bytes.
     pub(crate) bytes: u64,
+    /// How many slots honest nodes have committed, each node counted.
+    pub(crate) executed: u64,
     /// How many times honest nodes have synced their logs.
     pub(crate) syncs: u64,
     pub(crate) overload: Overload,
@@ -198,6 +200,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             reported: BTreeMap::new(),
             traffic: BTreeMap::new(),
             bytes: 0,
+            executed: 0,
             syncs: 0,
             overload: Overload::default(),
         };

@@ -364,6 +364,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 for proposal in &slot.proposals {
                     self.no_longer_pending(n, Ticket::Command(proposal.id));
                 }
+                self.observed.executed += 1;
                 self.observed.invariants.committed(node, slot)?;
                 slot.configuration
                     .iter()
