@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Simulated as _, Violation};
-use consensusctl_core::{Configuration, DataId, Encode as _, Index, NodeId, Protocol as _};
+use consensusctl_core::{Configuration, DataId, Encode as _, Index, NodeId};
 
 use super::disk::{DiskWrite, NodeView};
 use super::overhead::Overhead;
@@ -220,7 +220,7 @@ impl RaftInvariants {
     /// A leader has a quorum of durable votes, because votes must not count before they are durable. Only the votes in
     /// the directories that the configuration names count.
     fn elected(&self, node: NodeId, replica: &Raft) -> CheckResult {
-        let (term, configuration) = (replica.term(), replica.configuration());
+        let (term, configuration) = (replica.term(), replica.server.configuration());
         let has_voted = |id| {
             let data = configuration.get(id).and_then(|member| member.data);
             data.is_some_and(|data| self.votes.get(&(term, id, data)) == Some(&node))
