@@ -24,7 +24,7 @@ pub(super) struct Requests {
     client: usize,
     generator: Generator,
     /// The weights of: puts, reads, serializable reads, compare-and-swaps, any operation on keys, bulk puts, compactions,
-    /// leases, users, alarms, the end of alarms, a snapshot.
+    /// leases, users, alarms, the end of alarms, rare requests.
     weights: [u32; 12],
     /// What it asks for before anything else, the last one first.
     planned: Vec<Op>,
@@ -92,6 +92,7 @@ impl Requests {
                 Op::Alarm(AlarmOp::Disarm(Alarm { kind, member: NodeId::ZERO }))
             }
             _ if rng.chance(100) => Op::PinSnapshot,
+            _ if rng.chance(500) => self.put_and_list(rng),
             _ => Op::Range(RangeRequest::only_revision()),
         };
         let is_serializable = kind == Some(2) || (op.is_read_only() && kind != Some(1) && rng.chance(200));
@@ -119,6 +120,15 @@ impl Requests {
         let put = |key: &Bytes| TxnOp::Put(PutRequest { key: key.clone(), ..PutRequest::default() });
         let success = self.generator.keys[first..].iter().take(BULK).map(put).collect();
         Op::Txn(TxnRequest { compare: Vec::new(), success, failure: Vec::new() })
+    }
+
+    /// A write that must be undone if the listing after it is too large.
+    fn put_and_list(&mut self, rng: &mut Rng) -> Op {
+        let put =
+            PutRequest { key: self.generator.key(rng), value: self.value(rng), ..PutRequest::default() };
+        let KeyRange { key, range_end } = KeyRange::ALL;
+        let list = RangeRequest { key, range_end, limit: 100, ..RangeRequest::default() };
+        Op::Txn(TxnRequest { success: vec![TxnOp::Put(put), TxnOp::Range(list)], ..TxnRequest::default() })
     }
 
     /// No id is granted twice, because a history does not show when a lease ends.
