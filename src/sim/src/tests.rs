@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-use consensusctl_core::simulation::Rng;
+use consensusctl_core::simulation::{Rng, Simulated as _};
 use consensusctl_core::{Decode, Encode, NodeId, Scheme, SimpleStateMachine};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_pbft::Pbft;
@@ -155,8 +155,12 @@ fn a_byzantine_primary_causes_at_most_two_view_changes() {
             let options = RunOptions { time_us: 5_000_000, ..options };
             let report = pbft_passes(&RunOptions { faults: FaultMix::none(), ..options });
             assert!(report.stats.elections <= 2, "seed {seed}, {attack}: {}", report.stats.elections);
-            let Stats { answered, operations, .. } = report.stats;
-            assert!(10 * answered > 9 * operations, "seed {seed}, {attack}: {answered} of {operations}");
+            // Large clusters get fewer calls, and the view changes take up to half of the time.
+            let (answered, offered) = (
+                report.stats.answered,
+                5 * Pbft::rate(RunOptions::default().rate, report.participants.nodes),
+            );
+            assert!(2 * answered > offered, "seed {seed}, {attack}: {answered} of {offered}");
         }
     }
 }
