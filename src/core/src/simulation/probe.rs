@@ -61,7 +61,7 @@ impl Probe {
     }
 }
 
-/// Marks a branch as a [`Probe`](crate::simulation::Probe), optionally with a
+/// Marks a branch as a [`Probe`], optionally with a
 /// [kind](crate::simulation::ProbeKind) and a condition. The condition is evaluated only in the simulator.
 ///
 /// ```
