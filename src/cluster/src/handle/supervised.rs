@@ -211,7 +211,10 @@ pub(crate) async fn connect(dir: &ClusterDir) -> Result<UnixStream> {
             Ok(stream) => return Ok(stream),
             Err(error) => error,
         };
-        if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) {
+        // A supervisor that exits resets the connections that it has not accepted yet.
+        let is_not_listening =
+            [io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused, io::ErrorKind::ConnectionReset];
+        if !is_not_listening.contains(&error.kind()) {
             let doing = format!("cannot connect to the supervisor of the cluster {} at", dir.name());
             return Err(Error::at(&doing, &path, &error).into_unreachable());
         }
