@@ -58,6 +58,11 @@ impl Errors {
 }
 
 impl LatencyRecorder {
+    /// Whether no call has ended, with or without an answer.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.commands() == 0 && self.errors.total() == 0
+    }
+
     pub(crate) fn new() -> Self {
         let latencies = Histogram::new_with_bounds(1, LONGEST_US, 3);
         Self { latencies: latencies.expect("bounds and precision are valid"), errors: Errors::default() }

@@ -21,6 +21,9 @@ use crate::{BenchTarget, Caller, Figures, Load, MIN_WATCHED_BYTES, Meter, System
 
 /// How long a caller pauses after a failed call, so that refused calls do not become a load of their own.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
+/// For how long the measurement window is extended by its length while no call has ended in it. A stall then counts as low
+/// throughput.
+const MAX_EXTENSION: Duration = Duration::from_secs(30);
 /// How many callers write the keys before a read benchmark: enough for large batches, but too few to overload a node.
 const FILLERS: usize = 64;
 /// How many times writing such a key is attempted.
@@ -132,6 +135,10 @@ pub fn measure<'a>(
         let started = Instant::now();
         shared.counting.store(true, Relaxed);
         pause(load.seconds, &mut interrupted).await;
+        let (limit, is_empty) = (Instant::now() + MAX_EXTENSION, || lock(&shared.tally).is_empty());
+        while is_empty() && Instant::now() < limit && !*interrupted.borrow() {
+            pause(load.seconds, &mut interrupted).await;
+        }
         let after = (meter.read().await, processor_time(&target.processes));
         shared.counting.store(false, Relaxed);
         let took = started.elapsed();

@@ -51,7 +51,7 @@ pub(crate) struct LoadArgs {
     /// caller]
     #[arg(long, value_name = "N", value_parser = callers)]
     connections: Option<usize>,
-    /// Measurement window, in seconds
+    /// Measurement window, in seconds; it is extended if no call has ended in it
     #[arg(long, value_name = "S", default_value = "5", value_parser = seconds)]
     seconds: f64,
     /// Warm-up before each measurement window, in seconds
