@@ -287,7 +287,8 @@ fn unknown_adversaries_are_refused_and_too_many_cause_a_warning() {
         .fails(2, "error: --malicious none cannot be combined with Byzantine nodes");
     let warning = "2 of 4 replicas lie: outside the fault model, which tolerates 1";
     let up = lab.start_with(&["--malicious", "3,4"]).ok();
-    assert!(up.stderr.ends_with(&format!("\nwarning: {warning}\n")), "{up:#?}");
+    // With two liars, a warning about the cluster's health may follow.
+    assert!(up.stderr.contains(&format!("\nwarning: {warning}\n")), "{up:#?}");
     assert_eq!(lab.status()["warnings"][0], warning);
     assert!(lab.run(&["status"]).ok().stdout.contains(warning));
 }
