@@ -1,4 +1,4 @@
-//! The decisions of clients and of a node's tasks, as state machines without I/O.
+//! The decisions of clients, of a node's tasks and of the operator's commands, as state machines without I/O.
 //!
 //! What decides is pure, and what does I/O decides nothing. A caller tells one of these types what time it is and what
 //! has happened, and does what it is told in return. In production, the callers are tokio tasks. The simulator calls the
@@ -32,13 +32,29 @@
 //! | [`WaitQueue`], [`Waiter`] | who holds a lock, or wins an election |
 //! | [`LeaseKeeper`] | when a member votes to end a lease |
 //! | [`Maintainer`] | when a member votes on compactions, the quota and the time |
+//! | [`QuorumCalls`], [`Incarnations`] | what a client with a key sends, in which incarnation, and which members it trusts |
+//! | [`WatchAgreement`] | which changes such a client accepts |
+//! | [`AddressBook`], [`Removals`] | whom a node calls, whom it cuts off, and when it ends because it was removed |
+//! | [`Handshake`], [`Markers`], [`Commits`] | whom a node accepts, and whether its own data is an older copy |
+//! | [`MemberSearch`], [`CurrentMembers`] | under BFT, whom the operator takes for the members, and which change to sign |
 
 mod attempts;
 mod keepers;
+mod links;
+mod quorum;
 mod sequence_numbers;
+mod signed_change;
 mod wait_queue;
 
 pub use attempts::{AfterFailure, AttemptFailure, Attempts, Retry, next_endpoint};
 pub use keepers::{CHECK_INTERVAL, Leadership, LeaseKeeper, Maintainer};
+pub use links::address_book::AddressBook;
+pub use links::handshake::{Greeting, Handshake, HandshakeSetup};
+pub use links::markers::{Commits, Markers};
+pub use links::removals::Removals;
+pub use quorum::calls::{ClientHost, QuorumCalls, QuorumError, QuorumOutput};
+pub use quorum::incarnations::Incarnations;
+pub use quorum::watch::{ReportEnd, WatchAgreement, WatchProgress};
 pub use sequence_numbers::SequenceNumbers;
+pub use signed_change::{ChangeStep, Claim, CurrentMembers, MemberSearch, vouched};
 pub use wait_queue::{QueueEntry, Turn, WaitQueue, Waiter, Wakeup};

@@ -145,10 +145,11 @@ fn with_length(bytes: &[u8]) -> Bytes {
 }
 
 impl<M: StateMachine> Backup<M> {
-    /// Reads a backup and checks everything in it. `fault_model` returns the fault model of a protocol, or `None` if
-    /// there is no such protocol.
+    /// Reads a backup and checks everything in it. `empty` is as for [`open`](crate::open). `fault_model` returns the fault
+    /// model of a protocol, or `None` if there is no such protocol.
     pub fn read(
         input: impl Read,
+        empty: M,
         fault_model: impl FnOnce(&str) -> Option<FaultModel>,
     ) -> Result<Self, BackupError> {
         let mut input = BackupReader { file: input, checksum: Sha256::new(), bytes: 0 };
@@ -173,7 +174,7 @@ impl<M: StateMachine> Backup<M> {
             return Err(BackupError::UnknownProtocol(protocol));
         };
         let mut restore =
-            M::restore(State::new(M::default(), &Configuration::default(), fault_model), index, digest);
+            M::restore(State::new(empty, &Configuration::default(), fault_model), index, digest);
         for number in 0..pieces {
             restore.add(number, input.take_with_length()?)?;
         }
@@ -294,7 +295,7 @@ mod tests {
     #[test]
     fn a_backup_has_the_state_and_starts_a_cluster_with_all_its_members() {
         let (digest, bytes) = backup("known");
-        let mut backup = Backup::<Store>::read(&bytes[..], model).unwrap();
+        let mut backup = Backup::read(&bytes[..], Store::new(), model).unwrap();
         assert_eq!(backup.origin, BackupOrigin { cluster_id: 7, protocol: "known".to_owned() });
         assert_eq!(backup.state.digest(), digest);
         let member = BootstrapMember { id: NodeId(1), cluster_id: 8, keys: Keys::default() };
@@ -315,21 +316,24 @@ mod tests {
         let attestation =
             Attestation { members: "members".into(), signatures: [(NodeId(2), Signature([7; 64]))].into() };
         write_attestation(&attestation, &mut bytes).unwrap();
-        assert_eq!(Backup::<Store>::read(&bytes[..], model).unwrap().attestation, Some(attestation));
+        assert_eq!(Backup::read(&bytes[..], Store::new(), model).unwrap().attestation, Some(attestation));
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;
-            assert!(Backup::<Store>::read(&damaged[..], model).is_err(), "byte {at}");
+            assert!(Backup::read(&damaged[..], Store::new(), model).is_err(), "byte {at}");
         }
         for length in [0, 3, 70, 600, bytes.len() - 1] {
-            assert!(Backup::<Store>::read(&bytes[..length], model).is_err(), "{length} bytes");
+            assert!(Backup::read(&bytes[..length], Store::new(), model).is_err(), "{length} bytes");
         }
         assert!(matches!(
-            Backup::<Store>::read(&[&bytes[..], b"x"].concat()[..], model),
+            Backup::read(&[&bytes[..], b"x"].concat()[..], Store::new(), model),
             Err(BackupError::Damaged(_))
         ));
-        assert!(matches!(Backup::<Store>::read(&[1; 2000][..], model), Err(BackupError::NotABackup)));
+        assert!(matches!(Backup::read(&[1; 2000][..], Store::new(), model), Err(BackupError::NotABackup)));
         let (_, bytes) = backup("other");
-        assert!(matches!(Backup::<Store>::read(&bytes[..], model), Err(BackupError::UnknownProtocol(_))));
+        assert!(matches!(
+            Backup::read(&bytes[..], Store::new(), model),
+            Err(BackupError::UnknownProtocol(_))
+        ));
     }
 }

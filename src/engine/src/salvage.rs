@@ -67,11 +67,12 @@ struct Base<'a> {
     damage: Option<WalError>,
 }
 
-/// Reads the data of stopped nodes, without changing it, and returns the best state.
+/// Reads the data of stopped nodes, without changing it, and returns the best state. `empty` is as for
+/// [`open`](crate::open).
 pub fn salvage<P: Protocol, M: StateMachine>(
     disk: &dyn Disk,
     survivors: &[Survivor],
-    trusted: &TrustedCluster,
+    (trusted, empty): (&TrustedCluster, &M),
     report: SalvageReport<'_, M>,
 ) -> Option<Salvage<M>> {
     let (mut bases, mut remains) = (Vec::new(), Vec::new());
@@ -90,7 +91,7 @@ pub fn salvage<P: Protocol, M: StateMachine>(
     for (base, salvaged) in bases.into_iter().zip(P::salvage(trusted, remains)) {
         let Survivor { id, dir, .. } = base.node;
         let salvaged = salvaged.map_err(|source| OpenError::Recover { path: dir.clone(), source });
-        match salvaged.and_then(|salvaged| execute::<P, M>(base, salvaged, trusted)) {
+        match salvaged.and_then(|salvaged| execute::<P, M>(base, salvaged, trusted, empty.clone())) {
             Ok(state) => {
                 report(*id, Ok(&state));
                 keep(&mut states, state, adversaries);
@@ -134,10 +135,10 @@ fn execute<P: Protocol, M: StateMachine>(
     base: Base<'_>,
     Salvaged { slots, committed, incomplete }: Salvaged,
     trusted: &TrustedCluster,
+    empty: M,
 ) -> Result<Salvage<M>, OpenError> {
     let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
-    let (meta, state) =
-        load_state(base.snapshot, M::default(), (&bootstrap, P::FAULT_MODEL), &base.node.dir)?;
+    let (meta, state) = load_state(base.snapshot, empty, (&bootstrap, P::FAULT_MODEL), &base.node.dir)?;
     let (epoch, configuration) =
         meta.map_or((Epoch::ZERO, bootstrap), |meta| (meta.epoch, meta.configuration));
     let last_epoch = slots.last().map_or(epoch, |slot| slot.epoch);

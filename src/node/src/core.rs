@@ -5,6 +5,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use consensusctl_coordination::Removals;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Attack, Committed, Configuration, Epoch, FaultModel, Index, Input, LostCommit, Message as _, NodeId,
@@ -12,7 +13,7 @@ use consensusctl_core::{
 };
 use consensusctl_engine::telemetry::{EventKind, MessageId, MessageRecord, NodeStatus, RawEvent, Recorder};
 use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer, Ticket};
-use consensusctl_net::transport::{BadAddress, Gate, Inbox, InboxSender, Links, Received};
+use consensusctl_net::transport::{Gate, Inbox, InboxSender, Links, Received};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -23,8 +24,7 @@ use crate::messages::{Call, QuietProgress, Request, ToApply, ToLog, ToSnapshotSt
 use crate::reply::Responder;
 use crate::runtime::clock::Clock;
 use crate::runtime::counters::Counters;
-use crate::tasks::removals::Removals;
-use crate::tasks::rollback_markers::{SharedCommits, is_only_voter};
+use crate::tasks::rollback_markers::SharedCommits;
 
 /// How many items of one kind are processed in one pass. This limits how long the other kinds wait.
 const MAX_BATCH: usize = 1024;
@@ -120,7 +120,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             return;
         }
         self.configuration = Arc::clone(configuration);
-        if let Err(error) = follow(&mut self.links, &self.configuration) {
+        if let Err(error) = self.links.follow(&self.configuration) {
             tracing::error!("{error}");
         }
     }
@@ -313,7 +313,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                     continue;
                 }
                 ExecutorWork::Commit(slots) => {
-                    self.note_commits(slots);
+                    self.commits.lock().on_commit(self.origin, self.sequencer.protocol(), slots);
                     self.take_replies(slots)
                 }
                 _ => Vec::new(),
@@ -324,23 +324,6 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             return Ok(());
         }
         self.work.apply.send(ToApply::Reads(reads)).map_err(|_| Disconnected)
-    }
-
-    /// Notes what the next incarnation must know about these slots.
-    fn note_commits(&self, slots: &[Committed]) {
-        let is_own = |slot: &&Committed| {
-            slot.proposals.iter().any(|proposal| (proposal.id.origin, proposal.id.incarnation) == self.origin)
-        };
-        let is_alone = is_only_voter(self.origin.0, &self.configuration);
-        let mut commits = self.commits.lock();
-        let point = self.sequencer.protocol().commit_point();
-        // Under BFT, there is no commit point, and a copy among several voters is one of the tolerated faults.
-        commits.has_decided |= std::mem::replace(&mut commits.point, point) != point || is_alone;
-        commits.was_alone |= is_alone;
-        if commits.has_decided {
-            let last_own = slots.iter().rfind(is_own).map(|slot| (self.origin.1, slot.index));
-            commits.answered = last_own.or(commits.answered);
-        }
     }
 
     /// Takes the reply channels for these slots. Under BFT, they stay here, because the protocol decides the replies.
@@ -435,15 +418,6 @@ fn take_arrived<P: Protocol, M: StateMachine>(inputs: &mut Inputs<P, M>, batch: 
         taken += request.count();
         batch.requests.push(request);
     }
-}
-
-/// Connects to the members of a configuration, and accepts its clients.
-pub(crate) fn follow<P: Wire>(links: &mut Links<P>, configuration: &Configuration) -> Result<(), BadAddress> {
-    links.set_key_changes(&configuration.keys);
-    if configuration.is_empty() {
-        return links.set_peers_from_hints();
-    }
-    links.set_peers(configuration.members().map(|(id, member)| (id, &*member.address)))
 }
 
 /// A thread that receives effects has ended.

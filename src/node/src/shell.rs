@@ -5,14 +5,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
+use consensusctl_coordination::Removals;
 use consensusctl_core::machine::{Observer, PIECE_BYTES};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
-use consensusctl_core::{DataId, FaultModel, NodeId, StateMachine, WallTime};
+use consensusctl_core::{FaultModel, NodeId, StateMachine};
 use consensusctl_engine::telemetry::{EventKind, RawEvent, Recorder, Terms};
 use consensusctl_engine::{self as engine, EngineConfig, OpenError, Opened};
 use consensusctl_net::transport::{
-    self, Acceptor, BadAddress, Gate, Handshake, InboxSender, LinkFaults, LinkSetup, Links,
+    self, Acceptor, BadAddress, Gate, InboxSender, LinkFaults, LinkSetup, Links, SharedHandshake,
 };
 use consensusctl_wal::{DiskFault, DiskFaults, RealDisk, Run, WalOptions};
 use tokio::net::TcpListener;
@@ -20,7 +21,7 @@ use tokio::sync::{mpsc as async_mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::config::{NodeConfig, new_data_id};
-use crate::core::{Core, Inputs, Work, follow};
+use crate::core::{Core, Inputs, Work};
 use crate::failure::NodeFailure;
 use crate::handle::{Handle, Parts};
 use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToSnapshotStore};
@@ -28,7 +29,6 @@ use crate::runtime::clock::{Clock, unix_micros, wall_time};
 use crate::runtime::counters::Counters;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
 use crate::runtime::threads::ThreadContext;
-use crate::tasks::removals::Removals;
 use crate::tasks::rollback_markers::{MarkerFiles, ToMarkers, watch_incarnation};
 
 /// How many messages of each peer and client may wait for the core. At this limit, its links are not read.
@@ -117,21 +117,20 @@ impl<M: StateMachine> Node<M> {
         let faults = LinkFaults::new(rand::random());
         let (inbox, messages) = transport::inbox::<P::Message>(INBOX);
         let run = Run::new(&data_dir, recovery.last_lsn);
-        let survives_old_copy = sequencer.protocol().survives_old_copy();
         let (to_markers, for_markers) = mpsc::channel();
-        let handshake = markers
+        let (handshake, commits) = markers
             .begin(
                 &config,
                 (run, recovery.key_is_spent),
                 counters.clone(),
-                survives_old_copy,
+                sequencer.protocol(),
                 to_markers.clone(),
             )
             .map_err(OpenError::from)?;
         let mut links =
             start_links(&config, (checker, handshake.clone()), &faults, (&gate, &recorder), &inbox);
         let configuration = Arc::clone(sequencer.protocol().configuration());
-        follow(&mut links, &configuration)?;
+        links.follow(&configuration)?;
         let decided = sequencer.protocol().decided_configuration();
         links.cut_off(decided.removed());
         let listed = config.members.iter().map(|member| member.id).collect();
@@ -143,7 +142,6 @@ impl<M: StateMachine> Node<M> {
         let (publish_progress, progress) = watch::channel(Progress::of(&executor));
         let stages = Stages { logger, executor, observer, snapshot_store, data_dir };
         let (mut threads, work) = start_threads(config.id, &context, stages, publish_progress, &failed)?;
-        let commits = markers.commits(sequencer.protocol().commit_point());
         let lost = commits.lock().lost;
         let shared = commits.clone();
         let write_markers = move || markers.run(&handshake, run.incarnation, &shared, &for_markers);
@@ -320,31 +318,28 @@ fn open<P: Wire, M: StateMachine>(
     config.member().ok_or(StartError::NotAMember(config.id))?;
     // The cluster may grow.
     let wal = config.wal.with_room_for(P::largest_record(&options, 2 * config.members.len()));
-    let floor = markers.floor();
-    let opened = engine::open::<P, M>(
-        disk.wrap(Arc::new(RealDisk)),
-        EngineConfig {
-            keys: config.keys.clone(),
-            id: config.id,
-            cluster_id: config.cluster_id,
-            configuration: config.bootstrap.clone(),
-            data_dir: config.data_dir.clone(),
-            create: config.create.map(|id| if id == DataId::BOOTSTRAP { id } else { id.above(floor) }),
-            known: markers.known().map(|marker| (marker, new_data_id().above(floor))),
-            set_aside: markers.set_aside(),
-            committed: markers.committed(),
-            started: wall_time().max(WallTime(floor + 1)),
-            seed: rand::random(),
-            now: clock.now(),
-            request_timeout: config.request_timeout,
-            // Clients must not be able to know the salt of the log's checksums.
-            wal: WalOptions { salt: rand::random(), ..wal },
-            piece_bytes: PIECE_BYTES,
-            options,
-            attack: config.attack.clone(),
-        },
-        M::default(),
-    )?;
+    let settings = EngineConfig {
+        keys: config.keys.clone(),
+        id: config.id,
+        cluster_id: config.cluster_id,
+        configuration: config.bootstrap.clone(),
+        data_dir: config.data_dir.clone(),
+        create: config.create,
+        known: None,
+        set_aside: None,
+        committed: None,
+        started: wall_time(),
+        seed: rand::random(),
+        now: clock.now(),
+        request_timeout: config.request_timeout,
+        // Clients must not be able to know the salt of the log's checksums.
+        wal: WalOptions { salt: rand::random(), ..wal },
+        piece_bytes: PIECE_BYTES,
+        options,
+        attack: config.attack.clone(),
+    };
+    let settings = markers.on_disk.inform(settings, new_data_id());
+    let opened = engine::open::<P, M>(disk.wrap(Arc::new(RealDisk)), settings, M::default())?;
     let recovery = &opened.recovery;
     if recovery.is_old_copy {
         tracing::warn!(
@@ -391,7 +386,7 @@ fn recorder<P: Wire, M: StateMachine>(config: &NodeConfig, clock: &Clock) -> Rec
 
 fn start_links<P: Wire>(
     config: &NodeConfig,
-    (checker, handshake): (P::Checker, Arc<Handshake>),
+    (checker, handshake): (P::Checker, Arc<SharedHandshake>),
     faults: &LinkFaults,
     (gate, recorder): (&Gate, &Recorder),
     inbox: &InboxSender<P::Message>,

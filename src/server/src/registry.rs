@@ -118,7 +118,9 @@ impl Entry {
             check_attack: P::check_attack,
             connect: None,
             connect_equivocating: None,
-            salvage: |nodes, trusted, report| engine::salvage::<P, Store>(&RealDisk, nodes, trusted, report),
+            salvage: |nodes, trusted, report| {
+                engine::salvage::<P, Store>(&RealDisk, nodes, (trusted, &Store::new()), report)
+            },
             write_bootstrap: |backup, dir, member, options| {
                 backup.restore_to::<P>(Arc::new(RealDisk), dir, member, options)
             },
@@ -176,7 +178,7 @@ impl Entry {
     /// The size of a quorum in a cluster of this size. Any two quorums share a node, and under BFT an honest
     /// one.
     pub const fn quorum(&self, nodes: u64) -> u64 {
-        (nodes + 1 + self.adversaries(nodes as usize) as u64).div_ceil(2)
+        self.fault_model.quorum(nodes as usize) as u64
     }
 
     /// How many faults a cluster of this size tolerates, as a sentence.

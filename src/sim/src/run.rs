@@ -6,8 +6,8 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::Once;
 
 use consensusctl_check::History;
-use consensusctl_core::simulation::{CheckResult, Fingerprint, Probe, Simulated, Violation};
-use consensusctl_core::{NodeId, Scheme};
+use consensusctl_core::simulation::{CheckResult, Fingerprint, Probe, ProbeKind, Simulated, Violation};
+use consensusctl_core::{FaultModel, NodeId, Scheme};
 use consensusctl_engine::telemetry::Event;
 use serde::Serialize;
 
@@ -185,7 +185,8 @@ pub(crate) fn probes<P: Simulated, W: Workload>() -> Vec<&'static Probe> {
     let crate_of = |name: &'static str| name.split("::").next().unwrap_or(name);
     let owners = [type_name::<P>(), type_name::<W::Machine>(), "consensusctl_engine"].map(crate_of);
     let is_run = |probe: &&Probe| owners.contains(&probe.owner) || W::CRATES.contains(&probe.owner);
-    let mut probes: Vec<_> = Probe::all().filter(is_run).collect();
+    let of_others = if P::FAULT_MODEL == FaultModel::Crash { ProbeKind::Bft } else { ProbeKind::Cft };
+    let mut probes: Vec<_> = Probe::all().filter(is_run).filter(|probe| probe.kind != of_others).collect();
     probes.sort();
     probes
 }

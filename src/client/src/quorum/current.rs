@@ -1,4 +1,4 @@
-//! [`CurrentMembers`]: the nodes that a client may ask one by one, across membership changes.
+//! [`MemberEndpoints`]: the nodes that a client may ask one by one, across membership changes.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::watch::{Watch, WatchReport, follow};
 
 /// The current members. The driver updates them, and calls and watches that ask single replicas use them.
 #[derive(Debug)]
-pub(super) struct CurrentMembers {
+pub(super) struct MemberEndpoints {
     options: Options,
     now: watch::Sender<Arc<MemberSet>>,
 }
@@ -29,7 +29,7 @@ pub(super) struct MemberSet {
     pub(super) votes: usize,
 }
 
-impl CurrentMembers {
+impl MemberEndpoints {
     /// Starts with the replicas at these addresses.
     pub(super) fn new(addresses: &[String], votes: usize, options: Options) -> Result<Self, Error> {
         let any_node = AnyNode::new(addresses, options.clone())?;

@@ -41,13 +41,9 @@ impl<C: VotingClient> VotingClient for EquivocatingClient<C> {
         Self { client_a: C::new(setup.clone()), client_b: C::new(setup), targets_a, targets_b }
     }
 
-    fn next_incarnation(&self, incarnation: u64) -> Self {
-        Self {
-            client_a: self.client_a.next_incarnation(incarnation),
-            client_b: self.client_b.next_incarnation(incarnation),
-            targets_a: self.targets_a.clone(),
-            targets_b: self.targets_b.clone(),
-        }
+    fn start_incarnation(&mut self, incarnation: u64) {
+        self.client_a.start_incarnation(incarnation);
+        self.client_b.start_incarnation(incarnation);
     }
 
     fn checker(&self) -> <C::Protocol as Protocol>::Checker {

@@ -8,26 +8,18 @@
 //! One task owns the sans-I/O client, its links and its timer, so no locks are needed. All calls that are in the queue
 //! when the task reads it form one batch.
 //!
-//! # Invariants
-//!
-//! 1. Nothing is sent before enough replicas are connected to agree on an answer. So if the cluster cannot be reached,
-//!    the call certainly had no effect.
-//! 2. A command keeps its id, and the replicas execute each id once. So it is safe to repeat, and the client needs no
-//!    session.
-//! 3. A call ends by its deadline: with the agreed answer, or with an error that says what is known about the outcome.
+//! [`QuorumCalls`] decides what is sent, and how each call ends.
 //!
 //! # Limits
 //!
 //! Each process that uses a key is a separate incarnation of the client. The replicas remember a limited number of
 //! them, so only that many processes can use a key at the same time.
 
-mod agreement;
 mod calls;
 mod checkpoints;
 mod current;
 mod driver;
 mod equivocating;
-mod incarnation;
 mod links;
 mod response;
 #[cfg(test)]
@@ -39,15 +31,16 @@ mod watching;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calls::{Call, CallSettings, Calls};
+use calls::{Call, Calls, ThisProcess};
 pub use checkpoints::CheckpointStore;
+use consensusctl_coordination::{ClientHost as _, QuorumCalls};
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
-    ClientSetup, Configuration, Decode, Encode, Keys, NodeId, Protocol, RejectReason, VotingClient,
+    ClientSetup, Configuration, Decode, Encode, Keys, NodeId, Protocol, RejectReason, Time, VotingClient,
 };
 use consensusctl_kv::{Command, KeyRange, Limits, Op, Payload, Renewal, Reply, validate};
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
-use current::CurrentMembers;
+use current::MemberEndpoints;
 use driver::{MAX_CALLS, Replicas, drive};
 pub use equivocating::{EquivocatingClient, VARIANT_A, VARIANT_B};
 pub(crate) use response::FromResponse;
@@ -97,10 +90,10 @@ pub struct QuorumConfig {
 
 impl QuorumConfig {
     /// Creates the protocol's client, without any calls yet.
-    fn calls<C: VotingClient>(&self, options: &Options) -> Calls<C> {
+    fn calls<C: VotingClient>(&self, options: &Options) -> Calls<C::Protocol> {
         let setup = ClientSetup {
             id: self.id,
-            incarnation: 0,
+            incarnation: ThisProcess.new_incarnation(0),
             cluster_id: self.cluster_id,
             bootstrap: self.bootstrap.clone(),
             contacts: self.members.iter().map(|(id, _)| *id).collect(),
@@ -108,8 +101,8 @@ impl QuorumConfig {
             retry: self.retry,
             request_timeout: timeout_of(options),
         };
-        let settings = CallSettings { id: self.id, replicas: self.members.len(), votes: self.votes };
-        Calls::new(settings, |incarnation| C::new(ClientSetup { incarnation, ..setup }))
+        let quorum = QuorumCalls::new(Time::ZERO, setup, self.votes, |setup| Box::new(C::new(setup)));
+        Calls::new(quorum, self.checkpoints.clone())
     }
 
     /// Checks that the keys are complete; otherwise no request could get an answer.
@@ -128,9 +121,6 @@ fn timeout_of(options: &Options) -> Duration {
     options.timeout.min(MAX_TIMEOUT)
 }
 
-/// The checked messages from replicas.
-type ReplyInbox<P> = Inbox<<P as Protocol>::Message>;
-
 /// A client that accepts only answers on which f + 1 replicas agree.
 #[derive(Debug)]
 pub(crate) struct QuorumClient {
@@ -139,7 +129,7 @@ pub(crate) struct QuorumClient {
     driver: Option<JoinHandle<()>>,
     timeout: Duration,
     /// For calls that do not go through the protocol's client, such as serializable reads.
-    members: Arc<CurrentMembers>,
+    members: Arc<MemberEndpoints>,
     pub(crate) id: NodeId,
     pub(crate) login: Login,
 }
@@ -158,7 +148,7 @@ impl QuorumClient {
             cluster_id: config.cluster_id,
             keys: config.keys.clone(),
             members: config.members.clone(),
-            checker: calls.checker(),
+            checker: calls.quorum.checker(),
             inbox: mailbox,
             tls: options.tls.clone(),
         });
@@ -167,19 +157,18 @@ impl QuorumClient {
     }
 
     /// Starts the driver of a client of `replicas`, whose messages arrive through `replies`.
-    fn start<C: VotingClient>(
+    fn start<P: Protocol>(
         config: &QuorumConfig,
         options: Options,
-        calls: Calls<C>,
-        replicas: impl Replicas<C::Protocol>,
-        replies: ReplyInbox<C::Protocol>,
+        calls: Calls<P>,
+        replicas: impl Replicas<P>,
+        replies: Inbox<P::Message>,
     ) -> Result<Self, Error> {
         let addresses: Vec<_> = config.members.iter().map(|(_, address)| address.clone()).collect();
         let timeout = timeout_of(&options);
-        let members = Arc::new(CurrentMembers::new(&addresses, config.votes, options)?);
+        let members = Arc::new(MemberEndpoints::new(&addresses, config.votes, options)?);
         let (queue, queued) = mpsc::channel(MAX_CALLS);
-        let checkpoints = config.checkpoints.clone();
-        let driver = tokio::spawn(drive(calls, replicas, queued, replies, Arc::clone(&members), checkpoints));
+        let driver = tokio::spawn(drive(calls, replicas, queued, replies, Arc::clone(&members)));
         Ok(Self { queue, driver: Some(driver), timeout, members, id: config.id, login: Login::default() })
     }
 

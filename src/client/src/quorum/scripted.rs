@@ -60,11 +60,9 @@ impl VotingClient for ScriptedClient {
         Self { setup, members, waiting: BTreeSet::new(), votes: BTreeMap::new(), due: None }
     }
 
-    fn next_incarnation(&self, incarnation: u64) -> Self {
-        Self {
-            members: Arc::clone(&self.members),
-            ..Self::new(ClientSetup { incarnation, ..self.setup.clone() })
-        }
+    fn start_incarnation(&mut self, incarnation: u64) {
+        let members = Arc::clone(&self.members);
+        *self = Self { members, ..Self::new(ClientSetup { incarnation, ..self.setup.clone() }) };
     }
 
     fn checker(&self) -> <Toy as Protocol>::Checker {}

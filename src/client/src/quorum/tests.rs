@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_core::testing::ToyMessage;
-use consensusctl_core::{Scheme, SecretKey, Time};
+use consensusctl_core::testing::{Toy, ToyMessage};
+use consensusctl_core::{Scheme, SecretKey};
 use consensusctl_engine::telemetry::MessageId;
 use consensusctl_kv::{PutRequest, PutResponse, RangeRequest, RangeResponse};
 use consensusctl_net::transport::{InboxSender, Received};
@@ -37,71 +37,71 @@ fn at(ms: u64) -> Time {
     Time::from_origin(Duration::from_millis(ms))
 }
 
-fn calls() -> Calls<ScriptedClient> {
-    config().calls(&Options { timeout: Duration::from_secs(5), ..Options::default() })
+fn calls() -> Calls<Toy> {
+    config().calls::<ScriptedClient>(&Options { timeout: Duration::from_secs(5), ..Options::default() })
 }
 
 /// Makes a call that only reads.
-fn read(calls: &mut Calls<ScriptedClient>, deadline: Time) -> oneshot::Receiver<CallResult> {
+fn read(calls: &mut Calls<Toy>, deadline: Time) -> oneshot::Receiver<CallResult> {
     let (caller, result) = oneshot::channel();
     calls.on_call(Call { command: Bytes::from_static(b"read"), reads: true, deadline, caller });
     result
 }
 
-fn write(calls: &mut Calls<ScriptedClient>, deadline: Time) -> oneshot::Receiver<CallResult> {
+fn write(calls: &mut Calls<Toy>, deadline: Time) -> oneshot::Receiver<CallResult> {
     let (caller, result) = oneshot::channel();
     calls.on_call(Call { command: Bytes::from_static(b"write"), reads: false, deadline, caller });
     result
 }
 
-fn answer(calls: &mut Calls<ScriptedClient>, now: Time, from: u64, number: u64) {
-    calls.on_message(now, NodeId(from), checked(ToyMessage::Answer { number }));
+fn answer(calls: &mut Calls<Toy>, now: Time, from: u64, number: u64) {
+    calls.quorum.on_message(now, NodeId(from), checked(ToyMessage::Answer { number }));
 }
 
 #[test]
 fn nothing_is_sent_before_enough_replicas_are_connected_so_the_call_ends_as_not_executed() {
     let mut calls = calls();
     let mut first = read(&mut calls, at(50));
-    assert!(calls.advance(at(0), 0).is_empty());
-    assert!(calls.waits_for_replicas());
-    assert_eq!(calls.deadline(), Some(at(50)));
-    assert!(calls.advance(at(50), 0).is_empty());
+    assert!(calls.advance(at(0), 0, |_, _| {}).is_empty());
+    assert!(calls.quorum.waits_for_replicas());
+    assert_eq!(calls.quorum.deadline(), at(50));
+    assert!(calls.advance(at(50), 0, |_, _| {}).is_empty());
     let error = first.try_recv().unwrap().unwrap_err();
     assert_eq!(error, Error::Unreachable { message: "none of the 4 replicas answers".to_owned() });
 
     let mut second = read(&mut calls, at(100));
-    assert!(calls.advance(at(60), 1).is_empty());
-    assert!(calls.advance(at(100), 1).is_empty());
+    assert!(calls.advance(at(60), 1, |_, _| {}).is_empty());
+    assert!(calls.advance(at(100), 1, |_, _| {}).is_empty());
     let error = second.try_recv().unwrap().unwrap_err();
     assert!(error.never_executed());
     assert_eq!(error.to_string(), "1 of 4 replicas could be reached, but 2 must agree on the answer");
-    assert_eq!((calls.pending(), calls.deadline()), (0, None));
+    assert_eq!((calls.pending(), calls.quorum.deadline()), (0, at(1000)), "it only polls for members");
 }
 
 #[test]
 fn calls_that_waited_for_replicas_are_sent_together_once_enough_are_connected() {
     let mut calls = calls();
     let _waiting = [read(&mut calls, at(500)), read(&mut calls, at(500))];
-    assert!(calls.advance(at(0), 1).is_empty());
-    let sent = calls.advance(at(10), 2);
+    assert!(calls.advance(at(0), 1, |_, _| {}).is_empty());
+    let sent = calls.advance(at(10), 2, |_, _| {});
     assert_eq!(sent.len(), 2 * 4, "each call to each replica");
-    assert!(!calls.waits_for_replicas());
-    assert_eq!(calls.deadline(), Some(at(110)), "this is when the client repeats them");
-    assert_eq!(calls.advance(at(110), 2).len(), 2);
+    assert!(!calls.quorum.waits_for_replicas());
+    assert_eq!(calls.quorum.deadline(), at(110), "this is when the client repeats them");
+    assert_eq!(calls.advance(at(110), 2, |_, _| {}).len(), 2);
 }
 
 #[test]
 fn one_replica_is_not_enough_but_two_that_agree_are() {
     let mut calls = calls();
     let mut result = read(&mut calls, at(500));
-    calls.advance(at(0), 4);
+    calls.advance(at(0), 4, |_, _| {});
     answer(&mut calls, at(1), 4, 666);
     answer(&mut calls, at(2), 4, 666);
     answer(&mut calls, at(3), 1, 42);
-    calls.advance(at(3), 4);
+    calls.advance(at(3), 4, |_, _| {});
     assert!(result.try_recv().is_err(), "no two replicas agree yet");
     answer(&mut calls, at(4), 2, 42);
-    calls.advance(at(4), 4);
+    calls.advance(at(4), 4, |_, _| {});
     let agreed = Reply::from_bytes(result.try_recv().unwrap().unwrap()).unwrap().unwrap();
     assert_eq!(PutResponse::of(agreed).unwrap().revision, 42);
     assert_eq!(calls.pending(), 0);
@@ -112,17 +112,17 @@ fn without_agreement_the_outcome_is_unknown_and_the_error_says_how_many_answered
     let mut calls = calls();
     answer(&mut calls, at(0), 3, 1);
     let mut result = read(&mut calls, at(500));
-    calls.advance(at(1), 4);
+    calls.advance(at(1), 4, |_, _| {});
     answer(&mut calls, at(2), 1, 1);
     answer(&mut calls, at(2), 2, 2);
-    calls.advance(at(500), 4);
+    calls.advance(at(500), 4, |_, _| {});
     let error = result.try_recv().unwrap().unwrap_err();
     assert!(!error.never_executed());
     let text = "the outcome is unknown: timed out waiting for a quorum; 2 of 4 replicas answered";
     assert_eq!(error.to_string(), text, "replica 3 sent its message before the call");
     // An agreement that comes too late is ignored.
     answer(&mut calls, at(501), 3, 1);
-    calls.advance(at(501), 4);
+    calls.advance(at(501), 4, |_, _| {});
 }
 
 #[test]
@@ -130,9 +130,9 @@ fn a_rejection_says_whether_it_may_have_been_executed() {
     for (number, never_executed) in [(2, true), (3, false)] {
         let mut calls = calls();
         let mut result = read(&mut calls, at(500));
-        calls.advance(at(0), 4);
-        calls.on_message(at(1), NodeId(1), checked(ToyMessage::Tell { number }));
-        calls.advance(at(1), 4);
+        calls.advance(at(0), 4, |_, _| {});
+        calls.quorum.on_message(at(1), NodeId(1), checked(ToyMessage::Tell { number }));
+        calls.advance(at(1), 4, |_, _| {});
         let error = result.try_recv().unwrap().unwrap_err();
         assert_eq!(error.never_executed(), never_executed);
         assert!(error.to_string().contains("too many requests; 1 of 4 replicas answered"), "{error}");
@@ -149,36 +149,36 @@ fn commands(sent: &[(NodeId, ToyMessage)]) -> Vec<Bytes> {
 }
 
 /// Two replicas, which are enough, give this answer to the first waiting request. Returns the messages that follow.
-fn agree(calls: &mut Calls<ScriptedClient>, now: Time, number: u64) -> Vec<(NodeId, ToyMessage)> {
+fn agree(calls: &mut Calls<Toy>, now: Time, number: u64) -> Vec<(NodeId, ToyMessage)> {
     answer(calls, now, 1, number);
     answer(calls, now, 2, number);
-    calls.advance(now, 4)
+    calls.advance(now, 4, |_, _| {})
 }
 
 #[test]
 fn a_write_is_sent_only_after_the_replicas_have_answered_this_incarnation() {
     let mut calls = calls();
     let mut result = write(&mut calls, at(500));
-    let sent = commands(&calls.advance(at(0), 4));
+    let sent = commands(&calls.advance(at(0), 4, |_, _| {}));
     assert_eq!(sent.len(), 1);
     let opening = Command::from_bytes(sent[0].clone()).unwrap();
     assert!(opening.op.is_read_only(), "{opening:?}");
-    assert!(calls.advance(at(1), 4).is_empty(), "one read opens the incarnation");
+    assert!(calls.advance(at(1), 4, |_, _| {}).is_empty(), "one read opens the incarnation");
     assert_eq!(commands(&agree(&mut calls, at(2), 7)), ["write"]);
     agree(&mut calls, at(3), 42);
     let agreed = Reply::from_bytes(result.try_recv().unwrap().unwrap()).unwrap().unwrap();
     assert_eq!(PutResponse::of(agreed).unwrap().revision, 42);
     let _next = write(&mut calls, at(500));
-    assert_eq!(commands(&calls.advance(at(4), 4)), ["write"], "the incarnation is open");
+    assert_eq!(commands(&calls.advance(at(4), 4, |_, _| {})), ["write"], "the incarnation is open");
 }
 
 #[test]
 fn a_write_in_an_incarnation_that_was_never_opened_is_certainly_not_executed() {
     let mut calls = calls();
     let mut result = write(&mut calls, at(500));
-    calls.advance(at(0), 4);
+    calls.advance(at(0), 4, |_, _| {});
     answer(&mut calls, at(1), 3, 7);
-    calls.advance(at(500), 4);
+    calls.advance(at(500), 4, |_, _| {});
     let error = result.try_recv().unwrap().unwrap_err();
     assert!(error.never_executed());
     let message = "timed out waiting for a quorum; 1 of 4 replicas answered".to_owned();
@@ -190,7 +190,7 @@ fn if_the_replicas_refuse_an_incarnation_the_client_continues_in_a_higher_one_wi
     let mut calls = calls();
     let (mut first, mut second) = (read(&mut calls, at(500)), write(&mut calls, at(500)));
     assert_eq!(
-        commands(&calls.advance(at(0), 4)).len(),
+        commands(&calls.advance(at(0), 4, |_, _| {})).len(),
         2,
         "the read, and the one that opens the incarnation"
     );
@@ -211,10 +211,10 @@ fn if_the_replicas_refuse_an_incarnation_the_client_continues_in_a_higher_one_wi
 fn the_outcome_of_a_write_is_unknown_if_its_incarnation_is_dropped_but_the_next_write_succeeds() {
     let mut calls = calls();
     let _opens = read(&mut calls, at(500));
-    calls.advance(at(0), 4);
+    calls.advance(at(0), 4, |_, _| {});
     agree(&mut calls, at(1), 1);
     let mut lost = write(&mut calls, at(500));
-    calls.advance(at(2), 4);
+    calls.advance(at(2), 4, |_, _| {});
     assert!(agree(&mut calls, at(3), INCARNATION_ENDED).is_empty());
     let error = lost.try_recv().unwrap().unwrap_err();
     assert!(
@@ -222,7 +222,7 @@ fn the_outcome_of_a_write_is_unknown_if_its_incarnation_is_dropped_but_the_next_
         "{error}"
     );
     let mut next = write(&mut calls, at(500));
-    calls.advance(at(4), 4);
+    calls.advance(at(4), 4, |_, _| {});
     agree(&mut calls, at(5), 2);
     agree(&mut calls, at(6), 3);
     assert!(next.try_recv().unwrap().is_ok());

@@ -3,31 +3,12 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
+use consensusctl_coordination::{ReportEnd, WatchAgreement, WatchProgress};
 use consensusctl_kv::Compacted;
 use tokio::sync::mpsc;
 
-use super::agreement::{WatchAgreement, agreed_revision};
 use crate::Error;
 use crate::watch::{Watch, WatchEnd, WatchReport};
-
-/// A replica's watch.
-struct ReplicaWatch {
-    watch: Watch,
-    /// The first revision that it was asked for.
-    from: i64,
-    /// Why it has ended, if it has.
-    end: Option<WatchEnd>,
-}
-
-impl ReplicaWatch {
-    /// Whether its watch can be replaced by one that starts after revision `accepted`: the compaction that ended it no
-    /// longer matters, because the other replicas have reported what it lacks. It is replaced only after progress, so a
-    /// Byzantine replica that reports false compactions gains nothing.
-    fn can_start_again(&self, accepted: i64) -> bool {
-        let Some(WatchEnd::Compacted(Compacted { revision })) = self.end else { return false };
-        revision <= accepted + 1 && self.from <= accepted
-    }
-}
 
 /// Sends what `votes` of the replicas report from revision `from` on, until the receiver is dropped. `start` starts the
 /// watch of a replica at a revision.
@@ -38,17 +19,15 @@ pub(super) async fn agree(
     from: i64,
     reports: mpsc::Sender<WatchReport>,
 ) {
-    let mut agreement = WatchAgreement::new(replicas, votes, from - 1);
-    let new = |replica, from| ReplicaWatch { watch: start(replica, from), from, end: None };
-    let mut replicas: Vec<ReplicaWatch> = (0..replicas).map(|replica| new(replica, from)).collect();
-    let mut first = 0;
+    let mut agreement = WatchAgreement::new(replicas, votes, from);
+    let mut watches: Vec<Watch> = (0..replicas).map(|replica| start(replica, from)).collect();
+    let (mut first, mut refusal) = (0, None);
     loop {
         // The replicas are polled in round robin, so that one with many reports does not keep the others waiting.
         let next = poll_fn(|context| {
-            for replica in (first..replicas.len()).chain(0..first) {
-                if replicas[replica].end.is_none()
-                    && agreement.has_room_for(replica)
-                    && let Poll::Ready(report) = replicas[replica].watch.poll_next(context)
+            for replica in (first..replicas).chain(0..first) {
+                if agreement.listens_to(replica)
+                    && let Poll::Ready(report) = watches[replica].poll_next(context)
                 {
                     return Poll::Ready((replica, report));
                 }
@@ -59,54 +38,35 @@ pub(super) async fn agree(
             next = next => next,
             () = reports.closed() => return,
         };
-        first = (replica + 1) % replicas.len();
-        match report {
-            Ok(changes) => agreement.add(replica, changes),
-            Err(end) => replicas[replica].end = Some(end),
-        }
-        if let Some(changes) = agreement.accept()
+        first = (replica + 1) % replicas;
+        let report = report.map_err(|end| match end {
+            WatchEnd::Compacted(Compacted { revision }) => ReportEnd::Compacted(revision),
+            WatchEnd::TooLarge { revision } => ReportEnd::TooLarge(revision),
+            WatchEnd::Refused(error) => {
+                refusal.get_or_insert(error);
+                ReportEnd::Refused
+            }
+        });
+        let WatchProgress { changes, restart, end } = agreement.on_report(replica, report);
+        if let Some(changes) = changes
             && reports.send(Ok(changes)).await.is_err()
         {
             return;
         }
-        let accepted = agreement.accepted();
-        for (number, replica) in replicas.iter_mut().enumerate() {
-            if replica.can_start_again(accepted) {
-                *replica = new(number, accepted + 1);
-            }
+        for replica in restart {
+            watches[replica] = start(replica, agreement.next_revision());
         }
-        if let Some(end) = agreed_end(&replicas, votes, accepted) {
-            // The caller may have dropped the watch.
-            let _ = reports.send(Err(end)).await;
-            return;
-        }
+        let disagree = || Error::Unreachable { message: "the replicas disagree about the watch".to_owned() };
+        let end = match end {
+            None => continue,
+            Some(ReportEnd::Compacted(revision)) => Compacted { revision }.into(),
+            Some(ReportEnd::TooLarge(revision)) => WatchEnd::TooLarge { revision },
+            Some(ReportEnd::Refused) => WatchEnd::Refused(refusal.unwrap_or_else(disagree)),
+        };
+        // The caller may have dropped the watch.
+        let _ = reports.send(Err(end)).await;
+        return;
     }
-}
-
-/// Why no more changes can be accepted, if that is the case.
-fn agreed_end(replicas: &[ReplicaWatch], votes: usize, accepted: i64) -> Option<WatchEnd> {
-    let ends = || replicas.iter().filter_map(|replica| replica.end.as_ref());
-    // If this many replicas say that changes were compacted, one of them is honest, so it is true.
-    let compacted = ends().filter_map(|end| match end {
-        WatchEnd::Compacted(Compacted { revision }) => Some(*revision),
-        _ => None,
-    });
-    if let Some(revision) = agreed_revision(compacted.filter(|revision| *revision > accepted + 1), votes) {
-        return Some(Compacted { revision }.into());
-    }
-    if replicas.len() - ends().count() >= votes {
-        return None;
-    }
-    let too_large = ends().filter_map(|end| match end {
-        WatchEnd::TooLarge { revision } => Some(*revision),
-        _ => None,
-    });
-    if let Some(revision) = agreed_revision(too_large, votes) {
-        return Some(WatchEnd::TooLarge { revision });
-    }
-    let disagree = || Error::Unreachable { message: "the replicas disagree about the watch".to_owned() };
-    let refused = ends().find(|end| matches!(end, WatchEnd::Refused(_)));
-    Some(refused.cloned().unwrap_or_else(|| WatchEnd::Refused(disagree())))
 }
 
 #[cfg(test)]

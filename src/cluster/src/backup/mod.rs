@@ -24,7 +24,8 @@ const FIRST: Index = Index(1);
 pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Result<Backup<Store>> {
     let fault_model = |protocol: &str| Some(registry::find(protocol)?.fault_model);
     let opened = File::open(file).map_err(BackupError::from);
-    let read = opened.and_then(|input| Backup::read(BufReader::new(observe(input)), fault_model));
+    let read =
+        opened.and_then(|input| Backup::read(BufReader::new(observe(input)), Store::new(), fault_model));
     read.map_err(|error| Error::usage(format!("cannot use the backup {}: {error}", file.display())))
 }
 

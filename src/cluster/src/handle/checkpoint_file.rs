@@ -1,11 +1,7 @@
 //! [`CheckpointFiles`]: the trusted checkpoint of a client, on disk.
 //!
 //! The operator's checkpoint is in the configuration file. A client that verifies a later configuration writes it next
-//! to its private key, and starts from there the next time. The minimum f always comes from the operator.
-//!
-//! A saved checkpoint is only as good as the one from which the client verified it. So it is discarded when the
-//! operator provides a later one. Otherwise, a formerly trusted node could plant a configuration with a high index, and
-//! be believed for ever.
+//! to its private key, and starts from there the next time. See [`TrustedCheckpoint::or_saved`].
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -49,16 +45,17 @@ impl CheckpointFiles {
 
     /// The later one of the operator's checkpoint and the client's own.
     pub(crate) fn newest(&self) -> TrustedCheckpoint {
-        self.saved().filter(|saved| saved.index > self.given.index).unwrap_or(self.given)
+        self.saved().map_or(self.given, |(saved, given)| self.given.or_saved(saved, given))
     }
 
-    /// The client's own checkpoint. A key can outlive its cluster, so the file may be that of another one.
-    fn saved(&self) -> Option<TrustedCheckpoint> {
+    /// The client's own checkpoint, and the index of the operator's from which it follows. A key can outlive its cluster,
+    /// so the file may be that of another one.
+    fn saved(&self) -> Option<(TrustedCheckpoint, Index)> {
         let Saved { cluster_id, index, digest, given } =
             serde_json::from_slice(&fs::read(&self.own).ok()?).ok()?;
         let saved =
             TrustedCheckpoint { index: Index(index), digest: Digest(unhex(&digest).ok()?), ..self.given };
-        (cluster_id == self.cluster_id && given >= self.given.index.0).then_some(saved)
+        (cluster_id == self.cluster_id).then_some((saved, Index(given)))
     }
 }
 

@@ -69,7 +69,7 @@ impl AnyCluster {
             return Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)));
         }
         if entry.signs && self.file().is_some() {
-            return Ok(self.await_proven(Index::ZERO).await?.members);
+            return Ok((&self.await_proven(Index::ZERO).await?.configuration).into());
         }
         let status = self.await_leader().await?;
         status.configuration.ok_or_else(|| Error::failed("the leader has not reported the members"))

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use consensusctl_core::text::joined;
 use consensusctl_core::{Index, NodeId};
+use consensusctl_engine::telemetry::ConfigurationReport;
 
 use super::keys;
 use crate::config::{ClusterConfig, FIRST_CLIENT};
@@ -24,7 +25,10 @@ impl AnyCluster {
         }
         let was_interrupted = keys::successor_of(&keys::file_of(&config, &dir, id)).exists();
         if !was_interrupted
-            && matches!(self.await_proven(Index::ZERO).await?.members.keys.get(&id), Some(Some(_)))
+            && matches!(
+                ConfigurationReport::from(&self.await_proven(Index::ZERO).await?.configuration).keys.get(&id),
+                Some(Some(_))
+            )
         {
             return Err(
                 taken.hint("the configuration file does not list it: use the newest copy of the file")

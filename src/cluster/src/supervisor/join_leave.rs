@@ -158,7 +158,7 @@ impl Supervisor {
         let status = self.collector().collect(&self.info().into(), false).await;
         if status.entry().signs {
             let proven = proven_members(&self.config()?, &self.access(), &status).await;
-            return proven.map(|proven| proven.members).map_err(|why| {
+            return proven.map(|proven| (&proven.configuration).into()).map_err(|why| {
                 Error::unreachable(format!("no quorum can prove who the members are: {why}"))
                     .hint("start the nodes that are down")
             });

@@ -29,6 +29,17 @@ pub struct TrustedCheckpoint {
 }
 
 impl TrustedCheckpoint {
+    /// The operator's checkpoint, or a later one that a client has `saved`. The least f stays the operator's.
+    ///
+    /// A saved checkpoint is only as good as the one from which it was verified, whose index is `verified_from`. So it
+    /// counts no longer once the operator provides a later one. Otherwise, a formerly trusted node could plant a
+    /// configuration with a high index, and be believed for ever.
+    #[must_use]
+    pub fn or_saved(self, saved: Self, verified_from: Index) -> Self {
+        let counts = saved.index > self.index && verified_from >= self.index;
+        if counts { Self { min_faults: self.min_faults, ..saved } } else { self }
+    }
+
     /// Checks that the members of `proven` may answer for the cluster (rules 2 and 3).
     pub fn admits(&self, proven: &Self) -> Result<(), Distrust> {
         if proven.index < self.index {

@@ -18,17 +18,18 @@ use crate::{Configuration, Distrust, Keys, NodeId, RequestId, Time, TrustedCheck
 /// [`on_timeout`](Self::on_timeout) when [`deadline`](Self::deadline) has passed, and pass only replies that have been
 /// checked. The client may forget everything but its [checkpoint](Self::checkpoint) at a restart, as long as the next
 /// incarnation has a larger number.
-pub trait VotingClient: Sized + Send + 'static {
+pub trait VotingClient: Send + 'static {
     /// The protocol of the replicas that it talks to.
     type Protocol: Protocol;
 
     /// Creates the client.
-    fn new(setup: ClientSetup) -> Self;
+    fn new(setup: ClientSetup) -> Self
+    where
+        Self: Sized;
 
-    /// The client's next incarnation. It has no commands, but trusts exactly what this one trusts, and has the same
-    /// checker.
-    #[must_use]
-    fn next_incarnation(&self, incarnation: u64) -> Self;
+    /// Becomes the client's next incarnation. It has no commands, but trusts exactly what it trusted before, and has
+    /// the same checker.
+    fn start_incarnation(&mut self, incarnation: u64);
 
     /// The newest configuration that the client has verified or was given.
     fn checkpoint(&self) -> TrustedCheckpoint {

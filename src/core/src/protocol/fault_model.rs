@@ -38,6 +38,11 @@ impl FaultModel {
         }
     }
 
+    /// The size of a quorum of the members. Any two quorums share a node, and under BFT an honest one.
+    pub const fn quorum(self, members: usize) -> usize {
+        (members + 1 + self.max_byzantine(members)).div_ceil(2)
+    }
+
     /// The tolerated faults in a few words, for people.
     pub const fn summary(self) -> &'static str {
         match self {

@@ -23,6 +23,10 @@ pub struct Probe {
 pub enum ProbeKind {
     /// A sweep of the usual length must reach it.
     Expected,
+    /// It is expected if the protocol tolerates only crashes. Sweeps of other protocols do not list it.
+    Cft,
+    /// The same if the protocol is Byzantine fault tolerant.
+    Bft,
     /// The same, and faults may wait for it, because they are dangerous just then. Only in a protocol.
     Trigger,
     /// Only a long sweep reaches it, or only one protocol.

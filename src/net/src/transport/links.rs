@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use consensusctl_core::transport::{Identity, Lane, Wire};
-use consensusctl_core::{KeyChanges, Keys, NodeId};
+use consensusctl_coordination::AddressBook;
+use consensusctl_core::transport::{Identity, Wire};
+use consensusctl_core::{Configuration, Keys, NodeId};
 use consensusctl_engine::telemetry::{Histogram, LinkCounters, Recorder};
 use tonic::service::Routes;
 
@@ -14,7 +15,7 @@ use super::connection::server::{PeerServer, Shared};
 use super::faults::LinkFaults;
 use super::faults::filter::LinkContext;
 use super::faults::gate::Gate;
-use super::handshake::Handshake;
+use super::handshake::SharedHandshake;
 use super::handshake::probe::ProbeService;
 use super::streams::clients::Clients;
 use super::streams::inbox::InboxSender;
@@ -27,8 +28,8 @@ pub struct LinkSetup<P: Wire> {
     pub me: NodeId,
     /// The cluster's id, as in the nodes' data directories.
     pub cluster_id: u64,
-    /// The addresses of members (host and port) according to this replica's own configuration. They are tried when
-    /// a peer does not answer at the address that [`Links::set_peers`] names.
+    /// The addresses of members (host and port) according to this replica's own configuration. See
+    /// [`AddressBook`].
     pub hints: BTreeMap<NodeId, String>,
     /// This replica's credentials for TLS.
     pub credentials: Credentials,
@@ -37,7 +38,7 @@ pub struct LinkSetup<P: Wire> {
     /// The clients that have a key. Like peers, they may open [`Wire::CLIENT_LANES`].
     pub clients: BTreeSet<NodeId>,
     /// Performs the handshake with each peer.
-    pub handshake: Arc<Handshake>,
+    pub handshake: Arc<SharedHandshake>,
     /// Checks incoming messages.
     pub checker: P::Checker,
     /// The faults to inject on these links.
@@ -56,13 +57,13 @@ pub struct Links<P: Wire> {
     server: PeerServer<P>,
     acceptor: Acceptor,
     credentials: Credentials,
-    hints: BTreeMap<NodeId, String>,
-    /// For each peer: its address, and the task that connects to it.
-    dialers: BTreeMap<NodeId, (String, Dialing)>,
+    addresses: AddressBook,
+    /// For each peer: its addresses, and the task that connects to it.
+    dialers: BTreeMap<NodeId, (Vec<String>, Dialing)>,
 }
 
 impl<P: Wire> Links<P> {
-    /// Starts accepting links. There are no peers yet: see [`set_peers`](Self::set_peers).
+    /// Starts accepting links. There are no peers yet: see [`follow`](Self::follow).
     pub fn start(setup: LinkSetup<P>) -> Self {
         let LinkSetup { me, cluster_id, hints, credentials, keys, handshake, checker, inbox, .. } = setup;
         let identity = Identity { cluster_id, me, protocol: P::NAME, instance: rand::random(), keys };
@@ -71,25 +72,36 @@ impl<P: Wire> Links<P> {
         let peers = Peers::new(context, checker, inbox);
         let shared = Arc::new(Shared { identity, peers, clients, handshake });
         let (server, acceptor) = (PeerServer::new(Arc::clone(&shared)), Acceptor::new(credentials.server()));
-        Self { shared, server, acceptor, credentials, hints, dialers: BTreeMap::new() }
+        Self {
+            shared,
+            server,
+            acceptor,
+            credentials,
+            addresses: AddressBook::new(me, hints),
+            dialers: BTreeMap::new(),
+        }
     }
 
-    /// Connects to these peers, given with their addresses, and to no others from now on. An entry for this replica is
-    /// ignored. Must be called within a tokio runtime. Peers whose address is not valid get no connection.
-    pub fn set_peers<'a>(
-        &mut self,
-        peers: impl IntoIterator<Item = (NodeId, &'a str)>,
-    ) -> Result<(), BadAddress> {
+    /// Connects to the members of a configuration, and accepts its clients. Must be called within a tokio runtime.
+    /// Peers whose address is not valid get no connection.
+    pub fn follow(&mut self, configuration: &Configuration) -> Result<(), BadAddress> {
+        self.shared.clients.set_key_changes(&configuration.keys);
+        self.addresses.follow(configuration);
+        self.update_dialers()
+    }
+
+    /// Connects to the peers in the address book, and to no others.
+    fn update_dialers(&mut self) -> Result<(), BadAddress> {
         let mut before = std::mem::take(&mut self.dialers);
         let mut result = Ok(());
-        for (id, address) in peers.into_iter().filter(|(id, _)| *id != self.shared.identity.me) {
-            if let Some(unchanged) = before.remove(&id).filter(|(old, _)| old == address) {
-                self.dialers.insert(id, unchanged);
-                continue;
-            }
-            match self.dial(id, address) {
-                Ok(dialing) => drop(self.dialers.insert(id, (address.to_owned(), dialing))),
-                Err(error) => result = Err(error),
+        for (id, addresses) in &self.addresses.peers().clone() {
+            let unchanged = before.remove(id).filter(|(old, _)| old == addresses).map(|(_, dialing)| dialing);
+            match unchanged.map_or_else(|| self.dial(*id, addresses), Ok) {
+                Ok(dialing) => drop(self.dialers.insert(*id, (addresses.clone(), dialing))),
+                Err(error) => {
+                    self.addresses.forget(*id);
+                    result = Err(error);
+                }
             }
         }
         result
@@ -97,7 +109,8 @@ impl<P: Wire> Links<P> {
 
     /// Ends all links with these former members, for good. When they call, they are told that they were removed.
     pub fn cut_off(&mut self, removed: &BTreeSet<NodeId>) {
-        self.dialers.retain(|id, _| !removed.contains(id));
+        self.addresses.cut_off(removed);
+        self.dialers.retain(|id, _| self.addresses.peers().contains_key(id));
         self.server.cut_off(removed);
     }
 
@@ -106,38 +119,20 @@ impl<P: Wire> Links<P> {
         self.shared.peers.reporting_removal()
     }
 
-    /// Connects to the members in this replica's own configuration, as long as it knows no others.
-    pub fn set_peers_from_hints(&mut self) -> Result<(), BadAddress> {
-        let hints = self.hints.clone();
-        self.set_peers(hints.iter().map(|(id, address)| (*id, &**address)))
-    }
-
-    /// Accepts clients with these keys from now on, instead of those that the cluster started with.
-    pub fn set_key_changes(&self, changes: &KeyChanges) {
-        self.shared.clients.set_key_changes(changes);
-    }
-
-    fn dial(&self, id: NodeId, address: &str) -> Result<Dialing, BadAddress> {
-        let hint = self.hints.get(&id).filter(|hint| *hint != address);
-        let addresses: Vec<&str> = std::iter::once(address).chain(hint.map(String::as_str)).collect();
+    fn dial(&self, id: NodeId, addresses: &[String]) -> Result<Dialing, BadAddress> {
+        let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
         let tls = Some(self.credentials.to_node(id));
         let dialer =
             Dialer::new(&self.shared.peers.add(id), self.shared.identity.clone(), &addresses, tls.as_ref())?;
         Ok(dialer.of_replica(Arc::clone(&self.shared.handshake), self.credentials.clone()).start())
     }
 
-    /// Dials a node that has called this replica without being among its peers, so that a request can reach it. It may
-    /// be a new member. The link lasts until the peers are set again. Must be called within a tokio runtime.
+    /// See [`AddressBook::call_back`]. Must be called within a tokio runtime.
     pub fn call_back(&mut self, to: NodeId, message: &P::Message) {
-        if self.dialers.contains_key(&to) || matches!(P::lane(message), Lane::Response(_)) {
-            return;
-        }
-        let peers = &self.shared.peers;
-        if let Some(address) = peers.get(to).and_then(|peer| peer.replace_address(None))
-            && !peers.is_removed(to)
-            && let Ok(dialing) = self.dial(to, &address)
-        {
-            self.dialers.insert(to, (address, dialing));
+        let named = || self.shared.peers.get(to)?.replace_address(None);
+        if self.addresses.call_back(to, P::lane(message), named) {
+            // The address is the caller's claim.
+            let _ = self.update_dialers();
         }
     }
 

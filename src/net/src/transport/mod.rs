@@ -13,7 +13,7 @@
 //! Messages on one lane in one direction arrive in the order they were sent, or not at all. There is no order between
 //! lanes. Messages are lost while a connection is down.
 //!
-//! The peers follow the cluster's configuration ([`Links::set_peers`]). If the protocol supports reconfiguration, a
+//! The peers follow the cluster's configuration ([`Links::follow`]). If the protocol supports reconfiguration, a
 //! replica also accepts links from nodes that it does not know as members yet: they may know more than it does. Their
 //! certificate still has to be from this cluster's CA. A former member's certificate opens no link
 //! ([`Links::cut_off`]).
@@ -47,7 +47,7 @@
 //!    round-robin, and only one message per sender is checked at a time. A sender that floods the replica delays only
 //!    itself.
 //! 7. While the [`Gate`] is paused, nothing is read or sent, and connections stay open.
-//! 8. A replica opens streams to a peer only after each has accepted the other's [`Handshake`], and closes them when
+//! 8. A replica opens streams to a peer only after each has accepted the other's [handshake](SharedHandshake), and closes them when
 //!    this is no longer so.
 //! 9. When [`Links`] is dropped, its tasks end and its streams break, in both directions.
 //!
@@ -78,7 +78,7 @@ pub use connection::dial::BadAddress;
 pub use connection::endpoint::{MAX_MESSAGE_BYTES, is_valid_address};
 pub use faults::gate::Gate;
 pub use faults::{Direction, Effect, LinkFaults, Rule};
-pub use handshake::{Handshake, HandshakeSetup};
+pub use handshake::SharedHandshake;
 pub use links::{LinkSetup, Links};
 pub use streams::inbox::{Closed, Inbox, InboxSender, Received, inbox};
 /// The log target for connections and links.

@@ -151,7 +151,7 @@ fn a_new_incarnation_trusts_what_the_last_one_trusted_and_goes_on_learning() {
     let mut process = Process::new(ONE_FAULT);
     process.show(&[process.signers.config_certificate([1, 2, 3], &[2, 3, 4, 5], Sequence(8))]);
     process.id.incarnation += 1;
-    process.client = process.client.next_incarnation(process.id.incarnation);
+    process.client.start_incarnation(process.id.incarnation);
     process.show(&[process.signers.config_certificate([4], &[1, 4, 5, 6], Sequence(8))]);
     assert!(
         !process.believes(&[1, 6], 8) && !process.believes(&BOOTSTRAP, 0) && process.believes(&[2, 5], 8)

@@ -32,6 +32,7 @@ use std::time::Duration;
 pub use condition::Condition;
 pub(crate) use condition::until;
 use consensusctl_client::{ControlClient, Error as ClientError};
+use consensusctl_coordination::vouched;
 use consensusctl_core::text::counted;
 use consensusctl_engine::telemetry::{ConfigurationReport, NodeStatus};
 use consensusctl_server::registry::Entry;
@@ -120,14 +121,6 @@ type StatusReply = Result<NodeStatus, String>;
 
 /// The answers of the nodes that were asked.
 type StatusReplies = BTreeMap<u64, StatusReply>;
-
-/// The highest value that at least one honest node has reached, if `adversaries` of the reporting nodes may be
-/// Byzantine. With too few reports, the lowest one.
-pub(crate) fn vouched<T: Ord>(adversaries: usize, reported: impl Iterator<Item = T>) -> Option<T> {
-    let mut values: Vec<T> = reported.collect();
-    values.sort_unstable_by(|a, b| b.cmp(a));
-    values.into_iter().take(adversaries + 1).next_back()
-}
 
 /// How many nodes may be Byzantine in addition to the injected adversaries.
 fn unknown_adversaries(info: &Roster) -> usize {

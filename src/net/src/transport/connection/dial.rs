@@ -22,7 +22,7 @@ use crate::tls::{self, Credentials};
 use crate::transport::codec::LaneCodec;
 use crate::transport::handshake::metadata::{is_removal, write_stream_number};
 use crate::transport::handshake::probe::Prober;
-use crate::transport::handshake::{Handshake, introduce};
+use crate::transport::handshake::{SharedHandshake, introduce};
 use crate::transport::streams::peer::Peer;
 
 /// The pause before the next attempt. Its limit is short, because a cluster that has just restarted has to wait for it,
@@ -57,7 +57,7 @@ pub(crate) struct Dialer<P: Wire> {
     failures: u32,
     rng: ChaCha8Rng,
     /// What only replicas have.
-    replica: Option<(Arc<Handshake>, Credentials)>,
+    replica: Option<(Arc<SharedHandshake>, Credentials)>,
 }
 
 impl<P: Wire> Dialer<P> {
@@ -80,7 +80,7 @@ impl<P: Wire> Dialer<P> {
     }
 
     /// Connects as a replica: with its newest credentials, a handshake, and probes.
-    pub(crate) fn of_replica(self, handshake: Arc<Handshake>, credentials: Credentials) -> Self {
+    pub(crate) fn of_replica(self, handshake: Arc<SharedHandshake>, credentials: Credentials) -> Self {
         Self { replica: Some((handshake, credentials)), ..self }
     }
 

@@ -18,7 +18,7 @@ use super::endpoint::MAX_MESSAGE_BYTES;
 use crate::tls;
 use crate::transport::codec::LaneCodec;
 use crate::transport::handshake::metadata::{read_introduction, read_stream_number, refusal, removal};
-use crate::transport::handshake::{Handshake, UNVERSIONED, is_versioned};
+use crate::transport::handshake::{SharedHandshake, UNVERSIONED, is_versioned};
 use crate::transport::streams::clients::{ClientProcess, Clients};
 use crate::transport::streams::peer::{OutgoingStream, Peer};
 use crate::transport::streams::peers::Peers;
@@ -28,7 +28,7 @@ pub(crate) struct Shared<P: Wire> {
     pub(crate) identity: Identity,
     pub(crate) peers: Peers<P>,
     pub(crate) clients: Arc<Clients<P>>,
-    pub(crate) handshake: Arc<Handshake>,
+    pub(crate) handshake: Arc<SharedHandshake>,
 }
 
 impl<P: Wire> Shared<P> {

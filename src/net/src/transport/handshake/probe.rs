@@ -21,7 +21,7 @@ use super::metadata::refusal;
 use super::pb::Greeting;
 use super::pb::link_service_client::LinkServiceClient;
 use super::pb::link_service_server::{LinkService, LinkServiceServer};
-use super::{Handshake, UNVERSIONED, introduce};
+use super::{SharedHandshake, UNVERSIONED, introduce, pack, unpack};
 use crate::transport::connection::server::{Shared, host_of};
 use crate::transport::faults::filter::LinkContext;
 use crate::transport::faults::{Direction, FaultState, MessageInfo};
@@ -39,7 +39,7 @@ const MAX_BYTES: usize = 1024;
 pub(crate) struct Prober<'a> {
     client: LinkServiceClient<Channel>,
     introduction: Introduction,
-    handshake: &'a Handshake,
+    handshake: &'a SharedHandshake,
     /// The peer's host.
     host: &'a str,
 }
@@ -50,12 +50,12 @@ impl<'a> Prober<'a> {
         channel: Channel,
         host: &'a str,
         introduction: Introduction,
-        handshake: &'a Handshake,
+        handshake: &'a SharedHandshake,
     ) -> Result<Self, Status> {
         let client = LinkServiceClient::new(channel).max_decoding_message_size(MAX_BYTES);
         let mut prober = Self { client, introduction, handshake, host };
-        for message in [Handshake::first_message, Handshake::message] {
-            let answer = match prober.client.greet(prober.request(message)).await {
+        for is_first in [true, false] {
+            let answer = match prober.client.greet(prober.request(is_first)).await {
                 Err(status) if status.code() == Code::Unimplemented => {
                     Err(Status::unauthenticated(UNVERSIONED))
                 }
@@ -74,7 +74,7 @@ impl<'a> Prober<'a> {
             let began = Instant::now();
             let probe = async {
                 apply_faults(link, Direction::Out).await?;
-                let answer = self.client.probe(self.request(Handshake::message)).await?;
+                let answer = self.client.probe(self.request(false)).await?;
                 apply_faults(link, Direction::In).await.map(|()| answer)
             };
             let answer = match timeout(TIMEOUT, probe).await {
@@ -89,15 +89,17 @@ impl<'a> Prober<'a> {
         }
     }
 
-    fn request(&self, message: fn(&Handshake, NodeId, Instant) -> Greeting) -> Request<Greeting> {
-        let mut request = Request::new(message(self.handshake, self.introduction.callee, Instant::now()));
+    fn request(&self, is_first: bool) -> Request<Greeting> {
+        let peer = self.introduction.callee;
+        let mut request = Request::new(pack(self.handshake.with(|it, now| it.greeting(peer, now, is_first))));
         introduce(&self.introduction, request.metadata_mut());
         request
     }
 
     fn verify(&self, answer: Response<Greeting>) -> Result<(), Status> {
+        let (peer, answer) = (self.introduction.callee, unpack(answer.into_inner()));
         self.handshake
-            .verify(self.introduction.callee, self.host, &answer.into_inner(), Instant::now())
+            .with(|it, now| it.verify(peer, self.host, &answer, now))
             .map_err(Status::unauthenticated)
     }
 }
@@ -126,12 +128,10 @@ impl<P: Wire> ProbeService<P> {
     }
 
     fn answer(&self, peer: NodeId, request: &Request<Greeting>) -> Result<Response<Greeting>, String> {
-        let (handshake, now) = (&self.0.handshake, Instant::now());
-        // With what this node remembered before the call.
-        let answer = handshake.message(peer, now);
-        handshake.verify(peer, &host_of(request), request.get_ref(), now)?;
-        self.0.peers.add(peer).replace_address(Some(request.get_ref().address.clone()));
-        Ok(Response::new(answer))
+        let (host, greeting) = (host_of(request), unpack(request.get_ref().clone()));
+        let answer = self.0.handshake.with(|it, now| it.answer(peer, &host, &greeting, now))?;
+        self.0.peers.add(peer).replace_address(Some(greeting.address));
+        Ok(Response::new(pack(answer)))
     }
 }
 

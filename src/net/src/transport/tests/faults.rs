@@ -149,6 +149,6 @@ async fn round_trips_include_the_delays_of_both_ends_and_only_current_peers() {
     assert!(round_trips.total().1 - sum_us >= 200_000, "{round_trips:?}");
     assert_eq!(one.links.counters().messages_sent, 0, "probes are not messages");
 
-    one.links.set_peers([]).unwrap();
+    one.links.follow(&consensusctl_core::Configuration::default()).unwrap();
     assert!(one.links.round_trips().is_empty());
 }

@@ -153,7 +153,7 @@ async fn a_paused_node_accepts_no_new_stream() {
 async fn a_replica_calls_back_a_caller_whose_address_it_does_not_know() {
     let mut cluster = TestCluster::new(2);
     let mut one = cluster.start(1).await;
-    one.links.set_peers([]).unwrap();
+    one.links.follow(&consensusctl_core::Configuration::default()).unwrap();
     let mut two = cluster.start(2).await;
     two.connected_to(&[1]).await;
     let request = ToyMessage::ask(1);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use consensusctl_coordination::{Handshake, HandshakeSetup};
 use consensusctl_core::testing::{Toy, ToyMessage};
 use consensusctl_core::transport::{Subject, Wire};
 use consensusctl_core::{Keys, Lsn, NodeId, Protocol, Scheme, SecretKey};
@@ -17,7 +18,7 @@ use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
 use crate::tls::{CertificateAuthority, Credentials};
-use crate::transport::{Gate, Handshake, HandshakeSetup, Inbox, LinkFaults, LinkSetup, Links, Received};
+use crate::transport::{Gate, Inbox, LinkFaults, LinkSetup, Links, Received, SharedHandshake};
 
 /// How long a condition may take to become true before a test fails. Tests never wait for the whole time.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -173,7 +174,7 @@ impl Replica {
             inbox: sender,
         };
         let mut links = Links::start(setup);
-        links.set_peers(peers.iter().map(|(id, address)| (*id, &**address))).unwrap();
+        links.follow(&consensusctl_core::Configuration::bootstrap(peers.iter().cloned())).unwrap();
         let serving = serve(&links, listener);
         Self { links, faults, gate, recorder, inbox, serving }
     }
@@ -213,21 +214,20 @@ fn issue(authority: &CertificateAuthority, id: NodeId) -> Credentials {
     Credentials::of(Subject::Node(id), &authority.issue_to_node(id, ["127.0.0.1"]).unwrap()).unwrap()
 }
 
-fn handshake_at(address: String) -> Arc<Handshake> {
+fn handshake_at(address: String) -> Arc<SharedHandshake> {
     static RUNS: AtomicU64 = AtomicU64::new(1);
     let run = Run { incarnation: RUNS.fetch_add(1, Ordering::Relaxed), ..Run::default() };
     let setup = HandshakeSetup {
-        key_is_spent: false,
         cluster_id: 7,
-        key: None,
-        first_state: None,
         run,
-        durable: Box::new(|| Lsn::ZERO),
+        instance: run.incarnation,
+        process_id: std::process::id(),
         address,
         survives_old_copy: true,
-        on_outdated: Box::new(drop),
+        ..HandshakeSetup::default()
     };
-    Arc::new(Handshake::new(setup, consensusctl_wal::PeerMarkers::default()))
+    let handshake = Handshake::new(setup, consensusctl_wal::PeerMarkers::default());
+    Arc::new(SharedHandshake::new(handshake, || Lsn::ZERO, drop))
 }
 
 /// Serves a replica's links on this port, until the task is aborted.

@@ -19,16 +19,16 @@ impl VotingClient for Client {
         Self::with_options(setup, &Options::default())
     }
 
-    fn next_incarnation(&self, incarnation: u64) -> Self {
+    fn start_incarnation(&mut self, incarnation: u64) {
         let timeouts = (self.retry, self.request_timeout);
         let fresh =
             Self::start(self.signer.clone(), incarnation, timeouts, &self.options, self.checker.clone());
-        Self {
+        *self = Self {
             contacts: self.contacts.clone(),
             members: Arc::clone(&self.members),
             stopped: self.stopped,
             ..fresh
-        }
+        };
     }
 
     fn checkpoint(&self) -> TrustedCheckpoint {

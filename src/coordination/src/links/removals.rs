@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use consensusctl_core::{Configuration, FaultModel, NodeId, Time};
+use consensusctl_core::{Configuration, FaultModel, NodeId, Time, probe};
 
 /// The polling interval. A removal takes effect at the poll after the one that finds it. Until then, a leader that has
 /// removed itself can answer the operator, and hand over to its successor.
@@ -17,7 +17,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The removals that a node has noticed.
 #[derive(Debug)]
-pub(crate) struct Removals {
+pub struct Removals {
     me: NodeId,
     fault_model: FaultModel,
     /// The members according to the cluster file.
@@ -27,7 +27,8 @@ pub(crate) struct Removals {
 }
 
 impl Removals {
-    pub(crate) fn new(
+    /// `listed` are the members according to the cluster file, and `decided` is the newest decided configuration.
+    pub fn new(
         me: NodeId,
         fault_model: FaultModel,
         listed: BTreeSet<NodeId>,
@@ -38,7 +39,7 @@ impl Removals {
 
     /// The nodes whose removal takes effect, which may include this one; `None` if it is too early to poll again.
     /// `reporting` returns the peers that say that this node was removed.
-    pub(crate) fn poll(
+    pub fn poll(
         &mut self,
         now: Time,
         decided: &Configuration,
@@ -51,6 +52,7 @@ impl Removals {
         let due = self.noticed.clone();
         self.noticed.extend(decided.removed());
         if self.is_credible(decided, &reporting()) {
+            probe!("a node learns of its removal from its peers", if !self.noticed.contains(&self.me));
             self.noticed.insert(self.me);
         }
         Some(due)

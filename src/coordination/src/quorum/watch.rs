@@ -6,15 +6,38 @@
 
 use std::collections::VecDeque;
 
+use consensusctl_core::probe;
 use consensusctl_kv::{Change, Changes, KeyValue};
 
 /// While a replica's reports that are not accepted yet take more bytes than this, no more are read from it. Either the
 /// others lag behind, or it is Byzantine.
 const MAX_BYTES: usize = 4 << 20;
 
+/// Why a replica's watch has ended, or the agreed one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReportEnd {
+    /// The changes before this revision were compacted.
+    Compacted(i64),
+    /// This revision has too many changes.
+    TooLarge(i64),
+    /// Any other reason.
+    Refused,
+}
+
+/// What follows from a report.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct WatchProgress {
+    /// What has been accepted.
+    pub changes: Option<Changes>,
+    /// The replicas whose watches must start again, at the [next revision](WatchAgreement::next_revision).
+    pub restart: Vec<usize>,
+    /// Why no more changes can be accepted.
+    pub end: Option<ReportEnd>,
+}
+
 /// Compares the reports of several replicas.
 #[derive(Debug)]
-pub(super) struct WatchAgreement {
+pub struct WatchAgreement {
     /// How many replicas must report the same changes.
     votes: usize,
     /// Everything up to this revision has been accepted.
@@ -30,9 +53,20 @@ struct Reports {
     bytes: usize,
     /// It has reported everything up to this revision.
     through: i64,
+    /// The first revision that it was asked for.
+    from: i64,
+    end: Option<ReportEnd>,
 }
 
 impl Reports {
+    /// Whether its watch can be replaced by one that starts after revision `accepted`: the compaction that ended it no
+    /// longer matters, because the other replicas have reported what it lacks. It is replaced only after progress, so a
+    /// Byzantine replica that reports false compactions gains nothing.
+    fn can_start_again(&self, accepted: i64) -> bool {
+        matches!(self.end, Some(ReportEnd::Compacted(revision)) if revision <= accepted + 1)
+            && self.from <= accepted
+    }
+
     fn add(&mut self, changes: Changes, accepted: i64) {
         for change in
             changes.changes.into_iter().filter(|change| change.revision() > self.through.max(accepted))
@@ -56,30 +90,67 @@ impl Reports {
 }
 
 impl WatchAgreement {
-    /// Accepts what `votes` of `replicas` replicas report after revision `accepted`.
-    pub(super) fn new(replicas: usize, votes: usize, accepted: i64) -> Self {
-        Self { votes, accepted, replicas: vec![Reports::default(); replicas] }
+    /// Accepts what `votes` of `replicas` replicas report from revision `from` on.
+    pub fn new(replicas: usize, votes: usize, from: i64) -> Self {
+        Self { votes, accepted: from - 1, replicas: vec![Reports { from, ..Reports::default() }; replicas] }
     }
 
-    /// Whether more reports of a replica can be taken.
-    pub(super) fn has_room_for(&self, replica: usize) -> bool {
-        self.replicas[replica].bytes < MAX_BYTES
+    /// Whether another report of a replica can be taken.
+    pub fn listens_to(&self, replica: usize) -> bool {
+        self.replicas[replica].end.is_none() && self.replicas[replica].bytes < MAX_BYTES
+    }
+
+    /// The first revision that has not been accepted.
+    pub fn next_revision(&self) -> i64 {
+        self.accepted + 1
     }
 
     /// Adds what a replica reports next.
-    pub(super) fn add(&mut self, replica: usize, changes: Changes) {
-        self.replicas[replica].add(changes, self.accepted);
+    pub fn on_report(&mut self, replica: usize, report: Result<Changes, ReportEnd>) -> WatchProgress {
+        match report {
+            Ok(changes) => self.replicas[replica].add(changes, self.accepted),
+            Err(end) => self.replicas[replica].end = Some(end),
+        }
+        let (changes, mut restart) = (self.accept(), Vec::new());
+        for (number, replica) in self.replicas.iter_mut().enumerate() {
+            if replica.can_start_again(self.accepted) {
+                probe!(Bft, "a replica's watch starts again after a compaction");
+                (replica.from, replica.end) = (self.accepted + 1, None);
+                restart.push(number);
+            }
+        }
+        WatchProgress { changes, restart, end: self.agreed_end() }
     }
 
-    /// Everything up to this revision has been accepted.
-    pub(super) fn accepted(&self) -> i64 {
-        self.accepted
+    fn agreed_end(&self) -> Option<ReportEnd> {
+        let ends = || self.replicas.iter().filter_map(|replica| replica.end);
+        // If this many replicas say that changes were compacted, one of them is honest, so it is true.
+        let compacted = ends().filter_map(|end| match end {
+            ReportEnd::Compacted(revision) if revision > self.accepted + 1 => Some(revision),
+            _ => None,
+        });
+        if let Some(revision) = agreed_revision(compacted, self.votes) {
+            return Some(ReportEnd::Compacted(revision));
+        }
+        if self.replicas.len() - ends().count() >= self.votes {
+            return None;
+        }
+        let too_large = ends().filter_map(|end| match end {
+            ReportEnd::TooLarge(revision) => Some(revision),
+            _ => None,
+        });
+        Some(agreed_revision(too_large, self.votes).map_or(ReportEnd::Refused, ReportEnd::TooLarge))
     }
 
     /// What has been accepted since the last call, if anything.
-    pub(super) fn accept(&mut self) -> Option<Changes> {
+    fn accept(&mut self) -> Option<Changes> {
         let (before, mut accepted) = (self.accepted, Vec::new());
         while let Some((revision, changes)) = self.agreed_changes() {
+            let Some(changes) = changes else {
+                // Nothing comes before it, so replicas that were too slow for a compaction can start again and help.
+                self.move_to(revision - 1);
+                break;
+            };
             accepted.extend(changes);
             self.move_to(revision);
         }
@@ -92,19 +163,28 @@ impl WatchAgreement {
         self.replicas.iter_mut().for_each(|replica| replica.forget_until(self.accepted));
     }
 
-    /// The changes that enough replicas report next.
-    fn agreed_changes(&self) -> Option<(i64, Vec<Change>)> {
+    /// The revision that enough replicas report next, with its changes once they also agree on the keys before them.
+    fn agreed_changes(&self) -> Option<(i64, Option<Vec<Change>>)> {
         let next: Vec<_> = self.replicas.iter().filter_map(|replica| replica.changes.front()).collect();
         let like = |one| next.iter().copied().filter(|other| write_the_same(one, other)).collect::<Vec<_>>();
         let equal = next.iter().map(|one| like(one)).find(|equal| equal.len() >= self.votes)?;
         let (revision, mut changes) = equal[0].clone();
+        // A replica that has compacted this revision no longer has the keys before it, or cannot report it at all.
+        let is_beyond = |replica: &&Reports| {
+            replica.changes.is_empty()
+                && matches!(replica.end, Some(ReportEnd::Compacted(at)) if at >= revision)
+        };
+        let beyond = self.replicas.iter().filter(is_beyond).count();
         for (number, change) in changes.iter_mut().enumerate() {
-            // A replica that has compacted this revision no longer has the key before it.
-            let before: Vec<_> = equal.iter().map(|(_, changes)| &changes[number].prev_kv).collect();
-            let count = |kv: &&Option<KeyValue>| before.iter().filter(|other| *other == kv).count();
-            change.prev_kv = before.iter().find(|kv| count(kv) >= self.votes).and_then(|kv| (*kv).clone());
+            let before = || equal.iter().map(|(_, changes)| &changes[number].prev_kv);
+            let count = |kv: &Option<KeyValue>| before().filter(|other| *other == kv).count();
+            let agreed = before().find(|kv| kv.is_some() && count(kv) >= self.votes);
+            if agreed.is_none() && count(&None) + beyond < self.votes {
+                return Some((revision, None));
+            }
+            change.prev_kv = agreed.cloned().flatten();
         }
-        Some((revision, changes))
+        Some((revision, Some(changes)))
     }
 
     /// The revision up to which enough replicas report no further changes.
@@ -115,7 +195,7 @@ impl WatchAgreement {
 }
 
 /// The highest revision such that at least `votes` replicas name it or a higher one, so that one of them is honest.
-pub(super) fn agreed_revision(revisions: impl Iterator<Item = i64>, votes: usize) -> Option<i64> {
+fn agreed_revision(revisions: impl Iterator<Item = i64>, votes: usize) -> Option<i64> {
     let mut revisions: Vec<i64> = revisions.collect();
     revisions.sort_unstable_by(|a, b| b.cmp(a));
     votes.checked_sub(1).and_then(|last| revisions.get(last)).copied()
@@ -142,9 +222,15 @@ mod tests {
         Changes { through, changes: revisions.iter().map(change).collect() }
     }
 
+    impl WatchAgreement {
+        fn add(&mut self, replica: usize, changes: Changes) {
+            self.replicas[replica].add(changes, self.accepted);
+        }
+    }
+
     /// Accepts what two of four replicas report after revision 1.
     fn agreement() -> WatchAgreement {
-        WatchAgreement::new(4, 2, 1)
+        WatchAgreement::new(4, 2, 2)
     }
 
     #[test]
@@ -190,29 +276,42 @@ mod tests {
     }
 
     #[test]
-    fn the_key_before_a_change_is_reported_only_if_enough_replicas_have_it() {
-        let mut with_prev = changes(2, &[(2, "a")]);
+    fn the_key_before_a_change_is_left_out_only_if_an_honest_replica_lacks_it() {
+        let (without, mut with_prev) = (changes(2, &[(2, "a")]), changes(2, &[(2, "a")]));
         with_prev.changes[0].prev_kv = Some(KeyValue::default());
-        for (second, expected) in
-            [(changes(2, &[(2, "a")]), None), (with_prev.clone(), Some(KeyValue::default()))]
-        {
+        for (third, expected) in [
+            (Ok(with_prev.clone()), &with_prev),
+            (Ok(without.clone()), &without),
+            (Err(ReportEnd::Compacted(3)), &without),
+        ] {
             let mut agreement = agreement();
             agreement.add(0, with_prev.clone());
-            agreement.add(1, second);
-            assert_eq!(agreement.accept().unwrap().changes[0].prev_kv, expected);
+            assert_eq!(agreement.on_report(1, Ok(without.clone())).changes, None, "it may be Byzantine");
+            assert_eq!(agreement.on_report(2, third).changes.as_ref(), Some(expected));
         }
+    }
+
+    #[test]
+    fn a_replica_that_was_too_slow_starts_again_if_the_others_differ_only_in_the_key_before() {
+        let mut with_prev = changes(9, &[(9, "a")]);
+        with_prev.changes[0].prev_kv = Some(KeyValue::default());
+        let mut agreement = agreement();
+        agreement.on_report(0, Err(ReportEnd::Compacted(5)));
+        agreement.on_report(1, Ok(with_prev.clone()));
+        assert_eq!(agreement.on_report(2, Ok(changes(9, &[(9, "a")]))).restart, [0]);
+        assert_eq!(agreement.on_report(0, Ok(with_prev.clone())).changes, Some(with_prev));
     }
 
     #[test]
     fn a_flood_of_false_reports_is_bounded() {
         let mut agreement = agreement();
         let value: &'static str = Box::leak("x".repeat(MAX_BYTES).into_boxed_str());
-        assert!(agreement.has_room_for(0));
+        assert!(agreement.listens_to(0));
         agreement.add(0, changes(2, &[(2, value)]));
-        assert!(!agreement.has_room_for(0) && agreement.has_room_for(1));
+        assert!(!agreement.listens_to(0) && agreement.listens_to(1));
         agreement.add(1, changes(3, &[(3, "b")]));
         agreement.add(2, changes(3, &[(3, "b")]));
         assert_eq!(agreement.accept(), Some(changes(3, &[(3, "b")])));
-        assert!(agreement.has_room_for(0), "what the others have contradicted is dropped");
+        assert!(agreement.listens_to(0), "what the others have contradicted is dropped");
     }
 }

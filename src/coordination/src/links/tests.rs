@@ -1,6 +1,10 @@
-use consensusctl_core::Scheme;
+//! Tests of the handshake.
 
-use super::*;
+use consensusctl_core::{DataId, Lsn, NodeId, Scheme, SecretKey, Time};
+use consensusctl_engine::telemetry::WireVersions;
+use consensusctl_wal::{PeerMarkers, RollbackMarker, Run};
+
+use super::handshake::{Greeting, Handshake, HandshakeSetup, OLD_COPY, RECENT};
 
 const NODE: NodeId = NodeId(1);
 const WITNESS: NodeId = NodeId(2);
@@ -8,55 +12,52 @@ const WITNESS: NodeId = NodeId(2);
 /// A node that found this incarnation and this last record in a directory, and has got to record 50.
 fn run(key: Option<u8>, data_id: DataId, (previous, last): (u64, u64), incarnation: u64) -> Handshake {
     let setup = HandshakeSetup {
-        key_is_spent: false,
         cluster_id: 7,
-        first_state: None,
+        instance: incarnation,
         key: key.map(|seed| SecretKey::from_seed(Scheme::Ed25519, [seed; 32])),
         run: Run {
             incarnation,
             found: RollbackMarker { data_id, incarnation: previous, last_lsn: Lsn(last) },
         },
-        durable: Box::new(|| Lsn(50)),
-        address: String::new(),
-        survives_old_copy: false,
-        on_outdated: Box::new(drop),
+        ..HandshakeSetup::default()
     };
     let mut known = PeerMarkers::default();
     known.runs.begin(&setup.run);
-    Handshake::new(setup, known)
+    let mut handshake = Handshake::new(setup, known);
+    handshake.on_durable(Lsn(50));
+    handshake
 }
 
 /// The node calls the witness, whose answer is lost.
-fn greet_in_vain(node: &Handshake, witness: &Handshake, now: Instant) {
-    witness.verify(NODE, "a", &node.first_message(WITNESS, now), now).unwrap();
+fn greet_in_vain(node: &Handshake, witness: &mut Handshake, now: Time) {
+    witness.verify(NODE, "a", &node.greeting(WITNESS, now, true), now).unwrap();
 }
 
 /// The node calls the witness.
-fn greet(node: &Handshake, witness: &Handshake, now: Instant) -> Result<(), String> {
-    [Handshake::first_message, Handshake::message].iter().try_for_each(|message| {
-        let answer = witness.message(NODE, now);
-        witness.verify(NODE, "a", &message(node, WITNESS, now), now)?;
+fn greet(node: &mut Handshake, witness: &mut Handshake, now: Time) -> Result<(), String> {
+    [true, false].into_iter().try_for_each(|is_first| {
+        let answer = witness.answer(NODE, "a", &node.greeting(WITNESS, now, is_first), now)?;
         node.verify(WITNESS, "b", &answer, now)
     })
 }
 
 /// A peer that has seen incarnation 20 of the node.
-fn witness(key: Option<u8>, now: Instant) -> Handshake {
-    let witness = run(None, DataId::BOOTSTRAP, (0, 0), 10);
-    greet(&run(key, DataId::BOOTSTRAP, (10, 40), 20), &witness, now).unwrap();
+fn witness(key: Option<u8>, now: Time) -> Handshake {
+    let mut witness = run(None, DataId::BOOTSTRAP, (0, 0), 10);
+    greet(&mut run(key, DataId::BOOTSTRAP, (10, 40), 20), &mut witness, now).unwrap();
     witness
 }
 
 #[test]
 fn a_node_that_comes_back_with_less_finds_out() {
-    let now = Instant::now();
+    let now = Time::ZERO;
     for key in [None, Some(1)] {
         for (found, is_old) in
             [((20, 50), false), ((25, 60), false), ((20, 49), true), ((10, 50), true), ((0, 0), true)]
         {
-            let (node, witness) = (run(key, DataId::BOOTSTRAP, found, 30), witness(key, now));
-            greet_in_vain(&node, &witness, now);
-            assert_eq!(greet(&node, &witness, now).is_err(), is_old, "{found:?}");
+            let (mut node, mut witness) = (run(key, DataId::BOOTSTRAP, found, 30), witness(key, now));
+            greet_in_vain(&node, &mut witness, now);
+            assert_eq!(greet(&mut node, &mut witness, now).is_err(), is_old, "{found:?}");
             assert_eq!(node.remembered().old_copy.is_some(), is_old, "{found:?}");
         }
     }
@@ -64,7 +65,7 @@ fn a_node_that_comes_back_with_less_finds_out() {
 
 #[test]
 fn a_copy_that_has_written_more_than_the_original_finds_out_after_any_restarts() {
-    let now = Instant::now();
+    let now = Time::ZERO;
     // Each incarnation, and the last record that it found.
     for (runs, is_old) in [
         ([(10, 0), (20, 40), (30, 50), (40, 90)], false),
@@ -79,21 +80,25 @@ fn a_copy_that_has_written_more_than_the_original_finds_out_after_any_restarts()
                 found: RollbackMarker { last_lsn: Lsn(last), ..RollbackMarker::default() },
             });
         }
-        let (node, witness) = (Handshake::new(setup, known), witness(None, now));
-        greet_in_vain(&node, &witness, now);
-        assert_eq!(greet(&node, &witness, now).err().as_deref(), is_old.then_some(OLD_COPY), "{runs:?}");
+        let (mut node, mut witness) = (Handshake::new(setup, known), witness(None, now));
+        greet_in_vain(&node, &mut witness, now);
+        assert_eq!(
+            greet(&mut node, &mut witness, now).err().as_deref(),
+            is_old.then_some(OLD_COPY),
+            "{runs:?}"
+        );
     }
 }
 
 #[test]
 fn bootstrap_members_need_the_same_first_state() {
     let greet = |ours: Option<&str>, theirs: Option<&str>| {
-        let [node, witness] = [theirs, ours].map(|state| {
+        let [mut node, mut witness] = [theirs, ours].map(|state| {
             let mut handshake = run(None, DataId::BOOTSTRAP, (0, 0), 10);
             handshake.setup.first_state = state.map(str::to_owned);
             handshake
         });
-        greet(&node, &witness, Instant::now())
+        greet(&mut node, &mut witness, Time::ZERO)
     };
     assert_eq!(greet(Some("ab"), Some("ab")).and(greet(Some("ab"), None)), Ok(()));
     assert!(greet(Some("ab"), Some("cd")).is_err());
@@ -105,24 +110,24 @@ fn bootstrap_members_need_the_same_first_state() {
 
 #[test]
 fn a_new_directory_needs_a_new_key() {
-    let now = Instant::now();
+    let now = Time::ZERO;
     for (before, after, is_accepted) in
         [(None, None, true), (Some(1), Some(2), true), (Some(1), Some(1), false)]
     {
-        let node = run(after, DataId::new(30, 1), (30, 0), 31);
-        assert_eq!(greet(&node, &witness(before, now), now).is_ok(), is_accepted);
+        let mut node = run(after, DataId::new(30, 1), (30, 0), 31);
+        assert_eq!(greet(&mut node, &mut witness(before, now), now).is_ok(), is_accepted);
     }
 }
 
 #[test]
 fn a_node_whose_clock_is_behind_is_told_what_to_exceed() {
-    let later = Instant::now() + RECENT;
-    let told = |node: Handshake, witness: Handshake| {
-        greet_in_vain(&node, &witness, later);
-        assert!(greet(&node, &witness, later).is_err());
+    let later = Time::ZERO + RECENT;
+    let told = |mut node: Handshake, mut witness: Handshake| {
+        greet_in_vain(&node, &mut witness, later);
+        assert!(greet(&mut node, &mut witness, later).is_err());
         (node.remembered().floor, node.remembered().old_copy.is_some())
     };
-    let witness = || witness(None, later - RECENT);
+    let witness = || witness(None, Time::ZERO);
     assert_eq!(told(run(None, DataId::new(14, 1), (14, 0), 15), witness()), (Some(20), false), "it joins");
 
     let mut copy = run(None, DataId::BOOTSTRAP, (10, 40), 11);
@@ -130,51 +135,55 @@ fn a_node_whose_clock_is_behind_is_told_what_to_exceed() {
     assert_eq!(told(copy, witness()), (Some(20), false), "an older copy");
 
     let mut copy = run(None, DataId::BOOTSTRAP, (19, 40), 20);
-    copy.setup.durable = Box::new(|| Lsn(41));
+    copy.on_durable(Lsn(41));
+    copy.setup.instance += 1;
     assert_eq!(told(copy, witness()), (Some(20), true), "a copy repeats the incarnation");
 
-    let witness = witness();
-    greet(&run(None, DataId::new(90, 1), (90, 0), 91), &witness, later - RECENT).unwrap();
+    let mut witness = witness();
+    greet(&mut run(None, DataId::new(90, 1), (90, 0), 91), &mut witness, Time::ZERO).unwrap();
     assert_eq!(told(run(None, DataId::new(30, 1), (30, 0), 31), witness), (Some(91), true), "it joins again");
 }
 
 #[test]
 fn only_a_node_that_asks_others_may_have_an_older_copy() {
-    let now = Instant::now();
+    let now = Time::ZERO;
     for survives_old_copy in [false, true] {
         let (mut node, mut witness) = (run(None, DataId::BOOTSTRAP, (0, 0), 30), witness(None, now));
         (node.setup.survives_old_copy, witness.setup.survives_old_copy) = (survives_old_copy, true);
-        greet_in_vain(&node, &witness, now);
-        assert_eq!(greet(&node, &witness, now).is_ok(), survives_old_copy);
+        greet_in_vain(&node, &mut witness, now);
+        assert_eq!(greet(&mut node, &mut witness, now).is_ok(), survives_old_copy);
     }
 }
 
 #[test]
 fn a_byzantine_replica_cannot_stop_a_node() {
-    let (node, now) = (run(Some(1), DataId::BOOTSTRAP, (20, 50), 30), Instant::now());
-    let mut message = witness(Some(1), now).message(NODE, now);
-    message.remembered.as_mut().unwrap().record += 1;
+    let (mut node, now) = (run(Some(1), DataId::BOOTSTRAP, (20, 50), 30), Time::ZERO);
+    let mut message = witness(Some(1), now).greeting(NODE, now, false);
+    message.remembered.as_mut().unwrap().marker.last_lsn.0 += 1;
     assert_eq!(node.verify(WITNESS, "b", &message, now), Ok(()));
 }
 
 #[test]
 fn of_two_processes_the_younger_stays() {
-    let now = Instant::now();
-    let (older, witness) = (run(None, DataId::BOOTSTRAP, (5, 30), 10), witness(None, now));
-    assert!(greet(&older, &witness, now).unwrap_err().starts_with("two processes are running as node 1"));
-    assert!(older.verify(WITNESS, "b", &witness.message(NODE, now), now).is_err());
+    let now = Time::ZERO;
+    let (mut older, mut witness) = (run(None, DataId::BOOTSTRAP, (5, 30), 10), witness(None, now));
+    assert!(
+        greet(&mut older, &mut witness, now).unwrap_err().starts_with("two processes are running as node 1")
+    );
+    assert!(older.verify(WITNESS, "b", &witness.greeting(NODE, now, false), now).is_err());
     assert_eq!(older.remembered().old_copy, None, "it would start again, and be the younger one");
-    assert_eq!(greet(&older, &witness, now + RECENT).unwrap_err(), OLD_COPY);
+    assert_eq!(greet(&mut older, &mut witness, now + RECENT).unwrap_err(), OLD_COPY);
 }
 
 #[test]
 fn nodes_need_a_common_version() {
-    let now = Instant::now();
+    let now = Time::ZERO;
     let verify = |version| {
-        let message = Greeting { oldest_version: version, newest_version: version, ..Greeting::default() };
+        let message =
+            Greeting { versions: WireVersions { oldest: version, newest: version }, ..Greeting::default() };
         witness(None, now).verify(NODE, "a", &message, now)
     };
-    assert_eq!(verify(consensusctl_engine::telemetry::WireVersions::OURS.oldest), Ok(()));
+    assert_eq!(verify(WireVersions::OURS.oldest), Ok(()));
     assert!(verify(2).is_err(), "it would execute commands differently");
     assert!(verify(99).unwrap_err().starts_with("node 1 speaks wire version 99, but this replica speaks "));
 }

@@ -1,0 +1,286 @@
+//! [`Handshake`]: decides whether two nodes can work together.
+//!
+//! Nodes exchange handshake messages before they open streams, and again with each probe. Both ends check:
+//!
+//! 1. **Versions.** The nodes must have a wire version in common.
+//! 2. **Older copies.** Each node reports its durable position, and its peers store this rollback marker on disk. A
+//!    handshake message returns the sender's marker for the receiver. If no incarnation of the receiver's data
+//!    directory got that far, the directory is an older copy, and the receiver refuses all links. Under BFT, it
+//!    believes only what it has signed itself. A peer records an incarnation only after it has passed this check, so a
+//!    lost answer never makes the peer forget the evidence.
+//! 3. **Two processes as one member**, for example after a data directory was copied. Each would make promises that the
+//!    other does not know of. The one that was started earlier is refused for as long as the other one is heard. After
+//!    that, it is an older copy.
+//! 4. **Wrong clocks.** Incarnations and the ids of directories follow the clock, but must grow even if it is wrong. A
+//!    node that is not above what a peer remembers of an earlier incarnation refuses all links, and starts again above
+//!    it.
+//! 5. **One initial state.** Bootstrap members must all have started empty, or all with the same backup.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use consensusctl_core::{Lsn, NodeId, SecretKey, Time, probe};
+use consensusctl_engine::telemetry::WireVersions;
+use consensusctl_wal::{PeerMarkers, RollbackMarker, Run, SignedMarker};
+
+/// A process that has sent no handshake for this long, a few probes, has probably ended.
+pub(super) const RECENT: Duration = Duration::from_secs(3);
+
+/// The domain separator for signatures of rollback markers.
+const DOMAIN: &[u8] = b"consensusctl anchor 1";
+
+/// Why a node with an older copy refuses links.
+pub(super) const OLD_COPY: &str = "a peer remembers more about this replica than its data directory does";
+
+/// Why a node refuses links until it has a higher incarnation.
+const SUPERSEDED: &str = "a peer remembers a higher incarnation of this replica";
+
+/// A handshake message.
+#[derive(Clone, Debug, Default)]
+pub struct Greeting {
+    /// The wire versions that the sender speaks.
+    pub versions: WireVersions,
+    /// As in [`HandshakeSetup::instance`].
+    pub instance: u64,
+    /// The sender's pid.
+    pub process_id: u32,
+    /// The sender's current durable position.
+    pub reached: Option<SignedMarker>,
+    /// The last `reached` that the sender has got from the receiver.
+    pub remembered: Option<SignedMarker>,
+    /// Whether it got that during the last few seconds.
+    pub is_recent: bool,
+    /// As in [`HandshakeSetup::address`].
+    pub address: String,
+    /// As in [`HandshakeSetup::first_state`].
+    pub first_state: Option<String>,
+    /// Whether it only asks what the receiver remembers, and does not replace that.
+    pub is_first: bool,
+}
+
+/// What a [`Handshake`] needs to know about its node.
+#[derive(Clone, Debug, Default)]
+pub struct HandshakeSetup {
+    /// The cluster id, which signatures of markers cover.
+    pub cluster_id: u64,
+    /// The node's private key, if the protocol signs.
+    pub key: Option<SecretKey>,
+    /// Whether the node knows that it has forgotten what it signed with that key.
+    pub key_is_spent: bool,
+    /// What the node found when it started.
+    pub run: Run,
+    /// For a bootstrap member: the digest of the backup that it started with, or an empty string.
+    pub first_state: Option<String>,
+    /// A random number that distinguishes this process from all others that run, or ran, as the same node.
+    pub instance: u64,
+    /// The pid, for messages.
+    pub process_id: u32,
+    /// The address that the node advertises, as `host:port`.
+    pub address: String,
+    /// Whether the protocol deals with an older copy of this directory by itself.
+    pub survives_old_copy: bool,
+}
+
+/// Creates a node's handshake messages, and verifies those of its peers.
+#[derive(Debug)]
+pub struct Handshake {
+    pub(super) setup: HandshakeSetup,
+    durable: Lsn,
+    markers: PeerMarkers,
+    /// The process that sent the last handshake of each peer.
+    processes: BTreeMap<NodeId, Process>,
+    witness: Option<NodeId>,
+}
+
+#[derive(Debug)]
+struct Process {
+    instance: u64,
+    incarnation: u64,
+    /// Its pid and host, for messages.
+    name: String,
+    heard: Time,
+}
+
+impl Handshake {
+    /// Starts with the peers' stored rollback markers, and with the lineage that ends with this incarnation.
+    pub fn new(setup: HandshakeSetup, PeerMarkers { of, runs, .. }: PeerMarkers) -> Self {
+        let markers = PeerMarkers { of, runs, ..PeerMarkers::default() };
+        Self { setup, durable: Lsn::ZERO, markers, processes: BTreeMap::new(), witness: None }
+    }
+
+    /// The node's log is durable up to this record.
+    pub fn on_durable(&mut self, durable: Lsn) {
+        self.durable = durable;
+    }
+
+    /// The node's durable position. With a spent key it promises nothing, and leaves no trace: its newest data may yet
+    /// be put back.
+    pub fn marker(&self) -> Option<RollbackMarker> {
+        (!self.setup.key_is_spent).then(|| self.setup.run.marker(self.durable))
+    }
+
+    /// What the node should keep on disk.
+    pub fn remembered(&self) -> &PeerMarkers {
+        &self.markers
+    }
+
+    /// The peer that has shown that the node must start again. [`remembered`](Self::remembered) says why.
+    pub fn witness(&self) -> Option<NodeId> {
+        self.witness
+    }
+
+    fn running(&self, peer: NodeId, now: Time) -> Option<&Process> {
+        self.processes.get(&peer).filter(|process| now < process.heard + RECENT)
+    }
+
+    /// The message with which a node calls a peer. On a new connection, it sends one that `is_first`, and then another.
+    pub fn greeting(&self, peer: NodeId, now: Time, is_first: bool) -> Greeting {
+        let sign = |marker| SignedMarker {
+            marker,
+            signature: self.setup.key.as_ref().map(|key| key.sign(&self.signed(&marker))),
+        };
+        Greeting {
+            versions: WireVersions::OURS,
+            instance: self.setup.instance,
+            process_id: self.setup.process_id,
+            reached: self.marker().map(sign),
+            remembered: self.markers.of.get(&peer).copied(),
+            is_recent: self.running(peer, now).is_some(),
+            address: self.setup.address.clone(),
+            first_state: self.setup.first_state.clone(),
+            is_first,
+        }
+    }
+
+    /// Verifies the message of a peer that calls from `host`, and returns the answer.
+    pub fn answer(
+        &mut self,
+        peer: NodeId,
+        host: &str,
+        message: &Greeting,
+        now: Time,
+    ) -> Result<Greeting, String> {
+        // With what this node remembered before the call.
+        let answer = self.greeting(peer, now, false);
+        self.verify(peer, host, message, now).map(|()| answer)
+    }
+
+    /// Verifies the message of a peer on `host`, and remembers the peer's rollback marker.
+    pub fn verify(&mut self, peer: NodeId, host: &str, message: &Greeting, now: Time) -> Result<(), String> {
+        let (ours, theirs) = (WireVersions::OURS, message.versions);
+        if ours.agree(theirs).is_none() {
+            return Err(format!(
+                "node {peer} speaks {theirs}, but this replica speaks {ours}: upgrade one release at a time"
+            ));
+        }
+        if let Some((ours, theirs)) = self.setup.first_state.as_ref().zip(message.first_state.as_ref())
+            && ours != theirs
+        {
+            return Err(format!(
+                "node {peer} started {}, but this replica {}: empty the data directory that is wrong, and start that node as \
+                 the others were started",
+                first_state(theirs),
+                first_state(ours)
+            ));
+        }
+        if !self.setup.key_is_spent {
+            self.verify_own_data(peer, message)?;
+        }
+        let Some(reached) = message.reached else { return Ok(()) };
+        let incarnation = reached.marker.incarnation;
+        let name = format!("pid {} on {host}", message.process_id);
+        if let Some(other) = self.running(peer, now)
+            && other.instance != message.instance
+            && other.incarnation >= incarnation
+        {
+            return Err(format!(
+                "two processes are running as node {peer}: {} is younger and stays; stop {name}",
+                other.name
+            ));
+        }
+        if !message.is_first {
+            self.markers.of.insert(peer, reached);
+            self.processes
+                .insert(peer, Process { instance: message.instance, incarnation, name, heard: now });
+        }
+        Ok(())
+    }
+
+    /// Compares this node's data with what a peer remembers.
+    fn verify_own_data(&mut self, peer: NodeId, message: &Greeting) -> Result<(), String> {
+        let HandshakeSetup { key, run, .. } = &self.setup;
+        let is_credible = |SignedMarker { marker, signature }: &SignedMarker| {
+            key.as_ref().is_none_or(|key| {
+                signature.is_some_and(|signature| key.public().verify(&self.signed(marker), &signature))
+            })
+        };
+        // With a clock that is behind, a copy repeats the incarnations of the original.
+        let own = run.marker(self.durable);
+        let is_of_this_incarnation = |last: &RollbackMarker| {
+            (last.data_id, last.incarnation) == (own.data_id, own.incarnation)
+                && last.last_lsn <= own.last_lsn
+        };
+        let of_other_incarnation = message.remembered.filter(|last| !is_of_this_incarnation(&last.marker));
+        if let Some(SignedMarker { marker, .. }) = of_other_incarnation.filter(is_credible) {
+            // A replaced directory must not displace its successor, for example when an old host is switched on.
+            if message.is_recent
+                && (marker.incarnation > run.incarnation || marker.data_id > run.found.data_id)
+            {
+                return Err("a younger process runs as this replica".to_owned());
+            }
+            if let Some(why) = self.outdated_by(&marker) {
+                let markers = &mut self.markers;
+                markers.floor = markers.floor.max(Some(marker.incarnation));
+                probe!(Cft, "a peer remembers a higher incarnation", if why == Outdated::Superseded);
+                if why == Outdated::OldCopy {
+                    probe!("a peer exposes an older copy");
+                    markers.old_copy = Some(run.found.data_id);
+                }
+                self.witness = Some(peer);
+            }
+        }
+        match self.markers {
+            PeerMarkers { old_copy: Some(_), .. } => Err(OLD_COPY.to_owned()),
+            PeerMarkers { floor: Some(_), .. } => Err(SUPERSEDED.to_owned()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Compares this incarnation with a rollback marker of another incarnation of the node.
+    fn outdated_by(&self, last: &RollbackMarker) -> Option<Outdated> {
+        let HandshakeSetup { key, run, survives_old_copy, .. } = &self.setup;
+        let is_old_copy = if last.data_id == run.found.data_id {
+            !survives_old_copy && (run.lacks(last) || !self.markers.runs.includes(last))
+        } else {
+            // A key belongs to one directory, because only that knows what was signed with it.
+            key.is_some() || run.lacks(last)
+        };
+        if is_old_copy {
+            return Some(Outdated::OldCopy);
+        }
+        (last.incarnation >= run.incarnation).then_some(Outdated::Superseded)
+    }
+
+    /// The bytes that a signature of a rollback marker covers.
+    fn signed(&self, marker: &RollbackMarker) -> Vec<u8> {
+        let numbers = [self.setup.cluster_id, marker.data_id.0, marker.incarnation, marker.last_lsn.0];
+        DOMAIN.iter().copied().chain(numbers.into_iter().flat_map(u64::to_le_bytes)).collect()
+    }
+}
+
+/// Why an incarnation must not continue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outdated {
+    /// It needs a new data id: it lacks promises of another incarnation, or an earlier directory had a higher id.
+    OldCopy,
+    /// It needs a higher incarnation.
+    Superseded,
+}
+
+/// Describes the initial state of a bootstrap member. The digest may come from a Byzantine replica.
+fn first_state(digest: &str) -> String {
+    match digest.chars().filter(char::is_ascii_hexdigit).take(16).collect::<String>() {
+        short if short.is_empty() => "without a backup".to_owned(),
+        short => format!("with the backup of state {short}"),
+    }
+}

@@ -1,0 +1,400 @@
+//! [`QuorumCalls`]: the calls of a client with a key of its own, across its incarnations and across membership changes.
+//!
+//! # Invariants
+//!
+//! 1. Nothing is sent before enough replicas are connected to agree on an answer, and no write before the replicas have
+//!    answered the incarnation. So a call that ends before that certainly had no effect.
+//! 2. A write keeps its id, and the replicas execute each id once. So the client needs no session.
+//! 3. A call ends by its deadline: with the agreed answer, or with an error that says what is known about the outcome.
+//! 4. A new incarnation trusts exactly the members that the last one trusted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_core::text::counted;
+use consensusctl_core::{
+    Checked, ClientOutput, ClientSetup, Configuration, Distrust, Encode, NodeId, Proposal, Protocol,
+    RejectReason, Rejection, RequestId, Time, TrustedCheckpoint, VotingClient, WallTime, probe,
+};
+use consensusctl_kv::{Command, Op, RangeRequest};
+
+/// How often to poll for membership changes. Otherwise, a process that only watches would not notice them.
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The error of a write that was in progress when the replicas dropped this client's incarnation.
+const FORGOTTEN: &str =
+    "the replicas have forgotten this client: too many other processes have used its key since";
+
+const NO_QUORUM: &str = "timed out waiting for a quorum";
+
+/// What a client needs from its process.
+pub trait ClientHost {
+    /// The wall clock, for people who read the log.
+    fn wall_time(&self) -> WallTime;
+
+    /// The next of the process's [`Incarnations`](crate::Incarnations).
+    fn new_incarnation(&mut self, above: u64) -> u64;
+}
+
+/// Why a call has no answer. Only [`Unknown`](Self::Unknown) ones may have had an effect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum QuorumError {
+    /// It was sent, but the replicas agreed on no answer.
+    Unknown(String),
+    /// No replica is connected, or they do not answer.
+    Unreachable(String),
+    /// Some replicas are connected, but too few.
+    TooFewReplicas(String),
+    /// Too many calls were ahead of it.
+    TooManyCalls,
+    /// The protocol's client did not send it.
+    Rejected(RejectReason, String),
+    /// No answer would count.
+    Distrusted(Distrust),
+}
+
+/// What the caller of [`QuorumCalls::advance`] must do, in this order. `M` is [`Protocol::Message`].
+#[derive(Debug)]
+pub struct QuorumOutput<M> {
+    /// Remember this checkpoint for later processes.
+    pub verified: Option<TrustedCheckpoint>,
+    /// Connect to the voters of this configuration and to no others. This many of them must agree.
+    pub members: Option<(Arc<Configuration>, usize)>,
+    /// The commands that were handed to the protocol's client. Their counters are the numbers of their calls.
+    pub proposed: Vec<Proposal>,
+    /// Send these messages.
+    pub messages: Vec<(NodeId, M)>,
+    /// End the calls with these numbers.
+    pub ended: Vec<(u64, Result<Bytes, QuorumError>)>,
+    /// Report these replicas, whose answer has differed from the accepted one for the first time.
+    pub dissenters: Vec<NodeId>,
+}
+
+impl<M> Default for QuorumOutput<M> {
+    fn default() -> Self {
+        let (proposed, messages, ended, dissenters) = Default::default();
+        Self { verified: None, members: None, proposed, messages, ended, dissenters }
+    }
+}
+
+/// A call in progress.
+struct Pending {
+    deadline: Time,
+    reads: bool,
+    command: Bytes,
+    /// When it was handed to the protocol's client.
+    proposed: Option<Time>,
+}
+
+/// One incarnation of the client. The replicas remember under its number what they have executed.
+#[derive(Default)]
+struct Incarnation {
+    number: u64,
+    /// Whether the replicas have answered anything in this incarnation. Until then, only reads are sent. So if the
+    /// replicas refuse the incarnation, because its number is below that of one they have dropped, certainly nothing
+    /// was written.
+    open: bool,
+    /// The read that opens the incarnation for waiting writes, and when it was sent. No caller waits for it.
+    opening: Option<(u64, Time)>,
+}
+
+/// All calls in progress, by their numbers, and the protocol's client that gets their answers.
+pub struct QuorumCalls<P: Protocol> {
+    id: NodeId,
+    client: Box<dyn VotingClient<Protocol = P>>,
+    current: Incarnation,
+    /// The members that were last passed on.
+    members: Arc<Configuration>,
+    /// How many replicas there are, and how many of them must give the same answer.
+    replicas: usize,
+    votes: usize,
+    members_due: Time,
+    last_counter: u64,
+    pending: BTreeMap<u64, Pending>,
+    deadlines: BTreeSet<(Time, u64)>,
+    /// Calls that have not been handed to the protocol's client yet.
+    waiting: BTreeSet<u64>,
+    /// When the last message of each replica arrived.
+    last_heard: BTreeMap<NodeId, Time>,
+    /// Replicas whose answer differed from the accepted one.
+    dissenters: BTreeSet<NodeId>,
+    from_client: ClientOutput<P::Message>,
+    out: QuorumOutput<P::Message>,
+}
+
+impl<P: Protocol> QuorumCalls<P> {
+    /// Starts the incarnation of `setup`, for which `create` makes the protocol's client. Until the members change,
+    /// nothing is sent unless `votes` of the contacts are connected.
+    pub fn new(
+        now: Time,
+        setup: ClientSetup,
+        votes: usize,
+        create: impl FnOnce(ClientSetup) -> Box<dyn VotingClient<Protocol = P>>,
+    ) -> Self {
+        let (id, number, replicas) = (setup.id, setup.incarnation, setup.contacts.len());
+        let client = create(setup);
+        Self {
+            id,
+            members: Arc::clone(client.configuration()),
+            client,
+            current: Incarnation { number, ..Incarnation::default() },
+            replicas,
+            votes,
+            members_due: now + MEMBERS_INTERVAL,
+            last_counter: 0,
+            pending: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+            waiting: BTreeSet::new(),
+            last_heard: BTreeMap::new(),
+            dissenters: BTreeSet::new(),
+            from_client: ClientOutput::default(),
+            out: QuorumOutput::default(),
+        }
+    }
+
+    /// The checker for the replicas' messages. It is the same in every incarnation of the client.
+    pub fn checker(&self) -> P::Checker {
+        self.client.checker()
+    }
+
+    /// See [`VotingClient::distrust`].
+    pub fn distrust(&self) -> Option<Distrust> {
+        self.client.distrust()
+    }
+
+    /// How many replicas must give the same answer.
+    pub fn votes(&self) -> usize {
+        self.votes
+    }
+
+    /// Whether calls are waiting until replicas are connected.
+    pub fn waits_for_replicas(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Whether a replica's answer differed from the accepted one.
+    pub fn has_dissenters(&self) -> bool {
+        !self.dissenters.is_empty()
+    }
+
+    /// When [`advance`](Self::advance) must be called if nothing happens before.
+    pub fn deadline(&self) -> Time {
+        let first = self.deadlines.first().map(|(deadline, _)| *deadline);
+        first.into_iter().chain(self.client.deadline()).fold(self.members_due, Time::min)
+    }
+
+    /// Accepts a call, and returns its number. `reads` is whether executing the encoded command twice does no harm.
+    pub fn on_call(&mut self, command: Bytes, reads: bool, deadline: Time) -> u64 {
+        self.last_counter += 1;
+        let counter = self.last_counter;
+        self.waiting.insert(counter);
+        self.deadlines.insert((deadline, counter));
+        self.pending.insert(counter, Pending { deadline, reads, command, proposed: None });
+        counter
+    }
+
+    /// Takes the operator's checkpoint, and the members that may be able to prove it. If it has changed, this must be
+    /// called before any further reply is handled: the members that the client knows may be hiding their successors.
+    pub fn on_checkpoint(&mut self, now: Time, given: TrustedCheckpoint, listed: Configuration) {
+        let contacts: Vec<NodeId> = listed.ids().collect();
+        if given.index > self.client.checkpoint().index {
+            probe!(Bft, "the operator gives a client a checkpoint that it cannot prove yet");
+            self.out.members = Some((Arc::new(listed), P::FAULT_MODEL.max_byzantine(contacts.len()) + 1));
+        }
+        self.client.trust(now, given, contacts, &mut self.from_client);
+    }
+
+    /// Handles a checked message from a replica.
+    pub fn on_message(&mut self, now: Time, from: NodeId, message: Checked<P::Message>) {
+        self.last_heard.insert(from, now);
+        self.client.on_message(now, from, message, &mut self.from_client);
+        let dissenters = std::mem::take(&mut self.from_client.dissenters).into_iter();
+        self.out.dissenters.extend(dissenters.filter(|node| self.dissenters.insert(*node)));
+    }
+
+    /// Does everything that is due while `connected` replicas are connected.
+    pub fn advance(
+        &mut self,
+        now: Time,
+        connected: usize,
+        host: &mut dyn ClientHost,
+    ) -> QuorumOutput<P::Message> {
+        self.follow_members();
+        self.process_output(host);
+        if let Some(why) = self.distrust() {
+            self.give_up(why);
+        }
+        if self.members_due <= now {
+            self.members_due = now + MEMBERS_INTERVAL;
+            self.client.look_for_members(now, &mut self.from_client);
+        }
+        self.expire(now, connected, |proposed| proposed.is_none());
+        // If the members have changed, `connected` counts the wrong ones.
+        if connected >= self.votes && self.out.members.is_none() {
+            self.propose_waiting(now, host.wall_time());
+        }
+        if self.client.deadline().is_some_and(|deadline| deadline <= now) {
+            self.client.on_timeout(now, &mut self.from_client);
+        }
+        self.process_output(host);
+        // Last, because the client may know more about a call than that its time is up.
+        self.expire(now, connected, |_| true);
+        self.out.messages = std::mem::take(&mut self.from_client.messages);
+        std::mem::take(&mut self.out)
+    }
+
+    fn follow_members(&mut self) {
+        let members = self.client.configuration();
+        if Arc::ptr_eq(members, &self.members) {
+            return;
+        }
+        probe!(Bft, "a client follows a membership change with calls in progress", if !self.pending.is_empty());
+        self.members = Arc::clone(members);
+        self.replicas = members.members().filter(|(_, member)| member.votes()).count();
+        self.votes = P::FAULT_MODEL.max_byzantine(self.replicas) + 1;
+        self.out.members = Some((Arc::clone(members), self.votes));
+        self.out.verified = Some(self.client.checkpoint());
+    }
+
+    /// Ends all calls, because no answer would count.
+    fn give_up(&mut self, why: Distrust) {
+        while let Some(&counter) = self.pending.keys().next() {
+            let was_sent = !self.waiting.remove(&counter);
+            let error =
+                if was_sent { QuorumError::Unknown(why.to_string()) } else { QuorumError::Distrusted(why) };
+            self.complete(counter, |_| Err(error));
+        }
+    }
+
+    /// Passes on the results of the protocol's client.
+    fn process_output(&mut self, host: &mut dyn ClientHost) {
+        for (id, answer) in std::mem::take(&mut self.from_client.answers) {
+            self.current.open = true;
+            self.remove(id.counter, Ok(answer));
+        }
+        if let Some(newest) = self.from_client.ended {
+            return self.start_incarnation(host.new_incarnation(newest));
+        }
+        for (id, Rejection { reason, never_executed, .. }) in std::mem::take(&mut self.from_client.rejected) {
+            self.current.opening.take_if(|(counter, _)| *counter == id.counter);
+            self.complete(id.counter, |answered| {
+                let why = format!("{reason}; {answered}");
+                Err(if never_executed {
+                    QuorumError::Rejected(reason, why)
+                } else {
+                    QuorumError::Unknown(why)
+                })
+            });
+        }
+    }
+
+    /// Starts another incarnation, because the replicas have dropped this one. Reads in progress are proposed again.
+    /// Whether writes in progress were executed is unknown.
+    fn start_incarnation(&mut self, number: u64) {
+        probe!(Bft, "the replicas drop the incarnation of a client");
+        let proposed = self.pending.iter().filter(|(_, call)| call.proposed.is_some());
+        let proposed: Vec<u64> = proposed.map(|(counter, _)| *counter).collect();
+        for counter in proposed {
+            match self.pending.get_mut(&counter) {
+                Some(call) if call.reads => {
+                    call.proposed = None;
+                    self.waiting.insert(counter);
+                }
+                _ => self.complete(counter, |answered| {
+                    Err(QuorumError::Unknown(format!("{FORGOTTEN}; {answered}")))
+                }),
+            }
+        }
+        self.client.start_incarnation(number);
+        self.current = Incarnation { number, ..Incarnation::default() };
+        self.from_client = ClientOutput::default();
+    }
+
+    /// Hands the waiting calls to the protocol's client. Writes keep waiting until the incarnation is open.
+    fn propose_waiting(&mut self, now: Time, time: WallTime) {
+        let (origin, incarnation) = (self.id, self.current.number);
+        let proposal =
+            |counter, command| Proposal { id: RequestId { origin, incarnation, counter }, time, command };
+        let mut proposals = Vec::new();
+        for counter in std::mem::take(&mut self.waiting) {
+            match self.pending.get_mut(&counter) {
+                Some(call) if self.current.open || call.reads => {
+                    call.proposed = Some(now);
+                    proposals.push(proposal(counter, call.command.clone()));
+                }
+                _ => {
+                    self.waiting.insert(counter);
+                }
+            }
+        }
+        if !self.waiting.is_empty() && self.current.opening.is_none() {
+            self.last_counter += 1;
+            self.current.opening = Some((self.last_counter, now));
+            proposals.push(proposal(self.last_counter, opening_read()));
+        }
+        if !proposals.is_empty() {
+            self.out.proposed.clone_from(&proposals);
+            self.client.propose(now, proposals, &mut self.from_client);
+        }
+    }
+
+    /// Ends the calls whose time is up and for which `applies` returns true. It is passed the time at which the call
+    /// was proposed.
+    fn expire(&mut self, now: Time, connected: usize, applies: impl Fn(Option<Time>) -> bool) {
+        let due = self.deadlines.iter().take_while(|(deadline, _)| *deadline <= now);
+        let proposed = |counter: u64| self.pending.get(&counter).and_then(|pending| pending.proposed);
+        let due: Vec<u64> =
+            due.map(|(_, counter)| *counter).filter(|counter| applies(proposed(*counter))).collect();
+        for counter in due {
+            let no_quorum = |answered| format!("{NO_QUORUM}; {answered}");
+            if !self.waiting.remove(&counter) {
+                self.complete(counter, |answered| Err(QuorumError::Unknown(no_quorum(answered))));
+            } else if self.current.opening.is_some() && connected >= self.votes {
+                self.complete(counter, |answered| Err(QuorumError::Unreachable(no_quorum(answered))));
+            } else {
+                self.remove(counter, Err(self.not_proposed(connected)));
+            }
+        }
+    }
+
+    /// Ends a call, unless it has ended before. `result` gets a text about how many replicas answered.
+    fn complete(&mut self, counter: u64, result: impl FnOnce(String) -> Result<Bytes, QuorumError>) {
+        let Some(call) = self.pending.get(&counter) else { return };
+        let since = call.proposed.or(self.current.opening.map(|(_, proposed)| proposed));
+        let answered =
+            self.last_heard.values().filter(|heard| since.is_some_and(|since| **heard >= since)).count();
+        self.remove(counter, result(format!("{answered} of {} answered", self.all_replicas())));
+    }
+
+    fn remove(&mut self, counter: u64, result: Result<Bytes, QuorumError>) {
+        if let Some(call) = self.pending.remove(&counter) {
+            self.deadlines.remove(&(call.deadline, counter));
+            self.out.ended.push((counter, result));
+        }
+    }
+
+    fn all_replicas(&self) -> String {
+        counted(self.replicas as u64, "replica", "replicas")
+    }
+
+    /// The error of a call that was never sent, because too few replicas were connected or too many calls were ahead of
+    /// it.
+    fn not_proposed(&self, connected: usize) -> QuorumError {
+        let (replicas, votes) = (self.all_replicas(), self.votes);
+        match connected {
+            0 => QuorumError::Unreachable(format!("none of the {replicas} answers")),
+            few if few < votes => QuorumError::TooFewReplicas(format!(
+                "{few} of {replicas} could be reached, but {votes} must agree on the answer"
+            )),
+            _ => QuorumError::TooManyCalls,
+        }
+    }
+}
+
+/// A command without effect. An answer to it shows that the replicas know the client's incarnation.
+fn opening_read() -> Bytes {
+    let range = RangeRequest { key: Bytes::from_static(b"\0"), count_only: true, ..RangeRequest::default() };
+    Command { session: None, op: Op::Range(range) }.to_bytes()
+}

@@ -1,0 +1,297 @@
+//! Membership changes under BFT: how the operator finds out who the members are, and which step to sign next.
+//!
+//! Under BFT, the cluster does not complete a change by itself, because no node may decide who the members are. So the
+//! operator's command drives the steps, and each depends only on the current members. If the program is interrupted,
+//! the same command continues where it stopped.
+//!
+//! 1. New members start as learners: they get the data, but do not vote.
+//! 2. Once they have it, the desired voters take over at once. The others remain for a while, because the new ones
+//!    may still need something from them.
+//! 3. Once a quorum of the voters has caught up, the others leave.
+//!
+//! What the operator signs must not depend on the word of one node, and one node must not be able to hold it up. So the
+//! members are the newest ones that any node can prove from the trusted checkpoint, once a quorum of them has reached
+//! that configuration. The leader has no say.
+//!
+//! After each step, the configuration file gets the new trusted checkpoint. Before a step that lowers f, it gets the
+//! lower limit, so that the command and the file's other users can follow the cluster wherever the command is
+//! interrupted.
+//!
+//! A change that raises f is complete, and the file gets the higher limit, only once *every* member has the new
+//! configuration. Until then, a member believes the weaker one before it, so that f Byzantine replicas could deceive
+//! it, and it would then pass on their false claims.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_core::{
+    Configuration, FaultModel, Index, MembershipChange, NodeId, ProvenMembers, TrustedCheckpoint, probe,
+};
+
+const BFT: FaultModel = FaultModel::Byzantine;
+
+/// A node that lags by at most this many slots counts as caught up under load.
+const BEHIND: u64 = 128;
+
+/// What a node says about itself. It may be Byzantine.
+#[derive(Clone, Copy, Debug)]
+pub struct Claim {
+    /// The last configuration that it has executed.
+    pub configuration: Index,
+    /// The last slot that it has executed.
+    pub applied: Index,
+    /// Whether it could vote: its key is not spent, and its disk is not full. Other reasons for not being healthy do
+    /// not count, because they include the cluster's alarms and its links to an adversary.
+    pub can_vote: bool,
+}
+
+/// The highest value that at least one honest node has reached, if `adversaries` of the reporting nodes may be
+/// Byzantine. With too few reports, the lowest one.
+pub fn vouched<T: Ord>(adversaries: usize, reported: impl Iterator<Item = T>) -> Option<T> {
+    let mut values: Vec<T> = reported.collect();
+    values.sort_unstable_by(|a, b| b.cmp(a));
+    values.into_iter().take(adversaries + 1).next_back()
+}
+
+/// Finds the current members among the proofs that nodes send.
+#[derive(Debug)]
+pub struct MemberSearch {
+    trusted: TrustedCheckpoint,
+    claims: BTreeMap<NodeId, Claim>,
+    /// The newest configuration that an honest node claims.
+    vouched: Option<Index>,
+    newest: Option<ProvenMembers>,
+    refusal: Option<String>,
+}
+
+impl MemberSearch {
+    /// Starts with the operator's checkpoint and the bootstrap members. `claims` are from those of the `nodes` nodes in
+    /// the configuration file that respond.
+    pub fn new(
+        trusted: TrustedCheckpoint,
+        bootstrap: Configuration,
+        nodes: usize,
+        claims: BTreeMap<NodeId, Claim>,
+    ) -> Self {
+        let vouched = vouched(BFT.max_byzantine(nodes), claims.values().map(|claim| claim.configuration));
+        let newest = (trusted.index == Index::ZERO)
+            .then_some(ProvenMembers { configuration: bootstrap, checkpoint: trusted });
+        Self { trusted, claims, vouched, newest, refusal: None }
+    }
+
+    /// The nodes to ask for proofs.
+    pub fn provers(&self) -> Vec<NodeId> {
+        self.claims.iter().filter(|(_, claim)| claim.configuration > Index::ZERO).map(|(id, _)| *id).collect()
+    }
+
+    /// Whether further proofs are unnecessary. A node that is alone in claiming a newer configuration is not waited for.
+    pub fn is_done(&self) -> bool {
+        let newest = self.newest.as_ref().map(|newest| &newest.configuration);
+        newest.is_some_and(|newest| Some(newest.index) >= self.vouched && self.has_quorum(newest))
+    }
+
+    /// Adds what a node's answer [proves](consensusctl_core::Protocol::proven_members).
+    pub fn on_proof(&mut self, proof: Result<ProvenMembers, String>) {
+        let admit = |proven: ProvenMembers| match self.trusted.admits(&proven.checkpoint) {
+            Ok(()) => Ok(proven),
+            Err(why) => Err(why.to_string()),
+        };
+        match proof.and_then(admit) {
+            Ok(proven)
+                if self.newest.as_ref().is_none_or(|it| it.checkpoint.index < proven.checkpoint.index) =>
+            {
+                self.newest = Some(proven);
+            }
+            Ok(_) => {}
+            Err(why) => self.refusal = Some(why),
+        }
+    }
+
+    /// Whether a quorum of the voters says that it has executed the change to this configuration, and no later one.
+    fn has_quorum(&self, members: &Configuration) -> bool {
+        let is_there = |id: &NodeId| self.claims.get(id).is_some_and(|it| it.configuration == members.index);
+        voters(members).filter(is_there).count() >= BFT.quorum(voters(members).count())
+    }
+
+    /// The current members. The error has the reason why a proof was refused, if one was.
+    pub fn finish(mut self) -> Result<CurrentMembers, Option<String>> {
+        let newest = self.newest.take().filter(|newest| self.has_quorum(&newest.configuration));
+        let ProvenMembers { configuration, checkpoint } = newest.ok_or(self.refusal)?;
+        Ok(CurrentMembers { configuration, checkpoint, trusted: self.trusted, claims: self.claims })
+    }
+}
+
+fn voters(members: &Configuration) -> impl Iterator<Item = NodeId> {
+    members.ids().filter(|id| members.is_voter(*id))
+}
+
+/// What a membership change needs next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ChangeStep {
+    /// Sign a change to these members. Those with `true` vote.
+    Take(BTreeMap<NodeId, bool>),
+    /// Wait until these members have caught up.
+    CatchUp(BTreeSet<NodeId>),
+    /// The members are as desired, but the cluster tolerates more faults only once these have the configuration.
+    Spread(BTreeSet<NodeId>),
+    /// Nothing.
+    Done,
+}
+
+/// The members that a [`MemberSearch`] has found.
+#[derive(Clone, Debug)]
+pub struct CurrentMembers {
+    /// Their configuration.
+    pub configuration: Configuration,
+    checkpoint: TrustedCheckpoint,
+    /// The checkpoint in the configuration file.
+    trusted: TrustedCheckpoint,
+    claims: BTreeMap<NodeId, Claim>,
+}
+
+impl CurrentMembers {
+    /// The members, and whether each votes.
+    pub fn roles(&self) -> BTreeMap<NodeId, bool> {
+        self.configuration.members().map(|(id, member)| (id, member.votes())).collect()
+    }
+
+    /// The members that must get the configuration before the file may demand its f, including learners.
+    fn uninformed(&self) -> BTreeSet<NodeId> {
+        let raises = self.checkpoint.min_faults > self.trusted.min_faults;
+        let claimed = |id: &NodeId| self.claims.get(id).map(|claim| claim.configuration);
+        self.configuration
+            .ids()
+            .filter(|id| raises && claimed(id) != Some(self.configuration.index))
+            .collect()
+    }
+
+    /// The checkpoint that the configuration file must get now, if it is another one.
+    pub fn new_checkpoint(&self) -> Option<TrustedCheckpoint> {
+        let limit = if self.uninformed().is_empty() { self.checkpoint } else { self.trusted };
+        let next = TrustedCheckpoint { min_faults: limit.min_faults, ..self.checkpoint };
+        (next != self.trusted).then_some(next)
+    }
+
+    /// The checkpoint that a configuration file with `trusted` must get before a change is sent, if it is another one.
+    pub fn checkpoint_before(
+        change: &MembershipChange,
+        trusted: TrustedCheckpoint,
+    ) -> Option<TrustedCheckpoint> {
+        let min_faults = BFT.max_byzantine(change.members.values().filter(|spec| spec.votes).count());
+        probe!(Bft, "the operator lowers f", if min_faults < trusted.min_faults);
+        (min_faults < trusted.min_faults).then_some(TrustedCheckpoint { min_faults, ..trusted })
+    }
+
+    /// Whether a node has caught up, as far as it matters for its vote: its own progress is compared with what f + 1
+    /// voters report.
+    pub fn is_caught_up(&self, id: NodeId) -> bool {
+        let members = &self.configuration;
+        let applied = voters(members).filter_map(|id| Some(self.claims.get(&id)?.applied));
+        let goal = vouched(BFT.max_byzantine(voters(members).count()), applied).unwrap_or_default();
+        self.claims.get(&id).is_some_and(|claim| {
+            claim.configuration >= members.index
+                && claim.can_vote
+                && claim.applied.0.saturating_add(BEHIND) >= goal.0
+        })
+    }
+
+    /// The next step towards the `desired` members, of which those with `true` vote.
+    pub fn next_step(&self, desired: &BTreeMap<NodeId, bool>) -> ChangeStep {
+        let current = self.roles();
+        if desired.keys().any(|id| !current.contains_key(id)) {
+            return ChangeStep::Take(desired.keys().map(|id| (*id, false)).chain(current).collect());
+        }
+        if current == *desired {
+            let uninformed = self.uninformed();
+            probe!(Bft, "the operator waits for all members before it raises f", if !uninformed.is_empty());
+            return if uninformed.is_empty() { ChangeStep::Done } else { ChangeStep::Spread(uninformed) };
+        }
+        let vote_now: BTreeSet<NodeId> = voters(&self.configuration).collect();
+        let will_vote: BTreeSet<NodeId> =
+            desired.iter().filter(|(_, votes)| **votes).map(|(id, _)| *id).collect();
+        let lacking =
+            |ids: &BTreeSet<NodeId>| ids.iter().copied().filter(|id| !self.is_caught_up(*id)).collect();
+        if vote_now == will_vote {
+            let lacking: BTreeSet<NodeId> = lacking(&will_vote);
+            let is_enough = will_vote.len() - lacking.len() >= BFT.quorum(will_vote.len());
+            return if is_enough { ChangeStep::Take(desired.clone()) } else { ChangeStep::CatchUp(lacking) };
+        }
+        // Current voters may be down: the others have to do without them in any case.
+        let lacking = lacking(&(&will_vote - &vote_now));
+        if lacking.is_empty() {
+            ChangeStep::Take(current.into_keys().map(|id| (id, will_vote.contains(&id))).collect())
+        } else {
+            ChangeStep::CatchUp(lacking)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::MemberSpec;
+
+    use super::*;
+
+    fn roles(voters: &[u64], learners: &[u64]) -> BTreeMap<NodeId, bool> {
+        voters.iter().chain(learners).map(|id| (NodeId(*id), voters.contains(id))).collect()
+    }
+
+    /// These members since slot 7, of which those that are `up` have caught up.
+    fn members(roles: BTreeMap<NodeId, bool>, up: &[u64]) -> CurrentMembers {
+        let specs = roles.into_iter().map(|(id, votes)| (id, MemberSpec::new(String::new(), votes)));
+        let change = MembershipChange::new(Index::ZERO, specs.collect());
+        let claim = Claim { configuration: Index(7), applied: Index(9), can_vote: true };
+        CurrentMembers {
+            configuration: Configuration::default().after(&change, Index(7)),
+            checkpoint: TrustedCheckpoint::default(),
+            trusted: TrustedCheckpoint::default(),
+            claims: up.iter().map(|id| (NodeId(*id), claim)).collect(),
+        }
+    }
+
+    fn steps(mut now: BTreeMap<NodeId, bool>, voters: &[u64]) -> Vec<BTreeMap<NodeId, bool>> {
+        let mut steps = Vec::new();
+        while let ChangeStep::Take(next) = members(now, &[1, 2, 3, 4, 5]).next_step(&roles(voters, &[])) {
+            steps.push(next.clone());
+            now = next;
+        }
+        steps
+    }
+
+    #[test]
+    fn new_members_learn_first_and_old_ones_stay_until_they_are_not_needed() {
+        let four = || roles(&[1, 2, 3, 4], &[]);
+        assert_eq!(steps(four(), &[1, 2, 3, 4]), []);
+        assert_eq!(
+            steps(four(), &[2, 3, 4, 5]),
+            [roles(&[1, 2, 3, 4], &[5]), roles(&[2, 3, 4, 5], &[1]), roles(&[2, 3, 4, 5], &[])]
+        );
+        assert_eq!(steps(four(), &[1]), [roles(&[1], &[2, 3, 4]), roles(&[1], &[])]);
+        assert_eq!(steps(roles(&[1, 2, 3, 4], &[5]), &[1, 2, 3, 4]), [four()], "after an interruption");
+    }
+
+    #[test]
+    fn one_voter_does_not_hold_up_a_new_member() {
+        let is_ready = |ahead: &[u64], index| {
+            let mut now = members(roles(&[1, 2, 3, 4], &[5]), &[1, 2, 3, 4, 5]);
+            for id in ahead {
+                now.claims.get_mut(&NodeId(*id)).unwrap().applied = Index(u64::MAX);
+            }
+            now.claims.get_mut(&NodeId(5)).unwrap().configuration = Index(index);
+            now.is_caught_up(NodeId(5))
+        };
+        assert!(is_ready(&[], 7) && is_ready(&[1], 7) && is_ready(&[4], 7));
+        assert!(!is_ready(&[1, 4], 7), "one of two is honest");
+        assert!(!is_ready(&[], 0), "it has not executed the change that added it");
+    }
+
+    #[test]
+    fn a_step_waits_for_those_who_will_vote() {
+        let waits_for = |ids: &[u64]| ChangeStep::CatchUp(ids.iter().copied().map(NodeId).collect());
+        let promote = |up| members(roles(&[1, 2, 3, 4], &[5]), up).next_step(&roles(&[2, 3, 4, 5], &[1]));
+        assert_eq!(promote(&[2, 3, 4]), waits_for(&[5]));
+        assert!(matches!(promote(&[5]), ChangeStep::Take(_)), "the others vote already");
+        let leave = |up| members(roles(&[2, 3, 4, 5], &[1]), up).next_step(&roles(&[2, 3, 4, 5], &[]));
+        assert_eq!(leave(&[2, 3]), waits_for(&[4, 5]));
+        assert!(matches!(leave(&[2, 3, 5]), ChangeStep::Take(_)), "a quorum has everything");
+    }
+}
