@@ -311,7 +311,7 @@ impl Store {
             _ => Ok(response),
         };
         let reply = self.execute_checked(op, context.clients).and_then(fitting);
-        probe!("a write is undone because its result is too large", if before.as_ref().is_some_and(|before| before.revision < self.mvcc.revision) && reply.is_err());
+        probe!(Cft, "a write is undone because its result is too large", if before.as_ref().is_some_and(|before| before.revision < self.mvcc.revision) && reply.is_err());
         match (&reply, before) {
             (Ok(_), _) => self.settle_own_deletions(was_settled),
             (Err(_), Some(before)) => self.mvcc = before,

@@ -27,13 +27,14 @@
 //! | module | contents |
 //! |---|---|
 //! | `simulator`, `run`, `stats`, `trace` | a single run, from its options to its report |
-//! | `world` | the event loop, the nodes and their stages, the network, and the phases |
+//! | `world` | the event loop, the nodes and their stages and links, the network, the clients with a key, and the phases |
 //! | `nemesis` | the kinds of faults, a run's schedule, and their effects |
+//! | `operator` | membership changes, new keys, backups and recovery |
 //! | `workload` | the state machine, its clients and its invariants: `kv` for the store, `simple` for any other |
 //! | `invariants` | agreement and overhead; each protocol adds its own [`InvariantChecker`] |
 //! | `search` | sweeps, coverage guidance, shrinking, and causality analysis |
 //!
-//! `world`, `nemesis`, `workload` and `invariants` import each other. The cycle stays because they are one event loop:
+//! `world`, `nemesis`, `operator`, `workload` and `invariants` import each other. The cycle stays because they are one event loop:
 //! it dispatches events to faults, clients and checks, and each of these needs the whole `World` to act and to schedule
 //! more.
 //!
@@ -69,6 +70,7 @@
 
 mod invariants;
 mod nemesis;
+mod operator;
 mod run;
 mod search;
 mod simulator;

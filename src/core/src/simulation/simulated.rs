@@ -1,9 +1,11 @@
 //! The interface between a protocol and the simulator.
 
+use super::lie::{Lie, LieSetup};
 use super::rng::Rng;
+use crate::transport::Wire;
 use crate::{
-    Committed, DataId, FaultModel, Lsn, NodeId, Outcome, Proposal, Protocol, ReadId, RequestId, Role,
-    SnapshotMeta,
+    ClientSetup, Committed, DataId, FaultModel, Lsn, NodeId, Outcome, Proposal, Protocol, ReadId, RequestId,
+    Role, SnapshotMeta, VotingClient,
 };
 
 /// A violated invariant.
@@ -27,7 +29,7 @@ pub type CheckResult<T = ()> = Result<T, Violation>;
 
 /// A protocol that can be simulated: its settings, its descriptions for traces, and its invariants. Only
 /// [`InvariantChecker`](Self::InvariantChecker) is required.
-pub trait Simulated: Protocol {
+pub trait Simulated: Wire<Message: PartialEq> {
     // Required.
 
     /// Checks the protocol's invariants over all nodes of a run. With `()`, only those that hold for every protocol are
@@ -142,10 +144,32 @@ pub trait Simulated: Protocol {
     /// The maximum number of syncs that a node needs for ten slots, on average.
     const SYNCS_PER_TEN_SLOTS: Option<u64> = None;
 
+    // Optional: checks of incoming messages.
+
+    /// The variants of a message from `from` that [`Protocol::check`] has accepted: one for each of its checks.
+    fn lies(_setup: &LieSetup<'_, Self>, _from: NodeId, _message: &Self::Message) -> Vec<Lie<Self::Message>> {
+        Vec::new()
+    }
+
     // Optional: Byzantine faults.
 
     /// The [attacks](Protocol::ATTACKS) of adversaries: those that the protocol tolerates.
     const TOLERATED_ATTACKS: &'static [&'static str] = &[];
+
+    /// Further ones, which abuse a time when the cluster tolerated no faults. Their runs begin with so small a cluster,
+    /// and the adversary is honest until it has grown.
+    const ATTACKS_ON_HISTORY: &'static [&'static str] = &[];
+
+    /// An attack that helps whichever other adversary there is.
+    const ACCOMPLICE: Option<&'static str> = None;
+
+    /// A client with a key of its own, for replicas with these settings.
+    fn voting_client(
+        _setup: ClientSetup,
+        _options: &Self::Options,
+    ) -> Option<Box<dyn VotingClient<Protocol = Self>>> {
+        None
+    }
 
     /// How long a faulty node can keep all others waiting if it is the next leader, in microseconds.
     fn longest_view_change(_options: &Self::Options) -> u64 {

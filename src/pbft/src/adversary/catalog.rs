@@ -164,7 +164,7 @@ pub(crate) const ATTACKS: &[AttackKind] = &[
 
 /// The attacks that a cluster tolerates from f replicas. A run of the simulator uses one of them, and `any` switches
 /// between them. `accomplice` is tolerated, too, but does nothing without another Byzantine replica. So are the attacks
-/// on the membership and the status, and `usurp`, whose victims the simulator does not run.
+/// on the membership, which need a history, and `false-status` and `usurp`, which the simulator plays itself.
 pub(crate) const TOLERATED: &[&str] = &[
     "wrong-digest",
     "equivocate",

@@ -67,7 +67,7 @@ impl InvariantChecker<Pbft> for PbftInvariants {
     fn new(nodes: &[NodeId], bootstrap: usize, adversaries: &[NodeId]) -> Self {
         let members = &nodes[..bootstrap];
         Self {
-            beyond_fault_model: adversaries.len() > Thresholds::of(members.len()).f,
+            beyond_fault_model: adversaries.len() > Thresholds::of(nodes.len()).f,
             adversaries: adversaries.iter().copied().collect(),
             promises: Promises::default(),
             certificates: Certificates::new(members, adversaries),

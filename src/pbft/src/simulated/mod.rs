@@ -42,17 +42,18 @@ mod departures;
 mod describe;
 mod execution;
 mod invariants;
+mod lies;
 mod promises;
 mod resends;
 mod voter_sets;
 
-use consensusctl_core::NodeId;
-use consensusctl_core::simulation::{Rng, Simulated};
+use consensusctl_core::simulation::{Lie, LieSetup, Rng, Simulated};
+use consensusctl_core::{ClientSetup, NodeId, VotingClient};
 use invariants::PbftInvariants;
 
 use crate::Pbft;
 use crate::adversary::TOLERATED;
-use crate::client::REQUEST_SPAN;
+use crate::client::{Client, REQUEST_SPAN};
 use crate::evidence::Evidence;
 use crate::message::{Message, largest_record, statement_size};
 use crate::options::Options;
@@ -67,6 +68,21 @@ impl Simulated for Pbft {
         &[4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 5, 5, 5, 6, 6, 7, 7, 7, 7, 8, 9, 10, 11, 12, 13];
 
     const TOLERATED_ATTACKS: &'static [&'static str] = TOLERATED;
+
+    const ATTACKS_ON_HISTORY: &'static [&'static str] = &["forge-members", "stale-members"];
+
+    const ACCOMPLICE: Option<&'static str> = Some("accomplice");
+
+    fn voting_client(
+        setup: ClientSetup,
+        options: &Options,
+    ) -> Option<Box<dyn VotingClient<Protocol = Self>>> {
+        Some(Box::new(Client::with_options(setup, options)))
+    }
+
+    fn lies(setup: &LieSetup<'_, Self>, from: NodeId, message: &Message) -> Vec<Lie<Message>> {
+        lies::lies_about(setup, from, message)
+    }
 
     const ONLY_LEADER_HELPS: bool = false;
 

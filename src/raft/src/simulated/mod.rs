@@ -8,11 +8,13 @@ mod checker;
 pub(crate) mod describe;
 mod disk;
 mod invariants;
+mod lies;
 mod overhead;
 mod quorums;
 
+use consensusctl_core::NodeId;
 use consensusctl_core::Role;
-use consensusctl_core::simulation::{Rng, Simulated};
+use consensusctl_core::simulation::{Lie, LieSetup, Rng, Simulated};
 use invariants::RaftInvariants;
 
 use crate::message::Message;
@@ -87,6 +89,11 @@ impl Simulated for Raft {
             rollback_protection: *rng.pick(&[Marker, Marker, Marker, Strict]),
             ..Options::default()
         }
+    }
+
+    fn lies(setup: &LieSetup<'_, Self>, from: NodeId, message: &Message) -> Vec<Lie<Message>> {
+        let lies = lies::lies_about(message, setup.options).into_iter();
+        lies.map(|(flaw, message)| Lie { flaw, from, message }).collect()
     }
 
     fn describe(message: &Message) -> String {

@@ -68,10 +68,16 @@ pub enum Fault {
     /// The digest of a node's state at one checkpoint is wrong, as if the state were damaged in memory. Only under BFT:
     /// the other nodes can tell, and the node must notice and repair itself.
     WrongState,
+    /// The clients' key is stolen and abused, until the operator replaces it. Only under BFT.
+    StolenKey,
+    /// The operator saves a backup, and starts a member of a new cluster from it.
+    Backup,
+    /// The operator recovers the data from copies of the disks, as after a blackout that some did not survive.
+    Recover,
 }
 
 /// All faults in the order of their numbers, each with its name, its group on the command line and its default weight.
-const FAULTS: [(Fault, &str, &str, u32); 31] = [
+const FAULTS: [(Fault, &str, &str, u32); 34] = [
     (Fault::Loss, "loss", "links", 6),
     (Fault::Delay, "delay", "links", 6),
     (Fault::Duplicate, "duplicate", "links", 8),
@@ -103,6 +109,9 @@ const FAULTS: [(Fault, &str, &str, u32); 31] = [
     (Fault::Wipe, "wipe", "disks", 4),
     (Fault::OldCopy, "old-copy", "disks", 4),
     (Fault::WrongState, "wrong-state", "nodes", 4),
+    (Fault::StolenKey, "stolen-key", "nodes", 2),
+    (Fault::Backup, "backup", "nodes", 2),
+    (Fault::Recover, "recover", "nodes", 4),
 ];
 
 impl Fault {
@@ -177,6 +186,7 @@ impl FaultMix {
         let weighted = FAULTS.into_iter().map(|(fault, ..)| fault).zip(self.weights);
         let makes_sense = |fault: &Fault| match fault {
             Fault::WrongState => byzantine,
+            Fault::StolenKey => byzantine && changes,
             Fault::Members | Fault::Wipe | Fault::OldCopy => changes,
             _ => true,
         };

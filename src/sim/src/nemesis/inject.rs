@@ -13,7 +13,7 @@ use super::schedule::{Injection, Target};
 use crate::workload::Workload;
 use crate::world::event::{SimEvent, Step};
 use crate::world::network::is_partition;
-use crate::world::node::{Availability, NodeCrash, PendingCrash, WrongState};
+use crate::world::node::{Availability, DiskCopy, NodeCrash, PendingCrash, WrongState};
 use crate::world::{DATA_DIR, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
@@ -131,9 +131,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Fault::Rot => return Ok(self.begin_rot(n, away, rng)),
             Fault::WrongState => return Ok(self.begin_wrong_state(n)),
             Fault::Transfer => return self.transfer(rng),
-            Fault::Members => return Ok(self.request_members(n, Some(rng))),
+            Fault::Members => return Ok(self.request_members(n, rng)),
+            Fault::StolenKey => return Ok(self.steal_key(n, rng)),
+            Fault::Backup => return self.back_up(n, rng),
+            Fault::Recover => return self.recover_cluster(rng),
             Fault::Wipe => return Ok(self.wipe(n, away, rng)),
-            Fault::OldCopy => return Ok(self.restore_old_copy(n, away, rng)),
+            Fault::OldCopy => return Ok(self.restore_old_copy(n, injection, rng)),
             // Crashes of nodes that are down.
             _ => return Ok(false),
         }
@@ -172,15 +175,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// A node's disk is replaced by an older copy, unless too many nodes are faulty already. The first time, only the
-    /// copy is made.
-    fn restore_old_copy(&mut self, n: usize, away: u64, rng: &mut Rng) -> bool {
+    /// copy is made, and the fault comes again a little later.
+    fn restore_old_copy(&mut self, n: usize, injection: &Injection, rng: &mut Rng) -> bool {
+        let away = injection.lasts;
         if self.nodes[n].is_faulty() || self.nodes[n].replica.is_none() {
             return false;
         }
         if self.restarts_in_doubt() && !self.knows_its_place(n) {
             return false;
         }
-        let now = self.nodes[n].disk.crash(&Crash::Lose);
+        let (data, last_lsn) = (self.nodes[n].storage.data, self.replica(n).log.last_lsn);
+        let now = DiskCopy { disk: self.nodes[n].disk.crash(&Crash::Lose), data, last_lsn };
+        if self.nodes[n].storage.copy.is_none() {
+            let position = self.plan.schedule.partition_point(|earlier| earlier.number < injection.number);
+            self.queue.at(self.now + rng.between(100_000, 4_000_000), SimEvent::Triggered(position));
+        }
         let Some(copy) = self.nodes[n].storage.copy.replace(now).filter(|_| self.may_get_old_copy()) else {
             return false;
         };
@@ -206,11 +215,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// The node crashes, and its disk is replaced by an older copy.
-    pub(crate) fn crash_with_copy(&mut self, n: usize, crash: &NodeCrash, copy: FaultyDisk) {
+    pub(crate) fn crash_with_copy(&mut self, n: usize, crash: &NodeCrash, copy: DiskCopy) {
         let last = self.nodes[n].replica.as_ref().map_or(0, |replica| replica.sequencer.status().last);
         self.crash(n, crash);
-        self.nodes[n].disk = copy;
-        self.nodes[n].storage.rolled_back = true;
+        self.nodes[n].disk = copy.disk;
+        self.nodes[n].storage.rolled_back = Some((copy.data, copy.last_lsn));
         if self.restarts_in_doubt() {
             self.nodes[n].storage.had = Some(self.observed.agreement.last().max(Index(last)));
         } else {
@@ -248,7 +257,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let crash = crash_by(Fault::PowerLoss, away, rng);
         self.crash(n, &crash);
-        self.empty_disk(n);
+        let whole_host = rng.chance(500);
+        if whole_host && self.plan.options.faults.has(Fault::WallClock) && rng.chance(500) {
+            self.nodes[n].wall_clock_error = -120_000; // The new host's clock is not set yet.
+        }
+        self.empty_disk(n, whole_host);
         self.spend_key(n);
         true
     }

@@ -2,7 +2,6 @@
 
 pub(crate) mod faults;
 mod inject;
-pub(crate) mod membership;
-mod new_keys;
+mod lies;
 pub(crate) mod schedule;
 mod unauthenticated;

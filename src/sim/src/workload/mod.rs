@@ -5,7 +5,7 @@ pub(crate) mod simple;
 
 use consensusctl_core::machine::Observer;
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
-use consensusctl_core::{Index, Proposal, ReadId, StateMachine};
+use consensusctl_core::{Index, Proposal, ReadId, State, StateMachine};
 use consensusctl_engine::Ticket;
 
 use crate::run::{Report, RunOptions};
@@ -36,6 +36,9 @@ pub(crate) trait Workload: Sized {
 
     /// The crates that its clients and tasks run, apart from that of the state machine.
     const CRATES: &[&str] = &[];
+
+    /// Whether some of its clients have a key of their own under BFT.
+    const HAS_VOTING_CLIENTS: bool = false;
 
     fn new(setup: &WorkloadSetup<'_>) -> Self;
 
@@ -114,6 +117,11 @@ pub(crate) trait Workload: Sized {
     /// The results of that work leave the thread.
     fn on_results<P: Simulated>(_world: &mut World<P, Self>, _node: usize) -> CheckResult {
         Ok(())
+    }
+
+    /// The state with which a new cluster with this id starts from a backup; `None` if there are no restores.
+    fn restore(&mut self, _backup: State<Self::Machine>, _cluster_id: u64) -> Option<State<Self::Machine>> {
+        None
     }
 
     /// A fault begins.

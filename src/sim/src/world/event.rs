@@ -11,6 +11,7 @@ use consensusctl_engine::telemetry::MessageId;
 use consensusctl_wal::{Preparation, Prepared};
 
 use super::node::{ClientRequest, ReplyTo};
+use super::voting_clients::ProcessStep;
 use crate::workload::{ReplyOf, Workload};
 
 pub(crate) enum SimEvent<P: Simulated, W: Workload> {
@@ -57,6 +58,12 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     },
     /// The operator attends to a node that needs a new key.
     Recover(usize),
+    /// The operator's commands poll the cluster.
+    Operator,
+    /// The thief of the clients' key starts a command at this node, and will start this many more.
+    Thief(usize, u64),
+    /// For the client process with this pid, if it still runs.
+    Process(u32, ProcessStep<P::Message>),
     /// An unauthenticated peer tries to open a link.
     Unauthenticated,
     /// The run enters its next phase.
@@ -67,6 +74,12 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
 pub(crate) enum Step<P: Simulated, W: Workload> {
     /// The signatures of a message have been checked.
     Message { from: NodeId, sent: Sent, message: Checked<P::Message> },
+    /// A message of a client with a key arrives.
+    FromClient(P::Message),
+    /// The links do their periodic work.
+    Links,
+    /// The node calls the peers to which it has no connection.
+    Dial,
     /// The core handles an event.
     Core(engine::Event<P::Message>),
     /// The core's timer, which was set for this time, expires.

@@ -3,15 +3,17 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use consensusctl_coordination::Markers;
+use consensusctl_core::Configuration;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::text::counted;
-use consensusctl_core::{Configuration, WallTime};
 use consensusctl_engine as engine;
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{EngineConfig, OpenError, Opened};
-use consensusctl_wal::{Crash, Disk as _, RollbackMarker, WalError, WalOptions};
+use consensusctl_wal::{Crash, Disk as _, PeerMarkers, RollbackMarker, WalError, WalOptions};
 
 use super::event::{AttemptResult, SimEvent, Step};
+use super::links::Links;
 use super::node::{Availability, NodeCrash, Replica, ReplyTo};
 use super::stages::REQUEST_TIMEOUT;
 use super::{CLUSTER_ID, DATA_DIR, World};
@@ -21,60 +23,87 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// Opens a node's data directory and starts the node.
     pub(crate) fn start(&mut self, n: usize) -> CheckResult {
         self.damage(n);
-        let node = &self.nodes[n];
-        if node.availability != Availability::InService {
+        if self.nodes[n].availability != Availability::InService {
             return Ok(());
         }
+        // The whole host may have been rolled back, if a peer can tell.
+        let witness =
+            self.witness_against(n).filter(|_| !self.restarts_in_doubt() && self.handover.chance(500));
+        self.nodes[n].storage.marker.take_if(|_| witness.is_some());
+        let node = &self.nodes[n];
+        let of_peers = PeerMarkers::read(&node.disk, Path::new(DATA_DIR)).unwrap_or_default();
+        let markers = Markers { own: node.storage.known(), of_peers };
+        let new_id = if node.storage.rolled_back.is_some() { node.storage.data } else { self.new_data_id(n) };
+        let mut config = markers.inform(self.engine_config(n), new_id);
+        config.keys = config.keys.trusting(self.operator.checkpoint);
+        config.known.take_if(|_| self.restarts_in_doubt() && !node.storage.is_exposed);
+        let opened = match engine::open(Arc::new(node.disk.clone()), config, self.workload.machine()) {
+            Ok(opened) => opened,
+            Err(error) => return self.did_not_start(n, &error),
+        };
+        let links = self.new_links(n, markers, &opened);
+        let Some(witness) = witness else { return self.started(n, opened, links) };
+        self.nodes[n].replica = Some(Box::new(Replica::new(opened, links, 0)));
+        self.expose(n, witness)
+    }
+
+    /// The settings of a node that knows nothing about its earlier incarnations.
+    pub(crate) fn engine_config(&self, n: usize) -> EngineConfig<P> {
+        let node = &self.nodes[n];
         let mut salt = Fingerprint::seeded(self.plan.options.seed);
         salt.mix(node.id.0);
         salt.mix(node.incarnation.into());
         if n >= self.plan.participants.nodes {
             salt.mix(n as u64); // A twin has its own random choices.
         }
-        let known = node.storage.known().filter(|_| !self.restarts_in_doubt());
-        let config = EngineConfig::<P> {
+        EngineConfig {
             keys: self.plan.keys[&node.id].clone(),
             id: node.id,
             cluster_id: CLUSTER_ID,
             configuration: Configuration::without_addresses(self.plan.participants.bootstrap()),
             data_dir: DATA_DIR.into(),
             create: (!node.storage.initialised).then_some(node.storage.data),
-            known: known.map(|marker| (marker, node.storage.data)),
+            known: None,
             set_aside: None,
-            committed: node.storage.committed,
-            started: self.wall_time(n).max(WallTime(node.floor + 1)),
+            committed: None,
+            started: self.wall_time(n),
             seed: salt.value(),
             now: node.clock.at(self.now),
             request_timeout: REQUEST_TIMEOUT,
             wal: WalOptions { salt: salt.value(), ..self.plan.wal },
             piece_bytes: self.plan.piece_bytes,
             options: self.plan.settings.clone(),
-            attack: self.plan.participants.attack(node.id, self.plan.options.seed),
-        };
-        match engine::open(Arc::new(node.disk.clone()), config, self.workload.machine()) {
-            Ok(opened) => self.started(n, opened),
-            Err(error) => self.did_not_start(n, &error),
+            attack: self
+                .plan
+                .participants
+                .attack(node.id, self.plan.options.seed)
+                .filter(|_| node.is_lying()),
         }
     }
 
-    fn started(&mut self, n: usize, opened: Opened<P, W::Machine>) -> CheckResult {
+    fn started(&mut self, n: usize, opened: Opened<P, W::Machine>, links: Links) -> CheckResult {
         let in_doubt = self.restarts_in_doubt();
         let node = &mut self.nodes[n];
         self.observed.stats.restarts += u64::from(node.incarnation > 0);
         self.observed.stats.torn_writes += u64::from(opened.recovery.torn.is_some());
-        node.storage.data = opened.data_dir.data_id();
+        let expected = std::mem::replace(&mut node.storage.data, opened.data_dir.data_id());
         let first = !std::mem::replace(&mut node.storage.initialised, true);
         node.storage.rotten = false;
         let (recovery, snapshot) = (opened.recovery.clone(), opened.snapshot_store.newest());
         let last_lsn = recovery.last_lsn;
         // A node that has lost records by its own fault also mistakes its disk for an older copy, but must still fail
         // this check.
-        if std::mem::take(&mut node.storage.rolled_back) && (recovery.is_old_copy || in_doubt) {
+        let (rolled_back, is_exposed) =
+            (node.storage.rolled_back.take().is_some(), std::mem::take(&mut node.storage.is_exposed));
+        if (rolled_back || is_exposed) && (recovery.is_old_copy || in_doubt) {
             self.observed.stats.old_copies += 1;
             let protocol = opened.sequencer.protocol();
             self.observed.invariants.replaced(node.id, node.storage.data, protocol, snapshot.as_ref());
         } else if first {
             assert_eq!(recovery.records, 0, "an empty disk holds no records");
+            if node.storage.data != expected {
+                self.observed.invariants.emptied(node.id, node.storage.data);
+            }
         } else {
             if last_lsn < node.storage.highest_lsn {
                 return Err(Violation::new(
@@ -96,10 +125,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         node.storage.highest_lsn = last_lsn;
         let (data_id, incarnation) = (node.storage.data, recovery.incarnation);
-        node.floor = node.floor.max(incarnation);
+        node.storage.forgotten.take_if(|last| last.incarnation < incarnation && last.data_id < data_id);
         node.storage.marker = Some(RollbackMarker { data_id, incarnation, last_lsn });
         let old_segments = node.disk.list(&Path::new(DATA_DIR).join("wal")).map_or(0, |files| files.len());
-        node.replica = Some(Box::new(Replica::new(opened, old_segments)));
+        node.replica = Some(Box::new(Replica::new(opened, links, old_segments)));
         let (incarnation, index) = (node.incarnation, recovery.snapshot.unwrap_or_default());
         self.trace_lifecycle(n, true, || {
             let torn = if recovery.torn.is_some() { ", after a torn batch" } else { "" };
@@ -108,8 +137,16 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 counted(recovery.records as u64, "record", "records")
             )
         });
+        if let Err(error) = self.write_markers(n, None) {
+            if !self.nodes[n].storage.full {
+                return self.disk_failed(n, &error);
+            }
+            self.crash(n, &NodeCrash { disk: None, away: 500_000, why: "its disk is full" });
+            return Ok(());
+        }
         // First, the log thread prepares the next segment.
         self.queue.immediately(SimEvent::Node { node: n, incarnation, step: Step::LogWrite });
+        self.queue.immediately(SimEvent::Node { node: n, incarnation, step: Step::Links });
         self.set_timer(n);
         W::on_start(self, n);
         self.open_links(n)
@@ -179,8 +216,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.stats.crashes += 1;
         self.trace_lifecycle(n, false, || format!("✗ crash: {}", crash.why));
         let node = &mut self.nodes[n];
-        let committed = node.replica.as_ref().and_then(|replica| replica.sequencer.protocol().commit_point());
-        node.storage.committed = node.storage.committed.max(committed);
         let unsynced = node.replica.as_ref().is_some_and(|replica| replica.log.syncing);
         let callers: Vec<ReplyTo> = node.replica.take().map_or_else(Vec::new, |replica| {
             let asked = replica.core.requests.iter().map(|(caller, _)| *caller);

@@ -6,11 +6,13 @@
 mod costs;
 pub(crate) mod event;
 mod lifecycle;
+pub(crate) mod links;
 pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod participants;
 pub(crate) mod phases;
 pub(crate) mod stages;
+pub(crate) mod voting_clients;
 
 use std::collections::BTreeMap;
 
@@ -27,13 +29,15 @@ use network::{Delivery, Network};
 use node::{Node, ReplyTo};
 use participants::Participants;
 use phases::SERVED_BOUND;
+use voting_clients::VotingClients;
 
 use crate::invariants::agreement::Agreement;
 use crate::invariants::overhead::{Overhead, Overload};
 use crate::nemesis::faults::Fault;
-use crate::nemesis::membership::Members;
 use crate::nemesis::schedule;
 use crate::nemesis::schedule::Injection;
+use crate::operator::membership::Members;
+use crate::operator::signed_changes::Operator;
 use crate::run::{RunOptions, probes};
 use crate::search::coverage::Coverage;
 use crate::stats::Stats;
@@ -67,6 +71,8 @@ pub(crate) enum RngStream {
     Twins,
     Execution,
     Unauthenticated,
+    Commands,
+    Processes,
     Clients = 1000,
     Watchers = 2000,
     Holders = 3000,
@@ -86,6 +92,8 @@ pub(crate) struct World<P: Simulated, W: Workload> {
     pub(crate) waiting: Vec<usize>,
     pub(crate) nodes: Vec<Node<P, W>>,
     pub(crate) workload: W,
+    pub(crate) operator: Operator,
+    pub(crate) clients: VotingClients<P>,
     pub(crate) trace: Trace,
     pub(crate) handover: Rng,
     pub(crate) unauthenticated: Rng,
@@ -132,6 +140,8 @@ pub(crate) struct RunObservations<P: Simulated> {
     pub(crate) reported: BTreeMap<usize, u64>,
     /// How many messages of each kind were sent over each link, by the positions of sender and receiver.
     pub(crate) traffic: BTreeMap<(usize, usize, &'static str), u64>,
+    /// How many valid messages of each kind replicas and clients have got in the current configuration.
+    pub(crate) accepted: BTreeMap<(&'static str, bool), u64>,
     /// The size of all messages of honest nodes, in bytes.
     pub(crate) bytes: u64,
     /// How many slots honest nodes have committed, each node counted.
@@ -199,6 +209,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             coverage: Coverage::default(),
             reported: BTreeMap::new(),
             traffic: BTreeMap::new(),
+            accepted: BTreeMap::new(),
             bytes: 0,
             executed: 0,
             syncs: 0,
@@ -217,7 +228,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
             endpoints,
             options,
         };
+        for node in nodes.iter_mut().filter(|node| node.byzantine) {
+            node.is_dormant = plan.participants.starts_weak;
+        }
+        let min_faults = P::FAULT_MODEL.max_byzantine(plan.participants.bootstrap().len());
         Self {
+            operator: Operator::new(min_faults, varied(RngStream::Commands)),
+            clients: VotingClients::new(varied(RngStream::Processes)),
             plan,
             progress: RunProgress::default(),
             observed,
@@ -250,7 +267,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn run(&mut self) -> CheckResult {
         // These join later, if at all.
         for n in self.plan.participants.bootstrap().len()..self.plan.participants.nodes {
-            self.empty_disk(n);
+            self.empty_disk(n, false);
+        }
+        if self.plan.participants.starts_weak {
+            self.operator.desired =
+                Some(self.plan.participants.members().into_iter().map(|id| (id, true)).collect());
+            self.wake_operator();
         }
         for node in 0..self.nodes.len() {
             self.start(node)?;
@@ -332,6 +354,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 }
             }
             SimEvent::Recover(node) => self.recover_member(node),
+            SimEvent::Operator => self.on_operator()?,
+            SimEvent::Thief(node, left) => self.on_thief(node, left),
+            SimEvent::Process(pid, step) => self.step_process(pid, step)?,
             SimEvent::Unauthenticated => self.on_unauthenticated()?,
             SimEvent::Phase(phase) => self.enter(phase)?,
         }
@@ -358,12 +383,16 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if !self.nodes[from].byzantine {
             self.observed.bytes += message.size() as u64;
         }
-        let delivery = self.network.route(self.now, from, to);
+        let delivery = if self.has_link(from, to, &message) {
+            self.network.route(self.now, from, to)
+        } else {
+            Delivery::Unconnected
+        };
         self.network.sent += 1;
         let id = MessageId(self.network.sent);
         self.trace_sent(from, to, id, &message, delivery);
         match delivery {
-            Delivery::Lost(_) => self.observed.stats.messages_lost += 1,
+            Delivery::Lost(_) | Delivery::Unconnected => self.observed.stats.messages_lost += 1,
             Delivery::At(at) => self.queue.at(at, SimEvent::Deliver { from, to, id, message }),
             Delivery::Twice(at, again) => {
                 self.observed.stats.messages_duplicated += 1;

@@ -10,6 +10,8 @@ use crate::nemesis::schedule::Injection;
 pub(crate) enum Delivery {
     /// It is lost.
     Lost(Fault),
+    /// It is dropped, because there is no connection.
+    Unconnected,
     /// It arrives at this time, in microseconds of the run.
     At(u64),
     /// It arrives twice, at these times.

@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::simulation::Simulated;
-use consensusctl_core::{
-    CommitPoint, DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, StateMachine, Time,
-};
+use consensusctl_core::{DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, StateMachine, Time};
 use consensusctl_engine::{
     Effects, Executed, Executor, ExecutorWork, Logger, Opened, Sequencer, SnapshotStore, Ticket,
 };
 use consensusctl_wal::{DataDir, FaultyDisk, Prepared, RollbackMarker};
 
 use super::event::SimEvent;
+use super::links::Links;
 use crate::workload::Workload;
 
 /// A node's clock. It has its own rate and can jump forward.
@@ -89,6 +88,8 @@ pub(crate) enum Availability {
     Damaged,
     /// It stays down until the end of the run.
     Retired,
+    /// It has ended, because it is no longer a member.
+    Removed,
 }
 
 /// Whether a node's state was damaged in memory.
@@ -121,9 +122,17 @@ pub(crate) struct PendingCrash {
     /// They are counted once the node is in a later epoch than this one: while it votes, if all goes well.
     pub(crate) after: Option<u64>,
     /// The older copy by which the disk is replaced.
-    pub(crate) copy: Option<FaultyDisk>,
+    pub(crate) copy: Option<DiskCopy>,
     /// What happens then.
     pub(crate) crash: NodeCrash,
+}
+
+/// A copy of a node's disk, with the id of its data directory and the last record that may be in it.
+#[derive(Clone, Debug)]
+pub(crate) struct DiskCopy {
+    pub(crate) disk: FaultyDisk,
+    pub(crate) data: DataId,
+    pub(crate) last_lsn: Lsn,
 }
 
 /// What a crash does to unsynced data, and how long the node stays down.
@@ -141,14 +150,14 @@ pub(crate) struct Node<P: Simulated, W: Workload> {
     name: String,
     /// Whether it is an adversary, to which no invariant applies.
     pub(crate) byzantine: bool,
+    /// Whether it is one that behaves well until the cluster tolerates it.
+    pub(crate) is_dormant: bool,
     pub(crate) disk: FaultyDisk,
     pub(crate) storage: Storage,
     pub(crate) key: KeyState,
     pub(crate) clock: SimClock,
     /// How far its wall clock is ahead, in milliseconds.
     pub(crate) wall_clock_error: i64,
-    /// Its highest incarnation so far. A real node learns this from the other members.
-    pub(crate) floor: u64,
     /// The number of its crashes. Events of an earlier incarnation are dropped.
     pub(crate) incarnation: u32,
     pub(crate) replica: Option<Box<Replica<P, W>>>,
@@ -166,14 +175,16 @@ pub(crate) struct Storage {
     /// The id of its data directory. If its disk was replaced by an older copy, the id that the directory gets when the
     /// node notices it.
     pub(crate) data: DataId,
-    /// The rollback marker of its last incarnation.
+    /// The rollback marker on its host, outside the disk.
     pub(crate) marker: Option<RollbackMarker>,
-    /// What it knew to be committed in earlier incarnations.
-    pub(crate) committed: Option<CommitPoint>,
+    /// The marker that was lost with its whole host, until it has a higher incarnation and a higher data id again.
+    pub(crate) forgotten: Option<RollbackMarker>,
+    /// Whether a peer has told it since its last start that it has an older copy.
+    pub(crate) is_exposed: bool,
     /// An older copy of its disk.
-    pub(crate) copy: Option<FaultyDisk>,
-    /// Whether it was replaced by that copy since the last start.
-    pub(crate) rolled_back: bool,
+    pub(crate) copy: Option<DiskCopy>,
+    /// The data id and the last record of the copy by which it was replaced since the last start.
+    pub(crate) rolled_back: Option<(DataId, Lsn)>,
     /// The last slot that may have been on it when it was replaced.
     pub(crate) had: Option<Index>,
     /// Whether the node has a data directory, so that a missing one is an error.
@@ -213,12 +224,12 @@ impl<P: Simulated, W: Workload> Node<P, W> {
             id,
             name: format!("n{id}"),
             byzantine,
+            is_dormant: false,
             disk: FaultyDisk::new(),
             storage: Storage::default(),
             key: KeyState::Valid,
             clock: SimClock::new(shows),
             wall_clock_error: 0,
-            floor: 0,
             incarnation: 0,
             replica: None,
             availability: Availability::InService,
@@ -245,7 +256,13 @@ impl<P: Simulated, W: Workload> Node<P, W> {
         self.byzantine
             || self.is_lost()
             || self.key != KeyState::Valid
+            || self.storage.forgotten.is_some()
             || self.wrong_state != WrongState::Correct
+    }
+
+    /// Whether it is an adversary that has begun its attack.
+    pub(crate) fn is_lying(&self) -> bool {
+        self.byzantine && !self.is_dormant
     }
 
     /// Whether it is lost permanently, or will be when it tries to start.
@@ -266,6 +283,7 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
     pub(crate) executor: Executor<W::Machine>,
     pub(crate) snapshot_store: SnapshotStore<W::Machine>,
     pub(crate) checker: P::Checker,
+    pub(crate) links: Links,
     pub(crate) core: CoreThread<P, W>,
     pub(crate) log: LogThread,
     pub(crate) apply: ApplyThread<W::Machine>,
@@ -275,7 +293,7 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
 
 impl<P: Simulated, W: Workload> Replica<P, W> {
     /// A node that has just started. Its log has this many segments.
-    pub(crate) fn new(opened: Opened<P, W::Machine>, old_segments: usize) -> Self {
+    pub(crate) fn new(opened: Opened<P, W::Machine>, links: Links, old_segments: usize) -> Self {
         let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, recovery } = opened;
         Self {
             sequencer,
@@ -283,6 +301,7 @@ impl<P: Simulated, W: Workload> Replica<P, W> {
             executor,
             snapshot_store,
             checker,
+            links,
             core: CoreThread::new(recovery.incarnation),
             // It is busy at first, because it prepares the next segment.
             log: LogThread { last_lsn: recovery.last_lsn, old_segments, busy: true, ..LogThread::default() },

@@ -14,6 +14,7 @@ use consensusctl_core::simulation::{Rng, Simulated};
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{Attack, AttackKind, Keys, NodeId, Scheme, SecretKey};
 
+use super::voting_clients::CLIENT;
 use crate::nemesis::faults::Fault;
 use crate::run::RunOptions;
 
@@ -45,6 +46,8 @@ pub struct Participants {
     pub malicious: Vec<(NodeId, String)>,
     /// How many nodes join only later. The cluster starts with the others.
     pub late: usize,
+    /// Whether these are too few to tolerate the adversary, which lies only once the cluster has grown.
+    pub(crate) starts_weak: bool,
     /// Whether the protocol has adversaries.
     pub(crate) is_bft: bool,
     /// Whether there are more of them than the protocol tolerates, so that nothing is guaranteed.
@@ -54,7 +57,7 @@ pub struct Participants {
 impl Participants {
     /// Chooses what the options leave open: the size, and at most as many adversaries as the protocol tolerates.
     pub(crate) fn draw<P: Simulated>(options: &RunOptions) -> Self {
-        let rotation = SeedRotation::of(options.seed, P::SIZES.len(), P::TOLERATED_ATTACKS.len() + 1);
+        let rotation = SeedRotation::of(options.seed, P::SIZES.len(), attacks::<P>().len());
         let nodes = options.nodes.unwrap_or_else(|| {
             let mut rng = Rng::new(options.seed, ParticipantStream::Nodes as u64);
             if P::TOLERATED_ATTACKS.is_empty() { *rng.pick(P::SIZES) } else { P::SIZES[rotation.size] }
@@ -63,7 +66,16 @@ impl Participants {
             options.malicious.clone().unwrap_or_else(|| adversaries::<P>(options.seed, nodes, &rotation));
         malicious.sort();
         let outside_the_fault_model = malicious.len() > P::FAULT_MODEL.max_faulty(nodes);
-        let late = if P::RECONFIGURABLE && options.faults.has(Fault::Members) {
+        let changes = P::RECONFIGURABLE && options.faults.has(Fault::Members);
+        let most_without_faults = P::FAULT_MODEL.nodes_per_fault();
+        let abuses_history = |(id, attack): &(NodeId, String)| {
+            id.0 as usize <= most_without_faults && P::ATTACKS_ON_HISTORY.contains(&&**attack)
+        };
+        let starts_weak =
+            changes && !outside_the_fault_model && matches!(&malicious[..], [only] if abuses_history(only));
+        let late = if starts_weak {
+            nodes - most_without_faults
+        } else if changes {
             let mut rng = Rng::new(options.seed, ParticipantStream::Late as u64);
             let most =
                 (0..nodes).rev().find(|late| P::FAULT_MODEL.max_faulty(nodes - late) >= malicious.len());
@@ -72,7 +84,14 @@ impl Participants {
         } else {
             0
         };
-        Self { nodes, malicious, late, is_bft: !P::TOLERATED_ATTACKS.is_empty(), outside_the_fault_model }
+        Self {
+            nodes,
+            malicious,
+            late,
+            starts_weak,
+            is_bft: !P::TOLERATED_ATTACKS.is_empty(),
+            outside_the_fault_model,
+        }
     }
 
     /// The ids of the members that the cluster starts with.
@@ -95,11 +114,11 @@ impl Participants {
         self.malicious.iter().filter(|(_, attack_kind)| attack_kind == TWIN).map(|(id, _)| *id)
     }
 
-    /// The node's attack. Twins have none.
+    /// The node's attack. Twins have none. Adversaries with the same attack make the same choices, so they collude.
     pub(crate) fn attack(&self, id: NodeId, seed: u64) -> Option<Attack> {
         let mut adversaries = self.malicious.iter().filter(|(_, attack_kind)| attack_kind != TWIN);
         let (_, attack_kind) = adversaries.find(|(adversary, _)| *adversary == id)?;
-        Some(Attack::new(attack_kind, seed ^ id.0.rotate_left(32)))
+        Some(Attack::new(attack_kind, seed))
     }
 }
 
@@ -159,6 +178,11 @@ impl SeedRotation {
     }
 }
 
+/// The attacks through which seeds rotate.
+fn attacks<P: Simulated>() -> Vec<&'static str> {
+    [P::TOLERATED_ATTACKS, &[TWIN], P::ATTACKS_ON_HISTORY].concat()
+}
+
 fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &SeedRotation) -> Vec<(NodeId, String)> {
     let mut rng = Rng::new(seed, ParticipantStream::Adversaries as u64);
     let tolerated = P::FAULT_MODEL.max_faulty(nodes) as u64;
@@ -176,12 +200,13 @@ fn adversaries<P: Simulated>(seed: u64, nodes: usize, rotation: &SeedRotation) -
     rng.shuffle(&mut others);
     let several = tolerated > 1 && rng.chance(SEVERAL_PER_MILLE);
     let more = if several { rng.between(1, tolerated - 1) } else { 0 };
-    let attack =
-        |id, number| (NodeId(id), P::TOLERATED_ATTACKS.get(number).copied().unwrap_or(TWIN).to_owned());
-    let mut adversaries = vec![attack(first, attack_kind)];
+    let attacks = attacks::<P>();
+    let leading = attacks[attack_kind];
+    let mut adversaries = vec![(NodeId(first), leading.to_owned())];
     adversaries.extend(others.into_iter().take(more as usize).map(|id| {
-        let number = rng.below(P::TOLERATED_ATTACKS.len() as u64 + 1) as usize;
-        attack(id, number)
+        let choices =
+            [leading, leading, P::ACCOMPLICE.unwrap_or(leading), *rng.pick(&attacks), *rng.pick(&attacks)];
+        (NodeId(id), (*rng.pick(&choices)).to_owned())
     }));
     adversaries
 }
@@ -218,16 +243,16 @@ fn check(adversaries: &[(NodeId, String)], nodes: usize, attacks: &[AttackKind])
     if adversaries.len() >= nodes { Err("at least one node must be honest".to_owned()) } else { Ok(()) }
 }
 
-/// The keys of all nodes and of the operator, each with its own secret key. Everyone knows the public ones of the
-/// bootstrap members and the operator.
+/// The keys of all nodes, of the clients and of the operator, each with its own secret key. Everyone knows the public
+/// ones, except those of the nodes that join later.
 pub(crate) fn keys(seed: u64, scheme: Scheme, all: &[NodeId], bootstrap: usize) -> BTreeMap<NodeId, Keys> {
     let mut rng = Rng::new(seed, ParticipantStream::Keys as u64);
     let secrets: BTreeMap<NodeId, SecretKey> = all
         .iter()
-        .chain([&NodeId::OPERATOR])
+        .chain([&NodeId::OPERATOR, &CLIENT])
         .map(|id| (*id, SecretKey::from_seed(scheme, secret(&mut rng))))
         .collect();
-    let known = all.iter().take(bootstrap).chain([&NodeId::OPERATOR]);
+    let known = all.iter().take(bootstrap).chain([&NodeId::OPERATOR, &CLIENT]);
     let public: BTreeMap<_, _> = known.map(|id| (*id, secrets[id].public())).collect();
     secrets.into_iter().map(|(id, secret)| (id, Keys::new(secret, public.clone()))).collect()
 }

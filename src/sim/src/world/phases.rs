@@ -117,7 +117,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let differ = states.windows(2).find(|pair| (pair[0].1, pair[0].2) != (pair[1].1, pair[1].2));
         let are_equal = differ.is_none() && states.len() == able.len() && self.suffice(&able);
         let unfinished = if are_equal {
-            self.unfinished_change(&able).or_else(|| W::unfinished(self, &able))
+            let unfinished = self.unfinished_change(&able).or_else(|| self.unfinished_removal(&able));
+            unfinished.or_else(|| W::unfinished(self, &able))
         } else {
             None
         };

@@ -7,9 +7,9 @@ use consensusctl_coordination::{
     AfterFailure, AttemptFailure, Attempts, Retry, SequenceNumbers, next_endpoint,
 };
 use consensusctl_core::simulation::{Rng, Simulated};
-use consensusctl_core::{NodeId, RejectReason, Rejection, Time};
+use consensusctl_core::{Encode as _, NodeId, RejectReason, Rejection, Time};
 use consensusctl_engine::telemetry::EventKind;
-use consensusctl_kv::{Command, Generator, KvError, Op, ROOT, Reply, Response, SessionTag};
+use consensusctl_kv::{Command, Generator, KvError, Op, Payload, ROOT, Reply, Response, SessionTag};
 
 use super::Kv;
 use super::requests::Requests;
@@ -17,6 +17,7 @@ use super::settings::Settings;
 use crate::world::World;
 use crate::world::event::{AttemptResult, SimEvent};
 use crate::world::node::ReplyTo;
+use crate::world::voting_clients::{CLIENT, ProcessKind};
 
 /// How long a client waits for its first attempt, and for a whole call: at least and at most, in microseconds.
 const FIRST_ATTEMPT: (u64, u64) = (150_000, 1_500_000);
@@ -36,6 +37,8 @@ pub(super) struct Client {
     user: &'static str,
     /// Which of the sessions it uses, if any.
     session: Option<usize>,
+    /// The process with a key through which it calls, if it does not trust a node.
+    process: Option<ProcessKind>,
     /// The mean time between an answer and the next call, in microseconds.
     pause: u64,
     /// Whether it knows which node has which id, so that it can turn to the leader.
@@ -73,14 +76,28 @@ impl Client {
         (number, clients): (usize, usize),
         mut rng: Rng,
         pause: u64,
-        endpoints: &[usize],
+        (endpoints, is_bft): (&[usize], bool),
         settings: &Settings,
     ) -> Self {
         let user = if number == 0 { 0 } else { 1 + (number - 1) % Generator::USERS.len() };
+        let processes = [
+            None,
+            None,
+            None,
+            Some(ProcessKind::Gateway),
+            Some(ProcessKind::Gateway),
+            Some(ProcessKind::Command),
+        ];
+        let process = rng.pick(&processes).filter(|_| is_bft);
         Self {
+            process,
             requests: Requests::new(number, clients, settings, &mut rng),
             user: user.checked_sub(1).map_or(ROOT, |user| Generator::USERS[user]),
-            session: rng.chance(600).then_some(if settings.shares_sessions { user } else { number }),
+            session: (rng.chance(600) && process.is_none()).then_some(if settings.shares_sessions {
+                user
+            } else {
+                number
+            }),
             pause,
             follows_hints: rng.chance(500),
             node: *rng.pick(endpoints),
@@ -160,10 +177,18 @@ impl<P: Simulated> World<P, Kv> {
             let text = format!("→ n{} {}", node + 1, Requests::describe(&command.op, command.session));
             self.trace_elsewhere(format!("client {c}"), EventKind::Client, text);
         }
-        let credential = self.credential(node, user, abuse.as_mut());
-        let request = Self::request_for(credential, command, Some(consistency).filter(|_| !is_ordered));
         let caller = ReplyTo::Client { client: c, attempt };
-        self.queue.at(self.now + delay, SimEvent::Request { node, caller, request });
+        if let Some(process) = self.workload.clients[c].process {
+            let (credential, reads) =
+                (self.credential_for(CLIENT, node, user, abuse.as_mut()), command.op.is_read_only());
+            let call = (Payload::Client(credential, command).to_bytes(), reads);
+            // The call ends by its deadline, so that its own error arrives before the client gives up.
+            self.call_replicas((process, node), caller, call, times_out.saturating_sub(1000));
+        } else {
+            let credential = self.credential(node, user, abuse.as_mut());
+            let request = Self::request_for(credential, command, Some(consistency).filter(|_| !is_ordered));
+            self.queue.at(self.now + delay, SimEvent::Request { node, caller, request });
+        }
         self.queue.at(times_out, SimEvent::GiveUp { client: c, attempt });
     }
 
@@ -235,10 +260,11 @@ impl<P: Simulated> World<P, Kv> {
             self.mix(response.revision() as u64 ^ (c as u64) << 48);
             self.workload.clients[c].requests.learn(response);
         }
-        let Kv { clients, sessions, settings, recorder, .. } = &mut self.workload;
+        let Kv { clients, sessions, settings, recorder, restores, .. } = &mut self.workload;
         let client = &mut clients[c];
         let Some(current) = client.current.take() else { return };
         if let (CallOutcome::Ok(Response::OpenSession(opened)), Some(session)) = (&outcome, client.session) {
+            restores.sessions.insert(opened.session);
             sessions
                 .entry(session)
                 .or_insert((opened.session, SequenceNumbers::new(settings.store.session_window)));

@@ -65,9 +65,10 @@ impl<P: Simulated> World<P, Kv> {
     /// The interval of a node's tasks has passed. A Byzantine node votes to expire all leases at once.
     pub(super) fn on_tick(&mut self, n: usize) -> CheckResult {
         self.later(n, CHECK_INTERVAL.as_micros() as u64, Step::Task(Task::Tick));
+        self.report_to_gateway(n);
         if self.nodes[n].byzantine {
             let votes: Vec<_> = self.store(n).leases().renewed_after(0).map(expiry_vote).collect();
-            if !votes.is_empty() {
+            if !votes.is_empty() && self.nodes[n].is_lying() {
                 let payload = Payload::Maintenance(Maintenance::ExpireLeases(votes));
                 self.request(n, ReplyTo::Nobody, ClientRequest::Command(payload.to_bytes()));
             }

@@ -1,12 +1,14 @@
 //! [`Kv`]: the key-value store as a workload, with clients, users, watches, leases, locks and maintenance.
 
 mod client;
+mod gateway_watch;
 mod keepers;
 mod leases;
 mod lockers;
 mod logins;
 mod oracle;
 mod requests;
+mod restores;
 mod settings;
 mod watch_tasks;
 mod watchers;
@@ -20,16 +22,18 @@ use consensusctl_coordination::CHECK_INTERVAL;
 use consensusctl_core::machine::Observer;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::text::counted;
-use consensusctl_core::{Encode as _, FaultModel, Index, NodeId, Proposal, ReadId};
+use consensusctl_core::{Encode as _, FaultModel, Index, NodeId, Proposal, ReadId, State};
 use consensusctl_engine::Ticket;
 use consensusctl_kv::{
     ChangeFeed, Changes, Command, Compacted, Credential, KvError, Payload, Read, Reply, Store,
 };
+use gateway_watch::GatewayWatch;
 use keepers::Keepers;
 use leases::LeaseHolder;
 use lockers::{Locker, LockerCall};
 use logins::Logins;
 use oracle::Answers;
+use restores::Restores;
 use settings::Settings;
 use watchers::{WatchStream, Watcher};
 
@@ -49,6 +53,8 @@ pub(crate) struct Kv {
     logins: Logins,
     /// For each node.
     programs: Vec<Programs>,
+    gateway_watch: GatewayWatch,
+    restores: Restores,
     recorder: Recorder,
     answers: Answers,
     summaries: Summaries,
@@ -118,13 +124,24 @@ impl<P: Simulated> World<P, Kv> {
 
     /// The credential of a user at a node; with `abuse`, any other.
     fn credential(&mut self, n: usize, user: &'static str, abuse: Option<&mut Rng>) -> Credential {
+        self.credential_for(self.nodes[n].id, n, user, abuse)
+    }
+
+    /// The same for the commands of `origin`.
+    fn credential_for(
+        &mut self,
+        origin: NodeId,
+        n: usize,
+        user: &'static str,
+        abuse: Option<&mut Rng>,
+    ) -> Credential {
         let (node, now) = (&self.nodes[n], self.wall_time(n));
         let Some(replica) = node.replica.as_ref().filter(|_| self.workload.settings.has_users) else {
             return Credential::Anonymous;
         };
         match abuse {
-            Some(rng) => self.workload.logins.abuse(node.id, replica.executor.state(), now, rng),
-            None => self.workload.logins.log_in(user, node.id, replica.executor.state(), now),
+            Some(rng) => self.workload.logins.abuse(origin, replica.executor.state(), now, rng),
+            None => self.workload.logins.log_in(user, origin, replica.executor.state(), now),
         }
     }
 
@@ -152,6 +169,8 @@ impl Workload for Kv {
 
     const CRATES: &[&str] = &["consensusctl_coordination"];
 
+    const HAS_VOTING_CLIENTS: bool = true;
+
     fn new(&WorkloadSetup { options, protocol, participants, endpoints, pause }: &WorkloadSetup<'_>) -> Self {
         let varied =
             |stream: RngStream, number: u64| Rng::new(options.variant_seed(), stream as u64 + number);
@@ -169,7 +188,7 @@ impl Workload for Kv {
         };
         let client = |number| {
             let rng = varied(RngStream::Clients, number as u64);
-            Client::new((number, options.clients), rng, pause, endpoints, &settings)
+            Client::new((number, options.clients), rng, pause, (endpoints, participants.is_bft), &settings)
         };
         let clients = counted(options.clients as u64, "client", "clients");
         let about = format!("{participants}, {clients}, faults {}", options.faults);
@@ -178,6 +197,8 @@ impl Workload for Kv {
             clients: (0..options.clients).map(client).collect(),
             sessions: BTreeMap::new(),
             logins: Logins::default(),
+            gateway_watch: GatewayWatch::default(),
+            restores: Restores::default(),
             programs: participants.members().into_iter().chain(participants.twins()).map(programs).collect(),
             recorder: Recorder::new(Header {
                 protocol: protocol.to_owned(),
@@ -250,6 +271,8 @@ impl Workload for Kv {
             programs.watcher.judge(node.name(), &expected)?;
             programs.locker.judge(node.name(), &expected.changes)?;
         }
+        world.workload.gateway_watch.judge(&expected)?;
+        world.workload.restores.judge(&world.workload.logins)?;
         match consensusctl_check::check_with(&report.history, &witness, &Limits::steps(CHECK_STEPS)) {
             Verdict::Passed { .. } => {}
             Verdict::Violated(why) => return Err(Violation::new("linearizability", why.to_string())),
@@ -331,6 +354,10 @@ impl Workload for Kv {
         world.publish(node)
     }
 
+    fn restore(&mut self, backup: State<Store>, cluster_id: u64) -> Option<State<Store>> {
+        Some(self.restores.restore(backup.machine, cluster_id))
+    }
+
     fn on_fault(&mut self, now: u64, what: String) {
         self.recorder.fact(now, what);
     }
@@ -339,7 +366,10 @@ impl Workload for Kv {
         let uninformed = world.uninformed(nodes).map(|n| world.nodes[n].name());
         let watches =
             |name| Violation::new("convergence", format!("the watches at {name} are missing changes"));
-        world.unfinished_maintenance(nodes).or(uninformed.map(watches))
+        world
+            .unfinished_maintenance(nodes)
+            .or(uninformed.map(watches))
+            .or_else(|| world.uninformed_gateway(nodes))
     }
 
     fn work_of_command(proposal: &Proposal, store: &Store) -> u64 {

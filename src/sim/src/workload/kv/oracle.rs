@@ -137,10 +137,11 @@ impl Oracle<'_> {
 
     fn judge_command(&mut self, index: Index, proposal: &Proposal, reply: &Reply) -> CheckResult {
         let origin = proposal.id.origin;
+        let is_new = self.executed.insert(proposal.id);
         let Ok(payload) = Payload::from_bytes(proposal.command.clone()) else {
             return compare(&"bytes that are no command", index, reply, &Err(KvError::Malformed));
         };
-        if !self.executed.insert(proposal.id) {
+        if !is_new {
             return Err(Violation::new(
                 "at-most-once",
                 format!("`{payload}` is executed again at index {index}"),

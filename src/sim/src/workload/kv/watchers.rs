@@ -74,13 +74,20 @@ struct Watched {
     parts: Vec<WatchSpan>,
 }
 
+/// What a watch was sent, without gaps.
 #[derive(Debug, Default)]
-struct WatchSpan {
+pub(super) struct WatchSpan {
     /// The first revision; 0 until the node has determined it.
     from: i64,
     /// Everything before this revision was sent.
-    next: i64,
-    changes: Vec<Arc<Change>>,
+    pub(super) next: i64,
+    pub(super) changes: Vec<Arc<Change>>,
+}
+
+impl WatchSpan {
+    pub(super) fn at(from: i64) -> Self {
+        Self { from, next: from, changes: Vec::new() }
+    }
 }
 
 impl Watched {
@@ -91,7 +98,7 @@ impl Watched {
     /// Begins again at another revision, or at the next one if `from` is 0.
     fn begin(&mut self, from: i64) {
         self.is_created = false;
-        self.parts.push(WatchSpan { from, next: from, changes: Vec::new() });
+        self.parts.push(WatchSpan::at(from));
     }
 }
 
@@ -181,7 +188,7 @@ impl Watcher {
         if !watch.is_created {
             watch.is_created = what == WatchResponseKind::Created;
             if watch.is_created && watch.current().next == 0 {
-                *watch.current() = WatchSpan { from: revision + 1, next: revision + 1, changes: Vec::new() };
+                *watch.current() = WatchSpan::at(revision + 1);
             }
             return Ok(None);
         }
@@ -243,29 +250,40 @@ impl Watcher {
         if let Some(invented) = self.compactions.iter().find(|at| !expected.compactions.contains(at)) {
             return wrong(format!("a watch ended because revision {invented} was compacted, but it was not"));
         }
-        for watch in &self.watches {
-            for part in &watch.parts {
-                let (mut wanted, mut found) = (expected.select(&watch.request, part), part.changes.iter());
-                loop {
-                    match (wanted.next(), found.next()) {
-                        (None, None) => break,
-                        (Some(wanted), Some(found)) if expected.allows(wanted, found) => {}
-                        (wanted, found) => {
-                            let (id, from) = (watch.request.id, part.from);
-                            let difference = first_difference(&found.map(Arc::as_ref), &wanted);
-                            return wrong(format!(
-                                "in the next change for watch {id} from revision {from} on, {difference}"
-                            ));
-                        }
-                    }
-                }
-            }
-        }
-        Ok(())
+        let is_compacted = |revision| expected.compactions.contains(&revision);
+        let mut parts =
+            self.watches.iter().flat_map(|watch| watch.parts.iter().map(|part| (&watch.request, part)));
+        parts.try_for_each(|(request, part)| expected.compare(request, part, is_compacted)).or_else(wrong)
     }
 }
 
 impl Expected {
+    /// Compares what a watch was sent with what it asked for. The key before a change may be missing if the change's
+    /// revision `is_compacted`.
+    pub(super) fn compare(
+        &self,
+        request: &WatchRequest,
+        part: &WatchSpan,
+        is_compacted: impl Fn(i64) -> bool,
+    ) -> Result<(), String> {
+        let (mut wanted, mut found) = (self.select(request, part), part.changes.iter().map(Arc::as_ref));
+        let without_prev = |change: &Change| Change { prev_kv: None, ..change.clone() };
+        loop {
+            match (wanted.next(), found.next()) {
+                (None, None) => return Ok(()),
+                (wanted, found) if wanted == found => {}
+                (Some(wanted), Some(found))
+                    if is_compacted(wanted.revision()) && *found == without_prev(wanted) => {}
+                (wanted, found) => {
+                    let (id, from, difference) = (request.id, part.from, first_difference(&found, &wanted));
+                    return Err(format!(
+                        "in the next change for watch {id} from revision {from} on, {difference}"
+                    ));
+                }
+            }
+        }
+    }
+
     fn select<'a>(
         &'a self,
         request: &'a WatchRequest,
@@ -276,12 +294,6 @@ impl Expected {
         let is_left_out =
             |change: &Change| if change.is_deletion { request.no_delete } else { request.no_put };
         inside.filter(move |change| request.keys.contains(&change.kv.key) && !is_left_out(change))
-    }
-
-    /// Whether a change may be sent as `found`. A compaction at its revision removes the key before it.
-    fn allows(&self, wanted: &Change, found: &Change) -> bool {
-        let without_prev = || Change { prev_kv: None, ..wanted.clone() };
-        wanted == found || (self.compactions.contains(&wanted.revision()) && *found == without_prev())
     }
 }
 

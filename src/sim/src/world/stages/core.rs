@@ -15,6 +15,7 @@ use crate::workload::Workload;
 use crate::world::World;
 use crate::world::event::{AttemptResult, Sent, SimEvent, Step};
 use crate::world::node::{ClientRequest, ReplyTo};
+use crate::world::voting_clients::CLIENT;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Checks a message that has arrived, and passes it to the core once the time for its signatures has passed. The
@@ -27,12 +28,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let (sender, receiver) = (self.nodes[from].id, self.nodes[to].id);
         let verified = self.plan.keys[&receiver].uses().verifications;
+        let are_honest = !self.nodes[from].byzantine && !self.nodes[to].byzantine;
+        let varied = (are_honest && self.is_varied(&message, false)).then(|| message.clone());
         let checked = Checked::new::<P>(&self.replica(to).checker, sender, message);
         let cost = self.costs.of_signatures(self.plan.keys[&receiver].uses().verifications - verified);
+        if let Some(message) = varied.filter(|sent| checked.as_ref().is_ok_and(|it| it.get() == sent)) {
+            let of_receiver = self.replica(to).checker.clone();
+            self.vary(&of_receiver, sender, &message)?;
+        }
         let now = self.now;
         let done = self.replica(to).core.contact.checked_at.entry(from).or_default();
         *done = now.max(*done) + cost;
         let delay = *done - now;
+        let known = self.replica(to).sequencer.protocol().configuration().index;
         match checked {
             Ok(message) if delay > 0 => {
                 self.later(to, delay, Step::Message { from: sender, sent, message });
@@ -46,6 +54,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             // A request does not name the members, so it may meet a node that knows another key of its client.
             Err(_) if client.is_some_and(|client| self.observed.members.rekeyed.contains(&client)) => Ok(()),
+            // The sender may not have the configurations up to the receiver's checkpoint yet.
+            Err(_) if known < self.operator.checkpoint.index => Ok(()),
             Err(refused) => Err(Violation::new(
                 "honest-messages-pass",
                 format!("node {} refuses a message of node {sender}: {refused}", self.nodes[to].id),
@@ -218,6 +228,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let before = self.observed.reported.entry(n).or_default();
             effects.trace.iter().for_each(|reported| self.observed.coverage.reached(cause, before, reported));
         }
+        self.follow_configuration(n);
         self.pull_triggers(n)?;
         self.carry_out(n, &mut effects)?;
         if self.nodes[n].runs(incarnation) {
@@ -313,6 +324,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             self.check_work(n, &work)?;
             self.trace_commit(n, &work);
+            if let ExecutorWork::Commit(slots) = &work {
+                let replica = self.replica(n);
+                replica.links.commits.on_commit(
+                    (id, replica.core.incarnation),
+                    replica.sequencer.protocol(),
+                    slots,
+                );
+            }
             self.give_executor(n, work);
         }
         for work in effects.snapshot_store.drain(..) {
@@ -366,6 +385,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 }
                 self.observed.executed += 1;
                 self.observed.invariants.committed(node, slot)?;
+                self.clients.check_keys(slot)?;
                 slot.configuration
                     .iter()
                     .try_for_each(|configuration| self.note_configuration(configuration))?;
@@ -384,10 +404,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     pub(super) fn send(&mut self, from: usize, to: NodeId, message: &P::Message) {
-        let to = to.prev().0 as usize;
+        if to == CLIENT {
+            return self.send_to_clients(from, message);
+        }
         self.observed.stats.messages += 1;
+        let to = to.prev().0 as usize;
         if to >= self.plan.participants.nodes {
-            // The message is for an external client. There are none here: all clients call a node, which acts for them.
             self.observed.stats.messages_lost += 1;
             return;
         }

@@ -26,6 +26,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn step(&mut self, n: usize, step: Step<P, W>) -> CheckResult {
         match step {
             Step::Message { from, sent, message } => self.arrived(n, from, sent, message)?,
+            Step::FromClient(message) => self.on_client_message(n, message)?,
+            Step::Links => self.on_links_tick(n)?,
+            Step::Dial => self.dial_all(n, false)?,
             Step::Core(event) => self.core(n, event)?,
             Step::Timer(at) => self.on_timer(n, at)?,
             Step::Wake => self.wake(n)?,

@@ -62,6 +62,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let (lost, end) = match delivery {
             Delivery::Lost(Fault::Isolate) => (Some("the link is cut"), ", lost: the link is cut"),
             Delivery::Lost(fault) => (Some(fault.name()), ", lost"),
+            Delivery::Unconnected => (Some("there is no connection"), ", lost: there is no connection"),
             Delivery::At(_) => (None, ""),
             Delivery::Twice(..) => (None, ", twice"),
         };

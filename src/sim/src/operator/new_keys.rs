@@ -1,16 +1,25 @@
-//! The operator gives a new key to each node that has forgotten what it signed.
+//! The operator gives a new key to each node that has forgotten what it signed, and to the clients if theirs was stolen.
 
+use bytes::Bytes;
+use consensusctl_core::machine::MAX_INCARNATIONS;
 use consensusctl_core::simulation::{Rng, Simulated};
 use consensusctl_core::{Configuration, FaultModel, Keys, NodeId, PublicKey, SecretKey};
 
 use crate::workload::Workload;
 use crate::world::event::SimEvent;
-use crate::world::node::{KeyState, NodeCrash};
+use crate::world::node::{KeyState, NodeCrash, ReplyTo};
 use crate::world::participants::secret;
+use crate::world::voting_clients::{CLIENT, ProcessKind};
 use crate::world::{RngStream, World};
 
 /// The longest time between two steps of the operator, in microseconds.
 const PAUSE_US: u64 = 1_500_000;
+
+/// How many commands a thief starts after the operator has begun to replace the key.
+const UNNOTICED: u64 = 25;
+
+/// How long each of them runs at most, in microseconds.
+const THIEF_WAITS_US: u64 = 200_000;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// The public key of a node, if the protocol signs.
@@ -43,17 +52,18 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.crash(n, &NodeCrash { disk: None, away: 1_000, why: "the operator gives it a new key" });
                 self.replace_key(n);
             }
-            KeyState::New if self.observed.members.committed.get(node.id).is_some() => {
-                let through = *rng.pick(&self.endpoints());
-                self.request_members(through, None);
-            }
-            KeyState::Spent | KeyState::New => {}
+            KeyState::New => return self.wake_operator(),
+            KeyState::Spent => {}
         }
         self.queue.at(self.now + rng.between(1, PAUSE_US), SimEvent::Recover(n));
     }
 
     /// Notes which new keys a committed configuration accepts.
     pub(crate) fn note_keys(&mut self, configuration: &Configuration) {
+        let accepted = configuration.keys.get(&CLIENT).copied().flatten();
+        if let Some(key) = self.operator.client_key.take_if(|key| Some(key.public()) == accepted) {
+            self.on_client_key(configuration.index, self.keys_with(CLIENT, key));
+        }
         for (id, member) in configuration.members() {
             let is_accepted = member.key == self.key_of(id);
             let node = &mut self.nodes[id.prev().0 as usize];
@@ -63,12 +73,48 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
+    /// Somebody steals the clients' key, unless that of the last theft is still valid, and starts commands at a node.
+    pub(crate) fn steal_key(&mut self, n: usize, rng: &mut Rng) -> bool {
+        let generation = self.clients.generation();
+        if !W::HAS_VOTING_CLIENTS || self.clients.stolen.as_ref().is_some_and(|(_, last)| *last == generation)
+        {
+            return false;
+        }
+        self.clients.stolen = Some((self.plan.keys[&CLIENT].clone(), generation));
+        self.on_thief(n, rng.between(UNNOTICED, 2 * UNNOTICED + MAX_INCARNATIONS as u64));
+        true
+    }
+
+    /// The thief starts a command. The operator notices this before the last ones, or when the faults end.
+    pub(crate) fn on_thief(&mut self, n: usize, left: u64) {
+        let is_calm = self.progress.calm.is_some();
+        if left == UNNOTICED || (is_calm && left > UNNOTICED) {
+            let key = SecretKey::from_seed(self.plan.options.signatures, secret(&mut self.operator.rng));
+            self.operator.client_key = Some(key);
+            self.observed.members.rekeyed.insert(CLIENT);
+            self.wake_operator();
+        }
+        if left > 0 && !is_calm {
+            self.call_replicas(
+                (ProcessKind::Thief, n),
+                ReplyTo::Nobody,
+                (Bytes::new(), true),
+                self.now + THIEF_WAITS_US,
+            );
+            self.queue.at(self.now + self.operator.rng.between(10_000, 60_000), SimEvent::Thief(n, left - 1));
+        }
+    }
+
+    /// The keys of `id` with another secret one.
+    fn keys_with(&self, id: NodeId, new: SecretKey) -> Keys {
+        let old = &self.plan.keys[&id];
+        Keys::new(new, old.ids().filter_map(|id| Some((id, *old.public(id)?))).collect())
+    }
+
     fn replace_key(&mut self, n: usize) {
         let id = self.nodes[n].id;
-        let old = &self.plan.keys[&id];
-        let public = old.ids().filter_map(|id| Some((id, *old.public(id)?))).collect();
         let new = SecretKey::from_seed(self.plan.options.signatures, secret(&mut self.operator_rng(n)));
-        self.plan.keys.insert(id, Keys::new(new, public));
+        self.plan.keys.insert(id, self.keys_with(id, new));
         self.nodes[n].key = KeyState::New;
         self.observed.members.rekeyed.insert(id);
     }

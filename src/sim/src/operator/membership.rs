@@ -1,6 +1,6 @@
 //! Membership changes as faults: which nodes count towards a quorum, and how many nodes may fail in the meantime.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
 use consensusctl_core::text::joined;
@@ -10,6 +10,7 @@ use consensusctl_core::{
 use consensusctl_wal::FaultyDisk;
 
 use crate::workload::Workload;
+use crate::world::links::address_of;
 use crate::world::node::{ClientRequest, KeyState, ReplyTo, Storage};
 use crate::world::{CLUSTER_ID, World};
 
@@ -36,22 +37,24 @@ impl Members {
             rekeyed: BTreeSet::new(),
         }
     }
-
-    /// The groups of voters that may have to decide from now on, until the next change is requested: those that decide
-    /// now, and those that should decide once the changes so far are complete.
-    fn groups(&self) -> Vec<BTreeSet<NodeId>> {
-        let mut groups = self.committed.voters();
-        // If the request has begun, the configuration is another one.
-        if let Some((base, voters)) = &self.requested
-            && *base == self.committed.index
-        {
-            groups.push(voters.clone());
-        }
-        groups
-    }
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
+    /// The groups of voters that may have to decide from now on, until the next change is requested: those that decide
+    /// now, and those that should decide once the changes so far are complete.
+    fn groups(&self) -> Vec<BTreeSet<NodeId>> {
+        let Members { committed, requested, .. } = &self.observed.members;
+        let mut groups = committed.voters();
+        // If the request has begun, the configuration is another one.
+        groups.extend(
+            requested.iter().filter(|(base, _)| *base == committed.index).map(|(_, voters)| voters.clone()),
+        );
+        let voters =
+            |desired: &BTreeMap<NodeId, bool>| desired.keys().copied().filter(|id| desired[id]).collect();
+        groups.extend(self.operator.desired.as_ref().map(voters));
+        groups
+    }
+
     /// A node has committed this configuration.
     pub(crate) fn note_configuration(&mut self, configuration: &Configuration) -> CheckResult {
         if configuration.keys.contains_key(&THIEF) {
@@ -70,6 +73,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             members.committed = configuration.clone();
             self.note_keys(configuration);
+            if P::FAULT_MODEL == FaultModel::Byzantine {
+                self.observed.accepted.clear();
+                self.wake_operator();
+            }
         }
         Ok(())
     }
@@ -90,7 +97,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let spare = |group: BTreeSet<NodeId>| {
             P::FAULT_MODEL.max_faulty(group.len()).saturating_sub(group.iter().filter(|id| fails(id)).count())
         };
-        self.observed.members.groups().into_iter().map(spare).min().unwrap_or(0)
+        self.groups().into_iter().map(spare).min().unwrap_or(0)
     }
 
     /// Whether a node counts towards quorums. If not, it has lost its data or is new.
@@ -146,9 +153,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.nodes[n].storage.had.is_some_and(|had| applied.is_none_or(|applied| applied < had))
     }
 
+    /// Whether a node's disk lacks something that it once had, and nothing on the disk says so.
+    pub(super) fn hides_a_loss(&self, n: usize) -> bool {
+        let storage = &self.nodes[n].storage;
+        storage.rolled_back.is_some() || (self.restarts_in_doubt() && self.is_behind(n))
+    }
+
     /// Whether these nodes are enough for the cluster to work, whatever becomes of the last request.
     pub(crate) fn will_suffice(&self, nodes: &[usize]) -> bool {
-        self.are_quorum(nodes, &self.observed.members.groups())
+        self.are_quorum(nodes, &self.groups())
     }
 
     /// Whether these nodes are enough for the cluster to work now.
@@ -162,8 +175,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// A membership change must end once the clients have stopped, if all who should vote are among these nodes.
     pub(crate) fn unfinished_change(&self, nodes: &[usize]) -> Option<Violation> {
-        let committed = &self.observed.members.committed;
-        let groups = committed.voters();
+        if P::FAULT_MODEL == FaultModel::Byzantine {
+            return self.unfinished_command();
+        }
+        let groups = self.observed.members.committed.voters();
         let goal = groups.last()?;
         let can_end = goal.iter().all(|id| nodes.iter().any(|n| self.nodes[*n].id == *id));
         let has_ended = groups.iter().all(|group| group == goal);
@@ -178,35 +193,47 @@ impl<P: Simulated, W: Workload> World<P, W> {
         })
     }
 
-    /// An operator requests other voters, or without `rng` the same ones with their current keys.
-    /// Enough of them must work. Until it is known what became of a request, only the
-    /// same one is repeated.
-    pub(crate) fn request_members(&mut self, n: usize, mut rng: Option<&mut Rng>) -> bool {
-        if !P::RECONFIGURABLE || self.nodes[n].replica.is_none() {
+    /// The operator requests other voters. Enough of them must work. Until it is known what became of a request, only
+    /// the same one is repeated. Under BFT, a command begins, and may interrupt the last one.
+    pub(crate) fn request_members(&mut self, n: usize, rng: &mut Rng) -> bool {
+        let (members, is_signed) = (&self.observed.members, P::FAULT_MODEL == FaultModel::Byzantine);
+        let base = members.committed.index;
+        let is_busy = self.operator.ordered.is_some_and(|(last, _)| last == base)
+            || self.nodes.iter().any(|node| node.is_dormant);
+        if !P::RECONFIGURABLE || self.nodes[n].replica.is_none() || is_busy {
             return false;
         }
-        let members = &self.observed.members;
-        let base = members.committed.index;
         let repeated = members.requested.as_ref().filter(|(before, _)| *before == base);
-        let voters = match (repeated, rng.as_deref_mut()) {
-            (Some((_, voters)), _) => voters.clone(),
-            (None, Some(rng)) => self.draw_voters(rng),
-            (None, None) => members.committed.voters().swap_remove(0),
-        };
+        let voters = repeated.map_or_else(|| self.draw_voters(rng), |(_, voters)| voters.clone());
         let faulty = voters.iter().filter(|id| self.nodes[id.prev().0 as usize].is_faulty()).count();
         if voters.is_empty() || faulty > P::FAULT_MODEL.max_faulty(voters.len()) {
             return false;
         }
+        let members = voters.iter().map(|id| (*id, true)).chain(self.draw_learners(&voters, rng)).collect();
+        if is_signed {
+            self.operator.desired = Some(members);
+            self.wake_operator();
+        } else {
+            self.observed.members.requested = Some((base, voters));
+            self.submit_change(n, self.change_to(base, members));
+        }
+        true
+    }
+
+    /// The change to these members, with their current keys. Those of the bootstrap keep their stale addresses.
+    pub(super) fn change_to(&self, base: Index, members: BTreeMap<NodeId, bool>) -> MembershipChange {
         let spec = |(id, votes): (NodeId, bool)| {
-            (id, MemberSpec { key: self.key_of(id), ..MemberSpec::new(String::new(), votes) })
+            let is_late = id.0 > self.plan.participants.bootstrap().len() as u64;
+            let address = if is_late { address_of(id) } else { String::new() };
+            (id, MemberSpec { address, votes, key: self.key_of(id) })
         };
-        let learners = rng.map(|rng| self.draw_learners(&voters, rng)).unwrap_or_default();
-        let members = voters.iter().map(|id| (*id, true)).chain(self.leaving(&voters)).chain(learners);
-        let mut change = MembershipChange::new(base, members.map(spec).collect());
-        self.observed.members.requested = Some((base, voters));
+        MembershipChange::new(base, members.into_iter().map(spec).collect())
+    }
+
+    /// Sends a change to a running node, after variants of it that must be refused.
+    pub(super) fn submit_change(&mut self, n: usize, mut change: MembershipChange) {
         let [current, void] = self.operator_keys();
         if let Some(former) = self.observed.members.committed.removed().first() {
-            // This must be refused.
             let mut reusing = change.clone();
             reusing.members.insert(
                 *former,
@@ -220,7 +247,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
             change.keys.insert(NodeId::OPERATOR, Some(void.public()));
         }
         self.request_change(n, change, &current);
-        true
     }
 
     fn request_change(&mut self, n: usize, change: MembershipChange, key: &SecretKey) {
@@ -236,23 +262,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if current == Some(&Some(second.public())) { [second, first] } else { [first, second] }
     }
 
-    /// The members that stop voting. Where a change applies at once, they remain for a while, because the new ones may
-    /// need the data that they have: until the current voters have all of it.
-    fn leaving(&self, voters: &BTreeSet<NodeId>) -> impl Iterator<Item = (NodeId, bool)> + use<P, W> {
-        let committed = &self.observed.members.committed;
-        let is_up_to_date = |id: &NodeId| {
-            let replica = self.nodes[id.prev().0 as usize].replica.as_ref();
-            replica.is_some_and(|replica| replica.sequencer.status().applied >= committed.index.0)
-        };
-        let now = committed.voters().swap_remove(0);
-        let all_needed = P::FAULT_MODEL == FaultModel::Byzantine;
-        let up_to_date = now.iter().all(is_up_to_date);
-        let stays = |id: &NodeId| all_needed && !voters.contains(id) && (now.contains(id) || !up_to_date);
-        committed.ids().filter(stays).map(|id| (id, false)).collect::<Vec<_>>().into_iter()
-    }
-
-    /// Half of the time, one node more or less. Otherwise, any others. Nodes that were removed keep running, but never
-    /// return.
+    /// Half of the time, one node more or less. Otherwise, any others. Nodes that were removed never return.
     fn draw_voters(&self, rng: &mut Rng) -> BTreeSet<NodeId> {
         let all = self.plan.participants.nodes as u64;
         let mut voters: BTreeSet<NodeId> = self.observed.members.committed.voters().swap_remove(0);
@@ -278,18 +288,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
         free.filter(|_| rng.chance(500)).map(|id| (id, false)).collect()
     }
 
-    /// The id of a data directory that a node creates now.
+    /// The id of a data directory that a node creates now, if it knows of no earlier incarnation.
     pub(crate) fn new_data_id(&self, n: usize) -> DataId {
-        DataId::new(self.wall_time(n).0, self.nodes[n].id.0 as u16).above(self.nodes[n].floor)
+        DataId::new(self.wall_time(n).0, self.nodes[n].id.0 as u16)
     }
 
-    /// The node's disk is replaced by an empty one, unless too many nodes are faulty already.
-    pub(crate) fn empty_disk(&mut self, n: usize) {
-        let data = self.new_data_id(n);
+    /// The node's disk is replaced by an empty one. With `whole_host`, its rollback marker is lost, too.
+    pub(crate) fn empty_disk(&mut self, n: usize, whole_host: bool) {
+        // A clock that has stopped at its lowest value would repeat ids exactly.
+        let (data, whole_host) = (self.new_data_id(n), whole_host && self.wall_time(n).0 > 0);
         let node = &mut self.nodes[n];
         node.disk = FaultyDisk::new();
-        let stalled = node.storage.stalled;
-        node.storage = Storage { data, stalled, ..Storage::default() };
+        let (stalled, mut marker) = (node.storage.stalled, node.storage.marker);
+        // Under BFT, the node gets a new key, for which nobody remembers anything.
+        let forgotten = marker.take_if(|_| whole_host).filter(|_| P::FAULT_MODEL == FaultModel::Crash);
+        node.storage = Storage { data, marker, forgotten, stalled, ..Storage::default() };
         let id = node.id;
         self.observed.invariants.emptied(id, data);
     }

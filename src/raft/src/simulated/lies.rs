@@ -1,0 +1,81 @@
+//! For each check of an incoming message, a message that breaks only that one.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use consensusctl_core::{Configuration, Index};
+
+use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome, Message};
+use crate::options::Options;
+
+/// More entries, proposals and ids than any message may have under the limits of the simulator.
+const TOO_MANY: usize = 4097;
+
+/// The variants of a valid message, each with its flaw.
+pub(super) fn lies_about(message: &Message, options: &Options) -> Vec<(&'static str, Message)> {
+    let too_many = TOO_MANY.max(options.max_append_entries + 1).max(options.max_pending_requests + 1);
+    let later = message.term.next();
+    let mut lies = Vec::new();
+    macro_rules! lie {
+        ($flaw:literal, $kind:ident($it:ident) => $change:expr) => {{
+            let mut lie = message.clone();
+            if let Body::$kind($it) = &mut lie.body {
+                $change;
+                lies.push(($flaw, lie));
+            }
+        }};
+    }
+    lie!("a last entry of a later term", RequestVote(it) => it.last_term = later);
+    lie!("a last entry of a later term", RecoveryResponse(it) => it.last_term = later);
+    lie!("a configuration after the last entry", RecoveryResponse(it) => {
+        it.configuration = Arc::new(placed(&it.configuration, it.last_index.next()));
+    });
+    lie!("a hint after the conflict", AppendEntriesResponse(it) => {
+        it.outcome = AppendOutcome::Conflict { prev_index: Index(1), index: Index(2), term: message.term };
+    });
+    lie!("a piece beyond the last", InstallSnapshot(it) => (it.number, it.data) = (it.meta.pieces, Bytes::new()));
+    lie!("a snapshot of a later term", InstallSnapshot(it) => it.meta.epoch = later);
+    lie!("a snapshot of index 0", InstallSnapshot(it) => {
+        (it.meta.index, it.meta.configuration.index) = (Index::ZERO, Index::ZERO);
+    });
+    lie!("a configuration after the snapshot", InstallSnapshot(it) => it.meta.configuration.index = it.meta.index.next());
+    lie!("a next piece that cannot exist", InstallSnapshotResponse(it) => it.outcome = InstallOutcome::Next(u32::MAX));
+    lie!("too many proposals", Forward(it) => it.proposals = it.proposals.iter().cycle().take(too_many).cloned().collect());
+    lie!("too many ids", ForwardRejected(it) => it.ids = it.ids.iter().cycle().take(too_many).copied().collect());
+    lie!("a previous entry of a later term", AppendEntries(it) => {
+        (it.prev_term, it.commit, it.entries) = (later, Index::ZERO, Vec::new());
+    });
+    lie!("a commit index beyond the entries", AppendEntries(it) => it.commit = last_index(it).next());
+    lie!("the highest index", AppendEntries(it) => (it.prev_index, it.entries) = (Index(u64::MAX), Vec::new()));
+    let Body::AppendEntries(append) = &message.body else { return lies };
+    let Some(last) = append.entries.last() else { return lies };
+    let at = append.entries.len() - 1;
+    lie!("a gap before the entries", AppendEntries(it) => it.prev_index = it.prev_index.next());
+    lie!("an entry of a later term", AppendEntries(it) => it.entries[at].term = later);
+    if append.entries[0].term < message.term {
+        lie!("terms that decrease", AppendEntries(it) => it.prev_term = message.term);
+    }
+    if last.configuration().is_some() {
+        lie!("a configuration at another index", AppendEntries(it) => {
+            it.prev_index = it.prev_index.next();
+            it.entries.iter_mut().for_each(|entry| entry.index = entry.index.next());
+        });
+    } else {
+        lie!("too many entries", AppendEntries(it) => while it.entries.len() < too_many {
+            let mut next = last.clone();
+            next.index = last_index(it).next();
+            it.entries.push(next);
+        });
+    }
+    lies
+}
+
+fn last_index(append: &AppendEntries) -> Index {
+    append.entries.last().map_or(append.prev_index, |entry| entry.index)
+}
+
+fn placed(configuration: &Configuration, index: Index) -> Configuration {
+    let mut placed = configuration.clone();
+    placed.index = index;
+    placed
+}

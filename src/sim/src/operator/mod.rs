@@ -1,0 +1,6 @@
+//! The operator: changes the members, replaces keys, saves and restores backups, and recovers the data of a cluster.
+
+mod backups;
+pub(crate) mod membership;
+mod new_keys;
+pub(crate) mod signed_changes;

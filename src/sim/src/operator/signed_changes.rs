@@ -1,0 +1,221 @@
+//! The operator's commands under BFT, with the steps of the real ones: see [`CurrentMembers`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_coordination::{ChangeStep, Claim, CurrentMembers, MemberSearch};
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
+use consensusctl_core::text::joined;
+use consensusctl_core::{Configuration, Index, NodeId, SecretKey, TrustedCheckpoint, TrustedCluster};
+
+use crate::workload::Workload;
+use crate::world::event::SimEvent;
+use crate::world::node::{KeyState, NodeCrash};
+use crate::world::voting_clients::CLIENT;
+use crate::world::{CLUSTER_ID, World};
+
+/// The longest time between two polls of a command, in microseconds.
+const POLL_US: u64 = 400_000;
+
+/// After how long a step is taken again, in microseconds.
+const EFFECT_US: u64 = 1_500_000;
+
+/// The operator's file, and the commands that are running.
+#[derive(Debug)]
+pub(crate) struct Operator {
+    /// The trusted checkpoint in the file, and how many times it has changed.
+    pub(crate) checkpoint: TrustedCheckpoint,
+    pub(crate) version: u64,
+    /// The members that a `member` command is to bring about. Those with `true` vote.
+    pub(crate) desired: Option<BTreeMap<NodeId, bool>>,
+    /// The key that is to replace that of the clients.
+    pub(crate) client_key: Option<SecretKey>,
+    /// The base of the last change that was sent, and when that was.
+    pub(crate) ordered: Option<(Index, u64)>,
+    is_due: bool,
+    pub(crate) rng: Rng,
+    /// The pieces of the last backup.
+    pub(super) last_backup: Vec<bytes::Bytes>,
+    /// How many backups and recoveries there have been.
+    pub(super) drills: u32,
+}
+
+impl Operator {
+    /// The operator of a cluster that starts with this f.
+    pub(crate) fn new(min_faults: usize, rng: Rng) -> Self {
+        let checkpoint = TrustedCheckpoint { min_faults, ..TrustedCheckpoint::default() };
+        let (desired, client_key, ordered, last_backup) = Default::default();
+        Self {
+            checkpoint,
+            version: 0,
+            desired,
+            client_key,
+            ordered,
+            is_due: false,
+            rng,
+            last_backup,
+            drills: 0,
+        }
+    }
+}
+
+impl<P: Simulated, W: Workload> World<P, W> {
+    /// The nodes in the operator's file: the members, and those that are about to join.
+    pub(crate) fn listed(&self) -> Vec<NodeId> {
+        let desired = self.operator.desired.iter().flat_map(BTreeMap::keys).copied();
+        self.observed.members.committed.ids().chain(desired).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// What the operator checks proofs against.
+    pub(super) fn trusted_cluster(&self) -> TrustedCluster {
+        let keys = self.plan.keys[&NodeId::OPERATOR].trusting(self.operator.checkpoint);
+        TrustedCluster { cluster_id: CLUSTER_ID, members: self.plan.participants.bootstrap(), keys }
+    }
+
+    /// The operator has something to do.
+    pub(crate) fn wake_operator(&mut self) {
+        if !std::mem::replace(&mut self.operator.is_due, true) {
+            self.queue.at(self.now + self.operator.rng.between(1, POLL_US), SimEvent::Operator);
+        }
+    }
+
+    /// Whether a new key waits for a change that names it.
+    fn has_new_keys(&self) -> bool {
+        let is_new = |id: NodeId| self.nodes[id.prev().0 as usize].key == KeyState::New;
+        self.operator.client_key.is_some() || self.observed.members.committed.ids().any(is_new)
+    }
+
+    /// The running commands look at the cluster, and take their next step.
+    pub(crate) fn on_operator(&mut self) -> CheckResult {
+        self.operator.is_due = false;
+        let current = self.search_members()?;
+        // A command that has sent a change waits for a later configuration before it writes the file again.
+        let is_later = |now: &&CurrentMembers| {
+            self.operator.ordered.is_none_or(|(base, _)| base < now.configuration.index)
+        };
+        if let Some(checkpoint) = current.as_ref().filter(is_later).and_then(CurrentMembers::new_checkpoint) {
+            self.write_checkpoint(checkpoint)?;
+        }
+        let step =
+            current.as_ref().zip(self.operator.desired.as_ref()).map(|(now, desired)| now.next_step(desired));
+        let is_current = current
+            .as_ref()
+            .is_some_and(|now| now.configuration.index == self.observed.members.committed.index);
+        let members = match step {
+            Some(ChangeStep::Take(members)) => Some(members),
+            Some(ChangeStep::Done) => {
+                self.operator.desired = None;
+                None
+            }
+            _ => current.as_ref().filter(|_| self.has_new_keys()).map(CurrentMembers::roles),
+        };
+        if let Some((now, members)) = current.zip(members) {
+            self.order(now.configuration.index, &members)?;
+        }
+        if !is_current || self.operator.desired.is_some() || self.has_new_keys() {
+            self.wake_operator();
+        }
+        Ok(())
+    }
+
+    /// Asks the nodes who the members are. What is found must be true.
+    fn search_members(&mut self) -> CheckResult<Option<CurrentMembers>> {
+        let listed = self.listed();
+        let claims =
+            listed.iter().filter_map(|id| Some((*id, self.claim_of(id.prev().0 as usize)?))).collect();
+        let bootstrap = Configuration::without_addresses(self.plan.participants.bootstrap());
+        let mut search = MemberSearch::new(self.operator.checkpoint, bootstrap, listed.len(), claims);
+        let (mut provers, trusted) = (search.provers(), self.trusted_cluster());
+        self.operator.rng.shuffle(&mut provers);
+        while let Some(id) = provers.pop().filter(|_| !search.is_done()) {
+            let proofs = self.replica(id.prev().0 as usize).sequencer.protocol().evidence();
+            search.on_proof(P::proven_members(&trusted, &proofs.members));
+        }
+        let Ok(current) = search.finish() else { return Ok(None) };
+        let found = &current.configuration;
+        let slot = self.observed.agreement.order().get(found.index.prev().0 as usize);
+        if found.index > Index::ZERO && slot.and_then(|slot| slot.configuration.as_deref()) != Some(found) {
+            let detail = format!("the operator believes in a configuration {} that never was", found.index);
+            return Err(Violation::new("proven-members-are-real", detail));
+        }
+        Ok(Some(current))
+    }
+
+    /// What a node says about itself, if it responds. A Byzantine one may be far ahead, or have nothing.
+    fn claim_of(&mut self, n: usize) -> Option<Claim> {
+        let node = &self.nodes[n];
+        let replica = node.replica.as_ref().filter(|_| node.pause.faults == 0)?;
+        let (configuration, applied) =
+            (replica.executor.configuration().index, replica.executor.state().applied);
+        let can_vote = !replica.sequencer.status().needs_key && !node.storage.full;
+        let far = Index(u64::MAX);
+        let (configuration, applied) = match self.plan.options.seed / 3 % 4 {
+            _ if !node.is_lying() => (configuration, applied),
+            0 => (configuration, applied),
+            1 => (configuration, far),
+            2 => (far, far),
+            _ => (Index::ZERO, Index::ZERO),
+        };
+        Some(Claim { configuration, applied, can_vote })
+    }
+
+    /// The limit in the file rises only once no honest member can be deceived by the weaker configuration. Then the
+    /// replicas that are compromised only later begin to lie.
+    fn write_checkpoint(&mut self, checkpoint: TrustedCheckpoint) -> CheckResult {
+        let before = std::mem::replace(&mut self.operator.checkpoint, checkpoint);
+        self.operator.version += 1;
+        if checkpoint.index < before.index {
+            let detail =
+                format!("the operator's checkpoint goes back from {} to {}", before.index, checkpoint.index);
+            return Err(Violation::new("proven-members-are-real", detail));
+        }
+        if checkpoint.min_faults <= before.min_faults {
+            return Ok(());
+        }
+        let lags = |n: &usize| {
+            let replica = self.nodes[*n].replica.as_ref();
+            replica
+                .is_none_or(|replica| replica.sequencer.protocol().configuration().index < checkpoint.index)
+        };
+        let is_latest = checkpoint.index == self.observed.members.committed.index;
+        if let Some(n) = self.endpoints().into_iter().find(|n| is_latest && lags(n)) {
+            let detail =
+                format!("the operator raises f, although {} lacks the configuration", self.nodes[n].name());
+            return Err(Violation::new("all-members-know-a-higher-f", detail));
+        }
+        for n in 0..self.nodes.len() {
+            if std::mem::take(&mut self.nodes[n].is_dormant) && self.nodes[n].replica.is_some() {
+                self.crash(n, &NodeCrash { disk: None, away: 1_000, why: "it is compromised" });
+            }
+        }
+        Ok(())
+    }
+
+    /// Signs a change and sends it, unless one for the same configuration is still under way.
+    fn order(&mut self, base: Index, members: &BTreeMap<NodeId, bool>) -> CheckResult {
+        let mut running = self.endpoints();
+        running.retain(|n| self.nodes[*n].replica.is_some());
+        if running.is_empty()
+            || self.operator.ordered.is_some_and(|(last, at)| last == base && self.now < at + EFFECT_US)
+        {
+            return Ok(());
+        }
+        self.operator.ordered = Some((base, self.now));
+        let mut change = self.change_to(base, members.clone());
+        change.keys.extend(self.operator.client_key.as_ref().map(|key| (CLIENT, Some(key.public()))));
+        if let Some(lower) = CurrentMembers::checkpoint_before(&change, self.operator.checkpoint) {
+            self.write_checkpoint(lower)?;
+        }
+        let through = *self.operator.rng.pick(&running);
+        self.submit_change(through, change);
+        Ok(())
+    }
+
+    /// A command must end once the clients have stopped, if all nodes that it needs are honest and connected.
+    pub(super) fn unfinished_command(&self) -> Option<Violation> {
+        let (desired, connected) = (self.operator.desired.as_ref()?, self.connected_nodes());
+        let is_able = |id: &NodeId| connected.contains(&(id.prev().0 as usize));
+        let detail =
+            format!("the members should be {}, but the command does not end", joined(desired.keys()));
+        desired.keys().all(is_able).then(|| Violation::new("membership-changes-end", detail))
+    }
+}

@@ -1,0 +1,121 @@
+//! The gateway's watch of all keys under BFT: the [`WatchAgreement`] of real gateways, with replicas that lie to it.
+
+use consensusctl_coordination::{ReportEnd, WatchAgreement, WatchProgress};
+use consensusctl_core::NodeId;
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
+use consensusctl_kv::{Changes, Compacted, KeyRange};
+
+use super::Kv;
+use super::watchers::{Expected, WatchSpan};
+use crate::world::World;
+
+/// The size of a report, in bytes: enough to keep up with the clients.
+const REPORT_BYTES: usize = 1 << 20;
+
+/// What the gateway has accepted, and its watches at the current members.
+#[derive(Debug, Default)]
+pub(super) struct GatewayWatch {
+    current: Option<ReplicaWatches>,
+    /// The last one continues.
+    spans: Vec<WatchSpan>,
+    /// The highest revision before which it believes everything to be compacted.
+    compacted: i64,
+}
+
+#[derive(Debug)]
+struct ReplicaWatches {
+    members: (Vec<NodeId>, usize),
+    agreement: WatchAgreement,
+    /// The first revision of each member's next report.
+    next: Vec<i64>,
+}
+
+impl GatewayWatch {
+    fn next_revision(&self) -> i64 {
+        self.spans.last().map_or(1, |span| span.next)
+    }
+
+    /// It was sent exactly the changes that happened, and skipped only what was compacted.
+    pub(super) fn judge(&self, expected: &Expected) -> CheckResult {
+        let wrong = |detail| Violation::new("watches-miss-nothing", format!("at the gateway, {detail}"));
+        if self.compacted > expected.compactions.last().map_or(0, |last| 0.max(*last)) {
+            return Err(wrong(format!(
+                "the watch skips to revision {}, which was never compacted",
+                self.compacted
+            )));
+        }
+        let all = consensusctl_kv::WatchRequest { keys: KeyRange::ALL, ..Default::default() };
+        let is_compacted = |revision| expected.compactions.last().is_some_and(|last| revision <= *last);
+        self.spans.iter().try_for_each(|span| expected.compare(&all, span, is_compacted)).map_err(wrong)
+    }
+}
+
+impl<P: Simulated> World<P, Kv> {
+    /// A node sends the gateway its next report, if the gateway takes one.
+    pub(super) fn report_to_gateway(&mut self, n: usize) {
+        let Some(members) = self.clients.members_of_gateway() else { return };
+        let (node, watch) = (&self.nodes[n], &mut self.workload.gateway_watch);
+        let from = watch.next_revision();
+        watch.current.take_if(|current| current.members != *members);
+        let ReplicaWatches { agreement, next, .. } = watch.current.get_or_insert_with(|| ReplicaWatches {
+            agreement: WatchAgreement::new(members.0.len(), members.1, from),
+            next: vec![from; members.0.len()],
+            members: members.clone(),
+        });
+        let position = members.0.iter().position(|id| *id == node.id).filter(|it| agreement.listens_to(*it));
+        let (Some(position), Some(replica)) = (position, &node.replica) else { return };
+        let read = replica.executor.state().changes(&KeyRange::ALL, next[position], REPORT_BYTES);
+        let mut report = read.map_err(|Compacted { revision }| ReportEnd::Compacted(revision));
+        if node.is_lying() {
+            // The same lie for the same revision, so adversaries collude.
+            report = report
+                .and_then(|truth| lie(truth, &mut Rng::new(self.plan.options.seed, next[position] as u64)));
+        }
+        if let Ok(changes) = &report {
+            next[position] = next[position].max(changes.through + 1);
+        }
+        let WatchProgress { changes, restart, end } = agreement.on_report(position, report);
+        for position in restart {
+            next[position] = agreement.next_revision();
+        }
+        if watch.spans.is_empty() {
+            watch.spans.push(WatchSpan::at(from));
+        }
+        if let (Some(Changes { through, changes }), Some(span)) = (changes, watch.spans.last_mut()) {
+            span.changes.extend(changes.into_iter().map(Into::into));
+            span.next = through + 1;
+        }
+        if let Some(ReportEnd::Compacted(revision)) = end {
+            watch.compacted = revision;
+            watch.spans.push(WatchSpan::at(revision));
+        }
+        watch.current.take_if(|_| end.is_some());
+    }
+
+    /// The gateway must get all changes if no more than f of its replicas are missing among these.
+    pub(super) fn uninformed_gateway(&self, nodes: &[usize]) -> Option<Violation> {
+        let (members, votes) = self.clients.members_of_gateway()?;
+        let missing = members.iter().filter(|id| nodes.iter().all(|n| self.nodes[*n].id != **id)).count();
+        let (next, revision) =
+            (self.workload.gateway_watch.next_revision(), self.store(*nodes.first()?).revision());
+        let detail = format!("the gateway's watch waits for revision {next}, but the store is at {revision}");
+        (missing < *votes && next <= revision).then(|| Violation::new("convergence", detail))
+    }
+}
+
+/// Changes a report in one way, or not at all.
+fn lie(mut report: Changes, rng: &mut Rng) -> Result<Changes, ReportEnd> {
+    let at = rng.below(report.changes.len() as u64) as usize;
+    match (rng.below(40), report.changes.get_mut(at)) {
+        (0, _) => return Err(ReportEnd::Compacted(report.through + rng.below(3) as i64)),
+        (1..4, _) => report.changes.clear(),
+        (4, _) => report.through += 20,
+        (5..9, Some(_)) => drop(report.changes.remove(at)),
+        (9..13, Some(change)) => change.kv.value = "made up".into(),
+        (13..17, Some(change)) => change.is_deletion ^= true,
+        (17..21, Some(change)) => change.prev_kv = None,
+        (21..25, Some(change)) => change.prev_kv = Some(change.kv.clone()),
+        _ => {}
+    }
+    Ok(report)
+}

@@ -1,0 +1,360 @@
+//! The links between nodes: who calls whom, the handshakes, the rollback markers, and the end of former members.
+//!
+//! A message needs a connection that its sender has opened, or its receiver if it is a response. A connection lasts until
+//! one end restarts or refuses the other. The whole cluster has moved since its start: the replicated configuration has
+//! stale addresses for the bootstrap members, and only the hints in the nodes' files lead to them.
+//!
+//! Byzantine nodes have all the links that they want. They tell honest callers that these were removed, and remember
+//! markers that these never had.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
+
+use consensusctl_coordination::{
+    AddressBook, Commits, Greeting, Handshake, HandshakeSetup, Markers, Removals,
+};
+use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
+use consensusctl_core::transport::Lane;
+use consensusctl_core::{Configuration, FaultModel, Lsn, NodeId};
+use consensusctl_engine::Opened;
+use consensusctl_wal::{PeerMarkers, RollbackMarker, Run, SignedMarker, WalError};
+
+use super::event::{SimEvent, Step};
+use super::node::{Availability, NodeCrash};
+use super::{CLUSTER_ID, DATA_DIR, World};
+use crate::workload::Workload;
+
+/// How often a node calls the peers to which it has no connection, in microseconds.
+const TICK_US: u64 = 250_000;
+
+/// After how many ticks it writes its markers, and probes its connections: as often as a real node.
+const WRITE_TICKS: u64 = 2;
+const PROBE_TICKS: u64 = 4;
+
+/// The links of a running node.
+pub(crate) struct Links {
+    /// What is on its disk.
+    markers: Markers,
+    handshake: Handshake,
+    pub(crate) commits: Commits,
+    addresses: AddressBook,
+    /// The configuration that the addresses follow.
+    configuration: Arc<Configuration>,
+    /// The nodes in its file.
+    listed: BTreeSet<NodeId>,
+    removals: Removals,
+    cut_off: BTreeSet<NodeId>,
+    /// The peers that have said that this node was removed.
+    reporting: BTreeSet<NodeId>,
+    /// The connections that it has opened: the position of each peer, and the number of that one's crashes by then.
+    connections: BTreeMap<usize, u32>,
+    /// The addresses that callers have named.
+    named: BTreeMap<NodeId, String>,
+    /// The last marker of each peer in a complete handshake, as the simulator has seen it.
+    told: BTreeMap<usize, RollbackMarker>,
+    ticks: u64,
+}
+
+/// Where a node listens.
+pub(crate) fn address_of(id: NodeId) -> String {
+    format!("n{id}")
+}
+
+impl<P: Simulated, W: Workload> World<P, W> {
+    /// The links of a node that has just opened its data directory.
+    pub(super) fn new_links(&self, n: usize, mut markers: Markers, opened: &Opened<P, W::Machine>) -> Links {
+        let (node, replica) = (&self.nodes[n], opened.sequencer.protocol());
+        let setup = HandshakeSetup {
+            cluster_id: CLUSTER_ID,
+            key: self.plan.keys[&node.id]
+                .secret()
+                .filter(|_| P::FAULT_MODEL == FaultModel::Byzantine)
+                .cloned(),
+            key_is_spent: opened.recovery.key_is_spent,
+            run: Run::new(&opened.data_dir, opened.recovery.last_lsn),
+            first_state: None,
+            instance: node.incarnation.into(),
+            process_id: node.incarnation,
+            address: address_of(node.id),
+            survives_old_copy: replica.survives_old_copy(),
+        };
+        let (handshake, commits) = markers.begin(setup, replica.commit_point());
+        let listed: BTreeSet<NodeId> = self.listed().into_iter().chain([node.id]).collect();
+        let mut addresses =
+            AddressBook::new(node.id, listed.iter().map(|id| (*id, address_of(*id))).collect());
+        let decided = replica.decided_configuration();
+        addresses.follow(replica.configuration());
+        addresses.cut_off(decided.removed());
+        Links {
+            markers,
+            handshake,
+            commits,
+            addresses,
+            configuration: Arc::clone(replica.configuration()),
+            removals: Removals::new(node.id, P::FAULT_MODEL, listed.clone(), decided),
+            listed,
+            cut_off: decided.removed().clone(),
+            reporting: BTreeSet::new(),
+            connections: BTreeMap::new(),
+            named: BTreeMap::new(),
+            told: BTreeMap::new(),
+            ticks: 0,
+        }
+    }
+
+    /// Writes a node's markers if they have changed. With a `floor`, its next incarnation must be above that.
+    pub(super) fn write_markers(&mut self, n: usize, floor: Option<u64>) -> Result<(), WalError> {
+        let node = &mut self.nodes[n];
+        let replica = node.replica.as_mut().expect("only running nodes have links");
+        let Links { markers, handshake, commits, ticks, .. } = &mut replica.links;
+        let known = commits.add_to(handshake.remembered().clone(), replica.core.incarnation);
+        let known = PeerMarkers { floor: floor.or(known.floor), ..known };
+        if known != markers.of_peers || *ticks == 0 {
+            known.write(&node.disk, Path::new(DATA_DIR))?;
+            markers.of_peers = known;
+        }
+        Ok(())
+    }
+
+    /// Whether a message can leave. If it needs a connection to a caller, the sender opens one for the next time.
+    pub(super) fn has_link(&mut self, from: usize, to: usize, message: &P::Message) -> bool {
+        let (lane, id) = (P::lane(message), self.nodes[to].id);
+        let Links { addresses, named, .. } = &mut self.replica(from).links;
+        if addresses.call_back(id, lane, || named.remove(&id)) {
+            self.later(from, 0, Step::Dial);
+        }
+        let (caller, target) = if matches!(lane, Lane::Request(_)) { (from, to) } else { (to, from) };
+        let links = |n: usize| self.nodes[n].replica.as_ref().map(|replica| &replica.links);
+        let refuses = |n: usize, peer: usize| {
+            !self.nodes[n].byzantine && links(n).is_some_and(|it| it.cut_off.contains(&self.nodes[peer].id))
+        };
+        let is_open =
+            self.nodes[from].byzantine || self.nodes[to].byzantine || self.is_connected(caller, target);
+        is_open && !refuses(from, to) && !refuses(to, from)
+    }
+
+    fn is_connected(&self, caller: usize, target: usize) -> bool {
+        let opened = self.nodes[caller].replica.as_ref().and_then(|it| it.links.connections.get(&target));
+        opened.is_some_and(|incarnation| self.nodes[target].runs(*incarnation))
+    }
+
+    /// Adjusts a node's links if its configuration has changed.
+    pub(super) fn follow_configuration(&mut self, n: usize) {
+        let replica = self.replica(n);
+        let (links, configuration) = (&mut replica.links, replica.sequencer.protocol().configuration());
+        if !Arc::ptr_eq(&links.configuration, configuration) {
+            links.configuration = Arc::clone(configuration);
+            links.addresses.follow(configuration);
+            links
+                .connections
+                .retain(|peer, _| links.addresses.peers().contains_key(&NodeId(*peer as u64 + 1)));
+            self.later(n, 0, Step::Dial);
+        }
+    }
+
+    /// Does what the tasks of a node's links do from time to time.
+    pub(super) fn on_links_tick(&mut self, n: usize) -> CheckResult {
+        self.later(n, TICK_US, Step::Links);
+        let (id, now) = (self.nodes[n].id, self.nodes[n].clock.at(self.now));
+        let replica = self.replica(n);
+        let links = &mut replica.links;
+        links.ticks += 1;
+        let ticks = links.ticks;
+        let decided = replica.sequencer.protocol().decided_configuration();
+        if let Some(removed) = links.removals.poll(now, decided, || links.reporting.clone()) {
+            links.addresses.cut_off(&removed);
+            links.cut_off = removed;
+        }
+        let is_removed = links.cut_off.contains(&id);
+        let floor = Markers::superseded(&replica.executor.state().clients, (id, replica.core.incarnation));
+        if self.nodes[n].byzantine {
+            return Ok(());
+        } else if is_removed {
+            return self.end_removed(n);
+        } else if floor.is_some() {
+            return self.start_again(n, floor);
+        }
+        if ticks.is_multiple_of(WRITE_TICKS) {
+            // A real node logs a failure, and tries again.
+            let _ = self.write_markers(n, None);
+        }
+        self.dial_all(n, ticks.is_multiple_of(PROBE_TICKS))
+    }
+
+    /// A node calls the peers to which it has no connection. With `probes`, it also greets the others again.
+    pub(super) fn dial_all(&mut self, n: usize, probes: bool) -> CheckResult {
+        for peer in 0..self.plan.participants.nodes {
+            if probes || !self.is_connected(n, peer) {
+                self.dial(n, peer)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether an honest node calls a peer at the right address, and both can take part in a handshake.
+    fn reaches(&self, caller: usize, target: usize) -> bool {
+        let is_awake = |n: usize| self.nodes[n].replica.is_some() && self.nodes[n].pause.faults == 0;
+        let id = self.nodes[target].id;
+        let addresses =
+            self.nodes[caller].replica.as_ref().and_then(|it| it.links.addresses.peers().get(&id));
+        !self.nodes[caller].byzantine
+            && is_awake(caller)
+            && is_awake(target)
+            && self.hear_each_other(caller, target)
+            && addresses.is_some_and(|addresses| addresses.contains(&address_of(id)))
+    }
+
+    fn dial(&mut self, caller: usize, target: usize) -> CheckResult {
+        if !self.reaches(caller, target) {
+            return Ok(());
+        }
+        let (ids, incarnation) = ([caller, target].map(|n| self.nodes[n].id), self.nodes[target].incarnation);
+        let is_new = !self.is_connected(caller, target);
+        self.replica(caller).links.connections.remove(&target);
+        if self.nodes[target].byzantine {
+            self.deceive(caller, target);
+        } else if self.replica(target).links.cut_off.contains(&ids[0]) {
+            self.replica(caller).links.reporting.insert(ids[1]);
+        } else if (!is_new || self.greet(caller, target, true)) && self.greet(caller, target, false) {
+            let links = &mut self.replica(caller).links;
+            links.connections.insert(target, incarnation);
+            links.reporting.remove(&ids[1]);
+            if is_new {
+                self.queue.immediately(SimEvent::Node { node: target, incarnation, step: Step::Dial });
+            }
+        }
+        for n in [caller, target] {
+            if self.replica(n).links.handshake.witness().is_some() {
+                self.start_again(n, None)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn handshake(&mut self, n: usize) -> &mut Handshake {
+        let durable = self.nodes[n].storage.highest_lsn.min(self.replica(n).log.last_lsn);
+        let handshake = &mut self.replica(n).links.handshake;
+        handshake.on_durable(durable);
+        handshake
+    }
+
+    /// One exchange of greetings. Returns whether both ends accept the other.
+    fn greet(&mut self, caller: usize, target: usize, is_first: bool) -> bool {
+        let [(from, sent_at), (to, received_at)] =
+            [caller, target].map(|n| (self.nodes[n].id, self.nodes[n].clock.at(self.now)));
+        let greeting = self.handshake(caller).greeting(to, sent_at, is_first);
+        let Ok(answer) = self.handshake(target).answer(from, "", &greeting, received_at) else {
+            return false;
+        };
+        self.replica(target).links.named.insert(from, greeting.address);
+        if self.handshake(caller).verify(to, "", &answer, sent_at).is_err() {
+            return false;
+        }
+        for (n, peer, reached) in [(target, caller, greeting.reached), (caller, target, answer.reached)] {
+            self.replica(n).links.told.extend(reached.filter(|_| !is_first).map(|it| (peer, it.marker)));
+        }
+        true
+    }
+
+    /// A Byzantine node answers an honest caller.
+    fn deceive(&mut self, caller: usize, target: usize) {
+        if !self.nodes[target].is_lying() {
+            return;
+        }
+        let (liar, now) = (self.nodes[target].id, self.nodes[caller].clock.at(self.now));
+        let greeting = self.handshake(caller).greeting(liar, now, false);
+        let further = |it: SignedMarker| SignedMarker {
+            marker: RollbackMarker { last_lsn: Lsn(u64::MAX), ..it.marker },
+            ..it
+        };
+        let remembered = greeting.reached.map(further);
+        let answer = Greeting { remembered, reached: None, is_recent: false, ..greeting };
+        let _ = self.handshake(caller).verify(liar, "", &answer, now);
+        self.replica(caller).links.reporting.insert(liar);
+    }
+
+    /// A peer that will call a node as soon as it has started, and that remembers more than is in its older copy.
+    pub(super) fn witness_against(&self, n: usize) -> Option<usize> {
+        let node = &self.nodes[n];
+        let (data, last_lsn) = node.storage.rolled_back?;
+        let is_later = node.storage.marker.is_some_and(|last| last.incarnation < self.wall_time(n).0);
+        if !is_later || node.storage.full || node.storage.armed.is_some() || node.pause.faults > 0 {
+            return None;
+        }
+        (0..self.plan.participants.nodes).find(|peer| {
+            let Some(replica) = self.nodes[*peer].replica.as_ref() else { return false };
+            let addresses = replica.links.addresses.peers().get(&node.id);
+            replica.links.told.get(&n).is_some_and(|told| told.data_id == data && told.last_lsn > last_lsn)
+                && addresses.is_some_and(|addresses| addresses.contains(&address_of(node.id)))
+                && self.nodes[*peer].pause.faults == 0
+                && self.hear_each_other(*peer, n)
+                && self.observed.members.committed.get(self.nodes[*peer].id).is_some()
+        })
+    }
+
+    /// A node has started from an older copy of its whole host, so only its peers can tell. The `witness` calls it.
+    pub(super) fn expose(&mut self, n: usize, witness: usize) -> CheckResult {
+        self.dial(witness, n)?;
+        if self.nodes[n].replica.is_none() {
+            return Ok(());
+        }
+        let (name, witness) = (self.nodes[n].name(), self.nodes[witness].name());
+        let detail = format!("{name} keeps running with an older copy, although {witness} remembers more");
+        Err(Violation::new("old-copies-are-noticed", detail))
+    }
+
+    /// A node has learned that it is an older copy, or needs a higher incarnation.
+    fn start_again(&mut self, n: usize, floor: Option<u64>) -> CheckResult {
+        let is_old_copy = self.replica(n).links.handshake.remembered().old_copy.is_some();
+        let storage = &self.nodes[n].storage;
+        if storage.rolled_back.is_none()
+            && storage.forgotten.is_none()
+            && !(self.restarts_in_doubt() && storage.had.is_some())
+        {
+            let detail =
+                format!("{} believes that it has forgotten something, but it has not", self.nodes[n].name());
+            return Err(Violation::new("restarts-have-causes", detail));
+        }
+        // If this fails, it learns it again.
+        self.nodes[n].storage.is_exposed |= self.write_markers(n, floor).is_ok() && is_old_copy;
+        let why = if is_old_copy {
+            "a peer shows that it has an older copy"
+        } else {
+            "it needs a higher incarnation"
+        };
+        self.crash(n, &NodeCrash { disk: None, away: 10_000, why });
+        Ok(())
+    }
+
+    fn end_removed(&mut self, n: usize) -> CheckResult {
+        if !self.observed.members.committed.removed().contains(&self.nodes[n].id) {
+            let detail = format!("{} ends as a former member, but it was not removed", self.nodes[n].name());
+            return Err(Violation::new("removals-are-real", detail));
+        }
+        self.crash(n, &NodeCrash { disk: None, away: 0, why: "it was removed" });
+        self.nodes[n].availability = Availability::Removed;
+        Ok(())
+    }
+
+    /// A former member must end if it calls these nodes, which know of its removal: one of them, or under BFT, more than
+    /// can be Byzantine among all nodes, of those that it knows as voters and has in its file.
+    pub(super) fn unfinished_removal(&self, members: &[usize]) -> Option<Violation> {
+        let is_told = |n: &usize| {
+            let Some(replica) = &self.nodes[*n].replica else { return false };
+            let is_known = |id| {
+                replica.links.listed.contains(&id)
+                    && replica.sequencer.protocol().decided_configuration().is_voter(id)
+            };
+            let is_witness = |peer: &&usize| {
+                self.reaches(*n, **peer)
+                    && (P::FAULT_MODEL == FaultModel::Crash || is_known(self.nodes[**peer].id))
+            };
+            members.iter().filter(is_witness).count()
+                > P::FAULT_MODEL.max_byzantine(self.plan.participants.nodes)
+        };
+        let mut removed = self.observed.members.committed.removed().iter().map(|id| id.prev().0 as usize);
+        let name = self.nodes[removed.find(is_told)?].name();
+        Some(Violation::new("removed-nodes-end", format!("{name} was removed, but keeps running")))
+    }
+}

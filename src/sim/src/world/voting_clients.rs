@@ -1,0 +1,410 @@
+//! The clients that have a key of their own, under BFT: the [`QuorumCalls`] of real gateways and commands.
+//!
+//! All of them share one key. A gateway runs for a long time, for many callers. A command starts for one call, with
+//! nothing but the checkpoints on disk. During the faults, a process has the links and the wall clock of the node at which
+//! it was started.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_coordination::{ClientHost, Incarnations, QuorumCalls, QuorumError};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
+use consensusctl_core::transport::Lane;
+use consensusctl_core::{
+    Checked, ClientSetup, Committed, Configuration, Decode as _, Index, Input, Keys, NodeId, Proposal,
+    RejectReason, Rejection, RequestId, Time, TrustedCheckpoint, WallTime,
+};
+use consensusctl_engine::Ticket;
+use consensusctl_engine::telemetry::EventKind;
+
+use super::event::{AttemptResult, SimEvent, Step};
+use super::network::Delivery;
+use super::node::{ClientRequest, ReplyTo};
+use super::stages::REQUEST_TIMEOUT;
+use super::{CLUSTER_ID, World};
+use crate::workload::{ReplyOf, Workload};
+
+/// The id of the key that the processes share.
+pub(crate) const CLIENT: NodeId = NodeId::FIRST_CLIENT;
+
+/// After how long a request is sent again, as in real clients.
+const RETRY: Duration = Duration::from_millis(300);
+
+/// How often a process whose calls wait for replicas looks at its connections, in microseconds.
+const POLL_US: u64 = 50_000;
+
+/// What kind of process makes a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ProcessKind {
+    Gateway,
+    Command,
+    /// A command of somebody who has stolen the key, and who takes the highest incarnations that there are.
+    Thief,
+}
+
+/// The next step of a process.
+pub(crate) enum ProcessStep<M> {
+    Message {
+        from: usize,
+        message: M,
+    },
+    /// The timer that was set for this time expires.
+    Timer(u64),
+}
+
+/// All processes, and their files.
+pub(crate) struct VotingClients<P: Simulated> {
+    running: BTreeMap<u32, Process<P>>,
+    last_pid: u32,
+    gateway: Option<u32>,
+    /// The checkpoint that a process has saved, and the index of the operator's from which it follows.
+    saved: (TrustedCheckpoint, Index),
+    /// The key that was stolen last, and how many times the key had been replaced by then.
+    pub(crate) stolen: Option<(Keys, usize)>,
+    /// The configurations that have replaced the key.
+    replaced: Vec<Index>,
+    /// For each incarnation, how many times the key had been replaced before its own.
+    generations: BTreeMap<u64, usize>,
+    rng: Rng,
+}
+
+struct Process<P: Simulated> {
+    kind: ProcessKind,
+    calls: QuorumCalls<P>,
+    /// Its links get this once, as real ones do.
+    checker: P::Checker,
+    host: Host,
+    /// The node at which it was started.
+    node: usize,
+    generation: usize,
+    /// The replicas to which it has links, and how many of them must agree.
+    members: (Vec<NodeId>, usize),
+    /// The operator's checkpoint at its start, and the version of the file that it has read last.
+    given: Index,
+    version: Option<u64>,
+    callers: BTreeMap<u64, Caller>,
+    timer_at: u64,
+}
+
+struct Caller {
+    reply_to: ReplyTo,
+    reads: bool,
+    /// The id under which its command was last proposed.
+    id: Option<RequestId>,
+}
+
+struct Host {
+    incarnations: Incarnations,
+    since_epoch: Duration,
+    rng: Rng,
+}
+
+impl ClientHost for Host {
+    fn wall_time(&self) -> WallTime {
+        WallTime(self.since_epoch.as_millis() as u64)
+    }
+
+    fn new_incarnation(&mut self, above: u64) -> u64 {
+        self.incarnations.next(self.since_epoch, above, self.rng.any())
+    }
+}
+
+impl<P: Simulated> VotingClients<P> {
+    pub(crate) fn new(rng: Rng) -> Self {
+        let (running, saved, replaced, generations) = Default::default();
+        Self { running, last_pid: 0, gateway: None, saved, stolen: None, replaced, generations, rng }
+    }
+
+    /// How many times the key has been replaced.
+    pub(crate) fn generation(&self) -> usize {
+        self.replaced.len()
+    }
+
+    /// The replicas that the gateway asks, and how many of them must agree.
+    pub(crate) fn members_of_gateway(&self) -> Option<&(Vec<NodeId>, usize)> {
+        Some(&self.running.get(&self.gateway?)?.members)
+    }
+
+    /// Only the current key has commands executed.
+    pub(crate) fn check_keys(&self, slot: &Committed) -> CheckResult {
+        let current = self.replaced.partition_point(|index| *index < slot.index);
+        let is_void =
+            |id: &RequestId| id.origin == CLIENT && self.generations.get(&id.incarnation) != Some(&current);
+        let Some(id) = slot.proposals.iter().map(|proposal| proposal.id).find(is_void) else { return Ok(()) };
+        let detail = format!("{id} is executed at index {}, although its key has been replaced", slot.index);
+        Err(Violation::new("replaced-keys-are-void", detail))
+    }
+}
+
+fn time(micros: u64) -> Time {
+    Time::from_origin(Duration::from_micros(micros))
+}
+
+impl<P: Simulated, W: Workload> World<P, W> {
+    /// Makes a call through the gateway, or through a new process at `node`. It ends by `deadline`.
+    pub(crate) fn call_replicas(
+        &mut self,
+        (kind, node): (ProcessKind, usize),
+        reply_to: ReplyTo,
+        (command, reads): (Bytes, bool),
+        deadline: u64,
+    ) {
+        let running = self.clients.gateway.filter(|_| kind == ProcessKind::Gateway);
+        let Some(pid) = running.or_else(|| self.start_process(kind, node)) else {
+            return self.answer(node, reply_to, AttemptResult::Unreachable);
+        };
+        let process = self.clients.running.get_mut(&pid).expect("it is running");
+        let number = process.calls.on_call(command, reads, time(deadline));
+        process.callers.insert(number, Caller { reply_to, reads, id: None });
+        // Calls that arrive in the meantime join the same request.
+        let delay = self.clients.rng.below(300);
+        self.wake_process(pid, self.now + delay);
+    }
+
+    fn start_process(&mut self, kind: ProcessKind, node: usize) -> Option<u32> {
+        let (contacts, given, clients) = (self.listed(), self.operator.checkpoint, &mut self.clients);
+        let stolen = clients.stolen.clone().filter(|_| kind == ProcessKind::Thief);
+        let (keys, generation) =
+            stolen.unwrap_or_else(|| (self.plan.keys[&CLIENT].clone(), clients.generation()));
+        let keys = keys.trusting(given.or_saved(clients.saved.0, clients.saved.1));
+        clients.last_pid += 1;
+        let (pid, rng) = (clients.last_pid, Rng::new(clients.rng.any(), 0));
+        let mut host =
+            Host { incarnations: Incarnations::new(pid), since_epoch: self.clock_of(kind, node), rng };
+        let setup = ClientSetup {
+            id: CLIENT,
+            incarnation: host.new_incarnation(0),
+            cluster_id: CLUSTER_ID,
+            bootstrap: Configuration::without_addresses(self.plan.participants.bootstrap()),
+            contacts: contacts.clone(),
+            keys,
+            retry: RETRY,
+            request_timeout: REQUEST_TIMEOUT,
+        };
+        let (client, votes) = (P::voting_client(setup.clone(), &self.plan.settings)?, given.min_faults + 1);
+        let calls = QuorumCalls::new(time(self.now), setup, votes, |_| client);
+        let process = Process {
+            kind,
+            checker: calls.checker(),
+            calls,
+            host,
+            node,
+            generation,
+            members: (contacts, votes),
+            given: given.index,
+            version: None,
+            callers: BTreeMap::new(),
+            timer_at: u64::MAX,
+        };
+        self.clients.running.insert(pid, process);
+        if kind == ProcessKind::Gateway {
+            self.clients.gateway = Some(pid);
+        }
+        Some(pid)
+    }
+
+    fn clock_of(&self, kind: ProcessKind, node: usize) -> Duration {
+        match kind {
+            ProcessKind::Thief => Duration::from_nanos(u64::MAX),
+            _ => Duration::from_millis(self.wall_time(node).0),
+        }
+    }
+
+    /// The configuration at `index` has replaced the clients' key. The gateway starts again with the new one.
+    pub(crate) fn on_client_key(&mut self, index: Index, keys: Keys) {
+        self.plan.keys.insert(CLIENT, keys);
+        self.clients.replaced.push(index);
+        let Some(gateway) = self.clients.gateway.take().and_then(|pid| self.clients.running.remove(&pid))
+        else {
+            return;
+        };
+        for caller in gateway.callers.into_values() {
+            self.answer(gateway.node, caller.reply_to, AttemptResult::Broken);
+        }
+    }
+
+    fn wake_process(&mut self, pid: u32, at: u64) {
+        if let Some(process) = self.clients.running.get_mut(&pid).filter(|process| at < process.timer_at) {
+            process.timer_at = at;
+            self.queue.at(at, SimEvent::Process(pid, ProcessStep::Timer(at)));
+        }
+    }
+
+    /// The position in the network from which a process at `node` talks to a replica.
+    fn place_of_process(&self, node: usize, replica: usize) -> usize {
+        if self.progress.calm.is_some() { replica } else { node }
+    }
+
+    /// When a message between two places arrives: never, once or twice.
+    fn arrivals(&mut self, from: usize, to: usize) -> Vec<u64> {
+        match self.network.route(self.now, from, to) {
+            Delivery::Lost(_) | Delivery::Unconnected => Vec::new(),
+            Delivery::At(at) => vec![at],
+            Delivery::Twice(at, again) => vec![at, again],
+        }
+    }
+
+    /// A replica sends a message on the streams that the processes have opened.
+    pub(super) fn send_to_clients(&mut self, from: usize, message: &P::Message) {
+        let is_linked = |process: &Process<P>| process.members.0.contains(&self.nodes[from].id);
+        let linked = self.clients.running.iter().filter(|(_, process)| is_linked(process));
+        let linked = linked.filter(|_| matches!(P::lane(message), Lane::Response(_)));
+        for (pid, node) in linked.map(|(pid, process)| (*pid, process.node)).collect::<Vec<_>>() {
+            for at in self.arrivals(from, self.place_of_process(node, from)) {
+                self.queue
+                    .at(at, SimEvent::Process(pid, ProcessStep::Message { from, message: message.clone() }));
+            }
+        }
+    }
+
+    /// A message of a process reaches a replica.
+    pub(super) fn on_client_message(&mut self, n: usize, message: P::Message) -> CheckResult {
+        match Checked::new::<P>(&self.replica(n).checker, CLIENT, message) {
+            Ok(message) => {
+                if !self.nodes[n].byzantine {
+                    self.observed.invariants.arrived(self.nodes[n].id, CLIENT, message.get());
+                }
+                self.core(n, Input::Message { from: CLIENT, message })
+            }
+            Err(_) if self.observed.members.rekeyed.contains(&CLIENT) => Ok(()),
+            Err(refused) => {
+                let detail = format!("node {} refuses a message of a client: {refused}", self.nodes[n].id);
+                Err(Violation::new("honest-messages-pass", detail))
+            }
+        }
+    }
+
+    pub(super) fn step_process(&mut self, pid: u32, step: ProcessStep<P::Message>) -> CheckResult {
+        let Some(mut process) = self.clients.running.remove(&pid) else { return Ok(()) };
+        let now = time(self.now);
+        if process.version.replace(self.operator.version) != Some(self.operator.version) {
+            process.calls.on_checkpoint(
+                now,
+                self.operator.checkpoint,
+                Configuration::without_addresses(self.listed()),
+            );
+        }
+        match step {
+            ProcessStep::Timer(at) if at == process.timer_at => process.timer_at = u64::MAX,
+            ProcessStep::Timer(_) => {}
+            ProcessStep::Message { from, message } => {
+                let (checker, sender) = (process.checker.clone(), self.nodes[from].id);
+                // An honest replica that lags may have less than the client's checkpoint demands.
+                if let Ok(checked) = Checked::new::<P>(&checker, sender, message.clone()) {
+                    if !self.nodes[from].byzantine
+                        && *checked.get() == message
+                        && self.is_varied(&message, true)
+                    {
+                        self.vary(&checker, sender, &message)?;
+                    }
+                    process.calls.on_message(now, sender, checked);
+                }
+            }
+        }
+        self.advance_process(pid, &mut process)?;
+        if process.kind == ProcessKind::Gateway || !process.callers.is_empty() {
+            let due = process.calls.deadline().since_origin().as_nanos().div_ceil(1000) as u64;
+            let due = if process.calls.waits_for_replicas() { due.min(self.now + POLL_US) } else { due };
+            self.clients.running.insert(pid, process);
+            self.wake_process(pid, due.max(self.now + 1));
+        }
+        Ok(())
+    }
+
+    fn advance_process(&mut self, pid: u32, process: &mut Process<P>) -> CheckResult {
+        let is_connected = |id: &&NodeId| {
+            let n = id.prev().0 as usize;
+            self.nodes[n].replica.is_some() && self.hear_each_other(self.place_of_process(process.node, n), n)
+        };
+        let connected = process.members.0.iter().filter(is_connected).count();
+        process.host.since_epoch = self.clock_of(process.kind, process.node);
+        let out = process.calls.advance(time(self.now), connected, &mut process.host);
+        let newest = self.operator.checkpoint.or_saved(self.clients.saved.0, self.clients.saved.1);
+        if let Some(verified) = out.verified.filter(|verified| verified.index > newest.index) {
+            self.clients.saved = (verified, process.given);
+        }
+        if let Some((members, votes)) = out.members {
+            process.members = (voters_in(&members, self.plan.participants.nodes), votes);
+        }
+        self.note_proposals(process, &out.proposed)?;
+        for (to, message) in out.messages.into_iter().filter(|(to, _)| process.members.0.contains(to)) {
+            for place in self.places(process.node, to.prev().0 as usize) {
+                for at in self.arrivals(self.place_of_process(process.node, place), place) {
+                    let (incarnation, step) =
+                        (self.nodes[place].incarnation, Step::FromClient(message.clone()));
+                    self.queue.at(at, SimEvent::Node { node: place, incarnation, step });
+                }
+            }
+        }
+        if let Some(id) = out.dissenters.iter().find(|id| !self.nodes[id.prev().0 as usize].is_faulty()) {
+            return Err(Violation::new(
+                "no-honest-accused",
+                format!("a client reports the answer of node {id} as wrong"),
+            ));
+        }
+        for (number, result) in out.ended {
+            if self.trace.is_on() {
+                let text =
+                    result.as_ref().map_or_else(|error| format!("{error:?}"), |_| "answered".to_owned());
+                self.trace_elsewhere(
+                    format!("process {pid}"),
+                    EventKind::Client,
+                    format!("call {number}: {text}"),
+                );
+            }
+            let Caller { reply_to, reads, id } = process.callers.remove(&number).expect("a call ends once");
+            let answer = result_of::<W>(result)?;
+            // A read may have been executed in an earlier incarnation, which does no harm.
+            if let Some(id) = id.filter(|_| !reads || matches!(answer, AttemptResult::Reply(_))) {
+                self.workload.on_reply(process.node, Ticket::Command(id), &answer);
+            } else if matches!(answer, AttemptResult::Reply(_)) {
+                return Err(Violation::new(
+                    "answers-reach-their-callers",
+                    "a call that was never sent has an answer",
+                ));
+            }
+            self.answer(process.node, reply_to, answer);
+        }
+        Ok(())
+    }
+
+    fn note_proposals(&mut self, process: &mut Process<P>, proposals: &[Proposal]) -> CheckResult {
+        self.observed.invariants.proposed(CLIENT, proposals);
+        for Proposal { id, command, .. } in proposals {
+            self.clients.generations.insert(id.incarnation, process.generation);
+            let (request, committed) =
+                (ClientRequest::Command(command.clone()), self.observed.agreement.last());
+            self.workload.on_request(process.node, Ticket::Command(*id), &request, committed)?;
+            if let Some(caller) = process.callers.get_mut(&id.counter)
+                && let Some(before) = caller.id.replace(*id).filter(|_| !caller.reads)
+            {
+                return Err(Violation::new(
+                    "at-most-once",
+                    format!("the write {before} is sent again as {id}"),
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The voters of a configuration, as far as they exist.
+fn voters_in(members: &Arc<Configuration>, nodes: usize) -> Vec<NodeId> {
+    members.ids().filter(|id| members.is_voter(*id) && id.0 <= nodes as u64).collect()
+}
+
+fn result_of<W: Workload>(result: Result<Bytes, QuorumError>) -> CheckResult<AttemptResult<ReplyOf<W>>> {
+    let (reason, never_executed) = match result.map(ReplyOf::<W>::from_bytes) {
+        Ok(Ok(reply)) => return Ok(AttemptResult::Reply(reply)),
+        Ok(Err(error)) => {
+            let detail = format!("a client accepts an answer that cannot be read: {error}");
+            return Err(Violation::new("answers-reach-their-callers", detail));
+        }
+        Err(QuorumError::Unknown(_)) => (RejectReason::TimedOut, false),
+        Err(QuorumError::Rejected(reason, _)) => (reason, true),
+        Err(_) => (RejectReason::TimedOut, true),
+    };
+    Ok(AttemptResult::Rejected(Rejection { reason, never_executed, leader: None }))
+}
