@@ -15,7 +15,7 @@
 //! use consensusctl_core::transport::CanonicalWire;
 //! use consensusctl_core::*;
 //!
-//! #[derive(Clone, Debug, Encode, Decode)]
+//! #[derive(Clone, Debug, PartialEq, Encode, Decode)]
 //! struct Ping(u64);
 //!
 //! impl Message for Ping {
