@@ -10,7 +10,7 @@ use crate::{Keys, NodeId, Protocol};
 pub struct Lie<M> {
     /// What is wrong with it.
     pub flaw: &'static str,
-    /// Its sender.
+    /// The member or client from whose link the checker gets it.
     pub from: NodeId,
     /// The message.
     pub message: M,
