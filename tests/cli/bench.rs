@@ -129,6 +129,7 @@ fn raft_is_compared_with_etcd_and_with_a_server_that_only_answers() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "a rate is in real time")]
 fn calls_can_be_made_at_a_fixed_rate() {
     let temp = tempfile::tempdir().unwrap();
     let args = ["bench", "txn", "--protocol", "raft", "--in-process", "--nodes", "1", "--rounds", "1"];
