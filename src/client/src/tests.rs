@@ -1,6 +1,7 @@
 //! Tests the client against nodes that follow a script.
 
 use std::collections::VecDeque;
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use bytes::Bytes;
 use consensusctl_core::{Decode as _, Encode as _, NodeId};
 use consensusctl_kv as kv;
 use consensusctl_kv::{Command, KvError, Op, PutRequest, PutResponse, Reply, SessionTag};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status};
@@ -203,9 +204,11 @@ fn session_expired() -> Step {
     Step::Fail(expired)
 }
 
-/// An address on which no node listens: its port was free a moment ago.
-async fn unused_address() -> String {
-    TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string()
+/// An address on which no node listens. Its port stays bound, so that the node of another test cannot get it.
+fn unused_address() -> String {
+    let socket = Box::leak(Box::new(TcpSocket::new_v4().unwrap()));
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+    socket.local_addr().unwrap().to_string()
 }
 
 fn a_put() -> PutRequest {
@@ -232,7 +235,7 @@ async fn a_node_that_cannot_be_reached_or_has_no_leader_is_skipped() {
     let (node, second) = TestNode::start(2, 0, [no_leader()]).await;
     let (_, third) = TestNode::start(3, 0, []).await;
     let client =
-        Client::connect(&[unused_address().await, second.clone(), third], without_sessions()).await.unwrap();
+        Client::connect(&[unused_address(), second.clone(), third], without_sessions()).await.unwrap();
     client.put(a_put()).await.unwrap();
     // If there is only one node, it is tried again: a request without effect can be repeated even without a session.
     node.script.lock().unwrap().push_back(no_leader());
@@ -376,7 +379,7 @@ async fn a_request_whose_result_is_too_large_is_not_repeated() {
 /// Invariants 3 and 4.
 #[tokio::test]
 async fn a_cluster_that_cannot_be_reached_is_reported_by_the_deadline() {
-    let addresses = [unused_address().await, unused_address().await];
+    let addresses = [unused_address(), unused_address()];
     let options = Options { timeout: SHORT, ..Options::default() };
     let client = Client::connect(&addresses, options).await.unwrap();
     let ended =
