@@ -153,9 +153,24 @@ impl Supervisor {
         Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)))
     }
 
+    /// The first status that is `settled`, or the last one if an election does not bring that about.
+    async fn after_election(&self, settled: impl Fn(&ClusterStatus) -> bool) -> ClusterStatus {
+        let mut collector = self.collector();
+        let limit = Instant::now() + ELECTION;
+        loop {
+            let status = collector.collect(&self.info().into(), false).await;
+            if settled(&status) || Instant::now() >= limit {
+                return status;
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
     /// The members, as the leader knows them, or as they can be proved under BFT.
     async fn members_now(&self) -> Result<ConfigurationReport> {
-        let status = self.collector().collect(&self.info().into(), false).await;
+        // A leader that has just removed itself leaves an election behind.
+        let status =
+            self.after_election(|status| status.entry().signs || status.configuration.is_some()).await;
         if status.entry().signs {
             let proven = proven_members(&self.config()?, &self.access(), &status).await;
             return proven.map(|proven| (&proven.configuration).into()).map_err(|why| {
@@ -172,17 +187,9 @@ impl Supervisor {
     /// The others must be able to decide that the node no longer counts. If it was the leader, they first elect another
     /// one.
     async fn require_quorum_without(&self, id: u64) -> Result<ClusterStatus> {
-        let mut collector = self.collector();
-        let limit = Instant::now() + ELECTION;
-        loop {
-            let status = collector.collect(&self.info().into(), false).await;
-            if status.has_quorum_without(id) {
-                return Ok(status);
-            }
-            if Instant::now() >= limit {
-                break;
-            }
-            tokio::time::sleep(POLL).await;
+        let status = self.after_election(|status| status.has_quorum_without(id)).await;
+        if status.has_quorum_without(id) {
+            return Ok(status);
         }
         Err(Error::failed(format!(
             "node {id} cannot be recovered: the remaining nodes cannot form a quorum, so its data may be the only copy of some \
