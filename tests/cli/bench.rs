@@ -9,7 +9,7 @@ use std::time::Instant;
 use clap::Parser;
 use serde_json::Value;
 
-use crate::support::{CommandOutput, Lab, Mode, Running, eventually, signal};
+use crate::support::{CommandOutput, Lab, Mode, Running, eventually, is_installed, signal};
 
 /// Options for a short benchmark with few callers.
 const BRIEF: &[&str] = &["--seconds", "0.5", "--warm-up", "0.1", "--concurrency", "4", "--output", "json"];
@@ -115,14 +115,13 @@ fn raft_is_compared_with_etcd_and_with_a_server_that_only_answers() {
     let measurements = results["measurements"].as_array().unwrap();
     measurements.iter().for_each(assert_sound);
     let names: Vec<&str> = measurements.iter().map(|one| one["protocol"].as_str().unwrap()).collect();
-    if Command::new("etcd").arg("--version").output().is_err() {
-        eprintln!("etcd is not installed, so it is not compared (on Debian: apt-get install etcd-server)");
-        assert_eq!(names, ["echo", "raft"]);
-    } else {
+    if is_installed("etcd", "etcd-server") {
         assert_eq!(names, ["etcd", "echo", "raft"]);
         let used = |one: &Value| number(&one["cpu_us"]) > 0.0;
         assert!(used(&measurements[0]) && used(&measurements[2]), "{results:#}");
         assert_eq!(results["ratios"][1]["to"], "etcd");
+    } else {
+        assert_eq!(names, ["echo", "raft"]);
     }
     assert!(measurements[1]["cpu_us"].is_null(), "the server is part of the load generator: {results:#}");
     assert_nothing_is_left(temp.path());
@@ -151,10 +150,10 @@ fn a_running_cluster_can_be_measured() {
     assert_eq!((&one["protocol"], &one["nodes"]), (&"raft".into(), &3.into()));
 
     // After a stall, a window can close between the answer to a put and its events.
-    let one = eventually("three watches get more changes than there are puts", || {
+    let one = eventually("three watches get more than two changes for each put", || {
         let one = of(&["put", "--watchers", "3"])["measurements"][0].take();
         assert_sound(&one);
-        (number(&one["changes"]["per_second"]) > number(&one["per_second"])).then_some(one)
+        (number(&one["changes"]["per_second"]) > 2.0 * number(&one["per_second"])).then_some(one)
     });
     assert!(number(&one["changes"]["latency_ms"]["p50"]) > 0.0, "{one:#}");
 

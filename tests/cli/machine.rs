@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
-use crate::support::{CommandOutput, Lab, Mode, Node, Running, eventually, signal};
+use crate::support::{CommandOutput, Lab, Mode, Node, Running, eventually, has_tool, signal};
 
 /// Runs a shell script in the lab. `$0` is the program, and `UP` stands for its `cluster up` command.
 fn shell(lab: &Lab, script: &str) -> CommandOutput {
@@ -237,8 +237,11 @@ fn errors_say_that_a_directory_belongs_to_another_user() {
     use std::os::unix::process::CommandExt;
     /// The id of the user `nobody`.
     const NOBODY: u32 = 65534;
-    if !nix::unistd::Uid::effective().is_root() {
-        println!("skipped: only root can run a command as another user");
+    if !has_tool(
+        nix::unistd::Uid::effective().is_root(),
+        "root",
+        "only root can run a command as another user",
+    ) {
         return;
     }
     let lab = Lab::up(3, Mode::InProcess);

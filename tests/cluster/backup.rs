@@ -7,7 +7,7 @@ use consensusctl_cluster::{free_ports, read_backup};
 use consensusctl_core::{Scheme, SecretKey};
 use consensusctl_engine::{write_attestation, write_backup};
 
-use crate::support::{Lab, Mode, Running, eventually, files, signal};
+use crate::support::{Lab, Mode, Running, eventually, files, free_port, signal};
 
 #[test]
 fn a_new_cluster_starts_with_everything_in_a_backup() {
@@ -118,7 +118,7 @@ fn replicas_agree_on_a_backup_which_can_start_a_cluster_of_another_protocol() {
     assert!(saved.contains("1 key and 0 leases at revision 3, from the pbft cluster"), "{saved}");
     lab.run(&["cluster", "down"]).ok();
     for protocol in ["raft", "pbft"] {
-        let port = free_ports(1).unwrap_or_else(|error| panic!("{error}")).first().to_string();
+        let port = free_port();
         let new = ["--in-process", "--nodes", "1", "--port", &port, "--protocol", protocol];
         lab.run(&[&["backup", "restore", file, "--name", protocol], &new[..]].concat()).ok();
         for (revision, value) in [("3", "new\n"), ("2", "old\n")] {

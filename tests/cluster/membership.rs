@@ -71,6 +71,17 @@ fn nodes_join_and_leave_and_mistakes_change_nothing() {
     }
 }
 
+/// The supervisor deletes a node only once a leader confirms its removal, so it has to wait for the election.
+#[test]
+fn one_leader_after_the_other_is_removed() {
+    let lab = Lab::up(4, Mode::InProcess);
+    for _ in 0..2 {
+        let leader = eventually("there is a leader", || lab.status()["leader"].as_u64());
+        lab.run(&["member", "remove", &leader.to_string()]).ok();
+        assert!(!lab.node_dir(leader).exists());
+    }
+}
+
 #[test]
 fn a_supervisor_does_not_restart_a_node_that_was_removed_behind_its_back() {
     let lab = Lab::up(3, Mode::Processes);

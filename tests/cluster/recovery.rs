@@ -1,23 +1,15 @@
 //! Data that is damaged, old, or left over from a lost cluster, and data that is imported from etcd.
 
 use std::fs;
-use std::mem::ManuallyDrop;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use consensusctl_cluster::free_ports;
-
-use crate::support::{Etcd, Lab, Mode, eventually, files, is_installed};
+use crate::support::{Etcd, Lab, Mode, eventually, files, free_port, is_installed};
 
 /// Copies a directory with everything in it.
 fn copy(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").args([from, to]).status();
     assert!(copied.is_ok_and(|status| status.success()), "{} to {}", from.display(), to.display());
-}
-
-/// A port for a new cluster of one node. It stays reserved, or a test that runs at the same time would get it, too.
-fn free_port() -> String {
-    ManuallyDrop::new(free_ports(1).unwrap_or_else(|error| panic!("{error}"))).first().to_string()
 }
 
 /// Flips a bit in the middle of a node's log. Returns the file and its new content.

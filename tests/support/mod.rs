@@ -363,6 +363,11 @@ pub(crate) fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>
     panic!("gave up after {TIMEOUT:?}, waiting until {what}");
 }
 
+/// A port for a new cluster of one node. It stays reserved, or a test that runs at the same time would get it, too.
+pub(crate) fn free_port() -> String {
+    std::mem::ManuallyDrop::new(free_ports(1).unwrap_or_else(|error| panic!("{error}"))).first().to_string()
+}
+
 /// Sends a signal to a process.
 pub(crate) fn signal(pid: u32, name: &str) {
     Command::new("kill").args([&format!("-{name}"), &pid.to_string()]).status().unwrap();

@@ -133,10 +133,12 @@ impl Cluster {
 
     /// The ids of the nodes that `targets` name. Waits a few seconds for a leader if a target needs one.
     pub async fn resolve(&mut self, targets: &[Target]) -> Result<BTreeSet<u64>> {
-        if targets.iter().any(|target| target.is_role()) {
-            // If there is still no leader, `resolve` reports that, with the reason.
-            let _ = self.wait(&[Condition::Leader], ROLE).await;
+        if targets.iter().any(|target| target.is_role())
+            && let Ok(status) = self.wait(&[Condition::Leader], ROLE).await
+        {
+            return resolve(targets, &status, &self.dir);
         }
+        // If there is still no leader, this reports that, with the reason.
         resolve(targets, &self.status(false).await?, &self.dir)
     }
 

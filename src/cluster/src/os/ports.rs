@@ -194,7 +194,8 @@ mod tests {
 
     #[test]
     fn the_error_for_a_port_in_use_names_the_process() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let reserved = free_ports(1).unwrap();
+        let listener = TcpListener::bind(("127.0.0.1", reserved.first())).unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let error = check_free(&[MemberConfig::new(2, address.clone())]).unwrap_err();
         assert!(error.message.starts_with(&format!("node 2: {address} is in use by ")), "{error}");

@@ -72,7 +72,6 @@ impl LessonRun {
     pub async fn begin(&self, lesson: &Lesson) -> Result<()> {
         let ports = free_ports(lesson.nodes as u16)?;
         let (nodes, port) = (lesson.nodes.to_string(), ports.first().to_string());
-        drop(ports);
         self.must(&["cluster", "up", "--protocol", &lesson.protocol, "--nodes", &nodes, "--port", &port])
             .await
     }

@@ -30,7 +30,8 @@ impl TestCluster {
 
     /// Replaces a node by a new one, and kills `leader` as soon as the change has begun.
     pub(crate) async fn replace_while_killing(&mut self, old: u64, leader: u64) -> StepResult {
-        let index = self.status().await?.configuration.map_or(0, |members| members.index);
+        let known = self.wait_until("a leader reports the members", |status| status.configuration.is_some());
+        let index = known.await?.configuration.map_or(0, |members| members.index);
         let what = self.record_action(&format!("replace node {old}, and kill node {leader} in the meantime"));
         let replaced = replace(self.cluster.dir().clone(), old);
         let killed = async {
