@@ -30,6 +30,7 @@
 //! | [`Attempts`] | whether a client repeats a call, when and where, and what it knows about the outcome |
 //! | [`SequenceNumbers`] | which numbers of a session a client may use |
 //! | [`WaitQueue`], [`Waiter`] | who holds a lock, or wins an election |
+//! | [`Freshness`], [`WatchAccess`] | which state may decide what a caller can do, and when a stream is checked again |
 //! | [`LeaseKeeper`] | when a member votes to end a lease |
 //! | [`Maintainer`] | when a member votes on compactions, the quota and the time |
 //! | [`QuorumCalls`], [`Incarnations`] | what a client with a key sends, in which incarnation, and which members it trusts |
@@ -38,6 +39,7 @@
 //! | [`Handshake`], [`Markers`], [`Commits`] | whom a node accepts, and whether its own data is an older copy |
 //! | [`MemberSearch`], [`CurrentMembers`] | under BFT, whom the operator takes for the members, and which change to sign |
 
+mod access;
 mod attempts;
 mod keepers;
 mod links;
@@ -46,6 +48,7 @@ mod sequence_numbers;
 mod signed_change;
 mod wait_queue;
 
+pub use access::{Freshness, WatchAccess, WatchCheck};
 pub use attempts::{AfterFailure, AttemptFailure, Attempts, Retry, next_endpoint};
 pub use keepers::{CHECK_INTERVAL, Leadership, LeaseKeeper, Maintainer};
 pub use links::address_book::AddressBook;

@@ -17,6 +17,7 @@ use std::time::Duration;
 use consensusctl_client::proto::pb::etcdserverpb::ResponseHeader;
 use consensusctl_client::proto::{Bearer, MAX_NAME_BYTES};
 use consensusctl_client::{User, sign_token, unix_seconds};
+use consensusctl_coordination::Freshness;
 use consensusctl_kv::{Action, AuthOp, AuthResponse, AuthResult, Credential, KvError, Op, Response};
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -180,9 +181,9 @@ impl Authenticator {
     ) -> Result<TokenStatus, Status> {
         let Some(bearer) = Bearer::from_text(&text) else { return Ok(TokenStatus::Invalid) };
         if let Upstream::Node(_) = self.upstream {
-            self.read_points.catch_up_once().await?;
+            self.read_points.catch_up(Freshness::SinceStart).await?;
             match self.attempt(Arc::clone(&text), bearer.clone(), flow, false).await? {
-                TokenStatus::Refuted => self.read_points.catch_up().await?,
+                TokenStatus::Refuted => self.read_points.catch_up(Freshness::Current).await?,
                 verdict => return Ok(verdict),
             }
         }
@@ -265,7 +266,7 @@ impl Authenticator {
         if let Upstream::Gateway(_) = self.upstream {
             return self.throttled(flow, read, |_| Some(CHALLENGE_PAUSE)).await?;
         }
-        self.read_points.catch_up().await?;
+        self.read_points.catch_up(Freshness::Current).await?;
         read.await
     }
 

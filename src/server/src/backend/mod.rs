@@ -24,6 +24,7 @@ use std::time::Duration;
 use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::{User, hash_password};
+use consensusctl_coordination::Freshness;
 use consensusctl_core::FaultModel;
 use consensusctl_core::transport::Subject;
 use consensusctl_engine::telemetry::NodeStatus;
@@ -208,7 +209,7 @@ impl Backend {
         let _held = self.hold(&op);
         let (identity, mut permit) = self.admit(&op, &self.queue).await?;
         if identity.is_read_only {
-            Box::pin(self.authenticator.read_points.catch_up()).await?;
+            Box::pin(self.authenticator.read_points.catch_up(Freshness::Current)).await?;
             Box::pin(self.upstream.holding(&mut permit).read_own(identity, op, bytes)).await
         } else {
             self.upstream.holding(&mut permit).read(identity, op, bytes).await
@@ -221,7 +222,7 @@ impl Backend {
             return Box::pin(self.read(op, bytes)).await;
         }
         let _held = self.hold(&op);
-        self.authenticator.read_points.catch_up_once().await?;
+        self.authenticator.read_points.catch_up(Freshness::SinceStart).await?;
         let (identity, mut permit) = self.admit(&op, &self.local_queue).await?;
         self.upstream.holding(&mut permit).read_own(identity, op, bytes).await
     }
@@ -251,11 +252,10 @@ impl Backend {
         self.authenticator.read_points.next().await
     }
 
-    /// Refuses a caller who may not do this, according to the permissions at some moment after this call.
-    pub(crate) async fn check(&self, action: Action) -> Result<(), Status> {
-        // A gateway asks the cluster in any case.
-        if matches!(self.upstream, Upstream::Node(_)) && !self.is_open(&action) {
-            self.authenticator.read_points.catch_up().await?;
+    /// Refuses a caller who may not do this, according to a state that is as fresh as this.
+    pub(crate) async fn check(&self, freshness: Freshness, action: Action) -> Result<(), Status> {
+        if !self.is_open(&action) {
+            self.authenticator.read_points.catch_up(freshness).await?;
         }
         self.check_own(action).await
     }
@@ -270,13 +270,13 @@ impl Backend {
             return Err(store_error(KvError::PermissionDenied));
         }
         let (op, read_points) = (Op::Auth(AuthOp::Check(action)), &self.authenticator.read_points);
-        read_points.catch_up_once().await?;
+        read_points.catch_up(Freshness::SinceStart).await?;
         let checked = self.upstream.read_own(identity.clone(), op.clone(), 0).await;
         if checked.is_ok() || matches!(self.upstream, Upstream::Gateway(_)) {
             return checked.map(drop);
         }
         // The permission may be new.
-        read_points.catch_up().await?;
+        read_points.catch_up(Freshness::Current).await?;
         self.upstream.read_own(identity, op, 0).await.map(drop)
     }
 
@@ -286,7 +286,7 @@ impl Backend {
         if !matches!(&self.upstream, Upstream::Node(node) if node.fault_model() == FaultModel::Crash) {
             return Ok(());
         }
-        self.authenticator.read_points.catch_up_once().await.map_err(|why| {
+        self.authenticator.read_points.catch_up(Freshness::SinceStart).await.map_err(|why| {
             let what =
                 "this node has reached no quorum since its start, so its store lacks what is only in its log";
             Status::failed_precondition(format!("{}; {what}", why.message()))

@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use consensusctl_client::proto::Header;
+use consensusctl_coordination::Freshness;
 use consensusctl_core::{self as consensus, Index};
 use consensusctl_kv::{AuthOp, AuthResponse, AuthResult, AuthStatus, Op, Response};
 use tokio::sync::{Notify, watch};
@@ -90,21 +91,15 @@ impl ReadPoints {
         rounds.wait_for(|rounds| rounds.ended >= wanted).await.map_err(|_| stopped())?.result.clone()
     }
 
-    /// Waits until a node's own state includes everything that was acknowledged before this call.
-    pub(crate) async fn catch_up(&self) -> Result<(), Status> {
-        let point = self.next().await?;
+    /// Waits until a node's own state is fresh enough to decide. A gateway has none.
+    pub(crate) async fn catch_up(&self, freshness: Freshness) -> Result<(), Status> {
         let Upstream::Node(node) = &self.shared.upstream else { return Ok(()) };
-        node.wait_until_applied(point.auth.applied).await.map_err(node_error)
-    }
-
-    /// Waits until a node has caught up once since its start. Before that, its state may be from before `auth enable`.
-    pub(crate) async fn catch_up_once(&self) -> Result<(), Status> {
-        match (&self.shared.upstream, self.shared.first.get()) {
-            (Upstream::Node(node), Some(first)) => node.wait_until_applied(*first).await.map_err(node_error),
-            (Upstream::Gateway(_), _) => Ok(()),
+        let read_point = match freshness.read_point(self.shared.first.get().copied()) {
+            Some(known) => known,
             // In a box, because space for it would make every call larger.
-            (Upstream::Node(_), None) => Box::pin(self.catch_up()).await,
-        }
+            None => Box::pin(self.next()).await?.auth.applied,
+        };
+        node.wait_until_applied(read_point).await.map_err(node_error)
     }
 
     /// Whether auth is enabled, as far as is known without asking.

@@ -7,6 +7,7 @@ use consensusctl_client::proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use consensusctl_client::proto::pb::etcdserverpb::cluster_server::Cluster;
 use consensusctl_client::proto::pb::etcdserverpb::maintenance_server::Maintenance;
 use consensusctl_client::proto::state_of;
+use consensusctl_coordination::Freshness;
 use consensusctl_core::{Digest, NodeId, Role};
 use consensusctl_kv::{self as kv, Action, Alarm, AlarmKind, AlarmOp, AlarmResponse, KvError, Op, Store};
 use consensusctl_net::tls::PeerIdentity;
@@ -72,7 +73,7 @@ impl MaintenanceService {
 
     /// Refuses a caller who may not do this.
     async fn check<T>(&self, request: &Request<T>, action: Action) -> Result<(), Status> {
-        self.backend.on_behalf_of(request).check(action).await
+        self.backend.on_behalf_of(request).check(Freshness::Current, action).await
     }
 
     /// The node that is asked. A gateway has no data and no role, and which node to believe is up to the caller.
@@ -119,7 +120,7 @@ impl Maintenance for MaintenanceService {
             }
             // As in etcd, there is nothing to disarm.
             (AlarmAction::Deactivate, Err(_)) => {
-                backend.check(Action::Administer).await?;
+                backend.check(Freshness::Current, Action::Administer).await?;
                 let header = Some(self.backend.header().await?);
                 return Ok(Response::new(pb::AlarmResponse { header, alarms: Vec::new() }));
             }

@@ -1,8 +1,7 @@
 //! etcd's `Watch` service.
 //!
-//! A stream begins at a read point. From then on, changes of permissions arrive in one order with the changes of keys,
-//! so a stream is checked again before it is sent anything that follows one. If it fails this check, it ends with an
-//! error after which clients open another stream, and create their watches again.
+//! [`WatchAccess`] decides when a stream's permissions are checked. If it fails a later check, it ends with an error
+//! after which clients open another stream, and create their watches again.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -15,6 +14,7 @@ use consensusctl_client::proto::pb::etcdserverpb::watch_create_request::FilterTy
 use consensusctl_client::proto::pb::etcdserverpb::watch_request::RequestUnion;
 use consensusctl_client::proto::{Header, REQUIRE_LEADER};
 use consensusctl_client::{WatchEnd, unix_seconds};
+use consensusctl_coordination::{WatchAccess, WatchCheck};
 use consensusctl_kv::{
     Action, KeyRange, KvError, TOKEN_LIFETIME, WatchError, WatchRequest, WatchResponse, WatchResponseKind,
     Watches,
@@ -111,7 +111,7 @@ impl pb::watch_server::Watch for WatchService {
         } else {
             None
         };
-        if let Err(status) = backend.check(Action::LogIn).await {
+        if let Err(status) = backend.check(WatchAccess::FRESHNESS, Action::LogIn).await {
             let why = store_error_of(&status).ok_or(status)?;
             return Ok(Response::new(
                 once(refuse(requests, self.backend.stream_header().await?, why)).chain(linger()).boxed(),
@@ -121,7 +121,7 @@ impl pb::watch_server::Watch for WatchService {
         let permit = self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("watch", MAX_STREAMS))?;
         let mut subscription = Subscription::start(&self.backend).await?;
         let session = WatchSession {
-            checked: subscription.events().permissions(),
+            access: WatchAccess::new(&subscription.events()),
             header: self.backend.stream_header().await?,
             subscription,
             watches: Watches::default(),
@@ -165,9 +165,8 @@ async fn refuse(
     ))
 }
 
-/// Completes when a watch can be created, or with the reason why the client may not read its keys. A success has the
-/// [count of changes to permissions](consensusctl_kv::EventBuffer::permissions) from before the check.
-type PendingCheck = Pin<Box<dyn Future<Output = Result<Result<u64, KvError>, Status>> + Send>>;
+/// Completes when a watch can be created, or with the reason why the client may not read its keys.
+type PendingCheck = Pin<Box<dyn Future<Output = Result<Result<WatchCheck, KvError>, Status>> + Send>>;
 
 /// A stream of watches. It ends when it is dropped, because the client is gone.
 struct WatchSession {
@@ -185,8 +184,7 @@ struct WatchSession {
     past: JoinSet<<PastChanges as Future>::Output>,
     /// Asks the store what the client may read.
     backend: Backend,
-    /// All watches were checked after this many changes to permissions.
-    checked: u64,
+    access: WatchAccess,
     /// A request that is handled once it is known whether the client may read the keys, and once everything that the
     /// client may know about has arrived.
     waiting: Option<(RequestUnion, PendingCheck)>,
@@ -214,15 +212,14 @@ impl WatchSession {
                 // The client was sent wrong changes. It continues with the correct state on a new stream.
                 return Err(stopped());
             }
-            if events.permissions() != self.checked {
-                let check = self.backend.check_own(Action::Watch(self.watches.keys().cloned().collect()));
-                Box::pin(check).await.map_err(|why| {
+            if let Some(check) = self.access.before_advancing(&self.watches, &events) {
+                Box::pin(self.backend.check_own(check.action.clone())).await.map_err(|why| {
                     Status::unavailable(format!(
                         "permissions have changed, so watch again: {}",
                         why.message()
                     ))
                 })?;
-                self.checked = events.permissions();
+                self.access.on_checked(&check);
             }
             self.is_settled = !self.watches.advance(&events);
             if let Some(lacking) = self.watches.next_read() {
@@ -246,8 +243,8 @@ impl WatchSession {
                 }
             }
             admitted = admitted(&mut self.waiting) => match admitted? {
-                (request, Ok(checked)) => {
-                    self.checked = self.checked.min(checked);
+                (request, Ok(check)) => {
+                    self.access.on_created(&check);
                     self.carry_out(request);
                 }
                 (_, Err(why)) => self.watches.refuse(WatchError::Denied(why), &self.subscription.events()),
@@ -273,16 +270,16 @@ impl WatchSession {
         // The client may already know about changes that have not arrived here. A watch from now on must not return
         // these, and no watch begins at an earlier revision than the client has seen.
         let events = self.subscription.events();
-        let checked = events.permissions();
+        let check = WatchAccess::before_creating(watch_request(create).keys, &events);
         let has_arrived = (1..=events.through()).contains(&create.start_revision);
         let synced = (!has_arrived).then(|| self.subscription.sync());
-        let (backend, keys) = (self.backend.clone(), watch_request(create).keys);
+        let backend = self.backend.clone();
         let admission = async move {
             if let Some(synced) = synced {
                 synced.await?;
             }
-            match backend.check_own(Action::Watch(vec![keys])).await {
-                Ok(()) => Ok(Ok(checked)),
+            match backend.check_own(check.action.clone()).await {
+                Ok(()) => Ok(Ok(check)),
                 Err(status) => store_error_of(&status).map(Err).ok_or(status),
             }
         };
@@ -316,7 +313,7 @@ impl WatchSession {
 /// keys.
 async fn admitted(
     waiting: &mut Option<(RequestUnion, PendingCheck)>,
-) -> Result<(RequestUnion, Result<u64, KvError>), Status> {
+) -> Result<(RequestUnion, Result<WatchCheck, KvError>), Status> {
     let Some((_, admission)) = waiting else { return std::future::pending().await };
     let admitted = admission.await?;
     match waiting.take() {

@@ -78,6 +78,7 @@ pub(crate) enum RngStream {
     Holders = 3000,
     Lockers = 4000,
     Operator = 5000,
+    Eavesdroppers = 6000,
 }
 
 /// A run in progress.

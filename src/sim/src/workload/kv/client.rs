@@ -9,7 +9,9 @@ use consensusctl_coordination::{
 use consensusctl_core::simulation::{Rng, Simulated};
 use consensusctl_core::{Encode as _, NodeId, RejectReason, Rejection, Time};
 use consensusctl_engine::telemetry::EventKind;
-use consensusctl_kv::{Command, Generator, KvError, Op, Payload, ROOT, Reply, Response, SessionTag};
+use consensusctl_kv::{
+    Command, Generator, KvError, Maintenance, Op, Payload, ROOT, Reply, Response, SessionTag,
+};
 
 use super::Kv;
 use super::requests::Requests;
@@ -182,6 +184,14 @@ impl<P: Simulated> World<P, Kv> {
             let (credential, reads) =
                 (self.credential_for(CLIENT, node, user, abuse.as_mut()), command.op.is_read_only());
             let call = (Payload::Client(credential, command).to_bytes(), reads);
+            // A client with a key can also have the members' own commands ordered.
+            if let Some(rng) = abuse.as_mut().filter(|_| process == ProcessKind::Gateway) {
+                let vote = rng
+                    .pick(&[Maintenance::NoSpace, Maintenance::Compact(2), Maintenance::Time(1 << 40)])
+                    .clone();
+                let call = (Payload::Maintenance(vote).to_bytes(), false);
+                self.call_replicas((process, node), ReplyTo::Nobody, call, times_out);
+            }
             // The call ends by its deadline, so that its own error arrives before the client gives up.
             self.call_replicas((process, node), caller, call, times_out.saturating_sub(1000));
         } else {

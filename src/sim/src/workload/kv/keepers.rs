@@ -79,6 +79,7 @@ impl<P: Simulated> World<P, Kv> {
         if self.progress.quiet.is_none() {
             self.hold_lease(n);
             self.compete_for_lock(n);
+            self.eavesdrop(n);
             self.notify_progress(n);
         }
         Ok(())

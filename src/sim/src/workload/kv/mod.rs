@@ -1,6 +1,7 @@
 //! [`Kv`]: the key-value store as a workload, with clients, users, watches, leases, locks and maintenance.
 
 mod client;
+mod eavesdroppers;
 mod gateway_watch;
 mod keepers;
 mod leases;
@@ -27,6 +28,7 @@ use consensusctl_engine::Ticket;
 use consensusctl_kv::{
     ChangeFeed, Changes, Command, Compacted, Credential, KvError, Payload, Read, Reply, Store,
 };
+use eavesdroppers::Eavesdropper;
 use gateway_watch::GatewayWatch;
 use keepers::Keepers;
 use leases::LeaseHolder;
@@ -64,6 +66,7 @@ pub(crate) struct Kv {
 #[derive(Debug)]
 struct Programs {
     watcher: Watcher,
+    eavesdropper: Eavesdropper,
     holder: LeaseHolder,
     locker: Locker,
     keepers: Keepers,
@@ -77,6 +80,7 @@ struct Programs {
 
 #[derive(Debug)]
 enum Asker {
+    Eavesdropper,
     LeaseKeeper,
     Maintainer,
     Locker(LockerCall),
@@ -178,6 +182,7 @@ impl Workload for Kv {
             Settings::draw(&mut Rng::new(options.seed, RngStream::Watchers as u64), participants.nodes);
         let programs = |id: NodeId| Programs {
             watcher: Watcher::new(varied(RngStream::Watchers, id.0), &settings),
+            eavesdropper: Eavesdropper::new(varied(RngStream::Eavesdroppers, id.0), &settings),
             holder: LeaseHolder::new(id, settings.has_locks, varied(RngStream::Holders, id.0)),
             locker: Locker::new(id, varied(RngStream::Lockers, id.0)),
             keepers: Keepers::new(id, FaultModel::Crash, &settings), // Replaced when the node starts.
@@ -242,6 +247,10 @@ impl Workload for Kv {
                     Some(Asker::LeaseKeeper) => Task::ExpiryOutcome(reply.is_some()),
                     Some(Asker::Maintainer) => Task::MaintenanceOutcome(reply.map(Box::new)),
                     Some(Asker::Locker(call)) => return world.on_lock_reply(node, call, reply),
+                    Some(Asker::Eavesdropper) => {
+                        world.workload.programs[node].eavesdropper.on_read_point(reply.as_ref());
+                        return Ok(());
+                    }
                     None => return Ok(()),
                 };
                 if world.nodes[node].replica.is_some() {
@@ -295,7 +304,9 @@ impl Workload for Kv {
         programs.keepers.times.start_over(world.nodes[node].clock.at(world.now));
         programs.asked.retain(|_, asker| matches!(asker, Asker::Locker(_)));
         programs.locker.on_disconnected();
+        programs.eavesdropper.on_start(world.observed.agreement.last());
         world.open_stream(node);
+        world.eavesdrop(node);
         world.note_renewals(node);
         world.later(node, CHECK_INTERVAL.as_micros() as u64, Step::Task(Task::Tick));
     }

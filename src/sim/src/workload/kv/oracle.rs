@@ -16,6 +16,7 @@ use consensusctl_kv::{
 };
 
 use super::Kv;
+use super::eavesdroppers::OpenSights;
 use super::leases::ExpiryVotes;
 use super::watchers::Expected;
 use crate::invariants::difference::first_difference;
@@ -195,6 +196,8 @@ impl<P: Simulated> World<P, Kv> {
         oracle.model.reconfigure(&bootstrap, P::FAULT_MODEL);
         oracle.judge_reads(Index::ZERO)?;
         let (order, mut measured) = (self.observed.agreement.order(), -1);
+        let mut sights =
+            OpenSights::new(self.workload.programs.iter().flat_map(|it| &it.eavesdropper.sights));
         for slot in order {
             slot.configuration.iter().for_each(|members| oracle.model.reconfigure(members, P::FAULT_MODEL));
             oracle.model.begin_slot(slot.index);
@@ -206,6 +209,7 @@ impl<P: Simulated> World<P, Kv> {
                 }
             }
             oracle.judge_reads(slot.index)?;
+            sights.judge(&mut oracle.model, slot.index)?;
             if !store.is_compacting() && (store.compacted() > measured || slot.index.0 == order.len() as u64)
             {
                 measured = store.compacted();

@@ -75,6 +75,7 @@ impl<P: Simulated> World<P, Kv> {
             programs.stream = None;
             return Ok(());
         }
+        programs.eavesdropper.serve(replica.executor.state(), &stream.buffer)?;
         if let Some(result) = stream.past.take() {
             stream.watches.on_read(result, &stream.buffer);
         }

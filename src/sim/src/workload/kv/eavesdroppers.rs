@@ -1,0 +1,216 @@
+//! [`Eavesdropper`]: a client that tries to watch keys that it may or may not read.
+//!
+//! In runs with users, there is one at each honest node. It tries as soon as the node starts, and again whenever it was
+//! refused. Its stream is admitted and checked by [`Freshness`] and [`WatchAccess`], as at a real node.
+
+use std::sync::Arc;
+
+use consensusctl_check::Consistency;
+use consensusctl_coordination::{Freshness, WatchAccess, WatchCheck};
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
+use consensusctl_core::{Index, StateMachine as _, probe};
+use consensusctl_kv::{
+    Action, AuthOp, AuthResponse, AuthResult, Command, Credential, EventBuffer, Generator, KeyRange, KvError,
+    Model, Op, Read, Reply, Response, Store, WatchRequest, WatchResponseKind, Watches,
+};
+
+use super::settings::Settings;
+use super::{Asker, Kv};
+use crate::world::World;
+
+#[derive(Debug)]
+pub(super) struct Eavesdropper {
+    rng: Rng,
+    generator: Generator,
+    /// What was committed when its node started, and the node's first read point since then.
+    started: Index,
+    first: Option<Index>,
+    attempt: Option<Attempt>,
+    pub(super) sights: Vec<Sight>,
+}
+
+#[derive(Debug)]
+struct Attempt {
+    credential: Credential,
+    keys: KeyRange,
+    /// No older state may decide.
+    since: Index,
+    stage: Stage,
+}
+
+#[derive(Debug)]
+enum Stage {
+    /// It waits for a read point.
+    Reading,
+    CatchingUp(Index),
+    /// The check has passed, and the watch is created the next time that the stream is served.
+    Admitted(WatchCheck),
+    Watching(Watches, WatchAccess),
+}
+
+/// Changes that an eavesdropper was sent.
+#[derive(Debug)]
+pub(super) struct Sight {
+    /// Asks whether it may watch the keys.
+    question: Read,
+    /// The last of the changes.
+    revision: i64,
+    /// It must have had the permission at some index between these, and not before that revision.
+    since: Index,
+    until: Index,
+}
+
+fn question(credential: &Credential, action: Action) -> Read {
+    Read { credential: credential.clone(), op: Op::Auth(AuthOp::Check(action)) }
+}
+
+impl Eavesdropper {
+    pub(super) fn new(rng: Rng, settings: &Settings) -> Self {
+        let generator = Generator { keys: Arc::clone(&settings.keys), ..Generator::default() };
+        Self { rng, generator, started: Index::ZERO, first: None, attempt: None, sights: Vec::new() }
+    }
+
+    /// Its node has started, when this was committed.
+    pub(super) fn on_start(&mut self, committed: Index) {
+        (self.started, self.first, self.attempt) = (committed, None, None);
+    }
+
+    /// Begins an attempt. Returns whether it needs a read point.
+    fn begin(&mut self, committed: Index) -> bool {
+        let Self { rng, generator, .. } = self;
+        let user = Credential::Certificate((*rng.pick(&Generator::USERS)).to_owned());
+        let credential = if rng.chance(300) { Credential::Anonymous } else { user };
+        let keys = Some(generator.key_range(rng)).filter(|keys| !keys.is_empty()).unwrap_or(KeyRange::ALL);
+        // Calls such as `Status` ask for less than a watch does.
+        let (freshness, since) = if rng.chance(300) {
+            (Freshness::SinceStart, self.started)
+        } else {
+            (WatchAccess::FRESHNESS, committed)
+        };
+        let read_point = freshness.read_point(self.first);
+        self.attempt = Some(Attempt {
+            credential,
+            keys,
+            since,
+            stage: read_point.map_or(Stage::Reading, Stage::CatchingUp),
+        });
+        read_point.is_none()
+    }
+
+    /// The read for its attempt has ended.
+    pub(super) fn on_read_point(&mut self, reply: Option<&Reply>) {
+        let Some(Ok(Response::Auth(AuthResponse { result: AuthResult::Status(status), .. }))) = reply else {
+            self.attempt = None;
+            return;
+        };
+        self.first.get_or_insert(status.applied);
+        self.attempt.iter_mut().for_each(|attempt| attempt.stage = Stage::CatchingUp(status.applied));
+    }
+
+    /// Takes the next step of its stream, or ends it.
+    pub(super) fn serve(&mut self, store: &Store, events: &EventBuffer) -> CheckResult {
+        let Some(Attempt { credential, keys, since, stage }) = &mut self.attempt else { return Ok(()) };
+        let passes = |check: &WatchCheck| store.query(&question(credential, check.action.clone())).is_ok();
+        let goes_on = match stage {
+            Stage::Reading => true,
+            Stage::CatchingUp(read_point) if store.applied() < *read_point => true,
+            Stage::CatchingUp(_) if store.applied() < *since => {
+                let detail =
+                    format!("index {} decides about a caller, but {since} was committed", store.applied());
+                return Err(Violation::new("access-rests-on-fresh-state", detail));
+            }
+            Stage::CatchingUp(_) => {
+                let check = WatchAccess::before_creating(keys.clone(), events);
+                let is_allowed = passes(&check);
+                *stage = Stage::Admitted(check);
+                is_allowed
+            }
+            Stage::Admitted(check) => {
+                let (mut watches, mut access) = (Watches::default(), WatchAccess::new(events));
+                access.on_created(check);
+                watches.create(WatchRequest { keys: keys.clone(), ..WatchRequest::default() }, events);
+                *stage = Stage::Watching(watches, access);
+                true
+            }
+            // A repair has rolled the state back.
+            Stage::Watching(watches, _)
+                if store.revision() < events.through() || watches.are_ahead_of(events) =>
+            {
+                false
+            }
+            Stage::Watching(watches, access) => {
+                if let Some(check) = access.before_advancing(watches, events) {
+                    if !passes(&check) {
+                        probe!("a stream of watches loses its permission");
+                        self.attempt = None;
+                        return Ok(());
+                    }
+                    access.on_checked(&check);
+                }
+                watches.advance(events);
+                while let Some(response) = watches.next_response() {
+                    let WatchResponseKind::Changes { changes, .. } = response.what else { continue };
+                    self.sights.extend(changes.last().map(|last| Sight {
+                        question: question(credential, Action::Watch(vec![keys.clone()])),
+                        revision: last.revision(),
+                        since: *since,
+                        until: store.applied(),
+                    }));
+                }
+                watches.next_read().is_none()
+            }
+        };
+        self.attempt.take_if(|_| !goes_on);
+        Ok(())
+    }
+}
+
+/// The sights that are not justified yet, the one with the highest revision first.
+pub(super) struct OpenSights<'a>(Vec<&'a Sight>);
+
+impl<'a> OpenSights<'a> {
+    pub(super) fn new(sights: impl Iterator<Item = &'a Sight>) -> Self {
+        let mut sights: Vec<_> = sights.collect();
+        sights.sort_by_key(|sight| -sight.revision);
+        Self(sights)
+    }
+
+    /// Judges them by the model's state after this slot.
+    pub(super) fn judge(&mut self, model: &mut Model, index: Index) -> CheckResult {
+        for sight in self.0.split_off(self.0.partition_point(|sight| sight.revision > model.revision())) {
+            if index >= sight.since && model.read(&sight.question, &Err(KvError::Malformed)).is_ok() {
+                continue;
+            }
+            if index >= sight.until.max(sight.since) {
+                let Sight { question: Read { credential, op }, revision, since, .. } = sight;
+                let detail = format!(
+                    "{credential:?} is sent revision {revision}, but fails `{op}` from index {since} on"
+                );
+                return Err(Violation::new("permissions-hold", detail));
+            }
+            self.0.push(sight);
+        }
+        Ok(())
+    }
+}
+
+impl<P: Simulated> World<P, Kv> {
+    /// The node's eavesdropper tries again, unless it is still busy.
+    pub(super) fn eavesdrop(&mut self, n: usize) {
+        let programs = &mut self.workload.programs[n];
+        let is_idle = programs.eavesdropper.attempt.is_none() && programs.stream.is_some();
+        if self.workload.settings.has_users
+            && self.progress.quiet.is_none()
+            && is_idle
+            && programs.eavesdropper.begin(self.observed.agreement.last())
+        {
+            let (caller, op) = (programs.ask(n, Asker::Eavesdropper), Op::Auth(AuthOp::Status));
+            let command = Command { session: None, op };
+            self.request(
+                n,
+                caller,
+                Self::request_for(Credential::Anonymous, command, Some(Consistency::Linearizable)),
+            );
+        }
+    }
+}
