@@ -109,6 +109,32 @@ fn shards_divide_the_seeds_among_them() {
 }
 
 #[test]
+fn all_runs_of_the_small_cases_pass() {
+    for (protocol, deviations) in [("raft", 1), ("pbft", 0)] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_consensusctl"));
+        command.args([
+            "sim",
+            "--protocol",
+            protocol,
+            "--exhaustive",
+            &deviations.to_string(),
+            "--output",
+            "json",
+        ]);
+        let output = command.output().unwrap();
+        let document: Value = serde_json::from_slice(&output.stdout).unwrap();
+        assert!(output.status.success() && document["cases"][1].is_object(), "{document:#}");
+        for case in document["cases"].as_array().unwrap() {
+            assert!(
+                case["deviations"] == deviations && case["leaders"].as_u64() > Some(1) && case["slots"] != 0,
+                "{case:#}"
+            );
+        }
+    }
+    assert_eq!(sim(&["--exhaustive", "1", "--seeds", "7"]).status.code(), Some(2));
+}
+
+#[test]
 fn a_clean_sweep_passes_unless_it_must_reach_all_probes() {
     let stdout = String::from_utf8(sim(&["--seeds", "2"]).stdout).unwrap();
     assert!(

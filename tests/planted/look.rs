@@ -1,5 +1,6 @@
-//! Looks for a planted bug: `look SECONDS PROTOCOL [OPTIONS]` sweeps until a run fails or the CPU time is used up. Prints
-//! the invariant that caught the bug, the number of runs and the CPU time, and exits with 3 if it was caught.
+//! Looks for a planted bug: `look SECONDS PROTOCOL [OPTIONS]` sweeps until a run fails or the CPU time is used up. With
+//! `--exhaustive DEVIATIONS`, it checks the small cases instead. Prints the invariant that caught the bug, the number of
+//! runs or states and the CPU time, and exits with 3 if it was caught.
 //! `tests/planted/run` builds and calls it.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "prints a row of the table")]
@@ -8,7 +9,7 @@ use std::process::ExitCode;
 
 use consensusctl_pbft::Pbft;
 use consensusctl_raft::Raft;
-use consensusctl_sim::{FaultMix, RunOptions, Simulator, Sweep, parse_adversary, sweep};
+use consensusctl_sim::{Bounds, FaultMix, RunOptions, Simulator, Sweep, parse_adversary, sweep};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
 
@@ -37,6 +38,9 @@ fn main() -> ExitCode {
             "--faults" => options.faults = FaultMix::parse(&value).expect("a list of faults"),
             "--malicious" if value == "none" => options.malicious = Some(Vec::new()),
             "--malicious" => options.malicious = Some(vec![parse_adversary(&value).expect("an adversary")]),
+            "--exhaustive" => {
+                return explore(simulator, value.parse().expect("a number of deviations"), seconds);
+            }
             other => panic!("there is no option {other}"),
         }
     }
@@ -49,9 +53,28 @@ fn main() -> ExitCode {
         failed = found.failure.and_then(|report| Some((report.seed, report.failure?)));
         round.options.seed += round.seeds;
     }
-    let caught_by = failed.as_ref().map_or("NOT CAUGHT", |(_, failure)| failure.invariant);
+    report(
+        runs,
+        failed.map(|(seed, failure)| (failure.invariant, format!("seed {seed}: {}", failure.detail))),
+    )
+}
+
+/// The time is checked only after each case and number of deviations.
+fn explore(simulator: Simulator, deviations: u8, seconds: f64) -> ExitCode {
+    let cases =
+        simulator.explore(Bounds { deviations, states: 25_000_000 }, &mut |_| cpu_seconds() < seconds);
+    let states = cases.iter().map(|explored| explored.states as u64).sum();
+    let found = cases.into_iter().find_map(|explored| explored.counterexample);
+    report(
+        states,
+        found.map(|found| (found.invariant, format!("{}\n{}", found.steps.join("\n"), found.detail))),
+    )
+}
+
+fn report(runs: u64, caught: Option<(&str, String)>) -> ExitCode {
+    let caught_by = caught.as_ref().map_or("NOT CAUGHT", |(invariant, _)| invariant);
     println!("{caught_by:<30} {runs:>6} {:>8.1}", cpu_seconds());
-    let Some((seed, failure)) = failed else { return ExitCode::SUCCESS };
-    eprintln!("seed {seed}: {}", failure.detail);
+    let Some((_, detail)) = caught else { return ExitCode::SUCCESS };
+    eprintln!("{detail}");
     ExitCode::from(3)
 }

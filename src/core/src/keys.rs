@@ -228,10 +228,17 @@ struct KeyRing {
     counts: Arc<Counts>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Counts {
     signatures: AtomicU64,
     verifications: AtomicU64,
+}
+
+/// The counts are no part of a replica's state.
+impl fmt::Debug for Counts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("..")
+    }
 }
 
 impl Keys {

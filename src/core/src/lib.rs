@@ -24,6 +24,7 @@
 //!     fn kind(&self) -> &'static str { "Ping" }
 //! }
 //!
+//! #[derive(Debug)]
 //! struct Solo {
 //!     members: Arc<Configuration>,
 //!     committed: Index,

@@ -33,6 +33,7 @@
 //! | `workload` | the state machine, its clients and its invariants: `kv` for the store, `simple` for any other |
 //! | `invariants` | agreement and overhead; each protocol adds its own [`InvariantChecker`] |
 //! | `search` | sweeps, coverage guidance, shrinking, and causality analysis |
+//! | `exhaustive` | all runs of a few small cases, instead of random ones |
 //!
 //! `world`, `nemesis`, `operator`, `workload` and `invariants` import each other. The cycle stays because they are one event loop:
 //! it dispatches events to faults, clients and checks, and each of these needs the whole `World` to act and to schedule
@@ -68,6 +69,7 @@
 //! - Directory entries are never lost. Whether a new file survives a crash depends only on the disk's model.
 //! - Monotonic clocks never go backward, because the contract excludes this. Wall clocks do.
 
+mod exhaustive;
 mod invariants;
 mod nemesis;
 mod operator;
@@ -81,6 +83,8 @@ mod trace;
 mod workload;
 mod world;
 
+pub use exhaustive::cluster::{Action, Place, Reaction, SteppedCluster};
+pub use exhaustive::{Bounds, Counterexample, Explored};
 pub use nemesis::faults::{Fault, FaultMix};
 pub use nemesis::schedule::{Injection, Target};
 pub use run::{Failure, Report, RunOptions};

@@ -226,7 +226,7 @@ thread_local! {
 }
 
 /// Turns a failed assertion in the tested code into a violation. Prints nothing to standard error.
-fn catching(work: impl FnOnce() -> CheckResult) -> CheckResult {
+pub(crate) fn catching(work: impl FnOnce() -> CheckResult) -> CheckResult {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let before = panic::take_hook();

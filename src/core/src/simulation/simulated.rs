@@ -1,5 +1,7 @@
 //! The interface between a protocol and the simulator.
 
+use std::fmt::Debug;
+
 use super::lie::{Lie, LieSetup};
 use super::rng::Rng;
 use crate::transport::Wire;
@@ -28,8 +30,9 @@ impl Violation {
 pub type CheckResult<T = ()> = Result<T, Violation>;
 
 /// A protocol that can be simulated: its settings, its descriptions for traces, and its invariants. Only
-/// [`InvariantChecker`](Self::InvariantChecker) is required.
-pub trait Simulated: Wire<Message: PartialEq> {
+/// [`InvariantChecker`](Self::InvariantChecker) is required. The exhaustive check tells states apart by their
+/// [`Debug`] text, which should show everything but caches and statistics.
+pub trait Simulated: Wire<Message: PartialEq> + Debug {
     // Required.
 
     /// Checks the protocol's invariants over all nodes of a run. With `()`, only those that hold for every protocol are

@@ -5,7 +5,7 @@ use bytes::{Buf, BufMut};
 use crate::{Decode, DecodeError, Encode, Protocol};
 
 /// The stream on which a message is sent. The number is a position in [`Wire::LANES`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// The stream of this RPC that the sender opened.
     Request(usize),

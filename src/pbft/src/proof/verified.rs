@@ -1,6 +1,7 @@
 //! A cache of valid signatures. A NEW-VIEW repeats most of what a replica has already seen.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// The number of signatures in one generation; two generations are kept. A NEW-VIEW of seven replicas with the default
@@ -11,13 +12,20 @@ const GENERATION: usize = 32_768;
 /// A set of SHA-256 hashes that forgets the oldest ones. It has at most twice [`GENERATION`] entries, and contains
 /// every hash that was used in this generation or the previous one. Only valid signatures are added. So an attacker who
 /// fills the set only causes others to be checked again.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Verified(Arc<Mutex<Entries>>);
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Entries {
     young: BTreeSet<[u8; 32]>,
     old: BTreeSet<[u8; 32]>,
+}
+
+/// A cache is no part of a replica's state.
+impl fmt::Debug for Verified {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("..")
+    }
 }
 
 impl Verified {

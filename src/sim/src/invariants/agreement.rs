@@ -5,6 +5,13 @@ use std::collections::BTreeMap;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Violation};
 use consensusctl_core::{Committed, Digest, Encode as _, Epoch, Index, NodeId, SnapshotMeta};
 
+/// A hash of a slot's commands and configuration.
+pub(crate) fn fingerprint(slot: &Committed) -> u64 {
+    let mut print = Fingerprint::of(&slot.proposals);
+    slot.configuration.iter().for_each(|configuration| print.bytes(&configuration.to_bytes()));
+    print.value()
+}
+
 /// What all nodes have agreed on so far, as reported by the first node.
 #[derive(Debug, Default)]
 pub(crate) struct Agreement {
@@ -19,9 +26,7 @@ pub(crate) struct Agreement {
 impl Agreement {
     /// State machine safety: no two nodes execute different slots at the same index.
     pub(crate) fn slot(&mut self, node: NodeId, slot: &Committed) -> CheckResult {
-        let mut print = Fingerprint::of(&slot.proposals);
-        slot.configuration.iter().for_each(|configuration| print.bytes(&configuration.to_bytes()));
-        let found = (slot.epoch, print.value());
+        let found = (slot.epoch, fingerprint(slot));
         let position = slot.index.prev().0 as usize;
         match self.slots.get(position) {
             Some((epoch, print, _)) if (*epoch, *print) == found => Ok(()),

@@ -1,4 +1,4 @@
-//! `sim --analyze_causality`: when a failure became inevitable.
+//! `sim --when`: when a failure became inevitable.
 
 use consensusctl_core::text::counted;
 use consensusctl_engine::telemetry::Event;

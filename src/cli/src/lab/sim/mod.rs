@@ -1,6 +1,7 @@
 //! `consensusctl sim`: runs simulated clusters.
 
 mod causality;
+mod exhaustive;
 mod picture;
 
 use std::collections::BTreeMap;
@@ -33,6 +34,7 @@ Examples:
   consensusctl sim --faults=-rot,loss=20
   consensusctl sim --seeds 10000 --shard 0/4      a quarter of the sweep, for one of four machines
   consensusctl sim --seed 42 --html run.html      the messages of the run as a diagram
+  consensusctl sim --exhaustive 2                 all runs of a few small cases, instead of random ones
 
 Each seed determines one run of a whole cluster, in one thread and on a virtual clock. First, faults occur, which also \
 depend on the seed: crashes between any two effects, torn and lost writes, failing disks, partitions, bad clocks. All \
@@ -40,7 +42,8 @@ invariants are checked after every step. Then the faults end, and every client m
 must be equal, and the clients' history must be linearizable. A failure is reduced to the faults that cause it, and \
 printed with the command that repeats it.
 
-Exit codes: 0 all passed, 2 wrong usage, 3 an invariant was violated, 4 no verdict on a history, or a required probe was not reached.";
+Exit codes: 0 all passed, 2 wrong usage, 3 an invariant was violated, 4 no verdict on a history, a required probe was not reached, or \
+an exhaustive check has too many states.";
 
 /// How many seeds to run.
 const DEFAULT_SEEDS: u64 = 100;
@@ -118,6 +121,13 @@ pub(crate) struct SimArgs {
     /// points, and continues it with other delays
     #[arg(long, requires = "seed", conflicts_with_all = ["trace", "history", "html", "guided"])]
     when: bool,
+    /// Instead of seeds, check all runs of a few small cases that deviate at most this many times from the plain
+    /// schedule: by a lost, late or repeated message, a stalled disk, an isolated node, or an early timer or request
+    #[arg(long, value_name = "DEVIATIONS", value_parser = clap::value_parser!(u8).range(..=20), conflicts_with_all = [
+        "seeds", "seed", "guided", "require_probes", "nodes", "malicious", "signatures", "clients", "rate", "faults", "time",
+        "jobs", "html",
+    ])]
+    exhaustive: Option<u8>,
     /// Write the clients' history in the run of `--seed` to this file, for `consensusctl check`
     #[arg(long, value_name = "FILE", requires = "seed")]
     history: Option<PathBuf>,
@@ -240,6 +250,9 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
             CliError::usage(format!("unknown protocol {}", args.protocol))
                 .hint(format!("the protocols are {}", joined(simulated.map(|(entry, _)| entry.name))))
         })?;
+    if let Some(deviations) = args.exhaustive {
+        return exhaustive::run(entry.name, simulator, deviations, out);
+    }
     let options = options(args);
     let adversaries = options.malicious.as_deref().unwrap_or_default();
     simulator

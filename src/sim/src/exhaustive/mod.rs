@@ -1,0 +1,102 @@
+//! Exhaustive checking: all runs of a small cluster that deviate at most k times from the plain schedule.
+//!
+//! A sweep samples long runs. This search enumerates short ones, on the same engine and protocols. Even three nodes have
+//! far too many schedules to finish an election in each, so it is bounded by *deviations* (delay-bounded scheduling:
+//! Emmi, Qadeer and Rakamarić, POPL'11). Most known bugs of consensus protocols need very few of them.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `cases` | the scripts: what clients, timers and crashes do, and which choices they leave open |
+//! | `cluster` | real nodes that take one step at a time, and their invariants |
+//! | `schedule` | the plain schedule, and the deviations from it |
+//! | `search` | the enumeration |
+//!
+//! # What is checked
+//!
+//! In every state: nodes execute the same slots, an epoch has one leader, and reads are fresh. The protocol's own
+//! invariants and assertions see each step that a node can take, but only in the first run that reaches it.
+//!
+//! # Limits
+//!
+//! - Progress is not checked, and no case is long enough for a snapshot.
+//! - Two states of a node count as equal if their records and the hashes of their `Debug` texts are. State that `Debug`
+//!   omits, such as the position of a random generator, can make the search skip runs.
+
+mod cases;
+pub(crate) mod cluster;
+mod schedule;
+mod search;
+#[cfg(test)]
+mod tests;
+
+use consensusctl_core::simulation::Simulated;
+use serde::Serialize;
+
+use self::search::Search;
+
+/// The size of a search.
+#[derive(Clone, Copy, Debug)]
+pub struct Bounds {
+    /// The maximum number of deviations in a run.
+    pub deviations: u8,
+    /// A case ends when it has this many states. Each takes about 30 bytes.
+    pub states: usize,
+}
+
+/// The result of searching one case with one number of deviations.
+#[derive(Clone, Debug, Serialize)]
+pub struct Explored {
+    /// The name of the case.
+    pub case: &'static str,
+    /// What happens in it.
+    pub about: &'static str,
+    /// The maximum number of deviations in a run.
+    pub deviations: u8,
+    /// The number of distinct states of the cluster.
+    pub states: usize,
+    /// The number of distinct steps of single nodes. Each was executed on the real code.
+    pub node_steps: usize,
+    /// The most steps of a run before it ended, or reached a known state.
+    pub depth: usize,
+    /// The most leaders of a run, counting one for each epoch.
+    pub leaders: usize,
+    /// The most slots that a run has committed.
+    pub slots: u64,
+    /// Whether all runs were checked. Otherwise, there is a counterexample, or there are too many states.
+    pub is_complete: bool,
+    /// A run that violates an invariant. No run of this case with fewer deviations does.
+    pub counterexample: Option<Counterexample>,
+}
+
+/// A run that violates an invariant.
+#[derive(Clone, Debug, Serialize)]
+pub struct Counterexample {
+    /// The invariant's name.
+    pub invariant: &'static str,
+    /// What was observed.
+    pub detail: String,
+    /// All steps of the run, as text. Deviations begin with `✗`.
+    pub steps: Vec<String>,
+}
+
+/// Searches all cases without deviations, then with one, and so on, until a run fails. Returns the last result of each
+/// case. `progress` gets all results, and ends the search by returning `false`.
+pub(crate) fn explore<P: Simulated>(
+    bounds: Bounds,
+    progress: &mut dyn FnMut(&Explored) -> bool,
+) -> Vec<Explored> {
+    let cases = cases::of::<P>();
+    let mut searches: Vec<_> = cases.iter().map(|case| Search::<P>::new(case, bounds.states)).collect();
+    let mut results: Vec<Option<Explored>> = vec![None; cases.len()];
+    'all: for deviations in 0..=bounds.deviations {
+        for (search, result) in searches.iter_mut().zip(&mut results) {
+            if result.as_ref().is_none_or(|explored| explored.is_complete) {
+                let explored = result.insert(search.run(deviations));
+                if !progress(explored) || explored.counterexample.is_some() {
+                    break 'all;
+                }
+            }
+        }
+    }
+    results.into_iter().flatten().collect()
+}

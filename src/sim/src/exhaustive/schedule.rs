@@ -1,0 +1,161 @@
+//! The plain schedule, and the deviations from it.
+//!
+//! In the plain schedule, the first node that has something to do takes its next message, or syncs if it has none. When
+//! nothing is left, the cluster is *at rest*, and the script takes its next line. Until then, a deviation concerns
+//! only the next step or its node. This keeps the search small, but some runs need more deviations than they otherwise
+//! would.
+
+use consensusctl_core::{Index, NodeId};
+
+use super::cases::{Case, Choice, TWIN};
+use super::cluster::{Action, Place};
+
+/// The largest number of places in a case.
+const PLACES: usize = TWIN + 1;
+
+/// The cause of a node's step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Stimulus {
+    /// The search numbers all distinct messages.
+    Message {
+        from: Place,
+        number: usize,
+    },
+    Action(Action),
+}
+
+/// A step that the node at a place can take.
+pub(super) type Step = (Place, Stimulus);
+
+/// The state of the whole cluster.
+#[derive(Clone, Debug, Default, Hash)]
+pub(super) struct State {
+    /// The fingerprint of each node.
+    pub(super) nodes: [u64; PLACES],
+    /// What was committed when the last read began.
+    pub(super) read_floor: Index,
+    /// The messages and syncs that are under way, in the order of the plain schedule.
+    queue: Vec<Step>,
+    /// Those that are held back, sorted.
+    delayed: Vec<Step>,
+    isolated: Option<Place>,
+    /// As in [`Choice::Split`].
+    split: u8,
+    /// The next line of the script.
+    line: usize,
+}
+
+/// A way from one state to another.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Move {
+    /// The first step in the queue.
+    Next(Step),
+    /// The next line of the script. It is a deviation unless the cluster is at rest.
+    Line(Choice),
+    /// A step that was held back. It is possible whenever the cluster is at rest, and need never come.
+    Release(Step),
+    /// The end of an isolation, likewise.
+    Heal,
+    /// A deviation: the first step in the queue is held back. This stands for loss and reordering, and for a stalled
+    /// disk.
+    Delay(Step),
+    /// A deviation: the first message in the queue arrives, and a copy of it is held back.
+    Duplicate(Step),
+    /// A deviation: all messages from and to this place are lost.
+    Isolate(Place),
+    /// A deviation: a timer expires that the script does not name.
+    Timer(Place),
+}
+
+impl State {
+    /// All moves, and whether each is a deviation.
+    pub(super) fn moves(&self, case: &Case) -> Vec<(Move, bool)> {
+        let line = case.script.get(self.line).into_iter().flatten().copied();
+        let isolate = |place| self.isolated.is_none().then_some((Move::Isolate(place), true));
+        let mut moves = Vec::new();
+        let Some(&next @ (place, stimulus)) = self.queue.first() else {
+            moves.extend(line.map(|choice| (Move::Line(choice), false)));
+            moves.extend(self.delayed.iter().map(|step| (Move::Release(*step), false)));
+            moves.extend(self.isolated.map(|_| (Move::Heal, false)));
+            for place in 0..case.nodes.len() {
+                moves.extend(isolate(place).into_iter().chain([(Move::Timer(place), true)]));
+            }
+            return moves;
+        };
+        moves.extend([(Move::Next(next), false), (Move::Delay(next), true), (Move::Timer(place), true)]);
+        let here = line.filter(|choice| !matches!(choice, Choice::At(other, _) if *other != place));
+        moves.extend(here.map(|choice| (Move::Line(choice), true)));
+        if let Stimulus::Message { from, .. } = stimulus {
+            moves.push((Move::Duplicate(next), true));
+            moves.extend([from, place].into_iter().filter_map(isolate));
+        }
+        moves
+    }
+
+    /// Makes a move. Returns the step that a node takes in it, if any.
+    pub(super) fn make(&mut self, chosen: Move) -> Option<Step> {
+        if let Move::Delay(step) | Move::Duplicate(step) = chosen {
+            self.delayed.insert(self.delayed.partition_point(|other| *other < step), step);
+        }
+        match chosen {
+            Move::Next(_) | Move::Duplicate(_) => return Some(self.queue.remove(0)),
+            Move::Delay(_) => drop(self.queue.remove(0)),
+            Move::Release(step) => {
+                return Some(self.delayed.remove(self.delayed.partition_point(|other| *other < step)));
+            }
+            Move::Timer(place) => return Some((place, Stimulus::Action(Action::Timer))),
+            Move::Heal => self.isolated = None,
+            Move::Isolate(place) => {
+                self.isolated = Some(place);
+                self.queue.retain(|step| !crosses(*step, place));
+            }
+            Move::Line(choice) => {
+                self.line += 1;
+                match choice {
+                    Choice::At(place, action) => return Some((place, Stimulus::Action(action))),
+                    Choice::Split(split) => self.split = split,
+                }
+            }
+        }
+        None
+    }
+
+    /// Queues a message, unless it cannot reach its receiver.
+    pub(super) fn send(&mut self, case: &Case, from: Place, to: NodeId, number: usize) {
+        let twin_of = |place: Place| if self.split & (1 << place) == 0 { 0 } else { TWIN };
+        let to = match case.nodes.iter().position(|id| *id == to) {
+            Some(0) => twin_of(from),
+            Some(to) if case.nodes[from] != case.nodes[0] || twin_of(to) == from => to,
+            _ => return,
+        };
+        let step = (to, Stimulus::Message { from, number });
+        if !self.isolated.is_some_and(|place| crosses(step, place)) {
+            self.enqueue(step);
+        }
+    }
+
+    /// A node has one sync under way if it needs one, and none otherwise.
+    pub(super) fn set_sync(&mut self, place: Place, is_needed: bool) {
+        let sync = (place, Stimulus::Action(Action::Sync));
+        if !is_needed {
+            self.queue.retain(|step| *step != sync);
+            self.delayed.retain(|step| *step != sync);
+        } else if !self.queue.contains(&sync) && !self.delayed.contains(&sync) {
+            self.enqueue(sync);
+        }
+    }
+
+    /// The queue is sorted by link, and each link keeps its order.
+    fn enqueue(&mut self, step: Step) {
+        let link = |(to, stimulus): Step| match stimulus {
+            Stimulus::Message { from, .. } => (to, from),
+            Stimulus::Action(_) => (to, PLACES),
+        };
+        self.queue.insert(self.queue.partition_point(|other| link(*other) <= link(step)), step);
+    }
+}
+
+/// Whether a step is a message from or to this place.
+fn crosses((to, stimulus): Step, place: Place) -> bool {
+    matches!(stimulus, Stimulus::Message { from, .. } if from == place || to == place)
+}

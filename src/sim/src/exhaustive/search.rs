@@ -1,0 +1,289 @@
+//! [`Search`]: depth-first, with one more deviation in each round.
+//!
+//! Nodes cannot be cloned, and need not be: there are far fewer steps of single nodes than states of the cluster. So the
+//! search knows a node only by its fingerprint, and remembers the result of each step. For a step that is new, it
+//! replays the run on real nodes.
+
+#![expect(clippy::disallowed_types, reason = "the tables are never iterated")]
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::rc::Rc;
+
+use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
+use consensusctl_core::text::joined;
+use consensusctl_core::transport::Lane;
+use consensusctl_core::{Index, NodeId};
+
+use super::cases::{Case, Choice, TWIN};
+use super::cluster::{Action, Claim, Place, Reaction, SteppedCluster};
+use super::schedule::{Move, State, Step, Stimulus};
+use super::{Counterexample, Explored};
+use crate::invariants::agreement::Agreement;
+use crate::run::catching;
+
+/// A run with more steps is taken for an endless exchange of messages.
+const MOST_STEPS: usize = 1000;
+
+/// The result of a node's step.
+struct Transition {
+    /// The node's new fingerprint.
+    node: u64,
+    /// Receivers, and numbers of messages.
+    sent: Vec<(NodeId, usize)>,
+    needs_sync: bool,
+    claims: Vec<Claim>,
+}
+
+/// How a state was reached.
+#[derive(Clone, Copy)]
+struct Visit {
+    /// The fewest deviations that lead there. Earlier rounds have found all states with fewer than the current bound.
+    deviations: u8,
+    /// The last round that has continued from there.
+    round: u8,
+}
+
+pub(super) struct Search<'a, P: Simulated> {
+    case: &'a Case,
+    most_states: usize,
+    /// The maximum number of deviations in this round.
+    round: u8,
+    depth: usize,
+    leaders: usize,
+    slots: Index,
+    visited: HashMap<u64, Visit>,
+    /// By the node's fingerprint before the step.
+    transitions: HashMap<(u64, Stimulus), Rc<Transition>>,
+    messages: Vec<P::Message>,
+    /// The positions in `messages`, by lane and encoding.
+    numbers: HashMap<(Lane, Vec<u8>), usize>,
+    run: Run,
+    /// Real nodes, and the steps that they have taken.
+    real: Option<(SteppedCluster<P>, Vec<Step>)>,
+}
+
+/// The way to the current state.
+#[derive(Default)]
+struct Run {
+    /// With whether each is a deviation.
+    moves: Vec<(Move, bool)>,
+    steps: Vec<Step>,
+    claims: Vec<(NodeId, Claim)>,
+}
+
+impl<'a, P: Simulated> Search<'a, P> {
+    pub(super) fn new(case: &'a Case, most_states: usize) -> Self {
+        Self {
+            case,
+            most_states,
+            round: 0,
+            depth: 0,
+            leaders: 0,
+            slots: Index::ZERO,
+            visited: HashMap::new(),
+            transitions: HashMap::new(),
+            messages: Vec::new(),
+            numbers: HashMap::new(),
+            run: Run::default(),
+            real: None,
+        }
+    }
+
+    /// Checks all runs with up to this many deviations. The rounds with fewer must have been run before.
+    pub(super) fn run(&mut self, deviations: u8) -> Explored {
+        self.round = deviations;
+        let ended = catching(|| {
+            let (cluster, mut first) = (self.start()?, State::default());
+            (0..self.case.nodes.len()).for_each(|place| first.nodes[place] = cluster.fingerprint(place));
+            self.visit(&first, 0)
+        });
+        Explored {
+            case: self.case.name,
+            about: self.case.about,
+            deviations,
+            states: self.visited.len(),
+            node_steps: self.transitions.len(),
+            depth: self.depth,
+            leaders: self.leaders,
+            slots: self.slots.0,
+            is_complete: ended.is_ok() && self.visited.len() < self.most_states,
+            counterexample: ended.err().map(|Violation { invariant, detail }| Counterexample {
+                invariant,
+                detail,
+                steps: self
+                    .run
+                    .moves
+                    .iter()
+                    .map(|(chosen, deviates)| self.describe(*chosen, *deviates))
+                    .collect(),
+            }),
+        }
+    }
+
+    fn start(&self) -> CheckResult<SteppedCluster<P>> {
+        let twins = self.case.nodes.get(TWIN..).unwrap_or_default();
+        SteppedCluster::new(self.case.nodes, twins, &P::Options::default())
+    }
+
+    /// Continues from a state in all ways. After an error, [`Self::run`] holds the counterexample.
+    fn visit(&mut self, state: &State, deviations: u8) -> CheckResult {
+        if self.visited.len() >= self.most_states {
+            return Ok(());
+        }
+        let (hash, round) = (BuildHasherDefault::<DefaultHasher>::new().hash_one(state), self.round);
+        if self.visited.get(&hash).is_some_and(|visit| visit.deviations < deviations || visit.round == round)
+        {
+            return Ok(());
+        }
+        self.visited.insert(hash, Visit { deviations, round });
+        let (moves, steps, claims) = (self.run.moves.len(), self.run.steps.len(), self.run.claims.len());
+        self.depth = self.depth.max(moves);
+        if moves > MOST_STEPS {
+            return Err(Violation::new("time-moves-on", "the nodes never come to rest"));
+        }
+        for (chosen, deviates) in state.moves(self.case) {
+            if deviates && deviations == round {
+                continue;
+            }
+            self.run.moves.push((chosen, deviates));
+            let mut next = state.clone();
+            if let Some(step) = next.make(chosen) {
+                self.take(&mut next, step)?;
+            }
+            self.visit(&next, deviations + u8::from(deviates))?;
+            self.run.moves.truncate(moves);
+            self.run.steps.truncate(steps);
+            self.run.claims.truncate(claims);
+        }
+        Ok(())
+    }
+
+    fn take(&mut self, state: &mut State, step @ (place, stimulus): Step) -> CheckResult {
+        self.run.steps.push(step);
+        if stimulus == Stimulus::Action(Action::Read) {
+            state.read_floor = self.run.committed();
+        }
+        let key = (state.nodes[place], stimulus);
+        if !self.transitions.contains_key(&key) {
+            let transition = self.execute(step)?;
+            self.transitions.insert(key, Rc::new(transition));
+        }
+        let transition = Rc::clone(&self.transitions[&key]);
+        state.nodes[place] = transition.node;
+        state.set_sync(place, transition.needs_sync);
+        transition.sent.iter().for_each(|(to, number)| state.send(self.case, place, *to, *number));
+        let node = self.case.nodes[place];
+        for claim in &transition.claims {
+            self.run.add(node, *claim, state.read_floor)?;
+            let leaders =
+                self.run.claims.iter().filter(|(_, claim)| matches!(claim, Claim::Leads(_))).count();
+            (self.leaders, self.slots) = (self.leaders.max(leaders), self.slots.max(self.run.committed()));
+        }
+        Ok(())
+    }
+
+    /// Takes the run's last step on real nodes. They start again unless they are still on this run.
+    fn execute(&mut self, (place, _): Step) -> CheckResult<Transition> {
+        let is_on_this_run =
+            |taken: &Vec<Step>| self.run.steps[..self.run.steps.len() - 1].starts_with(taken);
+        let (mut cluster, taken) = match self.real.take() {
+            Some((cluster, taken)) if is_on_this_run(&taken) => (cluster, taken.len()),
+            _ => (self.start()?, 0),
+        };
+        let mut last = None;
+        for (place, stimulus) in &self.run.steps[taken..] {
+            last = Some(match *stimulus {
+                Stimulus::Action(action) => cluster.act(*place, action)?,
+                Stimulus::Message { from, number } => {
+                    cluster.deliver(*place, self.case.nodes[from], self.messages[number].clone())?
+                }
+            });
+        }
+        let Reaction { sent, needs_sync, claims } = last.expect("the last step is not taken yet");
+        let sent = sent.into_iter().map(|(to, message)| (to, self.number(message))).collect();
+        let node = cluster.fingerprint(place);
+        self.real = Some((cluster, self.run.steps.clone()));
+        Ok(Transition { node, sent, needs_sync, claims })
+    }
+
+    fn number(&mut self, message: P::Message) -> usize {
+        let (lane, mut bytes) = (P::lane(&message), Vec::new());
+        P::encode(message.clone(), &mut bytes);
+        *self.numbers.entry((lane, bytes)).or_insert_with(|| {
+            self.messages.push(message);
+            self.messages.len() - 1
+        })
+    }
+
+    fn describe(&self, chosen: Move, deviates: bool) -> String {
+        let name =
+            |place: Place| format!("n{}{}", self.case.nodes[place], if place == TWIN { "'" } else { "" });
+        let action = |place, action| {
+            let what = match action {
+                Action::Sync => "syncs".to_owned(),
+                Action::Timer => "waits for its next timer".to_owned(),
+                Action::Propose => "gets a command".to_owned(),
+                Action::Read => "gets a read".to_owned(),
+                Action::Remove(id) => format!("is asked to remove n{id}"),
+                Action::Resign => "is asked to resign".to_owned(),
+                Action::Crash => "crashes and restarts".to_owned(),
+            };
+            format!("{} {what}", name(place))
+        };
+        let step = |(place, stimulus): Step| match stimulus {
+            Stimulus::Action(what) => action(place, what),
+            Stimulus::Message { from, number } => {
+                format!("{} ← {} {}", name(place), name(from), P::describe(&self.messages[number]))
+            }
+        };
+        let text = match chosen {
+            Move::Next(next) => step(next),
+            Move::Release(late) => format!("{} (late)", step(late)),
+            Move::Delay(next) => format!("held back: {}", step(next)),
+            Move::Duplicate(next) => format!("{} (a copy is held back)", step(next)),
+            Move::Timer(place) => action(place, Action::Timer),
+            Move::Isolate(place) => format!("{} is isolated", name(place)),
+            Move::Heal => "the isolation ends".to_owned(),
+            Move::Line(Choice::At(place, what)) => action(place, what),
+            Move::Line(Choice::Split(0)) => format!("nobody talks to {}", name(TWIN)),
+            Move::Line(Choice::Split(split)) => {
+                let group = (0..TWIN).filter(|place| split & (1 << place) != 0).map(name);
+                format!("{} is replaced by {} for {}", name(0), name(TWIN), joined(group))
+            }
+        };
+        format!("{} {text}", if deviates { '✗' } else { ' ' })
+    }
+}
+
+impl Run {
+    /// The last index that any node has committed.
+    fn committed(&self) -> Index {
+        let index = |(_, claim): &(NodeId, Claim)| {
+            if let Claim::Slot(index, _) = claim { *index } else { Index::ZERO }
+        };
+        self.claims.iter().map(index).max().unwrap_or_default()
+    }
+
+    /// Adds a node's claim, unless it contradicts an earlier one.
+    fn add(&mut self, node: NodeId, claim: Claim, read_floor: Index) -> CheckResult {
+        if let Claim::ReadPoint(at) = claim {
+            return Agreement::read_point(node, at, read_floor);
+        }
+        for (other, earlier) in &self.claims {
+            match (claim, *earlier) {
+                (Claim::Slot(index, this), Claim::Slot(at, that)) if index == at && this != that => {
+                    let detail = format!("nodes {other} and {node} execute different slots at index {index}");
+                    return Err(Violation::new("state-machine-safety", detail));
+                }
+                (Claim::Leads(epoch), Claim::Leads(led)) if epoch == led && node != *other => {
+                    let detail = format!("nodes {other} and {node} both lead epoch {epoch}");
+                    return Err(Violation::new("election-safety", detail));
+                }
+                _ => {}
+            }
+        }
+        self.claims.push((node, claim));
+        Ok(())
+    }
+}
