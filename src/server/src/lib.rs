@@ -78,6 +78,8 @@ mod admin;
 mod admission;
 mod backend;
 mod etcd;
+#[doc(hidden)]
+pub mod fuzzing;
 mod listener;
 mod node;
 pub mod registry;

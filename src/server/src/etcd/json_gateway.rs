@@ -120,14 +120,20 @@ const METHODS: &[(&str, &str, &str)] = &[
     ("election/resign", "v3electionpb.Election", "Resign"),
 ];
 
-/// Adds a path for each method of the services for clients.
-pub(crate) fn with_json(services: &Router) -> Router {
+/// Each path, without its prefix, and its method.
+pub(crate) fn methods() -> impl Iterator<Item = (&'static str, MethodDescriptor)> {
     let pool = DescriptorPool::decode(DESCRIPTORS).expect("the build encodes valid descriptors");
-    let (mut router, translations) = (services.clone(), FairQueue::new(1));
-    for (path, service, name) in METHODS {
+    METHODS.iter().map(move |(path, service, name)| {
         let service = pool.get_service_by_name(service).expect("the service is in the protos");
         let method = service.methods().find(|method| method.name() == *name);
-        let descriptor = method.expect("so is the method");
+        (*path, method.expect("so is the method"))
+    })
+}
+
+/// Adds a path for each method of the services for clients.
+pub(crate) fn with_json(services: &Router) -> Router {
+    let (mut router, translations) = (services.clone(), FairQueue::new(1));
+    for (path, descriptor) in methods() {
         let method = Method { descriptor, services: services.clone(), translations: translations.clone() };
         let method = Arc::new(method);
         for prefix in PREFIXES {
@@ -212,7 +218,7 @@ impl Method {
 
 /// Encodes the messages in a body, each after its length. If the method takes only one, the rest is ignored, and no
 /// object means an empty one.
-fn from_json(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
+pub(crate) fn from_json(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
     let invalid = |error: serde_json::Error| Status::invalid_argument(error.to_string());
     let (options, mut encoded) = (DeserializeOptions::new().deny_unknown_fields(false), Vec::new());
     let most = if method.is_client_streaming() { usize::MAX } else { 1 };
@@ -229,7 +235,7 @@ fn from_json(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
 }
 
 /// The messages that [`from_json`] has encoded.
-fn split(mut encoded: Bytes) -> impl Iterator<Item = Bytes> {
+pub(crate) fn split(mut encoded: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || {
         let length = decode_length_delimiter(&mut encoded).ok()?;
         Some(encoded.split_to(length))
@@ -270,7 +276,7 @@ impl Translations {
     }
 }
 
-fn to_json(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
+pub(crate) fn to_json(kind: MessageDescriptor, message: Bytes) -> Result<Vec<u8>, Status> {
     let message =
         DynamicMessage::decode(kind, message).map_err(|error| Status::internal(error.to_string()))?;
     let (options, mut json) = (SerializeOptions::new().use_proto_field_name(true), Vec::new());

@@ -2,7 +2,7 @@
 
 pub(crate) mod connection;
 mod fast_path;
-mod h2_authority;
+pub(crate) mod h2_authority;
 mod middleware;
 mod router;
 

@@ -163,7 +163,7 @@ impl Signed<Request> {
 impl Batch {
     /// Identifies the batch by the digests of its requests, in order. The digest of [`Batch::default`] is that of the
     /// null request.
-    pub(crate) fn digest(&self) -> Digest {
+    pub fn digest(&self) -> Digest {
         let mut hash = Sha256::new().chain_update(BATCH_DOMAIN);
         for request in &self.0 {
             hash.update(request.digest().0);

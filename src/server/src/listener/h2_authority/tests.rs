@@ -1,8 +1,5 @@
-use std::collections::VecDeque;
-
-use tokio::io::AsyncReadExt;
-
 use super::*;
+use crate::fuzzing::rewrite_authorities;
 
 /// Strings from RFC 7541, appendix C.4 and C.6, and their Huffman code.
 const EXAMPLES: [(&str, &str); 7] = [
@@ -95,70 +92,30 @@ fn stream() -> (Vec<u8>, Vec<u8>) {
     (whole([plain(odd), coded(&huffman)]), whole([plain(&letters), coded(&replaced)]))
 }
 
-/// A stream that arrives in pieces.
-struct Pieces(VecDeque<Vec<u8>>);
-
-impl Pieces {
-    fn of(bytes: &[u8], size: usize) -> Self {
-        Self(bytes.chunks(size).map(<[u8]>::to_vec).collect())
-    }
+/// Reads a stream that arrives in pieces of this size.
+fn read(bytes: &[u8], size: usize) -> Vec<u8> {
+    rewrite_authorities(bytes, size, 32)
 }
 
-impl AsyncRead for Pieces {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        if let Some(mut piece) = self.0.pop_front() {
-            let rest = piece.split_off(piece.len().min(buf.remaining()));
-            buf.put_slice(&piece);
-            if !rest.is_empty() {
-                self.0.push_front(rest);
-            }
-        }
-        Poll::Ready(Ok(()))
-    }
-}
-
-struct Reader(AuthorityRewriter, Pieces);
-
-impl AsyncRead for Reader {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let Self(rewriter, stream) = &mut *self;
-        rewriter.poll_read(stream, context, buf)
-    }
-}
-
-async fn read(bytes: &[u8], size: usize) -> Vec<u8> {
-    let mut read = Vec::new();
-    Reader(AuthorityRewriter::default(), Pieces::of(bytes, size)).read_to_end(&mut read).await.unwrap();
-    read
-}
-
-#[tokio::test]
-async fn only_authorities_are_replaced_however_the_stream_is_split() {
+#[test]
+fn only_authorities_are_replaced_however_the_stream_is_split() {
     let (sent, arrives) = stream();
     assert_ne!(sent, arrives);
     for size in 1..=sent.len() {
-        assert_eq!(read(&sent, size).await, arrives, "in pieces of {size} bytes");
+        assert_eq!(read(&sent, size), arrives, "in pieces of {size} bytes");
     }
     // A stream that ends early is passed on completely.
     for end in 0..sent.len() {
-        let read = read(&sent[..end], 7).await;
+        let read = read(&sent[..end], 7);
         assert_eq!(read.len(), end);
     }
 }
 
-#[tokio::test]
-async fn other_protocols_pass_unchanged() {
+#[test]
+fn other_protocols_pass_unchanged() {
     for text in ["GET /health HTTP/1.1\r\nhost: x\r\n\r\n", "PRI * HTTP/1.1\r\n\r\n", "P", "\0\0\0"] {
         for size in [1, 5, 100] {
-            assert_eq!(read(text.as_bytes(), size).await, text.as_bytes());
+            assert_eq!(read(text.as_bytes(), size), text.as_bytes());
         }
     }
 }
@@ -174,8 +131,7 @@ proptest::proptest! {
         for (kind, flags, payload) in &frames {
             sent.extend(frame(*kind, *flags, payload));
         }
-        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        let arrived = runtime.block_on(read(&sent, size));
+        let arrived = read(&sent, size);
         proptest::prop_assert_eq!(arrived.len(), sent.len());
         let mut at = PREFACE.len();
         for (kind, _, payload) in &frames {
