@@ -19,7 +19,7 @@ pub(super) async fn agree(
     from: i64,
     reports: mpsc::Sender<WatchReport>,
 ) {
-    let mut agreement = WatchAgreement::new(replicas, votes, from);
+    let mut agreement = WatchAgreement::new(replicas, votes, from, WatchAgreement::MAX_BYTES);
     let mut watches: Vec<Watch> = (0..replicas).map(|replica| start(replica, from)).collect();
     let (mut first, mut refusal) = (0, None);
     loop {

@@ -9,10 +9,6 @@ use std::collections::VecDeque;
 use consensusctl_core::probe;
 use consensusctl_kv::{Change, Changes, KeyValue};
 
-/// While a replica's reports that are not accepted yet take more bytes than this, no more are read from it. Either the
-/// others lag behind, or it is Byzantine.
-const MAX_BYTES: usize = 4 << 20;
-
 /// Why a replica's watch has ended, or the agreed one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReportEnd {
@@ -40,6 +36,7 @@ pub struct WatchProgress {
 pub struct WatchAgreement {
     /// How many replicas must report the same changes.
     votes: usize,
+    max_bytes: usize,
     /// Everything up to this revision has been accepted.
     accepted: i64,
     replicas: Vec<Reports>,
@@ -90,14 +87,19 @@ impl Reports {
 }
 
 impl WatchAgreement {
-    /// Accepts what `votes` of `replicas` replicas report from revision `from` on.
-    pub fn new(replicas: usize, votes: usize, from: i64) -> Self {
-        Self { votes, accepted: from - 1, replicas: vec![Reports { from, ..Reports::default() }; replicas] }
+    /// The `max_bytes` of real clients.
+    pub const MAX_BYTES: usize = 4 << 20;
+
+    /// Accepts what `votes` of `replicas` replicas report from revision `from` on. While a replica's reports that are not
+    /// accepted yet take `max_bytes`, no more are read from it: either the others lag behind, or it is Byzantine.
+    pub fn new(replicas: usize, votes: usize, from: i64, max_bytes: usize) -> Self {
+        let replicas = vec![Reports { from, ..Reports::default() }; replicas];
+        Self { votes, max_bytes, accepted: from - 1, replicas }
     }
 
     /// Whether another report of a replica can be taken.
     pub fn listens_to(&self, replica: usize) -> bool {
-        self.replicas[replica].end.is_none() && self.replicas[replica].bytes < MAX_BYTES
+        self.replicas[replica].end.is_none() && self.replicas[replica].bytes < self.max_bytes
     }
 
     /// The first revision that has not been accepted.
@@ -230,7 +232,7 @@ mod tests {
 
     /// Accepts what two of four replicas report after revision 1.
     fn agreement() -> WatchAgreement {
-        WatchAgreement::new(4, 2, 2)
+        WatchAgreement::new(4, 2, 2, WatchAgreement::MAX_BYTES)
     }
 
     #[test]
@@ -305,7 +307,7 @@ mod tests {
     #[test]
     fn a_flood_of_false_reports_is_bounded() {
         let mut agreement = agreement();
-        let value: &'static str = Box::leak("x".repeat(MAX_BYTES).into_boxed_str());
+        let value: &'static str = Box::leak("x".repeat(WatchAgreement::MAX_BYTES).into_boxed_str());
         assert!(agreement.listens_to(0));
         agreement.add(0, changes(2, &[(2, value)]));
         assert!(!agreement.listens_to(0) && agreement.listens_to(1));

@@ -52,6 +52,8 @@ struct Server {
     /// The term and the index of its last entry.
     last: (Term, Index),
     term: Term,
+    /// Whether it believes that it was removed.
+    is_removed: bool,
     /// Until when it knows that a leader is alive.
     led_until: Option<Time>,
     /// The requests for votes (`false`) and pre-votes (`true`) that it may grant.
@@ -192,6 +194,14 @@ impl Quorums {
             if (request.last_term, request.last_index) >= server.last && (request.transfer || !has_leader) {
                 server.may_grant.insert((*term, *from, request.pre_vote));
             }
+        }
+        let (removed, own) = (replica.server.election.removed, replica.server.configuration().index);
+        if let (false, Some(index)) = (std::mem::replace(&mut server.is_removed, removed.is_some()), removed)
+            && index <= own
+        {
+            let detail =
+                format!("node {node} has configuration {own}, but stops campaigning because of {index}");
+            return Err(Violation::new("newest-configuration-applies", detail));
         }
         let is_asked_to = matches!(arrival, Some((_, _, None)));
         if replica.role() == Role::Candidate && replica.term() > server.term && !is_asked_to {

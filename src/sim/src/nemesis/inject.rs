@@ -131,7 +131,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Fault::Rot => return Ok(self.begin_rot(n, away, rng)),
             Fault::WrongState => return Ok(self.begin_wrong_state(n)),
             Fault::Transfer => return self.transfer(rng),
-            Fault::Members => return Ok(self.request_members(n, rng)),
+            Fault::Members => return self.request_members(n, rng),
             Fault::StolenKey => return Ok(self.steal_key(n, rng)),
             Fault::Backup => return self.back_up(n, rng),
             Fault::Recover => return self.recover_cluster(rng),

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
 use consensusctl_core::text::joined;
 use consensusctl_core::{
-    Configuration, DataId, FaultModel, Index, MemberSpec, MembershipChange, NodeId, Scheme, SecretKey,
+    Configuration, DataId, DesiredMember, FaultModel, Goal, Index, MemberSpec, MembershipChange,
+    MembershipRequest, NodeId, Scheme, SecretKey,
 };
 use consensusctl_wal::FaultyDisk;
 
@@ -195,19 +196,19 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// The operator requests other voters. Enough of them must work. Until it is known what became of a request, only
     /// the same one is repeated. Under BFT, a command begins, and may interrupt the last one.
-    pub(crate) fn request_members(&mut self, n: usize, rng: &mut Rng) -> bool {
+    pub(crate) fn request_members(&mut self, n: usize, rng: &mut Rng) -> CheckResult<bool> {
         let (members, is_signed) = (&self.observed.members, P::FAULT_MODEL == FaultModel::Byzantine);
         let base = members.committed.index;
         let is_busy = self.operator.ordered.is_some_and(|(last, _)| last == base)
             || self.nodes.iter().any(|node| node.is_dormant);
         if !P::RECONFIGURABLE || self.nodes[n].replica.is_none() || is_busy {
-            return false;
+            return Ok(false);
         }
         let repeated = members.requested.as_ref().filter(|(before, _)| *before == base);
         let voters = repeated.map_or_else(|| self.draw_voters(rng), |(_, voters)| voters.clone());
         let faulty = voters.iter().filter(|id| self.nodes[id.prev().0 as usize].is_faulty()).count();
         if voters.is_empty() || faulty > P::FAULT_MODEL.max_faulty(voters.len()) {
-            return false;
+            return Ok(false);
         }
         let members = voters.iter().map(|id| (*id, true)).chain(self.draw_learners(&voters, rng)).collect();
         if is_signed {
@@ -215,9 +216,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.wake_operator();
         } else {
             self.observed.members.requested = Some((base, voters));
-            self.submit_change(n, self.change_to(base, members));
+            let change = self.change_to(base, members);
+            check_request(&self.observed.members.committed, &change)?;
+            self.submit_change(n, change);
         }
-        true
+        Ok(true)
     }
 
     /// The change to these members, with their current keys. Those of the bootstrap keep their stale addresses.
@@ -306,6 +309,32 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let id = node.id;
         self.observed.invariants.emptied(id, data);
     }
+}
+
+/// An operator names only what should change. That must lead to exactly the desired members.
+fn check_request(now: &Configuration, change: &MembershipChange) -> CheckResult {
+    let goal = |id| now.get(id).map_or(Goal::Gone, |member| member.goal);
+    let set = change
+        .members
+        .iter()
+        .filter(|(id, spec)| goal(**id) != if spec.votes { Goal::Voter } else { Goal::Learner });
+    let request = MembershipRequest {
+        set: set
+            .map(|(id, spec)| DesiredMember { id: *id, address: Some(address_of(*id)), votes: spec.votes })
+            .collect(),
+        remove: now.ids().filter(|id| goal(*id) != Goal::Gone && !change.members.contains_key(id)).collect(),
+        if_index: Some(now.index),
+    };
+    let roles =
+        |it: &MembershipChange| it.members.iter().map(|(id, spec)| (*id, spec.votes)).collect::<Vec<_>>();
+    let (found, desired) = (request.from(now).map(|change| roles(&change)), roles(change));
+    if found.as_ref() == Ok(&desired) {
+        return Ok(());
+    }
+    Err(Violation::new(
+        "changes-are-as-requested",
+        format!("{request:?} leads to {found:?}, not to {desired:?}"),
+    ))
 }
 
 /// A former member that a later configuration has as a member again, or does not remember.

@@ -295,6 +295,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// A node has started from an older copy of its whole host, so only its peers can tell. The `witness` calls it.
     pub(super) fn expose(&mut self, n: usize, witness: usize) -> CheckResult {
+        // The node has called first, but the connection broke before the answer.
+        let [(id, sent_at), (to, received_at)] =
+            [n, witness].map(|n| (self.nodes[n].id, self.nodes[n].clock.at(self.now)));
+        let greeting = self.handshake(n).greeting(to, sent_at, true);
+        let _ = self.handshake(witness).answer(id, "", &greeting, received_at);
         self.dial(witness, n)?;
         if self.nodes[n].replica.is_none() {
             return Ok(());

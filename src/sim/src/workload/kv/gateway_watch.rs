@@ -55,10 +55,10 @@ impl<P: Simulated> World<P, Kv> {
     pub(super) fn report_to_gateway(&mut self, n: usize) {
         let Some(members) = self.clients.members_of_gateway() else { return };
         let (node, watch) = (&self.nodes[n], &mut self.workload.gateway_watch);
-        let from = watch.next_revision();
+        let (from, max_bytes) = (watch.next_revision(), self.workload.settings.buffer_bytes);
         watch.current.take_if(|current| current.members != *members);
         let ReplicaWatches { agreement, next, .. } = watch.current.get_or_insert_with(|| ReplicaWatches {
-            agreement: WatchAgreement::new(members.0.len(), members.1, from),
+            agreement: WatchAgreement::new(members.0.len(), members.1, from, max_bytes),
             next: vec![from; members.0.len()],
             members: members.clone(),
         });

@@ -21,7 +21,7 @@ pub(super) struct MemberLimits {
 pub(super) struct Settings {
     pub(super) store: StoreConfig,
     pub(super) watches: WatchLimits,
-    /// How many bytes of changes a node keeps for watches.
+    /// How many bytes of changes a node keeps for watches, and the gateway for each replica.
     pub(super) buffer_bytes: usize,
     pub(super) max_expiry_votes: usize,
     pub(super) keys: Arc<[Bytes]>,
