@@ -58,7 +58,7 @@ pub struct Explored {
     pub node_steps: usize,
     /// The most steps of a run before it ended, or reached a known state.
     pub depth: usize,
-    /// The most leaders of a run, counting one for each epoch.
+    /// The most honest leaders of a run, counting one for each epoch.
     pub leaders: usize,
     /// The most slots that a run has committed.
     pub slots: u64,
