@@ -39,7 +39,7 @@ use self::search::Search;
 pub struct Bounds {
     /// The maximum number of deviations in a run.
     pub deviations: u8,
-    /// A case ends when it has this many states. Each takes about 30 bytes.
+    /// A case ends when it has this many states. Each takes about 70 bytes.
     pub states: usize,
 }
 

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::{CliError, CliResult, Exit, Output};
 
-/// The states of one case take about a gigabyte then.
+/// The states of one case take about two gigabytes then.
 const MOST_STATES: usize = 25_000_000;
 
 /// What is printed with `--output json`.
