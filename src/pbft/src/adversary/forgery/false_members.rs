@@ -7,8 +7,8 @@ use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate}
 use crate::message::{Checkpoint, ConfigurationCertificate, Message, Reply, Request, Sequence, Stable, View};
 use crate::proof::{ConfigurationChain, digest_of, extend_history};
 
-/// Shows a false configuration chain to anyone who asks, and answers clients at once and alone, as a member of its last
-/// configuration. The answer is one that was right for an earlier command.
+/// Shows a false configuration chain to anyone who asks, and answers clients at once and alone, as a member of each of its
+/// configurations. The answer is one that was right for an earlier command.
 #[derive(Debug)]
 pub(crate) struct FalseMembers {
     history: fn(&FaultyReplica) -> Vec<ConfigurationCertificate>,
@@ -112,9 +112,11 @@ impl AttackStrategy for FalseMembers {
             _ => return,
         };
         let history = (self.history)(me);
-        let reply = request.map(|request| self.reply(me, request, &history));
+        // The caller may know any part of it, or only the bootstrap members.
+        let known = (0..=history.len()).rev().map(|length| &history[..length]);
+        let replies: Vec<_> = known.filter_map(|known| Some(self.reply(me, request?, known))).collect();
         let members = (!history.is_empty()).then_some(Message::Members(history));
-        out.extend(members.into_iter().chain(reply).map(|message| immediate(from, message)));
+        out.extend(members.into_iter().chain(replies).map(|message| immediate(from, message)));
     }
 
     fn history(&self, me: &FaultyReplica) -> Option<Vec<ConfigurationCertificate>> {
