@@ -79,7 +79,8 @@ impl Target {
     }
 }
 
-fn processor_time() -> Duration {
+/// The time that this process has computed.
+pub fn processor_time() -> Duration {
     Duration::from_micros(getrusage(UsageWho::RUSAGE_SELF).unwrap().user_time().num_microseconds() as u64)
 }
 
