@@ -91,6 +91,7 @@ impl Evidence {
         let same = |other: Option<Arc<VerifiedConfiguration>>| {
             other.is_some_and(|other| other.after() == first.after())
         };
+        // Implied: statements that contradict each other have one slot, or views of one configuration.
         require(all.all(same), "its statements are from different configurations")?;
         Ok(first)
     }

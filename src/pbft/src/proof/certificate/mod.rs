@@ -80,6 +80,7 @@ impl Prepared {
 pub(crate) fn check_pre_prepare(quorum: &Quorum, pre_prepare: &PrePrepare) -> Validated {
     let from_primary = pre_prepare.replica == quorum.primary(pre_prepare.view);
     require(from_primary, "a PRE-PREPARE is not from the primary of its view")?;
+    // Implied: no configuration has such a view.
     require(pre_prepare.view.0 < NUMBERS_END, "its view is too high")?;
     check_slot(pre_prepare.sequence)
 }

@@ -104,6 +104,7 @@ impl Checker {
 
     /// The configuration of a view.
     fn of_view(&self, view: View) -> Result<Arc<VerifiedConfiguration>, Unaccepted> {
+        // Implied: the message would not be accepted, but it would count as early.
         require(view.0 < NUMBERS_END, "its view is too high")?;
         match self.configurations.of_view(view) {
             Some(members) => Ok(members),
@@ -197,6 +198,7 @@ impl Checker {
 
     fn check_request(&self, request: &Signed<Request>, members: &VerifiedConfiguration) -> Validated {
         let Request { client, commands, .. } = &request.body;
+        // Implied: its signature cannot be verified.
         require(members.verifier.knows(*client), "its client is unknown")?;
         require(!commands.is_empty(), "a request has no commands")?;
         require(commands.len() <= MAX_COMMANDS, "a request has too many commands")?;

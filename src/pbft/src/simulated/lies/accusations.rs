@@ -1,5 +1,7 @@
 //! False accusations: evidence that lacks one thing to convict the signer of a message.
 
+use consensusctl_core::{Decode as _, Encode as _};
+
 use super::{Forger, Lies, OTHER, nested};
 use crate::evidence::{Evidence, SignedStatement as Part};
 use crate::message::{Commit, Message, Prepared, Signed, ViewChange};
@@ -61,6 +63,10 @@ impl Forger<'_> {
         let mut lies = nested(others, |other| Evidence::pair(Part::Commit(*commit), other));
         let against = |id| Evidence::pair(Part::Commit(by(commit, id)), Part::Commit(by(&contrary, id)));
         lies.extend(self.outsiders().map(|id| ("an accused without a vote", against(id))));
+        let valid = against(replica);
+        let [lower, higher] = [0, 1].map(|at| valid.statements()[at].to_bytes());
+        let descending = Evidence::from_bytes([&[2][..], &higher, &lower].concat().into());
+        lies.push(("statements in descending order", descending.expect("their order is not checked yet")));
         lies.push(("a single vote as evidence", Evidence::single(Part::Commit(*commit))));
         lies
     }

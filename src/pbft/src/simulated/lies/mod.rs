@@ -53,9 +53,13 @@ pub(super) fn lies_about(setup: &LieSetup<'_, Pbft>, from: NodeId, message: &Mes
         Message::FetchMembers(_) | Message::Members(_) | Message::Successors(_) => {}
         _ => sent_by("another client sends it", NodeId::OPERATOR),
     }
-    if let (Message::Status(_) | Message::Disputed(_), Some(other)) = (message, forger.voter_other_than(from))
-    {
-        sent_by("another replica passes it on", other);
+    match (message, forger.voter_other_than(from)) {
+        (Message::Status(_), Some(other)) => sent_by("another replica passes it on", other),
+        (Message::Reply(reply), _) if reply.body.client != from => {
+            let message = Message::Disputed(reply.clone());
+            lies.push(Lie { flaw: "the reply was not to its sender", from, message });
+        }
+        _ => {}
     }
     lies
 }

@@ -93,7 +93,8 @@ impl Forger<'_> {
     pub(super) fn successors(&self) -> Lies<Vec<ConfigurationCertificate>> {
         let current = &self.members.configuration;
         let with_voters = |index, votes: &dyn Fn(NodeId) -> bool| {
-            let spec = |id| (id, MemberSpec::new(String::new(), votes(id)));
+            let key = |id| self.members.verifier.key(id).copied();
+            let spec = |id| (id, MemberSpec { key: key(id), ..MemberSpec::new(String::new(), votes(id)) });
             current.after(&MembershipChange::new(current.index, current.ids().map(spec).collect()), index)
         };
         let certified = |configuration: Configuration| ConfigurationCertificate {
@@ -124,7 +125,12 @@ impl Forger<'_> {
         lies = nested(proofs, |stable| ConfigurationCertificate { stable, ..valid.clone() });
         lies.push(("a gap in the chain", certified(after_gap)));
         lies.push(("no voters", certified(with_voters(index, &|_| false))));
-        nested(lies, |next| vec![next])
+        // Older formats do not name the previous configuration.
+        let [later, mut earlier] =
+            [index, index.prev()].map(|at| with_voters(at, &|id| current.is_voter(id)));
+        earlier.previous = Index::ZERO;
+        let back = ("a chain that goes back", vec![certified(later), certified(earlier)]);
+        [nested(lies, |next| vec![next]), vec![back]].concat()
     }
 }
 

@@ -37,7 +37,6 @@ impl Checker {
             }
             Body::AppendEntries(append) => {
                 require(append.entries.len() <= self.max_entries, "too many entries")?;
-                require(append.prev_term <= term, "the previous entry is from a later term")?;
                 check_entries(append, message)
             }
             Body::AppendEntriesResponse(response) => match response.outcome {

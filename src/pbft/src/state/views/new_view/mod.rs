@@ -63,8 +63,10 @@ impl ViewChange {
         let quorum = &members.quorum;
         require(quorum.contains(self.replica), "a VIEW-CHANGE is not from a member")?;
         require(self.view.number() > 0, "there is no view change to the first view")?;
+        // Implied: no configuration has such a view.
         require(self.view.0 < NUMBERS_END, "its view is too high")?;
         let fits = self.prepared.len() as u64 <= window;
+        // Implied: they ascend within the window.
         require(fits, "a VIEW-CHANGE has more certificates than the window allows")?;
         members.check_stable(&self.stable)?;
         let mut before = self.stable.sequence();
@@ -97,10 +99,13 @@ impl NewView {
     /// that view from Q different replicas, and the O that follows from them.
     pub(crate) fn check(&self, members: &VerifiedConfiguration, window: u64) -> Validated {
         let quorum = &members.quorum;
+        // Implied: V is for the same view.
         require(self.view.number() > 0, "there is no view change to the first view")?;
+        // Implied: no configuration has such a view.
         require(self.view.0 < NUMBERS_END, "its view is too high")?;
         require(self.replica == quorum.primary(self.view), "a NEW-VIEW is not from the primary of its view")?;
         require(self.view_changes.len() == quorum.quorum(), "a NEW-VIEW does not have Q VIEW-CHANGEs")?;
+        // Implied: O follows from V.
         require(self.pre_prepares.len() as u64 <= window, "a NEW-VIEW's O is longer than the window")?;
         let replicas = self.view_changes.iter().map(|view_change| view_change.body.replica);
         require(are_distinct_members(quorum, replicas), "a NEW-VIEW's V is not from different members")?;
