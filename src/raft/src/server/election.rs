@@ -135,7 +135,7 @@ impl Server {
     }
 
     /// Whether this server may lead: it votes, and was not removed without knowing it.
-    pub(super) fn may_campaign(&self) -> bool {
+    pub(crate) fn may_campaign(&self) -> bool {
         self.may_lead() && self.election.removed.is_none()
     }
 

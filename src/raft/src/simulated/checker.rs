@@ -150,6 +150,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
         replica.assert_log_invariants();
         self.release_forgotten_votes(node, replica);
         self.quorums.stepped(node, replica, &self.committed)?;
+        Self::voters_may_lead(node, replica)?;
         let view = &self.views[node.prev().0 as usize];
         let (term, commit, leads) = (replica.term(), replica.commit_index(), replica.leads());
         if term < view.term || commit < view.commit {

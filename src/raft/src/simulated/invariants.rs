@@ -237,6 +237,18 @@ impl RaftInvariants {
         Err(Violation::new("durable-before-counted", detail))
     }
 
+    /// Until its removal is committed, a voter may be the only one whose log is up to date (Diss. §4.2.2). The cluster
+    /// stalls only in the rarest schedules if it does not campaign, so this does not wait for one.
+    pub(super) fn voters_may_lead(node: NodeId, replica: &Raft) -> CheckResult {
+        let (server, committed) = (&replica.server, replica.configuration_at(replica.commit_index()));
+        let votes = committed.is_voter(node) && committed.trusts(node, server.data);
+        if !votes || server.election.removed.is_some() || server.may_campaign() {
+            return Ok(());
+        }
+        let detail = format!("node {node} votes in the committed configuration, but would not campaign");
+        Err(Violation::new("voters-may-lead", detail))
+    }
+
     /// Configurations that are committed one after another have quorums that meet, and there is one for each index.
     pub(super) fn neighbours_overlap(&mut self, next: &Arc<Configuration>) -> CheckResult {
         if self.configuration.as_ref().is_some_and(|newest| newest.index >= next.index) {
