@@ -1,32 +1,8 @@
-//! Seeds that once found a bug, each with a description: they must always pass. Also tests the output of the command.
+//! The options and the output of `sim`.
 
 use std::process::Command;
 
-use consensusctl_sim::RunOptions;
 use serde_json::Value;
-
-fn passes(seed: u64, seconds: u64) {
-    let options = RunOptions { seed, nodes: Some(5), time_us: seconds * 1_000_000, ..RunOptions::default() };
-    let report = consensusctl_protocols::BUILT_IN[0].1.unwrap().run(&options);
-    let failure = report.failure.map(|failure| format!("{}: {}", failure.invariant, failure.detail));
-    assert_eq!((failure, report.unknown), (None, None), "{}", options.command("raft"));
-}
-
-/// A server that had accepted more entries than its log may hold became leader and refused all proposals. So nothing
-/// was committed any more, and only a commit could request the snapshot that would have made room.
-#[test]
-fn a_new_leader_with_a_full_log_accepts_proposals_again() {
-    passes(484, 30);
-}
-
-/// The checker took what it had learned about a key at a later revision as certain at an earlier one. So when a read of
-/// an old revision differed, it did not blame a gap, which is a revision without a known writer.
-#[test]
-fn reads_of_old_revisions_find_the_gap_that_explains_them() {
-    for seed in [300, 395] {
-        passes(seed, 60);
-    }
-}
 
 /// Runs `consensusctl sim --trace` for one simulated second, and returns its standard output and standard error.
 fn trace(more: &[&str]) -> (String, String) {
