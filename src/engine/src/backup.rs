@@ -11,7 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use consensusctl_core::machine::{Restore, RestoreError, Snapshot};
 use consensusctl_core::{
     BootstrapMember, Configuration, DataId, Decode, DecodeError, Digest, Encode, FaultModel, Index, Lsn,
-    Protocol, Reader, State, StateMachine, WallTime,
+    Protocol, Reader, SnapshotMeta, State, StateMachine, WallTime,
 };
 use consensusctl_wal::{DataDir, Disk, Identity, WalError, WalOptions};
 use sha2::{Digest as _, Sha256};
@@ -188,21 +188,21 @@ impl<M: StateMachine> Backup<M> {
     }
 
     /// Writes the state to a new data directory for `member`, one of the `bootstrap` members of a new cluster. All of
-    /// them must start with the same state.
+    /// them must start with the same state. Returns the description of its snapshot.
     pub fn restore_to<P: Protocol>(
         &mut self,
         disk: Arc<dyn Disk>,
         dir: &Path,
         (member, bootstrap): (&BootstrapMember, &Configuration),
         options: WalOptions,
-    ) -> Result<(), WalError> {
+    ) -> Result<SnapshotMeta, WalError> {
         let BootstrapMember { id, cluster_id, .. } = *member;
         let owner = Identity { cluster_id, node: id, protocol: P::NAME.to_owned() };
         let dir = DataDir::open(disk, dir, owner, options, Some(DataId::BOOTSTRAP), WallTime::default())?;
         let (snapshot, configuration) = (self.state.snapshot(), Arc::new(bootstrap.clone()));
         let meta = KeptState { epoch: P::FIRST_EPOCH, configuration, snapshot: Arc::clone(&snapshot) }.meta();
         let records = P::bootstrap_records(member, &meta);
-        let mut writer = dir.open_snapshots()?.begin(meta)?;
+        let mut writer = dir.open_snapshots()?.begin(meta.clone())?;
         for (number, piece) in (0..).zip((0..snapshot.pieces()).filter_map(|number| snapshot.piece(number))) {
             writer.put(number, &piece)?;
         }
@@ -214,7 +214,7 @@ impl<M: StateMachine> Backup<M> {
             log.write(&records)?;
             log.sync()?;
         }
-        Ok(())
+        Ok(meta)
     }
 }
 

@@ -122,7 +122,7 @@ impl Entry {
                 engine::salvage::<P, Store>(&RealDisk, nodes, (trusted, &Store::new()), report)
             },
             write_bootstrap: |backup, dir, member, options| {
-                backup.restore_to::<P>(Arc::new(RealDisk), dir, member, options)
+                backup.restore_to::<P>(Arc::new(RealDisk), dir, member, options).map(drop)
             },
             start: Node::start::<P>,
             check_options: check_options::<P>,

@@ -94,6 +94,13 @@ impl Model {
         self.config = StoreConfig { members: members.into(), expiry_votes, trusts_nodes, ..self.config };
     }
 
+    /// The store becomes the first state of a new cluster: see [`Store::for_new_cluster`](crate::Store::for_new_cluster).
+    pub fn restore(&mut self, cluster_id: u64, index: Index) {
+        (self.applied, self.users.validity) = (index, self.users.validity.next_epoch(cluster_id));
+        (self.sessions, self.alarms, self.votes) = Default::default();
+        self.leases.values_mut().for_each(|lease| lease.voters.clear());
+    }
+
     /// The following commands are those of this slot.
     pub fn begin_slot(&mut self, index: Index) {
         self.applied = index;

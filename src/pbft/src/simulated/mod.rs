@@ -64,8 +64,10 @@ impl Simulated for Pbft {
     type InvariantChecker = PbftInvariants;
 
     // Small clusters are more frequent, because the cost of a slot grows with the square of the number of replicas.
-    const SIZES: &'static [usize] =
-        &[4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 5, 5, 5, 6, 6, 7, 7, 7, 7, 8, 9, 10, 11, 12, 13];
+    const SIZES: &'static [usize] = &[
+        4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4, 5, 5, 5, 5, 5, 6, 6, 6, 7, 7, 7, 7, 7, 7,
+        8, 9, 10, 11, 12, 13,
+    ];
 
     const TOLERATED_ATTACKS: &'static [&'static str] = TOLERATED;
 

@@ -70,7 +70,7 @@ pub enum Fault {
     WrongState,
     /// The clients' key is stolen and abused, until the operator replaces it. Only under BFT.
     StolenKey,
-    /// The operator saves a backup, and starts a member of a new cluster from it.
+    /// The operator saves a backup. Some runs also begin with a restore.
     Backup,
     /// The operator recovers the data from copies of the disks, as after a blackout that some did not survive.
     Recover,

@@ -2,8 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated};
-use consensusctl_core::{Index, Input, NodeId};
+use consensusctl_core::{FaultModel, Index, Input, NodeId};
 use consensusctl_engine::telemetry::EventKind;
 use consensusctl_wal as wal;
 use consensusctl_wal::{BatchState, Crash, Disk as _, FaultyDisk, Inspection};
@@ -13,8 +14,13 @@ use super::schedule::{Injection, Target};
 use crate::workload::Workload;
 use crate::world::event::{SimEvent, Step};
 use crate::world::network::is_partition;
-use crate::world::node::{Availability, DiskCopy, NodeCrash, PendingCrash, WrongState};
+use crate::world::node::{
+    Availability, ClientRequest, DiskCopy, NodeCrash, PendingCrash, ReplyTo, WrongState,
+};
 use crate::world::{DATA_DIR, World};
+
+/// How many commands a leader gets at once, at most.
+const MOST_BACKLOG: u64 = 300;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// A fault is due: it starts, or waits for its trigger.
@@ -75,7 +81,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Fault::Loss | Fault::Delay | Fault::Duplicate | Fault::Reorder | Fault::Clog => {
                 self.network.begin(injection, n);
             }
-            fault if is_partition(fault) => self.network.begin(injection, n),
+            fault if is_partition(fault) => {
+                self.network.begin(injection, n);
+                if fault == Fault::Isolate && self.leader() == Some(n) && rng.chance(500) {
+                    self.burden_leader(n, rng)?;
+                }
+            }
             Fault::Kill | Fault::PowerLoss | Fault::TornWrites if up => {
                 let crash = crash_by(injection.fault, away, rng);
                 let effects = rng.below(*rng.clone().pick(&[1, 8, 40]));
@@ -141,6 +152,18 @@ impl<P: Simulated, W: Workload> World<P, W> {
             _ => return Ok(false),
         }
         Ok(true)
+    }
+
+    /// A leader that has just been cut off gets many commands, and then a membership change. So its log has a long tail
+    /// that is never committed, which may even reach beyond the next snapshot of the others.
+    fn burden_leader(&mut self, n: usize, rng: &mut Rng) -> CheckResult {
+        if P::FAULT_MODEL == FaultModel::Crash && self.plan.options.faults.has(Fault::Members) {
+            for _ in 0..rng.below(MOST_BACKLOG) {
+                self.request(n, ReplyTo::Nobody, ClientRequest::Command(Bytes::new()));
+            }
+            self.request_members(n, rng)?;
+        }
+        Ok(())
     }
 
     fn turn_clock(&mut self, n: usize, fault: Fault, rng: &mut Rng) {

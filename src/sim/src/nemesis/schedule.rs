@@ -72,7 +72,7 @@ const SUDDEN: [Fault; 11] = [
 ];
 
 /// Draws the faults for a cluster of `nodes` nodes until `end`, in microseconds. Some runs have few faults and others
-/// many, because both find bugs. In two runs of three, further faults wait for a few of the `triggers`.
+/// many, because both find bugs. In three runs of four, further faults wait for a few of the `triggers`.
 pub(crate) fn draw(
     rng: &mut Rng,
     faults: &[(Fault, u32)],
@@ -85,7 +85,7 @@ pub(crate) fn draw(
     let sudden = theme(rng, faults.iter().map(|(fault, weight)| u32::from(SUDDEN.contains(fault)) * weight));
     let mut triggers = triggers.to_vec();
     rng.shuffle(&mut triggers);
-    triggers.truncate(*rng.pick(&[0, 2, 3]));
+    triggers.truncate(*rng.pick(&[0, 2, 3, 6]));
     let mut injections = Vec::new();
     let mut at = 500_000;
     while at < end {

@@ -1,4 +1,6 @@
-//! Backups, restores and `cluster recover`, as drills: they work on copies, and the cluster goes on.
+//! Backups, restores and `cluster recover`.
+//!
+//! Some runs begin with a restore. The other two are drills: they work on copies, and the cluster goes on.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,32 +8,100 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_core::machine::{Restore as _, Snapshot};
-use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
-use consensusctl_core::{BootstrapMember, Configuration, RequestStatus, State, StateMachine};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
+use consensusctl_core::{
+    BootstrapMember, Committed, Configuration, Index, Lsn, RequestStatus, State, StateMachine,
+};
+use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{
     self as engine, Backup, BackupOrigin, EngineConfig, Salvage, Survivor, apply_slot,
 };
 use consensusctl_wal::{Crash, Disk as _, FaultyDisk, OpenMode};
 
+use crate::nemesis::faults::Fault;
 use crate::workload::Workload;
-use crate::world::{CLUSTER_ID, DATA_DIR, World};
+use crate::world::event::SimEvent;
+use crate::world::{CLUSTER_ID, DATA_DIR, RngStream, World};
 
 /// How many drills a run has at most. Each copies all the data.
-const MAX_DRILLS: u32 = 6;
+const MAX_DRILLS: u32 = 8;
 
 /// How many forged variants of a state are tried.
 const FORGERIES: usize = 12;
 
-/// The id of the cluster that starts from a backup.
-const RESTORED_ID: u64 = CLUSTER_ID + 1;
+/// How many runs in a thousand begin with a restore.
+const RESTORED_PER_MILLE: u64 = 200;
 
 impl<P: Simulated, W: Workload> World<P, W> {
+    /// The state of a cluster that has done nothing.
+    pub(crate) fn empty_state(&self) -> State<W::Machine> {
+        let bootstrap = Configuration::without_addresses(self.plan.participants.bootstrap());
+        State::new(self.workload.machine(), &bootstrap, P::FAULT_MODEL)
+    }
+
+    /// The state with which the cluster has started, and the slots that were committed after it.
+    pub(crate) fn first_state(&self) -> (State<W::Machine>, &[Committed]) {
+        let state = self.operator.restored.as_ref().map_or_else(
+            || self.empty_state(),
+            |snapshot| {
+                read_state(self.empty_state(), &**snapshot, &pieces_of(&**snapshot)).expect("it is intact")
+            },
+        );
+        let skipped = state.applied.0 as usize;
+        (state, &self.observed.agreement.order()[skipped..])
+    }
+
+    /// In some runs, the operator writes a backup of a former cluster to the disks of the bootstrap members.
+    pub(crate) fn restore_backup(&mut self) -> CheckResult {
+        let mut rng = Rng::new(self.plan.options.seed, RngStream::Restore as u64);
+        let is_wanted = self.plan.options.faults.has(Fault::Backup) && rng.chance(RESTORED_PER_MILLE);
+        let Some(mut state) = is_wanted.then(|| W::run_former_cluster(self, &mut rng)).flatten() else {
+            return Ok(());
+        };
+        let snapshot = state.snapshot();
+        let origin = BackupOrigin { cluster_id: CLUSTER_ID + 1, protocol: P::NAME.to_owned() };
+        let mut backup = Backup { origin, digest: snapshot.digest(), state, attestation: None };
+        let (slot, bootstrap) = (
+            Committed::new(snapshot.index(), P::FIRST_EPOCH, Vec::new()),
+            self.plan.participants.bootstrap(),
+        );
+        self.observed.agreement.slot(bootstrap[0], &slot)?;
+        self.observed.agreement.digest(bootstrap[0], slot.index, snapshot.digest())?;
+        self.observed.invariants.committed(bootstrap[0], &slot)?;
+        self.operator.restored = Some(snapshot);
+        for n in 0..self.nodes.len() {
+            if bootstrap.contains(&self.nodes[n].id) {
+                self.restore_node(n, &mut backup)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// From then on, the node starts as after a crash.
+    fn restore_node(&mut self, n: usize, backup: &mut Backup<W::Machine>) -> CheckResult {
+        let EngineConfig { id, keys, configuration, wal, .. } = self.engine_config(n);
+        let (member, node) = (BootstrapMember { id, cluster_id: CLUSTER_ID, keys }, &mut self.nodes[n]);
+        let disk = Arc::new(node.disk.clone());
+        let written = backup.restore_to::<P>(disk, Path::new(DATA_DIR), (&member, &configuration), wal);
+        let meta = written.map_err(|error| Violation::new("backups-restore", error.to_string()))?;
+        node.disk = node.disk.crash(&Crash::Lose);
+        node.storage.initialised = true;
+        for (lsn, record) in
+            (1..).map(Lsn).zip(P::bootstrap_records(&member, &meta)).filter(|_| !node.byzantine)
+        {
+            self.observed.invariants.wrote(id, lsn, record)?;
+            self.observed.invariants.durable(id, lsn)?;
+        }
+        self.trace_at(n, EventKind::Lifecycle, || "is restored from a backup".to_owned());
+        Ok(())
+    }
+
     fn begin_drill(&mut self) -> bool {
         self.operator.drills += 1;
         self.operator.drills <= MAX_DRILLS && !self.plan.participants.outside_the_fault_model
     }
 
-    /// Saves a backup of a node's state, and starts a member of a new cluster from it.
+    /// Saves a backup of a node's state, and reads it again.
     pub(crate) fn back_up(&mut self, n: usize, rng: &mut Rng) -> CheckResult<bool> {
         if self.nodes[n].byzantine || self.nodes[n].replica.is_none() || !self.begin_drill() {
             return Ok(false);
@@ -49,34 +119,15 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if backup.state.digest() != snapshot.digest() {
             return Err(fails(&"a backup has another state than the one that was saved"));
         }
-        let Some(state) = self.workload.restore(backup.state, RESTORED_ID) else { return Ok(true) };
-        let mut backup = Backup { state, ..backup };
-        let config = EngineConfig { cluster_id: RESTORED_ID, create: None, ..self.engine_config(0) };
-        let member = BootstrapMember { id: config.id, cluster_id: RESTORED_ID, keys: config.keys.clone() };
-        let disk = Arc::new(FaultyDisk::new());
-        let written = backup.restore_to::<P>(
-            disk.clone(),
-            Path::new(DATA_DIR),
-            (&member, &config.configuration),
-            config.wal,
-        );
-        written.map_err(|error| fails(&error))?;
-        let opened = engine::open(Arc::new(disk.crash(&Crash::Lose)), config, self.workload.machine());
-        if opened.map_err(|error| fails(&error))?.executor.digest() != backup.state.digest() {
-            return Err(fails(&"a restored node starts with another state than that of the backup"));
-        }
         Ok(true)
     }
 
     /// Whatever is done to the pieces of a state, they are refused, or still give the same state.
     fn forge_state(&mut self, snapshot: &dyn Snapshot, rng: &mut Rng) -> CheckResult {
-        let pieces_of =
-            |it: &dyn Snapshot| (0..it.pieces()).filter_map(|number| it.piece(number)).collect::<Vec<_>>();
         let empty = State::new(self.workload.machine(), &Configuration::default(), P::FAULT_MODEL);
         let restored = |pieces: &[Bytes]| {
-            let mut restore = W::Machine::restore(empty.clone(), snapshot.index(), snapshot.digest());
-            (0..).zip(pieces).try_for_each(|(number, piece)| restore.add(number, piece.clone())).ok()?;
-            Some(pieces_of(&*W::Machine::snapshot(&mut restore.finish().ok()?, self.plan.piece_bytes)))
+            let mut state = read_state(empty.clone(), snapshot, pieces)?;
+            Some(pieces_of(&*W::Machine::snapshot(&mut state, self.plan.piece_bytes)))
         };
         let pieces = pieces_of(snapshot);
         let genuine = restored(&pieces);
@@ -90,6 +141,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         self.operator.last_backup = pieces;
         Ok(())
+    }
+
+    /// A membership change has been committed. It is hardest to recover before a snapshot covers it.
+    pub(super) fn plan_recovery(&mut self) {
+        if self.plan.options.faults.has(Fault::Recover) && self.operator.rng.chance(250) {
+            let (delay, seed) = (self.operator.rng.below(300_000), self.operator.rng.any());
+            self.queue.at(self.now + delay, SimEvent::RecoveryDrill(seed));
+        }
     }
 
     /// Recovers the data from the disks as they would be after a blackout, of which some may be lost.
@@ -140,9 +199,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         // A Byzantine replica's word is all there is if too few others have the same.
         let is_vouched = !self.nodes[best.id.prev().0 as usize].byzantine || is_complete;
         if last <= committed && is_vouched && (is_complete || last <= best.committed) {
-            let bootstrap = Configuration::without_addresses(self.plan.participants.bootstrap());
-            let mut state = State::new(self.workload.machine(), &bootstrap, P::FAULT_MODEL);
-            for slot in &order[..last.0 as usize] {
+            // A new member of a restored cluster may not even have the first state.
+            let (mut state, slots) =
+                if last == Index::ZERO { (self.empty_state(), &[][..]) } else { self.first_state() };
+            for slot in slots.iter().take_while(|slot| slot.index <= last) {
                 apply_slot(&mut state, slot, P::FAULT_MODEL, &mut ());
             }
             if state.digest() != best.digest {
@@ -160,6 +220,21 @@ impl<P: Simulated, W: Workload> World<P, W> {
             None => Ok(()),
         }
     }
+}
+
+fn pieces_of(snapshot: &dyn Snapshot) -> Vec<Bytes> {
+    (0..snapshot.pieces()).filter_map(|number| snapshot.piece(number)).collect()
+}
+
+/// The state in `pieces`, unless they are refused as those of `snapshot`.
+fn read_state<M: StateMachine>(
+    empty: State<M>,
+    snapshot: &dyn Snapshot,
+    pieces: &[Bytes],
+) -> Option<State<M>> {
+    let mut restore = M::restore(empty, snapshot.index(), snapshot.digest());
+    (0..).zip(pieces).try_for_each(|(number, piece)| restore.add(number, piece.clone())).ok()?;
+    restore.finish().ok()
 }
 
 /// Changes the pieces of a state in one way. `older` are those of an earlier state.

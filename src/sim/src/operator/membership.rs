@@ -74,6 +74,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             members.committed = configuration.clone();
             self.note_keys(configuration);
+            self.plan_recovery();
             if P::FAULT_MODEL == FaultModel::Byzantine {
                 self.observed.accepted.clear();
                 self.wake_operator();

@@ -1,8 +1,10 @@
 //! The operator's commands under BFT, with the steps of the real ones: see [`CurrentMembers`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use consensusctl_coordination::{ChangeStep, Claim, CurrentMembers, MemberSearch};
+use consensusctl_core::machine::Snapshot;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::text::joined;
 use consensusctl_core::{Configuration, Index, NodeId, SecretKey, TrustedCheckpoint, TrustedCluster};
@@ -33,6 +35,8 @@ pub(crate) struct Operator {
     pub(crate) ordered: Option<(Index, u64)>,
     is_due: bool,
     pub(crate) rng: Rng,
+    /// The state from which the cluster was restored, if it was.
+    pub(super) restored: Option<Arc<dyn Snapshot>>,
     /// The pieces of the last backup.
     pub(super) last_backup: Vec<bytes::Bytes>,
     /// How many backups and recoveries there have been.
@@ -52,6 +56,7 @@ impl Operator {
             ordered,
             is_due: false,
             rng,
+            restored: None,
             last_backup,
             drills: 0,
         }
@@ -97,6 +102,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let step =
             current.as_ref().zip(self.operator.desired.as_ref()).map(|(now, desired)| now.next_step(desired));
+        if let (Some(now), Some(ChangeStep::CatchUp(lacking))) = (&current, &step) {
+            self.check_lacking(now.configuration.index, lacking)?;
+        }
         let is_current = current
             .as_ref()
             .is_some_and(|now| now.configuration.index == self.observed.members.committed.index);
@@ -138,6 +146,20 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Err(Violation::new("proven-members-are-real", detail));
         }
         Ok(Some(current))
+    }
+
+    /// Whatever others claim, a command does not wait for an honest node that has all that was committed.
+    fn check_lacking(&mut self, configuration: Index, lacking: &BTreeSet<NodeId>) -> CheckResult {
+        let committed = self.observed.agreement.last();
+        let is_ready =
+            |it: Claim| it.can_vote && it.configuration == configuration && it.applied == committed;
+        for n in lacking.iter().map(|id| id.prev().0 as usize) {
+            if !self.nodes[n].byzantine && self.claim_of(n).is_some_and(is_ready) {
+                let detail = format!("the operator waits for {}, which has caught up", self.nodes[n].name());
+                return Err(Violation::new("membership-changes-end", detail));
+            }
+        }
+        Ok(())
     }
 
     /// What a node says about itself, if it responds. A Byzantine one may be far ahead, or have nothing.

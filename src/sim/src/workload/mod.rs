@@ -4,7 +4,7 @@ pub(crate) mod kv;
 pub(crate) mod simple;
 
 use consensusctl_core::machine::Observer;
-use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{Index, Proposal, ReadId, State, StateMachine};
 use consensusctl_engine::Ticket;
 
@@ -119,8 +119,12 @@ pub(crate) trait Workload: Sized {
         Ok(())
     }
 
-    /// The state with which a new cluster with this id starts from a backup; `None` if there are no restores.
-    fn restore(&mut self, _backup: State<Self::Machine>, _cluster_id: u64) -> Option<State<Self::Machine>> {
+    /// Lets the clients use another cluster before the run, and returns the state of its backup, as slot 1 of the run's
+    /// cluster. `None` if the workload has no restores.
+    fn run_former_cluster<P: Simulated>(
+        _world: &mut World<P, Self>,
+        _rng: &mut Rng,
+    ) -> Option<State<Self::Machine>> {
         None
     }
 

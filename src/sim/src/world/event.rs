@@ -58,6 +58,8 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     },
     /// The operator attends to a node that needs a new key.
     Recover(usize),
+    /// The operator tries `cluster recover` on copies of the disks, with this seed.
+    RecoveryDrill(u64),
     /// The operator's commands poll the cluster.
     Operator,
     /// The thief of the clients' key starts a command at this node, and will start this many more.

@@ -73,6 +73,7 @@ pub(crate) enum RngStream {
     Unauthenticated,
     Commands,
     Processes,
+    Restore,
     Clients = 1000,
     Watchers = 2000,
     Holders = 3000,
@@ -169,7 +170,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         nodes.extend(participants.twins().map(|id| Node::twin(id, clocks.below(1 << 40))));
         let wal = WalOptions::with_segment_bytes(*settings.pick(P::segments_kib(participants.nodes)) << 10);
         let rate = P::rate(options.rate, participants.nodes).max(1);
-        let pause = 1_000_000 * options.clients as u64 / rate;
+        let pause = (1_000_000 * options.clients as u64 / rate).max(1);
         let workload = W::new(&WorkloadSetup {
             options: &options,
             protocol: P::NAME,
@@ -266,6 +267,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Runs until the end, or until an invariant is violated.
     pub(crate) fn run(&mut self) -> CheckResult {
+        self.restore_backup()?;
         // These join later, if at all.
         for n in self.plan.participants.bootstrap().len()..self.plan.participants.nodes {
             self.empty_disk(n, false);
@@ -355,6 +357,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 }
             }
             SimEvent::Recover(node) => self.recover_member(node),
+            SimEvent::RecoveryDrill(seed) => drop(self.recover_cluster(&mut Rng::new(seed, 0))?),
             SimEvent::Operator => self.on_operator()?,
             SimEvent::Thief(node, left) => self.on_thief(node, left),
             SimEvent::Process(pid, step) => self.step_process(pid, step)?,

@@ -12,7 +12,7 @@ use std::fmt;
 
 use consensusctl_core::simulation::{Rng, Simulated};
 use consensusctl_core::text::{counted, joined};
-use consensusctl_core::{Attack, AttackKind, Keys, NodeId, Scheme, SecretKey};
+use consensusctl_core::{Attack, AttackKind, FaultModel, Keys, NodeId, Scheme, SecretKey};
 
 use super::voting_clients::CLIENT;
 use crate::nemesis::faults::Fault;
@@ -23,6 +23,9 @@ const WITH_ADVERSARY: u64 = 7;
 
 /// How many runs in a thousand have several adversaries, if the cluster tolerates that.
 const SEVERAL_PER_MILLE: u64 = 400;
+
+/// How many runs in a thousand with at most one adversary grow from a cluster that tolerates none.
+const GROWING_PER_MILLE: u64 = 200;
 
 /// The name of the attack in which a node runs twice.
 pub(crate) const TWIN: &str = "twin";
@@ -46,7 +49,7 @@ pub struct Participants {
     pub malicious: Vec<(NodeId, String)>,
     /// How many nodes join only later. The cluster starts with the others.
     pub late: usize,
-    /// Whether these are too few to tolerate the adversary, which lies only once the cluster has grown.
+    /// Whether these are too few to tolerate an adversary, which lies only once the cluster has grown.
     pub(crate) starts_weak: bool,
     /// Whether the protocol has adversaries.
     pub(crate) is_bft: bool,
@@ -68,15 +71,22 @@ impl Participants {
         let outside_the_fault_model = malicious.len() > P::FAULT_MODEL.max_faulty(nodes);
         let changes = P::RECONFIGURABLE && options.faults.has(Fault::Members);
         let most_without_faults = P::FAULT_MODEL.nodes_per_fault();
-        let abuses_history = |(id, attack): &(NodeId, String)| {
-            id.0 as usize <= most_without_faults && P::ATTACKS_ON_HISTORY.contains(&&**attack)
-        };
-        let starts_weak =
-            changes && !outside_the_fault_model && matches!(&malicious[..], [only] if abuses_history(only));
+        let mut rng = Rng::new(options.seed, ParticipantStream::Late as u64);
+        let grows = rng.chance(GROWING_PER_MILLE);
+        let starts_weak = changes
+            && P::FAULT_MODEL == FaultModel::Byzantine
+            && nodes > most_without_faults
+            && match &malicious[..] {
+                [] => grows,
+                [(id, attack)] if P::ATTACKS_ON_HISTORY.contains(&&**attack) => {
+                    id.0 as usize <= most_without_faults
+                }
+                [(_, attack)] => grows && attack != TWIN,
+                _ => false,
+            };
         let late = if starts_weak {
             nodes - most_without_faults
         } else if changes {
-            let mut rng = Rng::new(options.seed, ParticipantStream::Late as u64);
             let most =
                 (0..nodes).rev().find(|late| P::FAULT_MODEL.max_faulty(nodes - late) >= malicious.len());
             let late = rng.below(nodes as u64) as usize;

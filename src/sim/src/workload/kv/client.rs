@@ -1,5 +1,6 @@
 //! The clients. Each has one call at a time, and retries it as the client library does: by [`Attempts`].
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_check::{Call, CallOutcome, Consistency, Ticket};
@@ -35,10 +36,10 @@ pub(super) type Session = (u64, SequenceNumbers);
 #[derive(Debug)]
 pub(super) struct Client {
     rng: Rng,
-    requests: Requests,
-    user: &'static str,
+    pub(super) requests: Requests,
+    pub(super) user: &'static str,
     /// Which of the sessions it uses, if any.
-    session: Option<usize>,
+    pub(super) session: Option<usize>,
     /// The process with a key through which it calls, if it does not trust a node.
     process: Option<ProcessKind>,
     /// The mean time between an answer and the next call, in microseconds.
@@ -56,12 +57,17 @@ pub(super) struct Client {
 /// A call in progress.
 #[derive(Debug)]
 struct PendingCall {
-    /// Its place in the history, which has only the operations on keys and sessions.
+    /// Its place in the history.
     ticket: Option<Ticket>,
     command: Command,
     consistency: Consistency,
     began: u64,
     attempts: Attempts,
+}
+
+/// The history has only the operations on keys and sessions.
+pub(super) fn is_recorded(op: &Op) -> bool {
+    !matches!(op, Op::Lease(_) | Op::Alarm(_) | Op::Auth(_) | Op::PinSnapshot)
 }
 
 fn time(micros: u64) -> Time {
@@ -110,6 +116,14 @@ impl Client {
         }
     }
 
+    /// What it asks for next. If its session is not among those that are `open`, it opens one first.
+    pub(super) fn next_request(&mut self, open: &BTreeMap<usize, Session>) -> (Op, Consistency) {
+        if self.session.is_some_and(|session| !open.contains_key(&session)) {
+            return (Op::OpenSession, Consistency::Linearizable);
+        }
+        self.requests.next(&mut self.rng)
+    }
+
     /// How long a request or an answer takes.
     pub(super) fn delay(&mut self) -> u64 {
         self.rng.between(50, 400)
@@ -130,24 +144,16 @@ impl<P: Simulated> World<P, Kv> {
     fn begin_call(&mut self, c: usize) {
         let is_slow = self.progress.calm.is_some() && self.has_slow_disks();
         let client = &mut self.workload.clients[c];
-        let (op, consistency, tag) = match client
-            .session
-            .map(|session| self.workload.sessions.get_mut(&session))
-        {
-            Some(None) => (Op::OpenSession, Consistency::Linearizable, None),
-            session => {
-                let (op, consistency) = client.requests.next(&mut client.rng);
-                let mut tag = None;
-                if let Some((session, numbers)) = session.flatten().filter(|_| !op.is_read_only()) {
-                    let Some(numbers) = numbers.allocate(1) else {
-                        client.requests.put_back(op);
-                        return self.queue.at(self.now + client.rng.between(1, 20_000), SimEvent::Client(c));
-                    };
-                    tag = Some(SessionTag { session: *session, sequence: numbers.start });
-                }
-                (op, consistency, tag)
-            }
-        };
+        let (op, consistency) = client.next_request(&self.workload.sessions);
+        let session = client.session.and_then(|session| self.workload.sessions.get_mut(&session));
+        let mut tag = None;
+        if let Some((session, numbers)) = session.filter(|_| !op.is_read_only()) {
+            let Some(numbers) = numbers.allocate(1) else {
+                client.requests.put_back(op);
+                return self.queue.at(self.now + client.rng.between(1, 20_000), SimEvent::Client(c));
+            };
+            tag = Some(SessionTag { session: *session, sequence: numbers.start });
+        }
         let retry = match tag {
             Some(_) => Retry::InSession,
             None if op.is_read_only() || op == Op::OpenSession => Retry::Always,
@@ -157,9 +163,8 @@ impl<P: Simulated> World<P, Kv> {
             client.rng.between(FIRST_ATTEMPT.0, if is_slow { LONGEST_SLOW_ATTEMPT } else { FIRST_ATTEMPT.1 });
         let deadline = self.now + client.rng.between(CALL.0, CALL.1).max(first);
         let attempts = Attempts::new(retry, time(deadline), Duration::from_micros(first));
-        let is_recorded = !matches!(op, Op::Lease(_) | Op::Alarm(_) | Op::Auth(_) | Op::PinSnapshot);
         let call = || Call { client: c as u64, session: tag, op: op.clone(), consistency };
-        let ticket = is_recorded.then(|| self.workload.recorder.invoke(self.now, call()));
+        let ticket = is_recorded(&op).then(|| self.workload.recorder.invoke(self.now, call()));
         let command = Command { session: tag, op };
         client.current = Some(PendingCall { ticket, command, consistency, began: self.now, attempts });
         self.observed.stats.operations += 1;
@@ -270,11 +275,10 @@ impl<P: Simulated> World<P, Kv> {
             self.mix(response.revision() as u64 ^ (c as u64) << 48);
             self.workload.clients[c].requests.learn(response);
         }
-        let Kv { clients, sessions, settings, recorder, restores, .. } = &mut self.workload;
+        let Kv { clients, sessions, settings, recorder, .. } = &mut self.workload;
         let client = &mut clients[c];
         let Some(current) = client.current.take() else { return };
         if let (CallOutcome::Ok(Response::OpenSession(opened)), Some(session)) = (&outcome, client.session) {
-            restores.sessions.insert(opened.session);
             sessions
                 .entry(session)
                 .or_insert((opened.session, SequenceNumbers::new(settings.store.session_window)));
@@ -287,7 +291,11 @@ impl<P: Simulated> World<P, Kv> {
             let is_answered = matches!(outcome, CallOutcome::Ok(_) | CallOutcome::Error(_));
             recorder.complete(self.now, ticket, is_answered.then_some(client.node as u64 + 1), outcome);
         }
-        let pause = client.rng.below(2 * client.pause) + 1;
+        let pause = if settings.is_bursty {
+            client.pause - self.now % client.pause
+        } else {
+            client.rng.below(2 * client.pause) + 1
+        };
         self.queue.at(self.now + pause, SimEvent::Client(c));
     }
 }

@@ -9,8 +9,10 @@ use super::Kv;
 use super::watchers::{Expected, WatchSpan};
 use crate::world::World;
 
-/// The size of a report, in bytes: enough to keep up with the clients.
+/// The size of a report, in bytes, and how many a node sends at a time: enough to keep up with the clients, even if the
+/// store reads only a few changes for each.
 const REPORT_BYTES: usize = 1 << 20;
+const MOST_REPORTS: usize = 20;
 
 /// What the gateway has accepted, and its watches at the current members.
 #[derive(Debug, Default)]
@@ -51,9 +53,18 @@ impl GatewayWatch {
 }
 
 impl<P: Simulated> World<P, Kv> {
-    /// A node sends the gateway its next report, if the gateway takes one.
+    /// A node sends the gateway its next reports.
     pub(super) fn report_to_gateway(&mut self, n: usize) {
-        let Some(members) = self.clients.members_of_gateway() else { return };
+        for _ in 0..MOST_REPORTS {
+            if self.send_report(n) != Some(true) {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether the node has more to report; `None` if the gateway takes no report from it.
+    fn send_report(&mut self, n: usize) -> Option<bool> {
+        let members = self.clients.members_of_gateway()?;
         let (node, watch) = (&self.nodes[n], &mut self.workload.gateway_watch);
         let (from, max_bytes) = (watch.next_revision(), self.workload.settings.buffer_bytes);
         watch.current.take_if(|current| current.members != *members);
@@ -63,7 +74,7 @@ impl<P: Simulated> World<P, Kv> {
             members: members.clone(),
         });
         let position = members.0.iter().position(|id| *id == node.id).filter(|it| agreement.listens_to(*it));
-        let (Some(position), Some(replica)) = (position, &node.replica) else { return };
+        let (position, replica) = (position?, node.replica.as_ref()?);
         let read = replica.executor.state().changes(&KeyRange::ALL, next[position], REPORT_BYTES);
         let mut report = read.map_err(|Compacted { revision }| ReportEnd::Compacted(revision));
         if node.is_lying() {
@@ -74,6 +85,7 @@ impl<P: Simulated> World<P, Kv> {
         if let Ok(changes) = &report {
             next[position] = next[position].max(changes.through + 1);
         }
+        let has_more = next[position] <= replica.executor.state().revision();
         let WatchProgress { changes, restart, end } = agreement.on_report(position, report);
         for position in restart {
             next[position] = agreement.next_revision();
@@ -90,6 +102,7 @@ impl<P: Simulated> World<P, Kv> {
             watch.spans.push(WatchSpan::at(revision));
         }
         watch.current.take_if(|_| end.is_some());
+        Some(has_more)
     }
 
     /// The gateway must get all changes if no more than f of its replicas are missing among these.

@@ -35,7 +35,7 @@ use leases::LeaseHolder;
 use lockers::{Locker, LockerCall};
 use logins::Logins;
 use oracle::Answers;
-use restores::Restores;
+use restores::FormerCluster;
 use settings::Settings;
 use watchers::{WatchStream, Watcher};
 
@@ -56,7 +56,7 @@ pub(crate) struct Kv {
     /// For each node.
     programs: Vec<Programs>,
     gateway_watch: GatewayWatch,
-    restores: Restores,
+    former: FormerCluster,
     recorder: Recorder,
     answers: Answers,
     summaries: Summaries,
@@ -203,7 +203,7 @@ impl Workload for Kv {
             sessions: BTreeMap::new(),
             logins: Logins::default(),
             gateway_watch: GatewayWatch::default(),
-            restores: Restores::default(),
+            former: FormerCluster::default(),
             programs: participants.members().into_iter().chain(participants.twins()).map(programs).collect(),
             recorder: Recorder::new(Header {
                 protocol: protocol.to_owned(),
@@ -281,7 +281,6 @@ impl Workload for Kv {
             programs.locker.judge(node.name(), &expected.changes)?;
         }
         world.workload.gateway_watch.judge(&expected)?;
-        world.workload.restores.judge(&world.workload.logins)?;
         match consensusctl_check::check_with(&report.history, &witness, &Limits::steps(CHECK_STEPS)) {
             Verdict::Passed { .. } => {}
             Verdict::Violated(why) => return Err(Violation::new("linearizability", why.to_string())),
@@ -365,8 +364,8 @@ impl Workload for Kv {
         world.publish(node)
     }
 
-    fn restore(&mut self, backup: State<Store>, cluster_id: u64) -> Option<State<Store>> {
-        Some(self.restores.restore(backup.machine, cluster_id))
+    fn run_former_cluster<P: Simulated>(world: &mut World<P, Self>, rng: &mut Rng) -> Option<State<Store>> {
+        Some(world.run_former_cluster(rng))
     }
 
     fn on_fault(&mut self, now: u64, what: String) {

@@ -9,21 +9,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consensusctl_check::Witness;
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
-use consensusctl_core::{Configuration, Decode as _, Index, Proposal, ReadId, RequestId, State};
+use consensusctl_core::{Committed, Configuration, Decode as _, Index, Proposal, ReadId, RequestId, State};
 use consensusctl_engine::{ApplyResult, Ticket, apply_slot};
 use consensusctl_kv::{
     KvError, LeaseOp, LeaseResponse, LeaseResult, Maintenance, Model, Op, Payload, Read, Reply, Response,
+    Store,
 };
 
 use super::Kv;
 use super::eavesdroppers::OpenSights;
 use super::leases::ExpiryVotes;
+use super::restores::FormerCluster;
 use super::watchers::Expected;
 use crate::invariants::difference::first_difference;
-use crate::workload::Workload as _;
-use crate::world::World;
 use crate::world::event::AttemptResult;
 use crate::world::node::ClientRequest;
+use crate::world::{CLUSTER_ID, World};
 
 /// What callers have asked honest nodes, and were told.
 #[derive(Debug, Default)]
@@ -40,7 +41,7 @@ impl Answers {
         &mut self,
         node: usize,
         ticket: Ticket,
-        request: &ClientRequest<consensusctl_kv::Store>,
+        request: &ClientRequest<Store>,
         committed: Index,
     ) -> CheckResult {
         match (ticket, request) {
@@ -124,6 +125,8 @@ fn compare(request: &impl std::fmt::Display, index: Index, found: &Reply, expect
 struct Oracle<'a> {
     model: Model,
     answers: &'a Answers,
+    /// The cluster whose backup has been restored.
+    former: Option<&'a FormerCluster>,
     executed: BTreeSet<RequestId>,
     expiry_votes: ExpiryVotes,
     compactions: BTreeSet<i64>,
@@ -134,6 +137,19 @@ impl Oracle<'_> {
     fn judge_reads(&mut self, index: Index) -> CheckResult {
         let mut reads = self.answers.reads.get(&index).into_iter().flatten();
         reads.try_for_each(|(read, reply)| compare(&read.op, index, reply, &self.model.read(read, reply)))
+    }
+
+    fn judge_slot<P: Simulated>(&mut self, store: &mut State<Store>, slot: &Committed) -> CheckResult {
+        slot.configuration.iter().for_each(|members| self.model.reconfigure(members, P::FAULT_MODEL));
+        self.model.begin_slot(slot.index);
+        for (proposal, (_, result)) in
+            slot.proposals.iter().zip(apply_slot(store, slot, P::FAULT_MODEL, &mut ()))
+        {
+            if let ApplyResult::Now { reply, .. } = result {
+                self.judge_command(slot.index, proposal, &reply)?;
+            }
+        }
+        Ok(())
     }
 
     fn judge_command(&mut self, index: Index, proposal: &Proposal, reply: &Reply) -> CheckResult {
@@ -150,6 +166,7 @@ impl Oracle<'_> {
         }
         compare(&payload, index, reply, &self.model.apply(origin, &payload, reply))?;
         self.answers.judge_caller(proposal, &payload, reply)?;
+        self.former.map_or(Ok(()), |former| former.check_reply(reply))?;
         self.compactions.insert(self.model.compacted());
         match (payload, reply) {
             (Payload::Client(_, command), Ok(response)) => match command.op {
@@ -183,10 +200,10 @@ impl<P: Simulated> World<P, Kv> {
     pub(super) fn replay(&self) -> CheckResult<(Witness, Expected)> {
         let participants = &self.plan.participants;
         let bootstrap = Configuration::without_addresses(participants.bootstrap());
-        let mut store = State::new(self.workload.machine(), &bootstrap, P::FAULT_MODEL);
         let mut oracle = Oracle {
             model: Model::with_config(self.workload.settings.store.clone()),
             answers: &self.workload.answers,
+            former: None,
             executed: BTreeSet::new(),
             expiry_votes: ExpiryVotes::new(participants.adversaries().into_iter().collect()),
             compactions: BTreeSet::new(),
@@ -194,23 +211,28 @@ impl<P: Simulated> World<P, Kv> {
         };
         self.workload.logins.all().for_each(|(delegation, signer)| oracle.model.learn(delegation, *signer));
         oracle.model.reconfigure(&bootstrap, P::FAULT_MODEL);
-        oracle.judge_reads(Index::ZERO)?;
-        let (order, mut measured) = (self.observed.agreement.order(), -1);
+        let ((mut store, order), mut measured) = (self.first_state(), -1);
+        if store.applied > Index::ZERO {
+            let mut former = self.empty_state();
+            self.workload
+                .former
+                .order
+                .iter()
+                .try_for_each(|slot| oracle.judge_slot::<P>(&mut former, slot))?;
+            oracle.model.restore(CLUSTER_ID, store.applied);
+            // Whatever epoch the store has chosen, these are no better than forged ones.
+            self.workload.former.logins.iter().for_each(|login| oracle.model.learn(login, [0; 32]));
+            oracle.former = Some(&self.workload.former);
+        }
+        oracle.judge_reads(store.applied)?;
         let mut sights =
             OpenSights::new(self.workload.programs.iter().flat_map(|it| &it.eavesdropper.sights));
         for slot in order {
-            slot.configuration.iter().for_each(|members| oracle.model.reconfigure(members, P::FAULT_MODEL));
-            oracle.model.begin_slot(slot.index);
-            for (proposal, (_, result)) in
-                slot.proposals.iter().zip(apply_slot(&mut store, slot, P::FAULT_MODEL, &mut ()))
-            {
-                if let ApplyResult::Now { reply, .. } = result {
-                    oracle.judge_command(slot.index, proposal, &reply)?;
-                }
-            }
+            oracle.judge_slot::<P>(&mut store, slot)?;
             oracle.judge_reads(slot.index)?;
             sights.judge(&mut oracle.model, slot.index)?;
-            if !store.is_compacting() && (store.compacted() > measured || slot.index.0 == order.len() as u64)
+            if !store.is_compacting()
+                && (store.compacted() > measured || slot.index == self.observed.agreement.last())
             {
                 measured = store.compacted();
                 let (found, expected) = ((store.bytes(), store.memory()), oracle.model.size());

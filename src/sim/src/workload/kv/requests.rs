@@ -16,7 +16,7 @@ use consensusctl_kv::{
 use super::settings::Settings;
 
 /// How many keys a transaction writes to fill the store. The protocols' small limit for requests allows this.
-const BULK: usize = 50;
+pub(super) const BULK: usize = 50;
 
 /// Draws the requests of one client.
 #[derive(Debug)]

@@ -1,76 +1,122 @@
-//! [`Restores`]: what the clients of a cluster can do with a new one that has started from its backup.
+//! [`FormerCluster`]: the cluster from whose backup some runs start.
+//!
+//! It has the run's own clients. They stay connected, so they go on with its sessions and leases, and try its logins.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use consensusctl_core::machine::{ClientTable, Context};
-use consensusctl_core::simulation::{CheckResult, Violation};
-use consensusctl_core::{
-    Encode as _, Index, NodeId, Proposal, RequestId, State, StateMachine as _, WallTime,
+use consensusctl_check::Call;
+use consensusctl_coordination::SequenceNumbers;
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
+use consensusctl_core::{Committed, Encode as _, Epoch, Index, NodeId, Proposal, RequestId, State, WallTime};
+use consensusctl_engine::{ApplyResult, apply_slot};
+use consensusctl_kv::{
+    Command, Delegation, KvError, Maintenance, Op, Payload, Reply, Response, SessionTag, Store,
 };
-use consensusctl_kv::{Command, Credential, Op, Payload, RangeRequest, Read, Response, Store};
 
-use super::logins::Logins;
+use super::Kv;
+use super::leases::expiry_vote;
+use crate::world::{CLUSTER_ID, World};
 
-/// When the clients of a new cluster open their sessions: at another time than any of the old one.
-const RESTORED_AT: WallTime = WallTime(u64::MAX >> 20);
+/// The incarnation of its nodes. No wall clock of a run gets that far.
+const INCARNATION: u64 = 1 << 60;
 
-/// The stores of the new clusters, and the sessions that the old one has opened, before and after the backups.
+/// What the former cluster has done. Its nodes had the ids of the bootstrap members.
 #[derive(Debug, Default)]
-pub(super) struct Restores {
-    /// Each with the store of its backup.
-    stores: Vec<(Store, Store)>,
-    pub(super) sessions: BTreeSet<u64>,
+pub(super) struct FormerCluster {
+    /// The slots that the backup covers.
+    pub(super) order: Vec<Committed>,
+    /// The sessions that it has opened, before and after the backup.
+    sessions: BTreeSet<u64>,
+    /// The delegations that its users have made.
+    pub(super) logins: Vec<Arc<Delegation>>,
 }
 
-impl Restores {
-    pub(super) fn restore(&mut self, backup: Store, cluster_id: u64) -> State<Store> {
-        let store = backup.clone().for_new_cluster(cluster_id, Index(1));
-        self.stores.push((store.clone(), backup));
-        store.into()
+impl FormerCluster {
+    /// A client that is still connected would get the cached replies of another.
+    pub(super) fn check_reply(&self, reply: &Reply) -> CheckResult {
+        match reply {
+            Ok(Response::OpenSession(new)) if self.sessions.contains(&new.session) => {
+                let detail = format!("a restored cluster hands out the id of session {} again", new.session);
+                Err(Violation::new("restores-forget-clients", detail))
+            }
+            _ => Ok(()),
+        }
     }
+}
 
-    /// No session and no login of the old cluster means anything in a new one. Otherwise, a client that is still
-    /// connected would get the cached replies of another.
-    pub(super) fn judge(&self, logins: &Logins) -> CheckResult {
-        let fails = |what: String| Err(Violation::new("restores-forget-clients", what));
-        for (mut store, backup) in self.stores.iter().cloned() {
-            let data =
-                |it: &Store| (it.revision(), it.hash_kv(0), it.leases().is_empty(), it.auth_status().enabled);
-            if data(&store) != data(&backup) {
-                return Err(Violation::new(
-                    "backups-restore",
-                    "a restored store has other data than its backup",
-                ));
-            }
-            if store.sessions() > 0 {
-                return fails("a restored store has sessions of the old cluster".to_owned());
-            }
-            let command =
-                Payload::Client(Credential::Anonymous, Command { session: None, op: Op::OpenSession })
-                    .to_bytes();
-            for counter in 1..=2 * self.sessions.len() as u64 {
-                let id = RequestId { origin: NodeId(1), incarnation: RESTORED_AT.0, counter };
-                let proposal = Proposal { id, time: RESTORED_AT, command: command.clone() };
-                let mut context = Context { clients: &mut ClientTable::default(), reply_bytes: 0 };
-                if let Ok(Response::OpenSession(new)) = store.apply(&proposal, &mut context)
-                    && self.sessions.contains(&new.session)
-                {
-                    return fails(format!(
-                        "a restored store hands out the id of session {} again",
-                        new.session
-                    ));
-                }
-            }
-            let op = Op::Range(RangeRequest { key: "any".into(), ..RangeRequest::default() });
-            let read = |(login, _): &(Arc<_>, _)| Read {
-                credential: Credential::Delegation(Arc::clone(login)),
-                op: op.clone(),
-            };
-            if store.auth_status().enabled && logins.all().any(|login| store.query(&read(login)).is_ok()) {
-                return fails("a restored store accepts a login of the old cluster".to_owned());
+impl<P: Simulated> World<P, Kv> {
+    /// Runs the former cluster, and returns the state with which the new one starts.
+    pub(super) fn run_former_cluster(&mut self, rng: &mut Rng) -> State<Store> {
+        let (mut state, clients) = (self.empty_state(), self.workload.clients.len() as u64);
+        let origins = self.plan.participants.bootstrap();
+        for _ in 0..rng.between(1, 200) {
+            let origin = *rng.pick(&origins);
+            if rng.chance(50) && !self.plan.participants.adversaries().contains(&origin) {
+                let expired = state.leases().renewed_after(0).take(1).map(expiry_vote).collect();
+                let now = self.wall_time(0).0 / 1000;
+                let vote = [Maintenance::NoSpace, Maintenance::Time(now), Maintenance::ExpireLeases(expired)];
+                let _ =
+                    self.execute_former(&mut state, origin, &Payload::Maintenance(rng.pick(&vote).clone()));
+            } else {
+                self.call_former(&mut state, origin, rng.below(clients) as usize);
             }
         }
-        Ok(())
+        let (backup, covered) = (state.machine.clone(), self.workload.former.order.len());
+        // This session is lost with the cluster.
+        self.workload.sessions.pop_first();
+        for c in 0..clients as usize {
+            if self.workload.clients[c].session.is_some_and(|it| !self.workload.sessions.contains_key(&it)) {
+                self.call_former(&mut state, origins[0], c);
+            }
+        }
+        let Kv { former, logins, .. } = &mut self.workload;
+        former.order.truncate(covered);
+        former.logins = logins.all().map(|(delegation, _)| Arc::clone(delegation)).collect();
+        backup.for_new_cluster(CLUSTER_ID, Index(1)).into()
+    }
+
+    /// A client makes its next call, and gets the reply at once.
+    fn call_former(&mut self, state: &mut State<Store>, origin: NodeId, c: usize) {
+        let now = self.wall_time(0);
+        let Kv { clients, sessions, logins, .. } = &mut self.workload;
+        let client = &mut clients[c];
+        let credential = logins.log_in(client.user, origin, state, now);
+        let (op, consistency) = client.next_request(sessions);
+        let session = client.session.and_then(|it| sessions.get_mut(&it)).filter(|_| !op.is_read_only());
+        let tag = session.and_then(|(session, numbers)| {
+            let sequence = numbers.allocate(1)?.start;
+            numbers.release(sequence);
+            Some(SessionTag { session: *session, sequence })
+        });
+        let payload = Payload::Client(credential, Command { session: tag, op: op.clone() });
+        let reply = self.execute_former(state, origin, &payload);
+        let Kv { clients, sessions, settings, former, recorder, .. } = &mut self.workload;
+        if let Ok(response) = &reply {
+            clients[c].requests.learn(response);
+        }
+        if reply == Err(KvError::SessionExpired) {
+            sessions.retain(|_, (id, _)| Some(*id) != tag.map(|tag| tag.session));
+            return clients[c].requests.put_back(op);
+        }
+        if let (Ok(Response::OpenSession(opened)), Some(session)) = (&reply, clients[c].session) {
+            former.sessions.insert(opened.session);
+            sessions.insert(session, (opened.session, SequenceNumbers::new(settings.store.session_window)));
+        } else if super::client::is_recorded(&op) && op != Op::OpenSession {
+            let at = 2 * state.applied.0;
+            let ticket = recorder.invoke(at, Call { client: c as u64, session: None, op, consistency });
+            recorder.complete(at + 1, ticket, None, super::outcome_of(reply));
+        }
+    }
+
+    fn execute_former(&mut self, state: &mut State<Store>, origin: NodeId, payload: &Payload) -> Reply {
+        let index = state.applied.next();
+        let id = RequestId { origin, incarnation: INCARNATION, counter: index.0 };
+        let proposal = Proposal { id, time: WallTime(0), command: payload.to_bytes() };
+        let slot = Committed::new(index, Epoch::ZERO, vec![proposal]);
+        let result = apply_slot(state, &slot, P::FAULT_MODEL, &mut ()).pop();
+        self.workload.former.order.push(slot);
+        let Some((_, ApplyResult::Now { reply, .. })) = result else { unreachable!("the request is new") };
+        reply
     }
 }

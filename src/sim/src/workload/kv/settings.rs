@@ -8,6 +8,8 @@ use consensusctl_core::NodeId;
 use consensusctl_core::simulation::Rng;
 use consensusctl_kv::{Generator, HistoryLimits, StoreConfig, WatchLimits};
 
+use super::requests::BULK;
+
 /// What a member's own configuration file says about the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MemberLimits {
@@ -33,6 +35,8 @@ pub(super) struct Settings {
     pub(super) has_alarms: bool,
     /// Whether the clients of a user share a session, as the callers of a gateway do.
     pub(super) shares_sessions: bool,
+    /// Whether the clients begin their calls at the same moments, so that slots have several commands.
+    pub(super) is_bursty: bool,
     pub(super) usual: MemberLimits,
     /// A member that would keep no history, and allow no data.
     misconfigured: Option<NodeId>,
@@ -50,6 +54,8 @@ impl Settings {
             _ => numbered(3000),
         };
         let (store, watches) = (StoreConfig::default(), WatchLimits::default());
+        // A write that cannot be undone must fit, also one of many keys.
+        let small_result = if keys.len() > BULK { 4 << 10 } else { 1 << 10 };
         let history = HistoryLimits {
             revisions: rng.chance(250).then(|| *rng.pick(&[100, 400])),
             time: rng.chance(150).then(|| Duration::from_secs(*rng.pick(&[3, 15]))),
@@ -60,7 +66,7 @@ impl Settings {
                 session_window: *rng.pick(&[2, 4, store.session_window]),
                 session_reply_bytes: *rng.pick(&[200, store.session_reply_bytes]),
                 max_leases: *rng.pick(&[6, store.max_leases, store.max_leases]),
-                max_result_bytes: *rng.pick(&[4 << 10, store.max_result_bytes]),
+                max_result_bytes: *rng.pick(&[small_result, 4 << 10, store.max_result_bytes]),
                 max_examined: *rng.pick(&[10, store.max_examined, store.max_examined]),
                 max_reported_changes: *rng.pick(&[1, 20, store.max_reported_changes]),
                 // A compaction visits 4096 buckets: at once, or in dozens of steps.
@@ -81,6 +87,7 @@ impl Settings {
             has_users: rng.chance(350),
             has_alarms: rng.chance(150),
             shares_sessions: rng.chance(400),
+            is_bursty: rng.chance(400),
             usual: MemberLimits {
                 history,
                 quota: if rng.chance(150) { 100_000 + 300 * keys.len() as u64 } else { u64::MAX },
