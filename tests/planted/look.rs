@@ -1,7 +1,7 @@
 //! Looks for a planted bug: `look SECONDS PROTOCOL [OPTIONS]` sweeps until a run fails or the CPU time is used up. With
 //! `--exhaustive DEVIATIONS`, it checks the small cases instead. Prints the invariant that caught the bug, the number of
 //! runs or states and the CPU time, and exits with 3 if it was caught.
-//! `tests/planted/run` builds and calls it.
+//! `tests/planted/run` and `tests/coverage/run` build and call it.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "prints a row of the table")]
 
@@ -30,9 +30,12 @@ fn main() -> ExitCode {
         Some("pbft") => Simulator::of::<Pbft>(),
         Some(other) => panic!("no protocol is called {other}"),
     };
-    let mut options = RunOptions::default();
+    let (mut options, mut seeds) = (RunOptions::default(), u64::MAX);
+    let mut jobs = std::thread::available_parallelism().map_or(1, usize::from);
     while let (Some(name), Some(value)) = (args.next(), args.next()) {
         match name.as_str() {
+            "--seeds" => seeds = value.parse().expect("a number of seeds"),
+            "--jobs" => jobs = value.parse().expect("a number of jobs"),
             "--nodes" => options.nodes = Some(value.parse().expect("a number of nodes")),
             "--rate" => options.rate = value.parse().expect("a rate"),
             "--faults" => options.faults = FaultMix::parse(&value).expect("a list of faults"),
@@ -44,10 +47,10 @@ fn main() -> ExitCode {
             other => panic!("there is no option {other}"),
         }
     }
-    let jobs = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut round = Sweep { options, seeds: 4 * jobs as u64, jobs, guided: false };
+    let mut round = Sweep { options, seeds: 0, jobs, guided: false };
     let (mut runs, mut failed) = (0, None);
-    while failed.is_none() && cpu_seconds() < seconds {
+    while failed.is_none() && cpu_seconds() < seconds && runs < seeds {
+        round.seeds = (4 * jobs as u64).min(seeds - runs);
         let found = sweep(simulator, &round, &|_| {});
         runs += found.runs;
         failed = found.failure.and_then(|report| Some((report.seed, report.failure?)));
