@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use consensusctl_engine::telemetry::{Event, EventKind, read_jsonl};
+use consensusctl_telemetry::{Event, EventKind, read_jsonl};
 
 use crate::support::{Lab, Mode};
 

@@ -7,7 +7,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use consensusctl_engine::telemetry::{Version, WireVersions};
+use consensusctl_telemetry::{Version, WireVersions};
 
 use crate::support::{CommandOutput, Lab, Mode};
 

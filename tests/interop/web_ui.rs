@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, UNIX_EPOCH};
 
 use consensusctl_cluster::{FreePorts, free_ports};
-use consensusctl_engine::telemetry::{Event, EventKind};
+use consensusctl_telemetry::{Event, EventKind};
 use fantoccini::actions::{InputSource, MouseActions, PointerAction};
 use fantoccini::{Client, ClientBuilder, Locator};
 use hyper_util::client::legacy::connect::HttpConnector;

@@ -6,9 +6,9 @@ use consensusctl_core::{
     Attack, Decode as _, DesiredMember, Digest, Encode as _, MembershipRequest, NodeId, Proofs,
 };
 use consensusctl_engine::Attestation;
-use consensusctl_engine::telemetry::{ConfigurationReport, NodeStatus, Position, Recorded};
 use consensusctl_net::tls::ClientTls;
 use consensusctl_net::transport::{Effect, Rule};
+use consensusctl_telemetry::{ConfigurationReport, NodeStatus, Position, Recorded};
 use consensusctl_wal::DiskFault;
 use pb::control_service_client::ControlServiceClient;
 use tonic::{Response, Status};

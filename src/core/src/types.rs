@@ -171,6 +171,15 @@ impl fmt::Debug for Digest {
     }
 }
 
+/// Identifies a client request that is waiting for an answer at this node.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Ticket {
+    /// A command.
+    Command(RequestId),
+    /// A read.
+    Read(ReadId),
+}
+
 /// Identifies one proposal permanently. A proposal that is forwarded or resent keeps its id, and the engine executes
 /// each id once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Encode, Decode)]

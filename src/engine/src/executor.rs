@@ -9,10 +9,9 @@ use std::sync::Arc;
 use consensusctl_core::machine::Observer;
 use consensusctl_core::{
     Committed, Configuration, Digest, Epoch, FaultModel, Index, NodeId, Outcome, Proposal, ReadId, RequestId,
-    RequestStatus, SnapshotMeta, State, StateMachine, probe,
+    RequestStatus, SnapshotMeta, State, StateMachine, Ticket, probe,
 };
 
-use crate::Ticket;
 use crate::dedup::{ApplyResult, apply_slot};
 use crate::snapshot_store::{KeptState, SnapshotWork};
 

@@ -86,11 +86,9 @@ mod recovery;
 mod salvage;
 mod sequencer;
 mod snapshot_store;
-pub mod telemetry;
 
 pub use attestation::Attestation;
 pub use backup::{Backup, BackupError, BackupOrigin, backup_parts, write_attestation, write_backup};
-use consensusctl_core::{ReadId, RequestId};
 pub use dedup::{ApplyResult, apply_slot};
 pub use executor::{Executed, Executor, ExecutorWork, Installed, Query};
 pub use logger::{LogWork, Logged, Logger};
@@ -98,15 +96,6 @@ pub use recovery::{EngineConfig, OpenError, Opened, Recovery, open};
 pub use salvage::{Salvage, SalvageReport, Survivor, salvage};
 pub use sequencer::{Effects, Event, Sequencer};
 pub use snapshot_store::{KeptState, SnapshotResult, SnapshotStore, SnapshotWork};
-
-/// Identifies a client request that is waiting for an answer at this node.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Ticket {
-    /// A command.
-    Command(RequestId),
-    /// A read.
-    Read(ReadId),
-}
 
 #[cfg(test)]
 mod tests;

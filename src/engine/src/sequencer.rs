@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use consensusctl_core::{
     Attack, Decode, Encode, Index, Input, InstallProgress, Lsn, NodeId, Output, Pressure, Protocol, ReadId,
-    Receiving, RejectReason, Rejection, SnapshotPiece, StateMachine, Status, Time,
+    Receiving, RejectReason, Rejection, SnapshotPiece, StateMachine, Status, Ticket, Time,
 };
 
-use crate::Ticket;
 use crate::executor::{ExecutorWork, Installed};
 use crate::logger::LogWork;
 use crate::snapshot_store::SnapshotWork;

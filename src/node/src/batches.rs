@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 use std::sync::mpsc;
 
-use consensusctl_core::StateMachine;
-use consensusctl_engine::{ExecutorWork, Ticket};
+use consensusctl_core::{StateMachine, Ticket};
+use consensusctl_engine::ExecutorWork;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::yield_now;
 

@@ -10,9 +10,9 @@ use consensusctl_core::{
     Attack, Configuration, DataId, FaultModel, Keys, NodeId, Protocol, Scheme, SecretKey, StateMachine,
     TrustedCheckpoint,
 };
-use consensusctl_engine::telemetry::{Version, WireVersions};
 use consensusctl_net::tls::{CertificateAuthority, ClientPolicy, Credentials};
 use consensusctl_net::transport::Rule;
+use consensusctl_telemetry::{Version, WireVersions};
 use consensusctl_wal::{DiskFault, WalOptions};
 
 use crate::runtime::clock::wall_time;

@@ -9,11 +9,11 @@ use consensusctl_coordination::Removals;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Attack, Committed, Configuration, Epoch, FaultModel, Index, Input, LostCommit, Message as _, NodeId,
-    Pressure, Protocol, RequestId, Role, Shortage, StateMachine, TraceEvent,
+    Pressure, Protocol, RequestId, Role, Shortage, StateMachine, Ticket, TraceEvent,
 };
-use consensusctl_engine::telemetry::{EventKind, MessageId, MessageRecord, NodeStatus, RawEvent, Recorder};
-use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer, Ticket};
+use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer};
 use consensusctl_net::transport::{Gate, Inbox, InboxSender, Links, Received};
+use consensusctl_telemetry::{EventKind, MessageId, MessageRecord, NodeStatus, RawEvent, Recorder};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep_until};

@@ -11,12 +11,10 @@ use consensusctl_core::{
     Attack, Configuration, Digest, FaultModel, Index, NodeId, Proofs, Proposal, ReadId, RejectReason,
     Rejection, RequestId, State, StateMachine, Time,
 };
-use consensusctl_engine::telemetry::{
-    EventKind, Histogram, NodeStatus, Position, RawEvent, Recorded, Recorder,
-};
 use consensusctl_engine::{Attestation, ExecutorWork};
 use consensusctl_net::tls::Credentials;
 use consensusctl_net::transport::{LinkFaults, Rule};
+use consensusctl_telemetry::{EventKind, Histogram, NodeStatus, Position, RawEvent, Recorded, Recorder};
 use consensusctl_wal::{DiskFault, DiskFaults, bytes_on_disk};
 use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use consensusctl_core::{
-    Attack, Configuration, Digest, Index, NodeId, Proofs, Proposal, ReadId, State, StateMachine,
+    Attack, Configuration, Digest, Index, NodeId, Proofs, Proposal, ReadId, State, StateMachine, Ticket,
 };
-use consensusctl_engine::telemetry::{Histogram, NodeStatus};
-use consensusctl_engine::{Executor, ExecutorWork, LogWork, Query, SnapshotWork, Ticket};
+use consensusctl_engine::{Executor, ExecutorWork, LogWork, Query, SnapshotWork};
+use consensusctl_telemetry::{Histogram, NodeStatus};
 use consensusctl_wal::{Preparation, Prepared};
 use tokio::sync::oneshot;
 

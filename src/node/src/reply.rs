@@ -3,10 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use consensusctl_core::Rejection;
-use consensusctl_engine::Ticket;
-use consensusctl_engine::telemetry::{RawEvent, Recorder};
+use consensusctl_core::{Rejection, Ticket};
 use consensusctl_net::spans::Phases;
+use consensusctl_telemetry::{RawEvent, Recorder};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 

@@ -10,11 +10,11 @@ use consensusctl_core::machine::{Observer, PIECE_BYTES};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{FaultModel, NodeId, StateMachine};
-use consensusctl_engine::telemetry::{EventKind, RawEvent, Recorder, Terms};
 use consensusctl_engine::{self as engine, EngineConfig, OpenError, Opened};
 use consensusctl_net::transport::{
     self, Acceptor, BadAddress, Gate, InboxSender, LinkFaults, LinkSetup, Links, SharedHandshake,
 };
+use consensusctl_telemetry::{EventKind, RawEvent, Recorder, Terms};
 use consensusctl_wal::{DiskFault, DiskFaults, RealDisk, Run, WalOptions};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc as async_mpsc, watch};

@@ -2,8 +2,8 @@
 
 use consensusctl_core::testing::SingleNode;
 use consensusctl_core::{Attack, RejectReason, Rejection};
-use consensusctl_engine::telemetry::{Event, EventKind, Position};
 use consensusctl_kv::{Command, Op, Payload, PutRequest, RangeRequest, Read, Response};
+use consensusctl_telemetry::{Event, EventKind, Position};
 use consensusctl_wal::WalOptions;
 use tempfile::TempDir;
 

@@ -17,10 +17,10 @@ use consensusctl_core::{
     Message, MessageKind, Protocol, ProvenMembers, TrustedCluster, Vocabulary, VotingClient,
 };
 use consensusctl_engine as engine;
-use consensusctl_engine::telemetry::{Event, EventKind};
 use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::Store;
 use consensusctl_node::{NodeConfig, StartError};
+use consensusctl_telemetry::{Event, EventKind};
 use consensusctl_wal::{RealDisk, WalError, WalOptions};
 
 use crate::{Node, StoreLimits};

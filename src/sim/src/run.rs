@@ -8,7 +8,7 @@ use std::sync::Once;
 use consensusctl_check::History;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Probe, ProbeKind, Simulated, Violation};
 use consensusctl_core::{FaultModel, NodeId, Scheme};
-use consensusctl_engine::telemetry::Event;
+use consensusctl_telemetry::Event;
 use serde::Serialize;
 
 use crate::nemesis::faults::FaultMix;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use consensusctl_core::simulation::{Rng, Simulated as _};
 use consensusctl_core::{Decode, Encode, NodeId, Scheme, SimpleStateMachine};
-use consensusctl_engine::telemetry::EventKind;
 use consensusctl_pbft::Pbft;
 use consensusctl_raft::Raft;
+use consensusctl_telemetry::EventKind;
 
 use super::*;
 

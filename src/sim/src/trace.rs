@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use consensusctl_engine::telemetry::{Event, MessageId};
+use consensusctl_telemetry::{Event, MessageId};
 
 /// How much of a run is traced. Tracing costs more than the run itself, so sweeps do without it and repeat a failed
 /// run.

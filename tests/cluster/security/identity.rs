@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use consensusctl_client::ControlClient;
 use consensusctl_cluster::config::{ClusterConfig, Draft};
-use consensusctl_engine::telemetry::NodeStatus;
 use consensusctl_net::tls::ClientTls;
 use consensusctl_server::registry::Entry;
+use consensusctl_telemetry::NodeStatus;
 use tokio::runtime::Runtime;
 
 use crate::support::{Lab, Mode, Node, eventually};

@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use consensusctl_cluster::{AnyCluster, ChangeProgress, DesiredMembers, PendingChange};
 use consensusctl_core::Index;
 use consensusctl_core::text::counted;
-use consensusctl_engine::telemetry::{ConfigurationReport, MemberReport};
 use consensusctl_server::registry::Entry;
+use consensusctl_telemetry::{ConfigurationReport, MemberReport};
 use indicatif::ProgressBar;
 
 use crate::shell::parse;

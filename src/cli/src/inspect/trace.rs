@@ -8,11 +8,11 @@ use clap::{Args, Subcommand, ValueEnum};
 use consensusctl_cluster::{ClusterStatus, EventCollector, EventLimits};
 use consensusctl_core::text::{counted, shell_path};
 use consensusctl_core::{MessageKind, NodeId, Role};
-use consensusctl_engine::telemetry;
-use consensusctl_engine::telemetry::{Event, EventKind};
 use consensusctl_lab::ui::picture;
 use consensusctl_lab::ui::picture::Caption;
 use consensusctl_server::registry;
+use consensusctl_telemetry as telemetry;
+use consensusctl_telemetry::{Event, EventKind};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::shell::parse;

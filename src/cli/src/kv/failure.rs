@@ -6,8 +6,8 @@ use consensusctl_client::Error;
 use consensusctl_client::proto::Reason;
 use consensusctl_cluster::{ClusterDir, Connector};
 use consensusctl_core::RejectReason;
-use consensusctl_engine::telemetry::NodeStatus;
 use consensusctl_kv::KvError;
+use consensusctl_telemetry::NodeStatus;
 
 use crate::{CliError, CliResult};
 

@@ -1,7 +1,7 @@
 //! Conversions of a node's status, attack and events to and from the messages of `ControlService`.
 
 use consensusctl_core::{Attack, NodeId};
-use consensusctl_engine::telemetry::{ConfigurationReport, Event, MemberReport, MessageId, NodeStatus};
+use consensusctl_telemetry::{ConfigurationReport, Event, MemberReport, MessageId, NodeStatus};
 
 use super::pb::control as pb;
 
@@ -90,7 +90,7 @@ pub(crate) fn event_of(node: NodeId, event: pb::Event) -> Option<Event> {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_engine::telemetry::EventKind;
+    use consensusctl_telemetry::EventKind;
 
     use super::*;
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_core::testing::{Toy, ToyMessage};
 use consensusctl_core::{Scheme, SecretKey};
-use consensusctl_engine::telemetry::MessageId;
 use consensusctl_kv::{PutRequest, PutResponse, RangeRequest, RangeResponse};
 use consensusctl_net::transport::{InboxSender, Received};
+use consensusctl_telemetry::MessageId;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::calls::{Call, CallResult};

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use consensusctl_client::{ControlClient, Error as ClientError};
-use consensusctl_engine::telemetry::NodeStatus;
+use consensusctl_telemetry::NodeStatus;
 
 use crate::config::ClusterConfig;
 use crate::observe::status::until;

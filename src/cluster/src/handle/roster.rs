@@ -1,6 +1,6 @@
 //! The nodes of a cluster, and what is known about them without asking them.
 
-use consensusctl_engine::telemetry::NodeStatus;
+use consensusctl_telemetry::NodeStatus;
 
 use crate::config::ClusterConfig;
 use crate::{Info, LinkFault, NodeInfo, Partition};

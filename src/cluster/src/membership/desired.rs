@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use consensusctl_core::text::joined;
 use consensusctl_core::{DesiredMember, Index, MemberRole, MembershipRequest, NodeId};
-use consensusctl_engine::telemetry::{ConfigurationReport, MemberReport};
+use consensusctl_telemetry::{ConfigurationReport, MemberReport};
 use serde::{Deserialize, Serialize};
 
 use crate::faults::node_list;

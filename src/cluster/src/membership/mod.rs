@@ -16,7 +16,7 @@ use catch_up::CatchUpEstimator;
 use consensusctl_client::Error as ClientError;
 use consensusctl_client::proto::Reason;
 use consensusctl_core::{Index, MembershipRequest};
-use consensusctl_engine::telemetry::ConfigurationReport;
+use consensusctl_telemetry::ConfigurationReport;
 use desired::DesiredMembers;
 use hosts::{how_to_join, link_host_folders};
 use tokio::time::Instant;

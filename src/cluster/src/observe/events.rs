@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use consensusctl_client::ControlClient;
 use consensusctl_core::NodeId;
-use consensusctl_engine::telemetry::{Clocks, Event, EventKind, Position, Recorded};
+use consensusctl_telemetry::{Clocks, Event, EventKind, Position, Recorded};
 use tokio::task::JoinSet;
 
 use crate::{Access, NodeInfo, NodeState, Roster};

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use consensusctl_core::text::joined;
 use consensusctl_core::{Index, NodeId};
-use consensusctl_engine::telemetry::ConfigurationReport;
+use consensusctl_telemetry::ConfigurationReport;
 
 use super::keys;
 use crate::config::{ClusterConfig, FIRST_CLIENT};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::PublicKey;
-use consensusctl_engine::telemetry::ConfigurationReport;
+use consensusctl_telemetry::ConfigurationReport;
 use consensusctl_wal::{RealDisk, clean, in_use, is_spent, read_as_far_as_possible};
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_engine::telemetry::Version;
+use consensusctl_telemetry::Version;
 use tokio::process::Command;
 
 use super::operations::Progress;

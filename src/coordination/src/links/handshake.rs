@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consensusctl_core::{Lsn, NodeId, SecretKey, Time, probe};
-use consensusctl_engine::telemetry::WireVersions;
+use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{PeerMarkers, RollbackMarker, Run, SignedMarker};
 
 /// A process that has sent no handshake for this long, a few probes, has probably ended.

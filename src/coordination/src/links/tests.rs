@@ -1,7 +1,7 @@
 //! Tests of the handshake.
 
 use consensusctl_core::{DataId, Lsn, NodeId, Scheme, SecretKey, Time};
-use consensusctl_engine::telemetry::WireVersions;
+use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{PeerMarkers, RollbackMarker, Run};
 
 use super::handshake::{Greeting, Handshake, HandshakeSetup, OLD_COPY, RECENT};

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use consensusctl_core::machine::PIECE_BYTES;
 use consensusctl_core::{
     Committed, Configuration, DataId, Encode, Epoch, Index, Input, Keys, Lsn, NodeId, Proposal, RequestId,
-    Time, WallTime,
+    Ticket, Time, WallTime,
 };
 use consensusctl_kv::{Command, Op, PutRequest, RangeRequest, Reply, Store};
 use consensusctl_raft::{Options, Raft};

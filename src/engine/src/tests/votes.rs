@@ -10,7 +10,7 @@ use consensusctl_core::testing::SingleNode;
 use consensusctl_core::{
     Committed, Configuration, DataId, Encode, Epoch, Index, Input, Install, InstallProgress, Keys, NoOptions,
     NodeId, Outcome, PieceRequest, Proposal, ReadId, Release, RequestId, RequestStatus, SnapshotMeta,
-    SnapshotPiece, Time, WallTime,
+    SnapshotPiece, Ticket, Time, WallTime,
 };
 use consensusctl_kv::{Command, Op, PutRequest, RangeRequest, Reply, Response, Store};
 use consensusctl_wal::{FaultyDisk, WalOptions};

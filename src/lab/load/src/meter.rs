@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use consensusctl_client::{ControlClient, Error};
 use consensusctl_cluster::Access;
-use consensusctl_engine::telemetry::Totals;
+use consensusctl_telemetry::Totals;
 use procfs_core::FromRead;
 use procfs_core::process::Stat;
 use serde::Serialize;

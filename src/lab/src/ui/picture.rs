@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use consensusctl_core::MessageKind;
-use consensusctl_engine::telemetry::Event;
+use consensusctl_telemetry::Event;
 use serde_json::json;
 
 /// The modules of the web UI, in the order in which they use each other.
@@ -54,7 +54,7 @@ fn inline(module: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_engine::telemetry::EventKind;
+    use consensusctl_telemetry::EventKind;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use consensusctl_engine::telemetry::{Event, EventKind, MessageId};
+use consensusctl_telemetry::{Event, EventKind, MessageId};
 
 /// How many delivered messages, and how many other common events, remain of a batch: about as many as the diagram
 /// draws.

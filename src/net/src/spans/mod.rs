@@ -13,7 +13,7 @@
 //!
 //! # Left out
 //!
-//! Messages between nodes carry no trace, because one message serves many requests. [`consensusctl_engine::telemetry`]
+//! Messages between nodes carry no trace, because one message serves many requests. [`consensusctl_telemetry`]
 //! shows them.
 
 mod export;

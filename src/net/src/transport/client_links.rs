@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use consensusctl_core::transport::{Identity, Wire};
 use consensusctl_core::{Keys, NodeId};
-use consensusctl_engine::telemetry::{LinkCounters, Recorder};
+use consensusctl_telemetry::{LinkCounters, Recorder};
 
 use super::connection::dial::{BadAddress, Dialer, Dialing};
 use super::faults::LinkFaults;

@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use consensusctl_engine::telemetry::LinkCounters;
+use consensusctl_telemetry::LinkCounters;
 
 /// The live counters.
 #[derive(Debug, Default)]

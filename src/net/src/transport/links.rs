@@ -6,7 +6,7 @@ use std::sync::Arc;
 use consensusctl_coordination::AddressBook;
 use consensusctl_core::transport::{Identity, Wire};
 use consensusctl_core::{Configuration, Keys, NodeId};
-use consensusctl_engine::telemetry::{Histogram, LinkCounters, Recorder};
+use consensusctl_telemetry::{Histogram, LinkCounters, Recorder};
 use tonic::service::Routes;
 
 use super::connection::acceptor::Acceptor;

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use consensusctl_core::{Keys, Time};
-use consensusctl_engine::telemetry::{Histogram, LinkCounters, Totals};
+use consensusctl_telemetry::{Histogram, LinkCounters, Totals};
 use consensusctl_wal as wal;
 
 /// Shared by the node's tasks and threads. Each counter has only one writer, and nothing depends on their values.

@@ -13,13 +13,11 @@ use std::time::Duration;
 use consensusctl_core::machine::Observer;
 use consensusctl_core::text::counted;
 use consensusctl_core::{
-    FaultModel, Input, Pressure, Protocol, RejectReason, Rejection, SnapshotMeta, StateMachine, Time,
+    FaultModel, Input, Pressure, Protocol, RejectReason, Rejection, SnapshotMeta, StateMachine, Ticket, Time,
 };
-use consensusctl_engine::telemetry::{RawEvent, Recorder};
-use consensusctl_engine::{
-    Event, Executed, Executor, ExecutorWork, Logger, SnapshotResult, SnapshotStore, Ticket,
-};
+use consensusctl_engine::{Event, Executed, Executor, ExecutorWork, Logger, SnapshotResult, SnapshotStore};
 use consensusctl_net::transport::Gate;
+use consensusctl_telemetry::{RawEvent, Recorder};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 

@@ -13,9 +13,9 @@ use consensusctl_core::transport::Subject;
 use consensusctl_core::{
     Decode as _, DesiredMember, Digest, Encode as _, Index, MembershipRequest, NodeId, Proofs,
 };
-use consensusctl_engine::telemetry::{ConfigurationReport, Position, Recorded};
 use consensusctl_net::tls::{Credentials, PeerIdentity};
 use consensusctl_net::transport::{Direction, Effect, Rule};
+use consensusctl_telemetry::{ConfigurationReport, Position, Recorded};
 use consensusctl_wal::{DiskFault, RealDisk, replace_file};
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;

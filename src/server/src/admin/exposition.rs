@@ -10,7 +10,7 @@ use std::{fmt, fs};
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use consensusctl_engine::telemetry::Histogram;
+use consensusctl_telemetry::Histogram;
 use procfs_core::FromRead;
 use procfs_core::process::{Stat, Status};
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet, prometheus_text, text};

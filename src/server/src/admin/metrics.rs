@@ -2,8 +2,8 @@
 //! work.
 
 use consensusctl_core::Role;
-use consensusctl_engine::telemetry::{Histogram, NodeStatus};
 use consensusctl_node::{NodeError, Timings};
+use consensusctl_telemetry::{Histogram, NodeStatus};
 
 use super::exposition::Metrics;
 use crate::Handle;

@@ -27,11 +27,11 @@ use consensusctl_client::{User, hash_password};
 use consensusctl_coordination::Freshness;
 use consensusctl_core::FaultModel;
 use consensusctl_core::transport::Subject;
-use consensusctl_engine::telemetry::NodeStatus;
 use consensusctl_kv::{
     Action, AuthOp, AuthResponse, AuthResult, Command, KvError, Limits, Op, Password, RangeResponse, Renewal,
     Response, SystemPrincipal, validate,
 };
+use consensusctl_telemetry::NodeStatus;
 use identity::{UserClaim, UserIdentity};
 use read_points::ReadPoint;
 use tokio::time::timeout;

@@ -19,9 +19,9 @@ use consensusctl_core::machine::Observer;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{Digest, State};
 use consensusctl_engine::Attestation;
-use consensusctl_engine::telemetry::{ALARM, NodeStatus, Version};
 use consensusctl_kv::{ChangeFeed, HistoryLimits, KvError, Maintenance, Payload, Renewal, Reply, Store};
 use consensusctl_node::{self as node, CLIENT_THREADS, NodeConfig, NodeError, NodeReply, StartError};
+use consensusctl_telemetry::{ALARM, NodeStatus, Version};
 use leases::RemainingTime;
 use tokio::sync::{mpsc, oneshot, watch};
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated};
 use consensusctl_core::{FaultModel, Index, Input, NodeId};
-use consensusctl_engine::telemetry::EventKind;
+use consensusctl_telemetry::EventKind;
 use consensusctl_wal as wal;
 use consensusctl_wal::{BatchState, Crash, Disk as _, FaultyDisk, Inspection};
 

@@ -12,10 +12,10 @@ use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Sim
 use consensusctl_core::{
     BootstrapMember, Committed, Configuration, Index, Lsn, RequestStatus, State, StateMachine,
 };
-use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{
     self as engine, Backup, BackupOrigin, EngineConfig, Salvage, Survivor, apply_slot,
 };
+use consensusctl_telemetry::EventKind;
 use consensusctl_wal::{Crash, Disk as _, FaultyDisk, OpenMode};
 
 use crate::nemesis::faults::Fault;

@@ -4,7 +4,7 @@
 //! From early moments, only a few of these continuations fail, because the failure needs some bad luck. From the moment
 //! at which it is inevitable, all of them do. What happened in between is usually the cause.
 
-use consensusctl_engine::telemetry::Event;
+use consensusctl_telemetry::Event;
 use serde::Serialize;
 
 use super::sweep::run_all;

@@ -5,8 +5,7 @@ pub(crate) mod simple;
 
 use consensusctl_core::machine::Observer;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
-use consensusctl_core::{Index, Proposal, ReadId, State, StateMachine};
-use consensusctl_engine::Ticket;
+use consensusctl_core::{Index, Proposal, ReadId, State, StateMachine, Ticket};
 
 use crate::run::{Report, RunOptions};
 use crate::world::World;

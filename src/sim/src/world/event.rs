@@ -4,10 +4,9 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
 use consensusctl_core::simulation::Simulated;
-use consensusctl_core::{Checked, NodeId, Rejection};
+use consensusctl_core::{Checked, NodeId, Rejection, Ticket};
 use consensusctl_engine as engine;
-use consensusctl_engine::Ticket;
-use consensusctl_engine::telemetry::MessageId;
+use consensusctl_telemetry::MessageId;
 use consensusctl_wal::{Preparation, Prepared};
 
 use super::node::{ClientRequest, ReplyTo};

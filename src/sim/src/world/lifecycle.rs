@@ -8,8 +8,8 @@ use consensusctl_core::Configuration;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::text::counted;
 use consensusctl_engine as engine;
-use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{EngineConfig, OpenError, Opened};
+use consensusctl_telemetry::EventKind;
 use consensusctl_wal::{Crash, Disk as _, PeerMarkers, RollbackMarker, WalError, WalOptions};
 
 use super::event::{AttemptResult, SimEvent, Step};

@@ -21,7 +21,7 @@ use consensusctl_core::simulation::{
     CheckResult, Fingerprint, InvariantChecker as _, Probe, ProbeKind, Rng, Simulated, Violation,
 };
 use consensusctl_core::{Keys, Message as _, NodeId, WallTime};
-use consensusctl_engine::telemetry::MessageId;
+use consensusctl_telemetry::MessageId;
 use consensusctl_wal::WalOptions;
 use costs::Costs;
 use event::{AttemptResult, EventQueue, Phase, Sent, SimEvent};

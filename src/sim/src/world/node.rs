@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::simulation::Simulated;
-use consensusctl_core::{DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, StateMachine, Time};
+use consensusctl_core::{
+    DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, StateMachine, Ticket, Time,
+};
 use consensusctl_engine::{
-    Effects, Executed, Executor, ExecutorWork, Logger, Opened, Sequencer, SnapshotStore, Ticket,
+    Effects, Executed, Executor, ExecutorWork, Logger, Opened, Sequencer, SnapshotStore,
 };
 use consensusctl_wal::{DataDir, FaultyDisk, Prepared, RollbackMarker};
 

@@ -14,10 +14,9 @@ use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Sim
 use consensusctl_core::transport::Lane;
 use consensusctl_core::{
     Checked, ClientSetup, Committed, Configuration, Decode as _, Index, Input, Keys, NodeId, Proposal,
-    RejectReason, Rejection, RequestId, Time, TrustedCheckpoint, WallTime,
+    RejectReason, Rejection, RequestId, Ticket, Time, TrustedCheckpoint, WallTime,
 };
-use consensusctl_engine::Ticket;
-use consensusctl_engine::telemetry::EventKind;
+use consensusctl_telemetry::EventKind;
 
 use super::event::{AttemptResult, SimEvent, Step};
 use super::network::Delivery;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use consensusctl_cluster::{ClusterStatus, NodeState, ObservedNode};
 use consensusctl_core::text::one_line;
-use consensusctl_engine::telemetry::{Event, EventKind};
+use consensusctl_telemetry::{Event, EventKind};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};

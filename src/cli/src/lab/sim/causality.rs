@@ -1,8 +1,8 @@
 //! `sim --when`: when a failure became inevitable.
 
 use consensusctl_core::text::counted;
-use consensusctl_engine::telemetry::Event;
 use consensusctl_sim::{Chance, MOST_RUNS, RunOptions, Simulator};
+use consensusctl_telemetry::Event;
 use serde::Serialize;
 
 use crate::{CliError, CliResult, Output};

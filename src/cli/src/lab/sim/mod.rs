@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use consensusctl_core::simulation::ProbeKind;
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{NodeId, Scheme};
-use consensusctl_engine::telemetry::Event;
 use consensusctl_server::registry;
 use consensusctl_sim::{
     Failure, FaultMix, Participants, Report, RunOptions, Shrunk, Simulator, Stats, Sweep, SweepReport,
     Tracing, parse_adversary,
 };
+use consensusctl_telemetry::Event;
 use serde::Serialize;
 
 use crate::shell::parse;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use consensusctl_core::text::counted;
-use consensusctl_engine::telemetry::Event;
 use consensusctl_lab::ui::picture::{Caption, html};
 use consensusctl_server::registry::Entry;
 use consensusctl_sim::{Report, RunOptions, Tracing};
+use consensusctl_telemetry::Event;
 
 use crate::{CliError, CliResult, Output};
 

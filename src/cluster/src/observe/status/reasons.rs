@@ -2,8 +2,8 @@
 
 use consensusctl_core::Role;
 use consensusctl_core::text::joined;
-use consensusctl_engine::telemetry::NodeStatus;
 use consensusctl_server::registry::Entry;
+use consensusctl_telemetry::NodeStatus;
 
 use super::types::{ClusterStatus, ObservedNode};
 use crate::NodeState;

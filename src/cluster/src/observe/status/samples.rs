@@ -1,8 +1,8 @@
 //! Made-up nodes, for tests of the status and of its display.
 
 use consensusctl_core::{Role, Status};
-use consensusctl_engine::telemetry::NodeStatus;
 use consensusctl_server::registry::Entry;
+use consensusctl_telemetry::NodeStatus;
 
 use super::{ClusterStatus, StatusReply, assess, committed};
 use crate::supervisor::rpc::{NodeInfo, NodeState};

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use consensusctl_core::{Attack, MemberRole, Role, Status};
-use consensusctl_engine::telemetry::{ConfigurationReport, NodeStatus, is_alarm};
 use consensusctl_server::registry::Entry;
+use consensusctl_telemetry::{ConfigurationReport, NodeStatus, is_alarm};
 use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 use serde_json::Value;

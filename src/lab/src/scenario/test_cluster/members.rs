@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use consensusctl_cluster::{AnyCluster, Cluster, ClusterDir, Connector, DesiredMembers, KillSignal, Result};
-use consensusctl_engine::telemetry::ConfigurationReport;
+use consensusctl_telemetry::ConfigurationReport;
 use tokio::time::{sleep, timeout};
 
 use super::faults::done;

@@ -446,7 +446,7 @@ impl TestCluster {
         self.nodes.iter().find(|node| node.id == id).ok_or_else(missing)
     }
 
-    async fn report_of(&self, id: u64) -> Result<consensusctl_engine::telemetry::NodeStatus, ClientError> {
+    async fn report_of(&self, id: u64) -> Result<consensusctl_telemetry::NodeStatus, ClientError> {
         let missing = |failure: Failure| ClientError::Unreachable { message: failure.to_string() };
         self.cluster.access().control_client(&self.address(id).map_err(missing)?.address)?.status(true).await
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use consensusctl_core::{Message, NodeId};
-use consensusctl_engine::telemetry::{MessageId, MessageRecord, RawEvent, Recorder};
+use consensusctl_telemetry::{MessageId, MessageRecord, RawEvent, Recorder};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use tokio::time::{Instant, Sleep};

@@ -10,7 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use consensusctl_coordination::{Greeting, Handshake};
 use consensusctl_core::transport::Introduction;
 use consensusctl_core::{DataId, Lsn, NodeId, Signature, Time};
-use consensusctl_engine::telemetry::WireVersions;
+use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{RollbackMarker, SignedMarker};
 use metadata::write_introduction;
 use tokio::time::Instant;

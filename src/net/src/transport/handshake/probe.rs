@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::{Introduction, Wire};
-use consensusctl_engine::telemetry::Histogram;
+use consensusctl_telemetry::Histogram;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use consensusctl_core::transport::{Lane, Wire};
-use consensusctl_engine::telemetry::Histogram;
+use consensusctl_telemetry::Histogram;
 use tokio::sync::Notify;
 
 use super::inbox::InboxSender;

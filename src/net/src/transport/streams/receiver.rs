@@ -2,7 +2,7 @@
 
 use consensusctl_core::Checked;
 use consensusctl_core::transport::{Lane, Wire};
-use consensusctl_engine::telemetry::MessageId;
+use consensusctl_telemetry::MessageId;
 use tokio::sync::Mutex;
 use tokio_stream::{Stream, StreamExt};
 use tonic::Status;

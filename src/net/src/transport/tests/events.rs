@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::testing::ToyMessage;
-use consensusctl_engine::telemetry::EventKind;
+use consensusctl_telemetry::EventKind;
 
 use super::rig::{pair, until};
 use crate::transport::{Direction, Effect, Rule};

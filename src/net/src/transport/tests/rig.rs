@@ -10,7 +10,7 @@ use consensusctl_coordination::{Handshake, HandshakeSetup};
 use consensusctl_core::testing::{Toy, ToyMessage};
 use consensusctl_core::transport::{Subject, Wire};
 use consensusctl_core::{Keys, Lsn, NodeId, Protocol, Scheme, SecretKey};
-use consensusctl_engine::telemetry::{Event, Position, Recorder, Terms};
+use consensusctl_telemetry::{Event, Position, Recorder, Terms};
 use consensusctl_wal::Run;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;

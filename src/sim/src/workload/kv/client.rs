@@ -9,10 +9,10 @@ use consensusctl_coordination::{
 };
 use consensusctl_core::simulation::{Rng, Simulated};
 use consensusctl_core::{Encode as _, NodeId, RejectReason, Rejection, Time};
-use consensusctl_engine::telemetry::EventKind;
 use consensusctl_kv::{
     Command, Generator, KvError, Maintenance, Op, Payload, ROOT, Reply, Response, SessionTag,
 };
+use consensusctl_telemetry::EventKind;
 
 use super::Kv;
 use super::requests::Requests;

@@ -23,8 +23,7 @@ use consensusctl_coordination::CHECK_INTERVAL;
 use consensusctl_core::machine::Observer;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::text::counted;
-use consensusctl_core::{Encode as _, FaultModel, Index, NodeId, Proposal, ReadId, State};
-use consensusctl_engine::Ticket;
+use consensusctl_core::{Encode as _, FaultModel, Index, NodeId, Proposal, ReadId, State, Ticket};
 use consensusctl_kv::{
     ChangeFeed, Changes, Command, Compacted, Credential, KvError, Payload, Read, Reply, Store,
 };

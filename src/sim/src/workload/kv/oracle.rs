@@ -9,8 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consensusctl_check::Witness;
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
-use consensusctl_core::{Committed, Configuration, Decode as _, Index, Proposal, ReadId, RequestId, State};
-use consensusctl_engine::{ApplyResult, Ticket, apply_slot};
+use consensusctl_core::{
+    Committed, Configuration, Decode as _, Index, Proposal, ReadId, RequestId, State, Ticket,
+};
+use consensusctl_engine::{ApplyResult, apply_slot};
 use consensusctl_kv::{
     KvError, LeaseOp, LeaseResponse, LeaseResult, Maintenance, Model, Op, Payload, Read, Reply, Response,
     Store,

@@ -2,8 +2,8 @@
 
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::text::counted;
-use consensusctl_engine::telemetry::EventKind;
 use consensusctl_kv::{Changes, Compacted, WatchResponse, WatchResponseKind};
+use consensusctl_telemetry::EventKind;
 
 use super::watchers::WatchStream;
 use super::{Kv, Task};

@@ -4,9 +4,9 @@
 //! and everything behind it waits. Reads that may take a long time are served by the query thread.
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
-use consensusctl_core::{Digest, Index, Input, RejectReason, Rejection, StateMachine as _};
-use consensusctl_engine::telemetry::EventKind;
-use consensusctl_engine::{Event, Executed, ExecutorWork, Query, Ticket};
+use consensusctl_core::{Digest, Index, Input, RejectReason, Rejection, StateMachine as _, Ticket};
+use consensusctl_engine::{Event, Executed, ExecutorWork, Query};
+use consensusctl_telemetry::EventKind;
 
 use crate::workload::{ReplyOf, Workload};
 use crate::world::World;

@@ -5,9 +5,10 @@ use std::time::Duration;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{
     Checked, Decode as _, Index, Input, Message as _, NodeId, Proposal, ReadId, RejectReason, RequestId,
+    Ticket,
 };
-use consensusctl_engine::telemetry::EventKind;
-use consensusctl_engine::{Effects, Event, ExecutorWork, Ticket};
+use consensusctl_engine::{Effects, Event, ExecutorWork};
+use consensusctl_telemetry::EventKind;
 
 use crate::invariants::agreement::Agreement;
 use crate::search::coverage;

@@ -2,7 +2,7 @@
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated};
 use consensusctl_core::{Input, Pressure};
-use consensusctl_engine::telemetry::EventKind;
+use consensusctl_telemetry::EventKind;
 use consensusctl_wal::Preparation;
 
 use super::FULL_DISK_RETRY;

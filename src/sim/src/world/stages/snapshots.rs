@@ -2,8 +2,8 @@
 
 use consensusctl_core::Input;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
-use consensusctl_engine::telemetry::EventKind;
 use consensusctl_engine::{ExecutorWork, SnapshotResult, SnapshotWork};
+use consensusctl_telemetry::EventKind;
 
 use super::FULL_DISK_RETRY;
 use crate::workload::Workload;

@@ -3,8 +3,9 @@
 use consensusctl_core::simulation::Simulated;
 use consensusctl_core::text::joined;
 use consensusctl_core::{Input, InstallProgress, Message as _, NodeId, Pressure, TraceEvent};
-use consensusctl_engine::telemetry::{EventKind, MessageId};
-use consensusctl_engine::{Event, ExecutorWork, telemetry};
+use consensusctl_engine::{Event, ExecutorWork};
+use consensusctl_telemetry as telemetry;
+use consensusctl_telemetry::{EventKind, MessageId};
 
 use crate::nemesis::faults::Fault;
 use crate::trace::marked;

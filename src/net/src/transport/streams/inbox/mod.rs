@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use consensusctl_core::{Checked, Message, NodeId};
-use consensusctl_engine::telemetry::MessageId;
+use consensusctl_telemetry::MessageId;
 use tokio::sync::Notify;
 
 use crate::transport::connection::endpoint::MAX_MESSAGE_BYTES;

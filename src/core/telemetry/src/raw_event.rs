@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_core::{Index, Lsn, NodeId, Outline, ReadId, RequestId, Scope, TraceEvent};
+use consensusctl_core::{Index, Lsn, NodeId, Outline, ReadId, RequestId, Scope, Ticket, TraceEvent};
 
 use super::event::{Event, EventKind, MessageId};
-use crate::Ticket;
 
 /// Something that happened at a node, as it is recorded: mostly numbers.
 #[derive(Clone, Debug)]

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use consensusctl_core::{Heartbeat, MessageKind, MessagePhase};
 
 use super::{arrows, places};
-use crate::telemetry::event::{Event, EventKind};
+use crate::event::{Event, EventKind};
 
 const WIDTH: f64 = 1200.0;
 const LABEL: f64 = 90.0;
@@ -145,7 +145,7 @@ fn escaped(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::export::tests::run;
+    use crate::export::tests::run;
 
     #[test]
     fn every_message_and_mark_is_drawn_with_its_text() {

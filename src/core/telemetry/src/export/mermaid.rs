@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use super::{arrows, places};
-use crate::telemetry::event::{Event, EventKind};
+use crate::event::{Event, EventKind};
 
 /// Longer diagrams do not fit into a document, and viewers refuse them.
 const MAX_LINES: usize = 500;
@@ -58,7 +58,7 @@ fn plain(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::export::tests::run;
+    use crate::export::tests::run;
 
     #[test]
     fn messages_and_decisions_are_in_order() {

@@ -143,7 +143,7 @@ mod tests {
     use consensusctl_core::Index;
 
     use super::*;
-    use crate::telemetry::raw_event::tests::terms;
+    use crate::raw_event::tests::terms;
 
     fn recorder() -> Recorder {
         #[expect(clippy::disallowed_methods, reason = "only differences of times matter")]

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{arrows, places};
-use crate::telemetry::event::{Event, EventKind};
+use crate::event::{Event, EventKind};
 
 /// Messages take no time at their ends, but the viewer draws arrows only between things that last.
 const MESSAGE_US: f64 = 0.9;
@@ -47,7 +47,7 @@ pub fn perfetto(events: &[Event]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::export::tests::run;
+    use crate::export::tests::run;
 
     #[test]
     fn each_message_that_arrives_has_an_arrow_between_its_two_events() {
