@@ -105,7 +105,7 @@ impl Generator {
         use SortTarget::{Create, Key, Mod, Value, Version};
         let KeyRange { key, range_end } = self.key_range(rng);
         RangeRequest {
-            key,
+            key: or_empty(key, rng),
             range_end,
             limit: rng.below(5) as i64 - 1,
             revision: self.revision_or_none(rng, 300),
@@ -122,14 +122,14 @@ impl Generator {
 
     fn put(&self, rng: &mut Rng) -> PutRequest {
         let (ignore_value, ignore_lease) = (rng.chance(150), rng.chance(100));
-        let value = if ignore_value { Bytes::new() } else { self.value(rng) };
+        let value = if ignore_value && rng.chance(900) { Bytes::new() } else { self.value(rng) };
         let (key, lease, prev_kv) = (self.key(rng), self.lease_or_none(rng), rng.chance(500));
-        PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease }
+        PutRequest { key: or_empty(key, rng), value, lease, prev_kv, ignore_value, ignore_lease }
     }
 
     fn delete(&self, rng: &mut Rng) -> DeleteRangeRequest {
         let KeyRange { key, range_end } = self.key_range(rng);
-        DeleteRangeRequest { key, range_end, prev_kv: rng.chance(500) }
+        DeleteRangeRequest { key: or_empty(key, rng), range_end, prev_kv: rng.chance(500) }
     }
 
     fn compare(&self, rng: &mut Rng) -> Compare {
@@ -142,7 +142,12 @@ impl Generator {
             _ => CompareTarget::Lease(self.lease_or_none(rng)),
         };
         let KeyRange { key, range_end } = self.key_range(rng);
-        Compare { result: *rng.pick(&[Equal, Greater, Less, NotEqual]), target, key, range_end }
+        Compare {
+            result: *rng.pick(&[Equal, Greater, Less, NotEqual]),
+            target,
+            key: or_empty(key, rng),
+            range_end,
+        }
     }
 
     /// A transaction with up to `depth` levels of nested ones.
@@ -268,6 +273,10 @@ impl Generator {
             _ => Op::ContinueCompaction,
         }
     }
+}
+
+fn or_empty(key: Bytes, rng: &mut Rng) -> Bytes {
+    if rng.chance(5) { Bytes::new() } else { key }
 }
 
 /// Up to `most` items.

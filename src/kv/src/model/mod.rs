@@ -1,7 +1,7 @@
 //! A second implementation of the store's rules, to judge its answers, and a generator of requests.
 //!
 //! The [`Model`] is as simple as possible and slow: it keeps a complete map for every revision that can still be read,
-//! and shares no decision with the store except for the check of a request's form. Unit tests compare the two with
+//! and shares no decision with the store. Unit tests compare the two with
 //! random operations, and the simulator judges the answers in its runs by the model. Otherwise, a wrong answer that all
 //! replicas give would look right.
 //!
@@ -10,6 +10,7 @@
 //!
 //! The other files extend [`Model`], so they and this one import each other.
 
+mod form;
 pub(crate) mod generator;
 mod keys;
 mod sessions;
@@ -18,13 +19,13 @@ mod users;
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::{Configuration, Encode as _, FaultModel, Index, NodeId};
+use form::{check, scans};
 use keys::{KeySpace, ModelLease};
 use sessions::Sessions;
 use users::{Users, require};
 
 use crate::mvcc::hash::{Domain, EMPTY, Hasher};
 use crate::session::Owner;
-use crate::types::validate::{check, scans};
 use crate::{
     Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthResponse, AuthResult, Change, Command, CompactionResponse,
     Credential, Delegation, KvError, LeaseOp, Maintenance, MembershipResponse, Op, OpenSessionResponse,

@@ -90,7 +90,7 @@ fn check_txn(txn: &TxnRequest, ops: usize, depth: usize) -> Result<(), KvError> 
     })
 }
 
-pub(crate) fn scans(txn: &TxnRequest) -> usize {
+fn scans(txn: &TxnRequest) -> usize {
     let of_ops = txn.success.iter().chain(&txn.failure).map(|op| match op {
         TxnOp::Range(range) => usize::from(!range.range_end.is_empty()),
         TxnOp::DeleteRange(delete) => usize::from(delete.prev_kv && !delete.range_end.is_empty()),
