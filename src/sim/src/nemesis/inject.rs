@@ -248,6 +248,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         } else {
             self.nodes[n].storage.data = self.new_data_id(n);
             self.spend_key(n);
+            self.plan_recovery();
         }
     }
 

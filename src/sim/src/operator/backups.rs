@@ -143,8 +143,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// A membership change has been committed. It is hardest to recover before a snapshot covers it.
-    pub(super) fn plan_recovery(&mut self) {
+    /// A recovery often follows what makes it hardest: a membership change that no snapshot covers yet, or an older copy
+    /// whose node has not started yet.
+    pub(crate) fn plan_recovery(&mut self) {
         if self.plan.options.faults.has(Fault::Recover) && self.operator.rng.chance(250) {
             let (delay, seed) = (self.operator.rng.below(300_000), self.operator.rng.any());
             self.queue.at(self.now + delay, SimEvent::RecoveryDrill(seed));
@@ -161,12 +162,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let (node, dir) = (&self.nodes[id.prev().0 as usize], PathBuf::from(format!("/{id}")));
             let found = node.disk.crash(&Crash::Random(rng.any()));
             if !rng.chance(losses) && copy(&found, Path::new(DATA_DIR), &disk, &dir).is_ok() {
-                survivors.push(Survivor {
-                    id,
-                    marker: dir.with_extension("marker"),
-                    dir,
-                    key: self.key_of(id),
-                });
+                let (marker, known) = (dir.with_extension("marker"), node.storage.known());
+                if let Some(known) = known.filter(|_| !self.restarts_in_doubt()) {
+                    known.write(&disk, &marker).expect("the disk for copies has no faults");
+                }
+                survivors.push(Survivor { id, marker, dir, key: self.key_of(id) });
             }
         }
         let (trusted, empty) = (self.trusted_cluster(), self.workload.machine());

@@ -155,10 +155,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.nodes[n].storage.had.is_some_and(|had| applied.is_none_or(|applied| applied < had))
     }
 
-    /// Whether a node's disk lacks something that it once had, and nothing on the disk says so.
+    /// Whether a node's disk lacks something that it once had, and nothing on its host says so.
     pub(super) fn hides_a_loss(&self, n: usize) -> bool {
         let storage = &self.nodes[n].storage;
-        storage.rolled_back.is_some() || (self.restarts_in_doubt() && self.is_behind(n))
+        if self.restarts_in_doubt() {
+            return storage.rolled_back.is_some() || self.is_behind(n);
+        }
+        storage.rolled_back.is_some() && storage.marker.is_none()
     }
 
     /// Whether these nodes are enough for the cluster to work, whatever becomes of the last request.
@@ -329,12 +332,19 @@ fn check_request(now: &Configuration, change: &MembershipChange) -> CheckResult 
     let roles =
         |it: &MembershipChange| it.members.iter().map(|(id, spec)| (*id, spec.votes)).collect::<Vec<_>>();
     let (found, desired) = (request.from(now).map(|change| roles(&change)), roles(change));
-    if found.as_ref() == Ok(&desired) {
+    let keeps_address = |(id, spec): (&NodeId, &MemberSpec)| {
+        request.set.iter().any(|it| it.id == *id) || now.get(*id).is_some_and(|it| it.address == spec.address)
+    };
+    let outdated = MembershipRequest { if_index: Some(now.index.next()), ..request.clone() };
+    if found.as_ref() == Ok(&desired)
+        && request.from(now).is_ok_and(|change| change.members.iter().all(keeps_address))
+        && outdated.from(now).is_err()
+    {
         return Ok(());
     }
     Err(Violation::new(
         "changes-are-as-requested",
-        format!("{request:?} leads to {found:?}, not to {desired:?}"),
+        format!("{request:?} leads to {found:?} for {desired:?}, changes an address, or ignores its index"),
     ))
 }
 

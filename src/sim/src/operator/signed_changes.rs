@@ -102,8 +102,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let step =
             current.as_ref().zip(self.operator.desired.as_ref()).map(|(now, desired)| now.next_step(desired));
-        if let (Some(now), Some(ChangeStep::CatchUp(lacking))) = (&current, &step) {
-            self.check_lacking(now.configuration.index, lacking)?;
+        if let Some((now, step)) = current.as_ref().zip(step.as_ref()) {
+            self.check_step(&now.configuration, step)?;
         }
         let is_current = current
             .as_ref()
@@ -148,16 +148,27 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(Some(current))
     }
 
-    /// Whatever others claim, a command does not wait for an honest node that has all that was committed.
-    fn check_lacking(&mut self, configuration: Index, lacking: &BTreeSet<NodeId>) -> CheckResult {
+    /// Whatever others claim, a command does not wait for an honest node that has all that was committed. And it gives
+    /// none a vote before it has executed the change that has added it.
+    fn check_step(&mut self, now: &Configuration, step: &ChangeStep) -> CheckResult {
         let committed = self.observed.agreement.last();
-        let is_ready =
-            |it: Claim| it.can_vote && it.configuration == configuration && it.applied == committed;
-        for n in lacking.iter().map(|id| id.prev().0 as usize) {
-            if !self.nodes[n].byzantine && self.claim_of(n).is_some_and(is_ready) {
-                let detail = format!("the operator waits for {}, which has caught up", self.nodes[n].name());
-                return Err(Violation::new("membership-changes-end", detail));
-            }
+        for n in self.plan.endpoints.clone() {
+            let (id, claim) = (self.nodes[n].id, self.claim_of(n).filter(|it| it.configuration >= now.index));
+            let (invariant, what) = match step {
+                ChangeStep::CatchUp(lacking)
+                    if lacking.contains(&id)
+                        && claim.is_some_and(|it| it.can_vote && it.applied == committed) =>
+                {
+                    ("membership-changes-end", "waits for a node that has caught up")
+                }
+                ChangeStep::Take(next)
+                    if next.get(&id) == Some(&true) && !now.is_voter(id) && claim.is_none() =>
+                {
+                    ("voters-have-caught-up", "promotes a node that lacks the configuration")
+                }
+                _ => continue,
+            };
+            return Err(Violation::new(invariant, format!("the operator {what}: {}", self.nodes[n].name())));
         }
         Ok(())
     }

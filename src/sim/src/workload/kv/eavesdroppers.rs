@@ -18,6 +18,9 @@ use super::settings::Settings;
 use super::{Asker, Kv};
 use crate::world::World;
 
+/// How many watches it adds to a stream over time.
+const MOST_WATCHES: usize = 6;
+
 #[derive(Debug)]
 pub(super) struct Eavesdropper {
     rng: Rng,
@@ -32,7 +35,8 @@ pub(super) struct Eavesdropper {
 #[derive(Debug)]
 struct Attempt {
     credential: Credential,
-    keys: KeyRange,
+    /// The keys of each watch. Its id is its position plus one.
+    keys: Vec<KeyRange>,
     /// No older state may decide.
     since: Index,
     stage: Stage,
@@ -64,6 +68,15 @@ fn question(credential: &Credential, action: Action) -> Read {
     Read { credential: credential.clone(), op: Op::Auth(AuthOp::Check(action)) }
 }
 
+fn draw_keys(generator: &Generator, rng: &mut Rng) -> KeyRange {
+    Some(generator.key_range(rng)).filter(|keys| !keys.is_empty()).unwrap_or(KeyRange::ALL)
+}
+
+/// The request for the last of these watches.
+fn last_request(keys: &[KeyRange]) -> WatchRequest {
+    WatchRequest { id: keys.len() as i64, keys: keys[keys.len() - 1].clone(), ..WatchRequest::default() }
+}
+
 impl Eavesdropper {
     pub(super) fn new(rng: Rng, settings: &Settings) -> Self {
         let generator = Generator { keys: Arc::clone(&settings.keys), ..Generator::default() };
@@ -78,9 +91,9 @@ impl Eavesdropper {
     /// Begins an attempt. Returns whether it needs a read point.
     fn begin(&mut self, committed: Index) -> bool {
         let Self { rng, generator, .. } = self;
+        let keys = vec![draw_keys(generator, rng)];
         let user = Credential::Certificate((*rng.pick(&Generator::USERS)).to_owned());
         let credential = if rng.chance(300) { Credential::Anonymous } else { user };
-        let keys = Some(generator.key_range(rng)).filter(|keys| !keys.is_empty()).unwrap_or(KeyRange::ALL);
         // Calls such as `Status` ask for less than a watch does.
         let (freshness, since) = if rng.chance(300) {
             (Freshness::SinceStart, self.started)
@@ -120,7 +133,7 @@ impl Eavesdropper {
                 return Err(Violation::new("access-rests-on-fresh-state", detail));
             }
             Stage::CatchingUp(_) => {
-                let check = WatchAccess::before_creating(keys.clone(), events);
+                let check = WatchAccess::before_creating(keys[0].clone(), events);
                 let is_allowed = passes(&check);
                 *stage = Stage::Admitted(check);
                 is_allowed
@@ -128,7 +141,7 @@ impl Eavesdropper {
             Stage::Admitted(check) => {
                 let (mut watches, mut access) = (Watches::default(), WatchAccess::new(events));
                 access.on_created(check);
-                watches.create(WatchRequest { keys: keys.clone(), ..WatchRequest::default() }, events);
+                watches.create(last_request(keys), events);
                 *stage = Stage::Watching(watches, access);
                 true
             }
@@ -139,6 +152,15 @@ impl Eavesdropper {
                 false
             }
             Stage::Watching(watches, access) => {
+                if keys.len() < MOST_WATCHES && self.rng.chance(100) {
+                    let more = draw_keys(&self.generator, &mut self.rng);
+                    let check = WatchAccess::before_creating(more.clone(), events);
+                    if passes(&check) {
+                        access.on_created(&check);
+                        keys.push(more);
+                        watches.create(last_request(keys), events);
+                    }
+                }
                 if let Some(check) = access.before_advancing(watches, events) {
                     if !passes(&check) {
                         probe!("a stream of watches loses its permission");
@@ -151,7 +173,10 @@ impl Eavesdropper {
                 while let Some(response) = watches.next_response() {
                     let WatchResponseKind::Changes { changes, .. } = response.what else { continue };
                     self.sights.extend(changes.last().map(|last| Sight {
-                        question: question(credential, Action::Watch(vec![keys.clone()])),
+                        question: question(
+                            credential,
+                            Action::Watch(vec![keys[response.id as usize - 1].clone()]),
+                        ),
                         revision: last.revision(),
                         since: *since,
                         until: store.applied(),

@@ -22,6 +22,7 @@ pub(super) struct GatewayWatch {
     spans: Vec<WatchSpan>,
     /// The highest revision before which it believes everything to be compacted.
     compacted: i64,
+    was_ended_by_liars: bool,
 }
 
 #[derive(Debug)]
@@ -30,6 +31,8 @@ struct ReplicaWatches {
     agreement: WatchAgreement,
     /// The first revision of each member's next report.
     next: Vec<i64>,
+    /// Whether the watch at an honest member has ended.
+    has_honest_end: bool,
 }
 
 impl GatewayWatch {
@@ -45,6 +48,9 @@ impl GatewayWatch {
                 "the watch skips to revision {}, which was never compacted",
                 self.compacted
             )));
+        }
+        if self.was_ended_by_liars {
+            return Err(wrong("the watch ends, although no honest replica has ended it".to_owned()));
         }
         let all = consensusctl_kv::WatchRequest { keys: KeyRange::ALL, ..Default::default() };
         let is_compacted = |revision| expected.compactions.last().is_some_and(|last| revision <= *last);
@@ -68,11 +74,13 @@ impl<P: Simulated> World<P, Kv> {
         let (node, watch) = (&self.nodes[n], &mut self.workload.gateway_watch);
         let (from, max_bytes) = (watch.next_revision(), self.workload.settings.buffer_bytes);
         watch.current.take_if(|current| current.members != *members);
-        let ReplicaWatches { agreement, next, .. } = watch.current.get_or_insert_with(|| ReplicaWatches {
-            agreement: WatchAgreement::new(members.0.len(), members.1, from, max_bytes),
-            next: vec![from; members.0.len()],
-            members: members.clone(),
-        });
+        let ReplicaWatches { agreement, next, has_honest_end, .. } =
+            watch.current.get_or_insert_with(|| ReplicaWatches {
+                agreement: WatchAgreement::new(members.0.len(), members.1, from, max_bytes),
+                next: vec![from; members.0.len()],
+                members: members.clone(),
+                has_honest_end: false,
+            });
         let position = members.0.iter().position(|id| *id == node.id).filter(|it| agreement.listens_to(*it));
         let (position, replica) = (position?, node.replica.as_ref()?);
         let read = replica.executor.state().changes(&KeyRange::ALL, next[position], REPORT_BYTES);
@@ -85,8 +93,10 @@ impl<P: Simulated> World<P, Kv> {
         if let Ok(changes) = &report {
             next[position] = next[position].max(changes.through + 1);
         }
+        *has_honest_end |= report.is_err() && !node.byzantine;
         let has_more = next[position] <= replica.executor.state().revision();
         let WatchProgress { changes, restart, end } = agreement.on_report(position, report);
+        watch.was_ended_by_liars |= end.is_some() && !*has_honest_end;
         for position in restart {
             next[position] = agreement.next_revision();
         }
@@ -128,6 +138,13 @@ fn lie(mut report: Changes, rng: &mut Rng) -> Result<Changes, ReportEnd> {
         (13..17, Some(change)) => change.is_deletion ^= true,
         (17..21, Some(change)) => change.prev_kv = None,
         (21..25, Some(change)) => change.prev_kv = Some(change.kv.clone()),
+        (25, Some(change)) => change.kv.lease ^= 1,
+        (26, Some(change)) => change.kv.version += 1,
+        (27, Some(change)) => change.kv.create_revision += 1,
+        (28, Some(change)) => change.kv.key = "made up".into(),
+        (29, _) if rng.chance(100) => {
+            return Err(*rng.pick(&[ReportEnd::Refused, ReportEnd::TooLarge(report.through)]));
+        }
         _ => {}
     }
     Ok(report)

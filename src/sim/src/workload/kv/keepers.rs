@@ -19,6 +19,9 @@ use crate::world::node::{ClientRequest, ReplyTo};
 /// The first id in the history of the members' votes for compactions.
 const MEMBERS: u64 = 2000;
 
+/// By how many seconds a member's vote on the time may differ from its clock.
+const HOUR: u64 = 3600;
+
 /// The tasks of a node since its start, and what the simulator has seen of them.
 #[derive(Debug)]
 pub(super) struct Keepers {
@@ -26,8 +29,11 @@ pub(super) struct Keepers {
     maintainer: Maintainer,
     limits: MemberLimits,
     pub(super) times: LeaseTimes,
-    /// The store's revision at each check.
+    /// The store's revision at each check of the maintainer.
     revisions: Vec<(Time, i64)>,
+    /// Whether the lease keeper and the maintainer wait for the outcome of a proposal.
+    is_expiring: bool,
+    is_maintaining: bool,
 }
 
 impl Keepers {
@@ -39,6 +45,8 @@ impl Keepers {
             limits,
             times: LeaseTimes::default(),
             revisions: Vec::new(),
+            is_expiring: false,
+            is_maintaining: false,
         }
     }
 
@@ -57,6 +65,27 @@ impl Keepers {
             Maintenance::Time(seconds) => seconds <= wall.0 / 1000,
             Maintenance::ContinueCompaction | Maintenance::Withdraw => true,
             Maintenance::ExpireLeases(_) | Maintenance::Raise(_) => false,
+        }
+    }
+
+    /// What a member has failed to do, if its maintainer has nothing to propose.
+    fn omission(&self, id: NodeId, store: &Store, now: Time, wall: WallTime) -> Option<&'static str> {
+        let (vote, seconds, history) = (store.vote_of(id), wall.0 / 1000, self.limits.history);
+        let before = |end: Time, by| self.revisions.iter().rev().find(|(at, _)| *at + by <= end);
+        // The maintainer notes the revision only now and then.
+        let old = history.time.and_then(|kept| before(before(now, kept)?.0, kept / 5));
+        let by_number =
+            history.revisions.map_or(i64::MAX, |kept| store.revision() - (kept + kept / 10) as i64);
+        let due = old.map_or(0, |(_, revision)| by_number.min(*revision).min(store.revision()));
+        if !store.has_member(id) {
+            None
+        } else if vote.time > seconds + HOUR || (vote.no_space && store.memory() <= self.limits.quota) {
+            Some("withdraw a vote that no longer holds")
+        } else if store.auth_status().enabled && seconds > vote.time + HOUR {
+            Some("vote on the time")
+        } else {
+            (due > vote.compact.max(store.compacted()).max(1) && store.refusal() != Some(KvError::Corrupt))
+                .then_some("vote for a compaction")
         }
     }
 }
@@ -97,7 +126,12 @@ impl<P: Simulated> World<P, Kv> {
         if P::FAULT_MODEL == FaultModel::Crash {
             keepers.times.follow(now, leadership);
         }
-        let Some(votes) = keepers.leases.check(now, &leases, leadership) else { return Ok(()) };
+        let votes = keepers.leases.check(now, &leases, leadership);
+        if !keepers.is_expiring {
+            keepers.times.check_deadlines(now, votes.as_ref(), &leases, &keepers.leases)?;
+        }
+        let Some(votes) = votes else { return Ok(()) };
+        keepers.is_expiring = true;
         keepers.times.check(now, &votes, &leases)?;
         self.propose(n, Asker::LeaseKeeper, votes);
         Ok(())
@@ -108,8 +142,13 @@ impl<P: Simulated> World<P, Kv> {
             (self.nodes[n].clock.at(self.now), self.wall_time(n), self.leadership(n));
         let (node, keepers) = (&self.nodes[n], &mut self.workload.programs[n].keepers);
         let store = node.replica.as_ref().expect("steps reach only running nodes").executor.state();
-        keepers.revisions.push((now, store.revision()));
-        let Some(vote) = keepers.maintainer.check(store, now, wall, leadership) else { return Ok(()) };
+        keepers.revisions.extend((!keepers.is_maintaining).then_some((now, store.revision())));
+        let Some(vote) = keepers.maintainer.check(store, now, wall, leadership) else {
+            let omission = keepers.omission(node.id, store, now, wall).filter(|_| !keepers.is_maintaining);
+            let Some(what) = omission else { return Ok(()) };
+            return Err(Violation::new("maintenance-is-done", format!("{} does not {what}", node.name())));
+        };
+        keepers.is_maintaining = true;
         if !keepers.is_justified(&vote, store, now, wall) {
             let (name, revision, limits) = (node.name(), store.revision(), keepers.limits);
             let detail = format!("{name} votes {vote:?} at revision {revision}, with {limits:?}");
@@ -133,6 +172,7 @@ impl<P: Simulated> World<P, Kv> {
     /// The lease keeper's proposal was ordered, or not.
     pub(super) fn on_expiry_outcome(&mut self, n: usize, is_ordered: bool) -> CheckResult {
         let keepers = &mut self.workload.programs[n].keepers;
+        keepers.is_expiring = false;
         if !is_ordered {
             keepers.times.start_over(self.nodes[n].clock.at(self.now));
         }
@@ -141,7 +181,10 @@ impl<P: Simulated> World<P, Kv> {
 
     /// The maintainer's proposal got this reply, or none.
     pub(super) fn on_maintenance_outcome(&mut self, n: usize, reply: Option<&Reply>) {
-        if let Some(next) = self.workload.programs[n].keepers.maintainer.on_outcome(reply) {
+        let keepers = &mut self.workload.programs[n].keepers;
+        let next = keepers.maintainer.on_outcome(reply);
+        keepers.is_maintaining = next.is_some();
+        if let Some(next) = next {
             self.propose(n, Asker::Maintainer, next);
         }
     }

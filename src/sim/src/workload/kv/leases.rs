@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_check::{Call, Consistency};
-use consensusctl_coordination::Leadership;
+use consensusctl_coordination::{Leadership, LeaseKeeper};
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{NodeId, Time};
 use consensusctl_kv::{
@@ -19,6 +19,9 @@ use crate::world::node::ReplyTo;
 
 /// The first id in the history of the programs that hold leases.
 const HOLDERS: u64 = 1000;
+
+/// After how long a vote to expire a lease must be repeated.
+const REPEAT: Duration = Duration::from_secs(1);
 
 /// The keys that the programs attach to their leases. No other client writes keys that are so low.
 const KEYS: [&str; 3] = ["#0", "#1", "#2"];
@@ -110,6 +113,9 @@ pub(crate) struct LeaseTimes {
     /// When the node first executed each renewal, by its own clock. When its state is repaired, it executes the latest
     /// ones again.
     executed: BTreeMap<ExpiryVote, Time>,
+    /// By when the node must vote to expire each renewal that its keeper has seen, and the latest of these.
+    deadlines: BTreeMap<ExpiryVote, Time>,
+    seen: u64,
 }
 
 impl LeaseTimes {
@@ -127,6 +133,7 @@ impl LeaseTimes {
     /// Clients may have been unable to keep their leases alive until now.
     pub(crate) fn start_over(&mut self, now: Time) {
         self.since = now;
+        self.deadlines.clear();
     }
 
     /// Only leaders vote, and a new one does not know how much time has passed.
@@ -134,6 +141,41 @@ impl LeaseTimes {
         if self.leadership.replace(leadership).is_none_or(|before| before.epoch != leadership.epoch) {
             self.start_over(now);
         }
+    }
+
+    /// The keeper has looked at the leases, and proposes these votes. It must not let a lease outlive its TTL, and must
+    /// know how much of that is left.
+    pub(crate) fn check_deadlines(
+        &mut self,
+        now: Time,
+        votes: Option<&Maintenance>,
+        leases: &Leases,
+        keeper: &LeaseKeeper,
+    ) -> CheckResult {
+        if std::mem::replace(&mut self.seen, leases.latest_renewal()) > self.seen {
+            self.deadlines.clear(); // A repair has rolled the state back.
+        }
+        for renewal in leases.renewed_after(0) {
+            let (vote, ttl) = (expiry_vote(renewal), Duration::from_secs(renewal.ttl.unsigned_abs()));
+            let deadline = self.deadlines.entry(vote).or_insert(now + ttl);
+            let has_voted = matches!(votes, Some(Maintenance::ExpireLeases(votes)) if votes.contains(&vote));
+            if has_voted || self.leadership.is_some_and(|it| !it.leads) {
+                *deadline = (*deadline).max(now + REPEAT);
+            }
+            let executed = self.executed.get(&vote).map_or(now, |executed| self.since.max(*executed));
+            let (left, minimum) = (keeper.remaining(renewal, now), (executed + ttl).since(now));
+            if (votes.is_none() && *deadline <= now) || !(minimum..=deadline.since(now)).contains(&left) {
+                let (lease, passed) = (renewal.lease, now.since(executed));
+                let detail = format!(
+                    "lease {lease} lasts {ttl:?}, but has {left:?} left after {passed:?}, and no vote"
+                );
+                return Err(Violation::new(
+                    if left < minimum { "leases-last" } else { "leases-end" },
+                    detail,
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// An honest node votes to expire a lease only after its TTL has passed since it first executed the last renewal.

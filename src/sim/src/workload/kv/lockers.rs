@@ -1,4 +1,4 @@
-//! Programs that compete for a lock through the [`WaitQueue`] of etcd's `Lock` service, and what must hold: a program gets
+//! Programs that compete for a lock through the [`WaitQueue`] of etcd's `Lock` and `Election` services, and what must hold: a program gets
 //! the lock only as the first in the queue, no two have it at the same time, and none sleeps through its turn.
 //!
 //! A program believes only the answers that it gets. It relies on its lease for the lease's time to live, measured from
@@ -36,8 +36,10 @@ pub(super) struct Locker {
     lease: Option<HeldLease>,
     /// The number of its calls so far.
     calls: u64,
-    /// Each time that it got the lock: the store's revision, and its key.
-    pub(super) taken: Vec<(i64, QueueEntry)>,
+    /// How many times it has got the lock.
+    pub(super) taken: u64,
+    /// What its answers imply about the queue, each at a revision.
+    beliefs: Vec<(i64, Belief)>,
 }
 
 /// A call that waits for its answer.
@@ -47,8 +49,27 @@ pub(super) struct LockerCall {
     sent: u64,
     /// Its place in the history, if it concerns keys.
     ticket: Option<Ticket>,
-    /// Whether the program's [`Stage`] waits for it.
-    is_awaited: bool,
+    purpose: Purpose,
+}
+
+/// What a program does with the answer to a call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Purpose {
+    /// Its [`Stage`] waits for it.
+    Awaited,
+    Aside,
+    /// It learns who leads, as with `Observe` of etcd's `Election` service.
+    Observe,
+    /// It learns whether it could proclaim a value under this key, which it takes to be from this revision.
+    Proclaim(Bytes, i64),
+}
+
+#[derive(Debug)]
+enum Belief {
+    /// The oldest key was created at this revision, or there is none.
+    Oldest(Option<i64>),
+    /// This key from this revision exists, or not.
+    Exists(Bytes, i64, bool),
 }
 
 /// The lease of a program, and what it does with it.
@@ -72,13 +93,21 @@ enum Stage {
     Leaving,
 }
 
-/// The next call of a program, and whether its stage waits for the answer.
-type Next = Option<(Op, bool)>;
+/// The next call of a program.
+type Next = Option<(Op, Purpose)>;
 
 impl Locker {
     pub(super) fn new(node: NodeId, rng: Rng) -> Self {
         let requested = (1_000_000 + node.0 as i64 * 10_000, 0);
-        Self { rng, queue: WaitQueue::new(LOCK), requested, lease: None, calls: 0, taken: Vec::new() }
+        Self {
+            rng,
+            queue: WaitQueue::new(LOCK),
+            requested,
+            lease: None,
+            calls: 0,
+            taken: 0,
+            beliefs: Vec::new(),
+        }
     }
 
     /// Since and until when the program relies on the lock, if it does now.
@@ -104,7 +133,7 @@ impl Locker {
             self.requested = (self.requested.0 + 1, now);
             return Some((
                 Op::Lease(LeaseOp::Grant { id: self.requested.0, ttl: self.rng.between(2, 4) as i64 }),
-                false,
+                Purpose::Aside,
             ));
         };
         let (txn, stage) = match (&lease.stage, self.rng.below(10)) {
@@ -113,14 +142,32 @@ impl Locker {
             (Stage::Holding(entry), 0..5) => {
                 (WaitQueue::leave(entry.key.clone(), entry.revision), Stage::Leaving)
             }
-            _ => return Some((Op::Lease(LeaseOp::KeepAlive(vec![self.requested.0])), false)),
+            (Stage::Holding(entry) | Stage::Sleeping(entry, ..), 5) => {
+                let (key, revision) = (entry.key.clone(), entry.revision - i64::from(self.rng.chance(300)));
+                let txn = WaitQueue::replace(key.clone(), revision, self.calls.to_string().into());
+                return Some((Op::Txn(txn), Purpose::Proclaim(key, revision)));
+            }
+            (_, 9) => return Some((Op::Range(self.queue.first()), Purpose::Observe)),
+            _ => return Some((Op::Lease(LeaseOp::KeepAlive(vec![self.requested.0])), Purpose::Aside)),
         };
         lease.stage = stage;
-        Some((Op::Txn(txn), !matches!(lease.stage, Stage::Idle)))
+        Some((
+            Op::Txn(txn),
+            if matches!(lease.stage, Stage::Idle) { Purpose::Aside } else { Purpose::Awaited },
+        ))
     }
 
     /// Handles the response to a call; `None` if it has failed.
     fn on_response(&mut self, call: &LockerCall, response: Option<Response>) -> Next {
+        self.beliefs.extend(match (&call.purpose, &response) {
+            (Purpose::Observe, Some(Response::Range(it))) => {
+                Some((it.revision, Belief::Oldest(it.kvs.first().map(|kv| kv.create_revision))))
+            }
+            (Purpose::Proclaim(key, created), Some(Response::Txn(it))) => {
+                Some((it.revision, Belief::Exists(key.clone(), *created, it.succeeded)))
+            }
+            _ => None,
+        });
         if call.lease != self.requested.0 {
             return None;
         }
@@ -137,7 +184,7 @@ impl Locker {
                 (_, lease) => lease.iter_mut().for_each(|lease| lease.renewed = lease.renewed.max(call.sent)),
             }
         }
-        let stage = &mut self.lease.as_mut().filter(|_| call.is_awaited)?.stage;
+        let stage = &mut self.lease.as_mut().filter(|_| call.purpose == Purpose::Awaited)?.stage;
         let (entry, waiter) = match (std::mem::take(stage), response) {
             (Stage::Entering, Some(Response::Txn(entered))) => {
                 let entry = self.queue.entry(call.lease, &entered);
@@ -150,15 +197,19 @@ impl Locker {
                     Ok(Turn::Read) => Stage::Reading(entry, waiter),
                     Ok(Turn::Wait(wakeup)) => Stage::Sleeping(entry, waiter, wakeup),
                     Ok(Turn::First) => {
-                        self.taken.push((revision, entry.clone()));
+                        self.taken += 1;
+                        self.beliefs.push((revision, Belief::Oldest(Some(entry.revision))));
                         Stage::Holding(entry)
                     }
-                    Err(_) => Stage::Idle,
+                    Err(_) => {
+                        self.beliefs.push((revision, Belief::Exists(entry.key, entry.revision, false)));
+                        Stage::Idle
+                    }
                 };
                 let Stage::Reading(_, waiter) = stage else { return None };
-                return Some((Op::Range(waiter.read()), true));
+                return Some((Op::Range(waiter.read()), Purpose::Awaited));
             }
-            (Stage::Reading(entry, _), _) => return Some((Op::Txn(entry.withdraw()), false)),
+            (Stage::Reading(entry, _), _) => return Some((Op::Txn(entry.withdraw()), Purpose::Aside)),
             // The key may still be deleted at any time, so it must not be used again.
             (Stage::Leaving, None) => {
                 self.lease = None;
@@ -168,23 +219,29 @@ impl Locker {
         };
         let read = waiter.read();
         *stage = Stage::Reading(entry, waiter);
-        Some((Op::Range(read), true))
+        Some((Op::Range(read), Purpose::Awaited))
     }
 
-    /// Each time that it got the lock, its key was the oldest one.
+    /// All that it was told is true. So each time that it got the lock, its key was the oldest one.
     pub(super) fn judge(&self, node: &str, changes: &[Change]) -> CheckResult {
         let mut changes =
             changes.iter().filter(|change| self.queue.keys().contains(&change.kv.key)).peekable();
         let mut created = BTreeMap::new();
-        for (revision, entry) in &self.taken {
+        let mut beliefs: Vec<_> = self.beliefs.iter().collect();
+        beliefs.sort_by_key(|(revision, _)| *revision);
+        for (revision, belief) in beliefs {
             while let Some(change) = changes.next_if(|change| change.revision() <= *revision) {
                 created.insert(&change.kv.key, change.kv.create_revision);
             }
             let oldest = created.values().copied().filter(|created| *created > 0).min();
-            if oldest != Some(entry.revision) {
+            let is_true = match belief {
+                Belief::Oldest(believed) => *believed == oldest,
+                Belief::Exists(key, since, exists) => (created.get(key) == Some(since)) == *exists,
+            };
+            if !is_true {
+                created.retain(|_, created| *created > 0);
                 let detail = format!(
-                    "the program at {node} gets the lock at revision {revision} with the key from revision {}, but the oldest is from {oldest:?}",
-                    entry.revision
+                    "the program at {node} learns {belief:?} at revision {revision}, but the keys are {created:?}"
                 );
                 return Err(Violation::new("locks-go-in-order", detail));
             }
@@ -202,7 +259,7 @@ impl<P: Simulated> World<P, Kv> {
     }
 
     fn call_for_lock(&mut self, n: usize, next: Next) {
-        let Some((op, is_awaited)) = next else { return };
+        let Some((op, purpose)) = next else { return };
         let (credential, consistency) = (self.credential(n, ROOT, None), Consistency::Linearizable);
         let programs = &mut self.workload.programs[n];
         programs.locker.calls += 1;
@@ -210,7 +267,7 @@ impl<P: Simulated> World<P, Kv> {
         let client = LOCKERS + n as u64 * 10_000 + programs.locker.calls;
         let call = || Call { client, session: None, op: op.clone(), consistency };
         let ticket = (!matches!(op, Op::Lease(_))).then(|| self.workload.recorder.invoke(self.now, call()));
-        let call = LockerCall { lease: programs.locker.requested.0, sent: self.now, ticket, is_awaited };
+        let call = LockerCall { lease: programs.locker.requested.0, sent: self.now, ticket, purpose };
         let caller = programs.ask(n, Asker::Locker(call));
         let request = Self::request_for(credential, Command { session: None, op }, Some(consistency));
         self.queue.immediately(SimEvent::Request { node: n, caller, request });
@@ -228,9 +285,9 @@ impl<P: Simulated> World<P, Kv> {
             self.workload.recorder.complete(self.now, ticket, Some(self.nodes[n].id.0), outcome_of(reply));
         }
         let locker = &mut self.workload.programs[n].locker;
-        let taken = locker.taken.len();
+        let taken = locker.taken;
         let next = locker.on_response(&call, reply.and_then(Result::ok));
-        let got = locker.held(self.now).filter(|_| locker.taken.len() > taken);
+        let got = locker.held(self.now).filter(|_| locker.taken > taken);
         self.call_for_lock(n, next);
         self.wake_locker(n);
         let Some((_, until)) = got else { return Ok(()) };
@@ -264,7 +321,7 @@ impl<P: Simulated> World<P, Kv> {
         {
             let read = waiter.read();
             *stage = Stage::Reading(entry.clone(), waiter.clone());
-            self.call_for_lock(n, Some((Op::Range(read), true)));
+            self.call_for_lock(n, Some((Op::Range(read), Purpose::Awaited)));
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use consensusctl_core::simulation::Rng;
-use consensusctl_core::{NodeId, WallTime};
+use consensusctl_core::{Decode as _, Encode as _, NodeId, WallTime};
 use consensusctl_kv::{
     AuthOp, AuthResponse, AuthResult, Challenge, Credential, Delegation, Generator, Op, ROOT, Response,
     Store, Token, Validity,
@@ -37,20 +37,26 @@ impl Logins {
         })
     }
 
-    /// A credential that may or may not work: none, a name, a guessed password, or a delegation from the log.
+    /// A credential that may or may not work: none, a name, a guessed password, or a delegation from the log,
+    /// which may have been altered.
     pub(super) fn abuse(&mut self, node: NodeId, store: &Store, now: WallTime, rng: &mut Rng) -> Credential {
         let user = if rng.chance(500) { ROOT } else { rng.pick(&Generator::USERS) };
-        match (rng.below(6), challenge(store, user)) {
+        match (rng.below(8), challenge(store, user)) {
             (0, _) => Credential::Certificate(user.to_owned()),
             (1, Some(challenge)) => {
                 self.delegate(user, rng.between(1, 3) as u8, challenge.validity, node, now)
             }
-            (2..5, _) if !self.made.is_empty() => {
-                let stolen = self.all().nth(rng.below(self.made.len() as u64) as usize);
-                stolen.map_or(Credential::Anonymous, |(stolen, _)| Credential::Delegation(Arc::clone(stolen)))
-            }
+            (2..5, _) => self.steal(rng).map_or(Credential::Anonymous, Credential::Delegation),
+            (5..7, Some(_)) => match (self.steal(rng), self.log_in(user, node, store, now)) {
+                (Some(stolen), Credential::Delegation(own)) => alter(&own, &stolen, rng),
+                _ => Credential::Anonymous,
+            },
             _ => Credential::Anonymous,
         }
+    }
+
+    fn steal(&self, rng: &mut Rng) -> Option<Arc<Delegation>> {
+        self.all().nth(rng.below(self.made.len() as u64) as usize).map(|(stolen, _)| Arc::clone(stolen))
     }
 
     fn delegate(
@@ -70,6 +76,24 @@ impl Logins {
         });
         Credential::Delegation(Arc::clone(delegation))
     }
+}
+
+/// Flips a bit of a valid delegation, or copies a few of its bytes, such as its origin or its epoch, into another one.
+fn alter(valid: &Delegation, other: &Delegation, rng: &mut Rng) -> Credential {
+    let (valid, mut bytes) = (valid.to_bytes(), other.to_bytes().to_vec());
+    let at = rng.below(valid.len() as u64) as usize;
+    if rng.chance(500) {
+        bytes = valid.to_vec();
+        bytes[at] ^= 1 << rng.below(8);
+    } else {
+        bytes
+            .iter_mut()
+            .zip(valid)
+            .skip(at)
+            .take(rng.between(1, 24) as usize)
+            .for_each(|(to, from)| *to = from);
+    }
+    Delegation::from_bytes(bytes.into()).map_or(Credential::Anonymous, |it| Credential::Delegation(it.into()))
 }
 
 /// `None` while auth is not enabled.

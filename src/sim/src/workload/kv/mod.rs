@@ -11,6 +11,7 @@ mod oracle;
 mod requests;
 mod restores;
 mod settings;
+mod watch_requests;
 mod watch_tasks;
 mod watchers;
 mod work;
@@ -291,8 +292,7 @@ impl Workload for Kv {
     fn finish(&mut self, report: &mut Report) {
         report.history = std::mem::replace(&mut self.recorder, Recorder::new(Header::default())).finish();
         report.stats.changes_watched = self.programs.iter().map(|programs| programs.watcher.changes()).sum();
-        report.stats.locks_taken =
-            self.programs.iter().map(|programs| programs.locker.taken.len() as u64).sum();
+        report.stats.locks_taken = self.programs.iter().map(|programs| programs.locker.taken).sum();
     }
 
     fn on_start<P: Simulated>(world: &mut World<P, Self>, node: usize) {

@@ -87,6 +87,7 @@ impl<P: Simulated> World<P, Kv> {
         }
         if programs.watcher.asks_for_progress() {
             stream.watches.request_progress();
+            stream.careless.request(&stream.buffer, &mut programs.watcher.rng)?;
         }
         let more = stream.watches.advance(&stream.buffer);
         if let Some(lacking) = stream.watches.next_read() {

@@ -13,6 +13,7 @@ use consensusctl_kv::{
 };
 
 use super::settings::Settings;
+use super::watch_requests::CarelessClient;
 use crate::invariants::difference::first_difference;
 
 /// How many watches a client has.
@@ -32,12 +33,14 @@ pub(crate) struct WatchStream {
     pub(crate) past: Option<Result<Changes, Compacted>>,
     /// Whether the stream will be served soon.
     pub(crate) is_due: bool,
+    /// Another stream at the same node.
+    pub(super) careless: CarelessClient,
 }
 
 impl WatchStream {
     pub(super) fn new(settings: &Settings) -> Self {
         let (buffer, watches) = (EventBuffer::new(settings.buffer_bytes), Watches::new(settings.watches));
-        Self { buffer, watches, past: None, is_due: false }
+        Self { buffer, watches, past: None, is_due: false, careless: CarelessClient::new(settings.watches) }
     }
 }
 
@@ -53,7 +56,7 @@ pub(crate) struct Expected {
 /// A client that watches keys.
 #[derive(Debug)]
 pub(crate) struct Watcher {
-    rng: Rng,
+    pub(super) rng: Rng,
     /// The id of a watch is its position plus one.
     watches: Vec<Watched>,
     /// The revisions that were compacted, according to the node.
