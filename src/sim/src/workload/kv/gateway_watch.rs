@@ -93,7 +93,7 @@ impl<P: Simulated> World<P, Kv> {
         if let Ok(changes) = &report {
             next[position] = next[position].max(changes.through + 1);
         }
-        *has_honest_end |= report.is_err() && !node.byzantine;
+        *has_honest_end |= report.is_err() && !node.is_lying();
         let has_more = next[position] <= replica.executor.state().revision();
         let WatchProgress { changes, restart, end } = agreement.on_report(position, report);
         watch.was_ended_by_liars |= end.is_some() && !*has_honest_end;

@@ -71,12 +71,15 @@ impl Keepers {
     /// What a member has failed to do, if its maintainer has nothing to propose.
     fn omission(&self, id: NodeId, store: &Store, now: Time, wall: WallTime) -> Option<&'static str> {
         let (vote, seconds, history) = (store.vote_of(id), wall.0 / 1000, self.limits.history);
-        let before = |end: Time, by| self.revisions.iter().rev().find(|(at, _)| *at + by <= end);
-        // The maintainer notes the revision only now and then.
-        let old = history.time.and_then(|kept| before(before(now, kept)?.0, kept / 5));
-        let by_number =
-            history.revisions.map_or(i64::MAX, |kept| store.revision() - (kept + kept / 10) as i64);
-        let due = old.map_or(0, |(_, revision)| by_number.min(*revision).min(store.revision()));
+        let before = |end: Time, by| self.revisions.iter().rposition(|(at, _)| *at + by <= end);
+        // The maintainer notes the revision only now and then, and a repair may have lowered it in the meantime.
+        let by_time = |kept| {
+            let first = before(self.revisions[before(now, kept)?].0, kept / 5)?;
+            self.revisions[first..].iter().map(|(_, revision)| *revision).min()
+        };
+        let by_number = history.revisions.map(|kept| store.revision() - (kept + kept / 10) as i64);
+        let limits = by_number.into_iter().chain(history.time.map(|kept| by_time(kept).unwrap_or(0)));
+        let due = limits.min().unwrap_or(0);
         if !store.has_member(id) {
             None
         } else if vote.time > seconds + HOUR || (vote.no_space && store.memory() <= self.limits.quota) {

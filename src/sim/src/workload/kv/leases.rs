@@ -155,6 +155,7 @@ impl LeaseTimes {
         if std::mem::replace(&mut self.seen, leases.latest_renewal()) > self.seen {
             self.deadlines.clear(); // A repair has rolled the state back.
         }
+        self.deadlines.retain(|vote, _| leases.renewed_after(0).any(|renewal| expiry_vote(renewal) == *vote));
         for renewal in leases.renewed_after(0) {
             let (vote, ttl) = (expiry_vote(renewal), Duration::from_secs(renewal.ttl.unsigned_abs()));
             let deadline = self.deadlines.entry(vote).or_insert(now + ttl);
