@@ -70,6 +70,7 @@ mod supervisor;
 
 pub use backup::attestation::{check_attestation, collect_attestation};
 pub use backup::{RestoreTarget, read_backup, restore, salvage};
+pub use consensusctl_coordination::{DesiredMembers, InvalidEdit};
 pub use error::{Error, ErrorKind, Result};
 pub use faults::assignment::{Adversaries, AdversaryChoice, outside_fault_model};
 pub use faults::attack::{AttackSpec, per_mille};
@@ -84,7 +85,7 @@ pub use handle::target::{Target, resolve};
 pub use handle::temporary::{TemporaryCluster, wait_for_interrupt};
 pub use handle::{AnyCluster, UnsupervisedCluster};
 pub use membership::ChangeProgress;
-pub use membership::desired::{DesiredMembers, PendingChange};
+pub use membership::desired::PendingChange;
 pub use membership::hosts::{host_folder, link_host_folders};
 pub use node_server::{NodeServer, NodeStart, ServerConfig, SupervisedNode, node_config};
 pub use observe::events::{EventCollector, EventLimits};

@@ -7,8 +7,8 @@
 
 use std::time::Duration;
 
-use consensusctl_core::{Backoff, Time, probe};
-use consensusctl_kv::KvError;
+use consensusctl_core::{Backoff, MembershipError, RejectReason, Time, probe};
+use consensusctl_kv::{KvError, LeaseOp, Op};
 
 /// The pause after each round without success. An election takes a few hundred milliseconds, and the client should not
 /// wait much longer.
@@ -29,6 +29,19 @@ pub enum Retry {
     IfNotExecuted,
 }
 
+impl Retry {
+    /// The rule for an operation that has a sequence number of a session, or has none.
+    pub fn of(op: &Op, in_session: bool) -> Self {
+        match op {
+            _ if op.is_read_only() => Self::Always,
+            _ if in_session => Self::InSession,
+            // An unused session expires by itself.
+            Op::OpenSession | Op::Lease(LeaseOp::KeepAlive(_)) => Self::Always,
+            _ => Self::IfNotExecuted,
+        }
+    }
+}
+
 /// How an attempt failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AttemptFailure {
@@ -42,6 +55,20 @@ pub enum AttemptFailure {
     Unknown,
     /// The same, because there was no answer in time.
     TimedOut,
+}
+
+impl AttemptFailure {
+    /// The failure of a request that a node has [rejected](consensusctl_core::Rejection).
+    pub fn rejected(reason: RejectReason, never_executed: bool) -> Self {
+        use MembershipError::{Demotion, NoVoters, RemovedId};
+        match reason {
+            _ if !never_executed => Self::Unknown,
+            RejectReason::TooLarge | RejectReason::MembershipChange(NoVoters | Demotion | RemovedId) => {
+                Self::Final(None)
+            }
+            _ => Self::NotExecuted,
+        }
+    }
 }
 
 /// What follows a failed attempt.

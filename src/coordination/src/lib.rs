@@ -37,15 +37,16 @@
 //! | [`WatchAgreement`] | which changes such a client accepts |
 //! | [`AddressBook`], [`Removals`] | whom a node calls, whom it cuts off, and when it ends because it was removed |
 //! | [`Handshake`], [`Markers`], [`Commits`] | whom a node accepts, and whether its own data is an older copy |
+//! | [`DesiredMembers`], [`RequestedChange`] | under crash faults, which membership change the operator requests, and when it is complete |
 //! | [`MemberSearch`], [`CurrentMembers`] | under BFT, whom the operator takes for the members, and which change to sign |
 
 mod access;
 mod attempts;
 mod keepers;
 mod links;
+mod membership;
 mod quorum;
 mod sequence_numbers;
-mod signed_change;
 mod wait_queue;
 
 pub use access::{Freshness, WatchAccess, WatchCheck};
@@ -55,9 +56,11 @@ pub use links::address_book::AddressBook;
 pub use links::handshake::{Greeting, Handshake, HandshakeSetup};
 pub use links::markers::{Commits, Markers};
 pub use links::removals::Removals;
+pub use membership::desired::{DesiredMembers, InvalidEdit};
+pub use membership::requested_change::{RequestStep, RequestedChange};
+pub use membership::signed_change::{ChangeStep, Claim, CurrentMembers, ListedNodes, MemberSearch, vouched};
 pub use quorum::calls::{ClientHost, QuorumCalls, QuorumError, QuorumOutput};
 pub use quorum::incarnations::Incarnations;
 pub use quorum::watch::{ReportEnd, WatchAgreement, WatchProgress};
 pub use sequence_numbers::SequenceNumbers;
-pub use signed_change::{ChangeStep, Claim, CurrentMembers, MemberSearch, vouched};
 pub use wait_queue::{QueueEntry, Turn, WaitQueue, Waiter, Wakeup};

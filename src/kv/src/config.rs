@@ -7,6 +7,7 @@ use consensusctl_core::NodeId;
 use crate::session::{MAX_SESSIONS, SESSION_REPLY_BYTES, SESSION_WINDOW};
 use crate::types::request::MAX_LEASES;
 use crate::types::response::MAX_RESULT_BYTES;
+use crate::types::validate::MAX_SCANS;
 
 /// How much work a step of a compaction usually does: a few milliseconds.
 pub const COMPACTION_STEP: usize = 10_000;
@@ -32,6 +33,8 @@ pub struct StoreConfig {
     pub max_leases: usize,
     /// See [`MAX_RESULT_BYTES`].
     pub max_result_bytes: usize,
+    /// How many comparisons and operations of a transaction may examine a range of keys.
+    pub max_scans: usize,
     /// How many keys a transaction may examine, apart from those of its largest range. By default, about as many fit
     /// into the largest result.
     pub max_examined: usize,
@@ -87,6 +90,7 @@ impl Default for StoreConfig {
             session_reply_bytes: SESSION_REPLY_BYTES,
             max_leases: MAX_LEASES,
             max_result_bytes: MAX_RESULT_BYTES,
+            max_scans: MAX_SCANS,
             max_examined: 1_000_000,
             max_reported_changes: 10_000,
             compaction_step: COMPACTION_STEP,

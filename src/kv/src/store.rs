@@ -296,7 +296,7 @@ impl Store {
     }
 
     fn execute_admitted(&mut self, op: &Op, context: &mut Context<'_>) -> Reply {
-        check(op)?;
+        check(op, self.config.max_scans)?;
         self.alarms.check(op)?;
         // A refused command must change nothing, so a write whose result is too large is undone.
         let before = op.may_write_and_return_much().then(|| self.mvcc.clone());

@@ -224,7 +224,7 @@ async fn change(
         });
     }
     let status = cluster.status(false).await?;
-    desired.check(&status, now, force)?;
+    status.check_change(desired, now, force)?;
     let entry = status.entry();
     if desired.members == DesiredMembers::from(now).members && now.is_settled() {
         context.out.note("the members are already as requested");

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use consensusctl_cluster::config::ConfigError;
-use consensusctl_cluster::{Cluster, ClusterDir, Error, ErrorKind, StateDir};
+use consensusctl_cluster::{Cluster, ClusterDir, Error, ErrorKind, InvalidEdit, StateDir};
 use consensusctl_wal::WalError;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -146,6 +146,12 @@ impl From<Error> for CliError {
 
 impl From<ConfigError> for CliError {
     fn from(error: ConfigError) -> Self {
+        Error::from(error).into()
+    }
+}
+
+impl From<InvalidEdit> for CliError {
+    fn from(error: InvalidEdit) -> Self {
         Error::from(error).into()
     }
 }

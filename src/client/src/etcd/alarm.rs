@@ -1,7 +1,6 @@
 //! Alarms, for clients that trust the node that answers.
 
-use consensusctl_coordination::Retry;
-use consensusctl_kv::{Alarm, AlarmOp, AlarmResponse, SessionTag};
+use consensusctl_kv::{Alarm, AlarmOp, AlarmResponse, Op, SessionTag};
 use futures_util::future::BoxFuture;
 
 use super::any_node::AnyNode;
@@ -26,16 +25,9 @@ impl AnyNode {
             };
             let pb::AlarmMember { member_id, alarm } = alarm.map(Into::into).unwrap_or_default();
             let request = pb::AlarmRequest { action: action.into(), member_id, alarm };
-            let answer = if op == AlarmOp::List {
-                let send =
-                    |connection| async move { MaintenanceClient::new(connection).alarm(request).await };
-                self.nodes.call(Retry::Always, self.timeouts(), send).await?
-            } else {
-                let send = |connection, request| async move {
-                    MaintenanceClient::new(connection).alarm(request).await
-                };
-                self.write(tag, request, send).await?
-            };
+            let send =
+                |connection, request| async move { MaintenanceClient::new(connection).alarm(request).await };
+            let answer = self.call(Op::Alarm(op), tag, request, send).await?;
             let alarms = answer.alarms.into_iter().map(Alarm::try_from).collect::<Result<_, _>>();
             let alarms =
                 alarms.map_err(|error: UnexpectedResponse| Error::Unknown { message: error.to_string() })?;

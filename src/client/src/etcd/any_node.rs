@@ -78,12 +78,7 @@ impl AnyNode {
                     SessionServiceClient::new(connection).max_decoding_message_size(MAX_ANSWER_BYTES);
                 client.execute(request).await
             };
-            let answer = if op.is_read_only() {
-                let send = |connection| send(connection, Request::new(request.clone()));
-                self.nodes.call(Retry::Always, self.timeouts(), send).await?
-            } else {
-                self.write(tag, request, send).await?
-            };
+            let answer = self.call(op, tag, request, send).await?;
             let reply = Reply::from_bytes(answer.reply);
             let unreadable = |error: DecodeError| Error::Unknown { message: error.to_string() };
             reply.map_err(unreadable)?.map_err(|error| Error::refused("the cluster", error))
@@ -158,7 +153,7 @@ impl AnyNode {
         tag: Option<SessionTag>,
     ) -> BoxFuture<'_, Result<PutResponse, Error>> {
         let send = |connection, request| async move { kv(connection).put(request).await };
-        Box::pin(self.write(tag, pb::PutRequest::from(put), send).ok_into())
+        Box::pin(self.call(Op::Put(put.clone()), tag, pb::PutRequest::from(put), send).ok_into())
     }
 
     /// Deletes a key or a range of keys.
@@ -168,7 +163,10 @@ impl AnyNode {
         tag: Option<SessionTag>,
     ) -> BoxFuture<'_, Result<DeleteRangeResponse, Error>> {
         let send = |connection, request| async move { kv(connection).delete_range(request).await };
-        Box::pin(self.write(tag, pb::DeleteRangeRequest::from(delete), send).ok_into())
+        Box::pin(
+            self.call(Op::DeleteRange(delete.clone()), tag, pb::DeleteRangeRequest::from(delete), send)
+                .ok_into(),
+        )
     }
 
     /// Executes a transaction: compares, then runs one of two lists of operations, in one step.
@@ -178,21 +176,8 @@ impl AnyNode {
         tag: Option<SessionTag>,
     ) -> BoxFuture<'_, Result<TxnResponse, Error>> {
         Box::pin(async move {
-            let read_only = txn.is_read_only();
-            let request = pb::TxnRequest::from(txn);
-            let answer =
-                if read_only {
-                    let send = |connection| {
-                        let request = request.clone();
-                        async move { kv(connection).txn(request).await }
-                    };
-                    self.nodes.call(Retry::Always, self.timeouts(), send).await?
-                } else {
-                    self.write(tag, request, |connection, request| async move {
-                        kv(connection).txn(request).await
-                    })
-                    .await?
-                };
+            let send = |connection, request| async move { kv(connection).txn(request).await };
+            let answer = self.call(Op::Txn(txn.clone()), tag, pb::TxnRequest::from(txn), send).await?;
             // The transaction was executed, but an invalid answer does not show what it did.
             TxnResponse::try_from(answer).map_err(|error| Error::Unknown { message: error.to_string() })
         })
@@ -205,7 +190,9 @@ impl AnyNode {
         tag: Option<SessionTag>,
     ) -> BoxFuture<'_, Result<CompactionResponse, Error>> {
         let send = |connection, request| async move { kv(connection).compact(request).await };
-        Box::pin(self.write(tag, pb::CompactionRequest::from(compaction), send).ok_into())
+        Box::pin(
+            self.call(Op::Compact(compaction), tag, pb::CompactionRequest::from(compaction), send).ok_into(),
+        )
     }
 
     /// Watches keys from revision `from` on, and returns the changes that a node reports.
@@ -227,10 +214,11 @@ impl AnyNode {
         }
     }
 
-    /// Executes a write. If the caller has its own session, `tag` belongs to that. Otherwise the write gets a number of
-    /// this client's session, unless the options disable sessions.
-    pub(crate) async fn write<R, T, F>(
+    /// Executes `op`, which is `request` in etcd's API. If the caller has its own session, `tag` belongs to that. Otherwise
+    /// an operation that is not safe to repeat gets a number of this client's session, unless the options disable sessions.
+    pub(crate) async fn call<R, T, F>(
         &self,
+        op: Op,
         tag: Option<SessionTag>,
         request: R,
         send: impl Fn(Connection, Request<R>) -> F,
@@ -240,24 +228,24 @@ impl AnyNode {
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
         let timeouts = self.timeouts();
-        let tagged = |tag, connection| {
-            let mut request = Request::new(request.clone());
-            set_session(request.metadata_mut(), tag);
-            send(connection, request)
+        let with = |tag: Option<SessionTag>| {
+            let (retry, request, send) = (Retry::of(&op, tag.is_some()), &request, &send);
+            self.nodes.call(retry, timeouts, move |connection| {
+                let mut request = Request::new(request.clone());
+                if let Some(tag) = tag.filter(|_| retry == Retry::InSession) {
+                    set_session(request.metadata_mut(), tag);
+                }
+                send(connection, request)
+            })
         };
-        if let Some(tag) = tag {
-            return self.nodes.call(Retry::InSession, timeouts, |connection| tagged(tag, connection)).await;
-        }
-        if !self.options.sessions {
-            let send = |connection| send(connection, Request::new(request.clone()));
-            return self.nodes.call(Retry::IfNotExecuted, timeouts, send).await;
+        if !self.options.sessions || Retry::of(&op, tag.is_some()) != Retry::IfNotExecuted {
+            return with(tag).await;
         }
         loop {
             let session = self.session(timeouts).await?;
             let number = timeout_at(timeouts.deadline, session.next_number()).await;
             let number = number.map_err(|_| Error::too_many_requests())?;
-            let send = |connection| tagged(number.tag(), connection);
-            match self.nodes.call(Retry::InSession, timeouts, send).await {
+            match with(Some(number.tag())).await {
                 // The write certainly had no effect: after an attempt that may have had one, the error is `Unknown`.
                 Err(Error::Refused { reason: Some(Reason::Store(KvError::SessionExpired)), .. }) => {
                     self.forget(&session).await;
@@ -282,8 +270,7 @@ impl AnyNode {
             .map_err(|_| Error::too_many_requests())
     }
 
-    /// Returns the session, and opens it if there is none. This is safe to repeat: unused sessions expire by
-    /// themselves.
+    /// Returns the session, and opens it if there is none.
     async fn session(&self, timeouts: Timeouts) -> Result<ClientSession, Error> {
         let late = |_| Error::Unreachable { message: "no session could be opened in time".to_owned() };
         let mut slot = timeout_at(timeouts.deadline, self.session.lock()).await.map_err(late)?;
@@ -303,7 +290,7 @@ impl AnyNode {
     async fn open_session(&self, timeouts: Timeouts) -> Result<u64, Error> {
         let open =
             |connection| async move { SessionServiceClient::new(connection).open(OpenRequest {}).await };
-        self.nodes.call(Retry::Always, timeouts, open).await.map(|opened| opened.session)
+        self.nodes.call(Retry::of(&Op::OpenSession, false), timeouts, open).await.map(|opened| opened.session)
     }
 
     async fn forget(&self, expired: &ClientSession) {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use consensusctl_coordination::{AfterFailure, AttemptFailure, Attempts, Retry, next_endpoint};
-use consensusctl_core::{NodeId, RejectReason, Time};
+use consensusctl_core::{NodeId, Time};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Code, Response, Status};
 
@@ -136,6 +136,9 @@ pub(crate) fn classify(status: &Status) -> AttemptFailure {
     }
     match (reason_of(status), outcome_of(status)) {
         (Some(Reason::Store(error)), _) => AttemptFailure::Final(Some(error)),
+        (Some(Reason::Rejected(reason)), outcome) => {
+            AttemptFailure::rejected(reason, outcome == Some(Execution::NeverExecuted))
+        }
         (_, Some(Execution::Unknown)) => AttemptFailure::Unknown,
         _ if is_final(status) => AttemptFailure::Final(None),
         (_, Some(Execution::NeverExecuted)) => AttemptFailure::NotExecuted,
@@ -145,7 +148,7 @@ pub(crate) fn classify(status: &Status) -> AttemptFailure {
 
 /// Whether a check before the store found the request itself unacceptable.
 fn is_final(status: &Status) -> bool {
-    let by_code = matches!(
+    matches!(
         status.code(),
         Code::InvalidArgument
             | Code::OutOfRange
@@ -154,9 +157,7 @@ fn is_final(status: &Status) -> bool {
             | Code::Unimplemented
             | Code::PermissionDenied
             | Code::Unauthenticated
-    );
-    // The code of requests and results that are too large is also that of an overloaded node.
-    by_code || reason_of(status) == Some(Reason::Rejected(RejectReason::TooLarge))
+    )
 }
 
 impl FailedAttempts {

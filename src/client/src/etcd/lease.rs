@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use consensusctl_coordination::Retry;
-use consensusctl_kv::{LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Renewal, SessionTag};
+use consensusctl_kv::{LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, Op, Renewal, SessionTag};
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio::time::timeout_at;
@@ -23,25 +23,26 @@ impl AnyNode {
         tag: Option<SessionTag>,
     ) -> BoxFuture<'_, Result<LeaseResponse, Error>> {
         Box::pin(async move {
+            let whole = Op::Lease(op.clone());
             match op {
                 LeaseOp::Grant { id, ttl } => {
                     let request = pb::LeaseGrantRequest { id, ttl };
                     let grant =
                         |connection, request| async move { client(connection).lease_grant(request).await };
                     let pb::LeaseGrantResponse { header, id, ttl, .. } =
-                        self.write(tag, request, grant).await?;
+                        self.call(whole, tag, request, grant).await?;
                     Ok(response(header, LeaseResult::Granted { id, ttl }))
                 }
                 LeaseOp::Revoke(id) => {
                     let request = pb::LeaseRevokeRequest { id };
                     let revoke =
                         |connection, request| async move { client(connection).lease_revoke(request).await };
-                    let revoked = self.write(tag, request, revoke).await?;
+                    let revoked = self.call(whole, tag, request, revoke).await?;
                     Ok(response(revoked.header, LeaseResult::Revoked))
                 }
                 LeaseOp::KeepAlive(ids) => {
                     let send = |connection| keep_alive(connection, ids.clone());
-                    self.nodes.call(Retry::Always, self.timeouts(), send).await
+                    self.nodes.call(Retry::of(&whole, false), self.timeouts(), send).await
                 }
                 LeaseOp::Show { id, keys } => {
                     let request = pb::LeaseTimeToLiveRequest { id, keys };

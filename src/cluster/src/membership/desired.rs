@@ -1,105 +1,55 @@
-//! [`DesiredMembers`]: the target of a membership change.
+//! Checks [`DesiredMembers`] before a change, and remembers them while it is in progress.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use consensusctl_coordination::{DesiredMembers, InvalidEdit};
+use consensusctl_core::MembershipRequest;
 use consensusctl_core::text::joined;
-use consensusctl_core::{DesiredMember, Index, MemberRole, MembershipRequest, NodeId};
-use consensusctl_telemetry::{ConfigurationReport, MemberReport};
+use consensusctl_telemetry::ConfigurationReport;
 use serde::{Deserialize, Serialize};
 
 use crate::faults::node_list;
 use crate::os::files::{remove_if_there, replace};
 use crate::{ClusterStatus, Error, Result};
 
-/// The members that a cluster should have after a membership change.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DesiredMembers {
-    /// The address of each, if it is new or changes, and whether it should vote.
-    pub members: BTreeMap<u64, (Option<String>, bool)>,
-    /// The nodes that an interrupted command has removed, but whose files are still there.
-    pub removed: BTreeSet<u64>,
+impl From<InvalidEdit> for Error {
+    fn from(error: InvalidEdit) -> Self {
+        match error {
+            InvalidEdit::IsMember(id) => Self::usage(format!("node {id} is already a member of the cluster")),
+            InvalidEdit::IsNoMember(id, members) => {
+                Self::usage(format!("node {id} is not a member of the cluster"))
+                    .hint(format!("its members are {}", joined(&members)))
+            }
+        }
+    }
 }
 
-impl DesiredMembers {
-    /// The current members, or those after the membership change in progress.
-    pub fn from(now: &ConfigurationReport) -> Self {
-        let stays = now.members.iter().filter(|member| member.member_role != MemberRole::Leaving.name());
-        let votes = |member: &MemberReport| member.member_role != MemberRole::Learner.name();
-        Self {
-            members: stays.map(|member| (member.id, (None, votes(member)))).collect(),
-            removed: BTreeSet::new(),
-        }
-    }
-
-    fn next_id(&self, now: &ConfigurationReport) -> u64 {
-        let taken = self.members.keys().copied().chain(now.members.iter().map(|member| member.id));
-        taken.chain(now.removed.iter().copied()).max().unwrap_or_default().saturating_add(1)
-    }
-
-    /// Adds a member, and returns its id: `id`, or else the next free one. If an earlier command was interrupted, the
-    /// member may be there already, without its vote.
-    pub fn add(
-        &mut self,
-        id: Option<u64>,
-        address: Option<String>,
-        votes: bool,
-        now: &ConfigurationReport,
-    ) -> Result<u64> {
-        let id = id.unwrap_or_else(|| self.next_id(now));
-        let is_there = self.members.get(&id).is_some_and(|(_, has_vote)| *has_vote || !votes);
-        if is_there {
-            return Err(Error::usage(format!("node {id} is already a member of the cluster")));
-        }
-        self.members.insert(id, (address, votes));
-        Ok(id)
-    }
-
-    /// Removes a member, and returns whether it would have voted.
-    pub fn remove(&mut self, id: u64) -> Result<bool> {
-        self.members.remove(&id).map(|(_, votes)| votes).ok_or_else(|| {
-            Error::usage(format!("node {id} is not a member of the cluster"))
-                .hint(format!("its members are {}", joined(self.members.keys())))
-        })
-    }
-
-    /// Adds voters, or removes those with the highest ids, until there are `nodes`.
-    pub fn scale(&mut self, nodes: usize, now: &ConfigurationReport) -> Result<()> {
-        while self.voters().len() < nodes {
-            self.add(None, None, true, now)?;
-        }
-        self.voters().into_iter().skip(nodes).try_for_each(|id| self.remove(id).map(drop))
-    }
-
-    /// The ids of the desired voters.
-    pub fn voters(&self) -> BTreeSet<u64> {
-        self.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect()
-    }
-
-    /// The id of a former member that would be reused, if there is one.
-    fn reused_id(&self, now: &ConfigurationReport) -> Option<u64> {
-        self.members.keys().copied().find(|id| now.removed.contains(id))
-    }
-
+impl ClusterStatus {
     /// Rejects the ids of former members, and a voter set with too many nodes that are down or convicted. `force`
     /// allows a change after which no further node may fail, although one may now. New members are not counted as down,
     /// because they vote only once they respond.
-    pub fn check(&self, status: &ClusterStatus, now: &ConfigurationReport, force: bool) -> Result<()> {
-        if let Some(id) = self.reused_id(now) {
+    pub fn check_change(
+        &self,
+        desired: &DesiredMembers,
+        now: &ConfigurationReport,
+        force: bool,
+    ) -> Result<()> {
+        if let Some(id) = desired.reused_id(now) {
             return Err(Error::usage(format!("node {id} was removed, and its id cannot be used again"))
-                .hint(format!("the next free id is {}", self.next_id(now))));
+                .hint(format!("the next free id is {}", desired.next_id(now))));
         }
-        let (before, after): (BTreeSet<u64>, _) = (now.voters().collect(), self.voters());
-        let is_down = |id: &u64| status.node(*id).is_some_and(|node| !node.reachable || node.needs_key());
+        let (before, after): (BTreeSet<u64>, _) = (now.voters().collect(), desired.voters());
+        let is_down = |id: &u64| self.node(*id).is_some_and(|node| !node.reachable || node.needs_key());
         // The evidence is not checked here, so an adversary must not be its only witness. Honest replicas pass it on at
         // once.
-        let adversaries = status.entry().adversaries(before.len());
+        let adversaries = self.entry().adversaries(before.len());
         let is_convicted =
-            |id: &u64| status.convicted.iter().any(|one| one.id == *id && one.held_by.len() > adversaries);
+            |id: &u64| self.convicted.iter().any(|one| one.id == *id && one.held_by.len() > adversaries);
         let faulty: BTreeSet<u64> =
             before.iter().copied().filter(|id| is_down(id) || is_convicted(id)).collect();
         let spare = |voters: &BTreeSet<u64>| {
-            status.entry().max_faults(voters.len() as u64).checked_sub((voters & &faulty).len() as u64)
+            self.entry().max_faults(voters.len() as u64).checked_sub((voters & &faulty).len() as u64)
         };
         let staying = &after & &faulty;
         if staying.is_empty() || spare(&after) >= spare(&before).min(Some(1)) {
@@ -117,28 +67,6 @@ impl DesiredMembers {
             Some(_) if force => Ok(()),
             Some(_) => Err(refused("one more failure would stop the cluster")
                 .hint(format!("repair or remove {nodes} first, or accept this with --force"))),
-        }
-    }
-
-    /// Whether a member should get another address.
-    pub(crate) fn changes_address(&self, now: &ConfigurationReport) -> bool {
-        let moves = |member: &MemberReport| matches!(self.members.get(&member.id), Some((Some(address), _)) if *address != member.address);
-        now.members.iter().any(moves)
-    }
-
-    /// The request that leads from the members `now` to the desired ones.
-    pub(crate) fn change(&self, now: &ConfigurationReport, if_index: Option<Index>) -> MembershipRequest {
-        let before = Self::from(now).members;
-        let differs = |(id, desired): &(&u64, &(Option<String>, bool))| before.get(id) != Some(desired);
-        let desired = |(id, (address, votes)): (&u64, &(Option<String>, bool))| DesiredMember {
-            id: NodeId(*id),
-            address: address.clone(),
-            votes: *votes,
-        };
-        MembershipRequest {
-            set: self.members.iter().filter(differs).map(desired).collect(),
-            remove: before.keys().filter(|id| !self.members.contains_key(id)).copied().map(NodeId).collect(),
-            if_index,
         }
     }
 }
@@ -192,6 +120,7 @@ impl PendingChange {
 mod tests {
     use consensusctl_core::Conviction;
     use consensusctl_protocols::pbft;
+    use consensusctl_telemetry::MemberReport;
 
     use super::*;
     use crate::Partition;
@@ -211,21 +140,6 @@ mod tests {
     }
 
     #[test]
-    fn a_change_names_only_what_differs() {
-        let now = members(&[(1, "voter"), (2, "leaving"), (3, "voter"), (5, "learner")]);
-        let mut desired = DesiredMembers::from(&now);
-        assert_eq!(desired.voters(), BTreeSet::from([1, 3]));
-        assert_eq!(desired.add(None, None, true, &now).unwrap(), 6);
-        desired.remove(3).unwrap();
-        let change = desired.change(&now, None);
-        let set: Vec<_> = change.set.iter().map(|member| (member.id.0, member.votes)).collect();
-        assert_eq!((set, change.remove), (vec![(6, true)], vec![NodeId(3)]));
-        assert!(desired.add(Some(1), None, true, &now).is_err());
-        assert!(desired.add(Some(5), None, false, &now).is_err(), "a learner");
-        assert_eq!(desired.add(Some(5), None, true, &now).unwrap(), 5, "which should vote now");
-    }
-
-    #[test]
     fn an_adversary_cannot_prevent_its_removal_by_accusing_the_others() {
         let now = members(&[1, 2, 3, 4].map(|id| (id, "voter")));
         let mut desired = DesiredMembers::from(&now);
@@ -236,7 +150,7 @@ mod tests {
                 let conviction = Conviction { id: 2, pieces: 1, newest: String::new() };
                 status::report(&mut nodes[id - 1]).replica.convicted.push(conviction);
             }
-            desired.check(&status::assessed(pbft(), nodes, Partition::default()), &now, true).is_ok()
+            status::assessed(pbft(), nodes, Partition::default()).check_change(&desired, &now, true).is_ok()
         };
         assert!(is_allowed(&[4]) && !is_allowed(&[3, 4]));
     }

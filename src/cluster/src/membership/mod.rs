@@ -15,9 +15,9 @@ use std::time::Duration;
 use catch_up::CatchUpEstimator;
 use consensusctl_client::Error as ClientError;
 use consensusctl_client::proto::Reason;
+use consensusctl_coordination::{DesiredMembers, RequestStep, RequestedChange};
 use consensusctl_core::{Index, MembershipRequest};
 use consensusctl_telemetry::ConfigurationReport;
-use desired::DesiredMembers;
 use hosts::{how_to_join, link_host_folders};
 use tokio::time::Instant;
 
@@ -92,7 +92,6 @@ impl AnyCluster {
         if_index: Option<Index>,
         progress: OnProgress<'_>,
     ) -> Result<()> {
-        let change = desired.change(now, if_index);
         if let Some(expected) = if_index.filter(|expected| expected.0 != now.index) {
             let found = now.index;
             return Err(Error::failed(format!(
@@ -105,11 +104,9 @@ impl AnyCluster {
         if entry.signs {
             self.change_signed(desired, if_index, progress).await?;
         } else {
-            let mut index = now.index;
-            if !change.set.is_empty() || !change.remove.is_empty() {
-                index = self.begin(change, desired).await?;
-            }
-            self.await_members(index, &ids, progress).await?;
+            let mut change = RequestedChange::new(desired.clone(), if_index);
+            self.begin(&mut change, now.clone()).await?;
+            self.await_members(&mut change, progress).await?;
         }
         let nodes = self.roster().await?.nodes;
         let mut left: BTreeSet<u64> =
@@ -168,14 +165,13 @@ impl AnyCluster {
         Ok(())
     }
 
-    /// Begins a change, and returns the index of the configuration with which it begins. If it remains unclear whether
-    /// it has begun, for example because the leader has died, reads the configuration again.
-    async fn begin(&mut self, mut change: MembershipRequest, desired: &DesiredMembers) -> Result<u64> {
+    /// Begins a change. If it remains unclear whether it has begun, for example because the leader has died, reads the
+    /// configuration again.
+    async fn begin(&mut self, change: &mut RequestedChange, mut now: ConfigurationReport) -> Result<()> {
         let limit = Instant::now() + BEGIN;
-        loop {
-            let refused = match self.request(change.clone()).await {
-                Ok(begun) => return Ok(begun.index),
-                Err(error) => error,
+        while let RequestStep::Request(request) = change.next_step(&now) {
+            let Err(refused) = self.request(request).await.map(|begun| change.on_begun(&begun)) else {
+                break;
             };
             let is_final = matches!(&refused, ClientError::Refused { reason, .. } if !matches!(reason, Some(Reason::Rejected(_))));
             if is_final || Instant::now() >= limit {
@@ -186,12 +182,9 @@ impl AnyCluster {
                 return Err(Error::failed(format!("the members were not changed: {why}")));
             }
             tokio::time::sleep(POLL).await;
-            let now = self.members().await?;
-            change = desired.change(&now, change.if_index);
-            if change.set.is_empty() && change.remove.is_empty() {
-                return Ok(now.index);
-            }
+            now = self.members().await?;
         }
+        Ok(())
     }
 
     /// Asks the leader for a change. New nodes of this machine have got their addresses by now.
@@ -211,21 +204,18 @@ impl AnyCluster {
         self.access().control_client(&address)?.change_members(&change).await
     }
 
-    /// Waits until a change that began with the configuration at `index` is complete.
-    async fn await_members(
-        &mut self,
-        index: u64,
-        desired: &BTreeSet<u64>,
-        progress: OnProgress<'_>,
-    ) -> Result<()> {
+    /// Waits until a change that has begun is complete.
+    async fn await_members(&mut self, change: &mut RequestedChange, progress: OnProgress<'_>) -> Result<()> {
         let mut catch_up = CatchUpEstimator::default();
         loop {
             let status = self.status(false).await?;
-            let members = status.configuration.as_ref().filter(|members| members.index >= index);
-            let ids =
-                |members: &ConfigurationReport| members.members.iter().map(|member| member.id).collect();
-            if members.is_some_and(|members| members.is_settled() && *desired == ids(members)) {
-                return Ok(());
+            match status.configuration.as_ref().map(|now| change.next_step(now)) {
+                Some(RequestStep::Done) => return Ok(()),
+                Some(RequestStep::Superseded) => {
+                    return Err(Error::failed("another membership change has superseded this one")
+                        .hint("see who the members are now with `member list`"));
+                }
+                Some(RequestStep::Request(_) | RequestStep::Wait) | None => {}
             }
             progress(ChangeProgress::Waits(waits_for(&status, &mut catch_up)));
             tokio::time::sleep(POLL).await;

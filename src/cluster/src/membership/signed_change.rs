@@ -4,16 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use consensusctl_client::{Consistency, Error as ClientError, Options};
-use consensusctl_coordination::{ChangeStep, CurrentMembers};
-use consensusctl_core::{Configuration, Index, MemberSpec, MembershipChange, NodeId, PublicKey, SecretKey};
+use consensusctl_coordination::{ChangeStep, CurrentMembers, DesiredMembers, ListedNodes};
+use consensusctl_core::{Index, MembershipChange, NodeId, PublicKey, SecretKey};
 use consensusctl_kv::{RangeRequest, RangeResponse};
 use tokio::time::Instant;
 
 use super::catch_up::CatchUpEstimator;
-use super::desired::DesiredMembers;
 use super::proven::proven_members;
 use super::{ChangeProgress, OnProgress, POLL};
-use crate::config::{ClusterConfig, write_checkpoint};
+use crate::config::write_checkpoint;
 use crate::faults::node_list;
 use crate::pki::keys;
 use crate::{AnyCluster, ClusterStatus, Connector, Error, Result};
@@ -45,8 +44,7 @@ impl AnyCluster {
 
     /// Makes proven members the trusted checkpoint in the configuration file, unless it has got later ones since.
     fn record(&self, now: CurrentMembers) -> Result<CurrentMembers> {
-        let trusted = self.config()?.0.trusted();
-        if let Some(checkpoint) = now.new_checkpoint().filter(|new| new.index >= trusted.index) {
+        if let Some(checkpoint) = now.new_checkpoint(self.config()?.0.trusted()) {
             write_checkpoint(&self.required_file()?, Some(&checkpoint))?;
         }
         Ok(now)
@@ -59,7 +57,6 @@ impl AnyCluster {
         if_index: Option<Index>,
         progress: OnProgress<'_>,
     ) -> Result<()> {
-        let roles = desired.members.iter().map(|(id, (_, votes))| (NodeId(*id), *votes)).collect();
         let (mut expected, mut catch_up, mut waiting_since) = (if_index, CatchUpEstimator::default(), None);
         loop {
             let status = self.status(false).await?;
@@ -78,12 +75,7 @@ impl AnyCluster {
                 );
                 return Err(Error::failed(message));
             }
-            match now.next_step(&roles) {
-                ChangeStep::Done | ChangeStep::Spread(_)
-                    if desired.changes_address(&(&now.configuration).into()) =>
-                {
-                    self.order(change_to(&self.config()?.0, &now.configuration, &roles, desired)?).await?;
-                }
+            match now.next_step(desired) {
                 ChangeStep::Spread(behind) => {
                     let why = format!(
                         "the cluster tolerates more faults only once the new configuration has reached {}",
@@ -105,7 +97,7 @@ impl AnyCluster {
                     tokio::time::sleep(POLL).await;
                 }
                 ChangeStep::Take(members) => {
-                    let change = change_to(&self.config()?.0, &now.configuration, &members, desired)?;
+                    let change = now.change_to(&members, desired, &self.listed()?).map_err(unlisted)?;
                     self.order(change).await?;
                     progress(ChangeProgress::Done(describe(&members)));
                 }
@@ -117,19 +109,8 @@ impl AnyCluster {
     pub(crate) async fn order_key(&mut self, id: u64, key: Option<PublicKey>) -> Result<()> {
         loop {
             let proven = self.await_proven(Index::ZERO).await?;
-            let current = self.record(proven)?;
-            let now = &current.configuration;
-            let accepted =
-                now.get(NodeId(id)).map(|member| member.key).or(now.keys.get(&NodeId(id)).copied());
-            if accepted == Some(key) {
-                return Ok(());
-            }
-            let mut change =
-                change_to(&self.config()?.0, now, &current.roles(), &DesiredMembers::from(&now.into()))?;
-            match change.members.get_mut(&NodeId(id)) {
-                Some(spec) => spec.key = key,
-                None => change.keys.extend([(NodeId(id), key)]),
-            }
+            let change = self.record(proven)?.key_change((NodeId(id), key), &self.listed()?);
+            let Some(change) = change.map_err(unlisted)? else { return Ok(()) };
             self.order(change).await?;
         }
     }
@@ -184,6 +165,11 @@ impl AnyCluster {
             .hint("check that a quorum of them runs, and that the keys in the configuration are the newest ones; then give the same command again"))
     }
 
+    fn listed(&self) -> Result<ListedNodes> {
+        let nodes = self.config()?.0.members.into_iter();
+        Ok(nodes.map(|node| (NodeId(node.id), (node.address, node.public_key))).collect())
+    }
+
     /// The operator as a client, and the private key with which the operator signs changes. No other client's key
     /// delivers them: its thief could prevent the very change that replaces it.
     fn operator(&self) -> Result<(Connector, SecretKey)> {
@@ -198,25 +184,9 @@ impl AnyCluster {
     }
 }
 
-/// The change to these members. Current members keep their keys, and their addresses unless `desired` has others,
-/// whatever an old copy of the file says.
-fn change_to(
-    config: &ClusterConfig,
-    now: &Configuration,
-    members: &BTreeMap<NodeId, bool>,
-    desired: &DesiredMembers,
-) -> Result<MembershipChange> {
-    let spec = |(id, votes): (&NodeId, &bool)| {
-        let known = config.member(id.0).ok_or_else(|| {
-            Error::failed(format!("node {id} is a member, but not in the configuration file"))
-                .hint("use the newest copy of the file")
-        })?;
-        let moved = desired.members.get(&id.0).and_then(|(address, _)| address.as_ref());
-        let address = moved.or(now.get(*id).map(|member| &member.address)).unwrap_or(&known.address).clone();
-        let key = now.get(*id).and_then(|member| member.key).or(known.public_key);
-        Ok((*id, MemberSpec { address, votes: *votes, key }))
-    };
-    Ok(MembershipChange::new(now.index, members.iter().map(spec).collect::<Result<_>>()?))
+fn unlisted(id: NodeId) -> Error {
+    Error::failed(format!("node {id} is a member, but not in the configuration file"))
+        .hint("use the newest copy of the file")
 }
 
 /// Describes the lag of a node.

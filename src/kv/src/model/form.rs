@@ -6,10 +6,7 @@ use super::keys::contains;
 use super::users::require;
 use crate::{KeyRange, KvError, Op, TxnOp, TxnRequest};
 
-/// How many comparisons and operations of a transaction may examine a range of keys.
-const MOST_SCANS: usize = 384;
-
-pub(super) fn check(op: &Op) -> Result<(), KvError> {
+pub(super) fn check(op: &Op, max_scans: usize) -> Result<(), KvError> {
     let op = match op.clone() {
         Op::Range(range) => TxnOp::Range(range),
         Op::Put(put) => TxnOp::Put(put),
@@ -20,7 +17,7 @@ pub(super) fn check(op: &Op) -> Result<(), KvError> {
     let all = within(&op);
     all.iter().try_for_each(|op| check_fields(op))?;
     let TxnOp::Txn(txn) = &op else { return Ok(()) };
-    require(scans(txn) <= MOST_SCANS, KvError::TooManyOps)?;
+    require(scans(txn) <= max_scans, KvError::TooManyOps)?;
     let conflicts =
         |op: &&TxnOp| matches!(op, TxnOp::Txn(it) if conflict(&it.success) || conflict(&it.failure));
     require(!all.iter().any(conflicts), KvError::DuplicateKey)

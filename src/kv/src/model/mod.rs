@@ -40,6 +40,8 @@ const RESULT_TOLERANCE: usize = 256;
 pub struct Model {
     config: StoreConfig,
     applied: Index,
+    /// The size of the replies that replicas keep for the current slot so far.
+    slot_bytes: usize,
     states: BTreeMap<i64, KeySpace>,
     compacted: i64,
     /// All changes so far, and where those of the last operation begin.
@@ -66,6 +68,7 @@ impl Model {
         Self {
             config,
             applied: Index::ZERO,
+            slot_bytes: 0,
             states: BTreeMap::from([(1, KeySpace::new())]),
             compacted: -1,
             changes: Vec::new(),
@@ -104,7 +107,7 @@ impl Model {
 
     /// The following commands are those of this slot.
     pub fn begin_slot(&mut self, index: Index) {
-        self.applied = index;
+        (self.applied, self.slot_bytes) = (index, 0);
     }
 
     /// The number of the last change.
@@ -136,6 +139,12 @@ impl Model {
     /// Executes a proposal of `origin`, which a store has answered with `actual`. Returns the right answer.
     pub fn apply(&mut self, origin: NodeId, payload: &Payload, actual: &Reply) -> Reply {
         self.last_changes = self.changes.len();
+        let reply = self.apply_payload(origin, payload, actual);
+        self.slot_bytes += if self.config.trusts_nodes { 0 } else { reply.to_bytes().len() };
+        reply
+    }
+
+    fn apply_payload(&mut self, origin: NodeId, payload: &Payload, actual: &Reply) -> Reply {
         match payload {
             Payload::Client(credential, command) => self.command(origin, credential, command, actual),
             Payload::Maintenance(maintenance) => self.maintain(origin, maintenance, actual),
@@ -146,9 +155,9 @@ impl Model {
         }
     }
 
-    /// The right answer to a read that a store has answered with `actual`.
+    /// The right answer to a read between two slots, which a store has answered with `actual`.
     pub fn read(&mut self, Read { credential, op }: &Read, actual: &Reply) -> Reply {
-        self.last_changes = self.changes.len();
+        (self.last_changes, self.slot_bytes) = (self.changes.len(), 0);
         self.admit(credential, None, op)?;
         require(op.is_read_only(), KvError::Malformed)?;
         self.execute_admitted(op, None, actual)
@@ -177,11 +186,14 @@ impl Model {
     }
 
     fn execute_admitted(&mut self, op: &Op, owner: Owner, actual: &Reply) -> Reply {
-        check(op)?;
+        check(op, self.config.max_scans)?;
         self.check_alarms(op)?;
         let revision = self.revision();
         match (op, actual) {
-            (_, Err(KvError::SlotResultsTooLarge)) if !self.config.trusts_nodes => actual.clone(),
+            (_, Err(KvError::SlotResultsTooLarge)) => {
+                let response = self.clone().execute_admitted(op, owner, &Err(KvError::Malformed))?;
+                require(response.bytes() <= self.room(), KvError::SlotResultsTooLarge).map(|()| response)
+            }
             (Op::Txn(txn), Err(KvError::TooManyOps))
                 if scans(txn) * self.changes.len() > self.config.max_examined =>
             {
@@ -208,6 +220,12 @@ impl Model {
                 Ok(Response::PinSnapshot(PinSnapshotResponse { revision, digest: EMPTY }))
             }
         }
+    }
+
+    /// How large the next result of this slot may be, in bytes. A small one always fits.
+    fn room(&self) -> usize {
+        let most = self.config.max_result_bytes;
+        most.saturating_sub(self.slot_bytes).max(most / 960)
     }
 
     fn compact(&mut self, revision: i64) -> Result<(), KvError> {

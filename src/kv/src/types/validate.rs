@@ -9,7 +9,7 @@ use crate::codec::MAX_TXN_DEPTH;
 
 /// How many comparisons and operations of a transaction may examine a range of keys, at all levels together: as many as
 /// one without nesting can have in etcd. Each can take time in proportion to the store.
-const MAX_SCANS: usize = 3 * 128;
+pub(crate) const MAX_SCANS: usize = 3 * 128;
 
 /// The limits for requests to a node. Only the API applies them, before it proposes anything, so nodes can have
 /// different limits.
@@ -30,23 +30,23 @@ impl Default for Limits {
 /// Checks an operation before it is proposed. The checks have the same order as in etcd, so that the first error is the
 /// same.
 pub fn validate(op: &Op, limits: &Limits) -> Result<(), KvError> {
-    check_within(op, limits.max_txn_ops, MAX_TXN_DEPTH)
+    check_within(op, limits.max_txn_ops, MAX_TXN_DEPTH, MAX_SCANS)
 }
 
 /// The checks that do not depend on a node's configuration. The store repeats them when it executes a command, so that
 /// it does not have to trust the proposer.
-pub(crate) fn check(op: &Op) -> Result<(), KvError> {
-    check_within(op, usize::MAX, usize::MAX)
+pub(crate) fn check(op: &Op, max_scans: usize) -> Result<(), KvError> {
+    check_within(op, usize::MAX, usize::MAX, max_scans)
 }
 
-fn check_within(op: &Op, ops: usize, depth: usize) -> Result<(), KvError> {
+fn check_within(op: &Op, ops: usize, depth: usize, max_scans: usize) -> Result<(), KvError> {
     match op {
         Op::Range(range) => check_key(&range.key),
         Op::Put(put) => check_put(put),
         Op::DeleteRange(delete) => check_key(&delete.key),
         Op::Txn(txn) => {
             check_txn(txn, ops, depth)?;
-            if scans(txn) > MAX_SCANS {
+            if scans(txn) > max_scans {
                 return Err(KvError::TooManyOps);
             }
             check_overlaps(&txn.success)?;

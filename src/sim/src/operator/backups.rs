@@ -10,7 +10,8 @@ use bytes::Bytes;
 use consensusctl_core::machine::{Restore as _, Snapshot};
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
 use consensusctl_core::{
-    BootstrapMember, Committed, Configuration, Index, Lsn, RequestStatus, State, StateMachine,
+    BootstrapMember, Committed, Configuration, FaultModel, Index, Lsn, NodeId, RequestStatus, State,
+    StateMachine,
 };
 use consensusctl_engine::{
     self as engine, Backup, BackupOrigin, EngineConfig, Salvage, Survivor, apply_slot,
@@ -176,12 +177,33 @@ impl<P: Simulated, W: Workload> World<P, W> {
             !node.is_faulty() && node.storage.initialised && !node.storage.rotten
         };
         match best {
-            Some(best) => self.judge_recovery(&best).map(|()| true),
+            Some(best) => self
+                .check_witnesses(&best, &survivors)
+                .and_then(|()| self.judge_recovery(&best))
+                .map(|()| true),
             None if survivors.iter().any(has_data) => {
                 Err(Violation::new("recovery-loses-nothing", "no data is found on intact disks"))
             }
             None => Ok(false),
         }
+    }
+
+    /// Under crash faults, data is complete only if a quorum can vouch for it. An older copy cannot.
+    fn check_witnesses(&self, best: &Salvage<W::Machine>, survivors: &[Survivor]) -> CheckResult {
+        let vouches = |id: NodeId| {
+            let storage = &self.nodes[id.prev().0 as usize].storage;
+            survivors.iter().any(|survivor| survivor.id == id)
+                && storage.rolled_back.is_none_or(|(_, last)| last >= storage.highest_lsn)
+        };
+        if P::FAULT_MODEL == FaultModel::Byzantine
+            || best.incomplete.is_some()
+            || best.configuration.tally(vouches).is_quorum()
+        {
+            return Ok(());
+        }
+        let detail =
+            format!("the data of node {} is said to be complete without a quorum of intact disks", best.id);
+        Err(Violation::new("recovery-loses-nothing", detail))
     }
 
     /// What is recovered is a state that the cluster had, and lacks nothing unless it says so.

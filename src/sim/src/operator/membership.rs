@@ -1,12 +1,12 @@
 //! Membership changes as faults: which nodes count towards a quorum, and how many nodes may fail in the meantime.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
+use consensusctl_coordination::{DesiredMembers, RequestedChange};
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
 use consensusctl_core::text::joined;
 use consensusctl_core::{
-    Configuration, DataId, DesiredMember, FaultModel, Goal, Index, MemberSpec, MembershipChange,
-    MembershipRequest, NodeId, Scheme, SecretKey,
+    Configuration, DataId, FaultModel, Index, MemberSpec, MembershipChange, NodeId, Scheme, SecretKey,
 };
 use consensusctl_wal::FaultyDisk;
 
@@ -18,13 +18,16 @@ use crate::world::{CLUSTER_ID, World};
 /// The client whose key a forged change adds. That change is signed with a revoked operator key.
 const THIEF: NodeId = NodeId(6666);
 
+/// After how many requests a command gives up, under crash faults.
+const REQUESTS: u32 = 3;
+
 /// What was observed about the members so far.
 #[derive(Debug)]
 pub(crate) struct Members {
     /// The newest configuration that any node has committed.
     pub(crate) committed: Configuration,
     /// The last change that was requested: its base configuration and its desired voters.
-    requested: Option<(Index, BTreeSet<NodeId>)>,
+    pub(super) requested: Option<(Index, BTreeSet<NodeId>)>,
     /// The nodes that have got a new key.
     pub(crate) rekeyed: BTreeSet<NodeId>,
 }
@@ -50,9 +53,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         groups.extend(
             requested.iter().filter(|(base, _)| *base == committed.index).map(|(_, voters)| voters.clone()),
         );
-        let voters =
-            |desired: &BTreeMap<NodeId, bool>| desired.keys().copied().filter(|id| desired[id]).collect();
-        groups.extend(self.operator.desired.as_ref().map(voters));
+        groups.extend(self.operator.desired.as_ref().map(|it| it.voters().into_iter().map(NodeId).collect()));
         groups
     }
 
@@ -214,27 +215,26 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if voters.is_empty() || faulty > P::FAULT_MODEL.max_faulty(voters.len()) {
             return Ok(false);
         }
-        let members = voters.iter().map(|id| (*id, true)).chain(self.draw_learners(&voters, rng)).collect();
-        if is_signed {
-            self.operator.desired = Some(members);
-            self.wake_operator();
-        } else {
-            self.observed.members.requested = Some((base, voters));
-            let change = self.change_to(base, members);
-            check_request(&self.observed.members.committed, &change)?;
-            self.submit_change(n, change);
+        self.begin_command(voters.iter().map(|id| (*id, true)).chain(self.draw_learners(&voters, rng)));
+        if !is_signed {
+            self.take_request_step(n, &self.observed.members.committed.clone())?;
         }
         Ok(true)
     }
 
-    /// The change to these members, with their current keys. Those of the bootstrap keep their stale addresses.
-    pub(super) fn change_to(&self, base: Index, members: BTreeMap<NodeId, bool>) -> MembershipChange {
-        let spec = |(id, votes): (NodeId, bool)| {
-            let is_late = id.0 > self.plan.participants.bootstrap().len() as u64;
-            let address = if is_late { address_of(id) } else { String::new() };
-            (id, MemberSpec { address, votes, key: self.key_of(id) })
-        };
-        MembershipChange::new(base, members.into_iter().map(spec).collect())
+    /// A `member` command begins. Those with `true` are to vote.
+    pub(crate) fn begin_command(&mut self, members: impl Iterator<Item = (NodeId, bool)>) {
+        let members = members.map(|(id, votes)| (id.0, (None, votes))).collect();
+        let desired = DesiredMembers { members, ..DesiredMembers::default() };
+        self.operator.request = Some((RequestedChange::new(desired.clone(), None), REQUESTS));
+        self.operator.desired = Some(desired);
+        self.wake_operator();
+    }
+
+    /// The address of a node in the operator's file. Those of the bootstrap are stale.
+    pub(super) fn listed_address(&self, id: NodeId) -> String {
+        let is_late = id.0 > self.plan.participants.bootstrap().len() as u64;
+        if is_late { address_of(id) } else { String::new() }
     }
 
     /// Sends a change to a running node, after variants of it that must be refused.
@@ -313,39 +313,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let id = node.id;
         self.observed.invariants.emptied(id, data);
     }
-}
-
-/// An operator names only what should change. That must lead to exactly the desired members.
-fn check_request(now: &Configuration, change: &MembershipChange) -> CheckResult {
-    let goal = |id| now.get(id).map_or(Goal::Gone, |member| member.goal);
-    let set = change
-        .members
-        .iter()
-        .filter(|(id, spec)| goal(**id) != if spec.votes { Goal::Voter } else { Goal::Learner });
-    let request = MembershipRequest {
-        set: set
-            .map(|(id, spec)| DesiredMember { id: *id, address: Some(address_of(*id)), votes: spec.votes })
-            .collect(),
-        remove: now.ids().filter(|id| goal(*id) != Goal::Gone && !change.members.contains_key(id)).collect(),
-        if_index: Some(now.index),
-    };
-    let roles =
-        |it: &MembershipChange| it.members.iter().map(|(id, spec)| (*id, spec.votes)).collect::<Vec<_>>();
-    let (found, desired) = (request.from(now).map(|change| roles(&change)), roles(change));
-    let keeps_address = |(id, spec): (&NodeId, &MemberSpec)| {
-        request.set.iter().any(|it| it.id == *id) || now.get(*id).is_some_and(|it| it.address == spec.address)
-    };
-    let outdated = MembershipRequest { if_index: Some(now.index.next()), ..request.clone() };
-    if found.as_ref() == Ok(&desired)
-        && request.from(now).is_ok_and(|change| change.members.iter().all(keeps_address))
-        && outdated.from(now).is_err()
-    {
-        return Ok(());
-    }
-    Err(Violation::new(
-        "changes-are-as-requested",
-        format!("{request:?} leads to {found:?} for {desired:?}, changes an address, or ignores its index"),
-    ))
 }
 
 /// A former member that a later configuration has as a member again, or does not remember.

@@ -3,4 +3,5 @@
 mod backups;
 pub(crate) mod membership;
 mod new_keys;
+mod requested_changes;
 pub(crate) mod signed_changes;

@@ -1,13 +1,18 @@
 //! The operator's commands under BFT, with the steps of the real ones: see [`CurrentMembers`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use consensusctl_coordination::{ChangeStep, Claim, CurrentMembers, MemberSearch};
+use consensusctl_coordination::{
+    ChangeStep, Claim, CurrentMembers, DesiredMembers, ListedNodes, MemberSearch, RequestedChange,
+};
 use consensusctl_core::machine::Snapshot;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::text::joined;
-use consensusctl_core::{Configuration, Index, NodeId, SecretKey, TrustedCheckpoint, TrustedCluster};
+use consensusctl_core::{
+    Configuration, FaultModel, Index, MembershipChange, NodeId, PublicKey, SecretKey, TrustedCheckpoint,
+    TrustedCluster,
+};
 
 use crate::workload::Workload;
 use crate::world::event::SimEvent;
@@ -27,8 +32,10 @@ pub(crate) struct Operator {
     /// The trusted checkpoint in the file, and how many times it has changed.
     pub(crate) checkpoint: TrustedCheckpoint,
     pub(crate) version: u64,
-    /// The members that a `member` command is to bring about. Those with `true` vote.
-    pub(crate) desired: Option<BTreeMap<NodeId, bool>>,
+    /// The members that a `member` command is to bring about.
+    pub(crate) desired: Option<DesiredMembers>,
+    /// Under crash faults, the steps of that command, and how many more requests it sends.
+    pub(super) request: Option<(RequestedChange, u32)>,
     /// The key that is to replace that of the clients.
     pub(crate) client_key: Option<SecretKey>,
     /// The base of the last change that was sent, and when that was.
@@ -52,6 +59,7 @@ impl Operator {
             checkpoint,
             version: 0,
             desired,
+            request: None,
             client_key,
             ordered,
             is_due: false,
@@ -66,7 +74,7 @@ impl Operator {
 impl<P: Simulated, W: Workload> World<P, W> {
     /// The nodes in the operator's file: the members, and those that are about to join.
     pub(crate) fn listed(&self) -> Vec<NodeId> {
-        let desired = self.operator.desired.iter().flat_map(BTreeMap::keys).copied();
+        let desired = self.operator.desired.iter().flat_map(|it| it.roles().into_keys());
         self.observed.members.committed.ids().chain(desired).collect::<BTreeSet<_>>().into_iter().collect()
     }
 
@@ -83,46 +91,48 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Whether a new key waits for a change that names it.
-    fn has_new_keys(&self) -> bool {
-        let is_new = |id: NodeId| self.nodes[id.prev().0 as usize].key == KeyState::New;
-        self.operator.client_key.is_some() || self.observed.members.committed.ids().any(is_new)
+    /// The new keys that wait for a change that names them.
+    fn new_keys(&self) -> Vec<(NodeId, Option<PublicKey>)> {
+        let is_new = |id: &NodeId| self.nodes[id.prev().0 as usize].key == KeyState::New;
+        let members = self.observed.members.committed.ids().filter(is_new).map(|id| (id, self.key_of(id)));
+        members.chain(self.operator.client_key.as_ref().map(|key| (CLIENT, Some(key.public())))).collect()
     }
 
     /// The running commands look at the cluster, and take their next step.
     pub(crate) fn on_operator(&mut self) -> CheckResult {
         self.operator.is_due = false;
-        let current = self.search_members()?;
-        // A command that has sent a change waits for a later configuration before it writes the file again.
-        let is_later = |now: &&CurrentMembers| {
-            self.operator.ordered.is_none_or(|(base, _)| base < now.configuration.index)
-        };
-        if let Some(checkpoint) = current.as_ref().filter(is_later).and_then(CurrentMembers::new_checkpoint) {
-            self.write_checkpoint(checkpoint)?;
+        if P::FAULT_MODEL == FaultModel::Crash {
+            return self.follow_request();
         }
-        let step =
-            current.as_ref().zip(self.operator.desired.as_ref()).map(|(now, desired)| now.next_step(desired));
-        if let Some((now, step)) = current.as_ref().zip(step.as_ref()) {
-            self.check_step(&now.configuration, step)?;
-        }
-        let is_current = current
-            .as_ref()
-            .is_some_and(|now| now.configuration.index == self.observed.members.committed.index);
-        let members = match step {
-            Some(ChangeStep::Take(members)) => Some(members),
-            Some(ChangeStep::Done) => {
-                self.operator.desired = None;
-                None
-            }
-            _ => current.as_ref().filter(|_| self.has_new_keys()).map(CurrentMembers::roles),
-        };
-        if let Some((now, members)) = current.zip(members) {
-            self.order(now.configuration.index, &members)?;
-        }
-        if !is_current || self.operator.desired.is_some() || self.has_new_keys() {
+        let now = self.search_members()?;
+        let is_current =
+            now.as_ref().is_some_and(|now| now.configuration.index == self.observed.members.committed.index);
+        now.map_or(Ok(()), |now| self.take_step(&now))?;
+        if !is_current || self.operator.desired.is_some() || !self.new_keys().is_empty() {
             self.wake_operator();
         }
         Ok(())
+    }
+
+    fn take_step(&mut self, now: &CurrentMembers) -> CheckResult {
+        // A command that has sent a change waits for a later configuration before it writes the file again.
+        let is_later = self.operator.ordered.is_none_or(|(base, _)| base < now.configuration.index);
+        if let Some(checkpoint) = now.new_checkpoint(self.operator.checkpoint).filter(|_| is_later) {
+            self.write_checkpoint(checkpoint)?;
+        }
+        let listed = |id| (id, (self.listed_address(id), self.key_of(id)));
+        let file: ListedNodes = self.plan.participants.members().into_iter().map(listed).collect();
+        let mut change = self.new_keys().into_iter().find_map(|key| now.key_change(key, &file).transpose());
+        if let Some(desired) = self.operator.desired.clone() {
+            let step = now.next_step(&desired);
+            self.check_step(&now.configuration, &step)?;
+            match step {
+                ChangeStep::Take(members) => change = Some(now.change_to(&members, &desired, &file)),
+                ChangeStep::Done => self.operator.desired = None,
+                ChangeStep::CatchUp(_) | ChangeStep::Spread(_) => {}
+            }
+        }
+        change.map_or(Ok(()), |change| self.order(change.expect("the file has all nodes")))
     }
 
     /// Asks the nodes who the members are. What is found must be true.
@@ -224,8 +234,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// Signs a change and sends it, unless one for the same configuration is still under way.
-    fn order(&mut self, base: Index, members: &BTreeMap<NodeId, bool>) -> CheckResult {
-        let mut running = self.endpoints();
+    fn order(&mut self, change: MembershipChange) -> CheckResult {
+        let (base, mut running) = (change.base, self.endpoints());
         running.retain(|n| self.nodes[*n].replica.is_some());
         if running.is_empty()
             || self.operator.ordered.is_some_and(|(last, at)| last == base && self.now < at + EFFECT_US)
@@ -233,8 +243,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Ok(());
         }
         self.operator.ordered = Some((base, self.now));
-        let mut change = self.change_to(base, members.clone());
-        change.keys.extend(self.operator.client_key.as_ref().map(|key| (CLIENT, Some(key.public()))));
         if let Some(lower) = CurrentMembers::checkpoint_before(&change, self.operator.checkpoint) {
             self.write_checkpoint(lower)?;
         }
@@ -245,7 +253,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// A command must end once the clients have stopped, if all nodes that it needs are honest and connected.
     pub(super) fn unfinished_command(&self) -> Option<Violation> {
-        let (desired, connected) = (self.operator.desired.as_ref()?, self.connected_nodes());
+        let (desired, connected) = (self.operator.desired.as_ref()?.roles(), self.connected_nodes());
         let is_able = |id: &NodeId| connected.contains(&(id.prev().0 as usize));
         let detail =
             format!("the members should be {}, but the command does not end", joined(desired.keys()));

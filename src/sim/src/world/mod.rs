@@ -273,9 +273,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.empty_disk(n, false);
         }
         if self.plan.participants.starts_weak {
-            self.operator.desired =
-                Some(self.plan.participants.members().into_iter().map(|id| (id, true)).collect());
-            self.wake_operator();
+            self.begin_command(self.plan.participants.members().into_iter().map(|id| (id, true)));
         }
         for node in 0..self.nodes.len() {
             self.start(node)?;

@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use consensusctl_cluster::{AnyCluster, Cluster, ClusterDir, Connector, DesiredMembers, KillSignal, Result};
+use consensusctl_cluster::{
+    AnyCluster, Cluster, ClusterDir, Connector, DesiredMembers, InvalidEdit, KillSignal, Result,
+};
 use consensusctl_telemetry::ConfigurationReport;
 use tokio::time::{sleep, timeout};
 
@@ -116,7 +118,7 @@ async fn replace(dir: ClusterDir, old: u64) -> Result<()> {
 /// Makes a membership change, and waits until it is complete.
 async fn change(
     dir: ClusterDir,
-    edit: impl FnOnce(&mut DesiredMembers, &ConfigurationReport) -> Result<()> + Send,
+    edit: impl FnOnce(&mut DesiredMembers, &ConfigurationReport) -> std::result::Result<(), InvalidEdit> + Send,
 ) -> Result<()> {
     let mut cluster = AnyCluster::Supervised(Cluster::open(dir).await?);
     let mut now = cluster.members().await?;

@@ -10,8 +10,9 @@ use crate::message::{Message, Reply, Signed};
 const VARIANT: u64 = 1;
 const BIT: u64 = 2;
 
-/// Changes the results in its REPLYs, with valid signatures: it flips a bit, claims that a result was forgotten, swaps
-/// two results, or leaves out all but the first. Clients that wait for f + 1 equal replies never accept one.
+/// Changes the results in its REPLYs, with valid signatures: it flips a bit, claims that a result was forgotten or that the
+/// client's incarnation has ended, swaps two results, or leaves out all but the first. Clients that wait for f + 1 equal
+/// replies never accept one.
 #[derive(Debug)]
 pub(crate) struct WrongReply;
 
@@ -29,12 +30,18 @@ impl AttackStrategy for WrongReply {
 fn wrong(me: &FaultyReplica, mut body: Reply) -> Signed<Reply> {
     let first = body.results.first().map_or(0, |(counter, _)| *counter);
     let about = |word| [word, body.client.0, body.incarnation, first];
-    let variant = me.choose(4, &about(VARIANT));
+    let variant = me.choose(5, &about(VARIANT));
     let seed = me.choose(u64::MAX, &about(BIT));
     match (variant, body.results.as_mut_slice()) {
         (0, [(_, one), .., (_, other)]) => std::mem::swap(one, other),
         (1, [_, .., _]) => body.results.truncate(1),
         (2, results) => results.iter_mut().for_each(|(_, result)| *result = Outcome::Forgotten),
+        (3, results) => {
+            let newest = [body.incarnation.saturating_add(1), u64::MAX][seed as usize % 2];
+            for (_, result) in results {
+                *result = Outcome::IncarnationEnded { newest };
+            }
+        }
         (_, results) => {
             for (_, result) in results {
                 *result = Outcome::Answered(changed(result.answer(), seed));

@@ -8,7 +8,7 @@ use consensusctl_coordination::{
     AfterFailure, AttemptFailure, Attempts, Retry, SequenceNumbers, next_endpoint,
 };
 use consensusctl_core::simulation::{Rng, Simulated};
-use consensusctl_core::{Encode as _, NodeId, RejectReason, Rejection, Time};
+use consensusctl_core::{Encode as _, NodeId, Rejection, Time};
 use consensusctl_kv::{
     Command, Generator, KvError, Maintenance, Op, Payload, ROOT, Reply, Response, SessionTag,
 };
@@ -154,11 +154,7 @@ impl<P: Simulated> World<P, Kv> {
             };
             tag = Some(SessionTag { session: *session, sequence: numbers.start });
         }
-        let retry = match tag {
-            Some(_) => Retry::InSession,
-            None if op.is_read_only() || op == Op::OpenSession => Retry::Always,
-            None => Retry::IfNotExecuted,
-        };
+        let retry = Retry::of(&op, tag.is_some());
         let first =
             client.rng.between(FIRST_ATTEMPT.0, if is_slow { LONGEST_SLOW_ATTEMPT } else { FIRST_ATTEMPT.1 });
         let deadline = self.now + client.rng.between(CALL.0, CALL.1).max(first);
@@ -222,11 +218,7 @@ impl<P: Simulated> World<P, Kv> {
                 (AttemptFailure::Final(Some(error)), error.to_string(), None)
             }
             Some(AttemptResult::Rejected(Rejection { reason, never_executed, leader })) => {
-                let failure = match reason {
-                    RejectReason::TooLarge => AttemptFailure::Final(None),
-                    _ if never_executed => AttemptFailure::NotExecuted,
-                    _ => AttemptFailure::Unknown,
-                };
+                let failure = AttemptFailure::rejected(reason, never_executed);
                 (failure, reason.to_string(), leader.filter(|_| client.follows_hints))
             }
             Some(AttemptResult::Unreachable) => {

@@ -24,13 +24,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::{
-    Configuration, FaultModel, Index, MembershipChange, NodeId, ProvenMembers, TrustedCheckpoint, probe,
+    Configuration, FaultModel, Index, MemberSpec, MembershipChange, NodeId, ProvenMembers, PublicKey,
+    TrustedCheckpoint, probe,
 };
+
+use super::desired::DesiredMembers;
 
 const BFT: FaultModel = FaultModel::Byzantine;
 
 /// A node that lags by at most this many slots counts as caught up under load.
 const BEHIND: u64 = 128;
+
+/// The address and the public key of each node in the operator's configuration file.
+pub type ListedNodes = BTreeMap<NodeId, (String, Option<PublicKey>)>;
 
 /// What a node says about itself. It may be Byzantine.
 #[derive(Clone, Copy, Debug)]
@@ -150,7 +156,7 @@ pub struct CurrentMembers {
 
 impl CurrentMembers {
     /// The members, and whether each votes.
-    pub fn roles(&self) -> BTreeMap<NodeId, bool> {
+    fn roles(&self) -> BTreeMap<NodeId, bool> {
         self.configuration.members().map(|(id, member)| (id, member.votes())).collect()
     }
 
@@ -164,11 +170,57 @@ impl CurrentMembers {
             .collect()
     }
 
-    /// The checkpoint that the configuration file must get now, if it is another one.
-    pub fn new_checkpoint(&self) -> Option<TrustedCheckpoint> {
+    /// The checkpoint that the configuration file must get now, if it is another one. The file has `in_file`, which another
+    /// command may have advanced since the search began.
+    pub fn new_checkpoint(&self, in_file: TrustedCheckpoint) -> Option<TrustedCheckpoint> {
         let limit = if self.uninformed().is_empty() { self.checkpoint } else { self.trusted };
         let next = TrustedCheckpoint { min_faults: limit.min_faults, ..self.checkpoint };
-        (next != self.trusted).then_some(next)
+        (next != self.trusted && next.index >= in_file.index).then_some(next)
+    }
+
+    /// The change to these members, of which those with `true` vote. Current members keep their keys, and their addresses
+    /// unless `desired` has others, whatever an old copy of the file says.
+    ///
+    /// # Errors
+    /// The id of a member that is not in the file.
+    pub fn change_to(
+        &self,
+        members: &BTreeMap<NodeId, bool>,
+        desired: &DesiredMembers,
+        file: &ListedNodes,
+    ) -> Result<MembershipChange, NodeId> {
+        let spec = |(id, votes): (&NodeId, &bool)| {
+            let ((address, key), current) = (file.get(id).ok_or(*id)?, self.configuration.get(*id));
+            let moved = desired.members.get(&id.0).and_then(|(address, _)| address.as_ref());
+            let address = moved.or(current.map(|member| &member.address)).unwrap_or(address).clone();
+            let key = current.and_then(|member| member.key).or(*key);
+            Ok((*id, MemberSpec { address, votes: *votes, key }))
+        };
+        Ok(MembershipChange::new(
+            self.configuration.index,
+            members.iter().map(spec).collect::<Result<_, NodeId>>()?,
+        ))
+    }
+
+    /// The change that replaces the key of a member, a client or the operator, or revokes it; `None` if that was done.
+    ///
+    /// # Errors
+    /// As for [`change_to`](Self::change_to).
+    pub fn key_change(
+        &self,
+        (id, key): (NodeId, Option<PublicKey>),
+        file: &ListedNodes,
+    ) -> Result<Option<MembershipChange>, NodeId> {
+        let now = &self.configuration;
+        if now.get(id).map(|member| member.key).or(now.keys.get(&id).copied()) == Some(key) {
+            return Ok(None);
+        }
+        let mut change = self.change_to(&self.roles(), &DesiredMembers::default(), file)?;
+        match change.members.get_mut(&id) {
+            Some(spec) => spec.key = key,
+            None => change.keys.extend([(id, key)]),
+        }
+        Ok(Some(change))
     }
 
     /// The checkpoint that a configuration file with `trusted` must get before a change is sent, if it is another one.
@@ -194,9 +246,13 @@ impl CurrentMembers {
         })
     }
 
-    /// The next step towards the `desired` members, of which those with `true` vote.
-    pub fn next_step(&self, desired: &BTreeMap<NodeId, bool>) -> ChangeStep {
-        let current = self.roles();
+    /// The next step towards the `desired` members.
+    pub fn next_step(&self, desired: &DesiredMembers) -> ChangeStep {
+        let moves = desired.changes_address(&(&self.configuration).into());
+        let (current, desired) = (self.roles(), &desired.roles());
+        if moves && current == *desired {
+            return ChangeStep::Take(current);
+        }
         if desired.keys().any(|id| !current.contains_key(id)) {
             return ChangeStep::Take(desired.keys().map(|id| (*id, false)).chain(current).collect());
         }
@@ -227,12 +283,15 @@ impl CurrentMembers {
 
 #[cfg(test)]
 mod tests {
-    use consensusctl_core::MemberSpec;
-
     use super::*;
 
     fn roles(voters: &[u64], learners: &[u64]) -> BTreeMap<NodeId, bool> {
         voters.iter().chain(learners).map(|id| (NodeId(*id), voters.contains(id))).collect()
+    }
+
+    fn desired(voters: &[u64], learners: &[u64]) -> DesiredMembers {
+        let members = roles(voters, learners).into_iter().map(|(id, votes)| (id.0, (None, votes))).collect();
+        DesiredMembers { members, ..DesiredMembers::default() }
     }
 
     /// These members since slot 7, of which those that are `up` have caught up.
@@ -250,7 +309,7 @@ mod tests {
 
     fn steps(mut now: BTreeMap<NodeId, bool>, voters: &[u64]) -> Vec<BTreeMap<NodeId, bool>> {
         let mut steps = Vec::new();
-        while let ChangeStep::Take(next) = members(now, &[1, 2, 3, 4, 5]).next_step(&roles(voters, &[])) {
+        while let ChangeStep::Take(next) = members(now, &[1, 2, 3, 4, 5]).next_step(&desired(voters, &[])) {
             steps.push(next.clone());
             now = next;
         }
@@ -287,10 +346,10 @@ mod tests {
     #[test]
     fn a_step_waits_for_those_who_will_vote() {
         let waits_for = |ids: &[u64]| ChangeStep::CatchUp(ids.iter().copied().map(NodeId).collect());
-        let promote = |up| members(roles(&[1, 2, 3, 4], &[5]), up).next_step(&roles(&[2, 3, 4, 5], &[1]));
+        let promote = |up| members(roles(&[1, 2, 3, 4], &[5]), up).next_step(&desired(&[2, 3, 4, 5], &[1]));
         assert_eq!(promote(&[2, 3, 4]), waits_for(&[5]));
         assert!(matches!(promote(&[5]), ChangeStep::Take(_)), "the others vote already");
-        let leave = |up| members(roles(&[2, 3, 4, 5], &[1]), up).next_step(&roles(&[2, 3, 4, 5], &[]));
+        let leave = |up| members(roles(&[2, 3, 4, 5], &[1]), up).next_step(&desired(&[2, 3, 4, 5], &[]));
         assert_eq!(leave(&[2, 3]), waits_for(&[4, 5]));
         assert!(matches!(leave(&[2, 3, 5]), ChangeStep::Take(_)), "a quorum has everything");
     }

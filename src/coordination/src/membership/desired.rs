@@ -1,0 +1,145 @@
+//! [`DesiredMembers`]: the target of a membership change.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_core::{DesiredMember, Index, MemberRole, MembershipRequest, NodeId};
+use consensusctl_telemetry::{ConfigurationReport, MemberReport};
+use serde::{Deserialize, Serialize};
+
+/// Why a node cannot be added to the desired members, or removed from them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum InvalidEdit {
+    /// This node is among them already.
+    IsMember(u64),
+    /// This node is none of those.
+    IsNoMember(u64, Vec<u64>),
+}
+
+/// The members that a cluster should have after a membership change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DesiredMembers {
+    /// The address of each, if it is new or changes, and whether it should vote.
+    pub members: BTreeMap<u64, (Option<String>, bool)>,
+    /// The nodes that an interrupted command has removed, but whose files are still there.
+    pub removed: BTreeSet<u64>,
+}
+
+impl DesiredMembers {
+    /// The current members, or those after the membership change in progress.
+    pub fn from(now: &ConfigurationReport) -> Self {
+        let stays = now.members.iter().filter(|member| member.member_role != MemberRole::Leaving.name());
+        let votes = |member: &MemberReport| member.member_role != MemberRole::Learner.name();
+        Self {
+            members: stays.map(|member| (member.id, (None, votes(member)))).collect(),
+            removed: BTreeSet::new(),
+        }
+    }
+
+    /// The lowest id above all that are or were in use.
+    pub fn next_id(&self, now: &ConfigurationReport) -> u64 {
+        let taken = self.members.keys().copied().chain(now.members.iter().map(|member| member.id));
+        taken.chain(now.removed.iter().copied()).max().unwrap_or_default().saturating_add(1)
+    }
+
+    /// Adds a member, and returns its id: `id`, or else the next free one. If an earlier command was interrupted, the
+    /// member may be there already, without its vote.
+    pub fn add(
+        &mut self,
+        id: Option<u64>,
+        address: Option<String>,
+        votes: bool,
+        now: &ConfigurationReport,
+    ) -> Result<u64, InvalidEdit> {
+        let id = id.unwrap_or_else(|| self.next_id(now));
+        let is_there = self.members.get(&id).is_some_and(|(_, has_vote)| *has_vote || !votes);
+        if is_there {
+            return Err(InvalidEdit::IsMember(id));
+        }
+        self.members.insert(id, (address, votes));
+        Ok(id)
+    }
+
+    /// Removes a member, and returns whether it would have voted.
+    pub fn remove(&mut self, id: u64) -> Result<bool, InvalidEdit> {
+        let removed = self.members.remove(&id).map(|(_, votes)| votes);
+        removed.ok_or_else(|| InvalidEdit::IsNoMember(id, self.members.keys().copied().collect()))
+    }
+
+    /// Adds voters, or removes those with the highest ids, until there are `nodes`.
+    pub fn scale(&mut self, nodes: usize, now: &ConfigurationReport) -> Result<(), InvalidEdit> {
+        while self.voters().len() < nodes {
+            self.add(None, None, true, now)?;
+        }
+        self.voters().into_iter().skip(nodes).try_for_each(|id| self.remove(id).map(drop))
+    }
+
+    /// The members, and whether each votes.
+    pub fn roles(&self) -> BTreeMap<NodeId, bool> {
+        self.members.iter().map(|(id, (_, votes))| (NodeId(*id), *votes)).collect()
+    }
+
+    /// The ids of the desired voters.
+    pub fn voters(&self) -> BTreeSet<u64> {
+        self.members.iter().filter(|(_, (_, votes))| *votes).map(|(id, _)| *id).collect()
+    }
+
+    /// The id of a former member that would be reused, if there is one.
+    pub fn reused_id(&self, now: &ConfigurationReport) -> Option<u64> {
+        self.members.keys().copied().find(|id| now.removed.contains(id))
+    }
+
+    /// Whether a member should get another address.
+    pub fn changes_address(&self, now: &ConfigurationReport) -> bool {
+        let moves = |member: &MemberReport| matches!(self.members.get(&member.id), Some((Some(address), _)) if *address != member.address);
+        now.members.iter().any(moves)
+    }
+
+    /// The request that leads from the members `now` to the desired ones.
+    pub fn change(&self, now: &ConfigurationReport, if_index: Option<Index>) -> MembershipRequest {
+        let before = Self::from(now).members;
+        let differs = |(id, desired): &(&u64, &(Option<String>, bool))| before.get(id) != Some(desired);
+        let desired = |(id, (address, votes)): (&u64, &(Option<String>, bool))| DesiredMember {
+            id: NodeId(*id),
+            address: address.clone(),
+            votes: *votes,
+        };
+        MembershipRequest {
+            set: self.members.iter().filter(differs).map(desired).collect(),
+            remove: before.keys().filter(|id| !self.members.contains_key(id)).copied().map(NodeId).collect(),
+            if_index,
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(crate) fn members(index: u64, roles: &[(u64, &str)]) -> ConfigurationReport {
+        let member = |(id, member_role): &(u64, &str)| MemberReport {
+            id: *id,
+            address: format!("127.0.0.1:{}", 5000 + id),
+            member_role: (*member_role).to_owned(),
+        };
+        ConfigurationReport {
+            index,
+            members: roles.iter().map(member).collect(),
+            ..ConfigurationReport::default()
+        }
+    }
+
+    #[test]
+    fn a_change_names_only_what_differs() {
+        let now = members(7, &[(1, "voter"), (2, "leaving"), (3, "voter"), (5, "learner")]);
+        let mut desired = DesiredMembers::from(&now);
+        assert_eq!(desired.voters(), BTreeSet::from([1, 3]));
+        assert_eq!(desired.add(None, None, true, &now).unwrap(), 6);
+        desired.remove(3).unwrap();
+        let change = desired.change(&now, None);
+        let set: Vec<_> = change.set.iter().map(|member| (member.id.0, member.votes)).collect();
+        assert_eq!((set, change.remove), (vec![(6, true)], vec![NodeId(3)]));
+        assert!(desired.add(Some(1), None, true, &now).is_err());
+        assert!(desired.add(Some(5), None, false, &now).is_err(), "a learner");
+        assert_eq!(desired.add(Some(5), None, true, &now).unwrap(), 5, "which should vote now");
+    }
+}

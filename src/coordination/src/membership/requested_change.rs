@@ -1,0 +1,84 @@
+//! Membership changes under crash faults: the operator requests one, and the cluster completes it by itself.
+
+use consensusctl_core::{Index, MembershipRequest, probe};
+use consensusctl_telemetry::ConfigurationReport;
+
+use super::desired::DesiredMembers;
+
+/// What the command does next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RequestStep {
+    /// Send this to the leader. If the answer is lost, the next configuration shows whether the change has begun.
+    Request(MembershipRequest),
+    /// Look at the members again later.
+    Wait,
+    /// The change is complete.
+    Done,
+    /// It had begun, but a later change has brought about other members.
+    Superseded,
+}
+
+/// One command's membership change.
+#[derive(Clone, Debug)]
+pub struct RequestedChange {
+    desired: DesiredMembers,
+    if_index: Option<Index>,
+    /// The index of a configuration with which the change had begun.
+    begun: Option<u64>,
+}
+
+impl RequestedChange {
+    /// A change to these members. With `if_index`, it may begin only from the configuration with this index.
+    pub fn new(desired: DesiredMembers, if_index: Option<Index>) -> Self {
+        Self { desired, if_index, begun: None }
+    }
+
+    /// The leader has answered that the change begins with this configuration.
+    pub fn on_begun(&mut self, configuration: &ConfigurationReport) {
+        self.begun = Some(configuration.index);
+    }
+
+    /// The next step, if the leader reports these members. A former leader may report older ones than before.
+    pub fn next_step(&mut self, now: &ConfigurationReport) -> RequestStep {
+        let is_goal = DesiredMembers::from(now).roles() == self.desired.roles();
+        if self.begun.is_none() && (!is_goal || self.desired.changes_address(now)) {
+            return RequestStep::Request(self.desired.change(now, self.if_index));
+        }
+        if now.index < *self.begun.get_or_insert(now.index) || !now.is_settled() {
+            probe!(Cft, "the operator waits until a membership change is complete");
+            return RequestStep::Wait;
+        }
+        if is_goal { RequestStep::Done } else { RequestStep::Superseded }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::desired::tests::members;
+
+    /// A change that gives node 1 a companion, and the members before it.
+    fn adding() -> (RequestedChange, ConfigurationReport) {
+        let before = members(7, &[(1, "voter")]);
+        let mut desired = DesiredMembers::from(&before);
+        desired.add(None, Some("127.0.0.1:5002".to_owned()), true, &before).unwrap();
+        (RequestedChange::new(desired, Some(Index(7))), before)
+    }
+
+    #[test]
+    fn a_request_whose_answer_is_lost_is_repeated_only_if_it_has_had_no_effect() {
+        let (mut change, before) = adding();
+        assert!(matches!(change.next_step(&before), RequestStep::Request(_)));
+        assert!(matches!(change.next_step(&before), RequestStep::Request(_)));
+        assert_eq!(change.next_step(&members(8, &[(1, "voter"), (2, "joining")])), RequestStep::Wait);
+        assert_eq!(change.next_step(&members(9, &[(1, "voter"), (2, "voter")])), RequestStep::Done);
+    }
+
+    #[test]
+    fn older_members_are_ignored_and_later_ones_end_the_wait() {
+        let (mut change, before) = adding();
+        change.on_begun(&members(8, &[(1, "voter"), (2, "joining")]));
+        assert_eq!(change.next_step(&before), RequestStep::Wait);
+        assert_eq!(change.next_step(&members(9, &[(1, "voter")])), RequestStep::Superseded);
+    }
+}
