@@ -203,6 +203,22 @@ fn a_member_moves_to_a_new_host() {
 }
 
 #[test]
+fn clients_reach_a_byzantine_cluster_that_has_moved_as_a_whole() {
+    let mut hosts = Hosts::new("pbft", 4);
+    // From now on, the replicated configuration has addresses.
+    hosts.run(&["member", "move", "4", &hosts.lab.address(5), "--timeout", "60s"]).ok();
+    hosts.nodes.clear();
+    let (elsewhere, mut config) = (Lab::new(4, Mode::Processes), fs::read_to_string(&hosts.config).unwrap());
+    for (old, new) in [1, 2, 3, 5].into_iter().zip(1..) {
+        config = config.replace(&hosts.lab.address(old), &elsewhere.address(new));
+    }
+    fs::write(&hosts.config, config).unwrap();
+    (1..=4).for_each(|id| hosts.install(id, "--laboratory"));
+    hosts.put("2");
+    hosts.run(&["member", "move", "1", &elsewhere.address(1), "--timeout", "60s"]).ok();
+}
+
+#[test]
 fn a_removed_node_exits_and_its_id_stays_taken() {
     for (protocol, last) in [("raft", 3), ("pbft", 5)] {
         let mut hosts = Hosts::new(protocol, last);

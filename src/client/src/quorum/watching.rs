@@ -1,5 +1,6 @@
 //! A watch that returns the changes on which enough replicas agree.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::task::Poll;
 
@@ -21,7 +22,7 @@ pub(super) async fn agree(
 ) {
     let mut agreement = WatchAgreement::new(replicas, votes, from, WatchAgreement::MAX_BYTES);
     let mut watches: Vec<Watch> = (0..replicas).map(|replica| start(replica, from)).collect();
-    let (mut first, mut refusal) = (0, None);
+    let (mut first, mut refusals) = (0, BTreeMap::new());
     loop {
         // The replicas are polled in round robin, so that one with many reports does not keep the others waiting.
         let next = poll_fn(|context| {
@@ -43,7 +44,7 @@ pub(super) async fn agree(
             WatchEnd::Compacted(Compacted { revision }) => ReportEnd::Compacted(revision),
             WatchEnd::TooLarge { revision } => ReportEnd::TooLarge(revision),
             WatchEnd::Refused(error) => {
-                refusal.get_or_insert(error);
+                refusals.insert(replica, error);
                 ReportEnd::Refused
             }
         });
@@ -56,17 +57,25 @@ pub(super) async fn agree(
         for replica in restart {
             watches[replica] = start(replica, agreement.next_revision());
         }
-        let disagree = || Error::Unreachable { message: "the replicas disagree about the watch".to_owned() };
         let end = match end {
             None => continue,
             Some(ReportEnd::Compacted(revision)) => Compacted { revision }.into(),
             Some(ReportEnd::TooLarge(revision)) => WatchEnd::TooLarge { revision },
-            Some(ReportEnd::Refused) => WatchEnd::Refused(refusal.unwrap_or_else(disagree)),
+            Some(ReportEnd::Refused) => WatchEnd::Refused(agreed_refusal(&refusals, votes)),
         };
         // The caller may have dropped the watch.
         let _ = reports.send(Err(end)).await;
         return;
     }
+}
+
+/// A refusal for which `votes` replicas have the same words.
+fn agreed_refusal(refusals: &BTreeMap<usize, Error>, votes: usize) -> Error {
+    let is_agreed = |one: &&Error| {
+        refusals.values().filter(|other| other.to_string() == one.to_string()).count() >= votes
+    };
+    let disagree = || Error::Unreachable { message: "the replicas disagree about the watch".to_owned() };
+    refusals.values().find(is_agreed).cloned().unwrap_or_else(disagree)
 }
 
 #[cfg(test)]
@@ -120,6 +129,13 @@ mod tests {
         let mut watch = agreed(vec![vec![Err(compacted(999))], honest(), honest(), vec![]]);
         assert_eq!(watch.next().await, Ok(progress(3)));
         assert_eq!(watch.next().await, Err(compacted(7)));
+    }
+
+    #[tokio::test]
+    async fn a_byzantine_replica_does_not_choose_the_reason_for_a_refusal() {
+        let refused = |message: &str| WatchEnd::Refused(Error::Unknown { message: message.to_owned() });
+        let mut watch = agreed(["a lie", "no", "no", "no"].map(|why| vec![Err(refused(why))]).into());
+        assert_eq!(watch.next().await, Err(refused("no")));
     }
 
     #[tokio::test]

@@ -14,8 +14,9 @@ use consensusctl_wal::{PeerMarkers, RollbackMarker};
 
 use super::handshake::{Handshake, HandshakeSetup};
 
-/// How far above a [floor](PeerMarkers::floor) a node starts, at least, and at most twice that. While its clock is behind,
-/// its incarnations count up by one, and the cluster may not have seen the last ones before its host was lost.
+/// How far above a [floor](PeerMarkers::floor) a node starts if its clock is behind that, at least, and at most twice as far.
+/// Its incarnations then count up by one, and the cluster may not have seen the last ones before its host was lost. With
+/// a right clock, an incarnation is the time of the start, on which the comparison of two processes relies.
 const UNSEEN: u64 = 30_000;
 
 /// What the core knows about committed slots, for the next incarnation.
@@ -91,7 +92,8 @@ impl Markers {
     /// out to be an older copy.
     pub fn inform<P: Protocol>(&self, config: EngineConfig<P>, new_id: DataId) -> EngineConfig<P> {
         let PeerMarkers { old_copy, floor, set_aside, committed, .. } = self.of_peers;
-        let floor = floor.map(|seen| seen.saturating_add(UNSEEN + config.seed % UNSEEN));
+        let unseen = if Some(config.started.0) < floor { UNSEEN + config.seed % UNSEEN } else { 0 };
+        let floor = floor.map(|seen| seen.saturating_add(unseen));
         let own = self.own.map(|marker| marker.incarnation);
         let floor = own.max(floor).unwrap_or_default().min(DataId::MAX_INCARNATION);
         probe!("a node starts with a clock that is behind its last incarnation", if config.started.0 < floor);

@@ -40,6 +40,8 @@ pub struct ClientLinkSetup<P: Wire> {
 /// Messages may be lost when a connection is. The protocol's client resends requests that got no reply.
 pub struct ClientLinks<P: Wire> {
     replicas: BTreeMap<NodeId, ReplicaLink<P>>,
+    /// The addresses with which the client has started.
+    hints: BTreeMap<NodeId, String>,
     identity: Identity,
     /// What the links share.
     context: LinkContext,
@@ -63,6 +65,7 @@ impl<P: Wire> ClientLinks<P> {
         let context = LinkContext::new(Gate::default(), LinkFaults::new(rand::random()), Recorder::default());
         let mut links = Self {
             replicas: BTreeMap::new(),
+            hints: members.iter().cloned().collect(),
             identity: Identity { cluster_id, me, protocol: P::NAME, instance: rand::random(), keys },
             context,
             refusals: Arc::default(),
@@ -74,7 +77,8 @@ impl<P: Wire> ClientLinks<P> {
         Ok(links)
     }
 
-    /// Dials a replica at this address, unless it already does. Must be called within a tokio runtime.
+    /// Dials a replica at this address, unless it already does. The address with which the client has started remains
+    /// a second one to try, for a cluster that has moved. Must be called within a tokio runtime.
     pub fn connect(&mut self, id: NodeId, address: &str) -> Result<(), BadAddress> {
         if self.replicas.get(&id).is_some_and(|replica| replica.address == address) {
             return Ok(());
@@ -83,9 +87,12 @@ impl<P: Wire> ClientLinks<P> {
         let lanes = P::CLIENT_LANES.to_vec();
         let (checker, inbox) = (self.checker.clone(), self.inbox.clone());
         let peer = Arc::new(Peer::new(context, lanes, checker, inbox, Arc::clone(&self.refusals)));
-        let host = address.rsplit_once(':').map_or("", |(host, _)| host);
-        let tls = self.tls.as_ref().map(|tls| tls.to_host(host));
-        let dialer = Dialer::new(&peer, self.identity.clone(), &[address], tls.as_ref())?;
+        let hint = self.hints.get(&id).map(String::as_str).filter(|hint| *hint != address);
+        let addresses: Vec<_> = [address].into_iter().chain(hint).collect();
+        let tls = |address: &str| {
+            Some(self.tls.as_ref()?.to_host(address.rsplit_once(':').map_or("", |(host, _)| host)))
+        };
+        let dialer = Dialer::new(&peer, self.identity.clone(), &addresses, tls)?;
         self.replicas.insert(id, ReplicaLink { peer, address: address.to_owned(), _dialing: dialer.start() });
         Ok(())
     }

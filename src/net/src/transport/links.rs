@@ -123,7 +123,9 @@ impl<P: Wire> Links<P> {
         let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
         let tls = Some(self.credentials.to_node(id));
         let dialer =
-            Dialer::new(&self.shared.peers.add(id), self.shared.identity.clone(), &addresses, tls.as_ref())?;
+            Dialer::new(&self.shared.peers.add(id), self.shared.identity.clone(), &addresses, |_| {
+                tls.clone()
+            })?;
         Ok(dialer.of_replica(Arc::clone(&self.shared.handshake), self.credentials.clone()).start())
     }
 

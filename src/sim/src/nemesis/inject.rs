@@ -122,7 +122,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Fault::ClockRate | Fault::ClockJump => self.turn_clock(n, injection.fault, rng),
             Fault::WallClock => {
                 let seconds: i64 = *rng.pick(&[0, 1, 120, 3600, 2 * 86_400, 2 * 86_400, 3650 * 86_400]);
-                self.nodes[n].wall_clock_error = seconds * rng.pick(&[-1000, 1000, 1000]);
+                self.nodes[n].wall_clock_error = Some(seconds * rng.pick(&[-1000, 1000, 1000]));
             }
             Fault::SlowSync => {
                 self.nodes[n].storage.slow_sync =
@@ -283,7 +283,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.crash(n, &crash);
         let whole_host = rng.chance(500);
         if whole_host && self.plan.options.faults.has(Fault::WallClock) && rng.chance(500) {
-            self.nodes[n].wall_clock_error = -120_000; // The new host's clock is not set yet.
+            self.nodes[n].wall_clock_error = Some(-120_000); // The new host's clock is not set yet.
         }
         self.empty_disk(n, whole_host);
         self.spend_key(n);

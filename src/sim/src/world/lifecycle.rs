@@ -19,6 +19,9 @@ use super::stages::REQUEST_TIMEOUT;
 use super::{CLUSTER_ID, DATA_DIR, World};
 use crate::workload::Workload;
 
+/// How far an incarnation may be ahead of a right clock: starts within one millisecond count up.
+const MAX_AHEAD_MS: u64 = 100;
+
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Opens a node's data directory and starts the node.
     pub(crate) fn start(&mut self, n: usize) -> CheckResult {
@@ -41,6 +44,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Ok(opened) => opened,
             Err(error) => return self.did_not_start(n, &error),
         };
+        let ahead = opened.recovery.incarnation.saturating_sub(self.wall_time(n).0);
+        if ahead > MAX_AHEAD_MS && node.wall_clock_error.is_none() && !node.byzantine {
+            let detail =
+                format!("node {} starts {ahead} ms ahead of its clock, which was always right", node.id);
+            return Err(Violation::new("incarnations-follow-the-clock", detail));
+        }
         let links = self.new_links(n, markers, &opened);
         let Some(witness) = witness else { return self.started(n, opened, links) };
         self.nodes[n].replica = Some(Box::new(Replica::new(opened, links, 0)));

@@ -256,7 +256,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// The time that a node's wall clock shows.
     pub(crate) fn wall_time(&self, n: usize) -> WallTime {
         WallTime(
-            (WALL_CLOCK_START_MS + self.now / 1000).saturating_add_signed(self.nodes[n].wall_clock_error),
+            (WALL_CLOCK_START_MS + self.now / 1000)
+                .saturating_add_signed(self.nodes[n].wall_clock_error.unwrap_or(0)),
         )
     }
 

@@ -158,8 +158,8 @@ pub(crate) struct Node<P: Simulated, W: Workload> {
     pub(crate) storage: Storage,
     pub(crate) key: KeyState,
     pub(crate) clock: SimClock,
-    /// How far its wall clock is ahead, in milliseconds.
-    pub(crate) wall_clock_error: i64,
+    /// How far its wall clock is ahead, in milliseconds; `None` if it has always been right.
+    pub(crate) wall_clock_error: Option<i64>,
     /// The number of its crashes. Events of an earlier incarnation are dropped.
     pub(crate) incarnation: u32,
     pub(crate) replica: Option<Box<Replica<P, W>>>,
@@ -231,7 +231,7 @@ impl<P: Simulated, W: Workload> Node<P, W> {
             storage: Storage::default(),
             key: KeyState::Valid,
             clock: SimClock::new(shows),
-            wall_clock_error: 0,
+            wall_clock_error: None,
             incarnation: 0,
             replica: None,
             availability: Availability::InService,

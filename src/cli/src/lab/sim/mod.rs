@@ -71,7 +71,7 @@ pub(crate) struct SimArgs {
     #[arg(long, conflicts_with_all = ["trace", "history", "variant"])]
     guided: bool,
     /// Fail if the sweep does not reach all code probes, apart from the rare ones
-    #[arg(long, conflicts_with_all = ["trace", "history", "when"])]
+    #[arg(long, conflicts_with_all = ["trace", "history", "when", "html"])]
     require_probes: bool,
     /// The number of nodes in a cluster [default: 1 to 9 for raft and 4 to 13 for pbft, depending on the seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=15))]
@@ -125,7 +125,7 @@ pub(crate) struct SimArgs {
     /// schedule: by a lost, late or repeated message, a stalled disk, an isolated node, or an early timer or request
     #[arg(long, value_name = "DEVIATIONS", value_parser = clap::value_parser!(u8).range(..=20), conflicts_with_all = [
         "seeds", "seed", "guided", "require_probes", "nodes", "malicious", "signatures", "clients", "rate", "faults", "time",
-        "jobs", "html",
+        "jobs", "html", "shard", "variant", "trace", "trace_nodes", "trace_kinds", "keep", "when", "history",
     ])]
     exhaustive: Option<u8>,
     /// Write the clients' history in the run of `--seed` to this file, for `consensusctl check`

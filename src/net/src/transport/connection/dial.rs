@@ -66,10 +66,10 @@ impl<P: Wire> Dialer<P> {
         peer: &Arc<Peer<P>>,
         identity: Identity,
         addresses: &[&str],
-        tls: Option<&ClientTlsConfig>,
+        tls: impl Fn(&str) -> Option<ClientTlsConfig>,
     ) -> Result<Self, BadAddress> {
         let node = peer.context().peer;
-        let endpoint = |address: &&str| match endpoint::dialing(address, tls.cloned()) {
+        let endpoint = |address: &&str| match endpoint::dialing(address, tls(address)) {
             Ok(endpoint) => Ok(((*address).to_owned(), endpoint)),
             Err(error) => Err(BadAddress { node, address: (*address).to_owned(), error }),
         };
