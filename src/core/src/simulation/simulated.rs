@@ -6,8 +6,8 @@ use super::lie::{Lie, LieSetup};
 use super::rng::Rng;
 use crate::transport::Wire;
 use crate::{
-    ClientSetup, Committed, DataId, FaultModel, Lsn, NodeId, Outcome, Proposal, Protocol, ReadId, RequestId,
-    Role, SnapshotMeta, VotingClient,
+    ClientSetup, Committed, DataId, FaultModel, Index, Lsn, NodeId, Outcome, Proposal, Protocol, ReadId,
+    RequestId, Role, SnapshotMeta, VotingClient,
 };
 
 /// A violated invariant.
@@ -155,6 +155,12 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
     }
 
     // Optional: Byzantine faults.
+
+    /// What a message tells a [voting client](Self::voting_client): the index of the configuration in which its sender
+    /// answers, and the outcomes of commands.
+    fn outcomes(_message: &Self::Message) -> Option<(Index, Vec<(RequestId, Outcome)>)> {
+        None
+    }
 
     /// The [attacks](Protocol::ATTACKS) of adversaries: those that the protocol tolerates.
     const TOLERATED_ATTACKS: &'static [&'static str] = &[];

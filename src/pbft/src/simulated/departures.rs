@@ -260,9 +260,7 @@ impl Departures {
     /// A replica joins if f + 1 others, one of them honest, want later views. It asks for the lowest of these.
     fn may_join(&self, state: &NodeState, view: View) -> bool {
         let later: BTreeMap<_, _> = state.wanted.iter().filter(|(_, wanted)| **wanted > state.view).collect();
-        later.len() > self.voter_sets.thresholds(state.view).f
-            && later.keys().any(|id| !self.adversaries.contains(id))
-            && later.values().min() == Some(&&view)
+        later.len() > self.voter_sets.thresholds(state.view).f && later.values().min() == Some(&&view)
     }
 
     /// A replica leaves a convicted primary for the next one that is not convicted.

@@ -48,14 +48,14 @@ mod resends;
 mod voter_sets;
 
 use consensusctl_core::simulation::{Lie, LieSetup, Rng, Simulated};
-use consensusctl_core::{ClientSetup, NodeId, VotingClient};
+use consensusctl_core::{ClientSetup, Index, NodeId, Outcome, RequestId, VotingClient};
 use invariants::PbftInvariants;
 
 use crate::Pbft;
 use crate::adversary::TOLERATED;
 use crate::client::{Client, REQUEST_SPAN};
 use crate::evidence::Evidence;
-use crate::message::{Message, largest_record, statement_size};
+use crate::message::{Message, Signed, largest_record, statement_size};
 use crate::options::Options;
 use crate::state::peers::SLOTS_AT_ONCE;
 use crate::state::record::Record;
@@ -84,6 +84,13 @@ impl Simulated for Pbft {
 
     fn lies(setup: &LieSetup<'_, Self>, from: NodeId, message: &Message) -> Vec<Lie<Message>> {
         lies::lies_about(setup, from, message)
+    }
+
+    fn outcomes(message: &Message) -> Option<(Index, Vec<(RequestId, Outcome)>)> {
+        let Message::Reply(Signed { body, .. }) = message else { return None };
+        let id = |counter| RequestId { origin: body.client, incarnation: body.incarnation, counter };
+        let outcomes = body.results.iter().map(|(counter, outcome)| (id(*counter), outcome.clone()));
+        Some((body.view.config_index().into(), outcomes.collect()))
     }
 
     const ONLY_LEADER_HELPS: bool = false;

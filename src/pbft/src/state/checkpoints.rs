@@ -154,6 +154,8 @@ impl Checkpoints {
                 });
                 return;
             }
+            // It was signed before a restart, and may be a quorum by itself.
+            ctx.count_once_durable(*lsn, OwnVote::Checkpoint(sequence));
             return ctx.broadcast(&Message::Checkpoint(*signed), *lsn, out);
         }
         let checkpoint = ctx.signer.sign(body);

@@ -3,7 +3,7 @@
 
 use consensusctl_core::Input;
 
-use super::cluster::{Cluster, sequence, view};
+use super::cluster::{Cluster, sequence, small, view};
 use crate::message::{Batch, Message, Stable};
 
 #[test]
@@ -294,4 +294,26 @@ fn a_primary_reports_a_stalled_disk_even_without_requests() {
     cluster.sync(1);
     assert!(!stalls(&cluster, 1));
     assert_eq!(cluster.node(1).log_length(), records, "a probe writes nothing");
+}
+
+#[test]
+fn the_only_voter_counts_its_own_votes_after_a_crash_between_any_two_syncs() {
+    for (syncs, resigns) in (0..6).flat_map(|syncs| [(syncs, false), (syncs, true)]) {
+        let mut cluster = Cluster::with_options(1, small);
+        (1..=3).for_each(|counter| cluster.put(counter, "a"));
+        let request = cluster.sign(4, "b");
+        cluster.node_mut(1).disk_on = false;
+        if resigns {
+            cluster.handle(1, Input::TransferLeadership(None));
+        }
+        cluster.send(1, &request);
+        for _ in 0..syncs {
+            cluster.sync(1);
+        }
+        cluster.restart(1);
+        cluster.node_mut(1).disk_on = true;
+        cluster.send(1, &request);
+        cluster
+            .wait_until("the first checkpoint to become stable", |it| it.replica(1).low_water_mark().0 == 4);
+    }
 }

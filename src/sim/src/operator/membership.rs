@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use consensusctl_coordination::{DesiredMembers, RequestedChange};
+use consensusctl_coordination::DesiredMembers;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
 use consensusctl_core::text::joined;
 use consensusctl_core::{
@@ -10,6 +10,7 @@ use consensusctl_core::{
 };
 use consensusctl_wal::FaultyDisk;
 
+use super::requested_changes::MemberCommand;
 use crate::workload::Workload;
 use crate::world::links::address_of;
 use crate::world::node::{ClientRequest, KeyState, ReplyTo, Storage};
@@ -17,9 +18,6 @@ use crate::world::{CLUSTER_ID, World};
 
 /// The client whose key a forged change adds. That change is signed with a revoked operator key.
 const THIEF: NodeId = NodeId(6666);
-
-/// After how many requests a command gives up, under crash faults.
-const REQUESTS: u32 = 3;
 
 /// What was observed about the members so far.
 #[derive(Debug)]
@@ -224,9 +222,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// A `member` command begins. Those with `true` are to vote.
     pub(crate) fn begin_command(&mut self, members: impl Iterator<Item = (NodeId, bool)>) {
-        let members = members.map(|(id, votes)| (id.0, (None, votes))).collect();
+        // Bootstrap members may get other stale addresses.
+        let (bootstrap, rng) = (self.plan.participants.bootstrap(), &mut self.operator.rng);
+        let mut moved =
+            |id| (bootstrap.contains(&id) && rng.chance(100)).then(|| format!("stale-{}", rng.any()));
+        let members = members.map(|(id, votes)| (id.0, (moved(id), votes))).collect();
         let desired = DesiredMembers { members, ..DesiredMembers::default() };
-        self.operator.request = Some((RequestedChange::new(desired.clone(), None), REQUESTS));
+        self.operator.request = Some(MemberCommand::new(&desired));
         self.operator.desired = Some(desired);
         self.wake_operator();
     }

@@ -1,9 +1,6 @@
-//! The operator's `member` commands under crash faults, with the steps of the real ones: see
-//! [`RequestedChange`](consensusctl_coordination::RequestedChange).
+//! The operator's `member` commands under crash faults, with the steps of the real ones: see [`RequestedChange`].
 
-use std::collections::BTreeMap;
-
-use consensusctl_coordination::RequestStep;
+use consensusctl_coordination::{DesiredMembers, RequestStep, RequestedChange};
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::{Configuration, Goal, MemberRole, MembershipChange, MembershipRequest, NodeId};
 
@@ -11,12 +8,29 @@ use crate::workload::Workload;
 use crate::world::World;
 use crate::world::links::address_of;
 
+/// After how many requests a command gives up.
+const REQUESTS: u32 = 3;
+
+#[derive(Debug)]
+pub(super) struct MemberCommand {
+    steps: RequestedChange,
+    requests: u32,
+    has_begun: bool,
+}
+
+impl MemberCommand {
+    pub(super) fn new(desired: &DesiredMembers) -> Self {
+        Self { steps: RequestedChange::new(desired.clone(), None), requests: 0, has_begun: false }
+    }
+}
+
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// The running command looks at a node that has the newest members, if it finds one.
+    /// The running command looks at a node. Once its change has begun, that may be one with former members.
     pub(super) fn follow_request(&mut self) -> CheckResult {
-        let (n, now) =
-            (*self.operator.rng.pick(&self.plan.endpoints), self.observed.members.committed.clone());
-        if self.nodes[n].replica.as_ref().is_some_and(|it| it.executor.configuration().index == now.index) {
+        let n = *self.operator.rng.pick(&self.plan.endpoints);
+        let has_begun = self.operator.request.as_ref().is_some_and(|command| command.has_begun);
+        let now = self.nodes[n].replica.as_ref().map(|replica| replica.executor.configuration().clone());
+        if let Some(now) = now.filter(|now| has_begun || now.index == self.observed.members.committed.index) {
             self.take_request_step(n, &now)?;
         }
         if self.operator.desired.is_some() {
@@ -27,29 +41,36 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// Takes the next step through a running node. The answer to a request never arrives.
     pub(super) fn take_request_step(&mut self, n: usize, now: &Configuration) -> CheckResult {
-        let (Some(desired), Some((command, requests))) = (&self.operator.desired, &mut self.operator.request)
-        else {
+        let (Some(desired), Some(command)) = (&self.operator.desired, &mut self.operator.request) else {
             return Ok(());
         };
-        let (step, desired) = (command.next_step(&now.into()), desired.roles());
-        let role = |votes: &bool| if *votes { MemberRole::Voter } else { MemberRole::Learner };
-        let is_complete = !now.is_joint()
-            && now
-                .members()
-                .map(|(id, it)| (id, it.role()))
-                .eq(desired.iter().map(|(id, it)| (*id, role(it))));
-        if is_complete != (step == RequestStep::Done) {
-            let detail = format!("a command for {desired:?} answers {step:?} to configuration {}", now.index);
+        let (step, committed) = (command.steps.next_step(&now.into()), &self.observed.members.committed);
+        let is_right = match step {
+            RequestStep::Done => is_complete(now, desired),
+            RequestStep::Superseded => !is_goal(committed, desired),
+            RequestStep::Request(_) | RequestStep::Wait => {
+                now.index < committed.index || !is_complete(now, desired)
+            }
+        };
+        if !is_right {
+            let detail = format!(
+                "a command for {:?} answers {step:?} to configuration {}",
+                desired.members, now.index
+            );
             return Err(Violation::new("changes-are-as-requested", detail));
         }
         match step {
-            RequestStep::Wait => {}
-            RequestStep::Request(mut request) if *requests > 0 && self.progress.calm.is_none() => {
-                *requests -= 1;
-                request.set.iter_mut().for_each(|member| member.address = Some(address_of(member.id)));
-                let change = checked_change(now, &request, &desired)?;
-                let voters = desired.keys().copied().filter(|id| desired[id]).collect();
-                self.observed.members.requested = Some((now.index, voters));
+            RequestStep::Wait => command.has_begun = true,
+            RequestStep::Request(mut request)
+                if command.requests < REQUESTS && self.progress.calm.is_none() =>
+            {
+                command.requests += 1;
+                for member in &mut request.set {
+                    member.address.get_or_insert_with(|| address_of(member.id));
+                }
+                let change = checked_change(now, &request, desired)?;
+                self.observed.members.requested =
+                    Some((now.index, desired.voters().into_iter().map(NodeId).collect()));
                 self.submit_change(n, change);
             }
             RequestStep::Request(_) | RequestStep::Done | RequestStep::Superseded => {
@@ -60,24 +81,48 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 }
 
+/// Whether the cluster is on its way to the desired members, or has them.
+fn is_goal(now: &Configuration, desired: &DesiredMembers) -> bool {
+    let goal = |id: NodeId| desired.members.get(&id.0).map_or(Goal::Gone, |(_, votes)| goal_of(*votes));
+    let is_there = |(id, (address, _)): (&u64, &(Option<String>, bool))| {
+        now.get(NodeId(*id)).is_some_and(|member| address.iter().all(|address| *address == member.address))
+    };
+    now.members().all(|(id, member)| member.goal == goal(id)) && desired.members.iter().all(is_there)
+}
+
+fn is_complete(now: &Configuration, desired: &DesiredMembers) -> bool {
+    let role = |id: NodeId| {
+        desired
+            .members
+            .get(&id.0)
+            .map(|(_, votes)| if *votes { MemberRole::Voter } else { MemberRole::Learner })
+    };
+    is_goal(now, desired)
+        && !now.is_joint()
+        && now.members().all(|(id, member)| Some(member.role()) == role(id))
+}
+
+fn goal_of(votes: bool) -> Goal {
+    if votes { Goal::Voter } else { Goal::Learner }
+}
+
 /// A request names only what should change. That must lead to exactly the desired members.
 fn checked_change(
     now: &Configuration,
     request: &MembershipRequest,
-    desired: &BTreeMap<NodeId, bool>,
+    desired: &DesiredMembers,
 ) -> CheckResult<MembershipChange> {
     let at = |index| MembershipRequest { if_index: Some(index), ..request.clone() }.from(now);
     let is_right = |change: &MembershipChange| {
-        let keeps_address = |id: &NodeId| {
-            let goal = if desired[id] { Goal::Voter } else { Goal::Learner };
-            now.get(*id).is_none_or(|it| it.goal != goal || it.address == change.members[id].address)
+        let has_address = |(id, (moved, votes)): (&u64, &(Option<String>, bool))| {
+            let kept = now.get(NodeId(*id)).filter(|it| it.goal == goal_of(*votes)).map(|it| &it.address);
+            moved.as_ref().or(kept).is_none_or(|address| *address == change.members[&NodeId(*id)].address)
         };
-        change.members.iter().map(|(id, spec)| (id, &spec.votes)).eq(desired)
-            && desired.keys().all(keeps_address)
+        change.members.iter().map(|(id, spec)| (*id, spec.votes)).eq(desired.roles())
+            && desired.members.iter().all(has_address)
     };
     at(now.index).ok().filter(|change| is_right(change) && at(now.index.next()).is_err()).ok_or_else(|| {
-        let detail =
-            format!("{request:?} does not lead to {desired:?}, changes an address, or ignores its index");
+        let detail = format!("{request:?} does not lead to {:?}, or ignores its index", desired.members);
         Violation::new("changes-are-as-requested", detail)
     })
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use consensusctl_coordination::{
-    ChangeStep, Claim, CurrentMembers, DesiredMembers, ListedNodes, MemberSearch, RequestedChange,
+    ChangeStep, Claim, CurrentMembers, DesiredMembers, ListedNodes, MemberSearch,
 };
 use consensusctl_core::machine::Snapshot;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
@@ -14,6 +14,7 @@ use consensusctl_core::{
     TrustedCluster,
 };
 
+use super::requested_changes::MemberCommand;
 use crate::workload::Workload;
 use crate::world::event::SimEvent;
 use crate::world::node::{KeyState, NodeCrash};
@@ -34,8 +35,8 @@ pub(crate) struct Operator {
     pub(crate) version: u64,
     /// The members that a `member` command is to bring about.
     pub(crate) desired: Option<DesiredMembers>,
-    /// Under crash faults, the steps of that command, and how many more requests it sends.
-    pub(super) request: Option<(RequestedChange, u32)>,
+    /// Under crash faults, the steps of that command.
+    pub(super) request: Option<MemberCommand>,
     /// The key that is to replace that of the clients.
     pub(crate) client_key: Option<SecretKey>,
     /// The base of the last change that was sent, and when that was.

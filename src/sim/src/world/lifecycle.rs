@@ -224,6 +224,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn crash(&mut self, n: usize, crash: &NodeCrash) {
         self.observed.stats.crashes += 1;
         self.trace_lifecycle(n, false, || format!("✗ crash: {}", crash.why));
+        self.crash_gateway(n);
         let node = &mut self.nodes[n];
         let unsynced = node.replica.as_ref().is_some_and(|replica| replica.log.syncing);
         let callers: Vec<ReplyTo> = node.replica.take().map_or_else(Vec::new, |replica| {

@@ -56,6 +56,20 @@ pub(crate) struct Links {
     ticks: u64,
 }
 
+impl Links {
+    /// A node calls each other member at the address in its configuration, unless it knows that the member was removed.
+    fn check_addresses(&self, me: NodeId) -> CheckResult {
+        let mut others =
+            self.configuration.members().filter(|(id, _)| *id != me && !self.cut_off.contains(id));
+        let has = |id, address| self.addresses.peers().get(&id).is_some_and(|known| known.contains(address));
+        let Some((id, member)) = others.find(|(id, member)| !has(*id, &member.address)) else {
+            return Ok(());
+        };
+        let detail = format!("node {me} does not call node {id} at its address `{}`", member.address);
+        Err(Violation::new("members-are-called", detail))
+    }
+}
+
 /// Where a node listens.
 pub(crate) fn address_of(id: NodeId) -> String {
     format!("n{id}")
@@ -167,6 +181,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             links.cut_off = removed;
         }
         let is_removed = links.cut_off.contains(&id);
+        links.check_addresses(id)?;
         let floor = Markers::superseded(&replica.executor.state().clients, (id, replica.core.incarnation));
         if self.nodes[n].byzantine {
             return Ok(());

@@ -4,8 +4,7 @@
 //! nothing but the checkpoints on disk. During the faults, a process has the links and the wall clock of the node at which
 //! it was started.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +22,7 @@ use super::network::Delivery;
 use super::node::{ClientRequest, ReplyTo};
 use super::stages::REQUEST_TIMEOUT;
 use super::{CLUSTER_ID, World};
+use crate::nemesis::faults::Fault;
 use crate::workload::{ReplyOf, Workload};
 
 /// The id of the key that the processes share.
@@ -85,6 +85,10 @@ struct Process<P: Simulated> {
     version: Option<u64>,
     callers: BTreeMap<u64, Caller>,
     timer_at: u64,
+    /// How many of a thousand replies it misses during the faults, so that calls stay open with too few of them.
+    loss: u64,
+    /// When it last handed a command to the protocol's client.
+    proposed_at: u64,
 }
 
 struct Caller {
@@ -92,6 +96,22 @@ struct Caller {
     reads: bool,
     /// The id under which its command was last proposed.
     id: Option<RequestId>,
+    answers: Answers,
+}
+
+/// The replicas that have answered a call, by their answer and the index of their configuration.
+type Answers = BTreeMap<(Bytes, Index), BTreeSet<NodeId>>;
+
+impl<P: Simulated> Process<P> {
+    fn note_answers(&mut self, sender: NodeId, message: &P::Message) {
+        let Some((configuration, outcomes)) = P::outcomes(message) else { return };
+        for (id, outcome) in outcomes {
+            let caller = self.callers.get_mut(&id.counter).filter(|caller| caller.id == Some(id));
+            if let Some((caller, answer)) = caller.zip(outcome.answer()) {
+                caller.answers.entry((answer.clone(), configuration)).or_default().insert(sender);
+            }
+        }
+    }
 }
 
 struct Host {
@@ -156,7 +176,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         };
         let process = self.clients.running.get_mut(&pid).expect("it is running");
         let number = process.calls.on_call(command, reads, time(deadline));
-        process.callers.insert(number, Caller { reply_to, reads, id: None });
+        process.callers.insert(number, Caller { reply_to, reads, id: None, answers: BTreeMap::new() });
         // Calls that arrive in the meantime join the same request.
         let delay = self.clients.rng.below(300);
         self.wake_process(pid, self.now + delay);
@@ -196,6 +216,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
             version: None,
             callers: BTreeMap::new(),
             timer_at: u64::MAX,
+            loss: if self.plan.options.faults.has(Fault::Loss) {
+                *self.clients.rng.pick(&[0, 0, 600])
+            } else {
+                0
+            },
+            proposed_at: self.now,
         };
         self.clients.running.insert(pid, process);
         if kind == ProcessKind::Gateway {
@@ -215,6 +241,18 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn on_client_key(&mut self, index: Index, keys: Keys) {
         self.plan.keys.insert(CLIENT, keys);
         self.clients.replaced.push(index);
+        self.stop_gateway();
+    }
+
+    /// The gateway may be on the host of a node that crashes.
+    pub(super) fn crash_gateway(&mut self, n: usize) {
+        let gateway = self.clients.gateway.and_then(|pid| self.clients.running.get(&pid));
+        if gateway.is_some_and(|gateway| gateway.node == n) && self.clients.rng.chance(300) {
+            self.stop_gateway();
+        }
+    }
+
+    fn stop_gateway(&mut self) {
         let Some(gateway) = self.clients.gateway.take().and_then(|pid| self.clients.running.remove(&pid))
         else {
             return;
@@ -288,6 +326,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         match step {
             ProcessStep::Timer(at) if at == process.timer_at => process.timer_at = u64::MAX,
             ProcessStep::Timer(_) => {}
+            ProcessStep::Message { .. }
+                if self.progress.calm.is_none() && process.host.rng.chance(process.loss) => {}
             ProcessStep::Message { from, message } => {
                 let (checker, sender) = (process.checker.clone(), self.nodes[from].id);
                 // An honest replica that lags may have less than the client's checkpoint demands.
@@ -298,6 +338,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     {
                         self.vary(&checker, sender, &message)?;
                     }
+                    process.note_answers(sender, checked.get());
                     process.calls.on_message(now, sender, checked);
                 }
             }
@@ -324,8 +365,17 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if let Some(verified) = out.verified.filter(|verified| verified.index > newest.index) {
             self.clients.saved = (verified, process.given);
         }
+        if !out.proposed.is_empty() {
+            process.proposed_at = self.now;
+        }
+        let is_idle = self.now > process.proposed_at + 2 * REQUEST_TIMEOUT.as_micros() as u64;
         if let Some((members, votes)) = out.members {
             process.members = (voters_in(&members, self.plan.participants.nodes), votes);
+        } else if is_idle && connected >= process.calls.votes() && process.calls.waits_for_replicas() {
+            let detail = format!(
+                "process {pid} holds calls back, although it has asked the replicas nothing for a while"
+            );
+            return Err(Violation::new("calls-wait-for-a-reason", detail));
         }
         self.note_proposals(process, &out.proposed)?;
         for (to, message) in out.messages.into_iter().filter(|(to, _)| process.members.0.contains(to)) {
@@ -353,7 +403,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     format!("call {number}: {text}"),
                 );
             }
-            let Caller { reply_to, reads, id } = process.callers.remove(&number).expect("a call ends once");
+            let Caller { reply_to, reads, id, answers } =
+                process.callers.remove(&number).expect("a call ends once");
+            result.iter().try_for_each(|accepted| self.recount(accepted, &answers))?;
             let answer = result_of::<W>(result)?;
             // A read may have been executed in an earlier incarnation, which does no harm.
             if let Some(id) = id.filter(|_| !reads || matches!(answer, AttemptResult::Reply(_))) {
@@ -367,6 +419,31 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.answer(process.node, reply_to, answer);
         }
         Ok(())
+    }
+
+    /// An answer needs f + 1 voters of one configuration that was committed.
+    fn recount(&self, accepted: &Bytes, answers: &Answers) -> CheckResult {
+        let bootstrap = Configuration::without_addresses(self.plan.participants.bootstrap());
+        let is_quorum = |((answer, index), senders): (&(Bytes, Index), &BTreeSet<NodeId>)| {
+            let slot = self.observed.agreement.order().get(index.prev().0 as usize);
+            let members = if *index == Index::ZERO {
+                Some(&bootstrap)
+            } else {
+                slot.and_then(|it| it.configuration.as_deref())
+            };
+            let voters =
+                members.map(|members| voters_in(members, self.plan.participants.nodes)).unwrap_or_default();
+            answer == accepted
+                && voters.iter().filter(|id| senders.contains(id)).count()
+                    > voters.len().saturating_sub(1) / 3
+        };
+        if self.plan.participants.outside_the_fault_model || answers.iter().any(is_quorum) {
+            return Ok(());
+        }
+        Err(Violation::new(
+            "answers-rest-on-a-quorum",
+            "a client accepts an answer without f + 1 voters of one configuration",
+        ))
     }
 
     fn note_proposals(&mut self, process: &mut Process<P>, proposals: &[Proposal]) -> CheckResult {
@@ -390,7 +467,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 }
 
 /// The voters of a configuration, as far as they exist.
-fn voters_in(members: &Arc<Configuration>, nodes: usize) -> Vec<NodeId> {
+fn voters_in(members: &Configuration, nodes: usize) -> Vec<NodeId> {
     members.ids().filter(|id| members.is_voter(*id) && id.0 <= nodes as u64).collect()
 }
 

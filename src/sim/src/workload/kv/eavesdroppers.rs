@@ -120,6 +120,24 @@ impl Eavesdropper {
         self.attempt.iter_mut().for_each(|attempt| attempt.stage = Stage::CatchingUp(status.applied));
     }
 
+    /// With `events` that are as new as the store, a stream that is not due for a check has its permissions.
+    pub(super) fn check_access(&self, store: &Store, events: &EventBuffer) -> CheckResult {
+        let Some(Attempt { credential, stage: Stage::Watching(watches, access), .. }) = &self.attempt else {
+            return Ok(());
+        };
+        let action = || Action::Watch(watches.keys().cloned().collect());
+        if access.before_advancing(watches, events).is_some()
+            || store.query(&question(credential, action())).is_ok()
+        {
+            return Ok(());
+        }
+        let detail = format!(
+            "{credential:?} has lost a permission by index {}, but its stream is not checked again",
+            store.applied()
+        );
+        Err(Violation::new("permissions-hold", detail))
+    }
+
     /// Takes the next step of its stream, or ends it.
     pub(super) fn serve(&mut self, store: &Store, events: &EventBuffer) -> CheckResult {
         let Some(Attempt { credential, keys, since, stage }) = &mut self.attempt else { return Ok(()) };
@@ -182,7 +200,10 @@ impl Eavesdropper {
                         until: store.applied(),
                     }));
                 }
-                watches.next_read().is_none()
+                if let Some(lacking) = watches.next_read() {
+                    watches.on_read(store.changes(&lacking.keys, lacking.from, usize::MAX), events);
+                }
+                true
             }
         };
         self.attempt.take_if(|_| !goes_on);

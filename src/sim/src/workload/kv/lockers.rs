@@ -11,7 +11,9 @@ use consensusctl_check::{Call, Consistency, Ticket};
 use consensusctl_coordination::{QueueEntry, Turn, WaitQueue, Waiter, Wakeup};
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
-use consensusctl_kv::{Change, Command, LeaseOp, LeaseResult, Op, ROOT, RangeRequest, Reply, Response};
+use consensusctl_kv::{
+    Change, Command, LeaseOp, LeaseResult, Op, ROOT, RangeRequest, Reply, Response, TxnRequest,
+};
 
 use super::{Asker, Kv, outcome_of};
 use crate::world::World;
@@ -34,6 +36,8 @@ pub(super) struct Locker {
     /// The id of the last lease that it has requested, and when it did.
     requested: (i64, u64),
     lease: Option<HeldLease>,
+    /// The withdrawal of a call that gave up. It is under way until a later call has got the lock.
+    late: Option<TxnRequest>,
     /// The number of its calls so far.
     calls: u64,
     /// How many times it has got the lock.
@@ -104,6 +108,7 @@ impl Locker {
             queue: WaitQueue::new(LOCK),
             requested,
             lease: None,
+            late: None,
             calls: 0,
             taken: 0,
             beliefs: Vec::new(),
@@ -139,6 +144,10 @@ impl Locker {
         let (txn, stage) = match (&lease.stage, self.rng.below(10)) {
             (Stage::Idle, 0..7) => (self.queue.enter(self.requested.0, Bytes::new()), Stage::Entering),
             (Stage::Sleeping(entry, ..), 0) => (entry.withdraw(), Stage::Idle),
+            (Stage::Sleeping(entry, ..), 1 | 2) => {
+                (self.late, lease.stage) = (Some(entry.withdraw()), Stage::Idle);
+                return self.on_tick(now);
+            }
             (Stage::Holding(entry), 0..5) => {
                 (WaitQueue::leave(entry.key.clone(), entry.revision), Stage::Leaving)
             }
@@ -206,7 +215,10 @@ impl Locker {
                         Stage::Idle
                     }
                 };
-                let Stage::Reading(_, waiter) = stage else { return None };
+                let Stage::Reading(_, waiter) = stage else {
+                    let late = self.late.take_if(|_| matches!(stage, Stage::Holding(_)));
+                    return late.map(|withdrawal| (Op::Txn(withdrawal), Purpose::Aside));
+                };
                 return Some((Op::Range(waiter.read()), Purpose::Awaited));
             }
             (Stage::Reading(entry, _), _) => return Some((Op::Txn(entry.withdraw()), Purpose::Aside)),

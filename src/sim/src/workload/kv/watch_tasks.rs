@@ -43,6 +43,8 @@ impl<P: Simulated> World<P, Kv> {
         if programs.feed.drain().map(|update| stream.buffer.push(update)).count() == 0 {
             return Ok(());
         }
+        let replica = self.nodes[n].replica.as_ref().expect("only a running node has results");
+        programs.eavesdropper.check_access(replica.executor.state(), &stream.buffer)?;
         self.wake_stream(n, 0);
         self.wake_locker(n);
         self.check_sleep(n)
