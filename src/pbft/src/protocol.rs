@@ -82,10 +82,8 @@ impl Protocol for Pbft {
         let checkpoint = signer.sign(checkpoint);
         // Several members complete the proof when they first hear from each other, as after any restart.
         let members: Vec<NodeId> = snapshot.configuration.ids().collect();
-        vec![
-            Stable::of(&Quorum::new(&members), [&checkpoint])
-                .map_or(Record::Checkpoint(checkpoint), Record::Stable),
-        ]
+        let stable = Stable::of(&Quorum::new(&members), [&checkpoint]);
+        [Record::Checkpoint(checkpoint)].into_iter().chain(stable.map(Record::Stable)).collect()
     }
 
     fn salvage(

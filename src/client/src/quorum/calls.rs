@@ -80,21 +80,19 @@ impl<P: Protocol> Calls<P> {
         }
     }
 
-    /// Does everything that is due while `connected` replicas are connected, and returns the messages to send. If the
-    /// members have changed, `follow` gets them and their votes before any caller is answered.
+    /// Does everything that is due while `connected` replicas are connected, and returns the messages to send. Before
+    /// any caller is answered, `follow` gets the members to connect to, if they have changed, and the witnesses.
     pub(super) fn advance(
         &mut self,
         now: Time,
         connected: usize,
-        follow: impl FnOnce(&Configuration, usize),
+        follow: impl FnOnce(Option<&Configuration>, Option<(&Arc<Configuration>, usize)>),
     ) -> Vec<(NodeId, P::Message)> {
         let out = self.quorum.advance(now, connected, &mut ThisProcess);
         if let Some((store, verified)) = self.checkpoints.as_ref().zip(out.verified) {
             store.save(verified);
         }
-        if let Some((members, votes)) = &out.members {
-            follow(members, *votes);
-        }
+        follow(out.members.as_deref(), self.quorum.witnesses());
         for node in &out.dissenters {
             let others = counted(self.quorum.votes() as u64, "other replica", "other replicas");
             tracing::warn!("ignored the answer of node {node}: it differs from that of {others}");

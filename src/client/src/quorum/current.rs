@@ -1,8 +1,9 @@
 //! [`MemberEndpoints`]: the nodes that a client may ask one by one, across membership changes.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use consensusctl_core::Configuration;
+use consensusctl_core::{Configuration, Index, Member, NodeId};
 use consensusctl_kv::KeyRange;
 use tokio::sync::{mpsc, watch};
 
@@ -17,6 +18,8 @@ use crate::watch::{Watch, WatchReport, follow};
 #[derive(Debug)]
 pub(super) struct MemberEndpoints {
     options: Options,
+    /// The addresses with which the client has started.
+    listed: BTreeMap<NodeId, String>,
     now: watch::Sender<Arc<MemberSet>>,
 }
 
@@ -27,26 +30,41 @@ pub(super) struct MemberSet {
     pub(super) any_node: AnyNode,
     /// How many replicas must agree.
     pub(super) votes: usize,
+    /// The index of their configuration, if they are [witnesses](consensusctl_coordination::QuorumCalls::witnesses).
+    proven: Option<Index>,
 }
 
 impl MemberEndpoints {
     /// Starts with the replicas at these addresses.
-    pub(super) fn new(addresses: &[String], votes: usize, options: Options) -> Result<Self, Error> {
-        let any_node = AnyNode::new(addresses, options.clone())?;
-        let (now, _) = watch::channel(Arc::new(MemberSet { any_node, votes }));
-        Ok(Self { options, now })
+    pub(super) fn new(listed: &[(NodeId, String)], votes: usize, options: Options) -> Result<Self, Error> {
+        let addresses: Vec<_> = listed.iter().map(|(_, address)| address).collect();
+        let any_node = AnyNode::new(&addresses, options.clone())?;
+        let (now, _) = watch::channel(Arc::new(MemberSet { any_node, votes, proven: None }));
+        Ok(Self { options, listed: listed.iter().cloned().collect(), now })
     }
 
     pub(super) fn now(&self) -> Arc<MemberSet> {
         Arc::clone(&self.now.borrow())
     }
 
-    /// Switches to a new configuration.
-    pub(super) fn follow(&self, configuration: &Configuration, votes: usize) {
-        let members = configuration.members().filter(|(_, member)| member.votes());
-        let addresses: Vec<_> = members.map(|(_, member)| &member.address).collect();
+    /// Switches to these witnesses, if they are others. Without any, watches wait.
+    pub(super) fn follow(&self, witnesses: Option<(&Arc<Configuration>, usize)>) {
+        let proven = witnesses.map(|(configuration, _)| configuration.index);
+        if proven == self.now.borrow().proven {
+            return;
+        }
+        let address = |(id, member): (NodeId, &Member)| {
+            let is_known = !member.address.is_empty();
+            if is_known { Some(member.address.clone()) } else { self.listed.get(&id).cloned() }
+        };
+        let (addresses, votes): (Vec<_>, _) = match witnesses {
+            Some((now, votes)) => {
+                (now.members().filter(|(_, it)| it.votes()).filter_map(address).collect(), votes)
+            }
+            None => (self.listed.values().cloned().collect(), self.now().votes),
+        };
         match AnyNode::new(&addresses, self.options.clone()) {
-            Ok(any_node) => drop(self.now.send_replace(Arc::new(MemberSet { any_node, votes }))),
+            Ok(any_node) => drop(self.now.send_replace(Arc::new(MemberSet { any_node, votes, proven }))),
             Err(error) => tracing::warn!("cannot use the addresses of the new members: {error}"),
         }
     }
@@ -62,7 +80,10 @@ impl MemberEndpoints {
     ) {
         let mut latest = self.now.subscribe();
         loop {
-            let current = Arc::clone(&latest.borrow_and_update());
+            let current = tokio::select! {
+                Ok(current) = latest.wait_for(|now| now.proven.is_some()) => Arc::clone(&current),
+                () = reports.closed() => return,
+            };
             let endpoints = current.any_node.with_login(&login).endpoints().to_vec();
             let (replicas, votes, keys) = (endpoints.len(), current.votes, keys.clone());
             let start = move |replica: usize, from| {

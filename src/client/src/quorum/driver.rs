@@ -50,9 +50,11 @@ pub(super) async fn drive<P: Protocol>(
     let time = |instant: Instant| Time::from_origin(instant.saturating_duration_since(origin));
     let (mut queued, mut replies) = (Vec::new(), Vec::new());
     loop {
-        let messages = calls.advance(time(Instant::now()), replicas.connected_count(), |current, votes| {
-            replicas.set_members(current);
-            members.follow(current, votes);
+        let messages = calls.advance(time(Instant::now()), replicas.connected_count(), |new, witnesses| {
+            if let Some(new) = new {
+                replicas.set_members(new);
+            }
+            members.follow(witnesses);
         });
         for (to, message) in messages {
             replicas.send(to, message);

@@ -164,9 +164,8 @@ impl QuorumClient {
         replicas: impl Replicas<P>,
         replies: Inbox<P::Message>,
     ) -> Result<Self, Error> {
-        let addresses: Vec<_> = config.members.iter().map(|(_, address)| address.clone()).collect();
         let timeout = timeout_of(&options);
-        let members = Arc::new(MemberEndpoints::new(&addresses, config.votes, options)?);
+        let members = Arc::new(MemberEndpoints::new(&config.members, config.votes, options)?);
         let (queue, queued) = mpsc::channel(MAX_CALLS);
         let driver = tokio::spawn(drive(calls, replicas, queued, replies, Arc::clone(&members)));
         Ok(Self { queue, driver: Some(driver), timeout, members, id: config.id, login: Login::default() })

@@ -69,11 +69,13 @@ pub(super) async fn agree(
     }
 }
 
-/// A refusal for which `votes` replicas have the same words.
+/// A refusal for which `votes` replicas have the same reason and the same words.
 fn agreed_refusal(refusals: &BTreeMap<usize, Error>, votes: usize) -> Error {
-    let is_agreed = |one: &&Error| {
-        refusals.values().filter(|other| other.to_string() == one.to_string()).count() >= votes
+    let said = |error: &Error| {
+        (if let Error::Refused { reason, .. } = error { *reason } else { None }, error.to_string())
     };
+    let is_agreed =
+        |one: &&Error| refusals.values().filter(|other| said(other) == said(one)).count() >= votes;
     let disagree = || Error::Unreachable { message: "the replicas disagree about the watch".to_owned() };
     refusals.values().find(is_agreed).cloned().unwrap_or_else(disagree)
 }

@@ -15,8 +15,8 @@ use consensusctl_wal::{PeerMarkers, RollbackMarker};
 use super::handshake::{Handshake, HandshakeSetup};
 
 /// How far above a [floor](PeerMarkers::floor) a node starts if its clock is behind that, at least, and at most twice as far.
-/// Its incarnations then count up by one, and the cluster may not have seen the last ones before its host was lost. With
-/// a right clock, an incarnation is the time of the start, on which the comparison of two processes relies.
+/// Its incarnations then count up by one, and the cluster may not have seen the last ones before its host was lost. While
+/// the clock has always been right, an incarnation is the time of the start. The comparison of two processes relies on that.
 const UNSEEN: u64 = 30_000;
 
 /// What the core knows about committed slots, for the next incarnation.

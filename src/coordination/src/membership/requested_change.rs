@@ -48,7 +48,12 @@ impl RequestedChange {
             probe!(Cft, "the operator waits until a membership change is complete");
             return RequestStep::Wait;
         }
-        if is_goal { RequestStep::Done } else { RequestStep::Superseded }
+        // Another command may have promoted a learner in the meantime.
+        let has = |(id, (_, votes)): (&u64, &(_, bool))| {
+            now.get(*id).is_some() && (!votes || now.voters().any(|voter| voter == *id))
+        };
+        let is_done = now.members.len() == self.desired.members.len() && self.desired.members.iter().all(has);
+        if is_done { RequestStep::Done } else { RequestStep::Superseded }
     }
 }
 

@@ -7,6 +7,8 @@
 //! 2. A write keeps its id, and the replicas execute each id once. So the client needs no session.
 //! 3. A call ends by its deadline: with the agreed answer, or with an error that says what is known about the outcome.
 //! 4. A new incarnation trusts exactly the members that the last one trusted.
+//! 5. Only the voters of a proven configuration are [witnesses](QuorumCalls::witnesses). The nodes in the client's file
+//!    may be learners or former members, any number of which may be Byzantine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -60,8 +62,8 @@ pub enum QuorumError {
 pub struct QuorumOutput<M> {
     /// Remember this checkpoint for later processes.
     pub verified: Option<TrustedCheckpoint>,
-    /// Connect to the voters of this configuration and to no others. This many of them must agree.
-    pub members: Option<(Arc<Configuration>, usize)>,
+    /// Connect to the voters of this configuration and to no others.
+    pub members: Option<Arc<Configuration>>,
     /// The commands that were handed to the protocol's client. Their counters are the numbers of their calls.
     pub proposed: Vec<Proposal>,
     /// Send these messages.
@@ -110,7 +112,9 @@ pub struct QuorumCalls<P: Protocol> {
     /// How many replicas there are, and how many of them must give the same answer.
     replicas: usize,
     votes: usize,
+    /// When it next asks for later members. It first does so as soon as enough replicas are connected.
     members_due: Time,
+    has_asked: bool,
     last_counter: u64,
     pending: BTreeMap<u64, Pending>,
     deadlines: BTreeSet<(Time, u64)>,
@@ -143,6 +147,7 @@ impl<P: Protocol> QuorumCalls<P> {
             replicas,
             votes,
             members_due: now + MEMBERS_INTERVAL,
+            has_asked: false,
             last_counter: 0,
             pending: BTreeMap::new(),
             deadlines: BTreeSet::new(),
@@ -169,9 +174,17 @@ impl<P: Protocol> QuorumCalls<P> {
         self.votes
     }
 
-    /// Whether calls are waiting until replicas are connected.
+    /// The configuration whose voters may be asked one by one, as for a watch, and how many of them must agree. `None`
+    /// until the client has a proof of its trusted checkpoint.
+    pub fn witnesses(&self) -> Option<(&Arc<Configuration>, usize)> {
+        let voters = self.members.members().filter(|(_, member)| member.votes()).count();
+        let is_proven = self.members.index >= self.client.checkpoint().index;
+        is_proven.then(|| (&self.members, P::FAULT_MODEL.max_byzantine(voters) + 1))
+    }
+
+    /// Whether something is waiting until replicas are connected.
     pub fn waits_for_replicas(&self) -> bool {
-        !self.waiting.is_empty()
+        !self.waiting.is_empty() || !self.has_asked
     }
 
     /// Whether a replica's answer differed from the accepted one.
@@ -201,7 +214,7 @@ impl<P: Protocol> QuorumCalls<P> {
         let contacts: Vec<NodeId> = listed.ids().collect();
         if given.index > self.client.checkpoint().index {
             probe!(Bft, "the operator gives a client a checkpoint that it cannot prove yet");
-            self.out.members = Some((Arc::new(listed), P::FAULT_MODEL.max_byzantine(contacts.len()) + 1));
+            self.out.members = Some(Arc::new(listed));
         }
         self.client.trust(now, given, contacts, &mut self.from_client);
     }
@@ -226,8 +239,8 @@ impl<P: Protocol> QuorumCalls<P> {
         if let Some(why) = self.distrust() {
             self.give_up(why);
         }
-        if self.members_due <= now {
-            self.members_due = now + MEMBERS_INTERVAL;
+        if self.members_due <= now || (!self.has_asked && connected >= self.votes) {
+            (self.members_due, self.has_asked) = (now + MEMBERS_INTERVAL, true);
             self.client.look_for_members(now, &mut self.from_client);
         }
         self.expire(now, connected, |proposed| proposed.is_none());
@@ -254,7 +267,7 @@ impl<P: Protocol> QuorumCalls<P> {
         self.members = Arc::clone(members);
         self.replicas = members.members().filter(|(_, member)| member.votes()).count();
         self.votes = P::FAULT_MODEL.max_byzantine(self.replicas) + 1;
-        self.out.members = Some((Arc::clone(members), self.votes));
+        self.out.members = Some(Arc::clone(members));
         self.out.verified = Some(self.client.checkpoint());
     }
 

@@ -88,7 +88,10 @@ impl<P: Wire> ClientLinks<P> {
         let (checker, inbox) = (self.checker.clone(), self.inbox.clone());
         let peer = Arc::new(Peer::new(context, lanes, checker, inbox, Arc::clone(&self.refusals)));
         let hint = self.hints.get(&id).map(String::as_str).filter(|hint| *hint != address);
-        let addresses: Vec<_> = [address].into_iter().chain(hint).collect();
+        let mut addresses: Vec<_> = [address].into_iter().chain(hint).collect();
+        if self.replicas.get(&id).is_some_and(|old| Some(&*old.address) == hint && old.peer.is_connected()) {
+            addresses.reverse();
+        }
         let tls = |address: &str| {
             Some(self.tls.as_ref()?.to_host(address.rsplit_once(':').map_or("", |(host, _)| host)))
         };

@@ -30,7 +30,7 @@ impl Replica {
     }
 
     /// Handles the proof of a stable checkpoint. While the disk is behind, the window does not move, which bounds
-    /// everything that is kept. The others send the proof again.
+    /// everything that is kept. The others send the proof again, and the only voter counts its own again.
     pub(super) fn follow_stable(&mut self, stable: Stable, out: &mut Out) {
         if !self.ctx.disk.is_behind() {
             self.become_stable(stable, out);

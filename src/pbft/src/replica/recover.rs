@@ -14,7 +14,7 @@ use crate::message::{
 use crate::options::Options;
 use crate::proof::ConfigurationChain;
 use crate::state::checkpoints::Checkpoints;
-use crate::state::context::{Context, OwnVote, Position};
+use crate::state::context::{Context, Position};
 use crate::state::disk::Disk;
 use crate::state::observers::{Disputes, Pace, Suspicions};
 use crate::state::ordering::{Accepted, Ordering, Slot};
@@ -176,10 +176,6 @@ impl Replica {
         };
         let new_view = views.new_view().map(|new_view| &new_view.body);
         let ordering = Ordering::recover(replay.slots, executed, new_view, &at, &mut ctx);
-        if !views.is_active() && ctx.is_voter() {
-            // If it is the only voter, no message will prompt it to count this.
-            ctx.count_once_durable(Lsn::ZERO, OwnVote::ViewChange(views.view()));
-        }
         let mut pool = Pool::default();
         if executed > Sequence::ZERO {
             pool.note_gap();

@@ -15,6 +15,7 @@ impl Replica {
         if !self.peers.begin_interval(&self.ctx) {
             return;
         }
+        self.recount(out);
         self.broadcast_status(out);
         self.invite_silent_members(out);
         // A primary should detect a disk that stalls while there is nothing to order, before the first request does.
@@ -26,6 +27,23 @@ impl Replica {
         self.ordering.fetch_again(&self.position(), &self.ctx, out);
         self.consider_transfer(out);
         self.relay_neglected(out);
+    }
+
+    /// Draws the conclusions from its own records that a crash or a slow disk has cut off. Usually, a repeated message
+    /// prompts them, but the only voter gets none, and all replicas may have crashed at the same point.
+    fn recount(&mut self, out: &mut Out) {
+        if !self.ctx.is_voter() || self.ctx.disk.is_behind() {
+            return;
+        }
+        if self.ctx.quorum.quorum() == 1 {
+            if let Some(stable) = self.checkpoints.recount_own(self.ordering.executed(), &self.ctx) {
+                self.follow_stable(stable, out);
+            }
+            self.settle_view_change(out);
+        }
+        if self.ctx.successor.is_some() {
+            self.follow_successor(&self.checkpoints.stable().clone(), out);
+        }
     }
 
     pub(super) fn broadcast_status(&mut self, out: &mut Out) {

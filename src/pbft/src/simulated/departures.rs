@@ -257,7 +257,7 @@ impl Departures {
             && waited >= replica.context().options.view_change_timer()
     }
 
-    /// A replica joins if f + 1 others, one of them honest, want later views. It asks for the lowest of these.
+    /// A replica joins if f + 1 others want later views. It asks for the lowest of these.
     fn may_join(&self, state: &NodeState, view: View) -> bool {
         let later: BTreeMap<_, _> = state.wanted.iter().filter(|(_, wanted)| **wanted > state.view).collect();
         later.len() > self.voter_sets.thresholds(state.view).f && later.values().min() == Some(&&view)

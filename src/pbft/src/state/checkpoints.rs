@@ -154,8 +154,6 @@ impl Checkpoints {
                 });
                 return;
             }
-            // It was signed before a restart, and may be a quorum by itself.
-            ctx.count_once_durable(*lsn, OwnVote::Checkpoint(sequence));
             return ctx.broadcast(&Message::Checkpoint(*signed), *lsn, out);
         }
         let checkpoint = ctx.signer.sign(body);
@@ -186,6 +184,13 @@ impl Checkpoints {
     pub(crate) fn count_own(&mut self, sequence: Sequence, ctx: &Context) -> Option<Stable> {
         let (checkpoint, _) = self.signed.get(&sequence).copied()?;
         self.on_checkpoint(checkpoint, ctx)
+    }
+
+    /// The same for its last durable CHECKPOINT up to slot `executed`.
+    pub(crate) fn recount_own(&mut self, executed: Sequence, ctx: &Context) -> Option<Stable> {
+        let (sequence, _) =
+            self.signed.range(..=executed).rfind(|(_, (_, lsn))| ctx.disk.is_durable(*lsn))?;
+        self.count_own(*sequence, ctx)
     }
 
     /// Compares this replica's own state with the stable one if both are known, and saves it when that is due. Returns

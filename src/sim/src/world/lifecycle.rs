@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use consensusctl_coordination::Markers;
 use consensusctl_core::Configuration;
+use consensusctl_core::FaultModel;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::text::counted;
 use consensusctl_engine as engine;
@@ -110,7 +111,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.observed.invariants.replaced(node.id, node.storage.data, protocol, snapshot.as_ref());
         } else if first {
             assert_eq!(recovery.records, 0, "an empty disk holds no records");
-            if node.storage.data != expected {
+            // Under BFT, the key is what counts, and its loss was noted when it happened.
+            if node.storage.data != expected && P::FAULT_MODEL == FaultModel::Crash {
                 self.observed.invariants.emptied(node.id, node.storage.data);
             }
         } else {

@@ -78,8 +78,8 @@ struct Process<P: Simulated> {
     /// The node at which it was started.
     node: usize,
     generation: usize,
-    /// The replicas to which it has links, and how many of them must agree.
-    members: (Vec<NodeId>, usize),
+    /// The replicas to which it has links.
+    members: Vec<NodeId>,
     /// The operator's checkpoint at its start, and the version of the file that it has read last.
     given: Index,
     version: Option<u64>,
@@ -142,8 +142,9 @@ impl<P: Simulated> VotingClients<P> {
     }
 
     /// The replicas that the gateway asks, and how many of them must agree.
-    pub(crate) fn members_of_gateway(&self) -> Option<&(Vec<NodeId>, usize)> {
-        Some(&self.running.get(&self.gateway?)?.members)
+    pub(crate) fn members_of_gateway(&self) -> Option<(Vec<NodeId>, usize)> {
+        let (witnesses, votes) = self.running.get(&self.gateway?)?.calls.witnesses()?;
+        Some((voters_in(witnesses, usize::MAX), votes))
     }
 
     /// Only the current key has commands executed.
@@ -202,7 +203,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             retry: RETRY,
             request_timeout: REQUEST_TIMEOUT,
         };
-        let (client, votes) = (P::voting_client(setup.clone(), &self.plan.settings)?, given.min_faults + 1);
+        let client = P::voting_client(setup.clone(), &self.plan.settings)?;
+        let votes = P::FAULT_MODEL.max_byzantine(contacts.len()) + 1;
         let calls = QuorumCalls::new(time(self.now), setup, votes, |_| client);
         let process = Process {
             kind,
@@ -211,7 +213,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             host,
             node,
             generation,
-            members: (contacts, votes),
+            members: contacts,
             given: given.index,
             version: None,
             callers: BTreeMap::new(),
@@ -285,7 +287,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// A replica sends a message on the streams that the processes have opened.
     pub(super) fn send_to_clients(&mut self, from: usize, message: &P::Message) {
-        let is_linked = |process: &Process<P>| process.members.0.contains(&self.nodes[from].id);
+        let is_linked = |process: &Process<P>| process.members.contains(&self.nodes[from].id);
         let linked = self.clients.running.iter().filter(|(_, process)| is_linked(process));
         let linked = linked.filter(|_| matches!(P::lane(message), Lane::Response(_)));
         for (pid, node) in linked.map(|(pid, process)| (*pid, process.node)).collect::<Vec<_>>() {
@@ -358,7 +360,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let n = id.prev().0 as usize;
             self.nodes[n].replica.is_some() && self.hear_each_other(self.place_of_process(process.node, n), n)
         };
-        let connected = process.members.0.iter().filter(is_connected).count();
+        let connected = process.members.iter().filter(is_connected).count();
         process.host.since_epoch = self.clock_of(process.kind, process.node);
         let out = process.calls.advance(time(self.now), connected, &mut process.host);
         let newest = self.operator.checkpoint.or_saved(self.clients.saved.0, self.clients.saved.1);
@@ -369,8 +371,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             process.proposed_at = self.now;
         }
         let is_idle = self.now > process.proposed_at + 2 * REQUEST_TIMEOUT.as_micros() as u64;
-        if let Some((members, votes)) = out.members {
-            process.members = (voters_in(&members, self.plan.participants.nodes), votes);
+        if let Some(members) = out.members {
+            process.members = voters_in(&members, self.plan.participants.nodes);
         } else if is_idle && connected >= process.calls.votes() && process.calls.waits_for_replicas() {
             let detail = format!(
                 "process {pid} holds calls back, although it has asked the replicas nothing for a while"
@@ -378,7 +380,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Err(Violation::new("calls-wait-for-a-reason", detail));
         }
         self.note_proposals(process, &out.proposed)?;
-        for (to, message) in out.messages.into_iter().filter(|(to, _)| process.members.0.contains(to)) {
+        for (to, message) in out.messages.into_iter().filter(|(to, _)| process.members.contains(to)) {
             for place in self.places(process.node, to.prev().0 as usize) {
                 for at in self.arrivals(self.place_of_process(process.node, place), place) {
                     let (incarnation, step) =

@@ -73,7 +73,7 @@ impl<P: Simulated> World<P, Kv> {
         let members = self.clients.members_of_gateway()?;
         let (node, watch) = (&self.nodes[n], &mut self.workload.gateway_watch);
         let (from, max_bytes) = (watch.next_revision(), self.workload.settings.buffer_bytes);
-        watch.current.take_if(|current| current.members != *members);
+        watch.current.take_if(|current| current.members != members);
         let ReplicaWatches { agreement, next, has_honest_end, .. } =
             watch.current.get_or_insert_with(|| ReplicaWatches {
                 agreement: WatchAgreement::new(members.0.len(), members.1, from, max_bytes),
@@ -122,7 +122,7 @@ impl<P: Simulated> World<P, Kv> {
         let (next, revision) =
             (self.workload.gateway_watch.next_revision(), self.store(*nodes.first()?).revision());
         let detail = format!("the gateway's watch waits for revision {next}, but the store is at {revision}");
-        (missing < *votes && next <= revision).then(|| Violation::new("convergence", detail))
+        (missing < votes && next <= revision).then(|| Violation::new("convergence", detail))
     }
 }
 
