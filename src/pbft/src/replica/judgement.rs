@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_core::{RequestId, Time};
+use consensusctl_core::{NodeId, RequestId, Time};
 
 use super::Replica;
 use crate::message::Reply;
@@ -77,16 +77,26 @@ impl Replica {
                 out.request_status.extend(doubtful);
                 return;
             }
-            let others = self.pool.oldest().is_some_and(|since| self.pace.decided_since(since));
-            let what = if others {
-                Symptom::Censors
-            } else if self.peers.hears(self.primary(), &self.ctx) {
-                Symptom::LeavesOut
-            } else {
-                Symptom::Stalls
-            };
-            self.suspicions.suspect(self.primary(), what, &self.ctx);
+            if let Some(symptom) = self.why_not_ordered() {
+                self.suspicions.suspect(self.primary(), symptom, &self.ctx);
+            }
             self.start_view_change(self.view().next(), "a request was not ordered in time", out);
+        }
+    }
+
+    /// What the primary seems to have done to the oldest request. Only replicas that were heard late in its wait count as
+    /// reachable: a partition that began just after the request arrived is nobody's fault.
+    fn why_not_ordered(&self) -> Option<Symptom> {
+        let late = (self.request_timeout() / 2).max(self.ctx.options.status_interval() * 2);
+        let is_heard = |id: NodeId| self.peers.heard_within(id, late, &self.ctx);
+        if self.ctx.quorum.members().iter().filter(|id| is_heard(**id)).count() < self.ctx.quorum.quorum() {
+            None
+        } else if !is_heard(self.primary()) {
+            Some(Symptom::Stalls)
+        } else if self.pool.oldest().is_some_and(|since| self.pace.decided_since(since)) {
+            Some(Symptom::Censors)
+        } else {
+            Some(Symptom::LeavesOut)
         }
     }
 }

@@ -160,7 +160,11 @@ impl Peers {
 
     /// Whether a replica was heard recently.
     pub(crate) fn hears(&self, id: NodeId, ctx: &Context) -> bool {
-        let recent = ctx.options.status_interval() * HEARD_INTERVALS;
+        self.heard_within(id, ctx.options.status_interval() * HEARD_INTERVALS, ctx)
+    }
+
+    /// Whether a replica was heard less than `recent` ago.
+    pub(crate) fn heard_within(&self, id: NodeId, recent: Duration, ctx: &Context) -> bool {
         let is_recent = |peer: &Peer| peer.status.is_some() && ctx.now.since(peer.heard) < recent;
         id == ctx.id || self.others.get(&id).is_some_and(is_recent)
     }

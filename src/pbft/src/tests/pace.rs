@@ -181,6 +181,29 @@ fn a_primary_that_ignores_one_request_but_orders_others_censors() {
 }
 
 #[test]
+fn a_partition_that_begins_while_a_request_waits_is_not_blamed_on_the_primary() {
+    for (cut, expected) in
+        [(&[(1, 3), (1, 4), (2, 3), (2, 4)][..], None), (&[(1, 2), (1, 3), (1, 4)], Some("stalls"))]
+    {
+        let mut cluster = Cluster::new(4);
+        cluster.put(1, "a");
+        let waiting = cluster.sign(2, "b");
+        cluster.block_kind("Request", 1);
+        (2..=4).for_each(|id| cluster.send(id, &waiting));
+        cluster.advance(10);
+        cluster.unblock_kind("Request");
+        cluster.put(3, "c");
+        for &(one, other) in cut {
+            cluster.block(one, other);
+            cluster.block(other, one);
+        }
+        cluster.advance(600);
+        let expected = Vec::from_iter(expected.map(|what| (1, what.to_owned())));
+        (2..=4).for_each(|id| assert_eq!(suspected(&cluster, id), expected, "node {id}"));
+    }
+}
+
+#[test]
 fn a_reachable_primary_that_orders_nothing_leaves_out_requests_and_a_dead_one_stalls() {
     for (gone, what) in [(false, "leaves out requests"), (true, "stalls")] {
         let mut cluster = Cluster::new(4);
