@@ -140,6 +140,15 @@ impl Model {
     pub fn apply(&mut self, origin: NodeId, payload: &Payload, actual: &Reply) -> Reply {
         self.last_changes = self.changes.len();
         let reply = self.apply_payload(origin, payload, actual);
+        self.keep(reply)
+    }
+
+    /// The right answer to a proposal whose bytes are no command.
+    pub fn refuse(&mut self) -> Reply {
+        self.keep(Err(KvError::Malformed))
+    }
+
+    fn keep(&mut self, reply: Reply) -> Reply {
         self.slot_bytes += if self.config.trusts_nodes { 0 } else { reply.to_bytes().len() };
         reply
     }

@@ -489,7 +489,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The largest group of honest nodes in service that all hear each other.
+    /// The largest group of honest nodes in service that all hear each other. One with a quorum is preferred.
     pub(crate) fn connected_nodes(&self) -> Vec<usize> {
         let able: Vec<usize> =
             self.plan.endpoints.iter().copied().filter(|n| !self.nodes[*n].is_lost()).collect();
@@ -498,10 +498,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
             .map(|a| (0..able.len()).filter(|b| self.hear_each_other(*a, able[*b])).map(|b| 1 << b).sum())
             .collect();
         let members = |group: u32| (0..able.len()).filter(move |at| group & 1 << at != 0);
-        let groups =
-            (0..1_u32 << able.len()).filter(|group| members(*group).all(|at| group & !heard[at] == 0));
-        let largest = groups.max_by_key(|group| group.count_ones()).unwrap_or_default();
-        members(largest).map(|at| able[at]).collect()
+        let is_connected = |group: u32| members(group).all(|at| group & !heard[at] == 0);
+        let is_maximal =
+            |group: u32| (0..able.len()).all(|at| group & 1 << at != 0 || group & !heard[at] != 0);
+        let groups = (0..1_u32 << able.len()).filter(|group| is_maximal(*group) && is_connected(*group));
+        let groups = groups.map(|group| members(group).map(|at| able[at]).collect::<Vec<_>>());
+        groups.max_by_key(|nodes| (self.suffice(nodes), nodes.len())).unwrap_or_default()
     }
 
     /// Whether messages pass between two nodes in both directions.

@@ -14,8 +14,7 @@ use consensusctl_core::{
 };
 use consensusctl_engine::{ApplyResult, apply_slot};
 use consensusctl_kv::{
-    KvError, LeaseOp, LeaseResponse, LeaseResult, Maintenance, Model, Op, Payload, Read, Reply, Response,
-    Store,
+    LeaseOp, LeaseResponse, LeaseResult, Maintenance, Model, Op, Payload, Read, Reply, Response, Store,
 };
 
 use super::Kv;
@@ -158,7 +157,7 @@ impl Oracle<'_> {
         let origin = proposal.id.origin;
         let is_new = self.executed.insert(proposal.id);
         let Ok(payload) = Payload::from_bytes(proposal.command.clone()) else {
-            return compare(&"bytes that are no command", index, reply, &Err(KvError::Malformed));
+            return compare(&"bytes that are no command", index, reply, &self.model.refuse());
         };
         if !is_new {
             return Err(Violation::new(
@@ -262,6 +261,8 @@ impl<P: Simulated> World<P, Kv> {
 
 #[cfg(test)]
 mod tests {
+    use consensusctl_kv::KvError;
+
     use super::*;
 
     #[test]
