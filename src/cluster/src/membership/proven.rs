@@ -44,6 +44,7 @@ fn claim_of(node: &ObservedNode) -> Option<(NodeId, Claim)> {
     let report = node.report.as_ref()?;
     let claim = Claim {
         configuration: Index(report.configuration.index),
+        adopted: Index(report.replica.adopted.unwrap_or(report.configuration.index)),
         applied: Index(report.replica.applied),
         can_vote: !report.replica.needs_key && !report.disk_full,
     };

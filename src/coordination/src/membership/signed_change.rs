@@ -17,8 +17,8 @@
 //! lower limit, so that the command and the file's other users can follow the cluster wherever the command is
 //! interrupted.
 //!
-//! A change that raises f is complete, and the file gets the higher limit, only once *every* member has the new
-//! configuration. Until then, a member believes the weaker one before it, so that f Byzantine replicas could deceive
+//! A change that raises f is complete, and the file gets the higher limit, only once *every* member has adopted
+//! the new configuration. Until then, a member believes the weaker one before it, so that f Byzantine replicas could deceive
 //! it, and it would then pass on their false claims.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +43,8 @@ pub type ListedNodes = BTreeMap<NodeId, (String, Option<PublicKey>)>;
 pub struct Claim {
     /// The last configuration that it has executed.
     pub configuration: Index,
+    /// The configuration against which it checks proofs. It adopts one a little after it has executed it.
+    pub adopted: Index,
     /// The last slot that it has executed.
     pub applied: Index,
     /// Whether it could vote: its key is not spent, and its disk is not full. Other reasons for not being healthy do
@@ -163,7 +165,7 @@ impl CurrentMembers {
     /// The members that must get the configuration before the file may demand its f, including learners.
     fn uninformed(&self) -> BTreeSet<NodeId> {
         let raises = self.checkpoint.min_faults > self.trusted.min_faults;
-        let claimed = |id: &NodeId| self.claims.get(id).map(|claim| claim.configuration);
+        let claimed = |id: &NodeId| self.claims.get(id).map(|claim| claim.adopted);
         self.configuration
             .ids()
             .filter(|id| raises && claimed(id) != Some(self.configuration.index))
@@ -298,7 +300,7 @@ mod tests {
     fn members(roles: BTreeMap<NodeId, bool>, up: &[u64]) -> CurrentMembers {
         let specs = roles.into_iter().map(|(id, votes)| (id, MemberSpec::new(String::new(), votes)));
         let change = MembershipChange::new(Index::ZERO, specs.collect());
-        let claim = Claim { configuration: Index(7), applied: Index(9), can_vote: true };
+        let claim = Claim { configuration: Index(7), adopted: Index(7), applied: Index(9), can_vote: true };
         CurrentMembers {
             configuration: Configuration::default().after(&change, Index(7)),
             checkpoint: TrustedCheckpoint::default(),

@@ -24,6 +24,10 @@ pub struct Status {
     pub applied: u64,
     /// The index of its newest durable snapshot.
     pub snapshot: u64,
+    /// Under BFT, the index of the configuration against which it checks proofs, or 0 while that is not durable. It adopts
+    /// one only after it has executed the change, once it has the proof.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopted: Option<u64>,
     /// Values that only this protocol has, by name, such as `low_water_mark`.
     pub details: BTreeMap<Cow<'static, str>, u64>,
     /// How the leader sees its peers; empty on other replicas.

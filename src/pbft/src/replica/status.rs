@@ -7,6 +7,7 @@ use super::Replica;
 impl Replica {
     pub(crate) fn status(&self) -> Status {
         let low_water_mark = self.checkpoints.low_water_mark().0;
+        let is_durable = self.ctx.disk.is_durable(self.views.configuration_lsn());
         Status {
             role: self.views.role(&self.ctx),
             epoch: self.view().0,
@@ -15,6 +16,7 @@ impl Replica {
             committed: self.ordering.executed().0,
             applied: self.ordering.applied().0,
             snapshot: self.checkpoints.saved().0,
+            adopted: Some(if is_durable { self.ctx.configuration.index.0 } else { 0 }),
             details: [
                 ("low_water_mark", low_water_mark),
                 ("high_water_mark", self.high_water_mark().0),

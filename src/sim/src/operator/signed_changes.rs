@@ -190,16 +190,18 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let replica = node.replica.as_ref().filter(|_| node.pause.faults == 0)?;
         let (configuration, applied) =
             (replica.executor.configuration().index, replica.executor.state().applied);
-        let can_vote = !replica.sequencer.status().needs_key && !node.storage.full;
-        let far = Index(u64::MAX);
-        let (configuration, applied) = match self.plan.options.seed / 3 % 4 {
-            _ if !node.is_lying() => (configuration, applied),
-            0 => (configuration, applied),
-            1 => (configuration, far),
-            2 => (far, far),
-            _ => (Index::ZERO, Index::ZERO),
-        };
-        Some(Claim { configuration, applied, can_vote })
+        let status = replica.sequencer.status();
+        let (adopted, can_vote) =
+            (status.adopted.map_or(configuration, Index), !status.needs_key && !node.storage.full);
+        let (truth, far) = (Claim { configuration, adopted, applied, can_vote }, Index(u64::MAX));
+        let everywhere = |at| Claim { configuration: at, adopted: at, applied: at, can_vote };
+        Some(match self.plan.options.seed / 3 % 4 {
+            _ if !node.is_lying() => truth,
+            0 => truth,
+            1 => Claim { applied: far, ..truth },
+            2 => everywhere(far),
+            _ => everywhere(Index::ZERO),
+        })
     }
 
     /// The limit in the file rises only once no honest member can be deceived by the weaker configuration. Then the

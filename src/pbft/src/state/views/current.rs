@@ -64,6 +64,11 @@ impl Views {
         self.active
     }
 
+    /// The record of this configuration's certificate.
+    pub(crate) fn configuration_lsn(&self) -> Lsn {
+        self.first.1
+    }
+
     /// The NEW-VIEW of the last installed view; `None` in the first view.
     pub(crate) fn new_view(&self) -> Option<&Signed<NewView>> {
         self.new_view.as_ref().map(|(new_view, _)| new_view)
