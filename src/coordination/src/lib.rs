@@ -59,7 +59,7 @@ pub use links::removals::Removals;
 pub use membership::desired::{DesiredMembers, InvalidEdit};
 pub use membership::requested_change::{RequestStep, RequestedChange};
 pub use membership::signed_change::{ChangeStep, Claim, CurrentMembers, ListedNodes, MemberSearch, vouched};
-pub use quorum::calls::{ClientHost, QuorumCalls, QuorumError, QuorumOutput};
+pub use quorum::calls::{ClientHost, QuorumCalls, QuorumError, QuorumOutput, Witnesses};
 pub use quorum::incarnations::Incarnations;
 pub use quorum::watch::{ReportEnd, WatchAgreement, WatchProgress};
 pub use sequence_numbers::SequenceNumbers;

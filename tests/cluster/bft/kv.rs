@@ -195,7 +195,10 @@ fn a_client_with_an_old_file_does_not_follow_a_cluster_that_tolerates_fewer_faul
     std::fs::copy(dir.config(), &old).unwrap();
     lab.run(&["member", "remove", "4"]).ok();
     lab.put("a", "1");
-    let get = lab.run(&["kv", "get", "a", "--config", old.to_str().unwrap(), "--key", key.to_str().unwrap()]);
-    assert!(get.code != 0 && get.stderr.contains("tolerates fewer faults than the 1 that"), "{get:#?}");
+    let as_client = ["--config", old.to_str().unwrap(), "--key", key.to_str().unwrap()];
+    for command in [&["kv", "get", "a"][..], &["kv", "watch", "b", "--revision", "1"]] {
+        let run = lab.run(&[command, &as_client].concat());
+        assert!(run.code != 0 && run.stderr.contains("tolerates fewer faults than the 1 that"), "{run:#?}");
+    }
     std::fs::remove_file(old).unwrap();
 }

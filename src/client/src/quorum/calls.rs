@@ -5,9 +5,9 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use consensusctl_coordination::{ClientHost, Incarnations, QuorumCalls, QuorumError};
+use consensusctl_coordination::{ClientHost, Incarnations, QuorumCalls, QuorumError, Witnesses};
 use consensusctl_core::text::counted;
-use consensusctl_core::{Configuration, NodeId, Protocol, Time, WallTime};
+use consensusctl_core::{Configuration, Distrust, NodeId, Protocol, Time, WallTime};
 use tokio::sync::oneshot;
 
 use super::checkpoints::CheckpointStore;
@@ -86,7 +86,7 @@ impl<P: Protocol> Calls<P> {
         &mut self,
         now: Time,
         connected: usize,
-        follow: impl FnOnce(Option<&Configuration>, Option<(&Arc<Configuration>, usize)>),
+        follow: impl FnOnce(Option<&Configuration>, Result<Option<Witnesses<'_>>, Distrust>),
     ) -> Vec<(NodeId, P::Message)> {
         let out = self.quorum.advance(now, connected, &mut ThisProcess);
         if let Some((store, verified)) = self.checkpoints.as_ref().zip(out.verified) {

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use consensusctl_core::{Configuration, Index, Member, NodeId};
+use consensusctl_coordination::Witnesses;
+use consensusctl_core::{Distrust, Index, Member, NodeId};
 use consensusctl_kv::KeyRange;
 use tokio::sync::{mpsc, watch};
 
@@ -12,7 +13,7 @@ use crate::Error;
 use crate::etcd::any_node::AnyNode;
 use crate::login::Login;
 use crate::options::Options;
-use crate::watch::{Watch, WatchReport, follow};
+use crate::watch::{Watch, WatchEnd, WatchReport, follow};
 
 /// The current members. The driver updates them, and calls and watches that ask single replicas use them.
 #[derive(Debug)]
@@ -27,19 +28,19 @@ pub(super) struct MemberEndpoints {
 #[derive(Debug)]
 pub(super) struct MemberSet {
     /// A client that trusts whichever replica answers.
-    pub(super) any_node: AnyNode,
+    pub(super) any_node: Arc<AnyNode>,
     /// How many replicas must agree.
     pub(super) votes: usize,
     /// The index of their configuration, if they are [witnesses](consensusctl_coordination::QuorumCalls::witnesses).
-    proven: Option<Index>,
+    proven: Result<Option<Index>, Distrust>,
 }
 
 impl MemberEndpoints {
     /// Starts with the replicas at these addresses.
     pub(super) fn new(listed: &[(NodeId, String)], votes: usize, options: Options) -> Result<Self, Error> {
         let addresses: Vec<_> = listed.iter().map(|(_, address)| address).collect();
-        let any_node = AnyNode::new(&addresses, options.clone())?;
-        let (now, _) = watch::channel(Arc::new(MemberSet { any_node, votes, proven: None }));
+        let any_node = Arc::new(AnyNode::new(&addresses, options.clone())?);
+        let (now, _) = watch::channel(Arc::new(MemberSet { any_node, votes, proven: Ok(None) }));
         Ok(Self { options, listed: listed.iter().cloned().collect(), now })
     }
 
@@ -47,26 +48,26 @@ impl MemberEndpoints {
         Arc::clone(&self.now.borrow())
     }
 
-    /// Switches to these witnesses, if they are others. Without any, watches wait.
-    pub(super) fn follow(&self, witnesses: Option<(&Arc<Configuration>, usize)>) {
-        let proven = witnesses.map(|(configuration, _)| configuration.index);
-        if proven == self.now.borrow().proven {
+    /// Switches to these witnesses, if they are others. Without any, the endpoints stay, but watches wait or fail.
+    pub(super) fn follow(&self, witnesses: Result<Option<Witnesses<'_>>, Distrust>) {
+        let (before, proven) = (self.now(), witnesses.map(|it| it.map(|(members, _)| members.index)));
+        if proven == before.proven {
             return;
         }
         let address = |(id, member): (NodeId, &Member)| {
             let is_known = !member.address.is_empty();
             if is_known { Some(member.address.clone()) } else { self.listed.get(&id).cloned() }
         };
-        let (addresses, votes): (Vec<_>, _) = match witnesses {
-            Some((now, votes)) => {
-                (now.members().filter(|(_, it)| it.votes()).filter_map(address).collect(), votes)
+        let (any_node, votes) = if let Ok(Some((members, votes))) = witnesses {
+            let voters: Vec<_> = members.members().filter(|(_, it)| it.votes()).filter_map(address).collect();
+            match AnyNode::new(&voters, self.options.clone()) {
+                Ok(any_node) => (Arc::new(any_node), votes),
+                Err(error) => return tracing::warn!("cannot use the addresses of the new members: {error}"),
             }
-            None => (self.listed.values().cloned().collect(), self.now().votes),
+        } else {
+            (Arc::clone(&before.any_node), before.votes)
         };
-        match AnyNode::new(&addresses, self.options.clone()) {
-            Ok(any_node) => drop(self.now.send_replace(Arc::new(MemberSet { any_node, votes, proven }))),
-            Err(error) => tracing::warn!("cannot use the addresses of the new members: {error}"),
-        }
+        self.now.send_replace(Arc::new(MemberSet { any_node, votes, proven }));
     }
 
     /// Sends the changes of `keys` from revision `from` on, as enough of the members report them. After a membership
@@ -81,9 +82,13 @@ impl MemberEndpoints {
         let mut latest = self.now.subscribe();
         loop {
             let current = tokio::select! {
-                Ok(current) = latest.wait_for(|now| now.proven.is_some()) => Arc::clone(&current),
+                Ok(current) = latest.wait_for(|now| now.proven != Ok(None)) => Arc::clone(&current),
                 () = reports.closed() => return,
             };
+            if let Err(why) = current.proven {
+                let end = WatchEnd::Refused(Error::refused_locally(why.to_string()));
+                return drop(reports.send(Err(end)).await);
+            }
             let endpoints = current.any_node.with_login(&login).endpoints().to_vec();
             let (replicas, votes, keys) = (endpoints.len(), current.votes, keys.clone());
             let start = move |replica: usize, from| {

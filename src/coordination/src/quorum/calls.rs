@@ -57,6 +57,9 @@ pub enum QuorumError {
     Distrusted(Distrust),
 }
 
+/// A configuration whose voters may be asked one by one, and how many of them must agree.
+pub type Witnesses<'a> = (&'a Configuration, usize);
+
 /// What the caller of [`QuorumCalls::advance`] must do, in this order. `M` is [`Protocol::Message`].
 #[derive(Debug)]
 pub struct QuorumOutput<M> {
@@ -174,12 +177,15 @@ impl<P: Protocol> QuorumCalls<P> {
         self.votes
     }
 
-    /// The configuration whose voters may be asked one by one, as for a watch, and how many of them must agree. `None`
-    /// until the client has a proof of its trusted checkpoint.
-    pub fn witnesses(&self) -> Option<(&Arc<Configuration>, usize)> {
+    /// Whom a watch may ask; `None` until the client has a proof of its trusted checkpoint.
+    ///
+    /// # Errors
+    /// The client believes none of the members that it knows.
+    pub fn witnesses(&self) -> Result<Option<Witnesses<'_>>, Distrust> {
         let voters = self.members.members().filter(|(_, member)| member.votes()).count();
         let is_proven = self.members.index >= self.client.checkpoint().index;
-        is_proven.then(|| (&self.members, P::FAULT_MODEL.max_byzantine(voters) + 1))
+        let witnesses = is_proven.then(|| (&*self.members, P::FAULT_MODEL.max_byzantine(voters) + 1));
+        self.distrust().map_or(Ok(witnesses), Err)
     }
 
     /// Whether something is waiting until replicas are connected.
@@ -376,8 +382,8 @@ impl<P: Protocol> QuorumCalls<P> {
     fn complete(&mut self, counter: u64, result: impl FnOnce(String) -> Result<Bytes, QuorumError>) {
         let Some(call) = self.pending.get(&counter) else { return };
         let since = call.proposed.or(self.current.opening.map(|(_, proposed)| proposed));
-        let answered =
-            self.last_heard.values().filter(|heard| since.is_some_and(|since| **heard >= since)).count();
+        let voters = self.last_heard.iter().filter(|(id, _)| self.members.is_voter(**id));
+        let answered = voters.filter(|(_, heard)| since.is_some_and(|since| **heard >= since)).count();
         self.remove(counter, result(format!("{answered} of {} answered", self.all_replicas())));
     }
 

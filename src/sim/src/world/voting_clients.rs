@@ -143,8 +143,14 @@ impl<P: Simulated> VotingClients<P> {
 
     /// The replicas that the gateway asks, and how many of them must agree.
     pub(crate) fn members_of_gateway(&self) -> Option<(Vec<NodeId>, usize)> {
-        let (witnesses, votes) = self.running.get(&self.gateway?)?.calls.witnesses()?;
+        let (witnesses, votes) = self.running.get(&self.gateway?)?.calls.witnesses().ok()??;
         Some((voters_in(witnesses, usize::MAX), votes))
+    }
+
+    /// Whether the gateway runs, and still waits for the proof of its trusted checkpoint.
+    pub(crate) fn gateway_lacks_proof(&self) -> bool {
+        let gateway = self.gateway.and_then(|pid| self.running.get(&pid));
+        gateway.is_some_and(|it| it.calls.witnesses() == Ok(None))
     }
 
     /// Only the current key has commands executed.

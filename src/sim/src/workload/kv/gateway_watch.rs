@@ -117,6 +117,12 @@ impl<P: Simulated> World<P, Kv> {
 
     /// The gateway must get all changes if no more than f of its replicas are missing among these.
     pub(super) fn uninformed_gateway(&self, nodes: &[usize]) -> Option<Violation> {
+        if self.clients.gateway_lacks_proof() {
+            return Some(Violation::new(
+                "convergence",
+                "the gateway's watch waits for a proof of the members",
+            ));
+        }
         let (members, votes) = self.clients.members_of_gateway()?;
         let missing = members.iter().filter(|id| nodes.iter().all(|n| self.nodes[*n].id != **id)).count();
         let (next, revision) =
