@@ -83,7 +83,8 @@
 //! 5. Equal states have equal digests, whether they were reached by commands or from a snapshot, and no matter when
 //!    digests were computed. Different states have different digests, even if an attacker chooses the keys and values:
 //!    hashes are chained and listed, never summed.
-//! 6. Parts that match a manifest, and a manifest that matches a state digest, form the state with that digest.
+//! 6. Parts that match a manifest, and a manifest that matches the digest of a state, form that state. A digest from
+//!    outside may be of no state, and then the restoration fails.
 //! 7. No piece of a snapshot is larger than [`MAX_PIECE_BYTES`](consensusctl_core::machine::MAX_PIECE_BYTES), whatever
 //!    the state, as long as no request exceeds the API's size limit.
 //! 8. The writes from the compacted revision on are in an index, each with its version in the history of its key. So a

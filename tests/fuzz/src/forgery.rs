@@ -13,8 +13,11 @@ use crate::{find, split};
 
 type Message = <Pbft as Protocol>::Message;
 
+/// Signs a statement with the given key.
+type Sign<'a> = &'a dyn Fn(&Signer) -> Signature;
+
 /// Gets the signer that a statement names, its signature, and a function that signs it again.
-type Visitor<'a> = &'a mut dyn FnMut(NodeId, &mut Signature, &dyn Fn(&Signer) -> Signature);
+type Visitor<'a> = &'a mut dyn FnMut(NodeId, &mut Signature, Sign<'_>);
 
 impl Fuzzed for Pbft {
     const NODES: &[NodeId] = &[LIAR, NodeId(2), NodeId(3), NodeId(4)];
@@ -30,11 +33,17 @@ impl Fuzzed for Pbft {
     fn sign(cluster: &SteppedCluster<Self>, seen: &BTreeSet<Signature>, message: &mut Message) {
         let (cluster_id, keys) = cluster.credentials(LIAR);
         let liar = Signer::new(LIAR, cluster_id, keys);
-        visit(message, &mut |id, signature, sign| match id {
-            LIAR => *signature = sign(&liar),
-            _ if seen.contains(signature) => {}
-            _ => *signature = Signature([0; 64]),
-        });
+        visit(message, &mut as_liar(&liar, seen));
+    }
+}
+
+/// Signs the liar's statements. Those of others may only have signatures that were `seen`: the fuzzer watches
+/// comparisons, so it would learn the simulator's short signatures from the code that verifies them.
+fn as_liar(liar: &Signer, seen: &BTreeSet<Signature>) -> impl FnMut(NodeId, &mut Signature, Sign<'_>) {
+    |id, signature, sign| match id {
+        LIAR => *signature = sign(liar),
+        _ if seen.contains(signature) => {}
+        _ => *signature = Signature([0; 64]),
     }
 }
 
@@ -125,12 +134,17 @@ fn visit_evidence(evidence: &Evidence, visitor: Visitor<'_>) -> Bytes {
     bytes.into()
 }
 
-/// What a judge knows, and the liar's key.
-static COURT: LazyLock<(TrustedCluster, Signer)> = LazyLock::new(|| {
+/// The run from which all evidence comes, since honest nodes do contradict what they say in other runs.
+const RUN: &str = "0ppp 0s 1p 1s";
+
+/// What a judge knows, the liar's key, and the signatures of the run.
+static COURT: LazyLock<(TrustedCluster, Signer, BTreeSet<Signature>)> = LazyLock::new(|| {
+    let mut seen = BTreeSet::new();
+    record::<Pbft>(RUN).1.iter().for_each(|message| Pbft::observe(&mut seen, message));
     let cluster = SteppedCluster::<Pbft>::new(Pbft::NODES, &[], &Pbft::options()).unwrap();
     let (cluster_id, keys) = cluster.credentials(LIAR);
     let trusted = TrustedCluster { cluster_id, members: Pbft::NODES.to_vec(), keys: keys.clone() };
-    (trusted, Signer::new(LIAR, cluster_id, keys))
+    (trusted, Signer::new(LIAR, cluster_id, keys), seen)
 });
 
 /// The parts are a piece of evidence, and the chain of configurations. Nobody but the liar is ever convicted.
@@ -140,22 +154,18 @@ pub(crate) fn evidence(input: &[u8]) -> bool {
 
 /// Whether the input convicts the liar; `None` if it is no evidence at all.
 fn judge(input: &[u8]) -> Option<bool> {
-    let (trusted, liar) = &*COURT;
+    let (trusted, liar, seen) = &*COURT;
     let mut parts = split(input).into_iter().map(Bytes::copy_from_slice);
     let (evidence, members) = (Evidence::from_bytes(parts.next()?).ok()?, parts.next().unwrap_or_default());
-    let piece = visit_evidence(&evidence, &mut |id, signature, sign| {
-        if id == LIAR {
-            *signature = sign(liar);
-        }
-    });
+    let piece = visit_evidence(&evidence, &mut as_liar(liar, seen));
     let judgement = Pbft::judge_evidence(trusted, &members, &piece);
     Some(judgement.inspect(|judgement| assert_eq!(judgement.accused, LIAR, "{judgement:?}")).is_ok())
 }
 
-/// Pairs of statements of one run, since honest nodes do contradict what they say in other runs.
+/// Pairs of statements of the run.
 pub(crate) fn evidence_seeds() -> Vec<Vec<u8>> {
     let mut statements = Vec::new();
-    for message in record::<Pbft>("0ppp 0s 1p 1s").1 {
+    for message in record::<Pbft>(RUN).1 {
         match message {
             Message::PrePrepare { pre_prepare, .. } => {
                 let mut other = pre_prepare;

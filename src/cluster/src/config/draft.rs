@@ -73,8 +73,8 @@ pub fn with_cluster_id(text: &str, path: &Path, id: u64) -> Result<String, Confi
     let number = format!("{id:#018x}");
     Ok(match draft.id {
         Some(Range { start, end }) => format!("{}{number}{}", &text[..start], &text[end..]),
-        // At the top, so that it does not end up in a section.
-        None => format!("cluster_id = {number}\n\n{text}"),
+        // At the top, so that it does not end up in a section. A byte order mark is allowed only there.
+        None => format!("cluster_id = {number}\n\n{}", text.strip_prefix('\u{feff}').unwrap_or(text)),
     })
 }
 

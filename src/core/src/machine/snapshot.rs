@@ -86,6 +86,11 @@ pub enum RestoreError {
     /// Pieces are missing: at least this number of `parts`.
     #[error("the snapshot is incomplete (missing parts: {parts})")]
     Incomplete { parts: usize },
+    /// All parts match the manifest, but they form the state `found`. Whoever made up the manifest chose the digest, too.
+    #[error(
+        "the parts of the snapshot form state {found}, not {expected}: they are not where the manifest says"
+    )]
+    Inconsistent { found: Digest, expected: Digest },
 }
 
 /// Refuses a number that does not follow the `last` one. If a later entry of a list could replace an earlier one, the

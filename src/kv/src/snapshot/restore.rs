@@ -107,9 +107,8 @@ impl machine::Restore<Store> for Restore {
             return Err(RestoreError::Incomplete { parts: missing.len() });
         }
         self.state.mvcc.index_restored_tree();
-        let digest = self.state.digest();
-        assert_eq!(digest, self.digest, "invariant 6: parts that match a manifest form its state");
-        Ok(self.state)
+        let (found, expected) = (self.state.digest(), self.digest);
+        if found == expected { Ok(self.state) } else { Err(RestoreError::Inconsistent { found, expected }) }
     }
 
     /// Decoding needs only the kind of its client table, which stays the same.
