@@ -219,6 +219,8 @@ pub(crate) struct RecoveryResponse {
     pub(crate) configuration: Arc<Configuration>,
     /// Whether the sender knows that it is committed.
     pub(crate) is_committed: bool,
+    /// The term of the last entry that the sender knows to be committed.
+    pub(crate) commit_term: Term,
 }
 
 impl consensusctl_core::Message for Message {

@@ -48,11 +48,9 @@ pub(crate) struct RecoveryState {
 #[derive(Debug)]
 struct RecoveryReport {
     term: Term,
-    /// The term and the index of its last entry.
+    /// The term and the index of the last entry that a candidate must have. Later messages may lower it.
     last: (Term, Index),
-    configuration: Arc<Configuration>,
-    /// Whether that is committed.
-    is_committed: bool,
+    response: RecoveryResponse,
 }
 
 impl RecoveryState {
@@ -105,21 +103,42 @@ impl Server {
     /// The configurations whose quorums the server may have belonged to: the one that it knows, and all later ones that
     /// it was told about. None that a committed one has replaced: whoever knows that one knows what was decided before.
     fn possible_configurations(&self) -> impl Iterator<Item = &Arc<Configuration>> {
-        let own = self.configurations.latest();
-        let answers = self.recovery.answers.values();
-        let committed =
-            answers.clone().filter(|answer| answer.is_committed).map(|answer| answer.configuration.index);
-        let oldest = committed.max().unwrap_or_default();
-        let told = answers.map(|answer| &answer.configuration).filter(|told| told.index >= own.index);
-        told.chain([own]).filter(move |one| one.index >= oldest)
+        let own = self.own_unless_overruled();
+        let told =
+            self.answers().filter(|answer| !self.is_overruled(&answer.configuration, answer.last_term));
+        let committed = told.clone().filter(|answer| answer.is_committed).map(|answer| &answer.configuration);
+        let oldest = committed.chain(own).map(|one| one.index).max().unwrap_or_default();
+        told.map(|answer| &answer.configuration).chain(own).filter(move |one| one.index >= oldest)
+    }
+
+    fn own_unless_overruled(&self) -> Option<&Arc<Configuration>> {
+        Some(self.configurations.latest()).filter(|own| !self.is_overruled(own, self.log.last_term()))
+    }
+
+    fn answers(&self) -> impl Iterator<Item = &RecoveryResponse> + Clone {
+        self.recovery.answers.values().map(|answer| &answer.response)
+    }
+
+    /// Whether a configuration, in a log that ends in `last_term`, can never be committed: a server that lacks it has
+    /// committed an entry of a later term. Its index may still be the highest, and its members may be gone. Only a
+    /// committed configuration can take the place of this server's own.
+    fn is_overruled(&self, one: &Configuration, last_term: Term) -> bool {
+        let committed = self.answers().filter(|answer| answer.is_committed);
+        let told = committed.map(|answer| (answer.configuration.index, answer.commit_term));
+        let mut known = told.chain([(self.configuration().index, self.commit_term())]);
+        known.any(|(newest, commit_term)| newest < one.index && last_term < commit_term)
+    }
+
+    /// The term of the last entry that is known to be committed, also after a restart.
+    fn commit_term(&self) -> Term {
+        let decided = self.configurations.decided(self.commit_index).index;
+        self.log.term_at(self.commit_index.max(decided)).unwrap_or_default()
     }
 
     /// The newest members that this server has heard of. After a restart, it may have to ask some that it does not know
     /// yet.
     pub(crate) fn newest_members(&self) -> &Arc<Configuration> {
-        let told = self.recovery.answers.values().map(|answer| &answer.configuration);
-        let own = self.configurations.latest();
-        told.filter(|told| told.index > own.index).max_by_key(|told| told.index).unwrap_or(own)
+        self.possible_configurations().max_by_key(|one| one.index).unwrap_or(self.configurations.latest())
     }
 
     /// Whether every quorum to which this server may have belonged includes one that has answered.
@@ -132,9 +151,9 @@ impl Server {
     /// learner cannot lead.
     fn drop_answers_of_learners(&mut self) {
         let possible: Vec<_> = self.possible_configurations().cloned().collect();
-        let known = self.configuration().index;
+        let known = self.own_unless_overruled().map(|own| own.index);
         self.recovery.answers.retain(|id, answer| {
-            answer.is_committed && answer.configuration.index > known
+            answer.response.is_committed && Some(answer.response.configuration.index) > known
                 || possible.iter().any(|one| one.is_voter(*id))
         });
     }
@@ -143,7 +162,12 @@ impl Server {
     fn ask_others(&mut self, out: &mut Out) {
         self.recovery.asks_at = Some(self.now + self.options.vote_retry());
         let members: BTreeSet<NodeId> = self.possible_configurations().flat_map(|one| one.ids()).collect();
-        let is_final = |id: &NodeId| self.recovery.answers.get(id).is_some_and(|answer| answer.is_committed);
+        // One who lacks the newest configuration may overrule it later.
+        let newest = self.newest_members().index;
+        let is_final = |id: &NodeId| {
+            let response = self.recovery.answers.get(id).map(|answer| &answer.response);
+            response.is_some_and(|it| it.is_committed && it.configuration.index >= newest)
+        };
         let asked: Vec<NodeId> = members.into_iter().filter(|id| *id != self.id && !is_final(id)).collect();
         for to in asked {
             self.send(to, Body::Recovery(self.recovery.incarnation), Lsn::ZERO, out);
@@ -215,6 +239,7 @@ impl Raft {
             last_term: log.last_term(),
             configuration: Arc::clone(server.configurations.latest()),
             is_committed: server.configuration().index <= server.commit_index,
+            commit_term: server.commit_term(),
         };
         // Entries that are lost in a crash must not be missed later.
         server.send(from, Body::RecoveryResponse(response), log.lsn_at(log.last_index()), out);
@@ -232,16 +257,15 @@ impl Raft {
         if response.incarnation != recovery.incarnation {
             return ignore_kind(out, from, "RecoveryResponse", "nothing was asked");
         }
-        let RecoveryResponse { last_term, last_index, configuration, is_committed, .. } = response;
+        let last = (response.last_term, response.last_index);
         if !recovery.is_in_doubt() {
             // Each answer to this incarnation would have been enough, so the one that demands the least counts.
             if let Some(answer) = recovery.answers.get_mut(&from) {
-                answer.last = answer.last.min((last_term, last_index));
+                answer.last = answer.last.min(last);
             }
             return;
         }
-        let answer = RecoveryReport { term, last: (last_term, last_index), configuration, is_committed };
-        recovery.answers.insert(from, answer);
+        recovery.answers.insert(from, RecoveryReport { term, last, response });
         self.end_doubt(out);
     }
 

@@ -1,9 +1,13 @@
 //! Strict protection against rollbacks: a server restarts with an older copy of its disk, and nobody can tell.
 
-use consensusctl_core::{Epoch, Index, LostCommit, NodeId, Protocol as _, Role};
+use std::sync::Arc;
+
+use consensusctl_core::{
+    Epoch, Index, LostCommit, MemberSpec, MembershipChange, NodeId, Observed, Protocol as _, Role,
+};
 
 use super::cluster::Cluster;
-use crate::message::AppendEntries;
+use crate::message::{AppendEntries, RecoveryResponse};
 use crate::{Body, Entry, Payload, RequestVote, RollbackProtection};
 
 fn strict(size: u64) -> Cluster {
@@ -203,6 +207,76 @@ fn a_server_whose_known_peers_were_all_replaced_asks_those_that_call_it() {
     cluster.advance(10_000);
     assert!(!cluster.raft(3).server.recovery.is_in_doubt());
     assert_eq!(cluster.commit(3), cluster.commit(4));
+}
+
+#[test]
+fn a_configuration_that_was_overruled_does_not_name_those_who_must_answer() {
+    let mut cluster = strict(7);
+    cluster.isolate(1);
+    for _ in 0..10 {
+        cluster.propose(1, "never committed");
+    }
+    cluster.change_voters(1, &[1, 2, 3, 4, 5]);
+    cluster.advance(5_000);
+    let leader = (2..=7).find(|id| cluster.role(*id) == Role::Leader).unwrap();
+    cluster.change_voters(leader, &[1, 6, 7]);
+    cluster.advance(5_000);
+    assert!(cluster.raft(1).configuration().index > cluster.raft(7).configuration().index);
+    (1..=7).for_each(|id| cluster.crash(id));
+    cluster.heal();
+    cluster.restart(6);
+    cluster.restart(7);
+    cluster.restart(1);
+    cluster.advance(20_000);
+    assert!(cluster.commit(1) > 1 && cluster.commit(1) == cluster.commit(7));
+}
+
+#[test]
+fn the_answer_that_overrules_a_servers_own_configuration_counts_even_from_a_learner() {
+    let mut cluster = strict(3);
+    cluster.isolate(1);
+    cluster.propose_batch(1, 10);
+    cluster.change_voters(1, &[1, 2]);
+    cluster.settle();
+    cluster.restart(1);
+    cluster.timeout(1);
+    let own = Arc::clone(cluster.raft(1).configuration());
+    let members =
+        [(1, true), (4, false)].map(|(id, votes)| (NodeId(id), MemberSpec::new(format!("n{id}"), votes)));
+    let first = cluster.raft(2).configuration();
+    let mut later = first.towards(&MembershipChange::new(first.index, members.into())).unwrap();
+    while let Some(next) = later.next(|_| Observed::default()) {
+        later = next;
+    }
+    later.index = own.index.prev();
+    assert!(later.is_voter(NodeId(1)) && later.ids().count() == 2);
+    let response = RecoveryResponse {
+        incarnation: cluster.raft(1).server.recovery.crash_vector.incarnation_of(NodeId(1)),
+        last_index: own.index,
+        last_term: Epoch(2),
+        configuration: Arc::new(later),
+        is_committed: true,
+        commit_term: Epoch(2),
+    };
+    cluster.inject(4, 1, 2, Body::RecoveryResponse(response));
+    let server = &cluster.raft(1).server;
+    assert!(!server.recovery.is_in_doubt() && server.may_have_forgotten().is_some());
+}
+
+#[test]
+fn a_server_asks_again_until_its_own_configuration_is_overruled() {
+    let mut cluster = strict(5);
+    cluster.isolate(1);
+    cluster.change_voters(1, &[1, 4, 5]);
+    cluster.settle();
+    cluster.crash(5);
+    cluster.heal();
+    cluster.restart(1);
+    cluster.timeout(1);
+    cluster.settle();
+    assert!(cluster.raft(1).server.recovery.is_in_doubt(), "node 5 does not answer");
+    cluster.advance(10_000);
+    assert!(!cluster.raft(1).server.recovery.is_in_doubt());
 }
 
 #[test]

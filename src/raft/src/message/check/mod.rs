@@ -73,6 +73,10 @@ impl Checker {
             Body::RecoveryResponse(response) => {
                 require(response.last_term <= term, "its last entry is from a later term")?;
                 require(
+                    response.commit_term <= response.last_term,
+                    "it has committed beyond its last entry",
+                )?;
+                require(
                     response.configuration.index <= response.last_index,
                     "its configuration is newer than its last entry",
                 )

@@ -197,5 +197,6 @@ pub(super) fn recovery_response(
         configuration: body.configuration.to_bytes(),
         crash_vector,
         committed: body.is_committed,
+        commit_term: body.commit_term.0,
     }
 }
