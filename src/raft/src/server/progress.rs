@@ -118,7 +118,8 @@ impl Progress {
         }
         self.full &= !progressed;
         match self.mode {
-            Mode::Probe { .. } if !self.full => self.mode = Mode::Replicate,
+            // A late answer to an earlier message says nothing about the probe.
+            Mode::Probe { .. } if !self.full && index == self.match_index => self.mode = Mode::Replicate,
             Mode::Snapshot(_) if self.match_index >= base => {
                 self.next_index = self.match_index.next();
                 self.mode = Mode::Replicate;
