@@ -197,7 +197,8 @@ impl Model {
     fn execute_admitted(&mut self, op: &Op, owner: Owner, actual: &Reply) -> Reply {
         check(op, self.config.max_scans)?;
         self.check_alarms(op)?;
-        let revision = self.revision();
+        let (revision, most) = (self.revision(), self.config.max_result_bytes);
+        let fitting = |it: Response| require(it.bytes() <= most, KvError::ResultTooLarge).map(|()| it);
         match (op, actual) {
             (_, Err(KvError::SlotResultsTooLarge)) => {
                 let response = self.clone().execute_admitted(op, owner, &Err(KvError::Malformed))?;
@@ -210,7 +211,7 @@ impl Model {
             }
             (Op::Range(_) | Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_), _) => {
                 let tolerance = if actual.is_ok() { RESULT_TOLERANCE } else { 0 };
-                self.execute_on_keys(op, self.config.max_result_bytes + tolerance)
+                self.execute_on_keys(op, most + tolerance)
             }
             (Op::Compact(request), _) => self.compact(request.revision).map(|()| self.compaction(actual)),
             (Op::ContinueCompaction, _) => Ok(self.compaction(actual)),
@@ -219,9 +220,9 @@ impl Model {
                 let session = self.sessions.open(owner, first, &self.config);
                 Ok(Response::OpenSession(OpenSessionResponse { revision, session }))
             }
-            (Op::Lease(op), _) => self.lease(op),
-            (Op::Alarm(op), _) => self.alarm(*op),
-            (Op::Auth(op), _) => Ok(Response::Auth(AuthResponse { revision, result: self.auth(op)? })),
+            (Op::Lease(op), _) => self.lease(op).and_then(fitting),
+            (Op::Alarm(op), _) => self.alarm(*op).and_then(fitting),
+            (Op::Auth(op), _) => fitting(Response::Auth(AuthResponse { revision, result: self.auth(op)? })),
             (Op::PinSnapshot, Ok(Response::PinSnapshot(pinned))) => {
                 Ok(Response::PinSnapshot(PinSnapshotResponse { revision, digest: pinned.digest }))
             }

@@ -110,7 +110,8 @@ impl InvariantChecker<Raft> for RaftInvariants {
     }
 
     fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
-        self.overhead.arrived(node, from, message);
+        let trusted = !self.view(node).is_untrusted;
+        self.overhead.arrived(node, trusted, from, message);
         self.quorums.arrived(node, from, message);
     }
 
@@ -151,6 +152,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
         self.release_forgotten_votes(node, replica);
         self.quorums.stepped(node, replica, &self.committed)?;
         Self::voters_may_lead(node, replica)?;
+        self.view(node).is_untrusted = !replica.server.is_trusted();
         let view = &self.views[node.prev().0 as usize];
         let (term, commit, leads) = (replica.term(), replica.commit_index(), replica.leads());
         if term < view.term || commit < view.commit {

@@ -80,6 +80,8 @@ pub(super) struct NodeView {
     pub(super) incarnation: u64,
     /// Whether the votes that were forgotten with it may still bind the server.
     pub(super) forgot_votes: bool,
+    /// Whether no configuration that may still apply names its data directory.
+    pub(super) is_untrusted: bool,
     pub(super) durable: DiskState,
     pub(super) written: DiskState,
     /// Records that are written but not durable yet.

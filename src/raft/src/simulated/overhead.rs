@@ -54,6 +54,8 @@ struct LinkState {
     /// confirmed that.
     assumed: Index,
     steps: u32,
+    /// The leader's step in which it last went back. As with repeats, only one counts for each.
+    last_step: u64,
 }
 
 impl Overhead {
@@ -88,9 +90,12 @@ impl Overhead {
         })
     }
 
-    pub(super) fn arrived(&mut self, node: NodeId, from: NodeId, message: &Message) {
-        let asks =
-            if let Body::Recovery(incarnation) = message.body { Some((from, incarnation)) } else { None };
+    /// A node that is not `trusted`, because it was removed or has lost its data, ignores a `Recovery`.
+    pub(super) fn arrived(&mut self, node: NodeId, trusted: bool, from: NodeId, message: &Message) {
+        let asks = match message.body {
+            Body::Recovery(incarnation) if trusted => Some((from, incarnation)),
+            _ => None,
+        };
         for (other, incarnation) in message.crash_vector.iter().chain(asks) {
             let known = self.incarnations.entry((node, other)).or_default();
             if incarnation > *known {
@@ -149,7 +154,9 @@ impl LinkState {
     /// The leader sends entries or a heartbeat. Returns the violated invariant, and what is wrong with the message.
     fn append(&mut self, append: &AppendEntries, step: u64) -> Option<(&'static str, String)> {
         let prev = append.prev_index;
-        self.steps += u32::from(prev < self.assumed);
+        if prev < self.assumed && step != self.last_step {
+            (self.steps, self.last_step) = (self.steps + 1, step);
+        }
         self.assumed = prev;
         if self.steps > MOST_STEPS {
             let what = format!("entries from earlier and earlier positions, now after {prev}");

@@ -208,7 +208,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return false;
         }
         let (data, last_lsn) = (self.nodes[n].storage.data, self.replica(n).log.last_lsn);
-        let now = DiskCopy { disk: self.nodes[n].disk.crash(&Crash::Lose), data, last_lsn };
+        let (disk, durable) = (self.nodes[n].disk.crash(&Crash::Lose), self.nodes[n].storage.highest_lsn);
+        let now = DiskCopy { disk, data, last_lsn, durable };
         if self.nodes[n].storage.copy.is_none() {
             let position = self.plan.schedule.partition_point(|earlier| earlier.number < injection.number);
             self.queue.at(self.now + rng.between(100_000, 4_000_000), SimEvent::Triggered(position));
@@ -241,7 +242,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(crate) fn crash_with_copy(&mut self, n: usize, crash: &NodeCrash, copy: DiskCopy) {
         let last = self.nodes[n].replica.as_ref().map_or(0, |replica| replica.sequencer.status().last);
         self.crash(n, crash);
+        if copy.durable == self.nodes[n].storage.highest_lsn && copy.data == self.nodes[n].storage.data {
+            return; // It lacks at most a snapshot, on which no promise rests, so there is nothing to notice.
+        }
         self.nodes[n].disk = copy.disk;
+        self.nodes[n].storage.lost_at = Some(self.now);
         self.nodes[n].storage.rolled_back = Some((copy.data, copy.last_lsn));
         if self.restarts_in_doubt() {
             self.nodes[n].storage.had = Some(self.observed.agreement.last().max(Index(last)));

@@ -13,11 +13,15 @@ use consensusctl_wal::FaultyDisk;
 use super::requested_changes::MemberCommand;
 use crate::workload::Workload;
 use crate::world::links::address_of;
-use crate::world::node::{ClientRequest, KeyState, ReplyTo, Storage};
+use crate::world::node::{ClientRequest, KeyState, Node, ReplyTo, Storage};
 use crate::world::{CLUSTER_ID, World};
 
 /// The client whose key a forged change adds. That change is signed with a revoked operator key.
 const THIEF: NodeId = NodeId(6666);
+
+/// For how many microseconds a leader may still count on a node that has lost its disk. After that, it must itself refuse
+/// a change that needs this node.
+const UNNOTICED: u64 = 1_000_000;
 
 /// What was observed about the members so far.
 #[derive(Debug)]
@@ -209,7 +213,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         let repeated = members.requested.as_ref().filter(|(before, _)| *before == base);
         let voters = repeated.map_or_else(|| self.draw_voters(rng), |(_, voters)| voters.clone());
-        let faulty = voters.iter().filter(|id| self.nodes[id.prev().0 as usize].is_faulty()).count();
+        let has_just_lost =
+            |node: &Node<P, W>| node.storage.lost_at.is_some_and(|at| self.now < at + UNNOTICED);
+        let nodes = voters.iter().map(|id| &self.nodes[id.prev().0 as usize]);
+        let faulty = nodes.filter(|node| node.is_faulty() || has_just_lost(node)).count();
         if voters.is_empty() || faulty > P::FAULT_MODEL.max_faulty(voters.len()) {
             return Ok(false);
         }
@@ -311,7 +318,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let (stalled, mut marker) = (node.storage.stalled, node.storage.marker);
         // Under BFT, the node gets a new key, for which nobody remembers anything.
         let forgotten = marker.take_if(|_| whole_host).filter(|_| P::FAULT_MODEL == FaultModel::Crash);
-        node.storage = Storage { data, marker, forgotten, stalled, ..Storage::default() };
+        node.storage =
+            Storage { data, marker, forgotten, stalled, lost_at: Some(self.now), ..Storage::default() };
         let id = node.id;
         self.observed.invariants.emptied(id, data);
     }

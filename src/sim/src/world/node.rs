@@ -135,6 +135,8 @@ pub(crate) struct DiskCopy {
     pub(crate) disk: FaultyDisk,
     pub(crate) data: DataId,
     pub(crate) last_lsn: Lsn,
+    /// The last record that was durable.
+    pub(crate) durable: Lsn,
 }
 
 /// What a crash does to unsynced data, and how long the node stays down.
@@ -187,6 +189,8 @@ pub(crate) struct Storage {
     pub(crate) copy: Option<DiskCopy>,
     /// The data id and the last record of the copy by which it was replaced since the last start.
     pub(crate) rolled_back: Option<(DataId, Lsn)>,
+    /// When it was last replaced.
+    pub(crate) lost_at: Option<u64>,
     /// The last slot that may have been on it when it was replaced.
     pub(crate) had: Option<Index>,
     /// Whether the node has a data directory, so that a missing one is an error.
