@@ -162,6 +162,11 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         None
     }
 
+    /// The index of the newest configuration by which a checker judges messages.
+    fn newest_proven(_checker: &Self::Checker) -> Index {
+        Index::ZERO
+    }
+
     /// The [attacks](Protocol::ATTACKS) of adversaries: those that the protocol tolerates.
     const TOLERATED_ATTACKS: &'static [&'static str] = &[];
 

@@ -93,6 +93,10 @@ impl Simulated for Pbft {
         Some((body.view.config_index().into(), outcomes.collect()))
     }
 
+    fn newest_proven(checker: &Self::Checker) -> Index {
+        checker.configurations().latest().configuration.index
+    }
+
     const ONLY_LEADER_HELPS: bool = false;
 
     // A NEW-VIEW with full windows takes 80 KiB with seven replicas, 160 KiB with ten, and 270 KiB with thirteen.

@@ -349,6 +349,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     process.note_answers(sender, checked.get());
                     process.calls.on_message(now, sender, checked);
                 }
+                let (links, own) = (P::newest_proven(&checker), P::newest_proven(&process.calls.checker()));
+                if links != own {
+                    let detail =
+                        format!("process {pid} knows configuration {own}, but its links know {links}");
+                    return Err(Violation::new("links-know-the-members", detail));
+                }
             }
         }
         self.advance_process(pid, &mut process)?;
