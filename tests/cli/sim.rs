@@ -121,3 +121,23 @@ fn a_clean_sweep_passes_unless_it_must_reach_all_probes() {
     assert_eq!(strict.status.code(), Some(4));
     assert!(!String::from_utf8(strict.stdout).unwrap().contains("passed"));
 }
+
+#[test]
+fn options_that_would_select_nothing_are_reported() {
+    let run = |args: &[&str]| {
+        let quick = ["sim", "--seed", "1", "--time", "1s", "--nodes", "3"];
+        let output =
+            Command::new(env!("CARGO_BIN_EXE_consensusctl")).args(quick).args(args).output().unwrap();
+        (output.status.code(), String::from_utf8(output.stderr).unwrap())
+    };
+    for (args, code, words) in [
+        (&["--trace", "--trace-kinds", "sned"][..], 2, "unknown kind `sned`"),
+        (&["--trace", "--trace-nodes", "4"], 2, "nodes 1 to 3, but not 4"),
+        (&["--faults="], 2, "the list is empty"),
+        (&["--faults=stolen-key"], 0, "no fault was injected"),
+        (&["--keep", "9999"], 0, "no fault was injected"),
+    ] {
+        let (status, stderr) = run(args);
+        assert!(status == Some(code) && stderr.contains(words), "{args:?}: {status:?} {stderr}");
+    }
+}

@@ -144,7 +144,8 @@ impl FaultMix {
     /// A list that starts with a minus changes the default; any other list contains only what it names.
     pub fn parse(list: &str) -> Result<Self, String> {
         let items: Vec<&str> = list.split(',').map(str::trim).filter(|item| !item.is_empty()).collect();
-        let changes_default = items.first().is_some_and(|item| item.starts_with('-'));
+        let changes_default =
+            items.first().ok_or("the list is empty: use `none` for no faults")?.starts_with('-');
         let mut mix = if changes_default { Self::default() } else { Self::none() };
         for item in items {
             mix.apply(item)?;

@@ -19,7 +19,7 @@ use consensusctl_sim::{
     Failure, FaultMix, Participants, Report, RunOptions, Shrunk, Simulator, Stats, Sweep, SweepReport,
     Tracing, parse_adversary,
 };
-use consensusctl_telemetry::Event;
+use consensusctl_telemetry::{Event, EventKind};
 use serde::Serialize;
 
 use crate::shell::parse;
@@ -122,7 +122,8 @@ pub(crate) struct SimArgs {
     #[arg(long, requires = "seed", conflicts_with_all = ["trace", "history", "html", "guided"])]
     when: bool,
     /// Instead of seeds, check all runs of a few small cases that deviate at most this many times from the plain
-    /// schedule: by a lost, late or repeated message, a stalled disk, an isolated node, or an early timer or request
+    /// schedule: by a lost, late or repeated message, a stalled disk, an isolated node, or an early timer or request.
+    /// It uses one thread, and takes no other option than `--protocol`
     #[arg(long, value_name = "DEVIATIONS", value_parser = clap::value_parser!(u8).range(..=20), conflicts_with_all = [
         "seeds", "seed", "guided", "require_probes", "nodes", "malicious", "signatures", "clients", "rate", "faults", "time",
         "jobs", "html", "shard", "variant", "trace", "trace_nodes", "trace_kinds", "keep", "when", "history",
@@ -304,6 +305,10 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
         failure,
     };
     print(out, &summary)?;
+    let wants_faults = args.faults != FaultMix::none() && args.keep != Some(Keep(Vec::new()));
+    if wants_faults && summary.failure.is_none() && outcome.stats.injected.is_empty() {
+        out.warn("no fault was injected: --time is too short, or --faults or --keep name none that these runs have");
+    }
     verdict(summary, &outcome, args.require_probes)?;
     if out.is_json() { Ok(()) } else { out.line("passed") }
 }
@@ -367,11 +372,25 @@ fn run_one(
     (entry, simulator): (&registry::Entry, Simulator),
     out: &mut Output,
 ) -> CliResult {
+    let messages = entry.message_kinds.iter().map(|kind| kind.name);
+    let kinds: Vec<_> = EventKind::ALL.iter().map(|kind| kind.name()).chain(messages).collect();
+    if let Some(wrong) =
+        args.trace_kinds.iter().find(|it| !kinds.iter().any(|kind| kind.eq_ignore_ascii_case(it)))
+    {
+        return Err(CliError::usage(format!("--trace-kinds: unknown kind `{wrong}`"))
+            .hint(format!("the kinds are {}", joined(kinds))));
+    }
     let tracing = if args.trace { Tracing::All } else { picture::TRACING };
     let tracing = if args.trace || args.html.is_some() { tracing } else { Tracing::Off };
     let spinner = out.spinner("simulating");
     let report = simulator.run(&RunOptions { tracing, ..options.clone() });
     spinner.finish_and_clear();
+    let nodes = report.participants.nodes as u64;
+    if let Some(wrong) = args.trace_nodes.iter().find(|id| !(1..=nodes).contains(id)) {
+        return Err(CliError::usage(format!(
+            "--trace-nodes: this run has nodes 1 to {nodes}, but not {wrong}"
+        )));
+    }
     for line in report.trace.iter().filter(|line| args.trace && is_selected(args, line)) {
         if out.is_json() { out.object(line)? } else { out.line(&line.to_string())? }
     }
@@ -471,7 +490,11 @@ fn print(out: &mut Output, summary: &SweepSummary<'_>) -> CliResult {
         for line in &failure.trace {
             out.line(line)?;
         }
-        out.line("\nthe faults that cause it:")?;
+        out.line(if failure.faults.is_empty() {
+            "\nit fails without any fault"
+        } else {
+            "\nthe faults that cause it:"
+        })?;
         for fault in &failure.faults {
             out.line(&format!("  {fault}"))?;
         }

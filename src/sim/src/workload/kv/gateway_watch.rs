@@ -134,6 +134,13 @@ impl<P: Simulated> World<P, Kv> {
 
 /// Changes a report in one way, or not at all.
 fn lie(mut report: Changes, rng: &mut Rng) -> Result<Changes, ReportEnd> {
+    // Revisions with several changes are rare, so their first or last one is often left out.
+    let several = report.changes.chunk_by(|a, b| a.revision() == b.revision()).find(|all| all.len() > 1);
+    if let Some([first, .., last]) = several.filter(|_| rng.chance(500)) {
+        let omitted = (*rng.pick(&[first, last, last])).clone();
+        report.changes.retain(|change| *change != omitted);
+        return Ok(report);
+    }
     let at = rng.below(report.changes.len() as u64) as usize;
     match (rng.below(40), report.changes.get_mut(at)) {
         (0, _) => return Err(ReportEnd::Compacted(report.through + rng.below(3) as i64)),

@@ -14,7 +14,8 @@ use consensusctl_core::{
 };
 use consensusctl_engine::{ApplyResult, apply_slot};
 use consensusctl_kv::{
-    LeaseOp, LeaseResponse, LeaseResult, Maintenance, Model, Op, Payload, Read, Reply, Response, Store,
+    Credential, LeaseOp, LeaseResponse, LeaseResult, Maintenance, Model, Op, Payload, Read, Reply, Response,
+    Store,
 };
 
 use super::Kv;
@@ -165,7 +166,12 @@ impl Oracle<'_> {
                 format!("`{payload}` is executed again at index {index}"),
             ));
         }
-        compare(&payload, index, reply, &self.model.apply(origin, &payload, reply))?;
+        let request = std::fmt::from_fn(|f| match &payload {
+            Payload::Client(Credential::Delegation(by), _) => write!(f, "{payload}, as {}", by.user()),
+            Payload::Client(Credential::Certificate(user), _) => write!(f, "{payload}, as {user}"),
+            _ => write!(f, "{payload}"),
+        });
+        compare(&request, index, reply, &self.model.apply(origin, &payload, reply))?;
         self.answers.judge_caller(proposal, &payload, reply)?;
         self.former.map_or(Ok(()), |former| former.check_reply(reply))?;
         self.compactions.insert(self.model.compacted());

@@ -278,9 +278,11 @@ impl Expected {
                 (Some(wanted), Some(found))
                     if is_compacted(wanted.revision()) && *found == without_prev(wanted) => {}
                 (wanted, found) => {
-                    let (id, from, difference) = (request.id, part.from, first_difference(&found, &wanted));
+                    let revision =
+                        wanted.into_iter().chain(found).map(Change::revision).min().unwrap_or(part.from);
+                    let difference = first_difference(&found, &wanted);
                     return Err(format!(
-                        "in the next change for watch {id} from revision {from} on, {difference}"
+                        "in the change at revision {revision}, {difference}; the watch is {request:?}"
                     ));
                 }
             }
