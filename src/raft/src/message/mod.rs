@@ -217,9 +217,8 @@ pub(crate) struct RecoveryResponse {
     pub(crate) last_term: Term,
     /// The newest configuration in the log.
     pub(crate) configuration: Arc<Configuration>,
-    /// Whether the sender knows that it is committed.
-    pub(crate) is_committed: bool,
-    /// The term of the last entry that the sender knows to be committed.
+    /// The last entry that the sender knows to be committed.
+    pub(crate) commit_index: Index,
     pub(crate) commit_term: Term,
 }
 

@@ -15,9 +15,14 @@
 //!   drops what an earlier incarnation of a server has promised. The servers that answered have durably recorded its
 //!   new incarnation.
 //!
+//! The quorums are those of the newest configuration in the most up-to-date log that the server has heard of, committed
+//! or not. The answers then amount to an election of that log: they meet every quorum of its configuration and of the
+//! neighbouring ones, so it has all committed entries (§5.4.3, Diss. §4.1). The indices of configurations in different
+//! logs cannot be compared, because a log may end in entries that a later leader has replaced.
+//!
 //! This protects against one rollback at a time: until the server has caught up, the others must not be rolled back,
 //! too. It does not protect a server that sees no reason to ask: one with a new directory, or with a copy in which no
-//! other server votes.
+//! other server votes. Nor does it protect what a server has decided as the only voter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -100,84 +105,52 @@ impl RecoveryState {
 }
 
 impl Server {
-    /// The configurations whose quorums the server may have belonged to: the one that it knows, and all later ones that
-    /// it was told about. None that a committed one has replaced: whoever knows that one knows what was decided before.
-    fn possible_configurations(&self) -> impl Iterator<Item = &Arc<Configuration>> {
-        let own = self.own_unless_overruled();
-        let told =
-            self.answers().filter(|answer| !self.is_overruled(&answer.configuration, answer.last_term));
-        let committed = told.clone().filter(|answer| answer.is_committed).map(|answer| &answer.configuration);
-        let oldest = committed.chain(own).map(|one| one.index).max().unwrap_or_default();
-        told.map(|answer| &answer.configuration).chain(own).filter(move |one| one.index >= oldest)
-    }
-
-    fn own_unless_overruled(&self) -> Option<&Arc<Configuration>> {
-        Some(self.configurations.latest()).filter(|own| !self.is_overruled(own, self.log.last_term()))
-    }
-
-    fn answers(&self) -> impl Iterator<Item = &RecoveryResponse> + Clone {
-        self.recovery.answers.values().map(|answer| &answer.response)
-    }
-
-    /// Whether a configuration, in a log that ends in `last_term`, can never be committed: a server that lacks it has
-    /// committed an entry of a later term. Its index may still be the highest, and its members may be gone. Only a
-    /// committed configuration can take the place of this server's own.
-    fn is_overruled(&self, one: &Configuration, last_term: Term) -> bool {
-        let committed = self.answers().filter(|answer| answer.is_committed);
-        let told = committed.map(|answer| (answer.configuration.index, answer.commit_term));
-        let mut known = told.chain([(self.configuration().index, self.commit_term())]);
-        known.any(|(newest, commit_term)| newest < one.index && last_term < commit_term)
-    }
-
-    /// The term of the last entry that is known to be committed, also after a restart.
-    fn commit_term(&self) -> Term {
-        let decided = self.configurations.decided(self.commit_index).index;
-        self.log.term_at(self.commit_index.max(decided)).unwrap_or_default()
-    }
-
-    /// The newest members that this server has heard of. After a restart, it may have to ask some that it does not know
-    /// yet.
+    /// The newest configuration in the most up-to-date log that this server has heard of. After a restart, it may have
+    /// to ask members that it does not know yet.
     pub(crate) fn newest_members(&self) -> &Arc<Configuration> {
-        self.possible_configurations().max_by_key(|one| one.index).unwrap_or(self.configurations.latest())
+        let own = (self.log.last_term(), self.log.last_index());
+        let best = self.recovery.answers.values().max_by_key(|answer| answer.last);
+        let better = best.filter(|answer| answer.last > own);
+        better.map_or(self.configurations.latest(), |answer| &answer.response.configuration)
+    }
+
+    /// The term and the index of the last entry that is known to be committed, also after a restart.
+    fn last_committed(&self) -> (Term, Index) {
+        let index = self.commit_index.max(self.configurations.decided(self.commit_index).index);
+        (self.log.term_at(index).unwrap_or_default(), index)
     }
 
     /// Whether every quorum to which this server may have belonged includes one that has answered.
     fn knows_enough(&self) -> bool {
-        let answered = |id| self.recovery.answers.contains_key(&id);
-        self.possible_configurations().all(|one| one.quorums_include(self.id, answered))
+        self.newest_members().quorums_include(self.id, |id| self.recovery.answers.contains_key(&id))
     }
 
-    /// An entry that only a learner has is not committed. To insist on it would prevent every election, because the
-    /// learner cannot lead.
-    fn drop_answers_of_learners(&mut self) {
-        let possible: Vec<_> = self.possible_configurations().cloned().collect();
-        let known = self.own_unless_overruled().map(|own| own.index);
-        self.recovery.answers.retain(|id, answer| {
-            answer.response.is_committed && Some(answer.response.configuration.index) > known
-                || possible.iter().any(|one| one.is_voter(*id))
-        });
+    /// Of the log of a server that does not vote, a candidate needs only the committed entries. To insist on the others
+    /// would prevent every election, because that server cannot lead.
+    fn discount_answers_of_non_voters(&mut self) {
+        let members = Arc::clone(self.newest_members());
+        for (_, answer) in self.recovery.answers.iter_mut().filter(|(id, _)| !members.is_voter(**id)) {
+            answer.last = (answer.response.commit_term, answer.response.commit_index);
+        }
     }
 
-    /// Asks those who have not answered yet, or whose answer may be replaced by a better one.
+    /// The servers to ask. Those who have answered are among them: a later leader may give them a better log, which
+    /// no longer names members that are gone.
+    fn servers_to_ask(&self) -> BTreeSet<NodeId> {
+        let members = self.configuration().ids().chain(self.newest_members().ids());
+        members.chain(self.recovery.answers.keys().copied()).filter(|id| *id != self.id).collect()
+    }
+
     fn ask_others(&mut self, out: &mut Out) {
         self.recovery.asks_at = Some(self.now + self.options.vote_retry());
-        let members: BTreeSet<NodeId> = self.possible_configurations().flat_map(|one| one.ids()).collect();
-        // One who lacks the newest configuration may overrule it later.
-        let newest = self.newest_members().index;
-        let is_final = |id: &NodeId| {
-            let response = self.recovery.answers.get(id).map(|answer| &answer.response);
-            response.is_some_and(|it| it.is_committed && it.configuration.index >= newest)
-        };
-        let asked: Vec<NodeId> = members.into_iter().filter(|id| *id != self.id && !is_final(id)).collect();
-        for to in asked {
+        for to in self.servers_to_ask() {
             self.send(to, Body::Recovery(self.recovery.incarnation), Lsn::ZERO, out);
         }
     }
 
     /// Asks a server that this one does not know as a member. All those that it knows may have been replaced.
     pub(crate) fn ask_unknown(&self, id: NodeId, out: &mut Out) {
-        let is_known = self.possible_configurations().any(|one| one.get(id).is_some());
-        if !is_known && !self.recovery.answers.contains_key(&id) {
+        if !self.servers_to_ask().contains(&id) {
             self.send(id, Body::Recovery(self.recovery.incarnation), Lsn::ZERO, out);
         }
     }
@@ -203,11 +176,10 @@ impl Server {
     pub(crate) fn why_in_doubt(&self) -> Option<String> {
         self.recovery.is_in_doubt().then(|| {
             let answers = self.recovery.answers.len();
-            let needed = self.possible_configurations().map(|one| one.others_to_ask(self.id)).max();
+            let needed = self.newest_members().others_to_ask(self.id);
             format!(
-                "no vote since the restart: {answers} of the {} others needed have said what may be missing here \
-                 (rollback_protection = \"strict\")",
-                needed.unwrap_or_default()
+                "no vote since the restart: {answers} of the {needed} others needed have said what may be missing here \
+                 (rollback_protection = \"strict\")"
             )
         })
     }
@@ -233,13 +205,14 @@ impl Raft {
         }
         self.note_incarnations(&CrashVector::from_iter([(from, incarnation)]), out);
         let (server, log) = (&self.server, &self.server.log);
+        let (commit_term, commit_index) = server.last_committed();
         let response = RecoveryResponse {
             incarnation,
             last_index: log.last_index(),
             last_term: log.last_term(),
             configuration: Arc::clone(server.configurations.latest()),
-            is_committed: server.configuration().index <= server.commit_index,
-            commit_term: server.commit_term(),
+            commit_index,
+            commit_term,
         };
         // Entries that are lost in a crash must not be missed later.
         server.send(from, Body::RecoveryResponse(response), log.lsn_at(log.last_index()), out);
@@ -278,7 +251,7 @@ impl Raft {
         let term = terms.chain([self.server.term]).max().unwrap_or_default();
         self.become_follower(term, "the others are in a later term", out);
         let server = &mut self.server;
-        server.drop_answers_of_learners();
+        server.discount_answers_of_non_voters();
         (server.recovery.asks_at, server.recovery.last_forgotten) = (None, term);
         server.election.last_heard = server.now;
         server.reset_election_timer();

@@ -27,7 +27,8 @@ pub(super) fn lies_about(message: &Message, options: &Options) -> Vec<(&'static 
     }
     lie!("a last entry of a later term", RequestVote(it) => it.last_term = later);
     lie!("a last entry of a later term", RecoveryResponse(it) => it.last_term = later);
-    lie!("a commit after the last entry", RecoveryResponse(it) => it.commit_term = it.last_term.next());
+    lie!("a commit of a later term", RecoveryResponse(it) => it.commit_term = it.last_term.next());
+    lie!("a commit after the last entry", RecoveryResponse(it) => it.commit_index = it.last_index.next());
     lie!("a configuration after the last entry", RecoveryResponse(it) => {
         it.configuration = Arc::new(placed(&it.configuration, it.last_index.next()));
     });

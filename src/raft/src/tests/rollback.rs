@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use consensusctl_core::{
-    Epoch, Index, LostCommit, MemberSpec, MembershipChange, NodeId, Observed, Protocol as _, Role,
+    DataId, Epoch, Index, LostCommit, MemberSpec, MembershipChange, NodeId, Observed, Protocol as _, Role,
 };
 
 use super::cluster::Cluster;
@@ -231,8 +231,8 @@ fn a_configuration_that_was_overruled_does_not_name_those_who_must_answer() {
     assert!(cluster.commit(1) > 1 && cluster.commit(1) == cluster.commit(7));
 }
 
-#[test]
-fn the_answer_that_overrules_a_servers_own_configuration_counts_even_from_a_learner() {
+/// Server 1 restarts with a configuration of term 1 at a high index, which was never committed.
+fn with_overruled_configuration() -> Cluster {
     let mut cluster = strict(3);
     cluster.isolate(1);
     cluster.propose_batch(1, 10);
@@ -240,27 +240,54 @@ fn the_answer_that_overrules_a_servers_own_configuration_counts_even_from_a_lear
     cluster.settle();
     cluster.restart(1);
     cluster.timeout(1);
-    let own = Arc::clone(cluster.raft(1).configuration());
-    let members =
-        [(1, true), (4, false)].map(|(id, votes)| (NodeId(id), MemberSpec::new(format!("n{id}"), votes)));
+    cluster
+}
+
+/// Answers server 1 with a log of term 2 that ends in these members, at a lower index than its own.
+fn answer_with(cluster: &mut Cluster, from: u64, members: &[(u64, bool)], commit: (u64, u64)) {
+    let specs = members.iter().map(|(id, votes)| (NodeId(*id), MemberSpec::new(format!("n{id}"), *votes)));
     let first = cluster.raft(2).configuration();
-    let mut later = first.towards(&MembershipChange::new(first.index, members.into())).unwrap();
-    while let Some(next) = later.next(|_| Observed::default()) {
+    let mut later = first.towards(&MembershipChange::new(first.index, specs.collect())).unwrap();
+    while let Some(next) = later.next(|_| Observed { data: Some(DataId::BOOTSTRAP), caught_up: true }) {
         later = next;
     }
-    later.index = own.index.prev();
-    assert!(later.is_voter(NodeId(1)) && later.ids().count() == 2);
+    later.index = cluster.raft(1).server.configuration().index.prev();
     let response = RecoveryResponse {
         incarnation: cluster.raft(1).server.recovery.crash_vector.incarnation_of(NodeId(1)),
-        last_index: own.index,
+        last_index: later.index,
         last_term: Epoch(2),
         configuration: Arc::new(later),
-        is_committed: true,
-        commit_term: Epoch(2),
+        commit_term: Epoch(commit.0),
+        commit_index: Index(commit.1),
     };
-    cluster.inject(4, 1, 2, Body::RecoveryResponse(response));
-    let server = &cluster.raft(1).server;
-    assert!(!server.recovery.is_in_doubt() && server.may_have_forgotten().is_some());
+    cluster.inject(from, 1, 2, Body::RecoveryResponse(response));
+}
+
+#[test]
+fn the_members_of_a_better_log_are_asked_even_if_their_index_is_lower_and_not_known_to_be_committed() {
+    let mut cluster = with_overruled_configuration();
+    for (from, is_enough) in [(2, false), (3, false), (5, false), (4, true)] {
+        answer_with(&mut cluster, from, &[(1, true), (4, true), (5, true)], (1, 1));
+        assert_eq!(!cluster.raft(1).server.recovery.is_in_doubt(), is_enough, "after the answer of {from}");
+    }
+}
+
+#[test]
+fn the_members_of_a_worse_log_need_not_answer() {
+    let mut cluster = with_overruled_configuration();
+    answer_with(&mut cluster, 4, &[(1, true), (4, true)], (1, 1));
+    assert!(!cluster.raft(1).server.recovery.is_in_doubt());
+}
+
+#[test]
+fn of_a_learners_log_only_the_committed_entries_are_missed() {
+    for (commit, is_missed) in [((1, 1), false), ((2, 5), true)] {
+        let mut cluster = with_overruled_configuration();
+        answer_with(&mut cluster, 4, &[(1, true), (4, false)], commit);
+        let server = &cluster.raft(1).server;
+        assert!(!server.recovery.is_in_doubt());
+        assert_eq!(server.may_have_forgotten().is_some(), is_missed);
+    }
 }
 
 #[test]

@@ -74,6 +74,10 @@ impl Checker {
                 require(response.last_term <= term, "its last entry is from a later term")?;
                 require(
                     response.commit_term <= response.last_term,
+                    "it has committed an entry of a later term than its last",
+                )?;
+                require(
+                    response.commit_index <= response.last_index,
                     "it has committed beyond its last entry",
                 )?;
                 require(

@@ -196,7 +196,7 @@ pub(super) fn recovery_response(
         last_log_term: body.last_term.0,
         configuration: body.configuration.to_bytes(),
         crash_vector,
-        committed: body.is_committed,
+        commit_index: body.commit_index.0,
         commit_term: body.commit_term.0,
     }
 }

@@ -149,15 +149,15 @@ fn body() -> impl Strategy<Value = Body> {
             .prop_map(|(ids, reason)| Body::ForwardRejected(ForwardRejected { ids, reason })),
         attempt().prop_map(Body::ReadIndex),
         any::<u64>().prop_map(Body::Recovery),
-        (any::<u64>(), index(), epoch(), vec(any::<u64>(), 0..6), any::<bool>(), epoch()).prop_map(
-            |(incarnation, last_index, last_term, members, is_committed, commit_term)| {
+        (any::<u64>(), index(), epoch(), vec(any::<u64>(), 0..6), index(), epoch()).prop_map(
+            |(incarnation, last_index, last_term, members, commit_index, commit_term)| {
                 let configuration = Arc::new(configuration(last_index, members));
                 Body::RecoveryResponse(RecoveryResponse {
                     incarnation,
                     last_index,
                     last_term,
                     configuration,
-                    is_committed,
+                    commit_index,
                     commit_term,
                 })
             }

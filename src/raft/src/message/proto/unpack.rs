@@ -170,7 +170,7 @@ pub(super) fn recovery_response(response: pb::RecoveryResponse) -> Result<Messag
         last_index: Index(response.last_log_index),
         last_term: Epoch(response.last_log_term),
         configuration: Arc::new(field("configuration", response.configuration)?),
-        is_committed: response.committed,
+        commit_index: Index(response.commit_index),
         commit_term: Epoch(response.commit_term),
     };
     Ok(counted(response.term, &response.crash_vector, Body::RecoveryResponse(body)))
