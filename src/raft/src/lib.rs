@@ -75,8 +75,8 @@
 //! 8. While a received snapshot is about to replace the replicated state, no entries are handed to the state machine.
 //! 9. A leader appends a configuration only when the one before it is committed, and their quorums have a member in
 //!    common.
-//! 10. A server whose data directory the configuration does not name grants no vote and does not campaign, and leaders
-//!     do not count it.
+//! 10. A server whose data directory the configuration does not name grants no vote and does not campaign, and neither
+//!     candidates nor leaders count it.
 //! 11. With strict protection, a server that has restarted makes no promise before every quorum to which it may have
 //!     belonged includes one that has told it what it knows.
 //!

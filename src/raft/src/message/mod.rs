@@ -101,6 +101,8 @@ pub(crate) struct RequestVoteResponse {
     /// As in the request.
     pub(crate) pre_vote: bool,
     pub(crate) granted: bool,
+    /// The sender's data directory, which holds its vote. `None` from earlier versions.
+    pub(crate) data: Option<DataId>,
 }
 
 /// Replicates entries (§5.3).
@@ -220,6 +222,8 @@ pub(crate) struct RecoveryResponse {
     /// The last entry that the sender knows to be committed.
     pub(crate) commit_index: Index,
     pub(crate) commit_term: Term,
+    /// As in [`RequestVoteResponse`].
+    pub(crate) data: Option<DataId>,
 }
 
 impl consensusctl_core::Message for Message {

@@ -75,9 +75,11 @@ impl Campaigning<'_> {
         is_durable.then_some(Won::Election(Elected { handed_over: campaign.transfer }))
     }
 
-    /// §5.2: counts the vote of another server.
+    /// §5.2: counts the vote of another server, if it is from the data directory that the configuration names
+    /// (invariant 10). The sender cannot judge that: a deposed leader may have told it that its new directory counts.
     fn count_vote(&mut self, from: NodeId, response: &RequestVoteResponse) -> Option<Won> {
-        if response.granted {
+        let is_trusted = response.data.is_none_or(|data| self.server.configuration().trusts(from, data));
+        if response.granted && is_trusted {
             self.campaign.refused.remove(&from);
             self.campaign.granted.insert(from);
         } else if !response.pre_vote && !self.campaign.granted.contains(&from) {
@@ -310,7 +312,8 @@ impl Raft {
         if !granted && let Some(index) = self.server.has_removed(from) {
             return self.server.send(from, Body::Removed(index), Lsn::ZERO, out);
         }
-        let response = RequestVoteResponse { pre_vote: request.pre_vote, granted };
+        let response =
+            RequestVoteResponse { pre_vote: request.pre_vote, granted, data: Some(self.server.data) };
         // The vote is in the newest record of term and vote, which every message waits for.
         let vote = self.server.disk.hard_state();
         self.server.send(from, Body::RequestVoteResponse(response), vote, out);

@@ -58,6 +58,13 @@ struct RecoveryReport {
     response: RecoveryResponse,
 }
 
+impl RecoveryReport {
+    /// Whether it is from the data directory that holds the promises of member `id`.
+    fn counts(&self, id: NodeId, members: &Configuration) -> bool {
+        self.response.data.is_none_or(|data| members.trusts(id, data))
+    }
+}
+
 impl RecoveryState {
     /// At the start of an incarnation. `crash_vector` are those on disk.
     pub(crate) fn new(setup: &Setup<Options>, mut crash_vector: CrashVector) -> Self {
@@ -122,15 +129,22 @@ impl Server {
 
     /// Whether every quorum to which this server may have belonged includes one that has answered.
     fn knows_enough(&self) -> bool {
-        self.newest_members().quorums_include(self.id, |id| self.recovery.answers.contains_key(&id))
+        let members = self.newest_members();
+        let has_answered =
+            |id| self.recovery.answers.get(&id).is_some_and(|answer| answer.counts(id, members));
+        members.quorums_include(self.id, has_answered)
     }
 
-    /// Of the log of a server that does not vote, a candidate needs only the committed entries. To insist on the others
-    /// would prevent every election, because that server cannot lead.
+    /// Of the log of a server that does not vote, or does not know that it does, a candidate needs only the committed
+    /// entries. To insist on the others would prevent every election, because that server cannot lead. An entry that it
+    /// helped to commit without knowing was committed by joint consensus, so the outgoing voters have it, too.
     fn discount_answers_of_non_voters(&mut self) {
         let members = Arc::clone(self.newest_members());
-        for (_, answer) in self.recovery.answers.iter_mut().filter(|(id, _)| !members.is_voter(**id)) {
-            answer.last = (answer.response.commit_term, answer.response.commit_index);
+        for (id, answer) in &mut self.recovery.answers {
+            let votes = members.is_voter(*id) && answer.response.configuration.is_voter(*id);
+            if !votes || !answer.counts(*id, &members) {
+                answer.last = (answer.response.commit_term, answer.response.commit_index);
+            }
         }
     }
 
@@ -213,6 +227,7 @@ impl Raft {
             configuration: Arc::clone(server.configurations.latest()),
             commit_index,
             commit_term,
+            data: Some(server.data),
         };
         // Entries that are lost in a crash must not be missed later.
         server.send(from, Body::RecoveryResponse(response), log.lsn_at(log.last_index()), out);

@@ -1,6 +1,6 @@
 //! §5.2, §5.4.1, Diss. §4.2.3, §6.2, §9.6.
 
-use consensusctl_core::{Epoch, Index, Message as _, Protocol as _, Role};
+use consensusctl_core::{DataId, Epoch, Index, Message as _, Protocol as _, Role};
 
 use super::cluster::Cluster;
 use crate::{AppendEntries, Body, RequestVote, RequestVoteResponse};
@@ -23,6 +23,21 @@ fn clusters_of_every_size_elect_a_leader_after_their_timeouts() {
         let leaders = (1..=size).filter(|id| cluster.role(*id) == Role::Leader).count();
         assert_eq!(leaders, 1, "{size} nodes");
     }
+}
+
+#[test]
+fn a_vote_counts_only_from_the_data_directory_that_the_candidates_configuration_names() {
+    let mut cluster = Cluster::new(3);
+    cluster.campaign(1);
+    let grant = |cluster: &mut Cluster, pre_vote, data| {
+        let response = RequestVoteResponse { pre_vote, granted: true, data: Some(data) };
+        cluster.inject(2, 1, cluster.raft(1).term().0, Body::RequestVoteResponse(response));
+        cluster.role(1)
+    };
+    assert_eq!(grant(&mut cluster, true, DataId(7)), Role::PreCandidate);
+    assert_eq!(grant(&mut cluster, true, DataId::BOOTSTRAP), Role::Candidate);
+    assert_eq!(grant(&mut cluster, false, DataId(7)), Role::Candidate);
+    assert_eq!(grant(&mut cluster, false, DataId::BOOTSTRAP), Role::Leader);
 }
 
 #[test]
@@ -172,7 +187,8 @@ fn a_bridge_does_not_keep_a_leader_that_cannot_commit() {
 fn votes_of_another_election_do_not_count() {
     let mut cluster = Cluster::new(3);
     cluster.campaign(1);
-    let granted = |pre_vote| Body::RequestVoteResponse(RequestVoteResponse { pre_vote, granted: true });
+    let granted =
+        |pre_vote| Body::RequestVoteResponse(RequestVoteResponse { pre_vote, granted: true, data: None });
     cluster.inject(2, 1, 0, granted(false));
     assert_eq!(cluster.role(1), Role::PreCandidate);
     cluster.inject(2, 1, 0, granted(true));
@@ -267,7 +283,7 @@ fn a_refused_pre_vote_is_requested_again() {
     cluster.campaign(2);
     assert_eq!(cluster.role(2), Role::PreCandidate);
     cluster.network.clear();
-    let refusal = RequestVoteResponse { pre_vote: true, granted: false };
+    let refusal = RequestVoteResponse { pre_vote: true, granted: false, data: None };
     cluster.inject(3, 2, 1, Body::RequestVoteResponse(refusal));
     cluster.timeout(2);
     assert_eq!(cluster.sent(2, 3).len(), 1);

@@ -243,8 +243,8 @@ fn with_overruled_configuration() -> Cluster {
     cluster
 }
 
-/// Answers server 1 with a log of term 2 that ends in these members, at a lower index than its own.
-fn answer_with(cluster: &mut Cluster, from: u64, members: &[(u64, bool)], commit: (u64, u64)) {
+/// An answer to server 1, with a log of term 2 that ends in these members, at a lower index than its own.
+fn answer(cluster: &Cluster, members: &[(u64, bool)]) -> RecoveryResponse {
     let specs = members.iter().map(|(id, votes)| (NodeId(*id), MemberSpec::new(format!("n{id}"), *votes)));
     let first = cluster.raft(2).configuration();
     let mut later = first.towards(&MembershipChange::new(first.index, specs.collect())).unwrap();
@@ -252,42 +252,60 @@ fn answer_with(cluster: &mut Cluster, from: u64, members: &[(u64, bool)], commit
         later = next;
     }
     later.index = cluster.raft(1).server.configuration().index.prev();
-    let response = RecoveryResponse {
+    RecoveryResponse {
         incarnation: cluster.raft(1).server.recovery.crash_vector.incarnation_of(NodeId(1)),
         last_index: later.index,
         last_term: Epoch(2),
         configuration: Arc::new(later),
-        commit_term: Epoch(commit.0),
-        commit_index: Index(commit.1),
-    };
-    cluster.inject(from, 1, 2, Body::RecoveryResponse(response));
+        commit_term: Epoch(1),
+        commit_index: Index(1),
+        data: Some(DataId::BOOTSTRAP),
+    }
+}
+
+/// Whether server 1 knows enough after this answer.
+fn is_enough(cluster: &mut Cluster, from: u64, response: &RecoveryResponse) -> bool {
+    cluster.inject(from, 1, 2, Body::RecoveryResponse(response.clone()));
+    !cluster.raft(1).server.recovery.is_in_doubt()
 }
 
 #[test]
 fn the_members_of_a_better_log_are_asked_even_if_their_index_is_lower_and_not_known_to_be_committed() {
     let mut cluster = with_overruled_configuration();
-    for (from, is_enough) in [(2, false), (3, false), (5, false), (4, true)] {
-        answer_with(&mut cluster, from, &[(1, true), (4, true), (5, true)], (1, 1));
-        assert_eq!(!cluster.raft(1).server.recovery.is_in_doubt(), is_enough, "after the answer of {from}");
-    }
+    let response = answer(&cluster, &[(1, true), (4, true), (5, true)]);
+    assert_eq!(
+        [2, 3, 5, 4].map(|from| is_enough(&mut cluster, from, &response)),
+        [false, false, false, true]
+    );
 }
 
 #[test]
-fn the_members_of_a_worse_log_need_not_answer() {
+fn only_the_members_of_the_best_log_must_answer_and_with_the_data_that_it_names() {
     let mut cluster = with_overruled_configuration();
-    answer_with(&mut cluster, 4, &[(1, true), (4, true)], (1, 1));
-    assert!(!cluster.raft(1).server.recovery.is_in_doubt());
+    let response = answer(&cluster, &[(1, true), (4, true)]);
+    assert!(!is_enough(&mut cluster, 4, &RecoveryResponse { data: Some(DataId(7)), ..response.clone() }));
+    assert!(is_enough(&mut cluster, 4, &response));
 }
 
 #[test]
 fn of_a_learners_log_only_the_committed_entries_are_missed() {
-    for (commit, is_missed) in [((1, 1), false), ((2, 5), true)] {
+    for (commit_term, is_missed) in [(Epoch(1), false), (Epoch(2), true)] {
         let mut cluster = with_overruled_configuration();
-        answer_with(&mut cluster, 4, &[(1, true), (4, false)], commit);
-        let server = &cluster.raft(1).server;
-        assert!(!server.recovery.is_in_doubt());
-        assert_eq!(server.may_have_forgotten().is_some(), is_missed);
+        let response = RecoveryResponse { commit_term, ..answer(&cluster, &[(1, true), (4, false)]) };
+        assert!(is_enough(&mut cluster, 4, &response));
+        assert_eq!(cluster.raft(1).server.may_have_forgotten().is_some(), is_missed);
     }
+}
+
+#[test]
+fn nobody_waits_for_entries_that_only_a_voter_has_who_does_not_know_that_it_votes() {
+    let mut cluster = with_overruled_configuration();
+    let unaware = answer(&cluster, &[(1, true), (4, false), (5, false)]);
+    let mut best = answer(&cluster, &[(1, true), (4, true), (5, false)]);
+    best.last_index = unaware.last_index.next();
+    assert!(!is_enough(&mut cluster, 5, &best));
+    assert!(is_enough(&mut cluster, 4, &unaware));
+    assert_eq!(cluster.raft(1).server.may_have_forgotten(), None);
 }
 
 #[test]

@@ -43,6 +43,7 @@ pub(super) fn request_vote_response(
     pb::RequestVoteResponse {
         term,
         vote_granted: body.granted,
+        data_id: body.data.map(|data| data.0),
         pre_vote: body.pre_vote,
         crash_vector,
         ..Default::default()
@@ -198,5 +199,6 @@ pub(super) fn recovery_response(
         crash_vector,
         commit_index: body.commit_index.0,
         commit_term: body.commit_term.0,
+        data_id: body.data.map(|data| data.0),
     }
 }

@@ -128,8 +128,8 @@ const REASONS: [RejectReason; 7] = [
 fn body() -> impl Strategy<Value = Body> {
     prop_oneof![
         request_vote(),
-        any::<(bool, bool)>().prop_map(|(pre_vote, granted)| Body::RequestVoteResponse(
-            RequestVoteResponse { pre_vote, granted }
+        any::<(bool, bool, Option<u64>)>().prop_map(|(pre_vote, granted, data)| Body::RequestVoteResponse(
+            RequestVoteResponse { pre_vote, granted, data: data.map(DataId) }
         )),
         append_entries(),
         (any::<u64>(), append_outcome()).prop_map(|(round, outcome)| Body::AppendEntriesResponse(
@@ -159,6 +159,7 @@ fn body() -> impl Strategy<Value = Body> {
                     configuration,
                     commit_index,
                     commit_term,
+                    data: incarnation.checked_sub(1).map(DataId),
                 })
             }
         ),

@@ -55,7 +55,11 @@ pub(super) fn request_vote_response(response: &pb::RequestVoteResponse) -> Messa
     if response.removed_at > 0 {
         return message(response.term, Body::Removed(Index(response.removed_at)));
     }
-    let body = RequestVoteResponse { pre_vote: response.pre_vote, granted: response.vote_granted };
+    let body = RequestVoteResponse {
+        pre_vote: response.pre_vote,
+        granted: response.vote_granted,
+        data: response.data_id.map(DataId),
+    };
     counted(response.term, &response.crash_vector, Body::RequestVoteResponse(body))
 }
 
@@ -172,6 +176,7 @@ pub(super) fn recovery_response(response: pb::RecoveryResponse) -> Result<Messag
         configuration: Arc::new(field("configuration", response.configuration)?),
         commit_index: Index(response.commit_index),
         commit_term: Epoch(response.commit_term),
+        data: response.data_id.map(DataId),
     };
     Ok(counted(response.term, &response.crash_vector, Body::RecoveryResponse(body)))
 }
