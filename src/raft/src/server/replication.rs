@@ -176,11 +176,12 @@ impl Leading<'_> {
         let newest = peer.next_index.prev().max(log.base_index());
         let relevant = match peer.mode {
             Mode::Probe { .. } => prev_index == newest,
-            Mode::Replicate => prev_index > peer.match_index && prev_index <= newest,
+            Mode::Replicate => prev_index <= newest,
             // It will match once it has the snapshot.
             Mode::Snapshot(_) => return,
         };
-        if !relevant || hint.0 > prev_index {
+        // A follower that denies what it has confirmed would be sent the same entries again and again, without a pause.
+        if !relevant || hint.0 > prev_index || prev_index <= peer.match_index {
             return ignore_kind(out, from, "AppendEntriesResponse", "the conflict is already resolved");
         }
         let base = (log.base_index(), log.base_term());
