@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use consensusctl_core::{Configuration, Index};
+use consensusctl_core::{Configuration, Epoch, Index};
 
 use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome, Message};
 use crate::options::Options;
@@ -15,7 +15,7 @@ const TOO_MANY: usize = 4097;
 pub(super) fn lies_about(message: &Message, options: &Options) -> Vec<(&'static str, Message)> {
     let too_many = TOO_MANY.max(options.max_append_entries + 1).max(options.max_pending_requests + 1);
     let later = message.term.next();
-    let mut lies = Vec::new();
+    let mut lies = vec![("the highest term", Message { term: Epoch(u64::MAX), ..message.clone() })];
     macro_rules! lie {
         ($flaw:literal, $kind:ident($it:ident) => $change:expr) => {{
             let mut lie = message.clone();
@@ -40,6 +40,7 @@ pub(super) fn lies_about(message: &Message, options: &Options) -> Vec<(&'static 
     lie!("a snapshot of index 0", InstallSnapshot(it) => {
         (it.meta.index, it.meta.configuration.index) = (Index::ZERO, Index::ZERO);
     });
+    lie!("a snapshot of the highest index", InstallSnapshot(it) => it.meta.index = Index(u64::MAX));
     lie!("a configuration after the snapshot", InstallSnapshot(it) => it.meta.configuration.index = it.meta.index.next());
     lie!("a next piece that cannot exist", InstallSnapshotResponse(it) => it.outcome = InstallOutcome::Next(u32::MAX));
     lie!("too many proposals", Forward(it) => it.proposals = it.proposals.iter().cycle().take(too_many).cloned().collect());

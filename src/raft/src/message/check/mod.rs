@@ -17,6 +17,9 @@ pub struct Checker {
 /// settings than this one.
 const MIN_PROPOSAL_LIMIT: usize = 4096;
 
+/// Terms and the indices of snapshots are below this, so that counting on from them cannot overflow.
+const NUMBERS_END: u64 = 1 << 63;
+
 impl Checker {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
@@ -31,6 +34,7 @@ impl Checker {
 
     fn check_body(&self, message: &Message) -> Result<(), &'static str> {
         let term = message.term;
+        require(term.0 < NUMBERS_END, "its term is too high")?;
         match &message.body {
             Body::RequestVote(request) => {
                 require(request.last_term <= term, "its last entry is from a later term")
@@ -49,6 +53,7 @@ impl Checker {
                 require(piece.number < piece.meta.pieces, "there is no such piece")?;
                 require(piece.meta.epoch <= term, "the snapshot is from a later term")?;
                 require(piece.meta.index > Index::ZERO, "the snapshot has index 0")?;
+                require(piece.meta.index.0 < NUMBERS_END, "the snapshot's index is too high")?;
                 require(
                     piece.meta.configuration.index <= piece.meta.index,
                     "its configuration is newer than the snapshot",
