@@ -59,12 +59,7 @@ struct Bench {
 
 impl Bench {
     async fn start(keys: usize, nodes: usize) -> Result<Self, Failure> {
-        let mut config = ClusterConfig::defaults(raft());
-        for name in ["snapshot_log_bytes", "max_log_bytes"] {
-            let bytes = config.options[name].as_integer().ok_or("a limit is not a number")?;
-            config.options[name] = (bytes * keys.div_ceil(MILLION) as i64).into();
-        }
-        let lab = Lab::start(config, nodes as u64).await?;
+        let lab = Lab::start(ClusterConfig::defaults(raft()), nodes as u64).await?;
         Ok(Self { client: lab.client().await?, lab, keys, longest: Cell::default() })
     }
 

@@ -38,7 +38,7 @@
 //!
 //!     const NAME: &str = "solo";
 //!
-//!     fn recover(setup: Setup<NoOptions>, _: Recovered<u64>) -> Result<Self, RecoverError> {
+//!     fn recover(setup: Setup<NoOptions>, _: Recovered<'_, u64>) -> Result<Self, RecoverError> {
 //!         Ok(Self { members: Arc::new(setup.configuration), committed: Index::ZERO })
 //!     }
 //!
@@ -99,8 +99,8 @@
 //! 4. Send each message only when the log is durable up to its `after`. Messages may be lost, repeated or reordered,
 //!    but not changed (that is a Byzantine fault).
 //! 5. Hand `committed` to the state machine in order, and report [`Input::Applied`] as it is executed.
-//! 6. Serve `reads`, `rejected`, `answers`, `request_status`, `checkpoint`, `save`, `pieces` and `install` as each
-//!    field of [`Output`] documents.
+//! 6. Serve `reads`, `rejected`, `answers`, `request_status`, `checkpoint`, `save`, `pieces`, `install` and
+//!    `read_records` as each field of [`Output`] documents.
 //!
 //! # Vocabulary
 //!
@@ -155,6 +155,7 @@ pub use membership::request::{DesiredMember, InvalidMembershipRequest, Membershi
 pub use membership::trust::{Distrust, TrustedCheckpoint};
 pub use protocol::client::{ClientOutput, ClientSetup, MessageOf, VotingClient};
 pub use protocol::fault_model::FaultModel;
+pub use protocol::log::{ReadRecords, RecordRequest, Recovered, SnapshotSize};
 pub use protocol::message::*;
 pub use protocol::pressure::{Pressure, Shortage};
 pub use protocol::salvage::{Incomplete, Remains};

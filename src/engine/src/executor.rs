@@ -187,15 +187,31 @@ impl<M: StateMachine> Executor<M> {
             let answered = if slot.index < next {
                 slot.proposals.iter().map(|proposal| (proposal.id, self.answered(proposal))).collect()
             } else {
-                self.epoch = slot.epoch;
-                if let Some(configuration) = &slot.configuration {
-                    self.configuration = Arc::clone(configuration);
-                }
-                apply_slot(&mut self.state, slot, self.fault_model, observer)
+                self.apply(slot, observer)
             };
             self.answer(answered, done);
         }
         self.moved(done);
+    }
+
+    fn apply(
+        &mut self,
+        slot: &Committed,
+        observer: &mut dyn Observer<M>,
+    ) -> Vec<(RequestId, ApplyResult<M::Reply>)> {
+        self.epoch = slot.epoch;
+        if let Some(configuration) = &slot.configuration {
+            self.configuration = Arc::clone(configuration);
+        }
+        apply_slot(&mut self.state, slot, self.fault_model, observer)
+    }
+
+    /// Executes the next slot from the log of a stopped node. Nobody waits for its results.
+    pub(crate) fn replay(&mut self, slot: &Committed) {
+        self.apply(slot, &mut ());
+        while self.state.has_background_work() {
+            self.state.do_background_work();
+        }
     }
 
     /// What the client table knows about a proposal in a slot that a snapshot already covers.

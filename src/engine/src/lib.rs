@@ -54,7 +54,8 @@
 //!
 //! * [`Sequencer`] owns the protocol. It makes no decisions itself: it encodes records, holds back each message until
 //!   the log is durable up to the record that the message depends on, and passes on everything else.
-//! * [`Logger`] owns the log. Everything that is waiting becomes one batch with one sync.
+//! * [`Logger`] owns the log. Everything that is waiting becomes one batch with one sync. Its [`RecordReader`] reads
+//!   records back for peers that are behind.
 //! * [`Executor`] owns the state machine. It executes committed slots, answers the clients of this node, and serves
 //!   reads at their read point. It returns a read that may take a long time as a [`Query`] with a clone of the state,
 //!   so that the read does not block other work. Under BFT
@@ -91,7 +92,7 @@ pub use attestation::Attestation;
 pub use backup::{Backup, BackupError, BackupOrigin, backup_parts, write_attestation, write_backup};
 pub use dedup::{ApplyResult, apply_slot};
 pub use executor::{Executed, Executor, ExecutorWork, Installed, Query};
-pub use logger::{LogWork, Logged, Logger};
+pub use logger::{LogWork, Logged, Logger, RecordReader};
 pub use recovery::{EngineConfig, OpenError, Opened, Recovery, open};
 pub use salvage::{Salvage, SalvageReport, Survivor, salvage};
 pub use sequencer::{Effects, Event, Sequencer};

@@ -1,8 +1,8 @@
 //! The stage that owns the log: everything that is waiting becomes one batch with one sync.
 
 use bytes::Bytes;
-use consensusctl_core::{Lsn, Pressure};
-use consensusctl_wal::{Counters, Preparation, Prepared, Wal, WalError};
+use consensusctl_core::{Lsn, Pressure, ReadRecords, RecordRequest, SnapshotSize};
+use consensusctl_wal::{Counters, LogReader, Preparation, Prepared, Wal, WalError};
 
 /// Work for the log.
 #[derive(Debug, Default)]
@@ -13,12 +13,14 @@ pub struct LogWork {
     pub retain_from: Option<Lsn>,
     /// Check whether the disk still responds.
     pub probe: bool,
+    /// The size of a new snapshot, from which the length of the log follows.
+    pub snapshot_size: Option<SnapshotSize>,
 }
 
 impl LogWork {
     /// Whether there is nothing to do.
     pub fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.retain_from.is_none() && !self.probe
+        self.records.is_empty() && self.retain_from.is_none() && !self.probe && self.snapshot_size.is_none()
     }
 }
 
@@ -45,7 +47,8 @@ pub struct Logger {
 }
 
 impl Logger {
-    pub(crate) fn new(wal: Wal) -> Self {
+    pub(crate) fn new(mut wal: Wal, snapshot_size: SnapshotSize) -> Self {
+        wal.recycle_up_to(snapshot_size.0 as u64);
         Self { wal, waiting: Vec::new(), retain_from: None, probe: false, out_of_room: false }
     }
 
@@ -54,6 +57,9 @@ impl Logger {
         self.waiting.extend(work.records);
         self.retain_from = self.retain_from.max(work.retain_from);
         self.probe |= work.probe;
+        if let Some(size) = work.snapshot_size {
+            self.wal.recycle_up_to(size.0 as u64);
+        }
     }
 
     /// Whether [`write`](Self::write) has something to write.
@@ -127,8 +133,31 @@ impl Logger {
         Ok(self.wal.pressure())
     }
 
+    /// Reads records back, in parallel with this stage.
+    pub fn reader(&self) -> RecordReader {
+        RecordReader(self.wal.reader().clone())
+    }
+
     /// What the log has done since it was opened.
     pub fn counters(&self) -> Counters {
         self.wal.counters()
+    }
+}
+
+/// Reads records back from the log, for peers that are behind.
+#[derive(Clone, Debug)]
+pub struct RecordReader(LogReader);
+
+impl RecordReader {
+    /// Answers a request. An error is final: the node must stop.
+    pub fn read(&self, RecordRequest { peer, ranges }: RecordRequest) -> Result<ReadRecords, WalError> {
+        // A slice would keep its whole batch in memory.
+        let records = self.0.read(ranges).map(|read| read.map(|(_, record)| Bytes::copy_from_slice(&record)));
+        match records.collect() {
+            Ok(records) => Ok(ReadRecords { peer, records }),
+            // The protocol will ask again.
+            Err(error) if error.shortage().is_some() => Ok(ReadRecords { peer, records: Vec::new() }),
+            Err(error) => Err(error),
+        }
     }
 }

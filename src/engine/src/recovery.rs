@@ -159,7 +159,6 @@ pub fn open<P: Protocol, M: StateMachine>(
     let configuration = if bootstrap { config.configuration } else { Configuration::default() };
     let (snapshot, state) =
         load_state(snapshots.reader()?, empty.clone(), (&configuration, P::FAULT_MODEL), &path)?;
-    let records = decode::<P>(log.records, &path)?;
 
     let setup = Setup {
         id: config.id,
@@ -178,7 +177,7 @@ pub fn open<P: Protocol, M: StateMachine>(
     let recovery = Recovery {
         incarnation,
         snapshot: snapshot.as_ref().map(|meta| meta.index),
-        records: records.len(),
+        records: (log.next_lsn.0 - log.records.start().0) as usize,
         last_lsn,
         torn: log.torn,
         is_old_copy: newer.is_some(),
@@ -187,10 +186,16 @@ pub fn open<P: Protocol, M: StateMachine>(
     let epoch = snapshot.as_ref().map_or(Epoch::ZERO, |meta| meta.epoch);
     let configuration = snapshot.as_ref().map_or(&setup.configuration, |meta| &meta.configuration).clone();
     let origin = (config.id, incarnation);
-    let executor =
+    let mut executor =
         Executor::new(state, P::FAULT_MODEL, origin, Arc::new(configuration), epoch, config.piece_bytes);
-    let recovered = Recovered { snapshot, records, next_lsn: log.next_lsn };
-    let mut protocol = P::recover(setup, recovered).map_err(|source| OpenError::Recover { path, source })?;
+    let (snapshot_size, mut unreadable) = (snapshots.size(), None);
+    let records = wal.reader().read(vec![log.records]).map(|record| decode::<P>(record?, &path));
+    let records = Box::new(records.map_while(|record| record.map_err(|error| unreadable = Some(error)).ok()));
+    let execute = Box::new(|slot| executor.replay(&slot));
+    let protocol =
+        P::recover(setup, Recovered { snapshot, snapshot_size, records, next_lsn: log.next_lsn, execute });
+    unreadable.map_or(Ok(()), Err)?;
+    let mut protocol = protocol.map_err(|source| OpenError::Recover { path, source })?;
     protocol.set_attack(config.attack).map_err(OpenError::Attack)?;
     if let Some(committed) = config.committed.filter(|_| newer.is_none()) {
         protocol.remember(committed);
@@ -198,7 +203,7 @@ pub fn open<P: Protocol, M: StateMachine>(
     let (checker, applied) = (protocol.checker(), executor.state().applied);
     Ok(Opened {
         sequencer: Sequencer::new(protocol, config.now, recovery.last_lsn, applied),
-        logger: Logger::new(wal),
+        logger: Logger::new(wal, snapshot_size),
         executor,
         snapshot_store: SnapshotStore::new(snapshots, empty, P::FAULT_MODEL),
         checker,
@@ -227,12 +232,11 @@ pub(crate) fn load_state<M: StateMachine>(
 }
 
 pub(crate) fn decode<P: Protocol>(
-    records: Vec<(Lsn, bytes::Bytes)>,
+    (lsn, bytes): (Lsn, bytes::Bytes),
     path: &Path,
-) -> Result<Vec<(Lsn, P::Record)>, OpenError> {
-    let decode = |(lsn, bytes)| match P::Record::from_bytes(bytes) {
+) -> Result<(Lsn, P::Record), OpenError> {
+    match P::Record::from_bytes(bytes) {
         Ok(record) => Ok((lsn, record)),
         Err(source) => Err(OpenError::Record { lsn, path: path.to_owned(), source }),
-    };
-    records.into_iter().map(decode).collect()
+    }
 }

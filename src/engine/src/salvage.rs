@@ -15,7 +15,7 @@ use consensusctl_wal::{
 };
 
 use crate::backup::BackupOrigin;
-use crate::executor::{Executed, Executor, ExecutorWork};
+use crate::executor::Executor;
 use crate::recovery::{OpenError, decode, load_state};
 
 /// The files of a stopped node.
@@ -119,7 +119,11 @@ fn read<'a, P: Protocol>(
             .map(|it| it.data_id),
         key: node.key,
         snapshot: found.snapshot.as_ref().map(|reader| reader.meta().clone()),
-        records: decode::<P>(found.records, &node.dir)?,
+        records: found
+            .records
+            .into_iter()
+            .map(|record| decode::<P>(record, &node.dir))
+            .collect::<Result<_, _>>()?,
     };
     let damage = found.damage.map(|damage| damage.error);
     Ok((Base { node, cluster_id: found.identity.cluster_id, snapshot: found.snapshot, damage }, remains))
@@ -147,7 +151,7 @@ fn execute<P: Protocol, M: StateMachine>(
     let mut executor =
         Executor::new(state, P::FAULT_MODEL, origin, Arc::new(configuration), epoch, piece_bytes);
     for slot in slots {
-        executor.handle(ExecutorWork::Commit(vec![slot]), &mut (), &mut Executed::default());
+        executor.replay(&slot);
     }
     Ok(Salvage {
         id: base.node.id,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use consensusctl_core::{
     Attack, Decode, Encode, Index, Input, InstallProgress, Lsn, NodeId, Output, Pressure, Protocol, ReadId,
-    Receiving, RejectReason, Rejection, SnapshotPiece, StateMachine, Status, Ticket, Time,
+    Receiving, RecordRequest, RejectReason, Rejection, SnapshotPiece, StateMachine, Status, Ticket, Time,
 };
 
 use crate::executor::{ExecutorWork, Installed};
@@ -39,6 +39,8 @@ impl<T> From<Input<T>> for Event<T> {
 pub struct Effects<P: Protocol, M: StateMachine> {
     /// Work for the logger.
     pub log: LogWork,
+    /// Work for the [`RecordReader`](crate::RecordReader).
+    pub read_records: Vec<RecordRequest>,
     /// Messages to send now.
     pub send: Vec<(NodeId, P::Message)>,
     /// Work for the executor.
@@ -57,6 +59,7 @@ impl<P: Protocol, M: StateMachine> Default for Effects<P, M> {
     fn default() -> Self {
         Self {
             log: LogWork::default(),
+            read_records: Vec::new(),
             send: Vec::new(),
             execute: Vec::new(),
             snapshot_store: Vec::new(),
@@ -160,8 +163,10 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
                 return self.update_pressure(effects);
             }
             Event::Input(input) => {
-                if let Input::Applied { index, .. } = input {
-                    self.unexecuted.settle(index);
+                match input {
+                    Input::Applied { index, .. } => self.unexecuted.settle(index),
+                    Input::SnapshotSize(size) => effects.log.snapshot_size = Some(size),
+                    _ => {}
                 }
                 input
             }
@@ -232,6 +237,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
             effects.log.retain_from = Some(retain_from);
         }
         effects.log.probe |= std::mem::take(&mut self.out.probe);
+        effects.read_records.append(&mut self.out.read_records);
     }
 
     /// Invariant 1.

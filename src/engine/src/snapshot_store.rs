@@ -17,7 +17,7 @@ use bytes::Bytes;
 use consensusctl_core::machine::{Restore, RestoreError, Snapshot};
 use consensusctl_core::{
     Configuration, Digest, Epoch, FaultModel, Index, Install, InstallProgress, NodeId, PieceRequest, Release,
-    SnapshotMeta, SnapshotPiece, State, StateMachine,
+    SnapshotMeta, SnapshotPiece, SnapshotSize, State, StateMachine,
 };
 use consensusctl_wal::{SnapshotReader, SnapshotWriter, Snapshots, WalError};
 
@@ -154,6 +154,18 @@ impl<M: StateMachine> SnapshotStore<M> {
         self.snapshots.newest()
     }
 
+    /// Its size. Report it to the protocol before a [saved](SnapshotResult::Saved) or
+    /// [received](SnapshotResult::Received) snapshot.
+    pub fn size(&self) -> SnapshotSize {
+        self.snapshots.size()
+    }
+
+    /// Whether only this replica's own snapshot is left to work on. Nobody waits for that, so the caller may rest between
+    /// its steps, and leave the disk to the log.
+    pub fn is_only_saving(&self) -> bool {
+        self.waiting.is_empty() && !self.is_idle()
+    }
+
     /// The number of states of this replica that are kept in memory.
     pub fn kept(&self) -> usize {
         self.kept.len()
@@ -181,7 +193,7 @@ impl<M: StateMachine> SnapshotStore<M> {
     }
 
     /// Does one unit of work. Queued work comes first, then the next piece of this replica's own snapshot. Reads for
-    /// peers alternate with it: otherwise, the log would fill up during a long transfer, and writes would be refused.
+    /// peers alternate with it: otherwise, the log would grow without limit during long transfers.
     pub fn step(&mut self) -> Result<Option<SnapshotResult<M>>, WalError> {
         let is_saving = self.saving.is_some() || self.to_save.is_some();
         if is_saving && self.has_read && matches!(self.waiting.front(), Some(SnapshotWork::Read(_))) {

@@ -20,7 +20,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::batches::answer_all;
 use crate::failure::NodeFailure;
-use crate::messages::{Call, QuietProgress, Request, ToApply, ToLog, ToSnapshotStore};
+use crate::messages::{Call, QuietProgress, Request, ToApply, ToLog, ToSegments, ToSnapshotStore};
 use crate::reply::Responder;
 use crate::runtime::clock::Clock;
 use crate::runtime::counters::Counters;
@@ -47,6 +47,7 @@ pub(crate) struct Inputs<P: Protocol, M: StateMachine> {
 #[derive(Clone, Debug)]
 pub(crate) struct Work<M: StateMachine> {
     pub(crate) log: std::sync::mpsc::Sender<ToLog>,
+    pub(crate) segments: std::sync::mpsc::Sender<ToSegments>,
     pub(crate) apply: std::sync::mpsc::Sender<ToApply<M>>,
     pub(crate) snapshot_store: std::sync::mpsc::Sender<ToSnapshotStore>,
 }
@@ -286,6 +287,9 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             tracing::debug!(target: crate::MESSAGES, "{} to {to}", message.kind());
             self.links.call_back(to, &message);
             self.links.send(to, message);
+        }
+        for request in self.effects.read_records.drain(..) {
+            self.work.segments.send(ToSegments::Read(request)).map_err(|_| Disconnected)?;
         }
         self.dispatch_to_apply()?;
         for work in self.effects.snapshot_store.drain(..) {

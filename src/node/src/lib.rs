@@ -49,7 +49,8 @@
 //! * The **apply thread** executes commands, replies to this node's clients, and serves quick reads.
 //! * The **query thread** serves reads that may take a long time, each on a clone of the state machine, while the apply
 //!   thread continues. A read whose caller has given up is not started.
-//! * The **snapshot thread** writes and reads snapshots and prepares log segments, all of which may take a long time.
+//! * The **segment thread** prepares the segments of the log, and reads records back for peers that are behind.
+//! * The **snapshot thread** writes and reads snapshots. It rests between the pieces that it saves.
 //!
 //! A command only moves forward. The channel for its reply travels with it from the core task to the apply thread, so
 //! no table is shared and no lock is needed. Under BFT, the channel stays with the core task instead: the state

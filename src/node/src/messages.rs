@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use consensusctl_core::{
-    Attack, Configuration, Digest, Index, NodeId, Proofs, Proposal, ReadId, State, StateMachine, Ticket,
+    Attack, Configuration, Digest, Index, NodeId, Proofs, Proposal, ReadId, RecordRequest, State,
+    StateMachine, Ticket,
 };
 use consensusctl_engine::{Executor, ExecutorWork, LogWork, Query, SnapshotWork};
 use consensusctl_telemetry::{Histogram, NodeStatus};
@@ -68,6 +69,15 @@ pub(crate) enum ToLog {
     Stop,
 }
 
+/// Messages to the segment thread.
+#[derive(Debug)]
+pub(crate) enum ToSegments {
+    Prepare(Preparation),
+    Read(RecordRequest),
+    /// The last message.
+    Stop,
+}
+
 /// Reads a state, and sends the result to its caller.
 pub(crate) type Inspection<M> = Box<dyn FnOnce(&State<M>) + Send>;
 
@@ -111,7 +121,6 @@ pub(crate) enum ToQueries<M: StateMachine> {
 #[derive(Debug)]
 pub(crate) enum ToSnapshotStore {
     Work(SnapshotWork),
-    Prepare(Preparation),
     /// The last message.
     Stop,
 }

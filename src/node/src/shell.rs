@@ -24,7 +24,7 @@ use crate::config::{NodeConfig, new_data_id};
 use crate::core::{Core, Inputs, Work};
 use crate::failure::NodeFailure;
 use crate::handle::{Handle, Parts};
-use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToSnapshotStore};
+use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore};
 use crate::runtime::clock::{Clock, unix_micros, wall_time};
 use crate::runtime::counters::Counters;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
@@ -290,6 +290,7 @@ impl<M: StateMachine> Node<M> {
     fn stop_threads(&self) {
         let _ = self.markers.send(ToMarkers::Stop);
         let _ = self.work.log.send(ToLog::Stop);
+        let _ = self.work.segments.send(ToSegments::Stop);
         let _ = self.work.apply.send(ToApply::Stop);
         let _ = self.work.snapshot_store.send(ToSnapshotStore::Stop);
     }

@@ -77,7 +77,7 @@
 //! | messages, their canonical encoding, and their protobuf form | `message` | OSDI'99 §4 |
 //! | thresholds, certificates and signatures, and the check of everything that arrives | `proof` | TOCS §4.1 |
 //! | reconfiguration | `replica::membership`, `proof::configuration` | |
-//! | the records on disk | `state::record`, `state::disk` | TOCS §4.1 |
+//! | the records on disk | `state::record`, `state::disk`, `state::archive` | TOCS §4.1 |
 //! | settings | `options` | |
 //! | attacks for test clusters, wrapped around the honest replica | `protocol`, `adversary` | TOCS §2 |
 //! | the invariants that the simulator checks | `simulated` | |
@@ -125,7 +125,8 @@
 //!   ascending order of replicas. More would not prove more, and this bounds the size of messages.
 //! - A batch does not belong to a view, because replicas may learn in different views that it is committed. So the
 //!   epoch of a slot, as `Protocol` calls it, is always zero.
-//! - Slots are kept until the *next* checkpoint is stable, for replicas that are slightly behind.
+//! - Slots are kept until the *next* checkpoint is stable, for replicas that are slightly behind. Earlier ones
+//!   are read from the log, which has the COMMITs that decided them.
 //!
 //! Views:
 //!

@@ -47,8 +47,12 @@ pub struct Options {
     pub max_pending_bytes: usize,
     /// The maximum number of requests of one client that wait at a replica, so that no client can crowd out the others.
     pub max_client_requests: usize,
-    /// Bytes of records after which a stable checkpoint is saved to disk, so that the log can delete them.
+    /// Bytes of records after which a stable checkpoint is saved to disk, so that the log can delete them, unless two
+    /// thirds of the last snapshot are more.
     pub snapshot_bytes: usize,
+    /// Bytes of records that stay on disk before a saved checkpoint, for replicas that are slightly behind, unless an
+    /// eighth of the snapshot is more.
+    pub keep_bytes: usize,
     /// The maximum size of the records that wait to become durable, in bytes. Above this, a replica does nothing that
     /// would need another record until its disk has caught up.
     pub max_undurable_bytes: usize,
@@ -77,6 +81,7 @@ impl Default for Options {
             max_pending_bytes: 64 * MIB,
             max_client_requests: 1024,
             snapshot_bytes: 16 * MIB,
+            keep_bytes: 8 * MIB,
             // As much as the engine allows before it refuses clients.
             max_undurable_bytes: 32 * MIB,
         }

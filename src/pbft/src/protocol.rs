@@ -67,7 +67,7 @@ impl Protocol for Pbft {
     const FAULT_MODEL: FaultModel = FaultModel::Byzantine;
     const ATTACKS: &'static [AttackKind] = ATTACKS;
 
-    fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {
+    fn recover(setup: Setup<Options>, recovered: Recovered<'_, Record>) -> Result<Self, RecoverError> {
         Ok(Self { replica: Replica::recover(&setup, recovered)?, adversary: None })
     }
 

@@ -54,6 +54,7 @@
 //! | log compaction, sending and installing snapshots | `server/snapshot.rs` | §7, Diss. §5 |
 //! | leadership transfer | `server/transfer.rs` | Diss. §3.10 |
 //! | membership changes | `server/membership.rs`, [`consensusctl_core::Configuration`] | §6, Diss. §4 |
+//! | the log, in memory and on disk | `storage/log` | Diss. §5.1.2 |
 //! | crash recovery | `storage/recover`, `storage/disk.rs` | §5.1, Diss. §3.8 |
 //! | strict rollback protection | `server/rollback.rs`, `message/crash_vector.rs` | the sources that they name |
 //! | detecting lost committed entries | `server/loss.rs` | §5.4.3 |
@@ -69,7 +70,8 @@
 //! 3. The record numbers of log entries increase with their indices, so the durable entries are a prefix of the log. A
 //!    leader's log is durable up to the start of its term, because its vote was written afterwards.
 //! 4. The commit index is never beyond the log, and never goes back.
-//! 5. Only entries that a durable snapshot covers are removed, and only uncommitted entries are replaced.
+//! 5. Only entries that a durable snapshot covers are removed, and only uncommitted entries are replaced. Only
+//!    committed and durable entries are evicted from memory.
 //! 6. No entry has a higher term than the server.
 //! 7. A server considers itself the leader if and only if it is in the leader role.
 //! 8. While a received snapshot is about to replace the replicated state, no entries are handed to the state machine.
@@ -98,6 +100,8 @@
 //!   leader probes its disk from time to time.
 //! - A server whose disk has not stored its term for an election timeout adopts no later term and sends nothing. Its
 //!   messages would have to wait for the disk, and would pile up until then.
+//! - A server records its commit index from time to time, and after a restart executes its log up to there.
+//! - A follower whose state machine is far behind acknowledges fewer entries than it has.
 //! - Membership changes always use joint consensus, even if only one member changes. A member that has lost its data
 //!   returns by the same steps as a new one.
 //! - A server that was removed and does not know it is told so when it asks for votes.
@@ -105,7 +109,7 @@
 //! # Left out
 //!
 //! - Leases (Diss. §6.4.1): they rely on clocks, and a round of heartbeats needs no disk.
-//! - A separate memory limit for a follower's log: the leader's limit also bounds the followers.
+//! - A separate limit for a follower's uncommitted entries: the leader's limit also bounds the followers.
 
 mod message;
 mod options;

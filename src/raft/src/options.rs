@@ -38,13 +38,16 @@ pub struct Options {
     pub max_pending_requests: usize,
     /// The maximum size of the waiting proposals.
     pub max_pending_bytes: usize,
-    /// The size of new entries after which a snapshot is taken.
+    /// The size of new entries after which a snapshot is taken, unless two thirds of the last snapshot are more.
     pub snapshot_log_bytes: usize,
-    /// The size of the entries that are kept below a snapshot, for followers that are slightly behind.
+    /// The size of the committed entries that stay in memory, for followers that are slightly behind. At least as many
+    /// stay on disk below a snapshot.
     pub keep_log_bytes: usize,
-    /// The maximum size of the entries in memory. Above it, a leader refuses proposals until a snapshot allows it to
-    /// remove entries.
+    /// The maximum size of the entries in memory. Above it, a leader refuses proposals until entries are committed.
     pub max_log_bytes: usize,
+    /// The maximum size of the entries that a leader keeps on disk for a follower that is catching up from a snapshot,
+    /// unless four times the snapshot is more.
+    pub catch_up_log_bytes: usize,
     /// The maximum number of snapshot pieces in flight to one follower.
     pub max_inflight_pieces: u32,
     /// What protects the cluster against a server that restarts with an older copy of its data.
@@ -83,6 +86,7 @@ impl Default for Options {
             snapshot_log_bytes: 16 * MIB,
             keep_log_bytes: 8 * MIB,
             max_log_bytes: 128 * MIB,
+            catch_up_log_bytes: 1024 * MIB,
             max_inflight_pieces: 4,
             rollback_protection: RollbackProtection::Marker,
         }
@@ -130,16 +134,12 @@ impl Options {
             );
             return Err(InvalidOption::new("max_pending_bytes", why).beside("max_request_bytes"));
         }
-        let log_bytes = self.snapshot_log_bytes.saturating_add(self.keep_log_bytes);
-        if self.max_log_bytes < log_bytes.saturating_mul(2) {
-            let keeps_more = self.keep_log_bytes > self.snapshot_log_bytes;
-            let other = if keeps_more { "keep_log_bytes" } else { "snapshot_log_bytes" };
+        if self.max_log_bytes <= self.keep_log_bytes.saturating_mul(2) {
             let why = format!(
-                "({}) must be at least twice snapshot_log_bytes and keep_log_bytes together ({}): \
-                 writes continue while a snapshot is taken",
-                self.max_log_bytes, log_bytes
+                "({}) must be greater than twice keep_log_bytes ({}): new entries need room in memory, too",
+                self.max_log_bytes, self.keep_log_bytes
             );
-            return Err(InvalidOption::new("max_log_bytes", why).beside(other));
+            return Err(InvalidOption::new("max_log_bytes", why).beside("keep_log_bytes"));
         }
         Ok(())
     }
@@ -184,7 +184,7 @@ mod tests {
             ("election_timeout_min_ms", |o| o.election_timeout_min_ms = 149),
             ("election_timeout_max_ms", |o| o.election_timeout_max_ms = 300),
             ("max_pending_bytes", |o| o.max_pending_bytes = 1),
-            ("max_log_bytes", |o| o.max_log_bytes = 24 * MIB),
+            ("max_log_bytes", |o| o.max_log_bytes = 16 * MIB),
         ];
         for (name, change) in cases {
             let mut options = Options::default();

@@ -30,7 +30,7 @@ impl Protocol for Raft {
     const RECONFIGURABLE: bool = true;
     const FIRST_EPOCH: Term = Term::ZERO.next();
 
-    fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Result<Self, RecoverError> {
+    fn recover(setup: Setup<Options>, recovered: Recovered<'_, Record>) -> Result<Self, RecoverError> {
         Ok(Self { server: crate::storage::recover::recover(setup, recovered)?, state: RoleState::Follower })
     }
 
@@ -85,7 +85,13 @@ impl Protocol for Raft {
             Input::Checkpointed { index, .. } => {
                 (out.save, out.release) = (Some(index), Some(Release::below(index.next())));
             }
-            Input::Saved(meta) => self.on_saved(meta, out),
+            Input::Saved(meta) => self.server.on_saved(meta, out),
+            Input::SnapshotSize(size) => self.server.snapshots.size = size,
+            Input::Records(read) => {
+                if let Some(mut leading) = self.leading() {
+                    leading.on_records(read, out);
+                }
+            }
             Input::RequestStatuses(_) => {}
             Input::Piece(piece) => {
                 // Otherwise, this server has stepped down since it requested the piece.
@@ -100,6 +106,7 @@ impl Protocol for Raft {
                 None => self.server.note("no transfer: not the leader", out),
             },
         }
+        self.trim_log(out);
         self.assert_invariants(&before, out);
     }
 

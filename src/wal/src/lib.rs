@@ -21,8 +21,9 @@
 //! wal.sync()?;
 //! wal.write(&[(Lsn(2), "not synced".into())])?;
 //!
-//! let (_, recovered) = open(disk.crash(&Crash::Lose), None)?.open_wal()?;
-//! assert_eq!(recovered.records.len(), 1);
+//! let (wal, found) = open(disk.crash(&Crash::Lose), None)?.open_wal()?;
+//! let records: Vec<_> = wal.reader().read(vec![found.records]).collect::<Result<_, _>>()?;
+//! assert_eq!(records, [(Lsn(1), "durable".into())]);
 //! # Ok::<(), consensusctl_wal::WalError>(())
 //! ```
 //!
@@ -45,7 +46,7 @@
 //!
 //! [`Wal`] and [`DataDir`] list their own, and [`Disk`]'s module lists what it expects of a disk. For the whole layer:
 //!
-//! 1. Everything that [`Wal::sync`] reported as durable, and every record that [`Wal::open`] returned, survives any
+//! 1. Everything that [`Wal::sync`] reported as durable, and every record that [`Wal::open`] found, survives any
 //!    crash.
 //! 2. No record comes back that was not written, and none is missing between two that come back.
 //! 3. A file of another cluster, node, protocol or newer format is never read as this node's own, and never changed.
@@ -79,6 +80,7 @@ pub use disk::{
 };
 pub use error::WalError;
 pub use log::prepare::{Preparation, Prepared};
+pub use log::reader::LogReader;
 pub use log::recovery::{Opened, TornTail};
 pub use log::segment::FORMAT;
 pub use log::{Counters, Wal};

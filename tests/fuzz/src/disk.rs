@@ -13,7 +13,7 @@ use consensusctl_core::{
 use consensusctl_engine::{Backup, BackupOrigin, write_backup};
 use consensusctl_kv::{RangeRequest, Store};
 use consensusctl_wal::{
-    Crash, DataDir, Disk as _, FaultyDisk, Identity, Inspection, OpenMode, WalOptions, inspect,
+    Crash, DataDir, Disk as _, FaultyDisk, Identity, Inspection, OpenMode, Wal, WalOptions, inspect,
     read_as_far_as_possible, verify,
 };
 
@@ -89,16 +89,19 @@ pub(crate) fn log(input: &[u8]) -> bool {
     let inspection = Inspection { from: Lsn::ZERO, render: Some(&|record| record.len().to_string()) };
     let _ = inspect(&disk, DIR.as_ref(), &inspection, &mut drop);
     let _ = (verify(&disk, DIR.as_ref()), read_as_far_as_possible(&disk, DIR.as_ref()));
-    let Ok((mut wal, mut found)) = data_dir(&disk).open_wal() else {
+    let Ok((mut wal, found)) = data_dir(&disk).open_wal() else {
         assert!(files(&disk, "wal") == before, "a log that is refused was changed");
         return false;
     };
+    let read = |wal: &Wal, range| wal.reader().read(vec![range]).map(Result::unwrap).collect::<Vec<_>>();
+    let mut records = read(&wal, found.records);
     let next = (found.next_lsn, Bytes::from_static(b"next"));
     if wal.write(std::slice::from_ref(&next)).is_ok() {
         wal.sync().unwrap();
-        found.records.push(next);
+        records.push(next);
     }
-    assert_eq!(data_dir(&disk.crash(&Crash::Keep)).open_wal().unwrap().1.records, found.records);
+    let (wal, found) = data_dir(&disk.crash(&Crash::Keep)).open_wal().unwrap();
+    assert_eq!(read(&wal, found.records), records);
     true
 }
 

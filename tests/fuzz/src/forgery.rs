@@ -23,7 +23,13 @@ impl Fuzzed for Pbft {
     const NODES: &[NodeId] = &[LIAR, NodeId(2), NodeId(3), NodeId(4)];
 
     fn options() -> Options {
-        Options { checkpoint_interval: 2, window: 4, snapshot_bytes: 256, ..Options::default() }
+        Options {
+            checkpoint_interval: 2,
+            window: 4,
+            snapshot_bytes: 256,
+            keep_bytes: 0,
+            ..Options::default()
+        }
     }
 
     fn observe(seen: &mut BTreeSet<Signature>, message: &Message) {

@@ -2,6 +2,7 @@
 
 pub(crate) mod client;
 pub(crate) mod fault_model;
+pub(crate) mod log;
 pub(crate) mod message;
 pub(crate) mod pressure;
 pub(crate) mod salvage;
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fault_model::FaultModel;
+use log::{ReadRecords, RecordRequest, Recovered, SnapshotSize};
 use message::{Message, Refused};
 use pressure::Pressure;
 use salvage::{Incomplete, Remains};
@@ -52,8 +54,10 @@ pub trait Protocol: Sized + Send + 'static {
     const NAME: &'static str;
 
     /// Rebuilds the replica from the contents of its disk.
-    fn recover(setup: Setup<Self::Options>, recovered: Recovered<Self::Record>)
-    -> Result<Self, RecoverError>;
+    fn recover(
+        setup: Setup<Self::Options>,
+        recovered: Recovered<'_, Self::Record>,
+    ) -> Result<Self, RecoverError>;
 
     /// The checker for [`check`](Self::check). It remains valid across membership changes.
     fn checker(&self) -> Self::Checker;
@@ -288,25 +292,6 @@ pub struct BootstrapMember {
     pub keys: Keys,
 }
 
-/// The contents of a replica's disk.
-#[derive(Clone, Debug)]
-pub struct Recovered<R> {
-    /// The newest durable snapshot. The state machine has already been loaded from it.
-    pub snapshot: Option<SnapshotMeta>,
-    /// All records that are still in the log, in order. Some may be older than the snapshot, because the log is only
-    /// cut at segment boundaries.
-    pub records: Vec<(Lsn, R)>,
-    /// The number of the next record.
-    pub next_lsn: Lsn,
-}
-
-/// An empty disk.
-impl<R> Default for Recovered<R> {
-    fn default() -> Self {
-        Self { snapshot: None, records: Vec::new(), next_lsn: Lsn::ZERO.next() }
-    }
-}
-
 /// The slots that follow the snapshot of a stopped node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Salvaged {
@@ -392,6 +377,10 @@ pub enum Input<M> {
     Checkpointed { index: Index, digest: Digest },
     /// A kept state has been saved to disk as a snapshot, as requested by [`Output::save`].
     Saved(SnapshotMeta),
+    /// The size of a snapshot that has become durable. It precedes the report of that snapshot.
+    SnapshotSize(SnapshotSize),
+    /// Records that the protocol requested with [`Output::read_records`].
+    Records(ReadRecords),
     /// A piece of a snapshot that the protocol requested.
     Piece(SnapshotPiece),
     /// The progress of a snapshot that is being received.
@@ -413,6 +402,8 @@ pub struct Output<M, R> {
     /// Nothing was written for a while: check whether the disk still responds, and answer with [`Input::Durable`]. This
     /// takes no disk space.
     pub probe: bool,
+    /// Records to read back. Each request is answered with one [`Input::Records`].
+    pub read_records: Vec<RecordRequest>,
     /// Messages to other replicas.
     pub messages: Vec<Outgoing<M>>,
     /// Committed slots for the state machine, in order.
@@ -447,6 +438,7 @@ impl<M, R> Default for Output<M, R> {
             records: Vec::new(),
             retain_from: None,
             probe: false,
+            read_records: Vec::new(),
             messages: Vec::new(),
             committed: Vec::new(),
             reads: Vec::new(),

@@ -97,7 +97,7 @@ impl Protocol for Toy {
 
     const NAME: &'static str = "toy";
 
-    fn recover(_setup: Setup<()>, _recovered: Recovered<u64>) -> Result<Self, RecoverError> {
+    fn recover(_setup: Setup<()>, _recovered: Recovered<'_, u64>) -> Result<Self, RecoverError> {
         Ok(Self)
     }
 

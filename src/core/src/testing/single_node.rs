@@ -43,7 +43,7 @@ impl Protocol for SingleNode {
     const ATTACKS: &'static [AttackKind] =
         &[AttackKind::new("babble", Proof::Never, "answers with bytes that are not a valid reply")];
 
-    fn recover(_setup: Setup<NoOptions>, _recovered: Recovered<u64>) -> Result<Self, RecoverError> {
+    fn recover(_setup: Setup<NoOptions>, _recovered: Recovered<'_, u64>) -> Result<Self, RecoverError> {
         Ok(Self { committed: Index::ZERO, request_statuses: Vec::new(), babbles: false })
     }
 

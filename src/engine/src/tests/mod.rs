@@ -312,11 +312,7 @@ fn after_a_full_disk_no_segment_is_prepared_before_the_retry() {
     let logger = &mut replica.stages.logger;
     // A large record uses up the one segment that was ready. There is no space for the next.
     let next = replica.stages.sequencer.durable().next();
-    let large = |lsn: Lsn| LogWork {
-        records: vec![(lsn, vec![0; 12 << 10].into())],
-        retain_from: None,
-        probe: false,
-    };
+    let large = |lsn: Lsn| LogWork { records: vec![(lsn, vec![0; 12 << 10].into())], ..LogWork::default() };
     for lsn in [next, next.next()] {
         logger.push(large(lsn));
         if logger.write().unwrap() {

@@ -16,8 +16,13 @@ pub static SCENARIOS: LazyLock<Vec<Scenario>> = LazyLock::new(|| {
 const SHORT_LOG: &[(&str, i64)] = &[("snapshot_log_bytes", 32 * 1024), ("keep_log_bytes", 1024)];
 
 /// A checkpoint after every few writes of the load.
-const FREQUENT_CHECKPOINTS: &[(&str, i64)] =
-    &[("checkpoint_interval", 8), ("window", 16), ("snapshot_bytes", 16 * 1024), ("max_batch_requests", 4)];
+const FREQUENT_CHECKPOINTS: &[(&str, i64)] = &[
+    ("checkpoint_interval", 8),
+    ("window", 16),
+    ("snapshot_bytes", 16 * 1024),
+    ("keep_bytes", 0),
+    ("max_batch_requests", 4),
+];
 
 /// The scenarios that do not depend on the protocols' attacks.
 const FIXED: &[Scenario] = &[

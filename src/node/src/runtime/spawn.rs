@@ -37,13 +37,18 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     let (to_apply, for_apply) = mpsc::channel();
     let (to_queries, for_queries) = mpsc::channel();
     let (to_snapshots, for_snapshots) = mpsc::channel();
-    let work = Work { log: to_log, apply: to_apply, snapshot_store: to_snapshots };
+    let (to_segments, for_segments) = mpsc::channel();
+    let work = Work { log: to_log, segments: to_segments, apply: to_apply, snapshot_store: to_snapshots };
+    let segment_thread = spawn(format!("segments-{id}"), failed.clone(), {
+        let (context, log, reader) = (context.clone(), work.log.clone(), logger.reader());
+        move || threads::run_segments(&context, &reader, &for_segments, &log).map_err(NodeFailure::Broken)
+    })?;
     let log_thread = spawn(format!("log-{id}"), failed.clone(), {
         let (context, work) = (context.clone(), work.clone());
         move || {
             // Holds the directory's lock for as long as the log may be written.
             let _lock = data_dir;
-            threads::run_log(&context, logger, &for_log, &work.snapshot_store).map_err(NodeFailure::Broken)
+            threads::run_log(&context, logger, &for_log, &work.segments).map_err(NodeFailure::Broken)
         }
     })?;
     let apply_thread = spawn(format!("apply-{id}"), failed.clone(), {
@@ -69,11 +74,11 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     let snapshot_thread = spawn(format!("snapshots-{id}"), failed.clone(), {
         let (context, work) = (context.clone(), work.clone());
         move || {
-            threads::run_snapshots(&context, snapshot_store, &for_snapshots, &work.log, &work.apply)
+            threads::run_snapshots(&context, snapshot_store, &for_snapshots, &work.apply)
                 .map_err(NodeFailure::Broken)
         }
     })?;
-    Ok((vec![log_thread, apply_thread, query_thread, snapshot_thread], work))
+    Ok((vec![log_thread, segment_thread, apply_thread, query_thread, snapshot_thread], work))
 }
 
 /// Runs the core as a task. A panic in it means a broken invariant, and becomes the node's failure. It ends once any

@@ -1,13 +1,13 @@
-//! The threads for work that blocks or takes a long time: the log, apply, query and snapshot threads.
+//! The threads for work that blocks or takes a long time: the log, segment, apply, query and snapshot threads.
 //!
 //! Each thread owns one stage of the engine and one queue. The queues are unbounded channels, but their content is
 //! limited at its source: requests by the handle's permits, records and slots by the sequencer's backlog limits, and
-//! pieces by the protocol's windows.
+//! pieces and reads of records by the protocol's windows.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::sync::mpsc::{Receiver, RecvError, RecvTimeoutError, Sender};
 use std::time::Duration;
 
 use consensusctl_core::machine::Observer;
@@ -15,7 +15,9 @@ use consensusctl_core::text::counted;
 use consensusctl_core::{
     FaultModel, Input, Pressure, Protocol, RejectReason, Rejection, SnapshotMeta, StateMachine, Ticket, Time,
 };
-use consensusctl_engine::{Event, Executed, Executor, ExecutorWork, Logger, SnapshotResult, SnapshotStore};
+use consensusctl_engine::{
+    Event, Executed, Executor, ExecutorWork, Logger, RecordReader, SnapshotResult, SnapshotStore,
+};
 use consensusctl_net::transport::Gate;
 use consensusctl_telemetry::{RawEvent, Recorder};
 use tokio::sync::mpsc::UnboundedSender;
@@ -24,11 +26,18 @@ use tokio::sync::watch;
 use super::clock::Clock;
 use super::counters::Counters;
 use crate::batches::answer_all;
-use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToQueries, ToSnapshotStore};
+use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToQueries, ToSegments, ToSnapshotStore};
 use crate::reply::{NodeReply, Responder};
 
 /// How long to wait before trying a full disk again. Only background work waits for this, not clients' writes.
 const FULL_DISK_RETRY: Duration = Duration::from_millis(500);
+
+/// How many times as long as a step of a snapshot has taken the snapshot thread rests after it. So a snapshot takes at
+/// most a quarter of the disk's time and of a core, and few syncs of the log meet one of its own.
+const REST_PER_STEP: u32 = 3;
+
+/// The longest such rest. A step that took longer has mostly waited for other work.
+const LONGEST_REST: Duration = Duration::from_millis(30);
 
 /// State that every thread needs.
 pub(crate) struct ThreadContext<P: Protocol> {
@@ -66,7 +75,7 @@ pub(crate) fn run_log<P: Protocol>(
     context: &ThreadContext<P>,
     mut logger: Logger,
     work: &Receiver<ToLog>,
-    snapshot_store: &Sender<ToSnapshotStore>,
+    segments: &Sender<ToSegments>,
 ) -> Result<(), String> {
     let mut pressure = Pressure::Ok;
     // The first segment must be prepared before the first write.
@@ -104,11 +113,57 @@ pub(crate) fn run_log<P: Protocol>(
             return Ok(());
         }
         if let Some(preparation) = logger.preparation() {
-            // If the snapshot thread has ended, it has logged why.
-            let _ = snapshot_store.send(ToSnapshotStore::Prepare(preparation));
+            // If the segment thread has ended, it has logged why.
+            let _ = segments.send(ToSegments::Prepare(preparation));
         }
     }
     Ok(())
+}
+
+/// Prepares the segments of the log, and reads records from them. Returns when the other threads have ended, with the
+/// error if the disk failed.
+pub(crate) fn run_segments<P: Protocol>(
+    context: &ThreadContext<P>,
+    reader: &RecordReader,
+    work: &Receiver<ToSegments>,
+    log: &Sender<ToLog>,
+) -> Result<(), String> {
+    // When to try a full disk again.
+    let mut retry_at: Option<Time> = None;
+    while let Ok(item) = receive(work, retry_at, context.clock.now()) {
+        if !context.may_continue() {
+            break;
+        }
+        // If the log thread has ended, it has logged why.
+        if retry_at.take_if(|at| *at <= context.clock.now()).is_some() {
+            let _ = log.send(ToLog::Retry);
+        }
+        match item {
+            Some(ToSegments::Prepare(preparation)) => {
+                let prepared = preparation.run();
+                if prepared.failure().is_some_and(|error| error.shortage().is_some()) {
+                    retry_at.get_or_insert(context.clock.now() + FULL_DISK_RETRY);
+                }
+                let _ = log.send(ToLog::Prepared(prepared));
+            }
+            Some(ToSegments::Read(request)) => {
+                context.report(Input::Records(reader.read(request).map_err(|error| error.to_string())?));
+            }
+            Some(ToSegments::Stop) => break,
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+/// Waits for the next item; `None` if it has not arrived by the deadline.
+fn receive<T>(work: &Receiver<T>, deadline: Option<Time>, now: Time) -> Result<Option<T>, RecvError> {
+    match deadline.map(|deadline| work.recv_timeout(deadline.since(now))) {
+        None => work.recv().map(Some),
+        Some(Ok(item)) => Ok(Some(item)),
+        Some(Err(RecvTimeoutError::Timeout)) => Ok(None),
+        Some(Err(RecvTimeoutError::Disconnected)) => Err(RecvError),
+    }
 }
 
 fn report_pressure<P: Protocol>(context: &ThreadContext<P>, before: Pressure, now: Pressure) -> Pressure {
@@ -283,55 +338,38 @@ fn dispatch_results<P: Protocol, M: StateMachine>(
     }
 }
 
-/// Writes and reads snapshots, and prepares log segments. Returns when the other threads have ended, with the error if
-/// the disk failed.
+/// Writes and reads snapshots. Returns when the other threads have ended, with the error if the disk failed.
 pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
     mut snapshot_store: SnapshotStore<M>,
     work: &Receiver<ToSnapshotStore>,
-    log: &Sender<ToLog>,
     apply: &Sender<ToApply<M>>,
 ) -> Result<(), String> {
-    // When to try a full disk again.
-    let mut retry_at: Option<Time> = None;
+    // When to try a full disk again, and when to write the next piece of this node's own snapshot.
+    let (mut retry_at, mut rested_at): (Option<Time>, Time) = (None, Time::ZERO);
     loop {
-        let now = context.clock.now();
-        if retry_at.take_if(|at| *at <= now).is_some() {
-            snapshot_store.retry();
-            // If the log thread has ended, it has logged why.
-            let _ = log.send(ToLog::Retry);
+        let next_step = if snapshot_store.is_only_saving() { rested_at } else { Time::ZERO };
+        let deadline = if snapshot_store.is_idle() { retry_at } else { Some(next_step) };
+        match receive(work, deadline, context.clock.now()) {
+            Ok(Some(ToSnapshotStore::Work(work))) => snapshot_store.push(work),
+            Ok(None) => {}
+            Ok(Some(ToSnapshotStore::Stop)) | Err(RecvError) => return Ok(()),
         }
-        let item = if !snapshot_store.is_idle() {
-            work.try_recv().ok()
-        } else if let Some(at) = retry_at {
-            match work.recv_timeout(at.since(now)) {
-                Ok(item) => Some(item),
-                Err(RecvTimeoutError::Timeout) => continue,
-                Err(RecvTimeoutError::Disconnected) => return Ok(()),
-            }
-        } else {
-            match work.recv() {
-                Ok(item) => Some(item),
-                Err(_) => return Ok(()),
-            }
-        };
         if !context.may_continue() {
             return Ok(());
         }
-        match item {
-            Some(ToSnapshotStore::Work(work)) => snapshot_store.push(work),
-            Some(ToSnapshotStore::Prepare(preparation)) => {
-                let prepared = preparation.run();
-                if prepared.failure().is_some_and(|error| error.shortage().is_some()) {
-                    retry_at.get_or_insert(context.clock.now() + FULL_DISK_RETRY);
-                }
-                // If the log thread has ended, it has logged why.
-                let _ = log.send(ToLog::Prepared(prepared));
-            }
-            Some(ToSnapshotStore::Stop) => return Ok(()),
-            None => {}
+        if retry_at.take_if(|at| *at <= context.clock.now()).is_some() {
+            snapshot_store.retry();
         }
-        if let Some(result) = snapshot_store.step().map_err(|error| error.to_string())? {
+        let is_saving = snapshot_store.is_only_saving();
+        let (took, result) = context.clock.time(|| snapshot_store.step());
+        if is_saving {
+            rested_at = context.clock.now() + (took * REST_PER_STEP).min(LONGEST_REST);
+        }
+        if let Some(result) = result.map_err(|error| error.to_string())? {
+            if matches!(result, SnapshotResult::Saved(_) | SnapshotResult::Received { .. }) {
+                context.report(Input::SnapshotSize(snapshot_store.size()));
+            }
             report_snapshot(context, result, apply);
         }
         if snapshot_store.wants_retry() {

@@ -1,6 +1,6 @@
 //! Checkpoints: connects them with the slots, the other replicas, and the state transfer.
 
-use consensusctl_core::{Digest, SnapshotMeta};
+use consensusctl_core::{Digest, Lsn, SnapshotMeta};
 
 use super::Replica;
 use crate::message::{Checkpoint, Sequence, Signed, Stable};
@@ -46,10 +46,9 @@ impl Replica {
         if sequence <= previous || !is_known {
             return;
         }
-        let needs = self.peers.needs(&(self.checkpoints.kept()..previous), &self.ctx);
-        let kept = self.ordering.keep_from(&needs, previous);
+        let fetching = self.peers.fetching(&self.ctx);
         let proof = stable.clone();
-        for id in self.checkpoints.become_stable(stable, kept, &needs, &mut self.ctx, out) {
+        for id in self.checkpoints.become_stable(stable, &fetching, &mut self.ctx, out) {
             self.suspicions.suspect(id, Symptom::WrongCheckpoint, &self.ctx);
         }
         self.compare_with_stable(out);
@@ -75,7 +74,7 @@ impl Replica {
         self.compare_with_stable(out);
     }
 
-    /// Lets the log delete everything that is needed neither for a slot above the saved state nor to keep this replica
+    /// Lets the log delete everything that is needed neither for a slot nor to keep this replica
     /// from contradicting itself. The view and the proofs are written again at the end of the log, so that they never
     /// hold back old segments. All of this together may be large, so it waits while the disk is behind.
     pub(super) fn retain_needed(&mut self, out: &mut Out) {
@@ -83,11 +82,33 @@ impl Replica {
         if self.ctx.disk.retention_due {
             return;
         }
-        let first = self.ctx.disk.last().next();
+        self.ctx.disk.written_again = self.ctx.disk.last().next();
         self.views.write_again(&mut self.ctx, out);
         self.checkpoints.write_again(&mut self.ctx, out);
         self.detector.write_again(&mut self.ctx, out);
-        let needed = self.ctx.disk.saved(self.checkpoints.saved());
-        out.retain_from = Some(needed.map_or(first, |needed| needed.min(first)));
+        out.retain_from = Some(self.ctx.disk.forget(self.last_unneeded()));
+    }
+
+    /// Lets the log delete the slots that it has kept for other replicas, once they have caught up or fallen too far
+    /// behind.
+    pub(super) fn trim_log(&mut self, out: &mut Out) {
+        let last = self.last_unneeded();
+        if last <= self.ctx.disk.archive.base() {
+            return;
+        }
+        if self.ctx.disk.written_again == Lsn::ZERO {
+            // After a restart, it is not known where the view and the proofs are.
+            return self.retain_needed(out);
+        }
+        out.retain_from = Some(self.ctx.disk.forget(last));
+    }
+
+    /// The last slot that the log need not keep: the saved state covers it, it is before the tail, and no other replica
+    /// needs it.
+    fn last_unneeded(&self) -> Sequence {
+        let disk = &self.ctx.disk;
+        let tail = self.ctx.options.keep_bytes.max(disk.snapshot_size.tail());
+        let last = disk.archive.before_tail(self.checkpoints.saved(), tail);
+        self.peers.oldest_needed(&self.ctx).map_or(last, |needed| needed.min(last))
     }
 }

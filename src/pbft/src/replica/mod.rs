@@ -74,6 +74,8 @@ impl Replica {
             Input::RequestStatuses(request_statuses) => self.on_request_status(request_statuses, out),
             Input::Checkpointed { index, digest } => self.on_checkpointed(index.into(), digest, out),
             Input::Saved(meta) => self.on_saved(meta, out),
+            Input::SnapshotSize(size) => self.ctx.disk.snapshot_size = size,
+            Input::Records(read) => self.on_records(read, out),
             Input::Piece(piece) => self.on_piece(piece, out),
             Input::Install(progress) => self.on_install(progress, out),
             Input::Storage(pressure) => self.ctx.disk.reported = pressure,
@@ -151,7 +153,7 @@ impl Replica {
             }
             OwnVote::Commit(commit) => {
                 if self.ordering.count_own_commit(commit) {
-                    self.try_decide(commit.body.sequence, out);
+                    self.try_decide(commit.body.sequence, self.ctx.id, out);
                 }
             }
             OwnVote::Checkpoint(sequence) => {

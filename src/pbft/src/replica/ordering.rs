@@ -53,7 +53,14 @@ impl Replica {
             return Ok(());
         }
         self.peers.count_batch(from)?;
-        self.ordering.on_fetch_batch(from, fetch, &self.ctx, out)
+        self.ordering.on_fetch_batch(from, fetch, &self.ctx, out).or_else(|why| {
+            let record = self.ctx.disk.archive.get(fetch.sequence).and_then(|slot| slot.batch);
+            self.read_records(
+                from,
+                vec![record.filter(|lsn| self.ctx.disk.is_durable(*lsn)).ok_or(why)?],
+                out,
+            )
+        })
     }
 
     /// A slot that is still to be executed was accepted in this view, if there is one: its requests no longer wait for
@@ -106,23 +113,25 @@ impl Replica {
 
     pub(super) fn on_commit(&mut self, from: NodeId, commit: &Signed<Commit>, out: &mut Out) -> Handled {
         let Commit { sequence, replica, .. } = commit.body;
-        if replica == self.ctx.id {
+        // Below the window, it may have dropped its own COMMIT, without which another replica's are no quorum.
+        let is_own = replica == self.ctx.id;
+        if is_own && sequence > self.checkpoints.low_water_mark() {
             return Ok(());
         }
         let faults = self.ordering.on_commit(from, commit, &self.position(), &self.ctx)?;
-        if faults.contradicts {
+        if faults.contradicts && !is_own {
             self.suspicions.suspect(replica, Symptom::WrongVote, &self.ctx);
         }
         if faults.late && !self.peers.is_catching_up(replica, self.ctx.now) {
             self.suspicions.suspect(replica, Symptom::LateVotes, &self.ctx);
         }
-        self.try_decide(sequence, out);
+        self.try_decide(sequence, from, out);
         Ok(())
     }
 
-    /// Decides the slot if there are enough COMMITs.
-    pub(super) fn try_decide(&mut self, sequence: Sequence, out: &mut Out) {
-        let dissenters = self.ordering.try_decide(sequence, &self.position(), &self.ctx, out);
+    /// Decides the slot if there are enough COMMITs, of which the last came `from` this replica.
+    pub(super) fn try_decide(&mut self, sequence: Sequence, from: NodeId, out: &mut Out) {
+        let dissenters = self.ordering.try_decide(sequence, from, &self.position(), &self.ctx, out);
         let Some(dissenters) = dissenters else { return };
         self.pace.on_decided(sequence, self.ctx.now);
         for id in dissenters {

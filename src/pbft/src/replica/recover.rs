@@ -1,15 +1,18 @@
 //! Recovery after a crash: rebuilds the replica from the records in its log.
+//!
+//! The log may be as large as the state. So the slots below the last stable checkpoint are executed and dropped as their
+//! records are read. The checkpoint's own slot is executed afterwards, as usual, so that its state is kept and compared.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use consensusctl_core::{ClientSetup, Lsn, RecoverError, Recovered, Setup};
+use consensusctl_core::{ClientSetup, Committed, Configuration, Lsn, RecoverError, Recovered, Setup};
 
 use super::Replica;
 use crate::client::Client;
 use crate::evidence::{Detector, Evidence, EvidencePool, SignedStatement};
 use crate::message::{
-    Checkpoint, ConfigurationCertificate, NewView, Sequence, Signed, Stable, View, ViewChange,
+    Batch, Checkpoint, ConfigurationCertificate, NewView, Sequence, Signed, Stable, View, ViewChange,
 };
 use crate::options::Options;
 use crate::proof::ConfigurationChain;
@@ -17,7 +20,7 @@ use crate::state::checkpoints::Checkpoints;
 use crate::state::context::{Context, Position};
 use crate::state::disk::Disk;
 use crate::state::observers::{Disputes, Pace, Suspicions};
-use crate::state::ordering::{Accepted, Ordering, Slot};
+use crate::state::ordering::{Accepted, Ordering, Slot, committed};
 use crate::state::peers::Peers;
 use crate::state::record::Record;
 use crate::state::requests::Pool;
@@ -34,6 +37,12 @@ pub(super) struct LogReplay {
     pub(super) stable: Stable,
     checkpoints: Vec<(Signed<Checkpoint>, Lsn)>,
     pub(super) slots: BTreeMap<Sequence, Slot>,
+    /// The slots that have a [`Record::Decision`], each with the configuration that begins after it.
+    decisions: BTreeMap<Sequence, Option<Configuration>>,
+    /// The last slot that the state includes.
+    executed: Sequence,
+    /// The last slot that an earlier incarnation has executed.
+    last_decided: Sequence,
     evidence: Vec<Evidence>,
     /// The first statement of a piece of evidence whose second is in the next record, unless the crash came in between.
     half: Option<SignedStatement>,
@@ -72,6 +81,14 @@ impl LogReplay {
                     slot.keep_logged_batch(digest, batch);
                 }
                 (slot.decided, slot.decision_logged) = (Some(digest), true);
+                self.last_decided = self.last_decided.max(sequence);
+            }
+            Record::Decision { sequence, commits, configuration } => {
+                let slot = self.slots.entry(sequence).or_default();
+                for commit in &commits {
+                    slot.keep_commit(commit);
+                }
+                self.decisions.insert(sequence, configuration);
             }
             Record::Checkpoint(checkpoint) => self.checkpoints.push((checkpoint, lsn)),
             Record::Stable(stable) if stable.sequence() > self.stable.sequence() => self.stable = stable,
@@ -88,6 +105,38 @@ impl LogReplay {
             Record::Members(certificate) => self.certificates.push((certificate, lsn)),
         }
         Ok(())
+    }
+
+    /// Executes the next slots below the last stable checkpoint so far, and drops those that the state includes.
+    fn execute_settled(&mut self, execute: &mut dyn FnMut(Committed)) {
+        let stable = self.stable.sequence();
+        while self.executed.next() < stable
+            && let Some(slot) = self.decided(self.executed.next())
+        {
+            self.executed = self.executed.next();
+            execute(slot);
+        }
+        while let Some(first) =
+            self.slots.first_entry().filter(|first| *first.key() <= self.executed.min(stable))
+        {
+            self.decisions.remove(&first.remove_entry().0);
+        }
+    }
+
+    fn decided(&self, sequence: Sequence) -> Option<Committed> {
+        let (slot, configuration) = (self.slots.get(&sequence)?, self.decisions.get(&sequence)?);
+        let (digest, null) = (slot.decided?, Batch::default());
+        let batch = slot.batch(&digest).or_else(|| (digest == null.digest()).then_some(&null))?;
+        Some(Committed { configuration: configuration.clone().map(Arc::new), ..committed(sequence, batch) })
+    }
+
+    /// Drops the slots in which the replica has voted while it was far behind, as [`Ordering::forget`] did then.
+    fn forget_lost(&mut self, window: u64) {
+        let due_soon = Sequence(self.executed.max(self.last_decided).0.saturating_add(window));
+        let lost = Sequence(self.stable.sequence().0.saturating_sub(2 * window));
+        if due_soon < lost {
+            self.slots.retain(|sequence, _| *sequence <= due_soon || *sequence > lost);
+        }
     }
 
     fn read_evidence(&mut self, half: Option<SignedStatement>, statement: SignedStatement, more: bool) {
@@ -144,17 +193,21 @@ impl Replica {
     /// Rebuilds the replica. It sends nothing before the first input.
     pub(crate) fn recover(
         setup: &Setup<Options>,
-        recovered: Recovered<Record>,
+        recovered: Recovered<'_, Record>,
     ) -> Result<Self, RecoverError> {
-        let Recovered { snapshot, records, next_lsn } = recovered;
-        let (mut replay, mut disk) =
-            (LogReplay::default(), Disk::new(next_lsn, setup.options.max_undurable_bytes, setup.now));
+        let Recovered { snapshot, snapshot_size, records, next_lsn, mut execute } = recovered;
+        let saved = snapshot.as_ref().map_or(Sequence::ZERO, |meta| meta.index.into());
+        let mut replay = LogReplay { executed: saved, ..LogReplay::default() };
+        let mut disk = Disk::new(next_lsn, setup.options.max_undurable_bytes, setup.now);
         for (lsn, record) in records {
             disk.note(lsn, &record);
             replay.read(lsn, record)?;
+            replay.execute_settled(&mut execute);
+            replay.forget_lost(setup.options.window);
         }
-        let executed = snapshot.as_ref().map_or(Sequence::ZERO, |meta| meta.index.into());
-        disk.saved(executed);
+        disk.snapshot_size = snapshot_size;
+        disk.count_since(saved);
+        let executed = replay.executed;
         let bootstrap =
             ConfigurationChain::new(setup.cluster_id, setup.configuration.clone(), setup.keys.clone());
         let (configurations, began) = replay.members(bootstrap);

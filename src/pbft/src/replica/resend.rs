@@ -4,11 +4,12 @@
 //! be lost without harm, and no replica has to remember who received what. The reports also show a replica which others
 //! it can hear.
 
-use consensusctl_core::{Lsn, NodeId};
+use consensusctl_core::{Decode as _, Lsn, NodeId, ReadRecords, RecordRequest, probe};
 
 use super::Replica;
-use crate::message::{Message, Status};
-use crate::state::context::Out;
+use crate::message::{Message, Sequence, Status};
+use crate::state::context::{Handled, Out};
+use crate::state::record::Record;
 
 impl Replica {
     pub(super) fn on_status_timer(&mut self, out: &mut Out) {
@@ -27,6 +28,7 @@ impl Replica {
         self.ordering.fetch_again(&self.position(), &self.ctx, out);
         self.consider_transfer(out);
         self.relay_neglected(out);
+        self.trim_log(out);
     }
 
     /// Draws the conclusions from its own records that a crash or a slow disk has cut off. Usually, a repeated message
@@ -99,6 +101,58 @@ impl Replica {
             self.help_with_evidence(from, status.view, out);
             self.checkpoints.help(&status, &self.ctx, out);
         }
-        self.ordering.help(&status, help.slots, &at, &self.ctx, out);
+        let archived = self.help_from_log(&status, help.slots, out);
+        self.ordering.help(&status, help.slots - archived, &at, &self.ctx, out);
+    }
+}
+
+/// Slots that are only on disk.
+impl Replica {
+    /// Reads the COMMITs of the next slots that a replica lacks, unless they are in memory or it is fetching a state.
+    /// Returns the number of slots.
+    fn help_from_log(&mut self, status: &Status, slots: usize, out: &mut Out) -> usize {
+        let disk = &self.ctx.disk;
+        let lacking = (status.committed.0 + 1..).map(Sequence).take(slots);
+        let evicted = lacking
+            .take_while(|sequence| status.fetching == Sequence::ZERO && !self.slots().contains_key(sequence));
+        let records: Vec<_> = evicted
+            .map_while(|sequence| disk.archive.get(sequence)?.decision.filter(|lsn| disk.is_durable(*lsn)))
+            .collect();
+        let count = records.len();
+        if count > 0 {
+            // If too many reads are in progress, the next STATUS leads to another attempt.
+            let _ = self.read_records(status.replica, records, out);
+        }
+        count
+    }
+
+    /// Reads records from the log for a replica.
+    pub(super) fn read_records(&mut self, peer: NodeId, records: Vec<Lsn>, out: &mut Out) -> Handled {
+        self.peers.begin_read(peer)?;
+        out.read_records
+            .push(RecordRequest { peer, ranges: records.into_iter().map(|lsn| lsn..=lsn).collect() });
+        Ok(())
+    }
+
+    /// Sends a replica the COMMITs and batches that were read for it.
+    pub(super) fn on_records(&mut self, ReadRecords { peer, records }: ReadRecords, out: &mut Out) {
+        self.peers.end_read(peer);
+        let mut send = |message| self.ctx.send(peer, message, Lsn::ZERO, out);
+        for record in records.into_iter().flat_map(Record::from_bytes) {
+            match (record.slot(), record) {
+                (_, Record::Decision { commits, .. }) => {
+                    commits.into_iter().map(Message::Commit).for_each(&mut send);
+                }
+                (
+                    Some(sequence),
+                    Record::PrePrepare { batch: Some(batch), .. }
+                    | Record::Committed { batch: Some(batch), .. },
+                ) => {
+                    probe!("a replica sends a batch from its disk");
+                    send(Message::Batch { sequence, batch });
+                }
+                _ => {}
+            }
+        }
     }
 }

@@ -92,6 +92,7 @@ pub(super) fn record(record: &Record) -> String {
         Record::ViewChange(signed) => format!("view change {}", view_change(&signed.body)),
         Record::NewView(signed) => format!("new view {}", signed.body.view),
         Record::Evidence { statement, .. } => format!("evidence {}", self::statement(statement)),
+        Record::Decision { sequence, commits, .. } => format!("COMMITs for {sequence}: {}", commits.len()),
         Record::Members(next) => format!("members {}", members(std::slice::from_ref(next))),
     }
 }

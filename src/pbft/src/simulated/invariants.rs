@@ -58,7 +58,10 @@ impl PbftInvariants {
                 self.entered.insert(View::first_after(next.stable.sequence()));
                 Ok(())
             }
-            Record::PrePrepare { .. } | Record::Checkpoint(_) | Record::Evidence { .. } => Ok(()),
+            Record::PrePrepare { .. }
+            | Record::Checkpoint(_)
+            | Record::Evidence { .. }
+            | Record::Decision { .. } => Ok(()),
         }
     }
 }

@@ -140,7 +140,7 @@ impl Simulated for Pbft {
     /// The records since the last snapshot and during the next one, with those that are written again.
     fn most_logged(options: &Options, nodes: usize) -> Option<usize> {
         // Another part is written while a snapshot is made.
-        Some(3 * (options.snapshot_bytes + largest_record(options, nodes)))
+        Some(3 * (options.snapshot_bytes + largest_record(options, nodes)) + options.keep_bytes)
     }
 
     /// From each replica to each other one: a PREPARE and a COMMIT for each slot, and what the batches and checkpoints
@@ -185,6 +185,7 @@ impl Simulated for Pbft {
             max_pending_bytes: 64 * KIB,
             max_client_requests: *rng.pick(&[4, 100]),
             snapshot_bytes: *rng.pick(&[2, 8, 32, 128]) * KIB,
+            keep_bytes: *rng.pick(&[0, 0, 16, 128]) * KIB,
             // Well below the time within which all clients must be served. With longer timers, a crashed primary, a
             // Byzantine replica, and two honest replicas whose timers differ would look like a failure, although they
             // are only slow.

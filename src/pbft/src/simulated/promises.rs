@@ -31,7 +31,7 @@ pub(super) enum Fact {
 }
 
 impl Fact {
-    /// The fact in a record. `None` for evidence, which is about other replicas.
+    /// The fact in a record. `None` for evidence and COMMITs, which are about other replicas.
     pub(super) fn of(record: &Record) -> Option<Self> {
         Some(match record {
             Record::PrePrepare { pre_prepare, .. } => Self::accepted(&pre_prepare.body),
@@ -46,7 +46,7 @@ impl Fact {
             Record::Members(next) => {
                 Self::Members(View::first_after(next.stable.sequence()), fingerprint(&next.configuration))
             }
-            Record::Evidence { .. } => return None,
+            Record::Evidence { .. } | Record::Decision { .. } => return None,
         })
     }
 

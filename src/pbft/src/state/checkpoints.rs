@@ -22,8 +22,7 @@ const KEPT_PER_REPLICA: usize = 2;
 pub(crate) struct Checkpoints {
     /// The last stable checkpoint.
     stable: Stable,
-    /// The stable checkpoint since which states and ordered batches are kept, for replicas that are behind: the
-    /// second-to-last one, or an older one that a replica needs.
+    /// The second-to-last stable checkpoint. The slots since then are kept in memory, for replicas that are behind.
     kept: Sequence,
     /// The states below the last stable checkpoint that are kept: the one of the second-to-last, and those that
     /// replicas need.
@@ -76,7 +75,7 @@ impl Checkpoints {
         self.saved.as_ref().map_or(Sequence::ZERO, |meta| meta.index.into())
     }
 
-    /// The stable checkpoint since which states and ordered batches are kept.
+    /// The stable checkpoint since which slots are kept in memory.
     pub(crate) fn kept(&self) -> Sequence {
         self.kept
     }
@@ -215,7 +214,8 @@ impl Checkpoints {
 
     /// Writes a stable state to disk if enough has been written since the last one.
     fn save(&mut self, sequence: Sequence, ctx: &mut Context, out: &mut Out) {
-        let due = ctx.disk.bytes() >= ctx.options.snapshot_bytes && sequence > self.saved();
+        let enough = ctx.options.snapshot_bytes.max(ctx.disk.snapshot_size.next_snapshot_after());
+        let due = ctx.disk.bytes() >= enough && sequence > self.saved();
         if due && self.saving.is_none() {
             self.saving = Some(sequence);
             ctx.disk.begin_saving();
@@ -267,14 +267,13 @@ impl Checkpoints {
         if is_known { Stable::of(&ctx.quorum, self.matching(body)) } else { None }
     }
 
-    /// A later checkpoint is stable: moves the low water mark, and discards what is below. Batches are kept from `kept`
-    /// on, and of the states before the last low water mark only those that others need. With each state, the data that
-    /// was overwritten since stays in memory. Returns the replicas that signed another digest.
+    /// A later checkpoint is stable: moves the low water mark, and discards what is below. Of the states before the last low
+    /// water mark, only those that others are `fetching` are kept. With each state, the data that was overwritten since
+    /// stays in memory. Returns the replicas that signed another digest.
     pub(crate) fn become_stable(
         &mut self,
         stable: Stable,
-        kept: Sequence,
-        needs: &BTreeSet<Sequence>,
+        fetching: &BTreeSet<Sequence>,
         ctx: &mut Context,
         out: &mut Out,
     ) -> Vec<NodeId> {
@@ -284,8 +283,9 @@ impl Checkpoints {
         let votes = self.votes.values().filter_map(|of| of.get(&sequence));
         let dissenters = votes.filter(differs).map(|vote| vote.body.replica).collect();
         let previous = self.low_water_mark();
-        self.needed = needs.range(kept..).chain([&previous]).map(|sequence| Index(sequence.0)).collect();
-        (self.stable, self.kept) = (stable, kept);
+        self.needed =
+            fetching.range(..previous).chain([&previous]).map(|sequence| Index(sequence.0)).collect();
+        (self.stable, self.kept) = (stable, previous);
         self.signed = self.signed.split_off(&sequence.next());
         for of in self.votes.values_mut() {
             *of = of.split_off(&sequence.next());

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use consensusctl_core::{Lsn, Pressure, Time};
+use consensusctl_core::{Lsn, Pressure, SnapshotSize, Time};
 
+use super::archive::Archive;
 use super::record::Record;
 use crate::message::Sequence;
 
@@ -15,9 +16,13 @@ pub(crate) struct Disk {
     next: Lsn,
     /// All records up to this one are durable.
     durable: Lsn,
-    /// For each slot, the first record about it. A saved state removes the slots that it covers. Bounded by `bytes`,
-    /// which triggers the next save.
+    /// For each slot, the first record about it. Slots that a saved state covers are removed, once no other replica
+    /// needs them.
     first: BTreeMap<Sequence, Lsn>,
+    /// The first of the records that were written again after the last save. Those before it are needed only for slots.
+    pub(crate) written_again: Lsn,
+    pub(crate) archive: Archive,
+    pub(crate) snapshot_size: SnapshotSize,
     /// Bytes written since the last save started, except for what each save writes again.
     bytes: usize,
     /// Records that are not durable yet, with their sizes in bytes.
@@ -62,6 +67,7 @@ impl Disk {
     /// Notes a record that is already in the log.
     pub(crate) fn note(&mut self, lsn: Lsn, record: &Record) {
         self.bytes += record.size();
+        self.archive.note(lsn, record);
         if let Some(sequence) = record.slot() {
             self.first.entry(sequence).or_insert(lsn);
         }
@@ -128,10 +134,15 @@ impl Disk {
         self.bytes = 0;
     }
 
-    /// Notes that a saved state covers the slots up to `sequence`. Returns the first record that a later slot still
-    /// needs.
-    pub(crate) fn saved(&mut self, sequence: Sequence) -> Option<Lsn> {
+    /// Notes that the state on disk includes this slot, after a restart. Only later records count towards the next save.
+    pub(crate) fn count_since(&mut self, saved: Sequence) {
+        self.bytes = self.archive.bytes_since(saved).unwrap_or(self.bytes);
+    }
+
+    /// Forgets the slots up to `sequence`, which a saved state covers. Returns the first record that is still needed.
+    pub(crate) fn forget(&mut self, sequence: Sequence) -> Lsn {
+        self.archive.forget(sequence);
         self.first = self.first.split_off(&sequence.next());
-        self.first.values().min().copied()
+        self.first.values().copied().fold(self.written_again, Lsn::min)
     }
 }

@@ -1,5 +1,6 @@
 //! The parts of a replica. Each is a type with private state that knows nothing about the replica that owns it.
 
+pub(crate) mod archive;
 pub(crate) mod checkpoints;
 pub(crate) mod context;
 pub(crate) mod disk;

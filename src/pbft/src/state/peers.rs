@@ -4,7 +4,6 @@
 //! Everything that a replica requests is limited here, so that a flood of requests costs no more than a few of them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::time::Duration;
 
 use consensusctl_core::{NodeId, Time};
@@ -20,6 +19,8 @@ const LONGEST_PAUSE: u32 = 15;
 /// The maximum number of batches that are sent to one replica per status interval. A whole window takes a few
 /// intervals, and a flood of requests costs no more than this.
 const BATCHES_AT_ONCE: usize = 128;
+/// The maximum number of reads from the log that are in progress for one replica: its batches, and a few lists of COMMITs.
+const READS_PER_REPLICA: usize = 2 * SLOTS_AT_ONCE;
 /// How many requests of one replica for pieces of discarded states are answered per status interval. After the first
 /// answer it asks another replica, but by then it has requested several pieces.
 const REFUSALS_AT_ONCE: usize = PIECES_AT_ONCE as usize;
@@ -32,6 +33,10 @@ const BEHIND: u64 = 8;
 const AWAY_INTERVALS: u32 = 3;
 /// How long a peer may be catching up after an absence.
 pub(crate) const CATCHING_UP: Duration = Duration::from_secs(3);
+
+/// How many bytes may be written at least, however small the state, before the state that a replica is fetching and the
+/// slots after it are dropped. It then fetches a newer one.
+const KEPT_BYTES: usize = 64 << 20;
 
 /// The other replicas.
 #[derive(Debug)]
@@ -75,6 +80,8 @@ struct Peer {
     refusals: usize,
     /// The number of pieces of a state that are being read for it.
     pieces: usize,
+    /// The number of reads from the log that are in progress for it.
+    reads: usize,
     /// Whether it is fetching a state, or has fetched one and not reached the last stable checkpoint since.
     catches_up: bool,
 }
@@ -205,15 +212,32 @@ impl Peers {
         self.others.keys().copied().filter(|id| self.is_catching_up(*id, now)).collect()
     }
 
-    /// The slots since which others need states or batches, within a range.
-    pub(crate) fn needs(&self, range: &Range<Sequence>, ctx: &Context) -> BTreeSet<Sequence> {
-        let behind = self.others.iter().filter(|(id, peer)| peer.catches_up && self.hears(**id, ctx));
-        let need = |status: Status| match status.fetching {
-            Sequence::ZERO => status.committed,
-            fetching => fetching,
+    /// The states that others are fetching, unless too much has been written since. A replica may lie about that, but
+    /// the data that a state holds in memory is at most what has overwritten it.
+    pub(crate) fn fetching(&self, ctx: &Context) -> BTreeSet<Sequence> {
+        let most = KEPT_BYTES.max(ctx.disk.snapshot_size.0 / 2);
+        let heard = self.others.iter().filter(|(id, _)| self.hears(**id, ctx));
+        let fetching = heard.filter_map(|(_, peer)| Some(peer.status?.fetching));
+        let is_recent =
+            |state: &Sequence| ctx.disk.archive.bytes_since(*state).is_some_and(|bytes| bytes <= most);
+        fetching.filter(|state| *state > Sequence::ZERO && is_recent(state)).collect()
+    }
+
+    /// The oldest slot after which another replica needs the log, unless it has missed so much that it will fetch a
+    /// state.
+    pub(crate) fn oldest_needed(&self, ctx: &Context) -> Option<Sequence> {
+        let size = ctx.disk.snapshot_size;
+        let needed = |(id, peer): (&NodeId, &Peer)| {
+            let needed = peer.status.map(|status| status.committed.max(status.fetching))?;
+            let is_catching_up = peer.catches_up && self.heard_within(*id, CATCHING_UP, ctx);
+            let most = if is_catching_up {
+                size.most_missed_after_snapshot().max(KEPT_BYTES)
+            } else {
+                size.most_missed()
+            };
+            ctx.disk.archive.bytes_since(needed).filter(|bytes| *bytes <= most).map(|_| needed)
         };
-        let needs = behind.filter_map(|(_, peer)| peer.status).map(need);
-        needs.filter(|need| range.contains(need)).collect()
+        self.others.iter().filter_map(needed).min()
     }
 
     /// Keeps a STATUS. Returns what to send to its sender, or `None` if it was sent what it lacks a moment ago.
@@ -300,6 +324,19 @@ impl Peers {
         }
         peer.pieces += 1;
         Ok(())
+    }
+
+    /// Counts a read from the log for a replica.
+    pub(crate) fn begin_read(&mut self, from: NodeId) -> Handled {
+        let peer = self.others.get_mut(&from).filter(|peer| peer.reads < READS_PER_REPLICA);
+        peer.map(|peer| peer.reads += 1).ok_or("it requests too many slots from the log")
+    }
+
+    /// Records have been read.
+    pub(crate) fn end_read(&mut self, to: NodeId) {
+        if let Some(peer) = self.others.get_mut(&to) {
+            peer.reads = peer.reads.saturating_sub(1);
+        }
     }
 
     /// Counts a requested piece of a state that is no longer here.

@@ -3,12 +3,12 @@
 //! A statement is written before it leaves, so that the replica repeats it after a crash and never contradicts it. A
 //! COMMIT needs no record of its own, because it follows from the certificate, and signing is deterministic.
 
-use consensusctl_core::{Decode, Digest, Encode};
+use consensusctl_core::{Configuration, Decode, Digest, Encode};
 
 use crate::evidence::SignedStatement;
 use crate::message::{
-    Batch, Checkpoint, ConfigurationCertificate, NewView, PrePrepare, Prepared, Sequence, Signed, Stable,
-    ViewChange, config_certificate_size, new_view_size, statement_size, view_change_size,
+    Batch, Checkpoint, Commit, ConfigurationCertificate, NewView, PrePrepare, Prepared, Sequence, Signed,
+    Stable, ViewChange, config_certificate_size, new_view_size, statement_size, view_change_size,
 };
 
 /// A record of the log on disk.
@@ -39,6 +39,15 @@ pub enum Record {
     },
     /// A new configuration has begun.
     Members(ConfigurationCertificate),
+    /// Precedes [`Committed`](Self::Committed). It promises nothing.
+    Decision {
+        sequence: Sequence,
+        /// The COMMITs that have decided the slot, for replicas that are behind.
+        commits: Vec<Signed<Commit>>,
+        /// The configuration that begins after the slot, if any. With it, a replica that restarts can execute the slot
+        /// before it has read all configuration certificates.
+        configuration: Option<Configuration>,
+    },
 }
 
 impl Record {
@@ -47,7 +56,7 @@ impl Record {
         match self {
             Self::PrePrepare { pre_prepare, .. } => Some(pre_prepare.body.sequence),
             Self::Prepared(prepared) => Some(prepared.sequence()),
-            Self::Committed { sequence, .. } => Some(*sequence),
+            Self::Committed { sequence, .. } | Self::Decision { sequence, .. } => Some(*sequence),
             Self::Checkpoint(_)
             | Self::Stable(_)
             | Self::ViewChange(_)
@@ -68,6 +77,9 @@ impl Record {
                 }
                 Self::Prepared(prepared) => FIXED_BYTES * prepared.prepares.len(),
                 Self::Stable(stable) => FIXED_BYTES * stable.checkpoints.len(),
+                Self::Decision { commits, configuration, .. } => {
+                    FIXED_BYTES * commits.len() + configuration.as_ref().map_or(0, Configuration::size)
+                }
                 Self::Checkpoint(_) => 0,
                 Self::ViewChange(view_change) => view_change_size(&view_change.body),
                 Self::NewView(new_view) => new_view_size(&new_view.body),

@@ -1,13 +1,13 @@
 //! State transfer (TOCS §4.6): fetches the state at a stable checkpoint in pieces, from one replica after another.
 //!
-//! A replica that is behind the last stable checkpoint cannot catch up with messages, because the others have discarded
-//! them. So it fetches the state. Piece 0 is the manifest, whose digest is in the checkpoint's certificate. Every other
+//! A replica that is behind the last stable checkpoint first waits for messages, which the others read from their logs
+//! ([`archive`](super::archive)). If they have discarded them, it fetches the state. Piece 0 is the manifest, whose digest is in the checkpoint's certificate. Every other
 //! piece is checked as soon as it arrives, so a wrong one is detected immediately. A replica also repairs its own state
 //! this way when that turns out to be wrong.
 //!
 //! Under load, a new checkpoint may become stable every second, and a large state takes longer than that. So a transfer
 //! that has started continues: the replica's STATUS names the state, and the others keep it, and what was ordered after
-//! it, within limits ([`ordering`](super::ordering)). If they do not, the transfer starts again with the newest
+//! it, within limits ([`peers`](super::peers)). If they do not, the transfer starts again with the newest
 //! state.
 
 use std::collections::BTreeMap;
@@ -19,6 +19,7 @@ use consensusctl_core::{
 };
 
 use super::context::{Context, Out};
+use super::peers::SLOTS_AT_ONCE;
 use crate::message::{FetchState, Message, Sequence, State};
 
 /// The maximum number of pieces that are requested at the same time.
@@ -35,8 +36,10 @@ const PATIENCE_INTERVALS: u32 = 10;
 const TURN_INTERVALS: u32 = 50;
 /// Status intervals to wait for messages that may fill the gap. The wait starts again if they have filled enough of it.
 const GAP_INTERVALS: u32 = 4;
-/// The part of the gap that messages must fill during each wait. If a Byzantine replica sends one slot after another,
-/// this replica fetches the state instead.
+/// The wait is longer by one status interval for this many bytes of state, which take several times as long to fetch.
+const BYTES_PER_GAP_INTERVAL: usize = 128 << 20;
+/// The part of the gap that messages must fill during each wait, or one full answer to a STATUS if that is less. If a
+/// Byzantine replica sends one slot after another, this replica fetches the state instead.
 const GAP_PART: u64 = 8;
 
 /// What happens to the pieces that the store already has when another replica is asked.
@@ -65,7 +68,7 @@ impl Situation {
     /// Whether the messages since slot `before` was executed have filled enough of the gap to wait for more.
     fn fills_the_gap(&self, before: Sequence) -> bool {
         let (filled, gap) = (self.executed.0 - before.0, self.stable.0.saturating_sub(before.0));
-        filled > 0 && filled >= gap / GAP_PART
+        filled > 0 && filled >= (gap / GAP_PART).min(SLOTS_AT_ONCE as u64)
     }
 }
 
@@ -256,7 +259,7 @@ impl StateTransfer {
     fn begin(&mut self, digest: Digest, repair: bool, at: &Situation, ctx: &Context, out: &mut Out) -> Next {
         let waits = !repair && self.current.is_none();
         let source = ctx.next_peer(self.current.as_ref().map_or(ctx.id, |transfer| transfer.source));
-        let deadline = if waits { after(GAP_INTERVALS, ctx) } else { ctx.now };
+        let deadline = if waits { after_gap_wait(ctx) } else { ctx.now };
         let patience = self.current.as_ref().map_or(PATIENCE_INTERVALS, |transfer| transfer.patience);
         self.current = Some(Transfer {
             sequence: at.stable,
@@ -287,7 +290,7 @@ impl StateTransfer {
             return Next::Wait;
         }
         if transfer.waiting.is_some_and(|before| at.fills_the_gap(before)) {
-            (transfer.waiting, transfer.deadline) = (Some(at.executed), after(GAP_INTERVALS, ctx));
+            (transfer.waiting, transfer.deadline) = (Some(at.executed), after_gap_wait(ctx));
             return Next::Wait;
         }
         transfer.end_turn(ctx);
@@ -434,6 +437,11 @@ fn after(intervals: u32, ctx: &Context) -> Time {
     ctx.now + ctx.options.status_interval() * intervals
 }
 
+/// When to stop waiting for messages that may fill the gap.
+fn after_gap_wait(ctx: &Context) -> Time {
+    after(GAP_INTERVALS + (ctx.disk.snapshot_size.0 / BYTES_PER_GAP_INTERVAL) as u32, ctx)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -447,6 +455,7 @@ mod tests {
         assert!(fills(1, 2, 4));
         assert!(!fills(2, 2, 4), "nothing has arrived");
         assert!(fills(100, 180, 740));
+        assert!(fills(100, 164, 100_000), "the log is still smaller than the state");
         assert!(!fills(100, 108, 740), "one slot after another");
     }
 }

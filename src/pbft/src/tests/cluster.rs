@@ -7,8 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_core::{
     Checked, Committed, Configuration, DataId, Encode as _, Epoch, Index, Input, Install, InstallProgress,
-    Lsn, Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal, Protocol, Recovered,
-    Rejection, RequestId, Role, Setup, SnapshotMeta, SnapshotPiece, Status, Time, TraceEvent, WallTime,
+    Lsn, Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal, Protocol, ReadRecords,
+    RecordRequest, Recovered, Rejection, RequestId, Role, Setup, SnapshotMeta, SnapshotPiece, SnapshotSize,
+    Status, Time, TraceEvent, WallTime,
 };
 
 use super::promises::Promises;
@@ -136,6 +137,11 @@ impl Node {
         self.durable.len()
     }
 
+    /// The size of the records in its log.
+    pub(super) fn log_bytes(&self) -> usize {
+        self.durable.iter().map(|(_, record)| record.size()).sum()
+    }
+
     pub(super) fn saved_index(&self) -> u64 {
         self.saved.as_ref().map_or(0, |(meta, _)| meta.index.0)
     }
@@ -151,6 +157,7 @@ pub(super) fn small(options: &mut Options) {
     options.window = 8;
     options.max_in_flight = 4;
     options.snapshot_bytes = 1;
+    options.keep_bytes = 0;
 }
 
 impl Cluster {
@@ -308,6 +315,14 @@ impl Cluster {
         }
         out.pieces.into_iter().for_each(|request| self.read_piece(id, request));
         out.install.into_iter().for_each(|install| self.store_piece(id, install));
+        out.read_records.into_iter().for_each(|request| self.read_records(id, request));
+    }
+
+    fn read_records(&mut self, id: u64, RecordRequest { peer, ranges }: RecordRequest) {
+        let wanted =
+            self.node(id).durable.iter().filter(|(lsn, _)| ranges.iter().any(|range| range.contains(lsn)));
+        let records = wanted.map(|(_, record)| record.to_bytes()).collect();
+        self.handle(id, Input::Records(ReadRecords { peer, records }));
     }
 
     /// Executes slots. All replicas must execute the same requests in the same order.
@@ -485,8 +500,10 @@ impl Cluster {
         node.setup.incarnation += 1;
         let recovered = Recovered {
             snapshot: node.saved.as_ref().map(|(meta, _)| meta.clone()),
-            records: node.durable.clone(),
+            snapshot_size: SnapshotSize::default(),
+            records: Box::new(node.durable.iter().cloned()),
             next_lsn: node.next_lsn,
+            execute: Box::new(|slot| drop(node.store.apply(&slot))),
         };
         node.pbft = Some(Pbft::recover(node.setup.clone(), recovered).expect("a consistent disk"));
         node.answers.clear();

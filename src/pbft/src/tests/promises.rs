@@ -38,7 +38,11 @@ impl Promises {
             Record::Checkpoint(signed) => add("checkpoint", 0, signed.body.sequence.0, signed.body.digest),
             Record::ViewChange(signed) => add("view-change", signed.body.view.0, 0, none),
             Record::NewView(signed) => add("new-view", signed.body.view.0, 0, none),
-            Record::Committed { .. } | Record::Stable(_) | Record::Evidence { .. } | Record::Members(_) => {}
+            Record::Committed { .. }
+            | Record::Decision { .. }
+            | Record::Stable(_)
+            | Record::Evidence { .. }
+            | Record::Members(_) => {}
         }
     }
 

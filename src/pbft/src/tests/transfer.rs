@@ -2,6 +2,8 @@
 
 use std::cell::Cell;
 
+use consensusctl_core::{Input, SnapshotSize};
+
 use super::cluster::{Cluster, PIECES};
 use crate::message::{FetchMembers, Message, Sequence};
 use crate::testing::Signers;
@@ -69,6 +71,42 @@ fn a_replica_that_is_far_behind_fetches_the_state() {
     assert_eq!(cluster.detail(4, "low_water_mark"), 16);
     cluster.restart(4);
     cluster.wait_executed(&["x"; 16]);
+}
+
+#[test]
+fn a_replica_fetches_the_state_only_if_it_has_missed_more() {
+    for (state_bytes, fetches) in [(200_000, false), (50_000, true)] {
+        let mut cluster = Cluster::new(4);
+        (1..=3).for_each(|id| cluster.handle(id, Input::SnapshotSize(SnapshotSize(state_bytes))));
+        cluster.isolate(4);
+        fill(&mut cluster, 1..=80);
+        assert!(cluster.node(1).saved_index() > 0 && cluster.slots(1) <= 12);
+        let held = cluster.node(1).log_bytes();
+        cluster.heal();
+        cluster.wait_executed(&["x"; 80]);
+        assert_eq!(cluster.node(4).traced("fetches a state"), fetches);
+        cluster.advance(300);
+        fill(&mut cluster, 81..=81);
+        assert!(fetches || cluster.node(1).log_bytes() < held / 2, "the slots are released afterwards");
+    }
+}
+
+#[test]
+fn the_log_of_a_single_replica_is_enough_even_after_its_restart() {
+    let mut cluster = Cluster::with_options(4, |options| options.snapshot_bytes = 1 << 20);
+    cluster.isolate(4);
+    fill(&mut cluster, 1..=30);
+    cluster.restart(2);
+    assert_eq!(
+        (cluster.applied(2), cluster.slots(2)),
+        (27, 3),
+        "the slots below the checkpoint are executed"
+    );
+    cluster.heal();
+    cluster.block(1, 4);
+    cluster.block(3, 4);
+    cluster.wait_executed(&["x"; 30]);
+    assert!(!cluster.node(4).traced("fetches a state"));
 }
 
 #[test]
@@ -192,9 +230,10 @@ fn the_others_keep_a_limited_number_of_slots_for_a_transfer() {
     for counter in 15..=90 {
         cluster.put(counter, &value);
         cluster.advance(20);
-        most = most.max(cluster.slots(1));
+        most = most.max(cluster.node(1).log_bytes() >> 20);
+        assert!(cluster.slots(1) <= 12, "they are not in memory");
     }
-    assert!((40..60).contains(&most), "{most} slots: 64 MiB, and those that are always kept");
+    assert!((60..80).contains(&most), "{most} MiB: 64, and the slots since the last state");
 }
 
 #[test]

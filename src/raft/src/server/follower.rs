@@ -50,7 +50,8 @@ impl Server {
         if entries.is_empty() {
             // Without new entries to promise, the response reports what is already durable, and does not wait.
             self.commit_to(commit.min(last_new), out);
-            return Some((AppendOutcome::Matched(last_new.min(self.log.durable_index())), Lsn::ZERO));
+            let durable = last_new.min(self.log.durable_index());
+            return Some((AppendOutcome::Matched(self.acknowledged(durable)), Lsn::ZERO));
         }
         if self.contradicts_committed(&entries) {
             ignore_kind(out, from, "AppendEntries", "it contradicts a committed entry");
@@ -65,7 +66,17 @@ impl Server {
         }
         self.append_new(entries, out);
         self.commit_to(commit.min(last_new), out);
-        Some((AppendOutcome::Matched(last_new), self.log.lsn_at(last_new)))
+        Some((AppendOutcome::Matched(self.acknowledged(last_new)), self.log.lsn_at(last_new)))
+    }
+
+    /// What to acknowledge of the entries up to `matched`. A leader can read its log faster than a follower executes it,
+    /// and what waits for the state machine is in memory. So a follower that is too far behind acknowledges only what it
+    /// has executed, which closes the leader's window.
+    fn acknowledged(&self, matched: Index) -> Index {
+        let is_behind =
+            self.log.bytes_between(self.applied, self.commit_index) > self.options.max_log_bytes / 2;
+        probe!(Rare, "a follower withholds acknowledgements", if is_behind);
+        if is_behind { matched.min(self.applied) } else { matched }
     }
 
     /// A committed entry is never replaced (State Machine Safety, §5.4.3); a peer that requests this is faulty.

@@ -140,7 +140,7 @@ impl Server {
         );
         let written = out.records[before.records..].iter().rev().find_map(|(_, record)| match record {
             Record::HardState { term, voted_for, .. } => Some((*term, *voted_for)),
-            Record::Entry(_) | Record::Reset { .. } => None,
+            Record::Entry(_) | Record::Reset { .. } | Record::Commit(_) => None,
         });
         assert_eq!(written, Some(now), "invariant 2: the newest record has both term and vote");
     }
@@ -159,9 +159,14 @@ impl Server {
             self.snapshot_index()
         );
         assert!(
-            before.commit_index <= base || self.log.lsn_at(before.commit_index) == before.commit_lsn,
+            before.commit_index <= self.log.evicted_index()
+                || self.log.lsn_at(before.commit_index) == before.commit_lsn,
             "invariant 5: the committed entry {} was replaced",
             before.commit_index
+        );
+        assert!(
+            self.log.evicted_index() <= self.commit_index,
+            "invariant 5: only committed entries are evicted"
         );
     }
 

@@ -171,9 +171,7 @@ impl Leading<'_> {
             }
             let log = &self.server.log;
             let in_log = peer.next_index > log.base_index() && peer.next_index <= log.last_index();
-            if tries_disk && in_log {
-                self.send_entries(to, out);
-            } else {
+            if !(tries_disk && in_log && self.send_entries(to, out)) {
                 self.send_empty(to, true, out);
             }
             self.retry_snapshot(to, out);

@@ -20,7 +20,7 @@ use crate::storage::record::{Entry, Payload};
 /// The configurations in the log.
 #[derive(Debug)]
 pub(crate) struct Configurations {
-    /// In order of their indices. The first one applies at the log's base, or was there from the start.
+    /// In order of their indices. The first one applies at the log's base or at the snapshot, or was there from the start.
     history: VecDeque<Arc<Configuration>>,
 }
 
@@ -41,7 +41,7 @@ impl Configurations {
     }
 
     /// The newest one that is known to be committed. A leader appends one only when the one before it is, so this holds
-    /// for the second newest even after a restart, when `commit_index` is that of the snapshot.
+    /// for the second newest even after a restart, when `commit_index` may be that of the snapshot.
     pub(crate) fn decided(&self, commit_index: Index) -> &Arc<Configuration> {
         let second_newest = self.history.iter().rev().nth(1).map_or(Index::ZERO, |one| one.index);
         self.at(commit_index.max(second_newest))
@@ -56,8 +56,13 @@ impl Configurations {
     /// Notes an entry that was appended to the log.
     pub(crate) fn append(&mut self, entry: &Entry) {
         if let Payload::Configuration(configuration, _) = &entry.payload {
-            self.history.push_back(Arc::clone(configuration));
+            self.push(Arc::clone(configuration));
         }
+    }
+
+    /// Notes the next configuration in the log.
+    pub(crate) fn push(&mut self, configuration: Arc<Configuration>) {
+        self.history.push_back(configuration);
     }
 
     /// The entries from `index` on were removed.

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use consensusctl_core::{
     CommitPoint, Configuration, DataId, Index, LostCommit, Lsn, Message as _, NodeId, Outgoing, Output, Role,
-    SnapshotMeta, Time, TraceEvent,
+    SnapshotMeta, SnapshotSize, Time, TraceEvent,
 };
 use election::{Campaign, Campaigning};
 use leader::{Leader, Leading};
@@ -78,6 +78,8 @@ pub(crate) struct Server {
     pub(crate) log: Log,
     pub(crate) disk: Disk,
     pub(crate) commit_index: Index,
+    /// The commit index that a restart would find on disk.
+    pub(crate) recorded_commit: Index,
     pub(crate) applied: Index,
     /// The newest one of this incarnation, or of earlier ones.
     pub(crate) commit_point: Option<CommitPoint>,
@@ -123,6 +125,9 @@ pub(crate) struct Clients {
 pub(crate) struct Snapshots {
     /// The newest durable one.
     pub(crate) newest: Option<SnapshotMeta>,
+    pub(crate) size: SnapshotSize,
+    /// The entries up to this one are removed as soon as no follower needs them.
+    pub(crate) compact_to: Index,
     /// The checkpoint that was requested and is not durable yet.
     pub(crate) requested: Option<Index>,
     pub(crate) receiving: Option<IncomingSnapshot>,
@@ -175,7 +180,7 @@ impl Raft {
         self.server.commit_index
     }
 
-    /// The index of the first entry in memory; earlier entries are covered by the snapshot.
+    /// The index of the first entry; earlier entries are covered by the snapshot.
     pub(crate) fn first_index(&self) -> Index {
         self.server.log.first_index()
     }
@@ -184,7 +189,7 @@ impl Raft {
         self.server.log.last_index()
     }
 
-    /// The term of the entry at `index`; also known for the last entry before those in memory.
+    /// The term of the entry at `index`; also known for the one before the first.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         self.server.log.term_at(index)
     }
@@ -252,6 +257,11 @@ impl Server {
 
     /// Appends an entry to the log, in memory and on disk.
     pub(crate) fn append_to_log(&mut self, entry: Entry, out: &mut Out) {
+        // Together with an entry, the record needs no sync of its own.
+        if self.log.bytes_between(self.recorded_commit, self.commit_index) >= self.options.max_append_bytes {
+            self.recorded_commit = self.commit_index;
+            self.disk.write(self.now, Record::Commit(self.commit_index), &mut out.records);
+        }
         let lsn = self.disk.write(self.now, Record::Entry(entry.clone()), &mut out.records);
         self.configurations.append(&entry);
         self.log.append(entry, lsn);

@@ -21,6 +21,10 @@ pub(crate) struct Progress {
     pub(crate) mode: Mode,
     /// The follower's disk is full: it gets entries only with heartbeats.
     pub(crate) full: bool,
+    /// Whether entries are being read from disk for it.
+    pub(crate) is_reading: bool,
+    /// Whether it was sent a snapshot in this term.
+    pub(crate) has_needed_snapshot: bool,
     /// The last index and the size in bytes of each unanswered message with entries.
     inflight: VecDeque<(Index, usize)>,
     inflight_bytes: usize,
@@ -72,6 +76,8 @@ impl Progress {
             next_index: last_index.next(),
             mode: Mode::Probe { waiting: false },
             full: false,
+            is_reading: false,
+            has_needed_snapshot: false,
             inflight: VecDeque::new(),
             inflight_bytes: 0,
             last_heard: now,
@@ -92,6 +98,12 @@ impl Progress {
         }
     }
 
+    /// The maximum number of entries in a message. A follower whose disk was full gets a single one, to find out whether
+    /// it has space again.
+    pub(crate) fn most_entries(&self, options: &Options) -> usize {
+        if self.full { 1 } else { options.max_append_entries }
+    }
+
     /// Records that entries up to `last` were sent.
     pub(crate) fn on_sent(&mut self, last: Index, bytes: usize) {
         match &mut self.mode {
@@ -105,7 +117,7 @@ impl Progress {
         }
     }
 
-    /// Records that the follower has everything up to `index`. `base` is where the leader's log in memory begins.
+    /// Records that the follower has everything up to `index`. `base` is where the leader's log begins.
     pub(crate) fn on_matched(&mut self, index: Index, base: Index) {
         let progressed = index > self.match_index;
         self.match_index = self.match_index.max(index);
@@ -138,6 +150,7 @@ impl Progress {
     /// Starts sending the snapshot `meta`.
     pub(crate) fn become_snapshot(&mut self, meta: SnapshotMeta, deadline: Time) {
         self.clear_inflight();
+        self.has_needed_snapshot = true;
         self.mode = Mode::Snapshot(Sending { meta, next: 0, asked: 0, reading: 0, deadline, retries: 0 });
     }
 

@@ -1,12 +1,12 @@
 //! Replication from the leader's side, and commitment (§5.3, §5.4.2, Diss. §10.2).
 
-use consensusctl_core::{Index, Lsn, NodeId};
+use consensusctl_core::{Decode as _, Index, Lsn, NodeId, ReadRecords, RecordRequest, probe};
 
 use super::leader::Leading;
 use super::progress::{Mode, Progress};
 use super::{Out, Server, ignore_kind};
 use crate::message::{AppendEntries, AppendEntriesResponse, AppendOutcome, Body};
-use crate::storage::record::{Entry, Term};
+use crate::storage::record::{Entry, Record, Term};
 
 /// Sending.
 impl Leading<'_> {
@@ -34,23 +34,56 @@ impl Leading<'_> {
             if gone {
                 return self.start_snapshot(to, out);
             }
-            self.send_entries(to, out);
+            if !self.send_entries(to, out) {
+                return;
+            }
         }
     }
 
-    /// Sends `to` one message with the next entries.
-    pub(crate) fn send_entries(&mut self, to: NodeId, out: &mut Out) {
+    /// Sends `to` one message with the next entries. Returns `false` if they have to be read from disk first.
+    pub(crate) fn send_entries(&mut self, to: NodeId, out: &mut Out) -> bool {
+        let Server { log, options, .. } = &*self.server;
+        let Some(peer) = self.leader.peers.get_mut(&to) else { return false };
+        if let Some(records) = log.records_around(peer.next_index) {
+            if !std::mem::replace(&mut peer.is_reading, true) {
+                out.read_records.push(RecordRequest { peer: to, ranges: vec![records] });
+            }
+            return false;
+        }
+        let entries = log.slice(peer.next_index, peer.most_entries(options), options.max_append_bytes);
+        self.send_next(to, entries, out);
+        true
+    }
+
+    /// Sends a follower the entries that were read for it, if it still needs them. If none could be read, its next
+    /// response leads to another attempt.
+    pub(crate) fn on_records(&mut self, ReadRecords { peer: to, records }: ReadRecords, out: &mut Out) {
+        let Server { log, options, .. } = &*self.server;
+        let Some(peer) = self.leader.peers.get_mut(&to) else { return };
+        peer.is_reading = false;
+        let read = records.into_iter().filter_map(|bytes| match Record::from_bytes(bytes) {
+            Ok(Record::Entry(entry)) => Some(entry),
+            _ => None,
+        });
+        let entries: Vec<_> = log.pick(peer.next_index, read).take(peer.most_entries(options)).collect();
+        let may_send = peer.has_room(options) || matches!(peer.mode, Mode::Probe { waiting: false });
+        if may_send && !entries.is_empty() {
+            probe!("a leader sends entries from its disk");
+            self.send_next(to, entries, out);
+            self.send_append_entries(to, out);
+        }
+    }
+
+    /// Sends `to` these entries, which begin at its next index.
+    fn send_next(&mut self, to: NodeId, entries: Vec<Entry>, out: &mut Out) {
         let (server, round) = (&*self.server, self.leader.round);
         let Some(peer) = self.leader.peers.get_mut(&to) else { return };
         let first = peer.next_index;
-        // A follower whose disk was full gets a single entry, to find out whether it has space again.
-        let most = if peer.full { 1 } else { server.options.max_append_entries };
-        let entries = server.log.slice(first, most, server.options.max_append_bytes);
         let (Some(last), Some(prev_term)) = (entries.last(), server.log.term_at(first.prev())) else {
             return;
         };
         let last = last.index;
-        peer.on_sent(last, server.log.bytes_between(first.prev(), last));
+        peer.on_sent(last, entries.iter().map(Entry::size).sum());
         let commit = server.commit_index.min(last);
         peer.commit_sent = peer.commit_sent.max(commit);
         let prev_index = first.prev();

@@ -9,7 +9,7 @@ use consensusctl_core::{
 use super::leader::Leading;
 use super::membership::Configurations;
 use super::progress::{Mode, Progress, Sending};
-use super::{Out, Raft, Server, ignore_kind};
+use super::{Out, Raft, Server, Snapshots, ignore_kind};
 use crate::message::{Body, InstallOutcome, InstallSnapshot, InstallSnapshotResponse};
 use crate::storage::log::Log;
 use crate::storage::record::{Record, Term};
@@ -55,40 +55,57 @@ impl IncomingSnapshot {
     }
 }
 
-/// Taking snapshots.
 impl Raft {
-    /// Handles a durable snapshot of this server's own state by compacting the log below it. Keeps a tail for followers
-    /// that are slightly behind. Also keeps the entries that follow an older snapshot that is still being sent, unless
-    /// memory is short.
-    pub(crate) fn on_saved(&mut self, meta: SnapshotMeta, out: &mut Out) {
-        let oldest_sending = self.leading().and_then(|leading| leading.oldest_sending());
+    /// Evicts from memory what is durable and committed, and removes from disk what the snapshot covers and no follower
+    /// needs.
+    pub(crate) fn trim_log(&mut self, out: &mut Out) {
         let server = &mut self.server;
-        if server.snapshots.requested.is_some_and(|wanted| wanted <= meta.index) {
-            server.snapshots.requested = None;
-        }
-        if meta.index <= server.snapshot_index() || meta.index > server.commit_index {
+        server.log.evict(server.commit_index, server.options.keep_log_bytes, &server.options);
+        let (base, wanted) = (server.log.base_index(), server.snapshots.compact_to);
+        if wanted <= base {
             return;
         }
-        let mut point = server.log.compaction_point(meta.index, server.options.keep_log_bytes);
-        if server.log.bytes() < server.options.max_log_bytes / 2 {
-            point = oldest_sending.map_or(point, |sending| point.min(sending));
+        let point =
+            self.leading().and_then(|leading| leading.oldest_needed()).map_or(wanted, |it| it.min(wanted));
+        probe!("a leader keeps entries for a follower that is behind", if point < wanted);
+        if point > base {
+            self.server.log.compact_to(point);
+            self.server.configurations.compact_to(point);
+            self.server.retain_needed(out);
         }
-        out.trace.push(TraceEvent::Noted { what: "took a snapshot", index: meta.index });
-        server.snapshots.newest = Some(meta);
-        server.log.compact_to(point);
-        server.configurations.compact_to(server.log.base_index());
-        server.retain_needed(out);
-        // The log may have outgrown its limit in the meantime. Then the leader refuses proposals, so no further commit
-        // would request the next snapshot.
-        server.trigger_snapshot_if_due(out);
     }
 }
 
+/// Taking snapshots.
 impl Server {
-    /// Triggers a snapshot at the commit index if the log has grown by `snapshot_log_bytes` since the last one.
+    /// Handles a durable snapshot of this server's own state. Writes term and vote again at the end of the log, so that
+    /// their record does not keep old segments alive.
+    pub(crate) fn on_saved(&mut self, meta: SnapshotMeta, out: &mut Out) {
+        if self.snapshots.requested.is_some_and(|wanted| wanted <= meta.index) {
+            self.snapshots.requested = None;
+        }
+        if meta.index <= self.snapshot_index() || meta.index > self.commit_index {
+            return;
+        }
+        out.trace.push(TraceEvent::Noted { what: "took a snapshot", index: meta.index });
+        self.snapshots.newest = Some(meta);
+        self.plan_compaction();
+        self.write_hard_state(out);
+        self.retain_needed(out);
+        // Enough may have been committed in the meantime for the next one.
+        self.trigger_snapshot_if_due(out);
+    }
+
+    /// The log is compacted up to the snapshot, except for a tail for followers that are slightly behind.
+    pub(crate) fn plan_compaction(&mut self) {
+        let tail = self.options.keep_log_bytes.max(self.snapshots.size.tail());
+        self.snapshots.compact_to = self.log.compaction_point(self.snapshot_index(), tail);
+    }
+
+    /// Triggers a snapshot at the commit index if the log has grown enough since the last one (Diss. §5.1.2).
     pub(crate) fn trigger_snapshot_if_due(&mut self, out: &mut Out) {
-        let last = self.snapshot_index();
-        let grown = self.log.bytes_between(last, self.commit_index) >= self.options.snapshot_log_bytes;
+        let due = self.options.snapshot_log_bytes.max(self.snapshots.size.next_snapshot_after());
+        let grown = self.log.bytes_between(self.snapshot_index(), self.commit_index) >= due;
         if self.snapshots.requested.is_none() && grown {
             self.snapshots.requested = Some(self.commit_index);
             out.checkpoint = Some(self.commit_index);
@@ -99,10 +116,9 @@ impl Server {
         self.snapshots.newest.as_ref().map_or(Index::ZERO, |meta| meta.index)
     }
 
-    /// Allows the log on disk to drop records older than the first entry in memory. Writes term and vote again at the
-    /// end, so that their record does not keep old segments alive.
-    fn retain_needed(&mut self, out: &mut Out) {
-        let hard_state = self.write_hard_state(out);
+    /// Allows the log on disk to drop the records before the first entry, and before those of term and vote.
+    fn retain_needed(&self, out: &mut Out) {
+        let hard_state = self.disk.hard_state();
         out.retain_from = Some(self.log.first_lsn().map_or(hard_state, |first| first.min(hard_state)));
     }
 
@@ -129,10 +145,25 @@ impl Server {
 
 /// Sending snapshots.
 impl Leading<'_> {
-    /// The oldest snapshot that is being sent to a follower.
-    fn oldest_sending(&self) -> Option<Index> {
-        let active = self.leader.peers.values().filter(|peer| self.server.is_active(peer));
-        active.filter_map(Progress::sending).map(|sending| sending.meta.index).min()
+    /// The oldest index after which a follower needs the log, unless it has missed so much that it will get a snapshot.
+    fn oldest_needed(&self) -> Option<Index> {
+        let Server { log, options, snapshots: Snapshots { size, .. }, now, .. } = &*self.server;
+        let needed = |peer: &Progress| {
+            let is_gone = peer.next_index <= log.base_index();
+            let matched = (!is_gone).then(|| peer.match_index.max(log.base_index()));
+            let needed = peer.sending().map(|sending| sending.meta.index).or(matched)?;
+            let is_catching_up = peer.has_needed_snapshot
+                && !peer.full
+                && now.since(peer.last_heard) < options.retry_interval() * RETRIES;
+            let most = if is_catching_up {
+                size.most_missed_after_snapshot().max(options.catch_up_log_bytes)
+            } else {
+                size.most_missed()
+            };
+            (needed >= log.base_index() && log.bytes_between(needed, log.last_index()) <= most)
+                .then_some(needed)
+        };
+        self.leader.peers.values().filter_map(needed).min()
     }
 
     /// Starts sending the newest snapshot to `to`, because its missing entries are gone.
@@ -320,6 +351,7 @@ impl Server {
             self.log.compact_to(index);
             probe!(Rare, "the log continues after an installed snapshot");
             self.configurations.install(&meta.configuration, index);
+            self.write_hard_state(out);
             self.retain_needed(out);
         } else {
             probe!("a snapshot brings another configuration", if meta.configuration != *self.configuration());

@@ -142,7 +142,9 @@ impl Server {
             why.push("the term's first entry is not committed yet".to_owned());
         }
         if self.log.bytes() >= self.options.max_log_bytes {
-            why.push("the log is full: new writes are refused until a snapshot is saved".to_owned());
+            why.push(
+                "the log in memory is full: new writes are refused until entries are committed".to_owned(),
+            );
         }
         if let Some(transfer) = leader.transfer {
             why.push(format!("leadership is being transferred to node {}", transfer.target));

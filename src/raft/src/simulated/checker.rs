@@ -19,6 +19,7 @@ impl InvariantChecker<Raft> for RaftInvariants {
             Record::HardState { term, voted_for, .. } => DiskWrite::HardState(*term, *voted_for),
             Record::Entry(entry) => DiskWrite::Entry(entry.index, entry.term),
             Record::Reset { index, term } => DiskWrite::Reset(*index, *term),
+            Record::Commit(index) => return self.recorded_commit_is_true(node, *index),
         };
         self.leader_append_only(node, write)?;
         if let Record::Entry(entry) = &record {

@@ -109,5 +109,6 @@ pub(crate) fn record(record: &Record) -> String {
             format!("entry {index}@{term}: members {}", members(configuration))
         }
         Record::Reset { index, term } => format!("reset to {index}@{term}"),
+        Record::Commit(index) => format!("committed up to {index}"),
     }
 }

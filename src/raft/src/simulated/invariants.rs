@@ -143,17 +143,34 @@ impl RaftInvariants {
         Err(Violation::new("log-matching", detail))
     }
 
-    /// A leader whose entries take more memory than allowed adds no commands until it can remove some. Its last
-    /// proposals may exceed the limit. All servers remove the entries that a snapshot covers, except for a tail that is
-    /// far below the limit.
+    /// A server that restarts executes the entries up to a recorded commit index, so they must be the committed ones.
+    pub(super) fn recorded_commit_is_true(&mut self, node: NodeId, index: Index) -> CheckResult {
+        let committed = self.committed.get(index.prev().0 as usize).map(|(term, _)| *term);
+        let view = self.view(node);
+        let written = view.written.term_at(index);
+        // A leader may record an index in the step in which it commits it. The check of that step follows.
+        if committed.map_or(view.leads, |term| written == Some(term)) {
+            return Ok(());
+        }
+        let detail = format!(
+            "node {node} records that its entry {index}@{written:?} is committed, but {committed:?} is"
+        );
+        Err(Violation::new("recorded-commits-are-true", detail))
+    }
+
+    /// A leader whose entries take more memory than allowed adds no commands until it can evict some. Its last
+    /// proposals may exceed the limit. All servers evict the entries that are committed and durable, except for a tail.
     pub(super) fn full_log_stays(&mut self, node: NodeId, replica: &Raft, led: bool) -> CheckResult {
-        let most = replica.server.options.max_log_bytes;
+        let (most, tail) = (replica.server.options.max_log_bytes, replica.server.options.keep_log_bytes);
         let log = &replica.server.log;
         let (last, bytes) = (replica.last_index(), log.bytes());
-        let covered = log.bytes_between(log.first_index().prev(), replica.server.snapshot_index());
-        if covered > most {
+        let kept = log.bytes_between(
+            log.evicted_index().next().min(last),
+            replica.commit_index().min(log.durable_index()),
+        );
+        if kept > tail {
             let detail = format!(
-                "node {node} keeps {covered} bytes of entries that a snapshot covers, but the limit is {most}"
+                "node {node} keeps {kept} bytes of committed entries in memory, but the limit is {tail}"
             );
             return Err(Violation::new("log-is-bounded", detail));
         }

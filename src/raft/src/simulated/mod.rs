@@ -41,9 +41,13 @@ impl Simulated for Raft {
         Some(2)
     }
 
-    // Snapshots are taken long before this limit is reached.
+    // The entries since the last snapshot, during the next one and in the tail, with the framing of their records.
     fn most_logged(options: &Options, _: usize) -> Option<usize> {
-        Some(options.max_log_bytes)
+        Some(
+            2 * (options.snapshot_log_bytes + options.keep_log_bytes)
+                + 2 * options.max_append_bytes
+                + options.max_request_bytes,
+        )
     }
 
     /// For each follower: the entries, the commit index, a round for reads, forwarded requests, and heartbeats, all
@@ -84,7 +88,7 @@ impl Simulated for Raft {
             max_pending_bytes: 64 * KIB,
             snapshot_log_bytes,
             keep_log_bytes,
-            max_log_bytes: 2 * (snapshot_log_bytes + keep_log_bytes) + *rng.pick(&[8, 64]) * KIB,
+            max_log_bytes: 2 * keep_log_bytes + *rng.pick(&[8, 64]) * KIB,
             max_inflight_pieces: *rng.pick(&[1, 2, 4]),
             rollback_protection: *rng.pick(&[Marker, Marker, Marker, Strict]),
             ..Options::default()

@@ -27,9 +27,9 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Starts with all records below `next` durable.
-    pub(crate) fn new(next: Lsn, now: Time) -> Self {
-        Self { next, durable: next.prev(), answered: now, ..Self::default() }
+    /// Starts with all records below `next` durable, of which `hard_state` is the newest one of term and vote.
+    pub(crate) fn new(next: Lsn, hard_state: Lsn, now: Time) -> Self {
+        Self { next, durable: next.prev(), hard_state, answered: now, ..Self::default() }
     }
 
     /// Numbers a record and hands it to the log on disk.

@@ -10,8 +10,8 @@ use consensusctl_core::text::counted;
 use consensusctl_core::{
     Checked, Committed, Configuration, DataId, Digest, Encode as _, Index, Input, InstallProgress, Keys, Lsn,
     MemberSpec, MembershipChange, Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal,
-    Protocol, ReadId, Recovered, Rejection, RequestId, Role, Setup, SnapshotMeta, SnapshotPiece, Status,
-    Time, TraceEvent, WallTime,
+    Protocol, ReadId, ReadRecords, RecordRequest, Recovered, Rejection, RequestId, Role, Setup, SnapshotMeta,
+    SnapshotPiece, SnapshotSize, Status, Time, TraceEvent, WallTime,
 };
 
 use crate::simulated::describe::{appended, installed};
@@ -232,6 +232,15 @@ impl Cluster {
         self.release(id);
         out.pieces.into_iter().for_each(|request| self.read_piece(id, request));
         out.install.into_iter().for_each(|install| self.store_piece(id, install.piece));
+        out.read_records.into_iter().for_each(|request| self.read_records(id, request));
+    }
+
+    fn read_records(&mut self, id: u64, RecordRequest { peer, ranges }: RecordRequest) {
+        let node = self.node(id);
+        let is_wanted = |lsn: &Lsn| *lsn >= node.retained && ranges.iter().any(|range| range.contains(lsn));
+        let records =
+            node.durable.iter().filter(|(lsn, _)| is_wanted(lsn)).map(|(_, it)| it.to_bytes()).collect();
+        self.handle(id, Input::Records(ReadRecords { peer, records }));
     }
 
     /// Sends the messages whose records are durable.
@@ -328,10 +337,16 @@ impl Cluster {
         node.durable.retain(|(lsn, _)| *lsn >= retained);
         let next_lsn = node.durable.last().map_or(node.retained.max(Lsn(1)), |(lsn, _)| lsn.next());
         node.next_lsn = next_lsn;
-        let recovered =
-            Recovered { snapshot: node.snapshot.clone(), records: node.durable.clone(), next_lsn };
-        node.raft = Some(Raft::recover(node.copy_setup(), recovered).expect("a consistent disk"));
         node.committed.clear();
+        let setup = node.copy_setup();
+        let recovered = Recovered {
+            snapshot: node.snapshot.clone(),
+            snapshot_size: SnapshotSize::default(),
+            records: Box::new(node.durable.iter().cloned()),
+            next_lsn,
+            execute: Box::new(|slot| node.committed.push(slot)),
+        };
+        node.raft = Some(Raft::recover(setup, recovered).expect("a consistent disk"));
         node.reads.clear();
         node.rejected.clear();
     }

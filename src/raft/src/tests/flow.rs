@@ -1,6 +1,6 @@
 //! Slow, stalled and full disks.
 
-use consensusctl_core::{Input, NodeId, Pressure, RejectReason, Role, Shortage};
+use consensusctl_core::{Index, Input, NodeId, Pressure, RejectReason, Role, Shortage};
 
 use super::cluster::Cluster;
 
@@ -127,14 +127,40 @@ fn a_leader_with_a_full_disk_refuses_proposals_and_transfers_leadership() {
 
 #[test]
 fn a_leader_refuses_proposals_when_its_log_in_memory_is_full() {
-    let mut cluster = Cluster::led_with(1, |options| options.max_log_bytes = 200);
+    let mut cluster =
+        Cluster::led_with(3, |options| (options.max_log_bytes, options.keep_log_bytes) = (200, 0));
     for _ in 0..5 {
         cluster.propose(1, "x");
     }
-    assert!(!cluster.node(1).rejected.is_empty());
-    assert!(cluster.commands(1).len() >= 2);
+    assert_eq!(cluster.node(1).rejected.len(), 2);
     let why = cluster.node(1).status().why;
-    assert_eq!(why, ["the log is full: new writes are refused until a snapshot is saved"]);
+    assert_eq!(why, ["the log in memory is full: new writes are refused until entries are committed"]);
+    cluster.settle();
+    cluster.propose(1, "x");
+    assert_eq!(cluster.node(1).rejected.len(), 2, "the committed entries were evicted");
+}
+
+#[test]
+fn a_follower_takes_no_more_entries_than_it_can_execute() {
+    let mut cluster = Cluster::led_with(3, |options| {
+        (options.max_log_bytes, options.keep_log_bytes) = (1000, 0);
+        (options.max_append_entries, options.max_inflight_messages) = (1, 2);
+    });
+    let execute = |cluster: &mut Cluster, id| {
+        cluster.handle(id, Input::Applied { index: Index(cluster.commit(id)), outcomes: Vec::new() });
+    };
+    for _ in 0..50 {
+        cluster.propose(1, "x");
+        cluster.settle();
+        execute(&mut cluster, 2);
+    }
+    cluster.advance(500);
+    assert!(cluster.commit(1) == 51 && cluster.commit(3) < 12, "{}", cluster.commit(3));
+    for _ in 0..10 {
+        execute(&mut cluster, 3);
+        cluster.advance(100);
+    }
+    assert_eq!(cluster.commit(3), 51);
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! §7, Diss. §5.
 
-use consensusctl_core::{Configuration, Digest, Epoch, Index, NodeId, Role, SnapshotMeta};
+use consensusctl_core::{
+    Configuration, Digest, Epoch, Index, Input, NodeId, Role, SnapshotMeta, SnapshotSize,
+};
 
 use super::cluster::{Cluster, Envelope, PIECES};
 use crate::{Body, InstallOutcome, InstallSnapshot, InstallSnapshotResponse, Options, Record};
@@ -295,10 +297,10 @@ fn a_snapshot_without_progress_is_replaced_by_a_newer_one() {
 }
 
 #[test]
-fn if_memory_is_short_the_log_after_an_older_snapshot_is_compacted() {
+fn the_log_after_an_older_snapshot_is_kept_only_up_to_a_limit() {
     let mut cluster = sending_an_older_snapshot(|options| {
         eager(options);
-        options.max_log_bytes = 600;
+        options.catch_up_log_bytes = 600;
     });
     assert_eq!(
         Some(cluster.raft(1).first_index().prev()),
@@ -310,29 +312,41 @@ fn if_memory_is_short_the_log_after_an_older_snapshot_is_compacted() {
     assert_eq!(snapshots_sent(&cluster), 2);
 }
 
-/// A follower accepts entries beyond the limit of its log. Once it leads, it refuses proposals, so no commit requests
-/// the next snapshot.
 #[test]
-fn a_new_leader_with_a_full_log_takes_snapshots_until_it_can_accept_proposals() {
-    let mut cluster = Cluster::led_with(3, |options| {
-        eager(options);
-        options.max_log_bytes = 600;
-    });
-    for _ in 0..60 {
-        write(&mut cluster, 1, 1);
-        if cluster.node(1).checkpoint.is_some() {
-            cluster.finish_checkpoint(1);
-        }
+fn the_log_between_snapshots_grows_with_the_snapshot() {
+    let mut cluster = Cluster::led_with(1, eager);
+    cluster.handle(1, Input::SnapshotSize(SnapshotSize(3000)));
+    write(&mut cluster, 1, 19);
+    assert_eq!(cluster.node(1).checkpoint, None);
+    write(&mut cluster, 1, 4);
+    assert!(cluster.node(1).checkpoint.is_some(), "2,000 bytes of entries");
+}
+
+#[test]
+fn a_follower_gets_a_snapshot_only_if_it_has_missed_more() {
+    for (missed, snapshots) in [(30, 0), (40, 1)] {
+        let mut cluster = Cluster::led_with(3, eager);
+        cluster.handle(1, Input::SnapshotSize(SnapshotSize(3000)));
+        cluster.isolate(3);
+        write(&mut cluster, 1, missed);
+        let index = cluster.finish_checkpoint(1);
+        assert_eq!(cluster.raft(1).server.log.bytes(), 0, "nothing is in memory");
+        cluster.heal();
+        cluster.advance(1_000);
+        assert_eq!((cluster.commit(3), snapshots_sent(&cluster)), (cluster.commit(1), snapshots));
+        assert!(cluster.raft(1).first_index().0 > index.0 - 10, "the entries are released afterwards");
     }
-    cluster.crash(1);
-    cluster.elect(2);
-    let commit = cluster.commit(2);
-    write(&mut cluster, 2, 1);
-    assert_eq!(cluster.commit(2), commit, "the log is full");
-    cluster.finish_checkpoint(2);
-    cluster.finish_checkpoint(2);
-    write(&mut cluster, 2, 1);
-    assert_eq!(cluster.commit(2), commit + 1);
+}
+
+#[test]
+fn a_server_that_restarts_executes_what_it_has_recorded_as_committed() {
+    let mut cluster = Cluster::led_with(1, |options| options.max_append_bytes = 300);
+    write(&mut cluster, 1, 20);
+    cluster.restart(1);
+    assert!((17..21).contains(&cluster.commit(1)), "{}", cluster.commit(1));
+    assert!(cluster.raft(1).server.log.bytes() < 400);
+    cluster.elect(1);
+    assert_eq!(cluster.commands(1).len(), 20);
 }
 
 #[test]

@@ -340,6 +340,11 @@ impl<P: Simulated> Step<'_, P> {
             self.check(|invariants, id| invariants.sent(id, to, &message))?;
             self.reaction.sent.push((to, message));
         }
+        for request in effects.read_records {
+            let records =
+                self.host.stages.logger.reader().read(request).map_err(|error| disk_error(&error))?;
+            self.inputs.push_back(Input::Records(records).into());
+        }
         effects.execute.into_iter().try_for_each(|work| self.execute(work))?;
         effects.snapshot_store.into_iter().for_each(|work| self.host.stages.snapshot_store.push(work));
         self.store_snapshots()
@@ -383,6 +388,7 @@ impl<P: Simulated> Step<'_, P> {
             let result = self.host.stages.snapshot_store.step().map_err(|error| disk_error(&error))?;
             if let Some(SnapshotResult::Saved(meta) | SnapshotResult::Received { meta, .. }) = &result {
                 self.host.history.mix(meta.index.0);
+                self.inputs.push_back(Input::SnapshotSize(self.host.stages.snapshot_store.size()).into());
                 self.invariants.iter_mut().for_each(|invariants| invariants.snapshot(self.host.id, meta));
             }
             match result {

@@ -33,7 +33,7 @@ impl Protocol for Hasty {
 
     const NAME: &str = "hasty";
 
-    fn recover(setup: Setup<NoOptions>, _: Recovered<u64>) -> Result<Self, RecoverError> {
+    fn recover(setup: Setup<NoOptions>, _: Recovered<'_, u64>) -> Result<Self, RecoverError> {
         Ok(Self { id: setup.id, members: Arc::new(setup.configuration), committed: Index::ZERO })
     }
 

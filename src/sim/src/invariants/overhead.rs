@@ -2,7 +2,6 @@
 //!
 //! The limits are about twice the highest values that were measured; `docs/simulator.md` lists these.
 
-use consensusctl_core::Receiving;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 
 use crate::workload::Workload;
@@ -31,26 +30,6 @@ pub(crate) struct Overhead {
     messages: u64,
     bytes: u64,
     syncs: u64,
-}
-
-/// If the clients write more during one snapshot than the log may hold, a node that is behind needs one snapshot after
-/// another. This does not count as overhead, as long as each of them arrives completely.
-#[derive(Debug, Default)]
-pub(crate) struct Overload {
-    /// Whether a request was refused for lack of room since the faults ended.
-    pub(crate) has_begun: bool,
-    messages: u64,
-    bytes: u64,
-}
-
-impl Overload {
-    /// A node has received all of a snapshot.
-    pub(crate) fn received(&mut self, snapshot: Receiving) {
-        if self.has_begun {
-            self.messages += 2 * u64::from(snapshot.pieces);
-            self.bytes += snapshot.bytes;
-        }
-    }
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
@@ -85,9 +64,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 "messages-are-needed",
                 "messages were sent",
                 now.messages - before.messages,
-                P::most_messages(nodes, calls.max(slots), now.at - before.at).map(|most| {
-                    most + MESSAGES_TO_CATCH_UP * nodes * (nodes - 1) + self.observed.overload.messages
-                }),
+                P::most_messages(nodes, calls.max(slots), now.at - before.at)
+                    .map(|most| most + MESSAGES_TO_CATCH_UP * nodes * (nodes - 1)),
             ),
             (
                 "bytes-are-needed",
@@ -99,7 +77,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
                             + IDLE_BYTES * (now.at - before.at) / 1_000_000
                             + (now.elections - before.elections) * election_bytes
                             + BYTES_TO_CATCH_UP)
-                        + self.observed.overload.bytes
                 }),
             ),
             (

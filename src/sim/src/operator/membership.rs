@@ -181,7 +181,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.are_quorum(nodes, &groups)
     }
 
-    /// A membership change must end once the clients have stopped, if all who should vote are among these nodes.
+    /// A membership change must end if all who should vote are among these nodes.
     pub(crate) fn unfinished_change(&self, nodes: &[usize]) -> Option<Violation> {
         if P::FAULT_MODEL == FaultModel::Byzantine {
             return self.unfinished_command();

@@ -64,6 +64,8 @@ pub(crate) fn cause(event: &Event<impl Message>) -> &'static str {
         Input::RequestStatuses(_) => "recalled",
         Input::Checkpointed { .. } => "checkpointed",
         Input::Saved(_) => "saved",
+        Input::SnapshotSize(_) => "size",
+        Input::Records(_) => "records",
         Input::Piece(_) => "piece",
         Input::Install(_) => "install",
         Input::TransferLeadership(_) => "transfer",

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 
 use consensusctl_core::simulation::Simulated;
-use consensusctl_core::{Checked, NodeId, Rejection, Ticket};
+use consensusctl_core::{Checked, NodeId, RecordRequest, Rejection, Ticket};
 use consensusctl_engine as engine;
 use consensusctl_telemetry::MessageId;
 use consensusctl_wal::{Preparation, Prepared};
@@ -97,6 +97,8 @@ pub(crate) enum Step<P: Simulated, W: Workload> {
     Prepared(Box<Prepared>),
     /// Operations that failed because the disk was full are tried again.
     Retry,
+    /// Records are read back from the log.
+    ReadRecords(RecordRequest),
     /// The apply thread begins its next piece of work.
     Execute,
     /// The apply thread has finished its current piece of work.

@@ -32,7 +32,7 @@ use phases::SERVED_BOUND;
 use voting_clients::VotingClients;
 
 use crate::invariants::agreement::Agreement;
-use crate::invariants::overhead::{Overhead, Overload};
+use crate::invariants::overhead::Overhead;
 use crate::nemesis::faults::Fault;
 use crate::nemesis::schedule;
 use crate::nemesis::schedule::Injection;
@@ -150,7 +150,6 @@ pub(crate) struct RunObservations<P: Simulated> {
     pub(crate) executed: u64,
     /// How many times honest nodes have synced their logs.
     pub(crate) syncs: u64,
-    pub(crate) overload: Overload,
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
@@ -215,7 +214,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
             bytes: 0,
             executed: 0,
             syncs: 0,
-            overload: Overload::default(),
         };
         let plan = RunPlan {
             schedule,

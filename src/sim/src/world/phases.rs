@@ -46,17 +46,28 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 Ok(())
             }
             Phase::Served => self.all_served(),
-            Phase::Quiet if self.unserved().is_empty() => {
-                self.progress.quiet = Some(self.now);
-                self.queue.at(self.now + CONVERGE_EVERY, SimEvent::Phase(Phase::Converge));
-                Ok(())
-            }
-            Phase::Quiet => {
-                self.queue.at(self.now + CONVERGE_EVERY, SimEvent::Phase(Phase::Quiet));
-                Ok(())
-            }
+            Phase::Quiet => self.stop_clients(),
             Phase::Converge => self.converge(),
         }
+    }
+
+    /// The clients stop once each has been served, and no membership change is in progress: it must end under their load.
+    fn stop_clients(&mut self) -> CheckResult {
+        let able = self.able_to_converge();
+        let unfinished = self.unfinished_change(&able).filter(|_| self.suffice(&able));
+        let bound = self.served_by() + CONVERGED_BOUND + self.nodes.len() as u64 * self.snapshot_time();
+        let next = match unfinished {
+            Some(Violation { invariant, detail }) if self.now > bound => {
+                return Err(Violation::new(invariant, format!("{detail} under load; {}", self.waits())));
+            }
+            None if self.unserved().is_empty() => {
+                self.progress.quiet = Some(self.now);
+                Phase::Converge
+            }
+            _ => Phase::Quiet,
+        };
+        self.queue.at(self.now + CONVERGE_EVERY, SimEvent::Phase(next));
+        Ok(())
     }
 
     /// Progress: every client has been served since the faults ended.
@@ -77,12 +88,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
     fn served_by(&self) -> u64 {
         let bound = if self.has_slow_disks() { 2 * SERVED_BOUND } else { SERVED_BOUND };
         let faulty = P::FAULT_MODEL.max_faulty(self.plan.participants.nodes) as u64;
-        // A leader whose log is full refuses clients until it has saved a snapshot, while it may read one for each
-        // follower.
-        let snapshots = if self.observed.overload.has_begun { self.nodes.len() as u64 } else { 1 };
         self.plan.options.calm_at()
             + bound
-            + snapshots * self.snapshot_time()
+            + self.snapshot_time()
             + faulty * P::longest_view_change(&self.plan.settings)
     }
 
@@ -178,6 +186,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.byzantine) {
             let Some(replica) = &node.replica else { continue };
             let files = |kind| node.disk.list(&Path::new(DATA_DIR).join(kind)).map_or(0, |files| files.len());
+            // The entries since the last snapshot, and those for a peer that has missed less than it, grow with it.
+            let size = replica.snapshot_store.size();
+            let most = most.saturating_add(size.next_snapshot_after() + size.most_missed());
             let bytes = replica.log.logged_bytes - replica.log.logged.len() * RECORD_OVERHEAD;
             if bytes > most && !replica.apply.snapshotting && connected.contains(&n) {
                 let detail = format!(
@@ -193,7 +204,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             let segments = files("wal");
             // Two segments in a row are at least half full, because the next record did not fit.
-            let needed = 2 * replica.log.logged_bytes / self.plan.wal.segment_bytes as usize;
+            let segment_bytes = self.plan.wal.segment_bytes as usize;
+            // Those for as many bytes as the snapshot has are kept for recycling.
+            let needed = 2 * replica.log.logged_bytes / segment_bytes + size.0.div_ceil(segment_bytes);
             let is_busy = replica.log.busy || replica.log.preparing;
             if segments > needed + replica.log.old_segments + SPARE_SEGMENTS && !is_busy {
                 let detail = format!(

@@ -1,6 +1,8 @@
-//! The log: [`Wal`] writes it, `prepare` makes segments ready, `recovery` opens it, and `scan` and `segment` parse it.
+//! The log: [`Wal`] writes it, `prepare` makes segments ready, `recovery` opens it, `reader` reads it back, and
+//! `scan` and `segment` parse it.
 
 pub(crate) mod prepare;
+pub(crate) mod reader;
 pub(crate) mod recovery;
 pub(crate) mod scan;
 pub(crate) mod segment;
@@ -11,8 +13,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use consensusctl_core::{Lsn, Pressure, Shortage};
-use prepare::{KEEP_RETIRED, Preparation, Prepared, Segment};
-use segment::{BATCH_HEADER_BYTES, HEADER_BYTES, RECORD_HEADER_BYTES, batch_bytes, encode_batch};
+use prepare::{Preparation, Prepared, Segment};
+use reader::LogReader;
+use segment::{BATCH_HEADER_BYTES, Batch, HEADER_BYTES, RECORD_HEADER_BYTES, batch_bytes, encode_batch};
 use serde::Serialize;
 
 use crate::directory::identity::Identity;
@@ -68,6 +71,9 @@ pub struct Wal {
     full: VecDeque<FullSegment>,
     /// Even older segments that are no longer needed, oldest first.
     retired: VecDeque<u64>,
+    /// How many of them are kept for recycling.
+    keep_retired: usize,
+    reader: LogReader,
     active: Segment,
     /// Segments that are ready for use after `active`, in order.
     spares: VecDeque<Segment>,
@@ -155,9 +161,21 @@ impl Wal {
             && oldest.last < lsn
             && oldest.id < self.durable_segment
         {
+            self.reader.retire(oldest.id);
             self.retired.push_back(oldest.id);
             self.full.pop_front();
         }
+    }
+
+    /// Keeps segments for about this many bytes of later records, and one more, when they are no longer needed. A new
+    /// segment has to be filled with zeros, which would double the bytes that the log writes.
+    pub fn recycle_up_to(&mut self, bytes: u64) {
+        self.keep_retired = 1 + bytes.div_ceil(self.options.segment_bytes) as usize;
+    }
+
+    /// Reads the records back.
+    pub fn reader(&self) -> &LogReader {
+        &self.reader
     }
 
     /// Returns the next background job of the log, if there is one: run it here or on another thread, and pass the
@@ -165,7 +183,7 @@ impl Wal {
     /// offered again immediately; the caller decides how often to retry.
     pub fn preparation(&mut self) -> Option<Preparation> {
         let wanted = self.spares.is_empty();
-        if self.preparing || self.failed.is_some() || (!wanted && self.retired.len() <= KEEP_RETIRED) {
+        if self.preparing || self.failed.is_some() || (!wanted && self.retired.len() <= self.keep_retired) {
             return None;
         }
         self.preparing = true;
@@ -176,6 +194,7 @@ impl Wal {
             options: self.options,
             id: wanted.then_some(self.active.id + 1),
             retired: self.retired.clone(),
+            keep_retired: self.keep_retired,
         })
     }
 
@@ -304,6 +323,9 @@ impl Wal {
         let written = self.active.file.write_at(self.active.end, &self.buffer);
         self.or_fail(written.map_err(cannot("write", &self.active.path)))?;
         let bytes = self.buffer.len() as u64;
+        let (offset, first, count) = (self.active.end, self.next_lsn, records.len() as u32);
+        let batch = Batch { offset, bytes, sequence: self.next_batch, first, count };
+        self.reader.add(self.active.id, self.active.salt, &batch);
         self.active.end += bytes;
         self.unsynced = bytes;
         self.next_batch += 1;

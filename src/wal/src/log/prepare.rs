@@ -14,8 +14,8 @@ use crate::options::WalOptions;
 /// Zeros are written in chunks of this size: large enough to be fast, small enough to keep in memory.
 const FILL_BYTES: u64 = 256 << 10;
 
-/// How many dropped segments are kept for recycling: the log needs one at a time.
-pub(crate) const KEEP_RETIRED: usize = 1;
+/// How many segments one job removes at most, because the log may be waiting for the segment that it prepares.
+const REMOVED_AT_ONCE: usize = 8;
 
 /// An open segment.
 #[derive(Debug)]
@@ -59,6 +59,8 @@ pub struct Preparation {
     pub(crate) id: Option<u64>,
     /// Segments that are no longer needed, oldest first.
     pub(crate) retired: VecDeque<u64>,
+    /// How many of them stay, to be recycled later.
+    pub(crate) keep_retired: usize,
 }
 
 /// The result of a [`Preparation`]; pass it to [`crate::Wal::prepared`].
@@ -90,7 +92,7 @@ impl Preparation {
         if let Some(id) = self.id {
             made = self.recycle(id)?;
         }
-        while self.retired.len() > KEEP_RETIRED {
+        for _ in 0..self.retired.len().saturating_sub(self.keep_retired).min(REMOVED_AT_ONCE) {
             self.drop_oldest()?;
         }
         match self.id {

@@ -1,16 +1,17 @@
 //! Creating a log, and recovering one after a crash.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use consensusctl_core::Lsn;
 use serde::Serialize;
 
 use super::prepare::{Preparation, Segment};
+use super::reader::LogReader;
 use super::scan::{LogEnd, SegmentScan, find_end, segment_ids};
-use super::segment::{UNFINISHED, records_of, segment_path};
+use super::segment::{Salt, UNFINISHED, segment_path};
 use super::{Counters, FullSegment, Wal};
 use crate::directory::identity::Identity;
 use crate::disk::{Disk, read_file};
@@ -20,8 +21,8 @@ use crate::options::WalOptions;
 /// The contents of a log that was opened.
 #[derive(Clone, Debug)]
 pub struct Opened {
-    /// All records still in the log, in order.
-    pub records: Vec<(Lsn, Bytes)>,
+    /// The numbers of all records that are still in the log. [`Wal::reader`] reads them.
+    pub records: RangeInclusive<Lsn>,
     /// The number of the next record.
     pub next_lsn: Lsn,
     /// The torn write that was cut off, if there was one. Worth logging; nothing durable was lost.
@@ -55,12 +56,12 @@ impl Wal {
         if segment_ids(&**disk, dir)?.is_empty() {
             let (disk, retired) = (Arc::clone(disk), VecDeque::new());
             let (dir, identity) = (dir.to_owned(), identity.clone());
-            Preparation { disk, dir, identity, options, id: None, retired }.create(1)?;
+            Preparation { disk, dir, identity, options, id: None, retired, keep_retired: 0 }.create(1)?;
         }
         disk.sync_dir(dir).map_err(cannot("sync", dir))
     }
 
-    /// Opens the log in `dir` and returns all records still in it.
+    /// Opens the log in `dir` and checks all of it.
     ///
     /// A torn write at the end is cut off. Damage anywhere before the end is [`WalError::Rot`], and nothing is changed.
     /// Everything found is durable when this returns, even if the previous incarnation ended with a failed sync: the
@@ -78,6 +79,12 @@ impl Wal {
         let mut segments = found.repair(&*disk, &end)?;
         disk.sync_dir(dir).map_err(cannot("sync", dir))?;
         let active = segments.pop_front().expect("the segment where the log ends was opened");
+        let reader = LogReader::new(Arc::clone(&disk), dir, options.segment_bytes);
+        for scan in &found.scans {
+            scan.batches.iter().for_each(|batch| reader.add(scan.header.id, Salt::of(&scan.header), batch));
+        }
+        let first = found.scans.iter().find_map(|scan| scan.batches.first());
+        let records = first.map_or(end.next_lsn, |batch| batch.first)..=end.next_lsn.prev();
         let wal = Self {
             disk,
             dir: dir.to_owned(),
@@ -85,6 +92,8 @@ impl Wal {
             options,
             full: full_segments(&found.scans[..end.segment]),
             retired: VecDeque::new(),
+            keep_retired: 1,
+            reader,
             durable_segment: active.id,
             active,
             spares: segments,
@@ -99,7 +108,7 @@ impl Wal {
             failed: None,
             counters: Counters::default(),
         };
-        Ok((wal, Opened { next_lsn: end.next_lsn, torn, records: found.records }))
+        Ok((wal, Opened { next_lsn: end.next_lsn, torn, records }))
     }
 }
 
@@ -114,10 +123,9 @@ pub(crate) fn remove_unfinished(disk: &dyn Disk, dir: &Path) -> Result<(), WalEr
     Ok(())
 }
 
-/// Everything read from a log.
+/// What a scan of a log has found.
 struct LogContents {
     scans: Vec<SegmentScan>,
-    records: Vec<(Lsn, Bytes)>,
     /// The bytes of the last batch.
     last_batch: Vec<u8>,
 }
@@ -125,15 +133,12 @@ struct LogContents {
 impl LogContents {
     /// Reads every segment, one at a time.
     fn read(disk: &dyn Disk, dir: &Path, identity: &Identity) -> Result<Self, WalError> {
-        let mut found = Self { scans: Vec::new(), records: Vec::new(), last_batch: Vec::new() };
+        let mut found = Self { scans: Vec::new(), last_batch: Vec::new() };
         for id in segment_ids(disk, dir)? {
             let path = segment_path(dir, id);
             let buf = read_file(disk, &path)?;
             let scan = SegmentScan::of(&path, &buf)?;
             identity.check(&path, &scan.header.identity)?;
-            for batch in &scan.batches {
-                found.records.extend(records_of(&buf, batch));
-            }
             if let Some(last) = scan.batches.last() {
                 found.last_batch = buf[last.offset as usize..last.end() as usize].to_vec();
             }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use consensusctl_core::{Index, SnapshotMeta};
+use consensusctl_core::{Index, SnapshotMeta, SnapshotSize};
 pub use reader::SnapshotReader;
 pub use writer::SnapshotWriter;
 
@@ -42,6 +42,8 @@ struct Shared {
     dir: PathBuf,
     identity: Identity,
     newest: Mutex<Option<SnapshotMeta>>,
+    /// The size of its file.
+    bytes: AtomicU64,
     /// Gives each writer's temporary file a unique name.
     writers: AtomicU64,
 }
@@ -55,6 +57,7 @@ impl Snapshots {
             None => None,
         };
         remove_unfinished(&*disk, dir)?;
+        let bytes = AtomicU64::new(newest.as_ref().map_or(0, SnapshotReader::bytes));
         let newest = newest.map(|reader| reader.meta().clone());
         // A crash between a rename and the sync of its directory may have left the new name visible but not durable.
         disk.sync_dir(dir).map_err(cannot("sync", dir))?;
@@ -62,12 +65,17 @@ impl Snapshots {
             remove_older(&*disk, dir, newest.index)?;
         }
         let (newest, writers) = (Mutex::new(newest), AtomicU64::new(0));
-        Ok(Self(Arc::new(Shared { disk, dir: dir.to_owned(), identity, newest, writers })))
+        Ok(Self(Arc::new(Shared { disk, dir: dir.to_owned(), identity, newest, bytes, writers })))
     }
 
     /// Metadata of the newest durable snapshot.
     pub fn newest(&self) -> Option<SnapshotMeta> {
         self.lock().clone()
+    }
+
+    /// The size of the newest durable snapshot.
+    pub fn size(&self) -> SnapshotSize {
+        SnapshotSize(self.0.bytes.load(Ordering::Relaxed) as usize)
     }
 
     /// Opens the newest durable snapshot. The reader keeps working after a newer snapshot has replaced it.
@@ -87,7 +95,7 @@ impl Snapshots {
     }
 
     /// Renames a finished and synced file to its final name, and removes the snapshots it replaces.
-    fn publish(&self, unfinished: &Path, meta: &SnapshotMeta) -> Result<(), WalError> {
+    fn publish(&self, unfinished: &Path, meta: &SnapshotMeta, bytes: u64) -> Result<(), WalError> {
         let shared = &*self.0;
         let mut newest = self.lock();
         refuse_stale(meta, newest.as_ref())?;
@@ -95,6 +103,7 @@ impl Snapshots {
         shared.disk.rename(unfinished, &path).map_err(cannot("rename", unfinished))?;
         shared.disk.sync_dir(&shared.dir).map_err(cannot("sync", &shared.dir))?;
         *newest = Some(meta.clone());
+        shared.bytes.store(bytes, Ordering::Relaxed);
         remove_older(&*shared.disk, &shared.dir, meta.index)
     }
 

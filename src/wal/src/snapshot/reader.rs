@@ -53,6 +53,11 @@ impl SnapshotReader {
         Ok(Self { path: path.to_owned(), identity, meta, table, end, file })
     }
 
+    /// The size of its file.
+    pub(super) fn bytes(&self) -> u64 {
+        self.end + 8 * self.table.len() as u64 + FOOTER_BYTES
+    }
+
     /// The snapshot's metadata.
     pub fn meta(&self) -> &SnapshotMeta {
         &self.meta

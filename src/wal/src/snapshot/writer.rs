@@ -11,9 +11,9 @@ use crate::disk::{DiskFile, OpenMode};
 use crate::error::{WalError, cannot};
 use crate::log::segment::{FORMAT, crc32c};
 
-/// The snapshot is synced each time this many bytes were written. A single sync of a large snapshot would take seconds,
-/// during which the same thread could not prepare a log segment.
-const SYNC_BYTES: u64 = 8 << 20;
+/// The snapshot is synced each time this many bytes were written, because a sync of the log waits for whatever the
+/// device was given before it.
+const SYNC_BYTES: u64 = 1 << 20;
 
 /// A snapshot that is being written. If dropped before [`finish`](Self::finish), it leaves nothing behind.
 #[derive(Debug)]
@@ -90,7 +90,7 @@ impl SnapshotWriter {
         let footer = self.footer();
         self.append(&footer)?;
         self.sync()?;
-        self.snapshots.publish(&self.path, &self.meta)?;
+        self.snapshots.publish(&self.path, &self.meta, self.end)?;
         self.finished = true;
         Ok(self.meta.clone())
     }

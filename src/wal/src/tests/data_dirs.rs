@@ -21,7 +21,7 @@ fn a_new_directory_is_created_and_the_incarnation_grows_with_each_start() {
     for run in 1..4 {
         let dir = open_dir(&disk, run == 1).unwrap();
         assert_eq!((dir.incarnation(), dir.data_id()), (70 + run, DataId::new(70, 1)));
-        let (mut wal, opened) = dir.open_wal().unwrap();
+        let (mut wal, opened) = dir.open_wal().and_then(read).unwrap();
         assert_eq!(opened.next_lsn, Lsn(run));
         append(&mut wal, 10);
         assert!(dir.open_snapshots().unwrap().newest().is_none());
@@ -90,7 +90,7 @@ fn the_lock_of_a_real_disk_excludes_other_users_in_this_process() {
     }
     drop((wal, dir));
     let dir = open(false).unwrap();
-    assert_eq!((dir.incarnation(), dir.open_wal().unwrap().1.records.len()), (72, 20));
+    assert_eq!((dir.incarnation(), dir.open_wal().and_then(read).unwrap().1.records.len()), (72, 20));
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn an_interrupted_cleaning_can_be_repeated() {
             let left = disk.crash(&Crash::Random(seed));
             // A directory opened in between is complete, refused, or new, but never has only some of its records.
             if let Ok(dir) = open_dir(&left.crash(&Crash::Keep), true) {
-                let opened = dir.open_wal().unwrap().1;
+                let opened = dir.open_wal().and_then(read).unwrap().1;
                 assert!([0, 9].contains(&opened.records.len()), "{}", opened.records.len());
             }
             if left.exists(Path::new(HOME)).unwrap() {
@@ -220,7 +220,7 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     let disk = FaultyDisk::new();
     let opened = |disk: &FaultyDisk| {
         let dir = open_dir(disk, true).unwrap();
-        let (mut wal, opened) = dir.open_wal().unwrap();
+        let (mut wal, opened) = dir.open_wal().and_then(read).unwrap();
         append(&mut wal, 10);
         (dir, opened.next_lsn)
     };
@@ -289,7 +289,7 @@ fn a_log_that_is_set_aside_stays_on_disk() {
     // The second time stands for a repetition after a crash.
     for _ in 0..2 {
         dir.set_aside().unwrap();
-        assert_eq!(dir.open_wal().unwrap().1.next_lsn, Lsn(1));
+        assert_eq!(dir.open_wal().and_then(read).unwrap().1.next_lsn, Lsn(1));
         assert!(content(&kept) == before);
     }
     drop(dir);

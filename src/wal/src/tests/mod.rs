@@ -5,6 +5,7 @@ mod damage;
 mod data_dirs;
 mod disks;
 mod inspecting;
+mod reading;
 mod snapshots;
 mod writing;
 
@@ -46,8 +47,21 @@ fn as_disk(disk: &FaultyDisk) -> Arc<dyn Disk> {
     Arc::new(disk.clone())
 }
 
-fn open(disk: &FaultyDisk) -> Result<(Wal, Opened), WalError> {
-    Wal::open(as_disk(disk), Path::new(DIR), identity(), options())
+/// A log that was opened, with its records.
+#[derive(Debug)]
+struct Contents {
+    records: Vec<(Lsn, Bytes)>,
+    next_lsn: Lsn,
+    torn: Option<TornTail>,
+}
+
+fn read((wal, Opened { records, next_lsn, torn }): (Wal, Opened)) -> Result<(Wal, Contents), WalError> {
+    let records = wal.reader().read(vec![records]).collect::<Result<_, _>>()?;
+    Ok((wal, Contents { records, next_lsn, torn }))
+}
+
+fn open(disk: &FaultyDisk) -> Result<(Wal, Contents), WalError> {
+    Wal::open(as_disk(disk), Path::new(DIR), identity(), options()).and_then(read)
 }
 
 fn segment(id: u64) -> PathBuf {
@@ -118,7 +132,7 @@ impl Model {
     }
 
     /// Checks that everything durable is there, that nothing is there that was not written, and that there are no gaps.
-    fn check(&self, opened: &Opened) {
+    fn check(&self, opened: &Contents) {
         let numbers: Vec<u64> = opened.records.iter().map(|(lsn, _)| lsn.0).collect();
         let first = numbers.first().copied().unwrap_or(opened.next_lsn.0);
         assert_eq!(numbers, (first..opened.next_lsn.0).collect::<Vec<_>>(), "no gaps");

@@ -1,6 +1,6 @@
 //! [`Ordering`]: the slots that a replica keeps, and how far it has come with them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use consensusctl_core::{Digest, Lsn, NodeId};
 
@@ -8,11 +8,6 @@ use super::fetch::Fetches;
 use super::slot::{Accepted, Slot};
 use crate::message::{Batch, NewView, Prepared, Sequence, View};
 use crate::state::context::{Context, Out, OwnVote, Position};
-
-/// The maximum size in bytes of the batches kept below the second-to-last stable checkpoint, for replicas that are
-/// fetching the state before these batches or are executing them. A replica for which this is not enough fetches a
-/// newer state.
-const KEPT_BYTES: usize = 64 << 20;
 
 /// The slots of a replica.
 #[derive(Debug)]
@@ -145,26 +140,6 @@ impl Ordering {
             });
             self.slots = slots;
         }
-    }
-}
-
-/// Batches for replicas that are behind.
-impl Ordering {
-    /// The checkpoint since which states and batches are kept once a checkpoint after `previous` is stable. It is
-    /// `previous`, or one of the earlier checkpoints that other replicas need, as long as the batches since then do not
-    /// exceed the limit. A replica may lie about what it needs, but this costs no more memory than the limit.
-    pub(crate) fn keep_from(&self, needs: &BTreeSet<Sequence>, previous: Sequence) -> Sequence {
-        let Some(oldest) = needs.first() else { return previous };
-        let (mut bytes, mut from) = (0, previous);
-        for (sequence, slot) in self.slots.range(oldest.next()..=previous).rev() {
-            bytes += slot.decided.and_then(|digest| slot.batch(&digest)).map_or(0, Batch::size);
-            if bytes > KEPT_BYTES {
-                break;
-            }
-            let before = Sequence(sequence.0 - 1);
-            from = if needs.contains(&before) { before } else { from };
-        }
-        from
     }
 }
 

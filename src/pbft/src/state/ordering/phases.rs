@@ -8,7 +8,7 @@
 //!
 //! Methods that may accept a PRE-PREPARE return its sequence number if they did, and if the slot has not been executed.
 
-use consensusctl_core::{Committed, Digest, Index, NodeId, Proposal, RequestId, TraceEvent};
+use consensusctl_core::{Committed, Digest, Index, NodeId, Pressure, Proposal, RequestId, TraceEvent};
 
 use super::log::Ordering;
 use super::slot::{Accepted, Slot};
@@ -312,10 +312,12 @@ impl Ordering {
     }
 
     /// committed-local (TOCS §4.3). If the slot is decided now, returns the replicas whose COMMIT is for another digest
-    /// in the view in which it was decided. They cannot have a certificate for it, because there is none.
+    /// in the view in which it was decided. They cannot have a certificate for it, because there is none. A missing
+    /// batch is requested first from the replica that the last COMMIT came `from`.
     pub(crate) fn try_decide(
         &mut self,
         sequence: Sequence,
+        from: NodeId,
         at: &Position,
         ctx: &Context,
         out: &mut Out,
@@ -333,7 +335,11 @@ impl Ordering {
         }
         let differs = |commit: &&Signed<Commit>| slot.is_contradicted_by(&commit.body);
         let dissenters = slot.commits.values().filter(differs).map(|commit| commit.body.replica).collect();
-        let source = slot.commits.keys().copied().find(|id| *id != ctx.id).filter(|_| !known);
+        let source = [from]
+            .into_iter()
+            .chain(slot.commits.keys().copied())
+            .find(|id| ctx.is_peer(*id))
+            .filter(|_| !known);
         if let Some(source) = source {
             self.fetch_batch((sequence, digest), source, at, ctx, out);
         }
@@ -358,14 +364,23 @@ impl Ordering {
         if ctx.disk.is_behind() || ctx.disk.pressure().is_full() && slot.needs_log(&digest) {
             return None;
         }
+        if ctx.disk.pressure() == Pressure::Slow && sequence <= at.low_water_mark {
+            return None; // The others can read their logs faster than the store executes them.
+        }
+        let configuration = ctx.configurations.configuration_after(sequence, &batch);
         if !std::mem::replace(&mut slot.decision_logged, true) {
+            let commits =
+                slot.commits.values().filter(|commit| commit.body.digest == digest).copied().collect();
+            ctx.write(
+                Record::Decision { sequence, commits, configuration: configuration.as_deref().cloned() },
+                out,
+            );
             let batch = slot.take_for_log(&digest);
             ctx.write(Record::Committed { sequence, digest, batch }, out);
         }
         self.executed = sequence;
         let is_progress = at.active && !batch.is_null() && slot.accepted_in(at.view).is_some();
         let displaced = slot.accepted_batch().filter(|other| **other != batch).cloned();
-        let configuration = ctx.configurations.configuration_after(sequence, &batch);
         let ends = configuration.as_ref().is_some_and(|next| next.index > ctx.configuration.index);
         ctx.successor = configuration.clone().filter(|_| ends);
         // New members start from this state, even if the slot is only executed again after a restart.

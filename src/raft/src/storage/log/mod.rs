@@ -1,10 +1,18 @@
-//! The log as the protocol sees it: in memory, after a base that the snapshot covers.
+//! The log as the protocol sees it, after a base that the snapshot covers. Only its tail is in memory.
+//!
+//! ```text
+//!  base                                            evicted                last
+//!   │ run │ run │ run │ run │ run │ run │ run │ run │ e e e e e e e e e e e │
+//!   └─────────── on disk only ──────────────────────┴────── in memory ──────┘
+//! ```
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 
 use consensusctl_core::{Index, Lsn};
 
 use super::record::{Entry, Term};
+use crate::options::Options;
 
 /// The entries after a base, each with the number of its record on disk.
 ///
@@ -16,6 +24,7 @@ use super::record::{Entry, Term};
 ///    never reused, so when the write of a replaced entry ends late, it is not mistaken for the write of the new entry
 ///    at the same index.
 /// 4. `durable` is the last index of that prefix, and is not below the base.
+/// 5. Only durable entries are evicted from memory, and they are never replaced.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     base_index: Index,
@@ -24,8 +33,22 @@ pub(crate) struct Log {
     base_lsn: Lsn,
     /// The total size of all entries up to the base, since this log was created.
     base_end: u64,
+    /// The entries that were evicted from memory.
+    runs: VecDeque<Run>,
+    /// The entries after them.
     slots: VecDeque<LogSlot>,
     durable: Index,
+}
+
+/// Consecutive entries of one term that are only on disk: as many as fit into one message.
+#[derive(Debug)]
+struct Run {
+    last: Index,
+    term: Term,
+    /// The records from its first entry to its last. Other records may be between them.
+    records: RangeInclusive<Lsn>,
+    /// As in [`LogSlot`], for the last entry.
+    end: u64,
 }
 
 #[derive(Debug)]
@@ -56,11 +79,16 @@ impl Log {
     }
 
     pub(crate) fn last_index(&self) -> Index {
-        Index(self.base_index.0 + self.slots.len() as u64)
+        Index(self.evicted_index().0 + self.slots.len() as u64)
+    }
+
+    /// The last entry that is not in memory, or the base.
+    pub(crate) fn evicted_index(&self) -> Index {
+        self.runs.back().map_or(self.base_index, |run| run.last)
     }
 
     pub(crate) fn last_term(&self) -> Term {
-        self.slots.back().map_or(self.base_term, |slot| slot.entry.term)
+        self.term_at(self.last_index()).unwrap_or(self.base_term)
     }
 
     /// The last index up to which all entries are on this server's disk.
@@ -70,23 +98,45 @@ impl Log {
 
     /// The size of the entries in memory, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        (self.end_at(self.last_index()) - self.base_end) as usize
+        self.bytes_between(self.evicted_index(), self.last_index())
     }
 
-    /// The size of the entries after `after`, up to `up_to`, in bytes. `up_to` must not be above the last index.
+    /// The size of the entries after `after`, up to `up_to`, in bytes. `up_to` must not be above the last index. Within a
+    /// run, all entries count as equally large.
     pub(crate) fn bytes_between(&self, after: Index, up_to: Index) -> usize {
         self.end_at(up_to).saturating_sub(self.end_at(after)) as usize
     }
 
     fn slot(&self, index: Index) -> Option<&LogSlot> {
-        let offset = index.0.checked_sub(self.first_index().0)?;
+        let offset = index.0.checked_sub(self.evicted_index().next().0)?;
         self.slots.get(offset as usize)
     }
 
-    fn end_at(&self, index: Index) -> u64 {
-        self.slot(index).map_or(self.base_end, |slot| slot.end)
+    /// The position of the run that has this entry.
+    fn run_position(&self, index: Index) -> Option<usize> {
+        let is_evicted = self.base_index < index && index <= self.evicted_index();
+        is_evicted.then(|| self.runs.partition_point(|run| run.last < index))
     }
 
+    fn run(&self, index: Index) -> Option<&Run> {
+        self.run_position(index).map(|position| &self.runs[position])
+    }
+
+    /// The last index before the run at a position, and the total size up to there.
+    fn before_run(&self, position: usize) -> (Index, u64) {
+        let before = position.checked_sub(1).map(|position| &self.runs[position]);
+        before.map_or((self.base_index, self.base_end), |run| (run.last, run.end))
+    }
+
+    fn end_at(&self, index: Index) -> u64 {
+        let Some(position) = self.run_position(index) else {
+            return self.slot(index).map_or(self.base_end, |slot| slot.end);
+        };
+        let (run, (before, start)) = (&self.runs[position], self.before_run(position));
+        start + (run.end - start) * (index.0 - before.0) / (run.last.0 - before.0)
+    }
+
+    /// The entry at `index`, if it is in memory.
     pub(crate) fn entry(&self, index: Index) -> Option<&Entry> {
         self.slot(index).map(|slot| &slot.entry)
     }
@@ -96,18 +146,45 @@ impl Log {
         if index == self.base_index {
             Some(self.base_term)
         } else {
-            self.entry(index).map(|entry| entry.term)
+            self.entry(index).map(|entry| entry.term).or_else(|| Some(self.run(index)?.term))
         }
     }
 
-    /// The record that must be durable for all entries up to `index` to be durable; zero if there is none.
+    /// A record that must be durable for all entries up to `index` to be durable; zero if there is none.
     pub(crate) fn lsn_at(&self, index: Index) -> Lsn {
-        self.slot(index).map_or(self.base_lsn, |slot| slot.lsn)
+        let evicted = || self.run(index).map_or(self.base_lsn, |run| *run.records.end());
+        self.slot(index).map_or_else(evicted, |slot| slot.lsn)
     }
 
-    /// The record of the first entry in memory.
+    /// The first record that an entry may need.
     pub(crate) fn first_lsn(&self) -> Option<Lsn> {
-        self.slots.front().map(|slot| slot.lsn)
+        self.runs.front().map(|run| *run.records.start()).or_else(|| Some(self.slots.front()?.lsn))
+    }
+
+    /// The records among which an evicted entry is, together with the others of its run.
+    pub(crate) fn records_around(&self, index: Index) -> Option<RangeInclusive<Lsn>> {
+        self.run(index).map(|run| run.records.clone())
+    }
+
+    /// Picks this log's entries from `from` on out of entries that were read from disk, in the order of their records.
+    /// Some of those may have been replaced. One with the same index and term is the same entry (Log Matching, §5.3).
+    pub(crate) fn pick(&self, from: Index, read: impl Iterator<Item = Entry>) -> impl Iterator<Item = Entry> {
+        let mut next = from;
+        read.filter(move |entry| {
+            let is_next = entry.index == next && self.term_at(next) == Some(entry.term);
+            next = if is_next { next.next() } else { next };
+            is_next
+        })
+    }
+
+    /// The last index up to `up_to` for which `holds` does, or the base. It must hold for a prefix of the log.
+    fn last_where(&self, up_to: Index, holds: impl Fn(Index) -> bool) -> Index {
+        let (mut low, mut high) = (self.base_index.0, up_to.min(self.last_index()).0);
+        while low < high {
+            let middle = low + (high - low).div_ceil(2);
+            (low, high) = if holds(Index(middle)) { (middle, high) } else { (low, middle - 1) };
+        }
+        Index(low)
     }
 
     /// Whether a log that ends with `last_index` and `last_term` is at least as up to date as this one (§5.4.1).
@@ -119,8 +196,7 @@ impl Log {
     /// two logs can match. Never below the base.
     pub(crate) fn last_not_above(&self, index: Index, term: Term) -> (Index, Term) {
         // The terms are sorted because of invariant 2.
-        let count = self.slots.partition_point(|slot| slot.entry.index <= index && slot.entry.term <= term);
-        let found = Index(self.base_index.0 + count as u64);
+        let found = self.last_where(index, |index| self.term_at(index) <= Some(term));
         (found, self.term_at(found).unwrap_or(self.base_term))
     }
 
@@ -134,33 +210,52 @@ impl Log {
 
     /// Removes the entries from `index` on.
     pub(crate) fn truncate_from(&mut self, index: Index) {
-        assert!(index > self.base_index, "only entries in memory can be truncated");
-        self.slots.truncate((index.0 - self.first_index().0) as usize);
+        assert!(index > self.evicted_index(), "log invariant 5: evicted entries are never replaced");
+        self.slots.truncate((index.0 - self.evicted_index().next().0) as usize);
         self.durable = self.durable.min(self.last_index());
     }
 
-    /// Removes the entries up to `index`, which a durable snapshot covers.
-    pub(crate) fn compact_to(&mut self, index: Index) {
-        if index <= self.base_index {
-            return;
+    /// Evicts the oldest entries from memory, as long as `keep` bytes of entries that could be evicted stay: those that
+    /// are durable, and that are `committed` and so cannot be replaced.
+    pub(crate) fn evict(&mut self, committed: Index, keep: usize, options: &Options) {
+        let last = committed.min(self.durable);
+        let end = self.end_at(last);
+        while let Some(slot) =
+            self.slots.pop_front_if(|slot| slot.entry.index <= last && end - slot.end >= keep as u64)
+        {
+            let LogSlot { entry: Entry { index, term, .. }, lsn, end } = slot;
+            let (before, start) = self.before_run(self.runs.len().saturating_sub(1));
+            let fits = index.0 - before.0 <= options.max_append_entries as u64
+                && end - start <= options.max_append_bytes as u64;
+            let first =
+                self.runs.pop_back_if(|run| run.term == term && fits).map_or(lsn, |run| *run.records.start());
+            self.runs.push_back(Run { last: index, term, records: first..=lsn, end });
         }
-        let Some(slot) = self.slot(index) else { return };
-        (self.base_term, self.base_lsn, self.base_end) = (slot.entry.term, slot.lsn, slot.end);
-        self.slots.drain(..=(index.0 - self.first_index().0) as usize);
-        self.base_index = index;
-        self.durable = self.durable.max(index);
-        // Release the memory when a large log has become small.
+        // Release the memory when a long tail has become short.
         if self.slots.capacity() > 4096 && self.slots.len() < self.slots.capacity() / 4 {
             self.slots.shrink_to(self.slots.len() * 2);
         }
     }
 
+    /// Removes the entries up to `index`, which a durable snapshot covers.
+    pub(crate) fn compact_to(&mut self, index: Index) {
+        let Some(term) = self.term_at(index).filter(|_| index > self.base_index) else { return };
+        (self.base_term, self.base_lsn, self.base_end) = (term, self.lsn_at(index), self.end_at(index));
+        self.slots.drain(..index.0.saturating_sub(self.evicted_index().0) as usize);
+        while self.runs.pop_front_if(|run| run.last <= index).is_some() {}
+        self.base_index = index;
+        self.durable = self.durable.max(index);
+    }
+
+    /// Sets the term of the base, which a log that was read from disk may not know.
+    pub(crate) fn set_base_term(&mut self, term: Term) {
+        self.base_term = term;
+    }
+
     /// The highest index up to which entries can be removed while at least `keep` bytes up to `snapshot` stay.
     pub(crate) fn compaction_point(&self, snapshot: Index, keep: usize) -> Index {
-        let end = self.end_at(snapshot.min(self.last_index()));
-        let droppable =
-            self.slots.partition_point(|slot| slot.entry.index <= snapshot && slot.end + keep as u64 <= end);
-        Index(self.base_index.0 + droppable as u64)
+        let snapshot = snapshot.min(self.last_index());
+        self.last_where(snapshot, |index| self.bytes_between(index, snapshot) >= keep)
     }
 
     /// Notes that all records up to `lsn` are on disk.
@@ -172,9 +267,9 @@ impl Log {
         }
     }
 
-    /// Entries from `from` on, limited by number and size; at least one if there is any.
+    /// Entries from `from` on, which must be in memory, limited by number and size; at least one if there is any.
     pub(crate) fn slice(&self, from: Index, max_entries: usize, max_bytes: usize) -> Vec<Entry> {
-        let start = from.0.saturating_sub(self.first_index().0) as usize;
+        let start = from.0.saturating_sub(self.evicted_index().next().0) as usize;
         let limit = self.end_at(from.prev()) + max_bytes as u64;
         let slots = self.slots.range(start.min(self.slots.len())..);
         slots
@@ -185,16 +280,19 @@ impl Log {
             .collect()
     }
 
-    /// The entries after `after`, up to `up_to`.
+    /// The entries in memory after `after`, up to `up_to`.
     pub(crate) fn range(&self, after: Index, up_to: Index) -> impl Iterator<Item = &Entry> {
-        let start = (after.0.saturating_sub(self.base_index.0) as usize).min(self.slots.len());
-        let end = (up_to.0.saturating_sub(self.base_index.0) as usize).clamp(start, self.slots.len());
+        let evicted = self.evicted_index();
+        let start = (after.0.saturating_sub(evicted.0) as usize).min(self.slots.len());
+        let end = (up_to.0.saturating_sub(evicted.0) as usize).clamp(start, self.slots.len());
         self.slots.range(start..end).map(|slot| &slot.entry)
     }
 
-    /// Checks the invariants for all entries, so it takes time in proportion to their number.
+    /// Checks the invariants for all entries in memory, so it takes time in proportion to their number.
     pub(crate) fn assert_invariants(&self) {
-        let mut before = (self.base_index, self.base_term, self.base_lsn);
+        let evicted = self.evicted_index();
+        assert!(evicted <= self.durable, "log invariant 5: only durable entries are evicted");
+        let mut before = (evicted, self.term_at(evicted).unwrap_or_default(), self.lsn_at(evicted));
         for LogSlot { entry, lsn, .. } in &self.slots {
             assert_follows(before, entry, *lsn);
             before = (entry.index, entry.term, *lsn);

@@ -93,3 +93,47 @@ fn a_log_is_up_to_date_by_term_then_length() {
     assert!(log.is_up_to_date(Index(2), Epoch(2)) && log.is_up_to_date(Index(1), Epoch(3)));
     assert!(!log.is_up_to_date(Index(1), Epoch(2)) && !log.is_up_to_date(Index(9), Epoch(1)));
 }
+
+/// Entries 1 to 7, of which the first six are evicted, in runs of at most three.
+fn evicted() -> Log {
+    let mut log = log(0, &[1, 1, 1, 1, 2, 2, 2]);
+    log.on_durable(Lsn(16));
+    log.evict(Index(7), entry(1, 1).size(), &Options { max_append_entries: 3, ..Options::default() });
+    log.assert_invariants();
+    log
+}
+
+#[test]
+fn evicted_entries_keep_their_terms_sizes_and_records() {
+    let (log, each) = (evicted(), entry(1, 1).size());
+    assert_eq!((log.evicted_index(), log.last_index(), log.bytes()), (Index(6), Index(7), each));
+    assert_eq!((log.term_at(Index(4)), log.term_at(Index(5))), (Some(Epoch(1)), Some(Epoch(2))));
+    assert_eq!(log.last_not_above(Index(7), Epoch(1)).0, Index(4));
+    assert_eq!(log.bytes_between(Index(1), Index(5)), 4 * each);
+    let records = [2, 4, 6, 7].map(|index| log.records_around(Index(index)));
+    assert_eq!(records, [Some(Lsn(10)..=Lsn(12)), Some(Lsn(13)..=Lsn(13)), Some(Lsn(14)..=Lsn(15)), None]);
+}
+
+#[test]
+fn a_log_is_compacted_within_a_run() {
+    let (mut log, each) = (evicted(), entry(1, 1).size());
+    log.compact_to(Index(5));
+    assert_eq!((log.term_at(Index(4)), log.base_term(), log.first_lsn()), (None, Epoch(2), Some(Lsn(14))));
+    assert_eq!((log.last_index(), log.bytes_between(Index(5), Index(7))), (Index(7), 2 * each));
+}
+
+#[test]
+fn only_entries_that_are_durable_and_committed_are_evicted() {
+    let mut log = log(0, &[1, 1, 1]);
+    log.on_durable(Lsn(11));
+    for (committed, evicted) in [(1, 1), (3, 2)] {
+        log.evict(Index(committed), 0, &Options::default());
+        assert_eq!(log.evicted_index(), Index(evicted));
+    }
+}
+
+#[test]
+fn entries_that_were_replaced_are_not_picked() {
+    let read = [entry(4, 1), entry(5, 1), entry(6, 1), entry(5, 2), entry(5, 2), entry(6, 2)];
+    assert!(evicted().pick(Index(5), read.into_iter()).eq([entry(5, 2), entry(6, 2)]));
+}

@@ -87,6 +87,9 @@ pub enum Record {
     Entry(Entry),
     /// Discards all earlier entries. The log continues after this position; the snapshot covers everything up to it.
     Reset { index: Index, term: Term },
+    /// The entries up to this index are committed. Raft does not need this record: it lets a server that restarts execute
+    /// them as it reads them, instead of keeping its whole log in memory until a leader commits it again.
+    Commit(Index),
 }
 
 /// The approximate size of a proposal in bytes, in memory, on disk or on the network.
@@ -99,6 +102,7 @@ const ENTRY: u8 = 2;
 const RESET: u8 = 3;
 /// Like [`HARD_STATE`], followed by a crash vector that is not empty.
 const HARD_STATE_WITH_VECTOR: u8 = 4;
+const COMMIT: u8 = 5;
 
 impl Encode for Record {
     fn encode(&self, buf: &mut BytesMut) {
@@ -120,6 +124,10 @@ impl Encode for Record {
                 index.encode(buf);
                 term.encode(buf);
             }
+            Self::Commit(index) => {
+                buf.put_u8(COMMIT);
+                index.encode(buf);
+            }
         }
     }
 }
@@ -140,6 +148,7 @@ impl Decode for Record {
             }
             ENTRY => Entry::decode(reader).map(Self::Entry),
             RESET => Ok(Self::Reset { index: Index::decode(reader)?, term: Epoch::decode(reader)? }),
+            COMMIT => Index::decode(reader).map(Self::Commit),
             other => Err(DecodeError::Invalid { what: "a Raft record's tag", value: other.into() }),
         }
     }

@@ -11,10 +11,14 @@
 //! - The log begins at or below the snapshot's index, because older records were cut.
 //!
 //! Any other inconsistency is an error, and the server does not start.
+//!
+//! The log may be as large as the state. So at each [`Record::Commit`], the entries up to it are executed and evicted.
+
+use std::sync::Arc;
 
 use consensusctl_core::{
-    Committed, Configuration, DataId, Incomplete, Index, Lsn, NodeId, RecoverError, Recovered, Remains,
-    Salvaged, Setup, SnapshotMeta, TrustedCluster,
+    Committed, Configuration, Incomplete, Index, Lsn, NodeId, RecoverError, Recovered, Remains, Salvaged,
+    Setup, SnapshotMeta, TrustedCluster,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::SeedableRng as _;
@@ -31,24 +35,33 @@ use crate::server::rollback::RecoveryState;
 use crate::server::{Clients, Election, Server, Snapshots};
 
 /// Rebuilds a server. See [`consensusctl_core::Protocol::recover`].
-pub(crate) fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Result<Server, RecoverError> {
-    let mut replay = Replay::of(recovered.records)?;
+pub(crate) fn recover(
+    setup: Setup<Options>,
+    recovered: Recovered<'_, Record>,
+) -> Result<Server, RecoverError> {
+    let Recovered { snapshot, snapshot_size, records, next_lsn, mut execute } = recovered;
+    let mut replay = Replay::new(snapshot.as_ref());
+    for (lsn, record) in records {
+        replay.apply(lsn, record)?;
+        replay.execute_committed(&mut execute, &setup.options);
+    }
     // The record of the term may be missing if the log was repaired. Then the others do not count the server yet.
-    let first = recovered.snapshot.as_ref().map_or(&setup.configuration, |meta| &meta.configuration);
-    let counts = first.trusts(setup.id, setup.data) || replay.trusts(setup.id, setup.data);
+    let first = snapshot.as_ref().map_or(&setup.configuration, |meta| &meta.configuration);
+    let trusts = |configuration: &Configuration| configuration.trusts(setup.id, setup.data);
+    let counts = trusts(first) || replay.configurations.iter().any(|configuration| trusts(configuration));
     let term_pending = !counts && replay.assume_term();
-    replay.check(recovered.snapshot.as_ref())?;
-    let (log, reset_pending) = replay.build_log(recovered.snapshot.as_ref())?;
-    let snapshot_term = recovered.snapshot.as_ref().map_or(Term::ZERO, |meta| meta.epoch);
+    replay.check()?;
+    let (log, reset_pending) = replay.finish()?;
+    let snapshot_term = replay.snapshot.1;
     let (term, voted_for) = match replay.hard_state {
         Some((term, voted_for)) if term >= snapshot_term => (term, voted_for),
         _ => (snapshot_term, None),
     };
     let recovery = RecoveryState::new(&setup, replay.crash_vector);
-    let commit_index = recovered.snapshot.as_ref().map_or(Index::ZERO, |meta| meta.index);
-    let first = recovered.snapshot.as_ref().map_or(setup.configuration, |meta| meta.configuration.clone());
-    let mut configurations = Configurations::new(first);
-    log.range(log.base_index(), log.last_index()).for_each(|entry| configurations.append(entry));
+    let commit_index = replay.executed;
+    let mut configurations = Configurations::new(first.clone());
+    let later = |configuration: &Arc<Configuration>| configuration.index > replay.snapshot.0;
+    replay.configurations.into_iter().filter(later).for_each(|later| configurations.push(later));
     let election = Election {
         voted_for,
         leader: None,
@@ -72,16 +85,25 @@ pub(crate) fn recover(setup: Setup<Options>, recovered: Recovered<Record>) -> Re
         now: setup.now,
         term,
         log,
-        disk: Disk::new(recovered.next_lsn, setup.now),
+        disk: Disk::new(next_lsn, replay.hard_state_lsn, setup.now),
         commit_index,
+        recorded_commit: commit_index,
         applied: commit_index,
         commit_point: None,
         lost: None,
         recovery,
         election,
         clients,
-        snapshots: Snapshots { newest: recovered.snapshot, requested: None, receiving: None, reset_pending },
+        snapshots: Snapshots {
+            newest: snapshot,
+            size: snapshot_size,
+            compact_to: Index::ZERO,
+            requested: None,
+            receiving: None,
+            reset_pending,
+        },
     };
+    server.plan_compaction();
     server.reset_election_timer();
     Ok(server)
 }
@@ -119,50 +141,54 @@ fn entries_after(
     snapshot: Option<&SnapshotMeta>,
     records: Vec<(Lsn, Record)>,
 ) -> Result<Vec<Committed>, RecoverError> {
-    let mut replay = Replay::of(records)?;
+    let mut replay = Replay::new(snapshot);
+    records.into_iter().try_for_each(|(lsn, record)| replay.apply(lsn, record))?;
     replay.assume_term();
-    replay.check(snapshot)?;
-    let (log, _) = replay.build_log(snapshot)?;
-    Ok(log.range(log.base_index(), log.last_index()).map(Entry::to_committed).collect())
+    replay.check()?;
+    let (log, _) = replay.finish()?;
+    Ok(log.range(replay.snapshot.0, log.last_index()).map(Entry::to_committed).collect())
 }
 
 /// The state according to the records read so far.
 #[derive(Default)]
 struct Replay {
+    /// The position of the newest snapshot.
+    snapshot: (Index, Term),
     last_lsn: Lsn,
     hard_state: Option<(Term, Option<NodeId>)>,
+    hard_state_lsn: Lsn,
     crash_vector: CrashVector,
-    /// The position after which the entries begin, if a record sets it.
-    base: Option<(Index, Term)>,
-    entries: Vec<(Lsn, Entry)>,
+    /// `None` before the first entry or reset.
+    log: Option<Log>,
+    /// Whether a reset has set the base. Otherwise older records were cut, and the base's term is unknown.
+    is_reset: bool,
+    /// The configurations in the log.
+    configurations: Vec<Arc<Configuration>>,
+    /// The last entry of the log that is known to be committed.
+    committed: Index,
+    /// The last entry that the state includes.
+    executed: Index,
 }
 
 impl Replay {
-    fn of(records: Vec<(Lsn, Record)>) -> Result<Self, RecoverError> {
-        let mut replay = Self::default();
-        for (lsn, record) in records {
-            replay.apply(lsn, record).map_err(|why| RecoverError { lsn, why })?;
-        }
-        Ok(replay)
+    fn new(snapshot: Option<&SnapshotMeta>) -> Self {
+        let snapshot = snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch));
+        Self { snapshot, executed: snapshot.0, ..Self::default() }
     }
 
-    fn apply(&mut self, lsn: Lsn, record: Record) -> Result<(), String> {
-        if lsn <= self.last_lsn {
-            return Err(format!("it follows record {}", self.last_lsn));
-        }
-        self.last_lsn = lsn;
-        match record {
+    fn apply(&mut self, lsn: Lsn, record: Record) -> Result<(), RecoverError> {
+        let last_lsn = std::mem::replace(&mut self.last_lsn, lsn);
+        let applied = match record {
+            _ if lsn <= last_lsn => Err(format!("it follows record {last_lsn}")),
             Record::HardState { term, voted_for, crash_vector } => {
-                self.crash_vector = crash_vector;
+                (self.crash_vector, self.hard_state_lsn) = (crash_vector, lsn);
                 self.apply_hard_state(term, voted_for)
             }
             Record::Entry(entry) => self.apply_entry(lsn, entry),
-            Record::Reset { index, term } => {
-                self.base = Some((index, term));
-                self.entries.clear();
-                Ok(())
-            }
-        }
+            Record::Reset { index, term } => self.apply_reset(index, term),
+            Record::Commit(index) => self.apply_commit(index),
+        };
+        applied.map_err(|why| RecoverError { lsn, why })
     }
 
     /// Terms never decrease, and a server votes at most once in each (§5.1, §5.2).
@@ -181,60 +207,81 @@ impl Replay {
 
     /// An entry follows the last one, or replaces one and all after it.
     fn apply_entry(&mut self, lsn: Lsn, entry: Entry) -> Result<(), String> {
-        let Some(first) = self.entries.first().map(|(_, first)| first.index) else {
-            return self.apply_first_entry(lsn, entry);
-        };
-        let last = self.entries.last().map_or(first, |(_, last)| last.index);
-        if entry.index > last.next() {
-            return Err(format!(
-                "entry {} follows entry {last}: the entries between them are missing",
-                entry.index
-            ));
-        }
-        if entry.index < first {
-            // It replaces entries that were cut, so none of the entries read so far are valid.
-            self.entries.clear();
-            return self.apply_first_entry(lsn, entry);
-        }
-        self.entries.truncate((entry.index.0 - first.0) as usize);
-        if let Some((_, before)) = self.entries.last()
-            && entry.term < before.term
-        {
-            return Err(format!(
-                "entry {} of term {} follows one of term {}",
-                entry.index, entry.term, before.term
-            ));
-        }
-        self.entries.push((lsn, entry));
-        Ok(())
-    }
-
-    fn apply_first_entry(&mut self, lsn: Lsn, entry: Entry) -> Result<(), String> {
-        if let Some((index, term)) = self.base {
-            if entry.index != index.next() {
-                return Err(format!("entry {} follows a log that was reset to {index}", entry.index));
-            }
-            if entry.term < term {
-                return Err(format!("entry {} of term {} follows term {term}", entry.index, entry.term));
-            }
-        }
-        if entry.index == Index::ZERO {
+        let Entry { index, term, .. } = entry;
+        if index == Index::ZERO {
             return Err("there is no entry 0".to_owned());
         }
-        self.entries.push((lsn, entry));
+        if index <= self.committed {
+            return Err(format!("entry {index} replaces one that was committed"));
+        }
+        // If it replaces entries that were cut, none of the entries read so far are valid.
+        self.log.take_if(|log| index <= log.base_index() && !self.is_reset);
+        let log = self.log.get_or_insert_with(|| Log::new(index.prev(), Term::ZERO, Lsn::ZERO));
+        let (base, last) = (log.base_index(), log.last_index());
+        if index <= base || (index > last.next() && last == base) {
+            return Err(format!("entry {index} follows a log that was reset to {base}"));
+        }
+        if index > last.next() {
+            return Err(format!("entry {index} follows entry {last}: the entries between them are missing"));
+        }
+        log.truncate_from(index);
+        if term < log.last_term() {
+            return Err(format!("entry {index} of term {term} follows one of term {}", log.last_term()));
+        }
+        while self.configurations.pop_if(|configuration| configuration.index >= index).is_some() {}
+        self.configurations.extend(entry.configuration().cloned());
+        log.append(entry, lsn);
+        log.on_durable(lsn);
         Ok(())
     }
 
-    /// Whether a configuration in the log trusts this data directory.
-    fn trusts(&self, id: NodeId, data: DataId) -> bool {
-        let mut configurations = self.entries.iter().filter_map(|(_, entry)| entry.configuration());
-        configurations.any(|configuration| configuration.trusts(id, data))
+    /// A reset follows the installation of a snapshot, and the newest one is at least as new.
+    fn apply_reset(&mut self, index: Index, term: Term) -> Result<(), String> {
+        if self.executed > self.snapshot.0.max(index) {
+            return Err(format!("the log is reset to {index}, but entry {} was committed", self.executed));
+        }
+        (self.log, self.is_reset) = (Some(Log::new(index, term, Lsn::ZERO)), true);
+        self.configurations.clear();
+        self.committed = Index::ZERO;
+        Ok(())
+    }
+
+    fn apply_commit(&mut self, index: Index) -> Result<(), String> {
+        // Without a log, the entries were cut.
+        let Some(last) = self.log.as_ref().map(Log::last_index) else { return Ok(()) };
+        if index > last {
+            return Err(format!("entry {index} is committed, but the log ends at {last}"));
+        }
+        self.committed = self.committed.max(index);
+        Ok(())
+    }
+
+    /// Whether the log has the last entry of the snapshot, or begins right after it.
+    fn continues_snapshot(&self, log: &Log) -> bool {
+        let (index, term) = self.snapshot;
+        log.term_at(index) == Some(term) || (log.base_index() == index && !self.is_reset)
+    }
+
+    /// Executes the committed entries that follow the snapshot, and evicts all committed ones.
+    fn execute_committed(&mut self, execute: &mut dyn FnMut(Committed), options: &Options) {
+        if let Some(log) = self.log.as_ref().filter(|log| self.continues_snapshot(log)) {
+            log.range(self.executed, self.committed).map(Entry::to_committed).for_each(execute);
+            self.executed = self.executed.max(self.committed);
+        }
+        if let Some(log) = &mut self.log {
+            log.evict(self.committed, 0, options);
+        }
+    }
+
+    /// The log, if it has any entry.
+    fn entries(&self) -> Option<&Log> {
+        self.log.as_ref().filter(|log| log.last_index() > log.base_index())
     }
 
     /// The directory has a new id, because the end of its log was cut off, and perhaps the record of the term with it.
     /// The server promises nothing before it has caught up, so any term will do. Returns whether the record is missing.
     fn assume_term(&mut self) -> bool {
-        let last = self.entries.last().map(|(_, last)| last.term);
+        let last = self.entries().map(Log::last_term);
         let missing = last.filter(|last| self.hard_state.is_none_or(|(term, _)| term < *last));
         if let Some(term) = missing {
             self.hard_state = Some((term, None));
@@ -243,64 +290,46 @@ impl Replay {
     }
 
     /// Checks that need all records.
-    fn check(&self, snapshot: Option<&SnapshotMeta>) -> Result<(), RecoverError> {
-        let fail = |why: String| Err(RecoverError { lsn: self.last_lsn, why });
-        let snapshot_index = snapshot.map_or(Index::ZERO, |meta| meta.index);
-        let base = match (self.entries.first(), self.base) {
-            (Some((_, first)), _) => first.index.prev(),
-            (None, Some((index, _))) => index,
-            (None, None) => Index::ZERO,
-        };
-        if base > snapshot_index {
-            return fail(format!(
-                "the log begins after index {base}, but the newest snapshot ends at {snapshot_index}: the \
-                 entries between them are missing"
-            ));
+    fn check(&self) -> Result<(), RecoverError> {
+        let (base, snapshot) = (self.log.as_ref().map_or(Index::ZERO, Log::base_index), self.snapshot.0);
+        if base > snapshot {
+            let why = format!(
+                "the log begins after index {base}, but the newest snapshot ends at {snapshot}: the entries between \
+                 them are missing"
+            );
+            return Err(RecoverError { lsn: self.last_lsn, why });
         }
-        let term = self.hard_state.map(|(term, _)| term);
-        match self.entries.last() {
-            Some((lsn, last)) if term.is_none_or(|term| last.term > term) => Err(RecoverError {
-                lsn: *lsn,
-                why: format!(
-                    "entry {} is of term {}, but there is no term record for it",
-                    last.index, last.term
-                ),
-            }),
+        match self.entries() {
+            Some(log) if self.hard_state.is_none_or(|(term, _)| log.last_term() > term) => {
+                let (index, term) = (log.last_index(), log.last_term());
+                let why = format!("entry {index} is of term {term}, but there is no term record for it");
+                Err(RecoverError { lsn: log.lsn_at(index), why })
+            }
             _ => Ok(()),
         }
     }
 
-    /// Returns the log after the snapshot, and whether the one on disk must be discarded.
-    fn build_log(&mut self, snapshot: Option<&SnapshotMeta>) -> Result<(Log, bool), RecoverError> {
-        let (index, term) = snapshot.map_or((Index::ZERO, Term::ZERO), |meta| (meta.index, meta.epoch));
-        let mut log = Log::new(index, term, Lsn::ZERO);
-        let at_snapshot = match self.entries.iter().find(|(_, entry)| entry.index == index) {
-            Some((_, entry)) => Some(entry.term),
-            // The entries begin right after the snapshot. Their predecessor is the snapshot's last entry, because of a
-            // cut or a reset.
-            None if self.entries.first().is_some_and(|(_, first)| first.index == index.next()) => {
-                Some(self.base.filter(|base| base.0 == index).map_or(term, |base| base.1))
+    /// Returns the log, and whether the one on disk must be discarded because it does not continue the snapshot.
+    fn finish(&mut self) -> Result<(Log, bool), RecoverError> {
+        let (index, term) = self.snapshot;
+        let (mut log, is_discarded) = match self.log.take() {
+            Some(log) if self.continues_snapshot(&log) => (log, false),
+            other => {
+                self.configurations.clear();
+                (Log::new(index, term, Lsn::ZERO), other.is_some())
             }
-            None => None,
         };
-        if at_snapshot != Some(term) {
-            return Ok((
-                log,
-                !self.entries.is_empty() || self.base.is_some_and(|base| base != (index, term)),
-            ));
+        if let Some(next) = log.term_at(index.next()).filter(|next| *next < term) {
+            let why = format!("entry {} of term {next} follows a snapshot of a later term", index.next());
+            return Err(RecoverError { lsn: log.lsn_at(index.next()), why });
         }
-        for (lsn, entry) in self.entries.drain(..).filter(|(_, entry)| entry.index > index) {
-            if entry.term < log.last_term() {
-                let why = format!(
-                    "entry {} of term {} follows a snapshot of a later term",
-                    entry.index, entry.term
-                );
-                return Err(RecoverError { lsn, why });
-            }
-            log.append(entry, lsn);
+        if log.base_index() == index {
+            log.set_base_term(term);
+        } else if !self.is_reset && log.base_index() > Index::ZERO {
+            // The first entry becomes the base, so that its term is known.
+            log.compact_to(log.first_index());
         }
-        log.on_durable(self.last_lsn);
-        Ok((log, false))
+        Ok((log, is_discarded))
     }
 }
 

@@ -24,6 +24,14 @@ fn reset(index: u64, term: u64) -> Record {
 }
 
 fn run(snapshot: Option<(u64, u64)>, records: Vec<Record>) -> Result<Raft, RecoverError> {
+    replay(snapshot, records, &mut Vec::new())
+}
+
+fn replay(
+    snapshot: Option<(u64, u64)>,
+    records: Vec<Record>,
+    executed: &mut Vec<u64>,
+) -> Result<Raft, RecoverError> {
     let configuration = Configuration::without_addresses((1..=3).map(NodeId));
     let snapshot = snapshot.map(|(index, term)| SnapshotMeta {
         index: Index(index),
@@ -48,7 +56,9 @@ fn run(snapshot: Option<(u64, u64)>, records: Vec<Record>) -> Result<Raft, Recov
         request_timeout: Duration::from_secs(5),
         options: Options::default(),
     };
-    Raft::recover(setup, Recovered { snapshot, records, next_lsn })
+    let records = Box::new(records.into_iter());
+    let execute = Box::new(|slot: Committed| executed.push(slot.index.0));
+    Raft::recover(setup, Recovered { snapshot, records, next_lsn, execute, ..Recovered::default() })
 }
 
 fn last(raft: &Raft) -> (u64, u64) {
@@ -70,9 +80,9 @@ fn the_last_term_and_vote_and_the_last_entry_at_each_index_win() {
 }
 
 #[test]
-fn records_older_than_the_snapshot_are_ignored() {
+fn entries_older_than_the_snapshot_stay_as_its_tail() {
     let raft = run(Some((4, 1)), vec![entry(3, 1), entry(4, 1), entry(5, 1), hard(1, 1)]).unwrap();
-    assert_eq!((last(&raft), raft.commit_index(), raft.first_index()), ((5, 1), Index(4), Index(5)));
+    assert_eq!((last(&raft), raft.commit_index(), raft.first_index()), ((5, 1), Index(4), Index(4)));
 }
 
 #[test]
@@ -128,4 +138,38 @@ fn contradictions_are_reported() {
         let error = run(snapshot, records).expect_err(why).to_string();
         assert!(error.contains(why), "{why}: {error}");
     }
+}
+
+#[test]
+fn committed_entries_after_the_snapshot_are_executed_and_evicted() {
+    let commit = |index| Record::Commit(Index(index));
+    let records = vec![commit(1), hard(2, 0), entry(2, 1), entry(3, 1), entry(4, 1), entry(5, 1), commit(4)];
+    let mut executed = Vec::new();
+    let raft =
+        replay(Some((3, 1)), [records, vec![entry(5, 2), commit(5), entry(6, 2)]].concat(), &mut executed)
+            .unwrap();
+    assert_eq!((executed, raft.commit_index()), (vec![4, 5], Index(5)));
+    assert_eq!(
+        (raft.first_index(), raft.server.log.evicted_index(), last(&raft)),
+        (Index(3), Index(5), (6, 2))
+    );
+}
+
+#[test]
+fn nothing_is_executed_from_a_log_that_does_not_continue_the_snapshot() {
+    let records = vec![hard(2, 0), entry(2, 1), entry(3, 1), entry(4, 1), Record::Commit(Index(4))];
+    let mut executed = Vec::new();
+    assert_eq!(last(&replay(Some((3, 2)), records.clone(), &mut executed).unwrap()), (3, 2));
+    assert!(replay(None, records, &mut executed).unwrap_err().why.contains("are missing"));
+    assert!(executed.is_empty());
+}
+
+#[test]
+fn a_log_that_contradicts_its_commit_records_is_refused() {
+    let why = |last| {
+        run(None, vec![hard(2, 0), entry(1, 1), entry(2, 1), Record::Commit(Index(2)), last]).unwrap_err().why
+    };
+    assert_eq!(why(entry(2, 2)), "entry 2 replaces one that was committed");
+    assert_eq!(why(Record::Commit(Index(3))), "entry 3 is committed, but the log ends at 2");
+    assert_eq!(why(reset(0, 0)), "the log is reset to 0, but entry 2 was committed");
 }

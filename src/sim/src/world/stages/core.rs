@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{
-    Checked, Decode as _, Index, Input, Message as _, NodeId, Proposal, ReadId, RejectReason, RequestId,
-    Ticket,
+    Checked, Decode as _, Index, Input, Message as _, NodeId, Proposal, ReadId, RequestId, Ticket,
 };
 use consensusctl_engine::{Effects, Event, ExecutorWork};
 use consensusctl_telemetry::EventKind;
@@ -319,6 +318,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             self.send(n, to, &message);
         }
+        for request in effects.read_records.drain(..) {
+            let delay = self.sync_delay(n) / 4;
+            self.later(n, delay, Step::ReadRecords(request));
+        }
         for work in effects.execute.drain(..) {
             if self.crash_if_due(n) {
                 return Ok(());
@@ -346,8 +349,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.reply(n, ticket, AttemptResult::Reply(reply));
         }
         for (ticket, rejection) in effects.rejected.drain(..) {
-            self.observed.overload.has_begun |=
-                self.progress.calm.is_some() && rejection.reason == RejectReason::TooManyRequests;
             self.no_longer_pending(n, ticket);
             if let Ticket::Read(id) = ticket {
                 self.replica(n).core.asked_at.remove(&id);

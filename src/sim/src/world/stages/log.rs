@@ -1,7 +1,7 @@
-//! The log thread.
+//! The log thread, and the segment thread next to it.
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated};
-use consensusctl_core::{Input, Pressure};
+use consensusctl_core::{Input, Pressure, RecordRequest};
 use consensusctl_telemetry::EventKind;
 use consensusctl_wal::Preparation;
 
@@ -111,6 +111,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.later(n, FULL_DISK_RETRY, Step::Retry);
         }
         self.hand_over(n, Step::Prepared(Box::new(prepared)));
+    }
+
+    pub(super) fn read_records(&mut self, n: usize, request: RecordRequest) -> CheckResult {
+        match self.replica(n).logger.reader().read(request) {
+            Ok(records) => self.report(n, Input::Records(records)),
+            Err(error) => return self.disk_failed(n, &error),
+        }
+        Ok(())
     }
 
     pub(super) fn retry(&mut self, n: usize) {

@@ -40,6 +40,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.wake_log(n);
             }
             Step::Retry => self.retry(n),
+            Step::ReadRecords(request) => self.read_records(n, request)?,
             Step::Execute => self.execute(n)?,
             Step::Executed => self.executed(n)?,
             Step::Reply(ticket, reply) => self.reply(n, ticket, AttemptResult::Reply(reply)),

@@ -64,6 +64,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     pub(super) fn on_snapshot_result(&mut self, n: usize, result: SnapshotResult<W::Machine>) -> CheckResult {
         let id = self.nodes[n].id;
+        if matches!(result, SnapshotResult::Saved(_) | SnapshotResult::Received { .. }) {
+            let size = self.replica(n).snapshot_store.size();
+            self.report(n, Input::SnapshotSize(size));
+        }
         match result {
             SnapshotResult::Saved(meta) => {
                 self.observed.stats.snapshots += 1;
@@ -79,8 +83,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
             SnapshotResult::Piece(piece) => self.report(n, Input::Piece(piece)),
             SnapshotResult::Progress(progress) => self.report(n, Input::Install(progress)),
             SnapshotResult::Received { meta, state, repair } => {
-                let received = self.replica(n).sequencer.status().receiving;
-                self.observed.overload.received(received.unwrap_or_default());
                 if !self.nodes[n].byzantine {
                     self.observed.agreement.snapshot(id, &meta)?;
                     self.observed.invariants.snapshot(id, &meta);

@@ -138,6 +138,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 format!("checkpoint of index {index}: {}", digest.short())
             }
             Input::Saved(meta) => format!("learns that the snapshot of index {} is durable", meta.index),
+            Input::SnapshotSize(size) => format!("learns that its snapshot has {} bytes", size.0),
+            Input::Records(read) => {
+                format!("read records for {}: {}", self.called(read.peer), read.records.len())
+            }
             Input::Storage(room) => match room {
                 Pressure::Ok => "the disk has space and keeps up".to_owned(),
                 Pressure::Slow => "the disk does not keep up".to_owned(),
@@ -179,10 +183,12 @@ fn kind_of<M>(input: &Input<M>) -> EventKind {
         Input::Message { .. } => EventKind::Receive,
         Input::Propose(_) | Input::Read(_) | Input::TransferLeadership(_) => EventKind::Request,
         Input::Timeout => EventKind::Timer,
-        Input::Durable(_) | Input::Storage(_) => EventKind::Disk,
+        Input::Durable(_) | Input::Storage(_) | Input::Records(_) => EventKind::Disk,
         Input::Applied { .. } | Input::RequestStatuses(_) => EventKind::Store,
-        Input::Checkpointed { .. } | Input::Saved(_) | Input::Piece(_) | Input::Install(_) => {
-            EventKind::Snapshot
-        }
+        Input::Checkpointed { .. }
+        | Input::Saved(_)
+        | Input::SnapshotSize(_)
+        | Input::Piece(_)
+        | Input::Install(_) => EventKind::Snapshot,
     }
 }

@@ -1,0 +1,100 @@
+//! The log on disk, as protocols see it: how long it grows, how it is read back, and how it is recovered.
+//!
+//! Memory holds only the tail of the log. A peer that is further behind is served from disk ([`RecordRequest`]), and a
+//! replica that restarts executes the older slots while it reads them ([`Recovered`]).
+
+use std::fmt;
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use super::Committed;
+use super::snapshot::SnapshotMeta;
+use crate::{Lsn, NodeId};
+
+/// The size of the newest durable snapshot in bytes; zero if there is none. The limits of the log are in proportion to
+/// it, so that a write costs the same whatever the size of the state (Ongaro's dissertation, §5.1.2).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SnapshotSize(pub usize);
+
+impl SnapshotSize {
+    /// The bytes of log after which the next snapshot is due. While the state keeps its size, a byte of log costs 1.5
+    /// bytes of snapshot. A longer log would cost fewer, but a restart would take longer.
+    pub const fn next_snapshot_after(self) -> usize {
+        self.0 / 3 * 2
+    }
+
+    /// The bytes of log that every replica keeps before its snapshot, for peers of which it does not know yet that they
+    /// are behind.
+    pub const fn tail(self) -> usize {
+        self.0 / 8
+    }
+
+    /// The bytes of log that are kept for a peer that is known to be behind. If it has missed more, the snapshot is
+    /// smaller.
+    pub const fn most_missed(self) -> usize {
+        self.0
+    }
+
+    /// The same for a peer that is receiving a snapshot, or the log after it. Another snapshot would not help it, so
+    /// this only protects the disk from a peer that is slower than the writes.
+    pub const fn most_missed_after_snapshot(self) -> usize {
+        self.0.saturating_mul(4)
+    }
+}
+
+/// A request to read durable records back from the log, to send their content to a peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecordRequest {
+    /// The peer that they are for. Returned with the records.
+    pub peer: NodeId,
+    /// Their numbers.
+    pub ranges: Vec<RangeInclusive<Lsn>>,
+}
+
+/// The answer to a [`RecordRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReadRecords {
+    /// The peer that they are for.
+    pub peer: NodeId,
+    /// The encoded records, in the order of the request. Empty if they cannot be read for now, or were deleted in the
+    /// meantime.
+    pub records: Vec<Bytes>,
+}
+
+/// The contents of a replica's disk.
+pub struct Recovered<'a, R> {
+    /// The newest durable snapshot. The state machine has already been loaded from it.
+    pub snapshot: Option<SnapshotMeta>,
+    /// Its size.
+    pub snapshot_size: SnapshotSize,
+    /// All records that are still in the log, in order. Some may be older than the snapshot. Together, they may be as
+    /// large as the state.
+    pub records: Box<dyn Iterator<Item = (Lsn, R)> + 'a>,
+    /// The number of the next record.
+    pub next_lsn: Lsn,
+    /// Executes the slot after the snapshot, or after the last one that it was called with. A protocol passes it the
+    /// slots that its records show to be committed, so that it need not keep them in memory.
+    /// [`Output::committed`](super::Output::committed) continues after the last of them.
+    pub execute: Box<dyn FnMut(Committed) + 'a>,
+}
+
+/// An empty disk.
+impl<'a, R: 'a> Default for Recovered<'a, R> {
+    fn default() -> Self {
+        Self {
+            snapshot: None,
+            snapshot_size: SnapshotSize::default(),
+            records: Box::new(std::iter::empty()),
+            next_lsn: Lsn::ZERO.next(),
+            execute: Box::new(drop),
+        }
+    }
+}
+
+impl<R> fmt::Debug for Recovered<'_, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("Recovered");
+        fields.field("snapshot", &self.snapshot).field("next_lsn", &self.next_lsn).finish_non_exhaustive()
+    }
+}

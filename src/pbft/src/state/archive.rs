@@ -1,0 +1,106 @@
+//! [`Archive`]: where in the log on disk the executed slots are.
+//!
+//! Memory holds the slots since the second-to-last stable checkpoint. A replica that is further behind gets the same
+//! messages as one that is slightly behind, read from disk: the COMMITs that decided each slot, and on request its
+//! batch. It checks them as it checks any others, so it need not trust their sender.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use consensusctl_core::{Digest, Lsn};
+
+use super::record::Record;
+use crate::message::Sequence;
+
+/// The executed slots that the log still has, without a gap. It learns about them from the records that are written, or
+/// read after a restart.
+#[derive(Debug, Default)]
+pub(crate) struct Archive {
+    /// The slot before the first.
+    base: Sequence,
+    /// The size of all records up to that slot, in bytes, since this replica started.
+    base_end: usize,
+    slots: VecDeque<ArchivedSlot>,
+    /// The size of all records so far.
+    end: usize,
+    /// The records with the batches of later slots.
+    batches: BTreeMap<(Sequence, Digest), Lsn>,
+    /// The last [`Record::Decision`].
+    decision: Option<(Sequence, Lsn)>,
+}
+
+/// The records of a slot. The log may have been cut between them, or written by a version that kept no COMMITs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ArchivedSlot {
+    pub(crate) decision: Option<Lsn>,
+    pub(crate) batch: Option<Lsn>,
+    /// The size of all records up to its last one.
+    end: usize,
+}
+
+impl Archive {
+    /// Notes the next record of the log.
+    pub(crate) fn note(&mut self, lsn: Lsn, record: &Record) {
+        self.end += record.size();
+        match record {
+            Record::PrePrepare { pre_prepare, batch: Some(_) } => {
+                self.batches.insert((pre_prepare.body.sequence, pre_prepare.body.digest), lsn);
+            }
+            Record::Decision { sequence, .. } => self.decision = Some((*sequence, lsn)),
+            // After a repair, slots are executed again.
+            Record::Committed { sequence, digest, batch } if *sequence > self.last() => {
+                if *sequence > self.last().next() {
+                    // The slots in between came with a state.
+                    self.forget(Sequence(sequence.0 - 1));
+                }
+                let decision = self.decision.filter(|(of, _)| of == sequence).map(|(_, lsn)| lsn);
+                let batch =
+                    batch.as_ref().map(|_| lsn).or_else(|| self.batches.get(&(*sequence, *digest)).copied());
+                self.slots.push_back(ArchivedSlot { decision, batch, end: self.end });
+                self.forget_batches(*sequence);
+            }
+            _ => {}
+        }
+    }
+
+    /// The slot before the first.
+    pub(crate) fn base(&self) -> Sequence {
+        self.base
+    }
+
+    fn last(&self) -> Sequence {
+        Sequence(self.base.0 + self.slots.len() as u64)
+    }
+
+    pub(crate) fn get(&self, sequence: Sequence) -> Option<ArchivedSlot> {
+        self.slots.get(sequence.0.checked_sub(self.base.0 + 1)? as usize).copied()
+    }
+
+    /// The size of the records since a slot, in bytes; `None` if slots after it are missing.
+    pub(crate) fn bytes_since(&self, sequence: Sequence) -> Option<usize> {
+        let end = self.get(sequence).map(|slot| slot.end);
+        let end = end.unwrap_or(if sequence > self.base { self.end } else { self.base_end });
+        (sequence >= self.base).then_some(self.end - end)
+    }
+
+    /// The last slot that can be forgotten while at least `keep` bytes of records up to `saved` stay.
+    pub(crate) fn before_tail(&self, saved: Sequence, keep: usize) -> Sequence {
+        let Some(last) = self.get(saved) else { return saved };
+        Sequence(
+            self.base.0 + self.slots.partition_point(|slot| slot.end.saturating_add(keep) <= last.end) as u64,
+        )
+    }
+
+    /// Forgets the slots up to this one.
+    pub(crate) fn forget(&mut self, sequence: Sequence) {
+        if sequence > self.base {
+            self.base_end = self.get(sequence).map_or(self.end, |slot| slot.end);
+            self.slots.drain(..(sequence.min(self.last()).0 - self.base.0) as usize);
+            self.base = sequence;
+            self.forget_batches(sequence);
+        }
+    }
+
+    fn forget_batches(&mut self, sequence: Sequence) {
+        self.batches = self.batches.split_off(&(sequence.next(), Digest::default()));
+    }
+}

@@ -1,0 +1,145 @@
+//! Reading records back from a log that is open: for recovery, and for peers that are behind.
+
+use std::collections::VecDeque;
+use std::ops::{Range, RangeInclusive};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use consensusctl_core::Lsn;
+
+use super::segment::{Batch, Parsed, Salt, parse_batch, records_of, segment_path};
+use crate::disk::{Disk, OpenMode};
+use crate::error::{WalError, cannot};
+
+/// A span ends once it has this fraction of a segment: 64 KiB by default. Each span takes 56 bytes of memory.
+const SPANS_PER_SEGMENT: u64 = 128;
+
+/// Consecutive batches of one segment, which are read together.
+#[derive(Clone, Debug)]
+struct Span {
+    records: Range<Lsn>,
+    segment: u64,
+    salt: Salt,
+    bytes: Range<u64>,
+}
+
+/// Reads the records of a [`Wal`](crate::Wal), on any thread and while the log is being written. Clones share the
+/// index of the log.
+#[derive(Clone, Debug)]
+pub struct LogReader {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    span_bytes: u64,
+    /// Where the records of the segments that are still needed are, in order. Never locked during I/O.
+    spans: Arc<Mutex<VecDeque<Span>>>,
+}
+
+impl LogReader {
+    pub(super) fn new(disk: Arc<dyn Disk>, dir: &Path, segment_bytes: u64) -> Self {
+        Self {
+            disk,
+            dir: dir.to_owned(),
+            span_bytes: segment_bytes / SPANS_PER_SEGMENT,
+            spans: Arc::default(),
+        }
+    }
+
+    /// Notes the next batch of the log.
+    pub(super) fn add(&self, segment: u64, salt: Salt, batch: &Batch) {
+        let mut spans = self.spans();
+        match spans.back_mut() {
+            Some(last) if last.segment == segment && batch.end() - last.bytes.start <= self.span_bytes => {
+                (last.records.end, last.bytes.end) = (batch.next_lsn(), batch.end());
+            }
+            _ => {
+                let (records, bytes) = (batch.first..batch.next_lsn(), batch.offset..batch.end());
+                spans.push_back(Span { records, segment, salt, bytes });
+            }
+        }
+    }
+
+    /// Forgets the oldest segment, before it is removed or recycled.
+    pub(super) fn retire(&self, segment: u64) {
+        let mut spans = self.spans();
+        while spans.pop_front_if(|span| span.segment == segment).is_some() {}
+    }
+
+    /// The records in these ranges, which are read as the iterator advances. Those that are no longer in the log are
+    /// left out, together with the rest of their range. The iterator ends after an error, such as a batch that no longer
+    /// matches its checksum.
+    pub fn read(
+        &self,
+        ranges: Vec<RangeInclusive<Lsn>>,
+    ) -> impl Iterator<Item = Result<(Lsn, Bytes), WalError>> + '_ {
+        let mut wanted = VecDeque::from(ranges);
+        // The records of the span that was read last.
+        let mut read: Vec<(Lsn, Bytes)> = Vec::new();
+        std::iter::from_fn(move || {
+            loop {
+                let Some((lsn, last)) = wanted.pop_front().map(RangeInclusive::into_inner) else {
+                    break None;
+                };
+                if lsn > last {
+                    continue;
+                }
+                let find =
+                    |read: &[(Lsn, Bytes)]| read.get(lsn.0.checked_sub(read.first()?.0.0)? as usize).cloned();
+                if find(&read).is_none() {
+                    match self.read_around(lsn) {
+                        Ok(records) => read = records,
+                        Err(error) => {
+                            wanted.clear();
+                            break Some(Err(error));
+                        }
+                    }
+                }
+                if let Some(record) = find(&read) {
+                    wanted.push_front(lsn.next()..=last);
+                    break Some(Ok(record));
+                }
+            }
+        })
+    }
+
+    /// The records of the span that has this one; none if it is not in the log.
+    fn read_around(&self, lsn: Lsn) -> Result<Vec<(Lsn, Bytes)>, WalError> {
+        let Some(span) = self.span_of(lsn) else { return Ok(Vec::new()) };
+        // The segment may have been removed or recycled in the meantime. Its checksums then have another salt.
+        self.read_span(&span).or_else(|error| self.span_of(lsn).map_or(Ok(Vec::new()), |_| Err(error)))
+    }
+
+    fn span_of(&self, lsn: Lsn) -> Option<Span> {
+        let spans = self.spans();
+        let span = spans.get(spans.partition_point(|span| span.records.end <= lsn))?;
+        span.records.contains(&lsn).then(|| span.clone())
+    }
+
+    fn read_span(&self, span: &Span) -> Result<Vec<(Lsn, Bytes)>, WalError> {
+        let path = segment_path(&self.dir, span.segment);
+        let file = self.disk.open(&path, OpenMode::Read).map_err(cannot("open", &path))?;
+        let mut buf = vec![0; (span.bytes.end - span.bytes.start) as usize];
+        file.read_at(span.bytes.start, &mut buf).map_err(cannot("read", &path))?;
+        let (mut records, mut offset, mut next) = (Vec::new(), 0, span.records.start);
+        while next < span.records.end {
+            match parse_batch(&buf, offset, span.salt) {
+                Parsed::Valid(batch) if batch.first == next => {
+                    records.extend(records_of(&buf, &batch));
+                    (offset, next) = (batch.end(), batch.next_lsn());
+                }
+                _ => {
+                    let offset = span.bytes.start + offset;
+                    let why =
+                        format!("the batch with record {next}, at offset {offset}, can no longer be read");
+                    return Err(WalError::Damaged { path, why });
+                }
+            }
+        }
+        Ok(records)
+    }
+
+    fn spans(&self) -> MutexGuard<'_, VecDeque<Span>> {
+        // No change of the list can panic halfway.
+        self.spans.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
