@@ -21,11 +21,13 @@
 //!   waiting. Replies are compared command by command, because replicas may group the results differently.
 //! - The client sends a request to all replicas if it does not know the view yet, and once in a while, so that the
 //!   backups can judge the primary. It does not do so for large requests (TOCS §5.1.5).
+//! - Its timer follows the latency, and the bytes that it sends and repeats are limited (see `congestion`).
 //! - If f + 1 replicas contradict an answer, the client sends it to the replicas, which would not learn of it otherwise
 //!   (see `observers::dispute`).
 //! - Reads are ordered like writes (unlike §5.1.3). Optimised reads need a larger quorum, which a Byzantine primary
 //!   could block forever.
 
+mod congestion;
 mod limits;
 mod queue;
 mod state;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::{
-    Backoff, ClientOutput, ClientSetup, Distrust, NodeId, Outcome, Proposal, RejectReason, Rejection,
-    RequestId, Time,
+    ClientOutput, ClientSetup, Distrust, NodeId, Outcome, Proposal, RejectReason, Rejection, RequestId, Time,
 };
 
+use super::congestion::Congestion;
 use super::limits::REQUEST_SPAN;
 use super::queue::Queue;
 use super::votes::{ReportedViews, Votes};
@@ -28,9 +28,6 @@ const DISPUTE_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between two requests for later members.
 const FETCH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The longest retry interval of a request, as a multiple of the first one.
-const MAX_RETRY_FACTOR: u32 = 8;
-
 /// A PBFT client.
 #[derive(Debug)]
 pub struct Client {
@@ -47,7 +44,7 @@ pub struct Client {
     asked_members: Option<Time>,
     signer: Signer,
     checker: Checker,
-    retry: Duration,
+    congestion: Congestion,
     request_timeout: Duration,
     /// The commands that have not been sent yet.
     queue: Queue,
@@ -82,6 +79,13 @@ struct SentRequest {
     request: Signed<Request>,
     /// The number of its commands that have no result yet.
     open: usize,
+    /// The size of all its commands.
+    bytes: usize,
+    sent_at: Time,
+    /// The view in which it was sent, if that was known.
+    view: Option<View>,
+    /// Whether only that view's primary has got it.
+    is_private: bool,
     retry_at: Time,
     doublings: u32,
 }
@@ -121,7 +125,7 @@ impl Client {
             asked_members: None,
             signer,
             checker,
-            retry,
+            congestion: Congestion::new(retry),
             request_timeout,
             queue: Queue::default(),
             commands: BTreeMap::new(),
@@ -260,12 +264,12 @@ impl Client {
         }
     }
 
-    /// Sends the queued commands in requests that are as large as possible, as far as the span allows.
+    /// Sends the queued commands in requests that are as large as possible, as far as the span and the window allow.
     fn send_queued(&mut self, now: Time, out: &mut Out) {
         if self.asked_members.is_none() && self.queue.has_any() {
             self.ask_for_members(now, out);
         }
-        loop {
+        while self.congestion.has_room() {
             let oldest = self.commands.keys().next().copied();
             let taken = self.queue.take(oldest);
             let Some(first) = taken.first() else { return };
@@ -277,20 +281,22 @@ impl Client {
                 commands: commands.collect(),
             };
             let request = self.signer.sign(body);
-            self.send(now, &request, out);
-            self.remember(now, &taken, request);
+            let is_private = self.send(now, &request, out);
+            self.remember(now, &taken, request, is_private);
         }
     }
 
     /// Sends a request to the primary. Sends it to all replicas if the view is unknown, because the first primary may
-    /// have been replaced long ago, and once per [`BROADCAST_INTERVAL`].
-    fn send(&mut self, now: Time, request: &Signed<Request>, out: &mut Out) {
+    /// have been replaced long ago, and once per [`BROADCAST_INTERVAL`]. Returns whether only the primary gets it.
+    fn send(&mut self, now: Time, request: &Signed<Request>, out: &mut Out) -> bool {
         let recently = self.last_broadcast.is_some_and(|last| now.since(last) < BROADCAST_INTERVAL);
         let Some(view) = self.confirmed_view().filter(|_| recently) else {
             self.last_broadcast = Some(now);
-            return self.send_to_all(request, out);
+            self.send_to_all(request, out);
+            return false;
         };
         out.messages.push((self.members.quorum.primary(view), Message::Request(request.clone())));
+        true
     }
 
     fn send_to_all(&self, request: &Signed<Request>, out: &mut Out) {
@@ -298,7 +304,13 @@ impl Client {
         out.messages.extend(self.members.quorum.members().iter().map(to_each));
     }
 
-    fn remember(&mut self, now: Time, taken: &[(Time, Proposal)], request: Signed<Request>) {
+    fn remember(
+        &mut self,
+        now: Time,
+        taken: &[(Time, Proposal)],
+        request: Signed<Request>,
+        is_private: bool,
+    ) {
         let number = self.next_request;
         self.next_request += 1;
         for (deadline, proposal) in taken {
@@ -307,9 +319,23 @@ impl Client {
             let command = SentCommand { request: number, deadline: *deadline, votes: Votes::default() };
             self.commands.insert(counter, command);
         }
-        let retry_at = now + self.retry;
+        let bytes = taken.iter().map(|(_, proposal)| proposal.command.len()).sum();
+        self.congestion.on_sent(bytes);
+        let (retry_at, view) = (now + self.congestion.timer(0), self.confirmed_view());
         self.retries.insert((retry_at, number));
-        self.requests.insert(number, SentRequest { request, open: taken.len(), retry_at, doublings: 0 });
+        self.requests.insert(
+            number,
+            SentRequest {
+                request,
+                open: taken.len(),
+                bytes,
+                sent_at: now,
+                view,
+                is_private,
+                retry_at,
+                doublings: 0,
+            },
+        );
     }
 
     pub(crate) fn on_reply(&mut self, now: Time, reply: Signed<Reply>, out: &mut Out) {
@@ -322,6 +348,7 @@ impl Client {
         if !self.trusts(&self.members) {
             return;
         }
+        let before = self.confirmed_view();
         self.views.insert(replica, view);
         for (counter, result) in results {
             let Some(command) = self.commands.get_mut(counter) else { continue };
@@ -329,10 +356,17 @@ impl Client {
             // Large answers are not kept. If this client asked again too early, the replicas may have dropped an answer
             // that is still on its way. So only the deadline ends the wait.
             if votes >= self.members.quorum.weak() && *result != Outcome::Forgotten {
-                let command = self.forget(*counter).expect("the command is outstanding");
+                let command = self.forget(*counter, Some(now)).expect("the command is outstanding");
                 self.dispute(now, &command.votes, result, out);
                 self.accept(*counter, result.clone(), out);
             }
+        }
+        if let Some(view) = self.confirmed_view().filter(|view| Some(*view) > before) {
+            // The budget of retries would hold these back for long.
+            let lost = self.requests.values().filter(|sent| sent.is_private);
+            out.messages.extend(
+                lost.map(|sent| (self.members.quorum.primary(view), Message::Request(sent.request.clone()))),
+            );
         }
         self.send_queued(now, out);
     }
@@ -365,11 +399,16 @@ impl Client {
     pub(crate) fn run_timers(&mut self, now: Time, out: &mut Out) {
         while let Some((_, counter)) = self.deadlines.first().copied().filter(|(at, _)| *at <= now) {
             let never_sent = !self.commands.contains_key(&counter);
-            self.forget(counter);
+            self.forget(counter, None);
             self.reject(counter, RejectReason::TimedOut, never_sent, out);
         }
         while let Some((_, number)) = self.retries.first().copied().filter(|(at, _)| *at <= now) {
-            self.send_again(now, number, out);
+            let is_oldest = self.requests.keys().next() == Some(&number);
+            if self.congestion.admit_retry(now, self.requests[&number].bytes, is_oldest) {
+                self.send_again(now, number, out);
+            } else {
+                self.set_timer(now, number);
+            }
         }
         self.send_queued(now, out);
     }
@@ -378,17 +417,21 @@ impl Client {
     /// that the request is waiting.
     fn send_again(&mut self, now: Time, number: u64, out: &mut Out) {
         let sent = self.requests.get_mut(&number).expect("a request with a retry timer is kept");
-        self.retries.remove(&(sent.retry_at, number));
-        let backoff = Backoff { first: self.retry, limit: self.retry.saturating_mul(MAX_RETRY_FACTOR) };
-        sent.doublings = sent.doublings.saturating_add(1);
-        sent.retry_at = now + backoff.delay(sent.doublings);
-        self.retries.insert((sent.retry_at, number));
+        (sent.doublings, sent.is_private) = (sent.doublings.saturating_add(1), false);
         let request = sent.request.clone();
         self.send_to_all(&request, out);
+        self.set_timer(now, number);
     }
 
-    /// Removes a command that has a result or has timed out. Returns it if it was sent.
-    fn forget(&mut self, counter: u64) -> Option<SentCommand> {
+    fn set_timer(&mut self, now: Time, number: u64) {
+        let sent = self.requests.get_mut(&number).expect("a request with a retry timer is kept");
+        self.retries.remove(&(sent.retry_at, number));
+        sent.retry_at = now + self.congestion.timer(sent.doublings);
+        self.retries.insert((sent.retry_at, number));
+    }
+
+    /// Removes a command that was `answered` at this time, or has timed out. Returns it if it was sent.
+    fn forget(&mut self, counter: u64, answered: Option<Time>) -> Option<SentCommand> {
         let Some(command) = self.commands.remove(&counter) else {
             let deadline = self.queue.remove(counter).expect("the command was sent or is queued");
             self.deadlines.remove(&(deadline, counter));
@@ -399,6 +442,8 @@ impl Client {
             self.requests.get_mut(&command.request).expect("the request of an outstanding command is kept");
         sent.open -= 1;
         if sent.open == 0 {
+            let answered = answered.filter(|_| sent.view == self.views.confirmed(self.members.quorum.weak()));
+            self.congestion.on_ended(sent.bytes, answered.map(|now| now.since(sent.sent_at)));
             self.retries.remove(&(sent.retry_at, command.request));
             self.requests.remove(&command.request);
         }

@@ -435,3 +435,32 @@ fn a_contradicted_reply_is_sent_to_the_other_replicas_once_per_interval() {
     harness.replies([2, 3], 4, "yes");
     assert_eq!(harness.disputed, [], "a forgotten result is not disputed");
 }
+
+#[test]
+fn the_retry_timer_follows_the_latency_up_to_a_limit() {
+    for (latency, timer) in [(RETRY / 4, RETRY), (3 * RETRY, 6 * RETRY), (20 * RETRY, 8 * RETRY)] {
+        let mut harness = Harness::new(4);
+        for counter in 1..=5 {
+            harness.propose([counter]);
+            harness.wait(latency);
+            harness.replies([1, 2], counter, "a");
+        }
+        harness.propose([6]);
+        assert_eq!(harness.client.next_deadline(), Some(harness.now + timer));
+    }
+}
+
+#[test]
+fn large_commands_wait_for_the_window_and_their_retries_for_the_budget() {
+    let mut harness = Harness::new(4);
+    harness.propose_bytes(1..=6, REQUEST_BYTES);
+    assert_eq!(harness.counters(), [[1], [2], [3], [4]]);
+    harness.sent.clear();
+    harness.wait(RETRY);
+    assert_eq!(harness.counters(), [[1]; 4], "only the oldest is repeated");
+    harness.sent.clear();
+    harness.reply(2, 1, &[(1, Some("a"))]);
+    harness.reply(3, 1, &[(1, Some("a"))]);
+    assert_eq!(harness.counters(), [[2], [3], [4], [5]]);
+    assert_eq!(harness.receivers(), [2; 4], "the next primary gets the others at once");
+}

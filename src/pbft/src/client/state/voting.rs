@@ -20,7 +20,7 @@ impl VotingClient for Client {
     }
 
     fn start_incarnation(&mut self, incarnation: u64) {
-        let timeouts = (self.retry, self.request_timeout);
+        let timeouts = (self.congestion.retry(), self.request_timeout);
         let fresh =
             Self::start(self.signer.clone(), incarnation, timeouts, &self.options, self.checker.clone());
         *self = Self {

@@ -1,0 +1,88 @@
+//! [`Congestion`]: keeps a client from adding to an overload.
+//!
+//! A retry goes to all replicas, which relay it to the primary. If requests are late because the cluster is busy, that
+//! makes it busier. So the retry timer follows the latency, retries have a budget, and commands wait in the client
+//! instead of at the primary, where backups would take their delay for a fault. None of this lets a faulty primary stay
+//! much longer: the timer has a limit, and the oldest request is always sent again.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use consensusctl_core::{Backoff, Time};
+
+use super::limits::REQUEST_BYTES;
+
+/// The longest retry interval of a request, as a multiple of the shortest.
+const MAX_RETRY_FACTOR: u32 = 8;
+
+/// The number of latencies whose median the retry timer follows.
+const SAMPLES: usize = 9;
+
+/// The largest window, in bytes. The smallest has room for one request.
+const MAX_WINDOW: usize = 16 * REQUEST_BYTES;
+
+/// What a client has measured, and what it has sent.
+#[derive(Debug)]
+pub(super) struct Congestion {
+    /// The shortest retry interval.
+    retry: Duration,
+    /// Those of the last requests, the oldest first.
+    latencies: VecDeque<Duration>,
+    /// While the outstanding requests have this many bytes, no other is sent.
+    window: usize,
+    outstanding: usize,
+    /// When the current interval of the budget began, and the bytes of the retries since then.
+    retried: (Time, usize),
+}
+
+impl Congestion {
+    pub(super) fn new(retry: Duration) -> Self {
+        let latencies = [Duration::ZERO; SAMPLES].into();
+        Self { retry, latencies, window: 4 * REQUEST_BYTES, outstanding: 0, retried: (Time::ZERO, 0) }
+    }
+
+    pub(super) fn retry(&self) -> Duration {
+        self.retry
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.outstanding < self.window
+    }
+
+    pub(super) fn on_sent(&mut self, bytes: usize) {
+        self.outstanding += bytes;
+    }
+
+    /// A request is no longer outstanding. It has a `latency` if it was answered in the view in which it was sent. The
+    /// window shrinks while that is more than half the shortest retry interval, and grows otherwise.
+    pub(super) fn on_ended(&mut self, bytes: usize, latency: Option<Duration>) {
+        self.outstanding -= bytes;
+        let Some(latency) = latency else { return };
+        self.latencies.pop_front();
+        self.latencies.push_back(latency);
+        let window = if latency > self.retry / 2 {
+            self.window.saturating_sub(bytes / 2)
+        } else {
+            self.window + bytes / 8
+        };
+        self.window = window.clamp(REQUEST_BYTES, MAX_WINDOW);
+    }
+
+    /// How long to wait for a request that was already sent again this many times.
+    pub(super) fn timer(&self, retries: u32) -> Duration {
+        let mut latencies: [Duration; SAMPLES] = std::array::from_fn(|at| self.latencies[at]);
+        let (_, median, _) = latencies.select_nth_unstable(SAMPLES / 2);
+        let first = self.retry.max(median.saturating_mul(2));
+        Backoff { first, limit: self.retry.saturating_mul(MAX_RETRY_FACTOR) }.delay(retries)
+    }
+
+    /// Whether a retry fits into the budget, which is one large request in each interval. If so, it is counted.
+    pub(super) fn admit_retry(&mut self, now: Time, bytes: usize, is_oldest: bool) -> bool {
+        if now.since(self.retried.0) >= self.retry {
+            self.retried = (now, 0);
+        }
+        let is_admitted = is_oldest || self.retried.1 < REQUEST_BYTES;
+        self.retried.1 += if is_admitted { bytes } else { 0 };
+        is_admitted
+    }
+}
