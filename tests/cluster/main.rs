@@ -9,6 +9,7 @@ mod crowd;
 mod faults;
 mod hosts;
 mod interrupted;
+mod large_reads;
 mod large_states;
 mod leases;
 mod membership;

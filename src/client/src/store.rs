@@ -140,7 +140,7 @@ impl Client {
         client
     }
 
-    /// Reads a key or a range of keys.
+    /// Reads a key or a range of keys. Use [`Pages`](consensusctl_kv::Pages) for a result of more than 60 MiB.
     pub async fn get(&self, range: RangeRequest, consistency: Consistency) -> Result<RangeResponse, Error> {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => nodes.get(range, consistency).await,

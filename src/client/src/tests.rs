@@ -89,6 +89,15 @@ impl Kv for TestNode {
         Err(Status::unimplemented("not supported by this test node"))
     }
 
+    type RangeStreamStream = tokio_stream::Empty<Result<pb::RangeStreamResponse, Status>>;
+
+    async fn range_stream(
+        &self,
+        _: Request<pb::RangeRequest>,
+    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+        Err(Status::unimplemented("not supported by this test node"))
+    }
+
     async fn delete_range(
         &self,
         _: Request<pb::DeleteRangeRequest>,

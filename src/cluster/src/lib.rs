@@ -95,6 +95,7 @@ pub use observe::status;
 pub use observe::status::{ClusterStatus, Condition, ObservedNode, StatusCollector, SuspectedNode};
 pub use os::files::open_log;
 pub use os::lock::{Attempt, Lock};
+pub use os::memory::usable_memory;
 pub use os::paths::{ClusterDir, StateDir};
 use os::ports::check_free;
 pub use os::ports::{FreePorts, free_ports, holder, is_loopback, listen, tcp_sockets};

@@ -11,7 +11,6 @@ use consensusctl_server as api;
 use consensusctl_server::registry::Entry;
 use consensusctl_server::{Handle, Node, StoreLimits};
 use consensusctl_wal::{WalError, WalOptions};
-use procfs_core::{FromRead, Meminfo};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -68,6 +67,7 @@ pub struct SupervisedNode {
 pub struct ServerConfig {
     node: NodeConfig,
     store: StoreLimits,
+    call_memory: u64,
 }
 
 /// The configuration of one node of a cluster. Fails if the node's private key or certificate cannot be
@@ -105,8 +105,7 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         disk_fault: start.disk.into(),
         attack,
     };
-    let quota = config.quota_bytes.unwrap_or_else(default_quota);
-    Ok(ServerConfig { node, store: StoreLimits { quota, history: config.history } })
+    Ok(ServerConfig { node, store: config.store_limits(), call_memory: config.call_memory_bytes })
 }
 
 fn cannot_listen(address: &str, error: &io::Error) -> Error {
@@ -130,15 +129,6 @@ fn cannot_start(error: &StartError) -> Error {
     }
 }
 
-/// An eighth of the memory that this machine or container has, so that several nodes on it have enough. If that is
-/// unknown, [`StoreLimits::default`].
-fn default_quota() -> u64 {
-    let machine = Meminfo::from_file("/proc/meminfo").map(|memory| memory.mem_total);
-    let container = std::fs::read_to_string("/sys/fs/cgroup/memory.max").unwrap_or_default();
-    let memory = machine.into_iter().chain(container.trim().parse().ok()).min();
-    memory.map_or_else(|| StoreLimits::default().quota, |memory| memory / 8)
-}
-
 /// A running node and the server on its port.
 #[derive(Debug)]
 pub struct NodeServer {
@@ -158,6 +148,7 @@ impl NodeServer {
         let address =
             address.ok_or_else(|| Error::usage(format!("node {id} is not a member of the cluster")))?;
         let clients = config.node.clients;
+        api::limit_call_memory(config.call_memory);
         // Bind the port first: a node counts its starts, and a start that fails because the port is taken must not
         // count.
         let listener = TcpListener::bind(&address).await.map_err(|error| cannot_listen(&address, &error))?;

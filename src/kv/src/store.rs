@@ -12,9 +12,9 @@ use crate::auth::Auth;
 use crate::auth::authorize::authorize;
 use crate::auth::token::DelegationVerifier;
 use crate::maintenance::alarm::Alarms;
+use crate::maintenance::quota::Quota;
 use crate::maintenance::votes::{Vote, Votes};
 use crate::mvcc::hash::{Domain, Hasher, digest_of_sections};
-use crate::mvcc::history::Size;
 use crate::mvcc::{Mvcc, Sweep};
 use crate::session::{Admission, Sessions};
 use crate::snapshot::StoreSnapshot;
@@ -28,8 +28,8 @@ use crate::{
     StoreConfig, Validity,
 };
 
-/// What a value takes in addition to its content, in bytes.
-pub(crate) const VALUE_MEMORY: u64 = 256;
+/// The alarm of a store that has reached its quota.
+const STORE_IS_FULL: Alarm = Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO };
 
 /// The state that the cluster replicates; see [the crate](crate).
 ///
@@ -44,6 +44,7 @@ pub struct Store {
     pub(crate) auth: Arc<Auth>,
     pub(crate) validity: Validity,
     pub(crate) votes: Votes,
+    pub(crate) quota: Quota,
     pub(crate) config: StoreConfig,
     pub(crate) verifier: DelegationVerifier,
     /// The snapshot of the last [`Op::PinSnapshot`]. Not part of the state itself.
@@ -129,8 +130,17 @@ impl Store {
     /// The approximate memory that all keys and values take, in bytes, including old revisions. Deletions do not count:
     /// they take memory until the next compaction, but must always be possible.
     pub fn memory(&self) -> u64 {
-        let Size { bytes, values } = self.mvcc.tree.size();
-        bytes + VALUE_MEMORY * values
+        self.mvcc.tree.size().memory()
+    }
+
+    /// The most [memory](Self::memory) that the store may need, in bytes. `None` until enough members have voted on it.
+    pub fn quota(&self) -> Option<u64> {
+        self.quota.bytes
+    }
+
+    /// The quota that a member has voted for, in bytes.
+    pub fn quota_of(&self, member: NodeId) -> Option<u64> {
+        self.quota.votes.get(&member).copied()
     }
 
     /// Whether large deletions have left no work for the background.
@@ -234,8 +244,11 @@ impl Store {
                     return Ok(Response::Alarm(AlarmResponse { revision, alarms: Vec::new() }));
                 }
                 self.votes.withdraw(|vote| &mut vote.no_space);
-                probe!("the members agree that the quota is reached");
-                self.alarm(AlarmOp::Raise(Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO }))
+                self.alarm(AlarmOp::Raise(STORE_IS_FULL))
+            }
+            Maintenance::Quota(bytes) => {
+                self.quota.cast(member, bytes, needed);
+                Ok(Response::Auth(AuthResponse { revision, result: AuthResult::Done }))
             }
             Maintenance::Raise(alarm) if self.config.trusts_nodes => self.alarm(AlarmOp::Raise(alarm)),
             Maintenance::Raise(_) => Err(KvError::PermissionDenied),
@@ -271,6 +284,7 @@ impl Store {
     pub(crate) fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
         self.mvcc.leases.change_members(&self.config.members, &members);
         self.votes.0.retain(|member, _| members.contains(member));
+        self.quota.votes.retain(|member, _| members.contains(member));
         (self.config.members, self.config.expiry_votes) = (members.into(), expiry_votes);
     }
 
@@ -298,6 +312,11 @@ impl Store {
     fn execute_admitted(&mut self, op: &Op, context: &mut Context<'_>) -> Reply {
         check(op, self.config.max_scans)?;
         self.alarms.check(op)?;
+        if self.quota.is_exceeded_by(op, &self.mvcc) {
+            probe!("a write would exceed the quota");
+            self.alarms.0.insert(STORE_IS_FULL);
+            return Err(KvError::NoSpace);
+        }
         // A refused command must change nothing, so a write whose result is too large is undone.
         let before = op.may_write_and_return_much().then(|| self.mvcc.clone());
         let was_settled = self.is_settled();
@@ -435,6 +454,7 @@ impl Store {
             auth: Arc::clone(&self.auth),
             validity: self.validity,
             votes: self.votes.clone(),
+            quota: self.quota.clone(),
             sessions_opened: self.sessions.opened,
             session_uses: self.sessions.uses,
             lease_renewals: self.mvcc.leases.renewals,
@@ -466,6 +486,7 @@ pub(crate) struct StateSummary {
     pub(crate) lease_renewals: u64,
     pub(crate) validity: Validity,
     pub(crate) votes: Votes,
+    pub(crate) quota: Quota,
     pub(crate) requests: BTreeMap<u32, Digest>,
     pub(crate) sessions: BTreeMap<u64, Digest>,
     pub(crate) leases: BTreeMap<u64, Digest>,
@@ -492,11 +513,13 @@ impl StateSummary {
             .digest(&digest_of_sections(Domain::Sessions, &self.sessions))
             .digest(&digest_of_sections(Domain::Leases, &self.leases))
             .digest(tree);
-        // States of the previous format, which lacks these, keep their digests: replicas have signed them in backups.
-        if self.validity == Validity::default() && self.votes.0.is_empty() {
+        // States of earlier formats, which lack these, keep their digests: replicas have signed them in backups.
+        let has_quota = self.quota != Quota::default();
+        if self.validity == Validity::default() && self.votes.0.is_empty() && !has_quota {
             return hasher.finish();
         }
         let votes = Hasher::new(Domain::Votes).bytes(&self.validity.to_bytes()).bytes(&self.votes.to_bytes());
+        let votes = if has_quota { votes.bytes(&self.quota.to_bytes()) } else { votes };
         hasher.digest(&votes.finish()).finish()
     }
 }

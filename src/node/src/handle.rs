@@ -122,7 +122,8 @@ impl<M: StateMachine> Handle<M> {
         self.shared.parts.fault_model
     }
 
-    pub(crate) fn request_timeout(&self) -> Duration {
+    /// How long a request may take before it is rejected.
+    pub fn request_timeout(&self) -> Duration {
         self.shared.config.request_timeout
     }
 

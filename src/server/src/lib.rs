@@ -87,6 +87,7 @@ pub mod registry;
 mod tests;
 
 pub use admin::exposition::Metrics;
+pub use admission::connection_slots::{DEFAULT_CALL_MEMORY, MIN_CALL_MEMORY, limit_call_memory};
 pub use backend::gateway::GatewayConfig;
 pub use etcd::lock::HeldLock;
 pub use listener::{ServeError, serve, serve_gateway};

@@ -11,6 +11,7 @@ use consensusctl_cluster::config::key_file::read_private;
 use consensusctl_cluster::keys::Claim;
 use consensusctl_cluster::{ClusterDir, Connector, gateway_connector, keys, listen, serve_gateway};
 use consensusctl_net::tls::ServerTls;
+use consensusctl_server::{DEFAULT_CALL_MEMORY, MIN_CALL_MEMORY, limit_call_memory};
 use serde_json::json;
 
 use super::node::warn_beyond_loopback;
@@ -68,6 +69,9 @@ pub(crate) struct GatewayArgs {
     /// Timeout of a call; keep it below the 5 s timeout of etcd's tools, so that they see why a call failed
     #[arg(long, value_name = "TIME", default_value = "4s", value_parser = positive_duration)]
     timeout: Duration,
+    /// The memory that calls and their messages may take
+    #[arg(long, value_name = "BYTES", default_value_t = DEFAULT_CALL_MEMORY, value_parser = clap::value_parser!(u64).range(MIN_CALL_MEMORY..))]
+    call_memory_bytes: u64,
 }
 
 /// The cluster that a gateway serves, and the connection to it.
@@ -92,6 +96,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: GatewayArgs) -> CliResu
     let options = Options { timeout: args.timeout, ..Options::default() };
     let user = args.user.as_deref().map(log_in_as).transpose()?;
     let connector = upstream.connector.clone().as_user(user);
+    limit_call_memory(args.call_memory_bytes);
     serve_gateway(&connector, options, tls, listener, interrupted).await?;
     tracing::info!("stopped");
     Ok(())

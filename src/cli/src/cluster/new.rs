@@ -135,9 +135,10 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
     };
     let (id, count) = (new_cluster_id(), members.len());
     let head = format!(
-        "# The same on every host of the cluster.\nname = {}\ncluster_id = {id:#018x}\nprotocol = {}\n",
+        "# The same on every host of the cluster.\nname = {}\ncluster_id = {id:#018x}\nprotocol = {}\n{}",
         toml::Value::String(name.to_owned()),
-        toml::Value::String(entry.name.to_owned())
+        toml::Value::String(entry.name.to_owned()),
+        ClusterConfig::generated(entry).store_settings()
     );
     let unsigned = |members: &[(u64, String)]| -> String {
         let section = |(id, address): &(u64, String)| {

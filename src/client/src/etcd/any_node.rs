@@ -23,6 +23,7 @@ use crate::download::Download;
 use crate::error::THIS_CLIENT;
 use crate::login::Login;
 use crate::options::{Consistency, Options};
+use crate::proto::in_one_page;
 use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::kv_client::KvClient;
 use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -128,7 +129,7 @@ impl AnyNode {
             let serializable = consistency == Consistency::Serializable;
             let request = pb::RangeRequest { serializable, ..range.into() };
             let send = |connection| {
-                let request = request.clone();
+                let request = in_one_page(Request::new(request.clone()));
                 async move { kv(connection).range(request).await }
             };
             self.nodes.call(Retry::Always, self.timeouts(), send).await.map(Into::into)
@@ -176,7 +177,7 @@ impl AnyNode {
         tag: Option<SessionTag>,
     ) -> BoxFuture<'_, Result<TxnResponse, Error>> {
         Box::pin(async move {
-            let send = |connection, request| async move { kv(connection).txn(request).await };
+            let send = |connection, request| async move { kv(connection).txn(in_one_page(request)).await };
             let answer = self.call(Op::Txn(txn.clone()), tag, pb::TxnRequest::from(txn), send).await?;
             // The transaction was executed, but an invalid answer does not show what it did.
             TxnResponse::try_from(answer).map_err(|error| Error::Unknown { message: error.to_string() })

@@ -2,10 +2,10 @@
 
 use consensusctl_core::{Digest, NodeId, unhex};
 use consensusctl_kv::SessionTag;
-use tonic::Status;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
+use tonic::{Request, Status};
 
-use super::names::{LEADER, OUTCOME, SESSION, STATE};
+use super::names::{LEADER, ONE_PAGE, OUTCOME, SESSION, STATE};
 use super::requests::Malformed;
 
 /// What an error says about the execution of a command.
@@ -29,6 +29,12 @@ impl Execution {
 /// Marks a write as a session's command.
 pub(crate) fn set_session(metadata: &mut MetadataMap, tag: SessionTag) {
     metadata.insert(SESSION, ascii(&format!("{}-{}", tag.session, tag.sequence)));
+}
+
+/// Marks a read whose result this client could not receive if it were too large for the store.
+pub(crate) fn in_one_page<T>(mut request: Request<T>) -> Request<T> {
+    request.metadata_mut().insert(ONE_PAGE, MetadataValue::from_static("1"));
+    request
 }
 
 /// The session and number of a write, if it has them.

@@ -35,11 +35,13 @@ mod users;
 
 pub(crate) use control::event_of;
 pub use control::status_of;
-pub(crate) use metadata::set_session;
 pub use metadata::{
     Execution, leader_of, outcome_of, session_of, set_leader, set_outcome, set_state, state_of,
 };
-pub use names::{ANONYMOUS, CLUSTER, LEADER, OUTCOME, REASON, REQUIRE_LEADER, SESSION, STATE, TOKEN};
+pub(crate) use metadata::{in_one_page, set_session};
+pub use names::{
+    ANONYMOUS, CLUSTER, LEADER, ONE_PAGE, OUTCOME, REASON, REQUIRE_LEADER, SESSION, STATE, TOKEN,
+};
 pub use reason::{Reason, reason_of, set_reason};
 pub use requests::Malformed;
 pub use responses::{Header, UnexpectedResponse, to_event};

@@ -9,6 +9,10 @@ pub const CLUSTER: &str = "consensusctl-cluster";
 /// On downloads: the digest of the wanted state, in hexadecimal. It must have been pinned before.
 pub const STATE: &str = "consensusctl-state";
 
+/// On reads: refuse a result that is too large for one reply of the store, instead of reading it in pages. The caller
+/// does that itself, if it wants to.
+pub const ONE_PAGE: &str = "consensusctl-one-page";
+
 /// On watches: end the stream if the node has no leader. etcd's name.
 pub const REQUIRE_LEADER: &str = "hasleader";
 

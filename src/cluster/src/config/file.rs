@@ -9,6 +9,7 @@ use std::time::Duration;
 use consensusctl_core::InvalidOption;
 use consensusctl_core::text::counted;
 use consensusctl_net::tls::ClientPolicy;
+use consensusctl_server::MIN_CALL_MEMORY;
 use consensusctl_server::registry::{self, Entry, protocols};
 use serde::Deserialize;
 use toml::Spanned;
@@ -28,12 +29,13 @@ const JSON_HINT: &str = "write it as TOML: `protocol = \"raft\"` and, for each n
                          all settings";
 
 /// The settings outside the protocols' sections that are numbers.
-const NUMBERS: [&str; 8] = [
+const NUMBERS: [&str; 9] = [
     "cluster_id",
     "nodes",
     "base_port",
     "request_timeout_ms",
     "segment_bytes",
+    "call_memory_bytes",
     "quota_bytes",
     "keep_revisions",
     "keep_minutes",
@@ -51,6 +53,7 @@ struct ConfigFile {
     base_port: Option<Spanned<u64>>,
     request_timeout_ms: Option<Spanned<u64>>,
     segment_bytes: Option<Spanned<u64>>,
+    call_memory_bytes: Option<Spanned<u64>>,
     quota_bytes: Option<Spanned<u64>>,
     keep_revisions: Option<Spanned<u64>>,
     keep_minutes: Option<Spanned<u64>>,
@@ -92,6 +95,16 @@ struct FileMember {
 }
 
 impl ClusterConfig {
+    /// The lines that limit the store and its history.
+    pub fn store_settings(&self) -> String {
+        let limits = [
+            ("quota_bytes", self.quota_bytes),
+            ("keep_revisions", self.history.revisions),
+            ("keep_minutes", self.history.time.map(|time| time.as_secs() / 60)),
+        ];
+        limits.into_iter().filter_map(|(name, limit)| Some(format!("{name} = {}\n", limit?))).collect()
+    }
+
     /// Writes the configuration with all defaults spelled out, so that later versions read it the same way.
     pub fn to_toml(&self) -> String {
         let mut text = String::new();
@@ -102,16 +115,8 @@ impl ClusterConfig {
         let _ = writeln!(text, "protocol = {}", quoted(self.protocol));
         let _ = writeln!(text, "request_timeout_ms = {}", self.request_timeout.as_millis());
         let _ = writeln!(text, "segment_bytes = {}", self.segment_bytes);
-        let history = [
-            ("quota_bytes", self.quota_bytes),
-            ("keep_revisions", self.history.revisions),
-            ("keep_minutes", self.history.time.map(|time| time.as_secs() / 60)),
-        ];
-        for (name, limit) in history {
-            if let Some(limit) = limit {
-                let _ = writeln!(text, "{name} = {limit}");
-            }
-        }
+        let _ = writeln!(text, "call_memory_bytes = {}", self.call_memory_bytes);
+        text.push_str(&self.store_settings());
         if let Some(dir) = &self.data_dir {
             let _ = writeln!(text, "data_dir = {}", quoted(&dir.to_string_lossy()));
         }
@@ -198,6 +203,8 @@ pub(super) fn parse(
     config.request_timeout = timeout.map_or(config.request_timeout, Duration::from_millis);
     let segment_bytes = at_least("segment_bytes", file.segment_bytes, MIN_SEGMENT_BYTES)?;
     config.segment_bytes = segment_bytes.unwrap_or(config.segment_bytes);
+    let call_memory = at_least("call_memory_bytes", file.call_memory_bytes, MIN_CALL_MEMORY)?;
+    config.call_memory_bytes = call_memory.unwrap_or(config.call_memory_bytes);
     config.quota_bytes = at_least("quota_bytes", file.quota_bytes, MIN_QUOTA_BYTES)?;
     if let Some(minutes) = &file.keep_minutes {
         if !(1..=MAX_KEEP_MINUTES).contains(minutes.get_ref()) {

@@ -32,12 +32,15 @@ use consensusctl_core::{Configuration, NodeId, PublicKey, TrustedCheckpoint};
 use consensusctl_kv::HistoryLimits;
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_server::registry::{self, Entry};
+use consensusctl_server::{DEFAULT_CALL_MEMORY, StoreLimits};
 use consensusctl_wal::WalOptions;
 pub use draft::{Draft, with_cluster_id};
 pub use edit::{rewrite, write_checkpoint};
 pub use error::ConfigError;
 pub use file::check_address;
 pub use keys::{MAKE_KEYS, parse_key_owner};
+
+use crate::usable_memory;
 
 /// The most nodes in a cluster. More replicas slow every write down without a useful gain in fault tolerance.
 pub const MAX_NODES: usize = 31;
@@ -129,8 +132,10 @@ pub struct ClusterConfig {
     pub request_timeout: Duration,
     /// The size of a log segment on disk, in bytes.
     pub segment_bytes: u64,
-    /// The memory that the store may need, in bytes. `None` for an eighth of the machine's memory.
+    /// The memory that the store may need, in bytes. `None` leaves it as it is; see [`StoreLimits`].
     pub quota_bytes: Option<u64>,
+    /// The memory that the calls of clients may take in each node and gateway, in bytes.
+    pub call_memory_bytes: u64,
     /// How much of the history is kept.
     pub history: HistoryLimits,
     /// Where `consensusctl node` stores its data. A supervised cluster stores everything in its state directory.
@@ -160,12 +165,28 @@ impl ClusterConfig {
             request_timeout: REQUEST_TIMEOUT,
             segment_bytes: WalOptions::default().segment_bytes,
             quota_bytes: None,
+            call_memory_bytes: DEFAULT_CALL_MEMORY,
             history: HistoryLimits::default(),
             data_dir: None,
             log: "info".to_owned(),
             record_events: true,
             options: (protocol.default_options)(),
         }
+    }
+
+    /// The same for a configuration that is written for a user. It has the quota that suits this machine, and compacts the
+    /// history, so that a cluster that is left alone does not reach the quota. Kubernetes needs five minutes of it.
+    pub fn generated(protocol: &'static Entry) -> Self {
+        let config = Self::defaults(protocol);
+        let quota = (config.store_limits().default_quota() >> 20 << 20).max(MIN_QUOTA_BYTES);
+        let history = HistoryLimits { revisions: Some(10_000), time: Some(Duration::from_mins(5)) };
+        Self { quota_bytes: Some(quota), history, ..config }
+    }
+
+    /// The limits of the store of a node in this process.
+    pub(crate) fn store_limits(&self) -> StoreLimits {
+        let memory = usable_memory().unwrap_or(StoreLimits::default().memory);
+        StoreLimits { quota: self.quota_bytes, memory, history: self.history }
     }
 
     /// The registry's entry for the configured protocol.

@@ -52,8 +52,10 @@ pub struct NodeStatus {
     pub digest_at: Option<u64>,
     /// The state machine's revision; 0 unless the application fills it in.
     pub revision: i64,
-    /// The size of the state machine's data in bytes; 0 unless the application fills it in.
+    /// The memory that the state machine's data needs, in bytes; 0 unless the application fills it in.
     pub store_bytes: u64,
+    /// The most that it may need, likewise.
+    pub quota_bytes: u64,
     /// Whether its disk is full, so that it refuses writes.
     pub disk_full: bool,
     /// The members, as of the last slot that it has executed.

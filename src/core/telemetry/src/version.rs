@@ -27,7 +27,7 @@ pub struct WireVersions {
 
 impl WireVersions {
     /// The versions that this program supports.
-    pub const OURS: Self = Self { oldest: 4, newest: 4 };
+    pub const OURS: Self = Self { oldest: 5, newest: 5 };
 
     /// The newest version that both speak, if there is one.
     pub fn agree(self, other: Self) -> Option<u32> {

@@ -65,14 +65,14 @@ pub(crate) fn range(
     Ok(RangeResponse { revision: current, kvs, more, count })
 }
 
-fn is_filtered(request: &RangeRequest) -> bool {
+pub(crate) fn is_filtered(request: &RangeRequest) -> bool {
     request.min_mod_revision != 0
         || request.max_mod_revision != 0
         || request.min_create_revision != 0
         || request.max_create_revision != 0
 }
 
-fn passes(request: &RangeRequest, kv: &KeyValue) -> bool {
+pub(crate) fn passes(request: &RangeRequest, kv: &KeyValue) -> bool {
     let within = |value, min, max| (min == 0 || value >= min) && (max == 0 || value <= max);
     within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
         && within(kv.create_revision, request.min_create_revision, request.max_create_revision)
@@ -80,7 +80,7 @@ fn passes(request: &RangeRequest, kv: &KeyValue) -> bool {
 
 /// Sorts keys that were read in key order. Without a sort order, this sorts in ascending order, but after the limit was
 /// applied, as in etcd. Entries that compare equal stay in key order (etcd does not define their order).
-fn sort(request: &RangeRequest, kvs: &mut [KeyValue]) {
+pub(crate) fn sort(request: &RangeRequest, kvs: &mut [KeyValue]) {
     let by_target = |a: &KeyValue, b: &KeyValue| match request.sort_target {
         SortTarget::Key => a.key.cmp(&b.key),
         SortTarget::Version => a.version.cmp(&b.version),

@@ -1,7 +1,8 @@
-//! Maintenance, which the members request by vote: lease expiry, compaction, alarms and the time.
+//! Maintenance, which the members request by vote: lease expiry, compaction, the quota, alarms and the time.
 
 pub(crate) mod alarm;
 pub(crate) mod auto_compaction;
 pub(crate) mod expiry;
+pub(crate) mod quota;
 pub(crate) mod voter;
 pub(crate) mod votes;

@@ -8,19 +8,54 @@ use crate::{KvError, Maintenance, Store};
 /// How often a member votes on the time while auth is enabled, in seconds. The cluster's clock lags by up to this.
 const TIME_STEP: u64 = 10 * 60;
 
+/// No member votes on a large quota before the store needs this much memory, in bytes, so that the logs of a new cluster
+/// show only what its clients have done.
+const SMALL_STORE: u64 = 1 << 20;
+
+/// More than can be written between two checks, in bytes.
+const LARGE_QUOTA: u64 = 256 << 20;
+
+/// The quota that a member wants, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WantedQuota {
+    /// That of its configuration.
+    Configured(u64),
+    /// That which the cluster has; this one if it has none yet.
+    Default(u64),
+}
+
+impl WantedQuota {
+    /// The size, for a member of a cluster whose quota is `current`.
+    pub fn bytes(self, current: Option<u64>) -> u64 {
+        match self {
+            Self::Configured(bytes) => bytes,
+            Self::Default(bytes) => current.unwrap_or(bytes),
+        }
+    }
+}
+
 /// A member's settings for the store. What it has voted for is in the store, so a vote that was lost is repeated.
 #[derive(Clone, Debug)]
 pub struct MaintenanceVoter {
     member: NodeId,
     compaction: AutoCompaction,
-    /// In bytes.
-    quota: u64,
+    quota: WantedQuota,
 }
 
 impl MaintenanceVoter {
-    /// The voter of a member that keeps this much history, and allows the store `quota` bytes.
-    pub fn new(member: NodeId, history: HistoryLimits, quota: u64) -> Self {
+    /// The voter of a member that keeps this much history, and wants this quota.
+    pub fn new(member: NodeId, history: HistoryLimits, quota: WantedQuota) -> Self {
         Self { member, compaction: AutoCompaction::new(history), quota }
+    }
+
+    /// The quota to vote for, unless the member has done so or can wait. Without a setting, it keeps its vote: if it
+    /// followed the quota, a single other member could move it step by step.
+    fn quota_to_vote_for(&self, store: &Store) -> Option<u64> {
+        let voted = store.quota_of(self.member);
+        let known = voted.or(store.quota());
+        let wanted = self.quota.bytes(known);
+        let can_wait = known.is_none() && store.memory() < SMALL_STORE && wanted >= LARGE_QUOTA;
+        (voted != Some(wanted) && !can_wait).then_some(wanted)
     }
 
     /// What to ask for now. Must be called regularly. `continues` is whether this member drives compactions to their
@@ -28,27 +63,25 @@ impl MaintenanceVoter {
     pub fn next(&mut self, store: &Store, now: Time, wall: WallTime, continues: bool) -> Option<Maintenance> {
         let due = self.compaction.check(now, store.revision(), store.compacted());
         let (vote, seconds) = (store.vote_of(self.member), wall.0 / 1000);
-        let is_full = store.memory() > self.quota;
         // Votes from a time when it had other settings, or a wrong clock, must not add up with those of another
         // misconfigured member.
         let is_outdated = vote.compact > due.unwrap_or(0).max(store.compacted())
-            || (vote.no_space && !is_full)
+            || vote.no_space
             || vote.time >= seconds + TIME_STEP;
         if !store.has_member(self.member) {
             None
         } else if is_outdated {
             Some(Maintenance::Withdraw)
+        } else if let Some(bytes) = self.quota_to_vote_for(store) {
+            Some(Maintenance::Quota(bytes))
         } else if store.auth_status().enabled && seconds >= vote.time + TIME_STEP {
             Some(Maintenance::Time(seconds))
         } else if let Some(due) =
             due.filter(|due| *due > vote.compact && store.refusal() != Some(KvError::Corrupt))
         {
             Some(Maintenance::Compact(due))
-        } else if store.is_compacting() {
-            // There may be space afterwards.
-            continues.then_some(Maintenance::ContinueCompaction)
         } else {
-            (is_full && store.refusal().is_none() && !vote.no_space).then_some(Maintenance::NoSpace)
+            (store.is_compacting() && continues).then_some(Maintenance::ContinueCompaction)
         }
     }
 }
@@ -71,25 +104,35 @@ mod tests {
         for _ in 0..20 {
             store.execute(&Op::Put(PutRequest { key: "k".into(), ..PutRequest::default() })).unwrap();
         }
-        for (member, (revisions, quota)) in (1..).map(NodeId).zip(settings.iter().copied()) {
-            let mut voter = MaintenanceVoter::new(member, HistoryLimits { revisions, time: None }, quota);
-            while let Some(maintenance) = voter.next(&store, Time::ZERO, WallTime(0), true) {
-                store.maintain(member, &maintenance).unwrap();
-            }
+        for (member, (revisions, quota)) in (1..).zip(settings.iter().copied()) {
+            maintain(&mut store, member, revisions, WantedQuota::Configured(quota));
         }
         store
     }
 
+    fn maintain(store: &mut Store, member: u64, revisions: Option<u64>, quota: WantedQuota) {
+        let mut voter = MaintenanceVoter::new(NodeId(member), HistoryLimits { revisions, time: None }, quota);
+        while let Some(maintenance) = voter.next(store, Time::ZERO, WallTime(0), true) {
+            store.maintain(NodeId(member), &maintenance).unwrap();
+        }
+    }
+
     #[test]
     fn a_member_withdraws_the_votes_of_its_former_settings() {
-        for odd in [(Some(1), u64::MAX), (None, 0)] {
-            let mut store = after_maintenance(true, &[odd, (None, u64::MAX), (None, u64::MAX)]);
-            assert_ne!(store.vote_of(NodeId(1)), Vote::default());
-            let mut corrected = MaintenanceVoter::new(NodeId(1), HistoryLimits::default(), u64::MAX);
-            let next = corrected.next(&store, Time::ZERO, WallTime(0), true).unwrap();
-            store.maintain(NodeId(1), &next).unwrap();
-            assert_eq!(store.vote_of(NodeId(1)), Vote::default());
-        }
+        let mut store = after_maintenance(true, &[(Some(1), 0), (None, u64::MAX), (None, u64::MAX)]);
+        assert_ne!(store.vote_of(NodeId(1)), Vote::default());
+        maintain(&mut store, 1, None, WantedQuota::Configured(u64::MAX));
+        assert_eq!((store.vote_of(NodeId(1)), store.quota_of(NodeId(1))), (Vote::default(), Some(u64::MAX)));
+    }
+
+    #[test]
+    fn a_member_without_a_setting_adopts_the_quota_of_the_cluster_and_keeps_it() {
+        let mut store = after_maintenance(true, &[(None, 9000), (None, 9000), (None, u64::MAX)]);
+        store.change_members([1, 4, 5].map(NodeId).into(), 1);
+        assert_eq!(store.quota(), Some(9000));
+        maintain(&mut store, 4, None, WantedQuota::Default(5));
+        maintain(&mut store, 1, None, WantedQuota::Default(7));
+        assert_eq!([store.quota(), store.quota_of(NodeId(4)), store.quota_of(NodeId(1))], [Some(9000); 3]);
     }
 
     #[test]
@@ -99,11 +142,11 @@ mod tests {
             let outcome = |settings: &[_]| {
                 let all: Vec<_> = settings.iter().copied().chain([usual; 4]).take(size).collect();
                 let store = after_maintenance(trusts_nodes, &all);
-                (store.compacted(), store.refusal())
+                (store.compacted(), store.quota())
             };
             assert_eq!(outcome(&[odd]), (-1, None));
             assert_eq!(outcome(&[odd, other]), (16, None), "the longer history is kept");
-            assert_eq!(outcome(&[(None, 0), (None, 0)]), (-1, Some(KvError::NoSpace)));
+            assert_eq!(outcome(&[(None, 0), (None, 0)]), (-1, Some(0)));
         }
     }
 }

@@ -8,7 +8,6 @@ use consensusctl_core::NodeId;
 use imbl::OrdMap;
 
 use super::Model;
-use crate::store::VALUE_MEMORY;
 use crate::{
     Change, Compare, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, ExpiryVote,
     KeyRange, KeyValue, KvError, LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, MAX_LEASE_TTL,
@@ -52,6 +51,13 @@ pub(super) fn writes(txn: &TxnRequest) -> (bool, bool) {
     })
 }
 
+/// The memory that a value takes in addition to its content: 256 bytes, and what is missing to the next length that has
+/// only three significant bits, or consists of whole pages.
+fn overhead(value: &[u8]) -> u64 {
+    let is_class = |length: &usize| length.is_multiple_of(4096) || length >> length.trailing_zeros() < 8;
+    256 + (value.len()..usize::MAX).take_while(|length| !is_class(length)).count() as u64
+}
+
 pub(super) fn contains(KeyRange { key, range_end }: &KeyRange, candidate: &Bytes) -> bool {
     match &range_end[..] {
         [] => candidate == key,
@@ -77,7 +83,28 @@ impl Model {
         let values: Vec<_> =
             versions.iter().filter(|(_, is_deletion)| !is_deletion).map(|(kv, _)| &kv.value).collect();
         let bytes = keys.iter().chain(&values).map(|bytes| bytes.len() as u64).sum();
-        (bytes, bytes + VALUE_MEMORY * values.len() as u64)
+        (bytes, bytes + values.iter().map(|value| overhead(value)).sum::<u64>())
+    }
+
+    /// The most memory that the puts of an operation can take, in bytes.
+    pub(super) fn cost(&self, op: &Op) -> u64 {
+        let branch = |ops: &[TxnOp]| -> u64 {
+            let cost = |op: &TxnOp| match op.clone() {
+                TxnOp::Put(put) => self.cost(&Op::Put(put)),
+                TxnOp::Txn(txn) => self.cost(&Op::Txn(txn)),
+                TxnOp::Range(_) | TxnOp::DeleteRange(_) => 0,
+            };
+            ops.iter().map(cost).sum()
+        };
+        match op {
+            Op::Put(put) => {
+                let kept = self.newest().1.get(&put.key).filter(|_| put.ignore_value);
+                let value = kept.map_or(&put.value, |kv| &kv.value);
+                (put.key.len() + value.len()) as u64 + overhead(value)
+            }
+            Op::Txn(txn) => branch(&txn.success).max(branch(&txn.failure)),
+            _ => 0,
+        }
     }
 
     /// The keys that are attached to a lease.

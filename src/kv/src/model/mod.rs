@@ -54,6 +54,10 @@ pub struct Model {
     users: Users,
     alarms: BTreeSet<Alarm>,
     votes: BTreeMap<NodeId, Vote>,
+    quota: Option<u64>,
+    quota_votes: BTreeMap<NodeId, u64>,
+    /// The memory that compactions have freed since one was last seen to end. The store may still count it.
+    unswept: u64,
 }
 
 impl Default for Model {
@@ -79,6 +83,9 @@ impl Model {
             users: Users::default(),
             alarms: BTreeSet::new(),
             votes: BTreeMap::new(),
+            quota: None,
+            quota_votes: BTreeMap::new(),
+            unswept: 0,
         }
     }
 
@@ -94,6 +101,7 @@ impl Model {
             configuration.ids().filter(|id| trusts_nodes || configuration.is_voter(*id)).collect();
         self.leases.values_mut().for_each(|lease| lease.voters.retain(|voter| members.contains(voter)));
         self.votes.retain(|voter, _| members.contains(voter));
+        self.quota_votes.retain(|voter, _| members.contains(voter));
         let expiry_votes = if trusts_nodes { 1 } else { members.len().div_ceil(3) };
         self.config = StoreConfig { members: members.into(), expiry_votes, trusts_nodes, ..self.config };
     }
@@ -101,7 +109,7 @@ impl Model {
     /// The store becomes the first state of a new cluster: see [`Store::for_new_cluster`](crate::Store::for_new_cluster).
     pub fn restore(&mut self, cluster_id: u64, index: Index) {
         (self.applied, self.users.validity) = (index, self.users.validity.next_epoch(cluster_id));
-        (self.sessions, self.alarms, self.votes) = Default::default();
+        (self.sessions, self.alarms, self.votes, self.quota, self.quota_votes) = Default::default();
         self.leases.values_mut().for_each(|lease| lease.voters.clear());
     }
 
@@ -197,6 +205,7 @@ impl Model {
     fn execute_admitted(&mut self, op: &Op, owner: Owner, actual: &Reply) -> Reply {
         check(op, self.config.max_scans)?;
         self.check_alarms(op)?;
+        self.check_quota(op, actual)?;
         let (revision, most) = (self.revision(), self.config.max_result_bytes);
         let fitting = |it: Response| require(it.bytes() <= most, KvError::ResultTooLarge).map(|()| it);
         match (op, actual) {
@@ -241,14 +250,19 @@ impl Model {
     fn compact(&mut self, revision: i64) -> Result<(), KvError> {
         require(revision > self.compacted, KvError::Compacted)?;
         require(revision <= self.revision(), KvError::FutureRevision)?;
+        let (_, before) = self.size();
         self.compacted = revision;
         self.states.retain(|kept, _| *kept >= revision);
+        self.unswept += before - self.size().1;
         self.votes.values_mut().for_each(|vote| vote.no_space = false);
         Ok(())
     }
 
-    fn compaction(&self, actual: &Reply) -> Response {
+    fn compaction(&mut self, actual: &Reply) -> Response {
         let pending = matches!(actual, Ok(Response::Compact(CompactionResponse { pending: true, .. })));
+        if actual.is_ok() && !pending {
+            self.unswept = 0;
+        }
         Response::Compact(CompactionResponse { revision: self.revision(), pending })
     }
 
@@ -277,6 +291,13 @@ impl Model {
                 self.votes.values_mut().for_each(|vote| vote.no_space = false);
                 self.alarm(AlarmOp::Raise(Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO }))
             }
+            Maintenance::Quota(bytes) => {
+                self.quota_votes.insert(member, bytes);
+                let votes = || self.quota_votes.values().copied();
+                let is_agreed = |quota: &u64| votes().filter(|vote| vote <= quota).count() > self.faulty();
+                self.quota = votes().filter(is_agreed).min().or(self.quota);
+                done
+            }
             Maintenance::Raise(alarm) => {
                 require(self.config.trusts_nodes, KvError::PermissionDenied)?;
                 self.alarm(AlarmOp::Raise(alarm))
@@ -296,9 +317,26 @@ impl Model {
 
     /// The highest value that more members have voted for than may be faulty.
     fn agreed<T: Ord + Copy>(&self, field: fn(&Vote) -> T) -> Option<T> {
-        let faulty = (self.config.members.len() - 1) / if self.config.trusts_nodes { 2 } else { 3 };
         let supporters = |value: &T| self.votes.values().filter(|vote| field(vote) >= *value).count();
-        self.votes.values().map(field).filter(|value| supporters(value) > faulty).max()
+        self.votes.values().map(field).filter(|value| supporters(value) > self.faulty()).max()
+    }
+
+    fn faulty(&self) -> usize {
+        (self.config.members.len() - 1) / if self.config.trusts_nodes { 2 } else { 3 }
+    }
+
+    /// Refuses puts that could exceed the quota, and raises the alarm. While a compaction is in progress, that is the
+    /// store's choice, within limits.
+    fn check_quota(&mut self, op: &Op, actual: &Reply) -> Result<(), KvError> {
+        let (Some(quota), cost @ 1..) = (self.quota.filter(|quota| *quota < u64::MAX), self.cost(op)) else {
+            return Ok(());
+        };
+        let unswept = if *actual == Err(KvError::NoSpace) { self.unswept } else { 0 };
+        if self.size().1 + unswept + cost <= quota {
+            return Ok(());
+        }
+        self.alarms.insert(Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO });
+        Err(KvError::NoSpace)
     }
 
     fn alarm(&mut self, op: AlarmOp) -> Reply {

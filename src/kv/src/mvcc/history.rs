@@ -14,6 +14,9 @@ use crate::{Change, KeyValue};
 /// How many versions share an allocation once a key has that many.
 const CHUNK: usize = 64;
 
+/// What the bookkeeping of a value takes, in bytes.
+const VALUE_MEMORY: u64 = 256;
+
 /// The versions before the last. Full chunks are shared between clones, so that the first write to a hot key after a
 /// snapshot copies a fraction of its history.
 #[derive(Clone, Debug, Default)]
@@ -183,7 +186,7 @@ impl History {
 
     /// The size of the key and all its values.
     pub(crate) fn size(&self) -> Size {
-        let mut size = Size { bytes: self.key().len() as u64, values: 0 };
+        let mut size = Size { bytes: self.key().len() as u64, overhead: 0 };
         self.versions().for_each(|version| size += Size::of(version));
         size
     }
@@ -199,28 +202,42 @@ impl History {
 pub(crate) struct Size {
     /// The size of keys and values, in bytes.
     pub(crate) bytes: u64,
-    /// The number of values.
-    pub(crate) values: u64,
+    /// The memory that values take in addition to their content, in bytes.
+    overhead: u64,
 }
 
 impl Size {
     /// The size of a version's value, if it has one.
     pub(crate) fn of(version: &Version) -> Self {
-        version.value().map_or_else(Self::default, |value| Self { bytes: value.len() as u64, values: 1 })
+        version.value().map_or_else(Self::default, |value| Self::of_value(value.len()))
+    }
+
+    /// The size of a value of this length. Allocators have four size classes for each power of two, and touch no page
+    /// that is not used. The quota is checked against this, so it is as fixed as a format.
+    pub(crate) fn of_value(length: usize) -> Self {
+        let class = (length.next_power_of_two() / 8).clamp(1, 4096);
+        Self {
+            bytes: length as u64,
+            overhead: (length.next_multiple_of(class) - length) as u64 + VALUE_MEMORY,
+        }
+    }
+
+    pub(crate) fn memory(self) -> u64 {
+        self.bytes + self.overhead
     }
 }
 
 impl AddAssign for Size {
     fn add_assign(&mut self, other: Self) {
         self.bytes += other.bytes;
-        self.values += other.values;
+        self.overhead += other.overhead;
     }
 }
 
 impl SubAssign for Size {
     fn sub_assign(&mut self, other: Self) {
         self.bytes -= other.bytes;
-        self.values -= other.values;
+        self.overhead -= other.overhead;
     }
 }
 

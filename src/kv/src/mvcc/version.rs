@@ -30,7 +30,11 @@ pub(crate) struct Content<V> {
     pub(crate) lease: i64,
 }
 
-/// A version as the store keeps it: in one allocation with its value, which all clones share.
+/// Values of at least this many bytes get an allocation of their own. Their sizes are often powers of two, which a header
+/// would push into the next size class of the allocator: that is a quarter larger.
+const LARGE_VALUE: usize = 1024;
+
+/// A version as the store keeps it: in one allocation with its value, unless that is large. All clones share it.
 #[derive(Clone, Debug)]
 pub(crate) struct Version(ThinArc<VersionHeader, u8>);
 
@@ -43,7 +47,15 @@ struct VersionHeader {
     has_value: bool,
     create: i64,
     count: i64,
+    extra: Option<Box<Extra>>,
+}
+
+/// What most versions with small values do not have.
+#[derive(Debug)]
+struct Extra {
     lease: i64,
+    /// Empty unless the value is large.
+    value: Box<[u8]>,
 }
 
 /// Lends a version's value to a reply.
@@ -59,9 +71,12 @@ impl Version {
     /// Copies the value. A slice would keep the whole message that contains it in memory.
     pub(crate) fn new(key: Key, content: &Content<impl AsRef<[u8]>>) -> Self {
         let Content { at: Moment { revision, sub }, create, count, lease, .. } = *content;
+        let (small, large): (&[u8], &[u8]) =
+            if content.bytes().len() < LARGE_VALUE { (content.bytes(), &[]) } else { (&[], content.bytes()) };
+        let extra = (lease != 0 || !large.is_empty()).then(|| Box::new(Extra { lease, value: large.into() }));
         let header =
-            VersionHeader { key, revision, sub, has_value: content.value.is_some(), create, count, lease };
-        Self(ThinArc::from_header_and_slice(header, content.bytes()))
+            VersionHeader { key, revision, sub, has_value: content.value.is_some(), create, count, extra };
+        Self(ThinArc::from_header_and_slice(header, small))
     }
 
     pub(crate) fn key(&self) -> &Key {
@@ -69,18 +84,20 @@ impl Version {
     }
 
     pub(crate) fn content(&self) -> Content<&[u8]> {
-        let VersionHeader { revision, sub, has_value, create, count, lease, .. } = self.0.header.header;
+        let VersionHeader { revision, sub, has_value, create, count, ref extra, .. } = self.0.header.header;
+        let large = extra.as_ref().map(|extra| &*extra.value).filter(|value| !value.is_empty());
         Content {
             at: Moment { revision, sub },
             create,
             count,
-            value: has_value.then_some(&self.0.slice),
-            lease,
+            value: has_value.then_some(large.unwrap_or(&self.0.slice)),
+            lease: extra.as_ref().map_or(0, |extra| extra.lease),
         }
     }
 
     pub(crate) fn at(&self) -> Moment {
-        self.content().at
+        let VersionHeader { revision, sub, .. } = self.0.header.header;
+        Moment { revision, sub }
     }
 
     /// `None` for a tombstone.

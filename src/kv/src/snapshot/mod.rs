@@ -13,6 +13,7 @@
 //!            | alarms: list of (u8 kind, u64 member) | users, roles and permissions | u64 newest session | u64 session uses
 //!            | u64 lease renewals | u64 epoch of tokens | u64 clock
 //!            | votes: list of (u64 member, i64 compact, u8 no space, u64 time)
+//!            | optional u64 quota | votes on it: list of (u64 member, u64 bytes)
 //!            | sections of requests: list of (u32 number, digest)
 //!            | sections of sessions: list of (u64 number, digest) | sections of leases: the same
 //!            | buckets: list of (u32 number, digest)
@@ -36,6 +37,7 @@ mod layout;
 pub(crate) mod restore;
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
@@ -46,6 +48,7 @@ use layout::Layout;
 use crate::auth::Auth;
 use crate::codec::invalid;
 use crate::maintenance::alarm::Alarms;
+use crate::maintenance::quota::Quota;
 use crate::maintenance::votes::Votes;
 use crate::mvcc::Sweep;
 use crate::mvcc::hash::EMPTY;
@@ -54,11 +57,11 @@ use crate::store::{StateSummary, Store};
 use crate::{Alarm, Validity};
 
 /// The version of the piece format.
-pub(crate) const FORMAT: u32 = 8;
+pub(crate) const FORMAT: u32 = 9;
 
-/// The previous version, which is still read, because backups have it. It lacks the validity of tokens, the votes, and
-/// the owners of sessions. A state without these has the same digest in both.
-pub(crate) const PREVIOUS_FORMAT: u32 = 7;
+/// The versions that are read, because backups have them. Format 8 lacks the quota. Format 7 also lacks the validity of
+/// tokens, the votes, and the owners of sessions. A state without these has the same digest in all.
+pub(crate) const READABLE_FORMATS: RangeInclusive<u32> = 7..=FORMAT;
 
 /// A state that no longer changes.
 #[derive(Debug)]
@@ -142,7 +145,7 @@ impl Encode for Manifest {
 impl Decode for Manifest {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let format = reader.u32()?;
-        if format != FORMAT && format != PREVIOUS_FORMAT {
+        if !READABLE_FORMATS.contains(&format) {
             return Err(invalid("the format of a snapshot", format));
         }
         let summary = StateSummary {
@@ -155,8 +158,9 @@ impl Decode for Manifest {
             sessions_opened: reader.u64()?,
             session_uses: reader.u64()?,
             lease_renewals: reader.u64()?,
-            validity: if format == FORMAT { Validity::decode(reader)? } else { Validity::default() },
-            votes: if format == FORMAT { Votes::decode(reader)? } else { Votes::default() },
+            validity: if format >= 8 { Validity::decode(reader)? } else { Validity::default() },
+            votes: if format >= 8 { Votes::decode(reader)? } else { Votes::default() },
+            quota: if format >= 9 { Quota::decode(reader)? } else { Quota::default() },
             requests: numbered(reader)?,
             sessions: numbered(reader)?,
             leases: numbered(reader)?,

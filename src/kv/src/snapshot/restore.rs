@@ -5,7 +5,7 @@ use consensusctl_core::machine::{self, ClientTable, RestoreError, TablePart, Tab
 use consensusctl_core::{Decode, DecodeError, Digest, Index, Reader, State};
 
 use super::layout::kind;
-use super::{FORMAT, Manifest, PREVIOUS_FORMAT};
+use super::{FORMAT, Manifest, READABLE_FORMATS};
 use crate::codec::invalid;
 use crate::mvcc::bucket::{BucketSlot, HashPrefix, block_digest};
 use crate::mvcc::hash::EMPTY;
@@ -124,7 +124,7 @@ impl Restore {
 
     fn add_manifest(&mut self, piece: Bytes) -> Result<(), RestoreError> {
         if let Some(found) =
-            Reader::new(piece.clone()).u32().ok().filter(|found| ![PREVIOUS_FORMAT, FORMAT].contains(found))
+            Reader::new(piece.clone()).u32().ok().filter(|found| !READABLE_FORMATS.contains(found))
         {
             return Err(RestoreError::OtherFormat { found, expected: FORMAT });
         }
@@ -148,6 +148,7 @@ impl Restore {
         store.auth = manifest.summary.auth;
         store.validity = manifest.summary.validity;
         store.votes = manifest.summary.votes;
+        store.quota = manifest.summary.quota;
         store.sessions.opened = manifest.summary.sessions_opened;
         store.sessions.uses = manifest.summary.session_uses;
         store.mvcc.leases.renewals = manifest.summary.lease_renewals;

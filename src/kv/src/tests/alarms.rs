@@ -43,3 +43,21 @@ fn an_alarm_of_one_node_refuses_nothing() {
     let unknown = Alarm { kind: AlarmKind::NoSpace, member: NodeId(9) };
     assert_eq!(store.execute(&Op::Alarm(AlarmOp::Raise(unknown))), Err(KvError::MemberNotFound));
 }
+
+#[test]
+fn no_write_takes_the_store_above_its_quota() {
+    let put = |ignore_value: bool| {
+        let value = vec![7; if ignore_value { 0 } else { 3000 }].into();
+        PutRequest { key: "k".into(), value, ignore_value, ..PutRequest::default() }
+    };
+    let nested = TxnOp::Txn(TxnRequest { success: vec![TxnOp::Put(put(false))], ..TxnRequest::default() });
+    let txn = TxnRequest { success: vec![nested], ..TxnRequest::default() };
+    for op in [Op::Put(put(false)), Op::Put(put(true)), Op::Txn(txn)] {
+        let mut store = Store::default();
+        store.maintain(NodeId(1), &Maintenance::Quota(12_000)).unwrap();
+        store.execute(&Op::Put(put(false))).unwrap();
+        let replies = [(); 3].map(|()| store.execute(&op).map(drop));
+        assert_eq!(replies, [Ok(()), Ok(()), Err(KvError::NoSpace)]);
+        assert_eq!((store.memory(), store.refusal()), (1 + 3 * (3072 + 256), Some(KvError::NoSpace)));
+    }
+}

@@ -66,14 +66,16 @@ pub enum Maintenance {
     Compact(i64),
     /// Continues a compaction that has already taken effect.
     ContinueCompaction,
-    /// Votes that the store has reached its quota.
+    /// Votes that the store has reached its quota. Only in logs from before [`Quota`](Self::Quota).
     NoSpace,
     /// Raises an alarm at once. Only if [nodes are trusted](crate::StoreConfig::trusts_nodes).
     Raise(Alarm),
     /// Votes for a lower bound of the current time, in seconds since 1970. Tokens expire by the resulting clock.
     Time(u64),
-    /// Withdraws all of the member's votes.
+    /// Withdraws all of the member's votes, except that on the quota.
     Withdraw,
+    /// Votes that the store may need this much [memory](crate::Store::memory), in bytes.
+    Quota(u64),
 }
 
 impl From<Command> for Payload {
@@ -148,7 +150,7 @@ mod tests {
     fn the_commands_of_the_adversary_usurp_keep_their_encoding() {
         let disable = Command { session: None, op: Op::Auth(AuthOp::Disable) };
         let corrupt = Alarm { kind: AlarmKind::Corrupt, member: consensusctl_core::NodeId::ZERO };
-        let commands: [(Payload, &[u8]); 5] = [
+        let commands: [(Payload, &[u8]); 6] = [
             (
                 Payload::Client(Credential::Certificate("root".to_owned()), disable),
                 b"\x03\x04\0\0\0root\0\x09\x01",
@@ -158,6 +160,7 @@ mod tests {
                 b"\x04\x01\xff\xff\xff\xff\xff\xff\xff\x7f",
             ),
             (Payload::Maintenance(Maintenance::NoSpace), b"\x04\x03"),
+            (Payload::Maintenance(Maintenance::Quota(9)), b"\x04\x07\x09\0\0\0\0\0\0\0"),
             (Payload::Maintenance(Maintenance::Raise(corrupt)), b"\x04\x04\x01\0\0\0\0\0\0\0\0"),
             (Payload::Maintenance(Maintenance::Time(u64::MAX)), b"\x04\x05\xff\xff\xff\xff\xff\xff\xff\xff"),
         ];

@@ -107,7 +107,7 @@ fn bytes_of(kvs: &[KeyValue]) -> usize {
 }
 
 impl KeyValue {
-    fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         FIXED_BYTES + self.key.len() + self.value.len()
     }
 }

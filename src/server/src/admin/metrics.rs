@@ -12,7 +12,8 @@ use crate::Handle;
 pub(crate) async fn add_node(metrics: &mut Metrics, node: &Handle) -> Result<(), NodeError> {
     let (status, bytes_on_disk) = (node.status(false).await?, node.bytes_on_disk().await);
     let round_trips = node.round_trips().await?;
-    add_etcd(metrics, &status, bytes_on_disk, node.pending());
+    add_etcd(metrics, &status, node.pending());
+    metrics.gauge("consensusctl_disk_bytes", "The size of the log and snapshots on disk", bytes_on_disk);
     add_own(metrics, &status);
     add_timings(metrics, node.timings());
     metrics.histograms(
@@ -34,7 +35,7 @@ fn add_requests(metrics: &mut Metrics, requests: &Histogram) {
     metrics.histogram("consensusctl_request_duration_seconds", "The latency of answered requests", requests);
 }
 
-fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, bytes_on_disk: u64, pending: usize) {
+fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, pending: usize) {
     let (status, counters) = (&node.replica, &node.counters);
     let leads = status.role == Role::Leader;
     metrics.gauge("etcd_server_has_leader", "Whether the node knows a leader", status.leader.is_some());
@@ -61,16 +62,14 @@ fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, bytes_on_disk: u64, pendin
         "Requests of clients that were rejected",
         counters.rejected,
     );
-    metrics.gauge(
-        "etcd_mvcc_db_total_size_in_bytes",
-        "The size of the log and snapshots on disk",
-        bytes_on_disk,
-    );
-    metrics.gauge(
-        "etcd_mvcc_db_total_size_in_use_in_bytes",
-        "The size of all keys and values, including old revisions",
-        node.store_bytes,
-    );
+    for name in ["etcd_mvcc_db_total_size_in_bytes", "etcd_mvcc_db_total_size_in_use_in_bytes"] {
+        metrics.gauge(
+            name,
+            "The memory that keys and values need, including old revisions",
+            node.store_bytes,
+        );
+    }
+    metrics.gauge("etcd_server_quota_backend_bytes", "The most memory that they may need", node.quota_bytes);
 }
 
 fn add_own(metrics: &mut Metrics, node: &NodeStatus) {

@@ -34,12 +34,22 @@ const RESERVED_DESCRIPTORS: u64 = 256;
 /// More connections than any process needs.
 const MAX_CONNECTIONS: u64 = 65_536;
 
-/// How much memory calls and their messages may take: enough for 256 of the largest requests.
-const MAX_HELD_BYTES: usize = 512 << 20;
+/// How much memory calls and their messages may take by default, in bytes: enough for 256 of the largest requests.
+pub const DEFAULT_CALL_MEMORY: u64 = 512 << 20;
 
-/// While all connections together hold more than the first number, those that hold more than the second, and more than
-/// an equal share, are read slowly.
-const SCARCE_BYTES: usize = MAX_HELD_BYTES / 4 * 3;
+/// The least that makes sense: room for two of the largest replies of the store.
+pub const MIN_CALL_MEMORY: u64 = 128 << 20;
+
+/// Sets how much memory calls and their messages may take, on all ports of this process together, in bytes.
+pub fn limit_call_memory(bytes: u64) {
+    ConnectionSlots::of_this_process()
+        .0
+        .limit
+        .store(usize::try_from(bytes).unwrap_or(usize::MAX), Ordering::Relaxed);
+}
+
+/// While less than a quarter of the memory is left, connections that hold more than this, and more than an equal share, are
+/// read slowly.
 const MUCH_BYTES: usize = 1 << 20;
 
 /// The connection slots of a process's ports.
@@ -55,6 +65,8 @@ struct Shared {
     freed: Notify,
     /// How much memory all connections hold together.
     held: AtomicUsize,
+    /// How much they may hold.
+    limit: AtomicUsize,
     budget: Arc<CpuBudget>,
 }
 
@@ -111,12 +123,17 @@ impl ConnectionSlots {
             open,
             freed,
             held,
+            limit: AtomicUsize::new(DEFAULT_CALL_MEMORY as usize),
             budget: Arc::new(CpuBudget::new()),
         }))
     }
 
     fn lock(&self) -> MutexGuard<'_, OpenConnections> {
         self.0.open.lock().expect("no panic while the lock is held")
+    }
+
+    fn limit(&self) -> usize {
+        self.0.limit.load(Ordering::Relaxed)
     }
 
     fn now(&self) -> u64 {
@@ -170,7 +187,7 @@ impl OpenConnections {
         true
     }
 
-    fn evict_largest(&mut self) {
+    fn evict_largest(&mut self, limit: usize) {
         let held = |slot: &SlotState| slot.held.load(Ordering::Relaxed);
         if self.evict(held, |slot| Reverse(held(slot)))
             && let Some(evicted) = self.memory_warning.record(Instant::now())
@@ -178,7 +195,7 @@ impl OpenConnections {
             tracing::warn!(
                 "requests and unread responses take more than {} MiB: closed {evicted} connections that had \
                  the most",
-                MAX_HELD_BYTES >> 20
+                limit >> 20
             );
         }
     }
@@ -220,9 +237,10 @@ impl ConnectionSlot {
 
     /// Whether the connection holds much memory while little is left.
     pub(crate) fn holds_scarce_memory(&self) -> bool {
-        self.slots.0.held.load(Ordering::Relaxed) > SCARCE_BYTES
+        let scarce = self.slots.limit() / 4 * 3;
+        self.slots.0.held.load(Ordering::Relaxed) > scarce
             && self.state.held.load(Ordering::Relaxed)
-                > MUCH_BYTES.max(SCARCE_BYTES / self.slots.lock().slots.len().max(1))
+                > MUCH_BYTES.max(scarce / self.slots.lock().slots.len().max(1))
     }
 
     pub(crate) fn memory(&self) -> ConnectionMemory {
@@ -272,6 +290,16 @@ impl HeldMemory {
         self.bytes
     }
 
+    /// How much all connections together may hold, in bytes.
+    pub(crate) fn limit(&self) -> usize {
+        self.memory.slots.limit()
+    }
+
+    /// Whether they hold less than a quarter of that.
+    pub(crate) fn is_plentiful(&self) -> bool {
+        self.memory.slots.0.held.load(Ordering::Relaxed) < self.limit() / 4
+    }
+
     /// Holds this much more.
     pub(crate) fn add(&mut self, bytes: usize) {
         self.set(self.bytes + bytes);
@@ -284,8 +312,8 @@ impl HeldMemory {
         let change = bytes.wrapping_sub(self.bytes);
         state.held.fetch_add(change, Ordering::Relaxed);
         let all = slots.0.held.fetch_add(change, Ordering::Relaxed).wrapping_add(change);
-        if bytes > self.bytes && all > MAX_HELD_BYTES {
-            slots.lock().evict_largest();
+        if bytes > self.bytes && all > slots.limit() {
+            slots.lock().evict_largest(slots.limit());
         }
         self.bytes = bytes;
     }
@@ -335,12 +363,12 @@ mod tests {
         one.keep();
         let mut held = [&third, &one, &two, &other].map(|slot| slot.memory().hold(0));
         for (held, sixteenths) in held.iter_mut().zip([5, 0, 3, 5]) {
-            held.set(MAX_HELD_BYTES / 16 * sixteenths);
+            held.set(DEFAULT_CALL_MEMORY as usize / 16 * sixteenths);
         }
         let slowed = [&one, &two, &other].map(ConnectionSlot::holds_scarce_memory);
         assert_eq!(slowed, [false, false, true], "only the last has more than an equal share");
         assert_eq!(slots.lock().closing, None, "there is enough memory");
-        held[1].set(MAX_HELD_BYTES / 16 * 3 + 1);
+        held[1].set(DEFAULT_CALL_MEMORY as usize / 16 * 3 + 1);
         assert_eq!(
             slots.lock().closing,
             Some(one.number),

@@ -43,23 +43,31 @@ impl Flow {
     }
 }
 
-/// A fixed number of permits. Cheap to clone.
+/// A fixed number of units, which permits hold. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct FairQueue(Arc<Mutex<QueueState>>);
 
-/// Invariant: if anyone waits, no permit is free.
+/// Invariant: if anyone waits, no unit is free.
 #[derive(Debug)]
 struct QueueState {
-    free: usize,
+    /// Negative if the last permit has taken more than was left. So a large one never waits for small ones behind it.
+    free: isize,
     next_ticket: u64,
     /// By principal, connection and ticket.
-    waiting: RoundRobin<Principal, RoundRobin<u64, BTreeMap<u64, oneshot::Sender<()>>>>,
+    waiting: RoundRobin<Principal, RoundRobin<u64, BTreeMap<u64, Waiter>>>,
 }
 
-/// One of a queue's permits. When it is dropped, the next waiter gets it.
+#[derive(Debug)]
+struct Waiter {
+    units: isize,
+    grant: oneshot::Sender<()>,
+}
+
+/// Some of a queue's units. When it is dropped, the next waiters get them.
 #[derive(Debug)]
 pub(crate) struct Permit {
     queue: FairQueue,
+    units: isize,
     /// Its place in the queue, until [`FairQueue::acquire`] returns.
     place: Option<(Flow, u64)>,
 }
@@ -67,16 +75,22 @@ pub(crate) struct Permit {
 impl FairQueue {
     pub(crate) fn new(capacity: usize) -> Self {
         Self(Arc::new(Mutex::new(QueueState {
-            free: capacity,
+            free: capacity as isize,
             next_ticket: 0,
             waiting: RoundRobin::default(),
         })))
     }
 
-    /// Waits for a permit. Cancel safe: a waiter that gives up leaves nothing behind.
+    /// Waits for a permit of one unit. Cancel safe: a waiter that gives up leaves nothing behind.
     pub(crate) async fn acquire(&self, flow: &Flow) -> Permit {
-        let waiter = self.lock().take_or_enqueue(flow);
-        let mut permit = Permit { queue: self.clone(), place: None };
+        self.acquire_many(flow, 1).await
+    }
+
+    /// The same for a permit of several units. They may be more than the queue has.
+    pub(crate) async fn acquire_many(&self, flow: &Flow, units: usize) -> Permit {
+        let units = units as isize;
+        let waiter = self.lock().take_or_enqueue(flow, units);
+        let mut permit = Permit { queue: self.clone(), units, place: None };
         if let Some((ticket, granted)) = waiter {
             permit.place = Some((flow.clone(), ticket));
             granted.await.expect("a waiter leaves the queue only with a permit, or when it is dropped");
@@ -91,19 +105,22 @@ impl FairQueue {
 }
 
 impl QueueState {
-    fn take_or_enqueue(&mut self, flow: &Flow) -> Option<(u64, oneshot::Receiver<()>)> {
+    fn take_or_enqueue(&mut self, flow: &Flow, units: isize) -> Option<(u64, oneshot::Receiver<()>)> {
         if self.free > 0 {
-            self.free -= 1;
+            self.free -= units;
             return None;
         }
         let (grant, granted) = oneshot::channel();
         self.next_ticket += 1;
-        self.waiting.entry(&flow.principal).entry(&flow.connection).insert(self.next_ticket, grant);
+        self.waiting
+            .entry(&flow.principal)
+            .entry(&flow.connection)
+            .insert(self.next_ticket, Waiter { units, grant });
         Some((self.next_ticket, granted))
     }
 
     /// Takes a waiter out of the queue, if it is still there.
-    fn remove(&mut self, flow: &Flow, ticket: u64) -> Option<oneshot::Sender<()>> {
+    fn remove(&mut self, flow: &Flow, ticket: u64) -> Option<Waiter> {
         let connections = self.waiting.get_mut(&flow.principal)?;
         let tickets = connections.get_mut(&flow.connection)?;
         let waiter = tickets.remove(&ticket);
@@ -117,7 +134,7 @@ impl QueueState {
     }
 
     /// Takes the next waiter out of the queue.
-    fn pop(&mut self) -> Option<oneshot::Sender<()>> {
+    fn pop(&mut self) -> Option<Waiter> {
         let (principal, connections) = self.waiting.rotate()?;
         let (connection, tickets) = connections.rotate()?;
         let ticket = *tickets.first_key_value()?.0;
@@ -131,10 +148,14 @@ impl Drop for Permit {
         if self.place.as_ref().is_some_and(|(flow, ticket)| state.remove(flow, *ticket).is_some()) {
             return;
         }
-        let Some(grant) = state.pop() else { return state.free += 1 };
-        drop(state);
-        // If that waiter is giving up just now, it no longer finds its place, and passes the permit on.
-        let _ = grant.send(());
+        state.free += self.units;
+        while state.free > 0
+            && let Some(Waiter { units, grant }) = state.pop()
+        {
+            state.free -= units;
+            // If that waiter is giving up just now, it no longer finds its place, and passes the units on.
+            let _ = grant.send(());
+        }
     }
 }
 
@@ -207,6 +228,19 @@ mod tests {
         let user = one.as_user("alice");
         let flows = [&one, &one, &one, &two, &other, &other, &user].map(Flow::clone);
         assert_eq!(order_of(&flows), [0, 4, 6, 3, 5, 1, 2]);
+    }
+
+    #[test]
+    fn a_large_permit_waits_for_one_free_unit_and_then_makes_the_others_wait() {
+        let (queue, flow) = (FairQueue::new(2), Flow::default());
+        let [first, _second] = [(); 2].map(|()| queue.acquire(&flow).now_or_never().unwrap());
+        let [mut large, mut small] = [5, 1].map(|units| Box::pin(queue.acquire_many(&flow, units)));
+        assert!(large.as_mut().now_or_never().is_none() && small.as_mut().now_or_never().is_none());
+        drop(first);
+        let large = large.now_or_never().unwrap();
+        assert!(small.as_mut().now_or_never().is_none());
+        drop(large);
+        assert!(small.now_or_never().is_some());
     }
 
     #[test]

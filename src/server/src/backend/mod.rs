@@ -60,6 +60,10 @@ const MAX_EXECUTING: usize = 1024;
 /// their primary is withholding them.
 const MAX_EXECUTING_BFT: usize = 256;
 
+/// A call counts as one more for every so many bytes of its request. So callers with large values wait in the fair queue,
+/// long before a limit of the protocol would refuse them.
+const BYTES_PER_CALL: usize = 4 << 10;
+
 /// How many tasks may continue after their callers have given up. Each may hold a large request.
 const MAX_DETACHED: usize = 64;
 
@@ -179,19 +183,29 @@ impl Backend {
         Some(self.memory.as_ref()?.hold(bytes))
     }
 
+    /// Memory of the caller's connection, to which a large result can be added. Calls from within this process have none.
+    pub(crate) fn hold_nothing(&self) -> Result<HeldMemory, Status> {
+        self.memory.as_ref().map(|memory| memory.hold(0)).ok_or_else(|| store_error(KvError::ResultTooLarge))
+    }
+
     /// Authenticates the caller, validates their operation, and waits in the fair queue.
-    async fn admit(&self, op: &Op, queue: &FairQueue) -> Result<(UserIdentity, Option<Permit>), Status> {
+    async fn admit(
+        &self,
+        op: &Op,
+        bytes: usize,
+        queue: &FairQueue,
+    ) -> Result<(UserIdentity, Option<Permit>), Status> {
         let identity = self.identify().await?;
         validate(op, &Limits::default()).map_err(store_error)?;
         let Some(flow) = self.flow_of(&identity) else { return Ok((identity, None)) };
-        let permit = Some(queue.acquire(&flow).await);
+        let permit = Some(queue.acquire_many(&flow, 1 + bytes / BYTES_PER_CALL).await);
         Ok((identity, permit))
     }
 
     /// Orders and executes a command. `bytes` is the size of the request.
     pub(crate) async fn execute(&self, command: Command, bytes: usize) -> ExecuteResult {
         let _held = self.hold(&command.op);
-        let (identity, mut permit) = self.admit(&command.op, &self.queue).await?;
+        let (identity, mut permit) = self.admit(&command.op, bytes, &self.queue).await?;
         if identity.is_read_only {
             return Err(store_error(KvError::PermissionDenied));
         }
@@ -207,7 +221,7 @@ impl Backend {
             return Ok(answer);
         }
         let _held = self.hold(&op);
-        let (identity, mut permit) = self.admit(&op, &self.queue).await?;
+        let (identity, mut permit) = self.admit(&op, bytes, &self.queue).await?;
         if identity.is_read_only {
             Box::pin(self.authenticator.read_points.catch_up(Freshness::Current)).await?;
             Box::pin(self.upstream.holding(&mut permit).read_own(identity, op, bytes)).await
@@ -223,7 +237,7 @@ impl Backend {
         }
         let _held = self.hold(&op);
         self.authenticator.read_points.catch_up(Freshness::SinceStart).await?;
-        let (identity, mut permit) = self.admit(&op, &self.local_queue).await?;
+        let (identity, mut permit) = self.admit(&op, bytes, &self.local_queue).await?;
         self.upstream.holding(&mut permit).read_own(identity, op, bytes).await
     }
 
@@ -364,7 +378,7 @@ impl Backend {
             Upstream::Node(node) => {
                 self.check_own(Action::Inspect).await?;
                 let status = node.status(false).await.map_err(node_error)?;
-                Ok(status_of(node, status, node.bytes_on_disk().await))
+                Ok(status_of(node, status))
             }
             Upstream::Gateway(gateway) => {
                 let header = async {
@@ -404,13 +418,14 @@ fn header_at(node: &Handle, status: &NodeStatus) -> pb::ResponseHeader {
     header.at(status.revision)
 }
 
-fn status_of(node: &Handle, status: NodeStatus, on_disk: u64) -> pb::StatusResponse {
+fn status_of(node: &Handle, status: NodeStatus) -> pb::StatusResponse {
     let header = Some(header_at(node, &status));
     let NodeStatus { replica: status, store_bytes, .. } = status;
     pb::StatusResponse {
         header,
         version: VERSION.to_owned(),
-        db_size: on_disk as i64,
+        // etcdctl divides by it.
+        db_size: store_bytes.max(1) as i64,
         leader: status.leader.unwrap_or(0),
         raft_index: status.committed,
         raft_term: status.epoch,

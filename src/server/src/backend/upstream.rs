@@ -2,16 +2,22 @@
 //! [`Backend`](super::Backend).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use consensusctl_client::proto::{Bearer, Header};
+use consensusctl_core::{RejectReason, Rejection};
 use consensusctl_kv::{Command, Credential, Op, Payload, Read};
 use consensusctl_node::{NodeError, NodeReply};
+use tokio::time::{Instant, sleep};
 
 use super::gateway::Gateway;
 use super::identity::UserIdentity;
 use crate::Handle;
 use crate::admission::fair_queue::Permit;
 use crate::etcd::errors::{ExecuteResult, node_error, store_error};
+
+/// The pause before a command is proposed again to a cluster that is overloaded.
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
 
 /// What serves a port: a node of the cluster, or a gateway, which is a client of the cluster.
 #[derive(Clone)]
@@ -55,7 +61,12 @@ impl Upstream {
     ) -> ExecuteResult {
         match self {
             Self::Node(node) => {
-                response(node, node.execute(&Payload::Client(identity.credential, command)).await)
+                let payload = Payload::Client(identity.credential, command);
+                let mut answer = node.execute(&payload).await;
+                if is_overloaded(&answer) {
+                    answer = Box::pin(execute_later(node, &payload)).await;
+                }
+                response(node, answer)
             }
             // In a box, because space for it would make every call to a node larger.
             Self::Gateway(gateway) => {
@@ -84,7 +95,35 @@ impl Upstream {
     }
 }
 
-fn response(node: &Handle, answer: Result<NodeReply<consensusctl_kv::Reply>, NodeError>) -> ExecuteResult {
+type Answer = Result<NodeReply<consensusctl_kv::Reply>, NodeError>;
+
+/// Whether a command was refused only because too many others are waiting, here or at the leader.
+fn is_overloaded(answer: &Answer) -> bool {
+    use RejectReason::{StorageSlow, TooManyRequests};
+    matches!(
+        answer,
+        Err(NodeError::Rejected(Rejection {
+            reason: TooManyRequests | StorageSlow,
+            never_executed: true,
+            ..
+        }))
+    )
+}
+
+/// Proposes a command until there is room for it, but no longer than a request may take. It keeps its permit in the
+/// meantime, so later calls wait in the fair queue.
+async fn execute_later(node: &Handle, payload: &Payload) -> Answer {
+    let deadline = Instant::now() + node.request_timeout();
+    loop {
+        sleep(OVERLOAD_PAUSE).await;
+        let answer = node.execute(payload).await;
+        if !is_overloaded(&answer) || Instant::now() >= deadline {
+            return answer;
+        }
+    }
+}
+
+fn response(node: &Handle, answer: Answer) -> ExecuteResult {
     let NodeReply { reply, epoch } = answer.map_err(node_error)?;
     let header = Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch };
     Ok((reply.map_err(store_error)?, header))

@@ -18,11 +18,13 @@ use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::kv_server::Kv;
 use consensusctl_client::proto::pb::etcdserverpb::request_op;
 use consensusctl_kv::{self as kv, Command, CompactionResponse, Op};
+use futures_util::stream::BoxStream;
 use prost::Message;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use super::errors::{ExecuteResult, deadline_exceeded, malformed, mismatch};
+use super::large_reads::{LargeRead, needs_pages, read_txn};
 use crate::backend::Backend;
 use crate::backend::deadline::Deadline;
 
@@ -42,6 +44,11 @@ pub(crate) trait KvCall: Message + Default + 'static {
         backend: &Backend,
         metadata: &MetadataMap,
     ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
+
+    /// The request, if it reads a range of keys, whose result may be [too large](super::large_reads) for `execute`.
+    fn range(&self) -> Option<pb::RangeRequest> {
+        None
+    }
 }
 
 impl KvCall for pb::RangeRequest {
@@ -54,6 +61,10 @@ impl KvCall for pb::RangeRequest {
             (kv::Response::Range(range), header) => Ok(header.range(range)),
             (other, _) => Err(mismatch(&other)),
         }
+    }
+
+    fn range(&self) -> Option<Self> {
+        (!self.range_end.is_empty()).then(|| self.clone())
     }
 }
 
@@ -89,7 +100,12 @@ impl KvCall for pb::TxnRequest {
         let (serializable, bytes) = (is_serializable(&self), self.encoded_len());
         let txn: kv::TxnRequest = self.try_into().map_err(malformed)?;
         let answer = if txn.is_read_only() {
-            backend.query(Op::Txn(txn), bytes, serializable, metadata).await?
+            match backend.query(Op::Txn(txn.clone()), bytes, serializable, metadata).await {
+                Err(status) if needs_pages(&status, metadata) => {
+                    Box::pin(read_txn(txn, bytes, serializable, backend, metadata)).await?
+                }
+                answer => answer?,
+            }
         } else {
             backend.propose(Op::Txn(txn), bytes, metadata).await?
         };
@@ -103,7 +119,26 @@ impl KvCall for pb::TxnRequest {
 #[tonic::async_trait]
 impl Kv for KvService {
     async fn range(&self, request: Request<pb::RangeRequest>) -> Result<Response<pb::RangeResponse>, Status> {
-        self.serve(request).await
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, _, range) = request.into_parts();
+        let response = match range.clone().execute(&backend, &metadata).await {
+            Err(status) if needs_pages(&status, &metadata) => {
+                LargeRead::new(range, &backend, &metadata)?.whole().await
+            }
+            response => response,
+        };
+        response.map(Response::new)
+    }
+
+    type RangeStreamStream = BoxStream<'static, Result<pb::RangeStreamResponse, Status>>;
+
+    async fn range_stream(
+        &self,
+        request: Request<pb::RangeRequest>,
+    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, _, range) = request.into_parts();
+        LargeRead::new(range, &backend, &metadata)?.stream().map(Response::new)
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {

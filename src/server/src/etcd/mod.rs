@@ -5,6 +5,7 @@ pub(crate) mod election;
 pub(crate) mod errors;
 pub(crate) mod json_gateway;
 pub(crate) mod kv;
+pub(crate) mod large_reads;
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod maintenance;

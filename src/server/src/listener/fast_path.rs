@@ -11,7 +11,7 @@ use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use axum::response::Response;
 use bytes::{BufMut as _, BytesMut};
-use futures_util::stream::{self, StreamExt as _};
+use futures_util::stream::{self, BoxStream, Stream, StreamExt as _};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use prost::Message;
@@ -73,13 +73,47 @@ pub(crate) fn respond(
 ) -> Response {
     let length = message.encoded_len();
     let mut data = BytesMut::with_capacity(PREFIX + length);
-    data.put_u8(0);
-    data.put_u32(u32::try_from(length).expect("the store limits the size of its responses"));
+    data.put_slice(&prefix(length));
     message.encode(&mut data).expect("the buffer has room for the message");
+    grpc_response(stream::iter([Frame::data(data.freeze()), success()]), call, connection)
+}
+
+/// The same for a message of `length` bytes that arrives in parts. An error ends the response within the message.
+pub(crate) fn respond_in_parts(
+    length: usize,
+    parts: BoxStream<'static, Result<Bytes, Status>>,
+    call: impl Send + Unpin + 'static,
+    connection: &ConnectionInfo,
+) -> Response {
+    let failure = |status: Status| {
+        let mut trailers = HeaderMap::new();
+        // Without a status, the client reports an error, too.
+        let _ = status.add_header(&mut trailers);
+        Frame::trailers(trailers)
+    };
+    let parts = parts.map(move |part| part.map_or_else(failure, Frame::data));
+    let first = Frame::data(Bytes::copy_from_slice(&prefix(length)));
+    // Nothing is read after the first trailers.
+    grpc_response(stream::iter([first]).chain(parts).chain(stream::iter([success()])), call, connection)
+}
+
+fn prefix(length: usize) -> [u8; PREFIX] {
+    let [a, b, c, d] = u32::try_from(length).expect("the size of responses is limited").to_be_bytes();
+    [0, a, b, c, d]
+}
+
+fn success() -> Frame<Bytes> {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
-    let frames = [Frame::data(data.freeze()), Frame::trailers(trailers)].map(Ok::<_, Infallible>);
-    let body: Body = count_response(StreamBody::new(stream::iter(frames)), call, connection);
+    Frame::trailers(trailers)
+}
+
+fn grpc_response(
+    frames: impl Stream<Item = Frame<Bytes>> + Send + Unpin + 'static,
+    call: impl Send + Unpin + 'static,
+    connection: &ConnectionInfo,
+) -> Response {
+    let body: Body = count_response(StreamBody::new(frames.map(Ok::<_, Infallible>)), call, connection);
     let mut response = Response::new(body);
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     response

@@ -17,7 +17,7 @@ use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
 
 use super::connection::ConnectionInfo;
-use super::fast_path::{RequestBody, read_message, respond};
+use super::fast_path::{RequestBody, read_message, respond, respond_in_parts};
 use super::middleware::{PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted};
 use crate::admin::corruption_check::CorruptionFlag;
 use crate::admin::health::HealthService;
@@ -25,6 +25,7 @@ use crate::admission::memory::hold_for_call;
 use crate::backend::Backend;
 use crate::etcd::json_gateway::with_json;
 use crate::etcd::kv::KvCall;
+use crate::etcd::large_reads::{LargeRead, needs_pages};
 
 type Responding = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
 
@@ -77,16 +78,23 @@ impl PortRouter {
         let backend = self.0.backend.for_caller(&metadata, &parts.extensions);
         let is_range = parts.uri.path().ends_with("/Range");
         let permit = if is_range { connection.throttle.begin_range().await } else { None };
-        Ok(match call.execute(&backend, &metadata).await {
-            Ok(response) => respond(&response, (held, permit), connection),
-            Err(status) => {
-                let response = status.into_http();
-                if is_answer(&response) {
-                    connection.throttle.on_answer();
-                }
-                response
+        let range = call.range();
+        let response = match (call.execute(&backend, &metadata).await, range) {
+            (Ok(response), _) => Ok(respond(&response, (held, permit), connection)),
+            (Err(status), Some(range)) if needs_pages(&status, &metadata) => {
+                let encoded =
+                    Box::pin(async { LargeRead::new(range, &backend, &metadata)?.encode().await }).await;
+                encoded.map(|(length, parts)| respond_in_parts(length, parts, (held, permit), connection))
             }
-        })
+            (Err(status), _) => Err(status),
+        };
+        Ok(response.unwrap_or_else(|status| {
+            let response = status.into_http();
+            if is_answer(&response) {
+                connection.throttle.on_answer();
+            }
+            response
+        }))
     }
 }
 

@@ -1,7 +1,7 @@
 //! The task of a node's [`Maintainer`].
 
 use consensusctl_coordination::{CHECK_INTERVAL, Maintainer};
-use consensusctl_kv::{AlarmResponse, MaintenanceVoter, Reply, Response};
+use consensusctl_kv::{KvError, MaintenanceVoter, Store};
 use consensusctl_node::{NodeError, wall_time};
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -9,31 +9,41 @@ use super::{Handle, StoreLimits};
 
 /// Runs maintenance until the node has stopped.
 pub(crate) async fn run_maintenance(node: Handle, limits: StoreLimits) -> Result<(), NodeError> {
-    let voter = MaintenanceVoter::new(node.id(), limits.history, limits.quota);
+    let voter = MaintenanceVoter::new(node.id(), limits.history, limits.wanted_quota());
     let mut maintainer = Maintainer::new(node.fault_model(), voter);
     let mut interval = interval(CHECK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut warned = None;
     loop {
         interval.tick().await;
         let leadership = node.leadership().await?;
-        // The copy of the store is dropped at once: it would keep old versions in memory.
-        let mut next = maintainer.check(&node.store().await?.machine, node.now(), wall_time(), leadership);
+        let store = node.store().await?.machine;
+        let mut next = maintainer.check(&store, node.now(), wall_time(), leadership);
+        let news = (store.quota(), store.refusal());
+        if warned.replace(news) != Some(news) {
+            warn_of_quota(&store, &limits);
+        }
+        // The copy would keep old versions in memory.
+        drop(store);
         while let Some(maintenance) = next {
             let answer = node.maintain(maintenance).await;
             let answer = answer.inspect_err(|error| tracing::debug!(%error, "cannot maintain the store"));
-            let reply = answer.ok().map(|answer| answer.reply).inspect(warn_of_quota);
+            let reply = answer.ok().map(|answer| answer.reply);
             next = maintainer.on_outcome(reply.as_ref());
         }
     }
 }
 
-fn warn_of_quota(reply: &Reply) {
-    let Ok(Response::Alarm(AlarmResponse { alarms, .. })) = reply else { return };
-    if alarms.is_empty() {
+/// A node needs memory for its store, and up to as much again for what is overwritten while it saves a snapshot.
+fn warn_of_quota(store: &Store, limits: &StoreLimits) {
+    let quota = store.quota().unwrap_or_else(|| limits.wanted_quota().bytes(None));
+    let [quota_mib, memory_mib] = [quota, limits.memory].map(|bytes| bytes >> 20);
+    if store.refusal() == Some(KvError::NoSpace) {
+        tracing::warn!("the store has reached its quota of {quota_mib} MiB, so writes are refused");
+    } else if quota > limits.memory / 2 {
         tracing::warn!(
-            "the store has reached this node's quota; writes are refused once enough members agree"
+            "the store's quota is {quota_mib} MiB, but this node may use only {memory_mib} MiB of memory: give it twice \
+             the quota, or lower quota_bytes"
         );
-    } else {
-        tracing::warn!("the store has reached its quota, so writes are refused");
     }
 }

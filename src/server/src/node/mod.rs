@@ -19,7 +19,9 @@ use consensusctl_core::machine::Observer;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{Digest, State};
 use consensusctl_engine::Attestation;
-use consensusctl_kv::{ChangeFeed, HistoryLimits, KvError, Maintenance, Payload, Renewal, Reply, Store};
+use consensusctl_kv::{
+    ChangeFeed, HistoryLimits, KvError, Maintenance, Payload, Renewal, Reply, Store, WantedQuota,
+};
 use consensusctl_node::{self as node, CLIENT_THREADS, NodeConfig, NodeError, NodeReply, StartError};
 use consensusctl_telemetry::{ALARM, NodeStatus, Version};
 use leases::RemainingTime;
@@ -28,9 +30,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// How large the store may become, and how much of its history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLimits {
-    /// The [memory](Store::memory) that the store may need, in bytes. Above it, writes that add data are refused until
-    /// an operator has made space and disarmed the alarm.
-    pub quota: u64,
+    /// This node's vote on the [memory](Store::memory) that the store may need, in bytes. `None` for the quota that the
+    /// cluster has, or for the [default](Self::default_quota) in a new one.
+    pub quota: Option<u64>,
+    /// The memory that this node's process may use, in bytes.
+    pub memory: u64,
     /// The history that is kept. Without limits, it is kept until a client compacts it.
     pub history: HistoryLimits,
 }
@@ -38,7 +42,18 @@ pub struct StoreLimits {
 impl Default for StoreLimits {
     /// No automatic compaction, and a quota that suits small machines.
     fn default() -> Self {
-        Self { quota: 256 << 20, history: HistoryLimits::default() }
+        Self { quota: None, memory: 2 << 30, history: HistoryLimits::default() }
+    }
+}
+
+impl StoreLimits {
+    /// An eighth of the memory, so that several nodes on one machine have enough. In bytes.
+    pub fn default_quota(&self) -> u64 {
+        self.memory / 8
+    }
+
+    fn wanted_quota(&self) -> WantedQuota {
+        self.quota.map_or(WantedQuota::Default(self.default_quota()), WantedQuota::Configured)
     }
 }
 
@@ -62,8 +77,13 @@ impl Node {
         let (hub, updates) = mpsc::unbounded_channel();
         let publisher = Publisher::new(hub.downgrade());
         let (status, store_status) = watch::channel(StoreStatus::default());
-        let observer =
-            StoreObserver { feed: ChangeFeed::default(), publisher: publisher.clone(), hub, status };
+        let observer = StoreObserver {
+            feed: ChangeFeed::default(),
+            publisher: publisher.clone(),
+            hub,
+            status,
+            quota: limits.wanted_quota(),
+        };
         let replica = node::Node::start_observed::<P>(config, Box::new(observer))?;
         let (leases, questions) = mpsc::unbounded_channel();
         let shared = Arc::new(Shared { store_status, publisher: publisher.clone(), leases });
@@ -81,6 +101,7 @@ impl Node {
 struct StoreStatus {
     revision: i64,
     bytes: u64,
+    quota: u64,
     refusal: Option<KvError>,
     needs_login: bool,
 }
@@ -91,6 +112,7 @@ struct StoreObserver {
     publisher: Publisher,
     hub: mpsc::UnboundedSender<ToHub>,
     status: watch::Sender<StoreStatus>,
+    quota: WantedQuota,
 }
 
 impl Observer<Store> for StoreObserver {
@@ -107,7 +129,8 @@ impl Observer<Store> for StoreObserver {
     fn on_idle(&mut self, store: &Store) {
         self.status.send_replace(StoreStatus {
             revision: store.revision(),
-            bytes: store.bytes(),
+            bytes: store.memory(),
+            quota: store.quota().unwrap_or_else(|| self.quota.bytes(None)),
             refusal: store.refusal(),
             needs_login: store.auth_status().enabled,
         });
@@ -186,7 +209,13 @@ impl Handle {
         let mut status = self.node.status(digest).await?;
         let store = *self.shared.store_status.borrow();
         status.replica.why.extend(store.refusal.map(alarm_text));
-        Ok(NodeStatus { revision: store.revision, store_bytes: store.bytes, ..status }.reported())
+        Ok(NodeStatus {
+            revision: store.revision,
+            store_bytes: store.bytes,
+            quota_bytes: store.quota,
+            ..status
+        }
+        .reported())
     }
 
     /// Attests that this node has a state. `None` unless it is the pinned snapshot, and the node has a key.

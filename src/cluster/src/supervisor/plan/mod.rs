@@ -68,7 +68,7 @@ impl LaunchOptions {
             (None, Some(existing)) if entry.is_none_or(|entry| entry.name == existing.protocol) => {
                 existing.clone()
             }
-            (None, _) => ClusterConfig::defaults(entry.unwrap_or_else(registry::default_protocol)),
+            (None, _) => ClusterConfig::generated(entry.unwrap_or_else(registry::default_protocol)),
         };
         dir.name().clone_into(&mut config.name);
         if self.nodes.is_some() || self.port.is_some() {

@@ -188,7 +188,7 @@ impl<P: Simulated> World<P, Kv> {
             // A client with a key can also have the members' own commands ordered.
             if let Some(rng) = abuse.as_mut().filter(|_| process == ProcessKind::Gateway) {
                 let vote = rng
-                    .pick(&[Maintenance::NoSpace, Maintenance::Compact(2), Maintenance::Time(1 << 40)])
+                    .pick(&[Maintenance::Quota(0), Maintenance::Compact(2), Maintenance::Time(1 << 40)])
                     .clone();
                 let call = (Payload::Maintenance(vote).to_bytes(), false);
                 self.call_replicas((process, node), ReplyTo::Nobody, call, times_out);

@@ -6,7 +6,7 @@ use consensusctl_coordination::{CHECK_INTERVAL, Leadership, LeaseKeeper, Maintai
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::{Encode as _, FaultModel, NodeId, Time, WallTime};
 use consensusctl_kv::{
-    CompactionRequest, Expiry, KvError, Maintenance, MaintenanceVoter, Op, Payload, Reply, Store,
+    CompactionRequest, Expiry, KvError, Maintenance, MaintenanceVoter, Op, Payload, Reply, Store, WantedQuota,
 };
 
 use super::leases::{LeaseTimes, expiry_vote};
@@ -41,7 +41,10 @@ impl Keepers {
         let limits = settings.limits_of(id);
         Self {
             leases: LeaseKeeper::new(fault_model, Expiry::new(settings.max_expiry_votes)),
-            maintainer: Maintainer::new(fault_model, MaintenanceVoter::new(id, limits.history, limits.quota)),
+            maintainer: Maintainer::new(
+                fault_model,
+                MaintenanceVoter::new(id, limits.history, WantedQuota::Configured(limits.quota)),
+            ),
             limits,
             times: LeaseTimes::default(),
             revisions: Vec::new(),
@@ -61,10 +64,10 @@ impl Keepers {
                     && history.revisions.is_none_or(|kept| before + kept as i64 <= store.revision())
                     && history.time.is_none_or(was_reached)
             }
-            Maintenance::NoSpace => store.memory() > self.limits.quota,
+            Maintenance::Quota(bytes) => bytes == self.limits.quota,
             Maintenance::Time(seconds) => seconds <= wall.0 / 1000,
             Maintenance::ContinueCompaction | Maintenance::Withdraw => true,
-            Maintenance::ExpireLeases(_) | Maintenance::Raise(_) => false,
+            Maintenance::ExpireLeases(_) | Maintenance::Raise(_) | Maintenance::NoSpace => false,
         }
     }
 
@@ -82,8 +85,10 @@ impl Keepers {
         let due = limits.min().unwrap_or(0);
         if !store.has_member(id) {
             None
-        } else if vote.time > seconds + HOUR || (vote.no_space && store.memory() <= self.limits.quota) {
+        } else if vote.time > seconds + HOUR {
             Some("withdraw a vote that no longer holds")
+        } else if self.limits.quota < u64::MAX && store.quota_of(id) != Some(self.limits.quota) {
+            Some("vote on the quota")
         } else if store.auth_status().enabled && seconds > vote.time + HOUR {
             Some("vote on the time")
         } else {
@@ -208,8 +213,8 @@ impl<P: Simulated> World<P, Kv> {
             "a compaction does not end"
         } else if agree < store.config().votes() {
             return None;
-        } else if store.memory() > quota && store.refusal().is_none() {
-            "the store exceeds its quota without an alarm"
+        } else if store.quota().unwrap_or(u64::MAX) != quota {
+            "the quota is not the one that the members want"
         } else if history.revisions.is_some_and(is_too_long) && store.refusal() != Some(KvError::Corrupt) {
             "the history is longer than the members want"
         } else {

@@ -55,7 +55,8 @@ impl<P: Simulated> World<P, Kv> {
             if rng.chance(50) && !self.plan.participants.adversaries().contains(&origin) {
                 let expired = state.leases().renewed_after(0).take(1).map(expiry_vote).collect();
                 let now = self.wall_time(0).0 / 1000;
-                let vote = [Maintenance::NoSpace, Maintenance::Time(now), Maintenance::ExpireLeases(expired)];
+                let vote =
+                    [Maintenance::Quota(0), Maintenance::Time(now), Maintenance::ExpireLeases(expired)];
                 let _ =
                     self.execute_former(&mut state, origin, &Payload::Maintenance(rng.pick(&vote).clone()));
             } else {

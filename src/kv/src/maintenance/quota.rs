@@ -1,0 +1,55 @@
+//! [`Quota`]: how much memory the store may need. It is a part of the replicated state, and every write is checked against
+//! it when it is executed, so no burst of writes can overshoot it.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::{Decode, Encode, NodeId};
+
+use crate::mvcc::Mvcc;
+use crate::mvcc::history::Size;
+use crate::{Op, PutRequest, TxnOp, TxnRequest};
+
+/// The quota, and the members' votes on it. All sizes are in bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct Quota {
+    /// `None` until enough members have voted. It stays when they leave.
+    pub(crate) bytes: Option<u64>,
+    pub(crate) votes: BTreeMap<NodeId, u64>,
+}
+
+impl Quota {
+    /// Records a vote. The quota becomes the lowest that `needed` members do not want to exceed, so fewer can neither
+    /// lower it below what the others want, nor keep them from raising it.
+    pub(crate) fn cast(&mut self, member: NodeId, bytes: u64, needed: usize) {
+        self.votes.insert(member, bytes);
+        let mut votes: Vec<u64> = self.votes.values().copied().collect();
+        votes.sort_unstable();
+        self.bytes = votes.get(needed.saturating_sub(1)).copied().or(self.bytes);
+    }
+
+    /// Whether an operation has puts, and these could make the store larger than the quota.
+    pub(crate) fn is_exceeded_by(&self, op: &Op, mvcc: &Mvcc) -> bool {
+        let Some(quota) = self.bytes else { return false };
+        let cost = match op {
+            Op::Put(put) => cost_of_put(put, mvcc),
+            Op::Txn(txn) => cost_of_txn(txn, mvcc),
+            _ => 0,
+        };
+        cost > 0 && mvcc.tree.size().memory() + cost > quota
+    }
+}
+
+fn cost_of_put(put: &PutRequest, mvcc: &Mvcc) -> u64 {
+    let kept = put.ignore_value.then(|| mvcc.get(&put.key, mvcc.revision)).flatten();
+    put.key.len() as u64 + Size::of_value(kept.map_or(put.value.len(), |kv| kv.value.len())).memory()
+}
+
+/// The cost of the more expensive branch.
+fn cost_of_txn(txn: &TxnRequest, mvcc: &Mvcc) -> u64 {
+    let cost = |op: &TxnOp| match op {
+        TxnOp::Put(put) => cost_of_put(put, mvcc),
+        TxnOp::Txn(nested) => cost_of_txn(nested, mvcc),
+        TxnOp::Range(_) | TxnOp::DeleteRange(_) => 0,
+    };
+    txn.success.iter().map(cost).sum::<u64>().max(txn.failure.iter().map(cost).sum())
+}

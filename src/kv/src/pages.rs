@@ -1,0 +1,187 @@
+//! [`Pages`]: answers a read whose result is too large for one reply, with several reads at one revision.
+
+use bytes::Bytes;
+
+use crate::apply::{is_filtered, passes, sort};
+use crate::{KeyValue, RangeRequest, RangeResponse, SortOrder, SortTarget};
+
+/// The size that a page should have, in bytes.
+const PAGE_BYTES: usize = 2 << 20;
+
+/// The number of keys of the first page, of whose size nothing is known, and of the largest.
+const FIRST_PAGE: usize = 16;
+const MAX_PAGE: usize = 10_000;
+
+/// By this factor at most, a page has more keys than the last. One that is too large shrinks by it.
+const STEP: usize = 8;
+
+/// A read in progress. Its result is the same as that of its request at the time of the first page. The caller executes
+/// each [`request`](Self::request), and passes the response on.
+#[derive(Clone, Debug)]
+pub struct Pages {
+    whole: RangeRequest,
+    /// The next page, without filters and sorting. `None` after the last.
+    next: Option<RangeRequest>,
+    /// How many more keys are needed: one more than the limit, which shows that there are more.
+    wanted: usize,
+    /// How many keys were taken.
+    taken: usize,
+    /// The response so far. Its revision is zero before the first page.
+    response: RangeResponse,
+}
+
+impl Pages {
+    /// Begins to answer a request.
+    pub fn new(whole: RangeRequest) -> Self {
+        let next = RangeRequest {
+            key: whole.key.clone(),
+            range_end: whole.range_end.clone(),
+            revision: whole.revision,
+            count_only: whole.count_only,
+            keys_only: whole.keys_only && whole.sort_target != SortTarget::Value,
+            ..RangeRequest::default()
+        };
+        let mut pages = Self {
+            whole,
+            next: Some(next),
+            wanted: usize::MAX,
+            taken: 0,
+            response: RangeResponse::default(),
+        };
+        // As in etcd, a sort target without an order sorts only the first keys.
+        if pages.is_in_order() || (pages.whole.sort_order == SortOrder::None && !is_filtered(&pages.whole)) {
+            pages.wanted = pages.limit().saturating_add(1);
+        }
+        pages.resize(FIRST_PAGE);
+        pages
+    }
+
+    /// Whether the result is in the order of the pages, so that keys can be [taken](Self::take) as they arrive.
+    pub fn is_in_order(&self) -> bool {
+        self.whole.sort_target == SortTarget::Key && self.whole.sort_order != SortOrder::Descend
+    }
+
+    /// What to read next; `None` after the last page.
+    pub fn request(&self) -> Option<&RangeRequest> {
+        self.next.as_ref()
+    }
+
+    /// The page was too large. Returns whether there is a smaller one to try.
+    pub fn shrink(&mut self) -> bool {
+        let keys = self.next.as_ref().map_or(0, |next| next.limit as usize);
+        self.resize(keys / STEP);
+        keys > 1
+    }
+
+    /// Adds the response to the request.
+    pub fn add(&mut self, page: RangeResponse) {
+        let Some(mut next) = self.next.take() else { return };
+        if self.response.revision == 0 {
+            (self.response.revision, self.response.count) = (page.revision, page.count);
+            next.revision = if next.revision > 0 { next.revision } else { page.revision };
+        }
+        let (keys, bytes) = (page.kvs.len(), page.kvs.iter().map(KeyValue::bytes).sum::<usize>());
+        let after =
+            page.kvs.last().filter(|_| page.more).map(|last| Bytes::from([&last.key[..], &[0]].concat()));
+        let (limit, kvs) = (self.limit(), &mut self.response.kvs);
+        let before = kvs.len();
+        kvs.extend(page.kvs.into_iter().filter(|kv| passes(&self.whole, kv)).take(self.wanted));
+        self.wanted -= kvs.len() - before;
+        if kvs.len() / 2 > limit {
+            sort(&self.whole, kvs);
+            kvs.truncate(limit + 1);
+        }
+        self.next = after.filter(|_| self.wanted > 0).map(|key| RangeRequest { key, ..next });
+        self.resize((keys * PAGE_BYTES / bytes.max(1)).min(keys * STEP));
+    }
+
+    /// The size of the keys that have arrived and were not taken, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.response.kvs.iter().map(KeyValue::bytes).sum()
+    }
+
+    /// Takes the next keys of the result, if it is [in order](Self::is_in_order).
+    pub fn take(&mut self) -> Vec<KeyValue> {
+        let count =
+            if self.is_in_order() { self.response.kvs.len().min(self.limit() - self.taken) } else { 0 };
+        self.taken += count;
+        self.response.kvs.drain(..count).collect()
+    }
+
+    /// The response after the last page, without the keys that were taken.
+    pub fn finish(mut self) -> RangeResponse {
+        let (left, kvs) = (self.limit() - self.taken, &mut self.response.kvs);
+        sort(&self.whole, kvs);
+        self.response.more = kvs.len() > left;
+        kvs.truncate(left);
+        if self.whole.keys_only {
+            for kv in kvs {
+                kv.value = Bytes::new();
+            }
+        }
+        self.response
+    }
+
+    fn limit(&self) -> usize {
+        usize::try_from(self.whole.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
+    }
+
+    fn resize(&mut self, keys: usize) {
+        let needed = if is_filtered(&self.whole) { usize::MAX } else { self.wanted };
+        if let Some(next) = &mut self.next {
+            next.limit = keys.min(needed).clamp(1, MAX_PAGE) as i64;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{KvError, Op, PutRequest, Store, StoreConfig};
+
+    fn put(stores: [&mut Store; 2], number: usize) {
+        let (key, value) =
+            (format!("{:03}", number * 37 % 150).into(), vec![number as u8; number % 7 * 30].into());
+        let put = Op::Put(PutRequest { key, value, ..PutRequest::default() });
+        for store in stores {
+            store.execute(&put).unwrap();
+        }
+    }
+
+    #[test]
+    fn pages_give_the_same_result_as_one_read_while_the_store_changes() {
+        use {SortOrder as Order, SortTarget as Target};
+        let mut large = Store::new();
+        let mut small = Store::with_config(StoreConfig { max_result_bytes: 3000, ..StoreConfig::default() });
+        (0..200).for_each(|number| put([&mut large, &mut small], number));
+        for case in 0..720 {
+            let request = RangeRequest {
+                key: "010".into(),
+                range_end: "140".into(),
+                sort_order: [Order::None, Order::Ascend, Order::Descend][case % 3],
+                sort_target: [Target::Key, Target::Version, Target::Mod, Target::Value][case / 3 % 4],
+                limit: [0, 1, 16, 129, 130][case / 12 % 5],
+                min_mod_revision: [0, large.revision() - 70][case / 60 % 2],
+                revision: [0, large.revision() - 20][case / 120 % 2],
+                keys_only: case / 240 == 1,
+                count_only: case / 240 == 2,
+                ..RangeRequest::default()
+            };
+            let expected = large.range(&request).unwrap();
+            let (mut pages, mut taken) = (Pages::new(request.clone()), Vec::new());
+            while let Some(page) = pages.request() {
+                match small.range(page) {
+                    Ok(page) => pages.add(page),
+                    Err(error) => {
+                        assert!(error == KvError::ResultTooLarge && pages.shrink());
+                        continue;
+                    }
+                }
+                taken.extend(pages.take());
+                put([&mut large, &mut small], case + taken.len());
+            }
+            let rest = pages.finish();
+            assert_eq!(RangeResponse { kvs: [taken, rest.kvs].concat(), ..rest }, expected, "{request:?}");
+        }
+    }
+}

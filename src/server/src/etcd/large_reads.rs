@@ -1,0 +1,225 @@
+//! Reads whose result is too large for one reply of the store. They are read in [`Pages`], all at one revision, and each
+//! is admitted and authorized like any other read.
+//!
+//! | call | memory |
+//! |---|---|
+//! | `RangeStream` | a page |
+//! | `Range` in the order of keys, on the fast path | a page, and more only while there is plenty |
+//! | any other `Range`, and a `Txn` that only reads | the whole result: at most half of [the memory for calls](crate::limit_call_memory) |
+
+use bytes::Bytes;
+use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_client::proto::{Header, ONE_PAGE};
+use consensusctl_kv::{
+    self as kv, KeyValue, KvError, Op, Pages, RangeRequest, RangeResponse, TxnOp, TxnOpResponse, TxnRequest,
+    TxnResponse,
+};
+use futures_util::stream::{self, BoxStream, Stream, StreamExt as _, TryStreamExt as _};
+use prost::Message as _;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+use super::errors::{ExecuteResult, malformed, mismatch, store_error_of};
+use crate::admission::connection_slots::HeldMemory;
+use crate::backend::Backend;
+
+/// The largest message that gRPC libraries and etcd accept, in bytes.
+const MAX_RESPONSE_BYTES: usize = i32::MAX as usize;
+
+fn is_too_large(status: &Status) -> bool {
+    matches!(store_error_of(status), Some(KvError::ResultTooLarge | KvError::SlotResultsTooLarge))
+}
+
+/// Whether a read that has failed like this is to be read in pages.
+pub(crate) fn needs_pages(status: &Status, metadata: &MetadataMap) -> bool {
+    is_too_large(status) && !metadata.contains_key(ONE_PAGE)
+}
+
+/// A read in pages, for a caller.
+#[derive(Clone)]
+pub(crate) struct LargeRead {
+    backend: Backend,
+    metadata: MetadataMap,
+    serializable: bool,
+    pages: Pages,
+    /// That of the first page.
+    header: Option<Header>,
+}
+
+impl LargeRead {
+    pub(crate) fn new(
+        request: pb::RangeRequest,
+        backend: &Backend,
+        metadata: &MetadataMap,
+    ) -> Result<Self, Status> {
+        let serializable = request.serializable;
+        Ok(Self::of(request.try_into().map_err(malformed)?, serializable, backend, metadata))
+    }
+
+    fn of(request: RangeRequest, serializable: bool, backend: &Backend, metadata: &MetadataMap) -> Self {
+        let (backend, metadata) = (backend.clone(), metadata.clone());
+        Self { backend, metadata, serializable, pages: Pages::new(request), header: None }
+    }
+
+    /// Reads the next page. Returns `false` if there was none left.
+    async fn advance(&mut self) -> Result<bool, Status> {
+        // Once the revision is fixed, any state that has reached it will do.
+        let mut is_local = self.serializable || self.header.is_some();
+        while let Some(request) = self.pages.request() {
+            match self.backend.query(Op::Range(request.clone()), 0, is_local, &self.metadata).await {
+                Ok((kv::Response::Range(page), header)) => {
+                    self.header.get_or_insert(header);
+                    self.pages.add(page);
+                    return Ok(true);
+                }
+                Ok((other, _)) => return Err(mismatch(&other)),
+                Err(status) if is_too_large(&status) && self.pages.shrink() => {}
+                Err(status)
+                    if is_local
+                        && !self.serializable
+                        && store_error_of(&status) == Some(KvError::FutureRevision) =>
+                {
+                    is_local = false;
+                }
+                Err(status) => return Err(status),
+            }
+        }
+        Ok(false)
+    }
+
+    fn finish(self) -> (RangeResponse, Header) {
+        (self.pages.finish(), self.header.expect("a read has at least one page"))
+    }
+
+    /// The whole result, which is added to what is `held` for the call.
+    async fn collect(mut self, held: &mut HeldMemory) -> Result<(RangeResponse, Header), Status> {
+        // It takes as much again when it is encoded.
+        let (before, most) = (held.bytes(), (held.limit() / 2).min(MAX_RESPONSE_BYTES));
+        while self.advance().await? {
+            let bytes = before + self.pages.bytes();
+            if bytes > most {
+                return Err(Status::resource_exhausted(format!(
+                    "the result exceeds {} MiB, and would have to be held in memory as a whole: read less at once, or \
+                     raise call_memory_bytes",
+                    most >> 20
+                )));
+            }
+            held.set(bytes);
+        }
+        Ok(self.finish())
+    }
+
+    /// The whole result.
+    pub(crate) async fn whole(self) -> Result<pb::RangeResponse, Status> {
+        let mut held = self.backend.hold_nothing()?;
+        self.collect(&mut held).await.map(|(range, header)| header.range(range))
+    }
+
+    /// The parts of the result that are still to be read. Merged, they are the response. The last has its other fields.
+    fn parts(self) -> impl Stream<Item = Result<pb::RangeResponse, Status>> + Send {
+        stream::try_unfold(Some(self), |read| async {
+            let Some(mut read) = read else { return Ok(None) };
+            read.advance().await?;
+            if read.pages.request().is_some() {
+                return Ok(Some((part(read.pages.take()), Some(read))));
+            }
+            let (rest, header) = read.finish();
+            Ok(Some((header.range(rest), None)))
+        })
+    }
+
+    /// The responses of `RangeStream`.
+    pub(crate) fn stream(
+        self,
+    ) -> Result<BoxStream<'static, Result<pb::RangeStreamResponse, Status>>, Status> {
+        if !self.pages.is_in_order() {
+            return Err(Status::unimplemented("RangeStream returns keys only in ascending order"));
+        }
+        Ok(self.parts().map_ok(|part| pb::RangeStreamResponse { range_response: Some(part) }).boxed())
+    }
+
+    /// The length of the encoded response, and its bytes. gRPC needs the length first, so everything is read before
+    /// anything is sent. The pages that there is no room for are read a second time, as the client receives them.
+    pub(crate) async fn encode(
+        mut self,
+    ) -> Result<(usize, BoxStream<'static, Result<Bytes, Status>>), Status> {
+        let encoded = |part: pb::RangeResponse| Bytes::from(part.encode_to_vec());
+        if !self.pages.is_in_order() {
+            let whole = encoded(self.whole().await?);
+            return Ok((whole.len(), stream::iter([Ok(whole)]).boxed()));
+        }
+        let (mut kept, mut length) = (Vec::new(), 0);
+        // The first page is always kept, because it determines the revision.
+        while self.advance().await? {
+            let (bytes, mut held) = (encoded(part(self.pages.take())), self.backend.hold_nothing()?);
+            length += bytes.len();
+            held.set(bytes.len());
+            let has_room = held.is_plentiful();
+            kept.push((bytes, held));
+            if !has_room {
+                break;
+            }
+        }
+        let mut rest = self.clone().parts().boxed();
+        while let Some(part) = rest.try_next().await? {
+            length += part.encoded_len();
+            if length > MAX_RESPONSE_BYTES {
+                return Err(Status::resource_exhausted(
+                    "the result exceeds 2 GiB, the limit of gRPC: use RangeStream, or a limit",
+                ));
+            }
+        }
+        let kept = stream::iter(kept).map(|(bytes, _held)| Ok(bytes));
+        Ok((length, kept.chain(self.parts().map_ok(encoded)).boxed()))
+    }
+}
+
+fn part(kvs: Vec<KeyValue>) -> pb::RangeResponse {
+    pb::RangeResponse { kvs: kvs.into_iter().map(Into::into).collect(), ..pb::RangeResponse::default() }
+}
+
+/// Answers a transaction that only reads: first without any keys, which decides its revision and branches, and then each
+/// of its ranges.
+pub(crate) async fn read_txn(
+    txn: TxnRequest,
+    bytes: usize,
+    serializable: bool,
+    backend: &Backend,
+    metadata: &MetadataMap,
+) -> ExecuteResult {
+    let (mut response, header) =
+        match backend.query(Op::Txn(counting(txn.clone())), bytes, serializable, metadata).await? {
+            (kv::Response::Txn(response), header) => (response, header),
+            (other, _) => return Err(mismatch(&other)),
+        };
+    let (revision, mut held) = (response.revision, backend.hold_nothing()?);
+    for (mut request, counted) in ranges(txn, &mut response) {
+        request.revision = if request.revision > 0 { request.revision } else { revision };
+        let (range, _) = LargeRead::of(request, serializable, backend, metadata).collect(&mut held).await?;
+        (counted.kvs, counted.more) = (range.kvs, range.more);
+    }
+    Ok((kv::Response::Txn(response), header))
+}
+
+/// The same transaction, with reads that only count.
+fn counting(mut txn: TxnRequest) -> TxnRequest {
+    for op in txn.success.iter_mut().chain(&mut txn.failure) {
+        match op {
+            TxnOp::Range(range) => range.count_only = true,
+            TxnOp::Txn(nested) => *nested = counting(std::mem::take(nested)),
+            TxnOp::Put(_) | TxnOp::DeleteRange(_) => {}
+        }
+    }
+    txn
+}
+
+/// The reads that a transaction has executed, each with its response.
+fn ranges(txn: TxnRequest, response: &mut TxnResponse) -> Vec<(RangeRequest, &mut RangeResponse)> {
+    let ops = if response.succeeded { txn.success } else { txn.failure };
+    let of = |pair| match pair {
+        (TxnOp::Range(range), &mut TxnOpResponse::Range(ref mut response)) => vec![(range, response)],
+        (TxnOp::Txn(nested), &mut TxnOpResponse::Txn(ref mut response)) => ranges(nested, response),
+        _ => Vec::new(),
+    };
+    ops.into_iter().zip(&mut response.responses).flat_map(of).collect()
+}

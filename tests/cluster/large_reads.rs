@@ -1,0 +1,74 @@
+//! Reads whose result is larger than any reply of the store.
+
+use bytes::Bytes;
+use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
+use consensusctl_client::proto::pb::etcdserverpb::{self as pb, request_op, response_op};
+use prost::Message as _;
+use tonic::Code;
+use tonic::transport::Channel;
+
+use crate::support::{Gateway, Lab, Mode};
+
+const KEYS: u8 = 100;
+const VALUE_BYTES: usize = 700_000;
+
+async fn connect(address: &str) -> KvClient<Channel> {
+    let channel = Channel::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap();
+    KvClient::new(channel).max_decoding_message_size(usize::MAX)
+}
+
+/// Checks that a response has the keys with these numbers.
+fn check(response: &pb::RangeResponse, numbers: impl Iterator<Item = u8>, more: bool) {
+    let found: Vec<_> = response.kvs.iter().map(|kv| (kv.key[1], kv.value[0], kv.value.len())).collect();
+    assert_eq!(found, numbers.map(|number| (number, number, VALUE_BYTES)).collect::<Vec<_>>());
+    let revision = response.header.as_ref().map(|header| header.revision);
+    assert_eq!((revision, response.count, response.more), (Some(1 + i64::from(KEYS)), KEYS.into(), more));
+}
+
+fn read_more_than_a_reply(protocol: &'static str, nodes: usize) {
+    let lab = Lab::of(protocol, nodes, Mode::Processes);
+    lab.start().ok();
+    // So it reads most pages twice, and cannot hold the whole result.
+    let gateway = Gateway::start(&lab, &["--call-memory-bytes", "134217728", "--timeout", "60s"]);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let (mut node, mut gateway) = (connect(&lab.address(2)).await, connect(&gateway.address).await);
+        for number in 0..KEYS {
+            let (key, value) = (Bytes::from(vec![b'k', number]), vec![number; VALUE_BYTES].into());
+            gateway.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
+        }
+        let all = pb::RangeRequest { key: "k".into(), range_end: "l".into(), ..Default::default() };
+        for client in [&mut node, &mut gateway] {
+            let most = pb::RangeRequest { limit: 99, ..all.clone() };
+            check(client.range(most).await.unwrap().get_ref(), 0..99, true);
+            let mut parts = client.range_stream(all.clone()).await.unwrap().into_inner();
+            let mut merged = pb::RangeResponse::default();
+            while let Some(part) = parts.message().await.unwrap() {
+                merged.merge(&part.range_response.unwrap().encode_to_vec()[..]).unwrap();
+            }
+            check(&merged, 0..KEYS, false);
+        }
+        let descending =
+            pb::RangeRequest { sort_order: pb::range_request::SortOrder::Descend.into(), ..all.clone() };
+        check(node.range(descending.clone()).await.unwrap().get_ref(), (0..KEYS).rev(), false);
+        assert_eq!(node.range_stream(descending.clone()).await.unwrap_err().code(), Code::Unimplemented);
+        let refusal = gateway.range(descending).await.unwrap_err();
+        assert!(refusal.message().contains("call_memory_bytes"), "{refusal}");
+
+        let success = vec![pb::RequestOp { request: Some(request_op::Request::RequestRange(all)) }];
+        let txn = node.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap().into_inner();
+        let Some(response_op::Response::ResponseRange(range)) = &txn.responses[0].response else {
+            panic!("no range")
+        };
+        check(range, 0..KEYS, false);
+    });
+}
+
+#[test]
+fn raft_answers_reads_that_are_larger_than_a_reply() {
+    read_more_than_a_reply("raft", 3);
+}
+
+#[test]
+fn pbft_answers_reads_that_are_larger_than_a_reply() {
+    read_more_than_a_reply("pbft", 4);
+}
