@@ -141,6 +141,37 @@ fn calls_can_be_made_at_a_fixed_rate() {
 }
 
 #[test]
+fn growth_is_measured_at_each_size_over_a_whole_snapshot_cycle() {
+    let temp = tempfile::tempdir().unwrap();
+    let plot = temp.path().join("growth.svg");
+    let args = ["bench", "growth", "--nodes", "1", "--rounds", "1", "--mib", "8,4", "--value-size", "262144"];
+    let results =
+        run(temp.path(), &[&args[..], BRIEF, &["--plot", plot.to_str().unwrap()]].concat()).ok().json();
+    let measurements = results["measurements"].as_array().unwrap();
+    assert_eq!(measurements.iter().map(|one| &one["keys"]).collect::<Vec<_>>(), [16, 32]);
+    for one in measurements {
+        assert_sound(one);
+        assert!(number(&one["footprint"]["memory_filled"]) > 1.0, "{one:#}");
+    }
+    assert!(fs::read_to_string(plot).unwrap().contains("stored MiB"));
+    assert_nothing_is_left(temp.path());
+}
+
+#[test]
+fn the_load_of_kubernetes_has_updates_watches_and_lists() {
+    let temp = tempfile::tempdir().unwrap();
+    let args = ["bench", "kubernetes", "--rounds", "1", "--keys", "100", "--watchers", "20"];
+    let results = run(temp.path(), &[&args[..], BRIEF].concat()).ok().json();
+    let one = &results["measurements"][0];
+    assert_sound(one);
+    assert!(one["changes"].is_object() && one["lists"].is_object(), "{one:#}");
+    run(temp.path(), &["bench", "kubernetes", "--endpoints", "127.0.0.1:1"]).fails(
+        2,
+        "error: --endpoints: kubernetes compacts the history, so it runs only on temporary clusters",
+    );
+}
+
+#[test]
 fn a_running_cluster_can_be_measured() {
     let lab = Lab::up(3, Mode::InProcess);
     let of = |args: &[&str]| lab.run(&[&["bench"], args, BRIEF].concat()).ok().json();

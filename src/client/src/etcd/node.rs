@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use consensusctl_coordination::AttemptFailure;
 use consensusctl_kv::{
-    Change, KeyRange, PutRequest, PutResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
+    Change, CompactionRequest, CompactionResponse, KeyRange, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, TxnRequest, TxnResponse,
 };
 use consensusctl_net::tls::ClientTls;
 use tokio::sync::mpsc;
@@ -12,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::attempt::classify;
-use super::endpoint::{Endpoint, text_of};
+use super::endpoint::{Endpoint, MAX_ANSWER_BYTES, text_of};
 use crate::Error;
 use crate::options::Consistency;
 use crate::proto::UnexpectedResponse;
@@ -48,7 +49,7 @@ impl NodeClient {
     /// Reads a key or a range of keys.
     pub async fn get(&self, range: RangeRequest, consistency: Consistency) -> Result<RangeResponse, Error> {
         let serializable = consistency == Consistency::Serializable;
-        let mut kv = KvClient::new(self.endpoint.connection());
+        let mut kv = KvClient::new(self.endpoint.connection()).max_decoding_message_size(MAX_ANSWER_BYTES);
         let request = pb::RangeRequest { serializable, ..range.into() };
         self.once(kv.range(request)).await.map(Into::into)
     }
@@ -58,6 +59,12 @@ impl NodeClient {
         let mut kv = KvClient::new(self.endpoint.connection());
         let answer = self.once(kv.txn(pb::TxnRequest::from(txn))).await?;
         TxnResponse::try_from(answer).map_err(|error| Error::Unknown { message: error.to_string() })
+    }
+
+    /// Discards the history before a revision.
+    pub async fn compact(&self, compaction: CompactionRequest) -> Result<CompactionResponse, Error> {
+        let mut kv = KvClient::new(self.endpoint.connection());
+        self.once(kv.compact(pb::CompactionRequest::from(compaction))).await.map(Into::into)
     }
 
     /// Watches keys from now on: when this returns, the watch exists.

@@ -1,15 +1,17 @@
 //! [`BenchTarget`] and [`Caller`]: the cluster under load, and the connections to it.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytes::Bytes;
 use consensusctl_client::{Client, Consistency, Error, NodeClient, NodeWatch, Options, Watch, WatchEnd};
 use consensusctl_cluster::Connector;
 use consensusctl_kv::{
-    Change, Compare, CompareResult, CompareTarget, KeyRange, Op, PutRequest, RangeRequest, TxnOp, TxnRequest,
+    Change, CompactionRequest, Compare, CompareResult, CompareTarget, KeyRange, Op, PutRequest, RangeRequest,
+    RangeResponse, TxnOp, TxnRequest, TxnResponse,
 };
 
-use crate::{Api, CALL_TIMEOUT, Load, Operation};
+use crate::{Api, CALL_TIMEOUT, Load};
 
 /// The options of the library's clients. Their retries are part of what is measured. With protocols whose clients trust
 /// a single node they use no session, like etcd's clients.
@@ -56,33 +58,18 @@ impl BenchTarget {
 }
 
 impl Caller {
-    /// Makes the call with this number. Calls use the load's keys in turn.
-    pub(crate) async fn call(&self, load: &Load, number: u64, value: Bytes) -> Result<(), Error> {
-        if let (Self::Library(client), 2..) = (self, load.batch) {
-            return put_batch(client, load, number, value).await;
-        }
-        match load.operation {
-            Operation::Put => self.put(number % load.keys, value).await,
-            Operation::Get => self.get(number % load.keys, load.consistency()).await,
-            Operation::Mixed if number.is_multiple_of(2) => self.put(number / 2 % load.keys, value).await,
-            Operation::Mixed => self.get(number / 2 % load.keys, load.consistency()).await,
-            Operation::Txn => self.txn(number % load.keys, value).await,
-        }
+    /// Writes a key whether or not it exists, in a transaction that checks this.
+    pub(crate) async fn check_and_put(&self, key: u64, value: Bytes) -> Result<(), Error> {
+        let put = PutRequest { key: name(key), value, ..PutRequest::default() };
+        let exists = compare(key, CompareResult::Greater, CompareTarget::Version(0));
+        let (success, failure) = (vec![TxnOp::Put(put.clone())], vec![TxnOp::Put(put)]);
+        self.txn(TxnRequest { compare: vec![exists], success, failure }).await.map(drop)
     }
 
-    async fn txn(&self, key: u64, value: Bytes) -> Result<(), Error> {
-        let put = PutRequest { key: name(key), value, ..PutRequest::default() };
-        let exists = Compare {
-            result: CompareResult::Greater,
-            target: CompareTarget::Version(0),
-            key: put.key.clone(),
-            range_end: Bytes::new(),
-        };
-        let (success, failure) = (vec![TxnOp::Put(put.clone())], vec![TxnOp::Put(put)]);
-        let txn = TxnRequest { compare: vec![exists], success, failure };
+    pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
         match self {
-            Self::Node(node) => node.txn(txn).await.map(drop),
-            Self::Library(client) => client.txn(txn).await.map(drop),
+            Self::Node(node) => node.txn(txn).await,
+            Self::Library(client) => client.txn(txn).await,
         }
     }
 
@@ -94,28 +81,42 @@ impl Caller {
         }
     }
 
-    /// Watches all keys of the load from now on.
-    pub(crate) async fn watch(&self) -> Result<BenchWatch, Error> {
+    /// Watches these keys from now on.
+    pub(crate) async fn watch(&self, keys: Range<u64>) -> Result<BenchWatch, Error> {
         match self {
-            Self::Node(node) => Ok(BenchWatch::Node(Box::new(node.watch(&names()).await?))),
+            Self::Node(node) => Ok(BenchWatch::Node(Box::new(node.watch(&names(keys)).await?))),
             Self::Library(client) => {
                 let next = client.revision().await? + 1;
-                Ok(BenchWatch::Library(client.watch(&names(), next)))
+                Ok(BenchWatch::Library(client.watch(&names(keys), next)))
             }
         }
     }
 
-    async fn get(&self, key: u64, consistency: Consistency) -> Result<(), Error> {
-        let range = RangeRequest { key: name(key), ..RangeRequest::default() };
+    pub(crate) async fn get(&self, key: u64, consistency: Consistency) -> Result<RangeResponse, Error> {
+        self.range(RangeRequest { key: name(key), ..RangeRequest::default() }, consistency).await
+    }
+
+    pub(crate) async fn range(&self, range: RangeRequest, how: Consistency) -> Result<RangeResponse, Error> {
         match self {
-            Self::Node(node) => node.get(range, consistency).await.map(drop),
-            Self::Library(client) => client.get(range, consistency).await.map(drop),
+            Self::Node(node) => node.get(range, how).await,
+            Self::Library(client) => client.get(range, how).await,
+        }
+    }
+
+    pub(crate) async fn revision(&self) -> Result<i64, Error> {
+        Ok(self.get(0, Consistency::Linearizable).await?.revision)
+    }
+
+    pub(crate) async fn compact(&self, revision: i64) -> Result<(), Error> {
+        match self {
+            Self::Node(node) => node.compact(CompactionRequest { revision }).await.map(drop),
+            Self::Library(client) => client.compact(CompactionRequest { revision }).await.map(drop),
         }
     }
 }
 
 /// Writes the keys of the batch with this number. Fails if any of the writes does.
-async fn put_batch(client: &Client, load: &Load, number: u64, value: Bytes) -> Result<(), Error> {
+pub(crate) async fn put_batch(client: &Client, load: &Load, number: u64, value: Bytes) -> Result<(), Error> {
     let put = |key| {
         Op::Put(PutRequest { key: name(key % load.keys), value: value.clone(), ..PutRequest::default() })
     };
@@ -126,7 +127,7 @@ async fn put_batch(client: &Client, load: &Load, number: u64, value: Bytes) -> R
     Ok(())
 }
 
-/// A watch of all keys of the load.
+/// A watch of keys of the load.
 #[derive(Debug)]
 pub(crate) enum BenchWatch {
     /// At one node.
@@ -152,11 +153,14 @@ impl BenchWatch {
 /// What the names of the load's keys begin with, to keep them apart from all others.
 const PREFIX: &str = "bench/";
 
-fn name(key: u64) -> Bytes {
+pub(crate) fn name(key: u64) -> Bytes {
     format!("{PREFIX}{key:08}").into()
 }
 
-/// All keys of the load. `0` comes right after `/`.
-fn names() -> KeyRange {
-    KeyRange { key: PREFIX.into(), range_end: "bench0".into() }
+pub(crate) fn names(keys: Range<u64>) -> KeyRange {
+    KeyRange { key: name(keys.start), range_end: name(keys.end) }
+}
+
+pub(crate) fn compare(key: u64, result: CompareResult, target: CompareTarget) -> Compare {
+    Compare { result, target, key: name(key), range_end: Bytes::new() }
 }

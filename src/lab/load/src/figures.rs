@@ -6,7 +6,7 @@ use consensusctl_client as client;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use crate::Costs;
+use crate::{Costs, Footprint};
 
 /// The longest latency that the histogram can distinguish, in microseconds. It is far above every timeout.
 const LONGEST_US: u64 = 60_000_000;
@@ -87,6 +87,8 @@ impl LatencyRecorder {
             cpu_us: None,
             system_calls: None,
             changes: None,
+            lists: None,
+            footprint: None,
         }
     }
 
@@ -123,9 +125,13 @@ pub struct Figures {
     pub system_calls: Option<f64>,
     /// The changes that watches returned. `None` if there were no watches.
     pub changes: Option<Arrivals>,
+    /// The lists of [`Operation::Kubernetes`](crate::Operation::Kubernetes), each with all its pages.
+    pub lists: Option<Arrivals>,
+    /// For [`Operation::Growth`](crate::Operation::Growth), if the nodes are processes on this machine.
+    pub footprint: Option<Footprint>,
 }
 
-/// How quickly changes reach their watchers.
+/// How quickly changes reach their watchers, or lists their callers.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Arrivals {
     /// The number of changes per second, counted once for each watch.

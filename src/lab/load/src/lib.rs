@@ -41,7 +41,8 @@
 //!
 //! # Invariants
 //!
-//! 1. A call counts if it is answered within the measurement window. The warm-up before the window does not count.
+//! 1. A call counts if it is answered within the measurement window. The warm-up before the window does not count,
+//!    except for the errors of [`Operation::Growth`].
 //! 2. A failed call counts as an error of its kind, never as throughput or latency.
 //! 3. Counters are read right before the window opens and right before it closes, so that the time that reading takes
 //!    shifts both readings alike. If a node stopped or started in between, no costs are reported.
@@ -49,6 +50,8 @@
 mod caller;
 mod echo;
 mod figures;
+mod growth;
+mod kubernetes;
 mod load;
 mod measure;
 mod meter;
@@ -57,8 +60,10 @@ mod system_calls;
 pub use caller::{BenchTarget, Caller};
 pub use echo::Echo;
 pub use figures::{Arrivals, Errors, Figures, Latency, Spread};
-pub use load::{Api, CALL_TIMEOUT, Load, MAX_CONCURRENCY, MAX_VALUE_BYTES, MIN_WATCHED_BYTES, Operation};
+pub use load::{
+    Api, CALL_TIMEOUT, Load, MAX_CONCURRENCY, MAX_KEYS, MAX_VALUE_BYTES, MIN_WATCHED_BYTES, Operation,
+};
 pub use measure::measure;
-pub use meter::Costs;
 use meter::Meter;
+pub use meter::{Costs, Footprint};
 pub use system_calls::SystemCalls;

@@ -10,6 +10,8 @@ pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest number of callers: half of what a node admits concurrently, so that it refuses no call because of that
 /// limit.
 pub const MAX_CONCURRENCY: usize = 8192;
+/// The largest number of keys: their names have eight digits.
+pub const MAX_KEYS: u64 = 99_999_999;
 /// The largest value. A request may have 1.5 MiB, including its key and the overhead of its encoding.
 pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
@@ -28,6 +30,11 @@ pub enum Operation {
     Mixed,
     /// Check whether a key exists, and write it, in one transaction.
     Txn,
+    /// Write all keys, then overwrite them and compact, so that the store keeps its size. The window covers whole cycles
+    /// from one snapshot to the next, and calls that fail before it count, too.
+    Growth,
+    /// What Kubernetes' API server does: conditional updates, watches of kinds, paged lists, and compactions.
+    Kubernetes,
 }
 
 impl Operation {
@@ -38,12 +45,14 @@ impl Operation {
             Self::Get => "get",
             Self::Mixed => "mixed",
             Self::Txn => "txn",
+            Self::Growth => "growth",
+            Self::Kubernetes => "kubernetes",
         }
     }
 
-    /// Whether it reads keys, which must be written first.
-    pub fn reads(self) -> bool {
-        matches!(self, Self::Get | Self::Mixed)
+    /// Whether all keys are written first.
+    pub(crate) fn fills(self) -> bool {
+        !matches!(self, Self::Put | Self::Txn)
     }
 }
 
@@ -77,11 +86,11 @@ pub struct Load {
     pub seconds: f64,
     /// The length of the warm-up before it, in seconds.
     pub warm_up_seconds: f64,
-    /// The size of values, in bytes.
+    /// The size of values, in bytes. For [`Operation::Kubernetes`], that of the largest.
     pub value_size: usize,
     /// The number of keys. Callers use them in turn.
     pub keys: u64,
-    /// How many watches of all keys there are in the meantime. If there are any, values must have at least
+    /// How many watches there are in the meantime: of all keys, or each of one kind of Kubernetes. If there are any, values must have at least
     /// [`MIN_WATCHED_BYTES`].
     pub watchers: usize,
     /// How many commands a call contains. More than one only for puts through [`Api::Client`].

@@ -14,10 +14,13 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::caller::BenchWatch;
+use crate::caller::{BenchWatch, put_batch};
 use crate::figures::LatencyRecorder;
-use crate::meter::{self, processor_time};
-use crate::{BenchTarget, Caller, Figures, Load, MIN_WATCHED_BYTES, Meter, SystemCalls};
+use crate::kubernetes::{self, Objects};
+use crate::{
+    BenchTarget, Caller, Figures, Footprint, Load, MIN_WATCHED_BYTES, Meter, Operation, SystemCalls, growth,
+    meter,
+};
 
 /// How long a caller pauses after a failed call, so that refused calls do not become a load of their own.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
@@ -30,8 +33,8 @@ const FILLERS: usize = 64;
 const FILL_ATTEMPTS: usize = 20;
 
 /// What all callers of a load share.
-struct LoadState {
-    load: Load,
+pub(crate) struct LoadState {
+    pub(crate) load: Load,
     begun: Instant,
     /// A counter that determines the next key.
     next: AtomicU64,
@@ -41,6 +44,8 @@ struct LoadState {
     tally: Mutex<LatencyRecorder>,
     /// The changes that have arrived at watches.
     arrivals: Mutex<LatencyRecorder>,
+    lists: Mutex<LatencyRecorder>,
+    objects: Objects,
 }
 
 impl LoadState {
@@ -52,6 +57,8 @@ impl LoadState {
             counting: AtomicBool::new(false),
             tally: Mutex::new(LatencyRecorder::new()),
             arrivals: Mutex::new(LatencyRecorder::new()),
+            lists: Mutex::new(LatencyRecorder::new()),
+            objects: Objects::new(if load.operation == Operation::Kubernetes { load.keys } else { 0 }),
         }
     }
 
@@ -80,23 +87,57 @@ impl LoadState {
         }
     }
 
+    /// Makes the call with this number. Calls use the load's keys in turn.
+    async fn call(&self, caller: &Caller, number: u64) -> Result<(), Error> {
+        let (load, value) = (&self.load, self.value());
+        if let (Caller::Library(client), 2..) = (caller, load.batch) {
+            return put_batch(client, load, number, value).await;
+        }
+        match load.operation {
+            Operation::Put | Operation::Growth => caller.put(number % load.keys, value).await,
+            Operation::Get => caller.get(number % load.keys, load.consistency()).await.map(drop),
+            Operation::Mixed if number.is_multiple_of(2) => caller.put(number / 2 % load.keys, value).await,
+            Operation::Mixed => caller.get(number / 2 % load.keys, load.consistency()).await.map(drop),
+            Operation::Txn => caller.check_and_put(number % load.keys, value).await,
+            Operation::Kubernetes => self.objects.update(caller, number, value).await,
+        }
+    }
+
     /// Records the commands of a call if the measurement window is open.
     fn record(&self, took: Duration, answer: &Result<(), Error>) {
-        if !self.counting.load(Relaxed) {
-            return;
-        }
-        let mut tally = lock(&self.tally);
         for _ in 0..self.load.batch {
             match answer {
-                Ok(()) => tally.record_latency(took),
-                Err(error) => tally.errors.record(error),
+                Ok(()) if self.counting.load(Relaxed) => lock(&self.tally).record_latency(took),
+                answer => self.record_error(answer.clone()),
             }
+        }
+    }
+
+    /// Records a list if the measurement window is open.
+    pub(crate) fn record_list(&self, took: Duration, answer: Result<(), Error>) {
+        match answer {
+            Ok(()) if self.counting.load(Relaxed) => lock(&self.lists).record_latency(took),
+            answer => self.record_error(answer),
+        }
+    }
+
+    /// Records the error of a call, if it has one that counts (invariant 1).
+    pub(crate) fn record_error(&self, answer: Result<(), Error>) {
+        if let Err(error) = answer
+            && (self.counting.load(Relaxed) || self.load.operation == Operation::Growth)
+        {
+            lock(&self.tally).errors.record(&error);
         }
     }
 
     /// The number of the next call.
     fn number(&self) -> u64 {
         self.next.fetch_add(1, Relaxed)
+    }
+
+    /// How many calls have begun.
+    pub(crate) fn calls(&self) -> u64 {
+        self.next.load(Relaxed)
     }
 }
 
@@ -114,10 +155,16 @@ pub fn measure<'a>(
         let callers = target.connect(load).await?;
         let meter = Meter::new(&target.endpoints, target.connector.access())?;
         let shared = Arc::new(LoadState::new(load));
-        if load.operation.reads() {
-            fill(&callers, &shared).await?;
+        if load.operation.fills() {
+            unless(&mut interrupted, fill(&callers, &shared)).await.transpose()?;
         }
-        let watching = start_watching(&callers, &shared).await?;
+        let filled = meter::usage(&target.processes).map(|usage| usage.resident);
+        let background = start_background(&callers, &shared).await?;
+        let snapshots = async |count| {
+            for _ in (0..count).filter(|_| load.operation == Operation::Growth) {
+                growth::next_snapshot(&meter, &shared).await;
+            }
+        };
         let (over, is_over) = watch::channel(false);
         let mut calling = JoinSet::new();
         for (number, caller) in callers.iter().cycle().take(load.concurrency).enumerate() {
@@ -126,20 +173,23 @@ pub fn measure<'a>(
         }
         drop(is_over);
         pause(load.warm_up_seconds, &mut interrupted).await;
+        // The first may have begun while the store was smaller.
+        unless(&mut interrupted, snapshots(2)).await;
         let counter = if load.system_calls && !target.processes.is_empty() {
             SystemCalls::start(&target.processes).await.ok()
         } else {
             None
         };
-        let before = (meter.read().await, processor_time(&target.processes));
+        let before = (meter.read().await, meter::usage(&target.processes));
         let started = Instant::now();
         shared.counting.store(true, Relaxed);
         pause(load.seconds, &mut interrupted).await;
+        unless(&mut interrupted, snapshots(1)).await;
         let (limit, is_empty) = (Instant::now() + MAX_EXTENSION, || lock(&shared.tally).is_empty());
         while is_empty() && Instant::now() < limit && !*interrupted.borrow() {
             pause(load.seconds, &mut interrupted).await;
         }
-        let after = (meter.read().await, processor_time(&target.processes));
+        let after = (meter.read().await, meter::usage(&target.processes));
         shared.counting.store(false, Relaxed);
         let took = started.elapsed();
         over.send_replace(true);
@@ -148,15 +198,25 @@ pub fn measure<'a>(
             None => None,
         };
         calling.join_all().await;
-        drop(watching);
+        drop(background);
         let tally = lock(&shared.tally);
         let costs = meter::costs(&before.0, &after.0, tally.commands());
         let per_command = |total: f64| (tally.commands() > 0).then(|| total / tally.commands() as f64);
-        let cpu = before.1.zip(after.1).map(|(before, after)| after.saturating_sub(before));
+        let used = before.1.zip(after.1);
+        let cpu = used.map(|(before, after)| after.processor.saturating_sub(before.processor));
         let cpu_us = cpu.and_then(|cpu| per_command(cpu.as_secs_f64() * 1e6));
         let system_calls = calls.and_then(|calls| per_command(calls as f64));
         let changes = (load.watchers > 0).then(|| lock(&shared.arrivals).arrivals(took));
-        Ok(Figures { cpu_us, system_calls, changes, ..tally.figures(took, costs) })
+        let lists = (load.operation == Operation::Kubernetes).then(|| lock(&shared.lists).arrivals(took));
+        let footprint = used.filter(|_| load.operation == Operation::Growth).and_then(|(before, after)| {
+            let per_byte = |bytes: f64| bytes / (target.endpoints.len() * load.value_size) as f64;
+            Some(Footprint {
+                disk: per_byte(per_command(after.written?.saturating_sub(before.written?) as f64)?),
+                memory_filled: per_byte(filled? as f64 / load.keys as f64),
+                memory_loaded: per_byte(after.resident as f64 / load.keys as f64),
+            })
+        });
+        Ok(Figures { cpu_us, system_calls, changes, lists, footprint, ..tally.figures(took, costs) })
     })
 }
 
@@ -164,13 +224,31 @@ fn lock(tally: &Mutex<LatencyRecorder>) -> MutexGuard<'_, LatencyRecorder> {
     tally.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Starts the load's watches. They end when the result is dropped.
-async fn start_watching(callers: &[Caller], shared: &Arc<LoadState>) -> Result<JoinSet<()>, Error> {
-    let mut watching = JoinSet::new();
-    for caller in callers.iter().cycle().take(shared.load.watchers) {
-        watching.spawn(keep_watching(caller.watch().await?, Arc::clone(shared)));
+/// Starts the load's watches, lists and compactions. They end when the result is dropped.
+async fn start_background(callers: &[Caller], shared: &Arc<LoadState>) -> Result<JoinSet<()>, Error> {
+    let (mut background, load) = (JoinSet::new(), &shared.load);
+    for (number, caller) in (0..).zip(callers.iter().cycle().take(load.watchers)) {
+        let keys = if load.operation == Operation::Kubernetes {
+            kubernetes::kind(number, load)
+        } else {
+            0..load.keys
+        };
+        background.spawn(keep_watching(caller.watch(keys).await?, Arc::clone(shared)));
     }
-    Ok(watching)
+    let (caller, shared) = (callers[0].clone(), Arc::clone(shared));
+    background.spawn(async move {
+        match shared.load.operation {
+            Operation::Growth => growth::keep_compacting(&caller, &shared).await,
+            Operation::Kubernetes => {
+                tokio::join!(
+                    kubernetes::keep_listing(&caller, &shared),
+                    kubernetes::keep_compacting(&caller, &shared)
+                );
+            }
+            Operation::Put | Operation::Get | Operation::Mixed | Operation::Txn => {}
+        }
+    });
+    Ok(background)
 }
 
 /// Records changes until the watch ends, which counts as an error.
@@ -185,9 +263,14 @@ async fn keep_watching(mut watcher: BenchWatch, shared: Arc<LoadState>) {
 
 /// Waits for this time, or until the measurement is interrupted.
 async fn pause(seconds: f64, interrupted: &mut watch::Receiver<bool>) {
+    unless(interrupted, sleep(Duration::from_secs_f64(seconds))).await;
+}
+
+/// Does some work, unless the measurement is interrupted.
+async fn unless<T>(interrupted: &mut watch::Receiver<bool>, work: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
-        () = sleep(Duration::from_secs_f64(seconds)) => {}
-        () = wait_for_interrupt(interrupted) => {}
+        done = work => Some(done),
+        () = wait_for_interrupt(interrupted) => None,
     }
 }
 
@@ -231,7 +314,7 @@ async fn keep_calling(
                 Some(schedule) => schedule.wait().await,
                 None => Instant::now(),
             };
-            let answer = caller.call(&shared.load, shared.number(), shared.value()).await;
+            let answer = shared.call(&caller, shared.number()).await;
             shared.record(started.elapsed(), &answer);
             if answer.is_err() {
                 sleep(ERROR_PAUSE).await;
@@ -244,8 +327,11 @@ async fn keep_calling(
     }
 }
 
-/// Writes all keys once, so that they can be read.
+/// Writes all keys once.
 async fn fill(callers: &[Caller], shared: &Arc<LoadState>) -> Result<(), Error> {
+    if shared.load.operation == Operation::Growth {
+        shared.next.store(growth::existing_keys(&callers[0], shared.load.keys).await?, Relaxed);
+    }
     let mut filling = JoinSet::new();
     for caller in callers.iter().cycle().take(FILLERS.min(shared.load.concurrency)) {
         let (caller, shared) = (caller.clone(), Arc::clone(shared));
@@ -255,7 +341,7 @@ async fn fill(callers: &[Caller], shared: &Arc<LoadState>) -> Result<(), Error> 
                 if key >= shared.load.keys {
                     return Ok(());
                 }
-                fill_one(&caller, key, shared.value()).await?;
+                fill_one(&caller, key, &shared).await?;
             }
         });
     }
@@ -263,12 +349,15 @@ async fn fill(callers: &[Caller], shared: &Arc<LoadState>) -> Result<(), Error> 
 }
 
 /// Writes a key, and retries if that fails. Writing the same value twice does no harm.
-async fn fill_one(caller: &Caller, key: u64, value: Bytes) -> Result<(), Error> {
+async fn fill_one(caller: &Caller, number: u64, shared: &LoadState) -> Result<(), Error> {
+    let write = async || match shared.load.operation {
+        Operation::Kubernetes => shared.call(caller, number).await,
+        _ => caller.put(number, shared.value()).await,
+    };
     for _ in 1..FILL_ATTEMPTS {
-        if caller.put(key, value.clone()).await.is_ok() {
-            return Ok(());
-        }
+        let Err(error) = write().await else { return Ok(()) };
+        shared.record_error(Err(error));
         sleep(ERROR_PAUSE).await;
     }
-    caller.put(key, value).await
+    write().await
 }

@@ -7,7 +7,7 @@ use consensusctl_client::{ControlClient, Error};
 use consensusctl_cluster::Access;
 use consensusctl_telemetry::Totals;
 use procfs_core::FromRead;
-use procfs_core::process::Stat;
+use procfs_core::process::{Io, Stat, Status};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
@@ -41,11 +41,27 @@ pub struct Costs {
     pub wal_bytes: f64,
 }
 
+/// What a node needs for a byte of values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
+pub struct Footprint {
+    /// Bytes written to disk for each byte that is put, as the operating system counts them.
+    pub disk: f64,
+    /// Resident memory for each stored byte, once all keys were written.
+    pub memory_filled: f64,
+    /// The same at the end of the measurement, with history and what a snapshot has held.
+    pub memory_loaded: f64,
+}
+
 impl Meter {
     /// Creates a meter for the nodes at these addresses. Must be called within a tokio runtime.
     pub(crate) fn new(addresses: &[String], access: &Access) -> Result<Self, Error> {
         let client = |address: &String| Ok(access.control_client(address)?.with_timeout(REPORT_TIMEOUT));
         Ok(Self { nodes: addresses.iter().map(client).collect::<Result<_, Error>>()? })
+    }
+
+    /// The index of the first node's snapshot, if it reports one.
+    pub(crate) async fn snapshot(&self) -> Option<u64> {
+        Some(self.nodes.first()?.status(true).await.ok()?.replica.snapshot)
     }
 
     /// Reads the counters of all nodes in parallel. Nodes that do not report any are left out.
@@ -65,12 +81,27 @@ impl Meter {
 /// How many clock ticks Linux reports per second, whatever its own clock does.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The processor time that these processes have used so far. `None` if there are none, or the system does not say.
-pub(crate) fn processor_time(processes: &BTreeSet<u32>) -> Option<Duration> {
-    let stat = |pid: &u32| Stat::from_file(format!("/proc/{pid}/stat")).ok();
-    let ticks = |pid| stat(pid).map(|stat| stat.utime + stat.stime);
-    let all = processes.iter().map(ticks).sum::<Option<u64>>()?;
-    (!processes.is_empty()).then(|| Duration::from_secs_f64(all as f64 / TICKS_PER_SECOND))
+/// What processes have used together.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Usage {
+    pub(crate) processor: Duration,
+    /// Bytes written to disk, if the system counts them.
+    pub(crate) written: Option<u64>,
+    /// Bytes of memory.
+    pub(crate) resident: u64,
+}
+
+/// What these processes have used so far. `None` if there are none, or the system does not say.
+pub(crate) fn usage(processes: &BTreeSet<u32>) -> Option<Usage> {
+    fn sum<T: FromRead>(processes: &BTreeSet<u32>, file: &str, field: fn(T) -> Option<u64>) -> Option<u64> {
+        processes.iter().map(|pid| field(T::from_file(format!("/proc/{pid}/{file}")).ok()?)).sum()
+    }
+    let ticks = sum(processes, "stat", |stat: Stat| Some(stat.utime + stat.stime))?;
+    (!processes.is_empty()).then_some(Usage {
+        processor: Duration::from_secs_f64(ticks as f64 / TICKS_PER_SECOND),
+        written: sum(processes, "io", |io: Io| Some(io.write_bytes)),
+        resident: sum(processes, "status", |status: Status| status.vmrss)? << 10,
+    })
 }
 
 /// The cost of one command, if `commands` were executed between two readings (invariant 3).

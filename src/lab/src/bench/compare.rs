@@ -15,7 +15,7 @@ use serde::Serialize;
 use tokio::sync::watch;
 
 use super::etcd::Etcd;
-use super::{BenchTarget, Echo, Fault, Figures, Load, measure};
+use super::{BenchTarget, Echo, Fault, Figures, Load, Operation, measure};
 
 /// How long to wait for a cluster's leader before a measurement.
 const LEADER_TIMEOUT: Duration = Duration::from_mins(1);
@@ -63,10 +63,8 @@ pub struct Plan {
     pub faults: Vec<Fault>,
     /// How many times everything is repeated.
     pub rounds: u32,
-    /// The load. Its number of callers is ignored in favour of `concurrency`.
-    pub load: Load,
-    /// The numbers of callers, which are measured one after the other.
-    pub concurrency: Vec<usize>,
+    /// The loads, which are measured one after the other on the same cluster.
+    pub loads: Vec<Load>,
     /// Run nodes as tasks of a supervisor instead of processes.
     pub in_process: bool,
     /// The binary that runs supervisors and nodes.
@@ -86,6 +84,8 @@ pub struct Measurement {
     pub fault: Fault,
     /// How many callers there were.
     pub concurrency: usize,
+    /// How many keys they used.
+    pub keys: u64,
     /// The round, starting at 1.
     pub round: u32,
     /// Throughput, latency and costs in this round.
@@ -105,7 +105,16 @@ pub enum Update<'a> {
 impl Plan {
     /// The total number of measurements.
     pub fn measurements(&self) -> usize {
-        self.concurrency.len() * self.rounds as usize * count_runs(&self.systems, &self.faults)
+        self.loads.len() * self.rounds as usize * count_runs(&self.systems, &self.faults)
+    }
+
+    /// A quota in bytes that no system reaches, if the loads fill the store. etcd needs twice the size of its values.
+    fn quota(&self) -> Option<u64> {
+        let filling = self
+            .loads
+            .iter()
+            .filter(|load| matches!(load.operation, Operation::Growth | Operation::Kubernetes));
+        filling.map(|load| 4 * load.keys * (load.value_size as u64 + 256) + (8 << 30)).max()
     }
 }
 
@@ -149,7 +158,7 @@ pub async fn compare(
                     let nodes = plan.nodes.unwrap_or(ETCD_NODES);
                     let mut interrupt = interrupted.clone();
                     let etcd = tokio::select! {
-                        etcd = Etcd::start(program, nodes as u16) => etcd?,
+                        etcd = Etcd::start(program, nodes as u16, plan.quota()) => etcd?,
                         () = wait_for_interrupt(&mut interrupt) => return Ok(()),
                     };
                     let run =
@@ -175,7 +184,7 @@ struct RunInfo {
     fault: Fault,
 }
 
-/// Measures a target with each number of callers in the plan. A `cluster` must have a leader before each measurement.
+/// Measures a target with each load of the plan. A `cluster` must have a leader before each measurement.
 async fn measure_loads(
     plan: &Plan,
     target: &BenchTarget,
@@ -185,20 +194,28 @@ async fn measure_loads(
     on_update: &mut impl FnMut(Update<'_>),
 ) -> Result<(), Error> {
     let RunInfo { system, nodes, round, fault } = run;
-    for &concurrency in &plan.concurrency {
+    for load @ &Load { concurrency, keys, .. } in &plan.loads {
         if *interrupted.borrow() {
             break;
         }
         if let Some(cluster) = &mut cluster {
             cluster.wait(&[Condition::Leader], LEADER_TIMEOUT).await?;
         }
-        let callers = counted(concurrency as u64, "caller", "callers");
-        on_update(Update::Progress(format!("round {round}: {system}, fault {fault}, {callers}")));
-        let load = Load { concurrency, ..plan.load.clone() };
-        let figures = measure(target, &load, interrupted.clone()).await;
+        let (callers, used) =
+            (counted(concurrency as u64, "caller", "callers"), counted(keys, "key", "keys"));
+        on_update(Update::Progress(format!("round {round}: {system}, fault {fault}, {callers}, {used}")));
+        let figures = measure(target, load, interrupted.clone()).await;
         let figures = figures.map_err(|error| Error::failed(format!("{system}: {error}")))?;
         let (protocol, nodes, round, fault) = (system.clone(), *nodes, *round, *fault);
-        on_update(Update::Measured(&Measurement { protocol, nodes, fault, concurrency, round, figures }));
+        on_update(Update::Measured(&Measurement {
+            protocol,
+            nodes,
+            fault,
+            concurrency,
+            keys,
+            round,
+            figures,
+        }));
     }
     Ok(())
 }
@@ -213,6 +230,7 @@ async fn measure_protocol(
 ) -> Result<(), Error> {
     let mut config = ClusterConfig::defaults(protocol);
     "bench".clone_into(&mut config.name);
+    config.quota_bytes = plan.quota();
     let temporary = TemporaryCluster::new(
         "consensusctl-bench-",
         config,
@@ -234,7 +252,7 @@ async fn measure_protocol(
     Ok(())
 }
 
-/// Measures a cluster under all faults of the plan, with all its numbers of callers.
+/// Measures a cluster under all faults of the plan, with all its loads.
 async fn measure_cluster(
     plan: &Plan,
     mut cluster: Cluster,

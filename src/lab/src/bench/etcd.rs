@@ -38,7 +38,7 @@ impl Drop for Etcd {
 
 impl Etcd {
     /// Starts a cluster with this program, and waits until all nodes accept writes.
-    pub(super) async fn start(program: &Path, nodes: u16) -> Result<Self, Error> {
+    pub(super) async fn start(program: &Path, nodes: u16, quota: Option<u64>) -> Result<Self, Error> {
         let failed = |why: &dyn std::fmt::Display| {
             Error::failed(format!("a cluster of {} does not start: {why}", program.display()))
         };
@@ -56,6 +56,7 @@ impl Etcd {
             server.args(["--initial-cluster", &members.join(",")]);
             server.args(["--listen-client-urls", client, "--advertise-client-urls", client]);
             server.args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]);
+            server.args(quota.map(|bytes| format!("--quota-backend-bytes={bytes}")));
             // Otherwise, Ctrl-C would end it before the measurement.
             server.process_group(0);
             let server = server.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();

@@ -1,10 +1,10 @@
 //! Draws the results as an SVG figure: commands per second on the left and latency on the right, both over the number
-//! of callers. Bars reach from the worst to the best round. Results with a node down are pale.
+//! of callers, or for `growth` the rate and the disk's work over the size of the store. Bars reach from the worst to the best round. Results with a node down are pale.
 
 use plotters::coord::Shift;
 use plotters::prelude::*;
 
-use super::{Fault, Summary};
+use super::{Fault, Load, Operation, Summary};
 
 /// The size of the figure, in pixels.
 const SIZE: (u32, u32) = (960, 400);
@@ -19,74 +19,111 @@ type DrawResult<T = ()> = Result<T, Box<dyn std::error::Error>>;
 /// What a panel shows of a summary: the value, and the lowest and highest of the rounds.
 type Values = fn(&Summary) -> (f64, f64, f64);
 
-/// Whether a panel has a legend. Only the left one does: throughput grows with the number of callers, so its lower
-/// right corner is free.
+/// The horizontal axis.
+#[derive(Clone, Copy)]
+enum Over {
+    Callers,
+    /// With values of this size, in bytes.
+    Stored(usize),
+}
+
+impl Over {
+    fn of(self, summary: &Summary) -> f64 {
+        match self {
+            Self::Callers => summary.concurrency as f64,
+            Self::Stored(value_size) => (summary.keys * value_size as u64) as f64 / f64::from(1 << 20),
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Callers => "concurrent callers",
+            Self::Stored(_) => "stored MiB",
+        }
+    }
+}
+
+/// Whether a panel has a legend. Only the left one does.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Legend {
     Shown,
     Hidden,
 }
 
-/// Draws summaries under a title.
+/// Draws the summaries of a load under a title.
 ///
 /// # Errors
 /// If no command was answered.
-pub fn svg(title: &str, summaries: &[Summary]) -> Result<String, String> {
+pub fn svg(title: &str, load: &Load, summaries: &[Summary]) -> Result<String, String> {
+    let is_growth = load.operation == Operation::Growth;
+    figure(title, if is_growth { Over::Stored(load.value_size) } else { Over::Callers }, summaries)
+}
+
+fn figure(title: &str, over: Over, summaries: &[Summary]) -> Result<String, String> {
     if summaries.iter().all(|summary| summary.commands == 0) {
         return Err("no command was answered, so there is nothing to draw".to_owned());
     }
     let mut text = String::new();
-    draw(&mut text, title, summaries).map_err(|error| format!("cannot draw: {error}"))?;
+    draw(&mut text, title, over, summaries).map_err(|error| format!("cannot draw: {error}"))?;
     Ok(text)
 }
 
-fn draw(text: &mut String, title: &str, summaries: &[Summary]) -> DrawResult {
+fn draw(text: &mut String, title: &str, over: Over, summaries: &[Summary]) -> DrawResult {
     let root = SVGBackend::with_string(text, SIZE).into_drawing_area();
     root.fill(&WHITE)?;
     let root = root.titled(title, (FONT, 18))?;
     let (left, right) = root.split_horizontally(SIZE.0 / 2);
-    panel(&left, "commands per second", summaries, Legend::Shown, |summary| {
+    panel(&left, ("commands per second", over), summaries, Legend::Shown, |summary| {
         let spread = summary.per_second;
         (spread.median, spread.min, spread.max)
     })?;
-    panel(&right, "median latency, ms", summaries, Legend::Hidden, |summary| {
-        let p50 = summary.latency_ms.p50;
-        (p50, p50, p50)
-    })?;
+    let (what, values): (_, Values) = match over {
+        Over::Stored(_) if summaries.iter().all(|summary| summary.footprint.is_some()) => {
+            ("disk bytes per byte put", |summary| [summary.footprint.unwrap_or_default().disk; 3].into())
+        }
+        _ => ("median latency, ms", |summary| [summary.latency_ms.p50; 3].into()),
+    };
+    panel(&right, (what, over), summaries, Legend::Hidden, values)?;
     root.present()?;
     Ok(())
 }
 
 /// Draws one panel. Both axes are logarithmic.
-fn panel(area: &Panel<'_>, what: &str, summaries: &[Summary], legend: Legend, values: Values) -> DrawResult {
+fn panel(
+    area: &Panel<'_>,
+    (what, over): (&str, Over),
+    summaries: &[Summary],
+    legend: Legend,
+    values: Values,
+) -> DrawResult {
     let summaries: Vec<&Summary> = summaries.iter().filter(|summary| summary.commands > 0).collect();
-    let mut callers: Vec<f64> = summaries.iter().map(|summary| summary.concurrency as f64).collect();
-    callers.sort_by(f64::total_cmp);
-    callers.dedup();
+    let mut measured: Vec<f64> = summaries.iter().map(|summary| over.of(summary)).collect();
+    measured.sort_by(f64::total_cmp);
+    measured.dedup();
     let ends = summaries.iter().flat_map(|summary| {
         let (_, low, high) = values(summary);
         [low, high]
     });
-    let (x, y) = (span(callers.iter().copied()), span(ends));
+    let (x, y) = (span(measured.iter().copied()), span(ends));
     let mut chart =
         ChartBuilder::on(area).margin(12).x_label_area_size(36).y_label_area_size(60).build_cartesian_2d(
-            // Only the numbers of callers that were measured get a label.
-            (x.0..x.1).log_scale().with_key_points(callers),
+            // Only the values that were measured get a label.
+            (x.0..x.1).log_scale().with_key_points(measured),
             (y.0..y.1).log_scale().with_key_points(ticks(y.0, y.1)),
         )?;
     chart
         .configure_mesh()
         .light_line_style(WHITE)
-        .x_desc("concurrent callers")
+        .x_desc(over.name())
         .y_desc(what)
         .label_style((FONT, 12))
-        .x_label_formatter(&|callers| format!("{callers:.0}"))
+        .x_label_formatter(&|x| format!("{x:.0}"))
         .y_label_formatter(&|value| plain(*value))
         .draw()?;
     for (name, fault) in lines(&summaries) {
         let colour = colour(&summaries, &name, fault);
         let line = summaries.iter().filter(|one| one.protocol == name && one.fault == fault);
-        let points = line.map(|one| (one.concurrency as f64, values(one)));
+        let points = line.map(|one| (over.of(one), values(one)));
         let label = if fault == Fault::None { name.clone() } else { format!("{name}, one node down") };
         chart
             .draw_series(LineSeries::new(points.clone().map(|(x, (y, ..))| (x, y)), colour.stroke_width(2)))?
@@ -168,7 +205,7 @@ mod tests {
         let mut down = measurement("b", 1, 40.0, 5.0);
         down.fault = Fault::One;
         let rounds = [measurement("a", 1, 100.0, 1.0), measurement("b", 1, 50.0, 4.0), down];
-        let svg = svg("put, 256 bytes", &summarize(&rounds)).unwrap();
+        let svg = figure("put, 256 bytes", Over::Callers, &summarize(&rounds)).unwrap();
         assert!(svg.trim_start().starts_with("<svg") && svg.trim_end().ends_with("</svg>"), "{svg}");
         for text in ["put, 256 bytes", "commands per second", "median latency", "b, one node down"] {
             assert!(svg.contains(text), "{text} is missing");
@@ -187,7 +224,7 @@ mod tests {
             one.concurrency = callers;
             one
         };
-        let svg = svg("put", &summarize(&[of(3), of(48), of(48)])).unwrap();
+        let svg = figure("put", Over::Callers, &summarize(&[of(3), of(48), of(48)])).unwrap();
         let labels: Vec<&str> = svg.lines().map(str::trim).collect();
         for callers in ["3", "48"] {
             assert_eq!(labels.iter().filter(|label| **label == callers).count(), 2, "{callers} in {svg}");
@@ -197,7 +234,7 @@ mod tests {
 
     #[test]
     fn a_figure_without_any_answered_command_is_an_error() {
-        svg("put", &[]).unwrap_err();
-        svg("put", &summarize(&[measurement("a", 1, 0.0, 0.0)])).unwrap_err();
+        figure("put", Over::Callers, &[]).unwrap_err();
+        figure("put", Over::Callers, &summarize(&[measurement("a", 1, 0.0, 0.0)])).unwrap_err();
     }
 }

@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use super::{Arrivals, Costs, Errors, Fault, Latency, Measurement, Spread};
+use super::{Arrivals, Costs, Errors, Fault, Footprint, Latency, Measurement, Spread};
 
-/// The results of all rounds of one protocol, under one fault and with one number of callers.
+/// The results of all rounds of one protocol, under one fault and with one load.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Summary {
     /// The protocol, or the name of another system.
@@ -15,6 +15,8 @@ pub struct Summary {
     pub fault: Fault,
     /// How many callers there were.
     pub concurrency: usize,
+    /// How many keys they used.
+    pub keys: u64,
     /// The number of rounds.
     pub rounds: usize,
     /// The number of commands in all rounds.
@@ -33,6 +35,10 @@ pub struct Summary {
     pub system_calls: Option<f64>,
     /// The changes that watches returned, if there were any watches.
     pub changes: Option<ArrivalsSummary>,
+    /// The lists, if there were any.
+    pub lists: Option<ArrivalsSummary>,
+    /// What a node needs for a byte of values, if that was measured. Each figure is the median of the rounds.
+    pub footprint: Option<Footprint>,
 }
 
 /// [`Arrivals`] in all rounds.
@@ -56,6 +62,8 @@ pub struct Ratio {
     pub fault: Fault,
     /// How many callers there were.
     pub concurrency: usize,
+    /// How many keys they used.
+    pub keys: u64,
     /// Commands per second. Above 1, `protocol` is faster.
     pub per_second: Spread,
     /// Median latency. Above 1, `protocol` is slower.
@@ -64,14 +72,14 @@ pub struct Ratio {
     pub p99: Spread,
 }
 
-/// The measurements that are summarized together: a protocol, a fault and a number of callers.
-type SummaryKey = (String, Fault, usize);
+/// The measurements that are summarized together: a protocol, a fault, and the numbers of callers and keys.
+type SummaryKey = (String, Fault, (usize, u64));
 
 fn group(one: &Measurement) -> SummaryKey {
-    (one.protocol.clone(), one.fault, one.concurrency)
+    (one.protocol.clone(), one.fault, (one.concurrency, one.keys))
 }
 
-/// The groups, ordered by fault, then by number of callers, then by the order in which the protocols were measured.
+/// The groups, ordered by fault, then by load, then by the order in which the protocols were measured.
 fn groups(measurements: &[Measurement]) -> Vec<SummaryKey> {
     let mut groups: Vec<SummaryKey> = Vec::new();
     for one in measurements.iter().filter(|one| one.round == 1) {
@@ -79,7 +87,7 @@ fn groups(measurements: &[Measurement]) -> Vec<SummaryKey> {
             groups.push(group(one));
         }
     }
-    groups.sort_by_key(|(_, fault, concurrency)| (*fault, *concurrency));
+    groups.sort_by_key(|(_, fault, load)| (*fault, *load));
     groups
 }
 
@@ -95,13 +103,13 @@ fn summary(wanted: SummaryKey, measurements: &[Measurement]) -> Option<Summary> 
     for one in &rounds {
         errors.add(&one.figures.errors);
     }
-    let arrivals: Vec<&Arrivals> = rounds.iter().filter_map(|one| one.figures.changes.as_ref()).collect();
-    let (protocol, fault, concurrency) = wanted;
+    let (protocol, fault, (concurrency, keys)) = wanted;
     Some(Summary {
         protocol,
         nodes: rounds.first()?.nodes,
         fault,
         concurrency,
+        keys,
         rounds: rounds.len(),
         commands: rounds.iter().map(|one| one.figures.commands).sum(),
         errors,
@@ -111,10 +119,26 @@ fn summary(wanted: SummaryKey, measurements: &[Measurement]) -> Option<Summary> 
         cpu_us: Spread::of(rounds.iter().filter_map(|one| one.figures.cpu_us)).map(|cpu| cpu.median),
         system_calls: Spread::of(rounds.iter().filter_map(|one| one.figures.system_calls))
             .map(|calls| calls.median),
-        changes: Spread::of(arrivals.iter().map(|one| one.per_second)).map(|per_second| ArrivalsSummary {
-            per_second,
-            latency_ms: latencies(&arrivals.iter().map(|one| one.latency_ms)),
-        }),
+        changes: arrivals(&rounds.iter().filter_map(|one| one.figures.changes.as_ref())),
+        lists: arrivals(&rounds.iter().filter_map(|one| one.figures.lists.as_ref())),
+        footprint: footprint(&rounds),
+    })
+}
+
+fn arrivals<'a>(rounds: &(impl Iterator<Item = &'a Arrivals> + Clone)) -> Option<ArrivalsSummary> {
+    Some(ArrivalsSummary {
+        per_second: Spread::of(rounds.clone().map(|one| one.per_second))?,
+        latency_ms: latencies(&rounds.clone().map(|one| one.latency_ms)),
+    })
+}
+
+fn footprint(rounds: &[&Measurement]) -> Option<Footprint> {
+    let known = rounds.iter().filter_map(|one| one.figures.footprint);
+    let of = |figure: fn(Footprint) -> f64| Some(Spread::of(known.clone().map(figure))?.median);
+    Some(Footprint {
+        disk: of(|footprint| footprint.disk)?,
+        memory_filled: of(|footprint| footprint.memory_filled)?,
+        memory_loaded: of(|footprint| footprint.memory_loaded)?,
     })
 }
 
@@ -168,12 +192,13 @@ fn ratio(wanted: SummaryKey, to: &str, measurements: &[Measurement]) -> Option<R
     let of = |figure: fn(&Measurement) -> f64| {
         Spread::of(pairs.iter().map(|(one, other)| figure(one) / figure(other)))
     };
-    let (protocol, fault, concurrency) = wanted;
+    let (protocol, fault, (concurrency, keys)) = wanted;
     Some(Ratio {
         protocol,
         to: to.to_owned(),
         fault,
         concurrency,
+        keys,
         per_second: of(|one| one.figures.per_second)?,
         p50: of(|one| one.figures.latency_ms.p50)?,
         p99: of(|one| one.figures.latency_ms.p99)?,
@@ -191,6 +216,7 @@ pub(super) mod tests {
             nodes: 4,
             fault: Fault::None,
             concurrency: 64,
+            keys: 1000,
             round,
             figures: Figures {
                 seconds: 1.0,
@@ -202,6 +228,8 @@ pub(super) mod tests {
                 cpu_us: None,
                 system_calls: None,
                 changes: None,
+                lists: None,
+                footprint: None,
             },
         }
     }

@@ -2,12 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{ArgGroup, Args, ValueEnum};
+use clap::builder::Resettable;
+use clap::{Arg, ArgGroup, Args, ValueEnum};
 use consensusctl_cluster::config::MAX_NODES;
+use consensusctl_cluster::usable_memory;
 use consensusctl_core::machine::MAX_INCARNATIONS;
 use consensusctl_core::text::counted;
 use consensusctl_lab::bench::{
-    Api, Fault, Load, MAX_CONCURRENCY, MAX_VALUE_BYTES, MIN_WATCHED_BYTES, Operation, System,
+    Api, Fault, Load, MAX_CONCURRENCY, MAX_KEYS, MAX_VALUE_BYTES, MIN_WATCHED_BYTES, Operation, System,
 };
 use consensusctl_server::registry;
 use consensusctl_server::registry::Entry;
@@ -86,6 +88,39 @@ pub(crate) struct LoadArgs {
     plot: Option<PathBuf>,
 }
 
+/// An option as `growth` has it.
+pub(super) fn of_growth(arg: Arg) -> Arg {
+    match arg.get_id().as_str() {
+        "value_size" => arg.default_value("4096"),
+        "seconds" => arg.help("The shortest measurement window, in seconds; it ends with the next snapshot"),
+        "keys" => arg.hide(true).conflicts_with("mib"),
+        _ => of_temporary(arg),
+    }
+}
+
+/// An option as `kubernetes` has it.
+pub(super) fn of_kubernetes(arg: Arg) -> Arg {
+    match arg.get_id().as_str() {
+        "value_size" => {
+            arg.default_value("8192").help("The size of the largest objects; the smallest have an eighth")
+        }
+        "keys" => arg.default_value("20000"),
+        "seconds" => arg.default_value("20"),
+        _ => of_temporary(arg),
+    }
+}
+
+/// An option of a benchmark that always runs on temporary clusters.
+fn of_temporary(arg: Arg) -> Arg {
+    match arg.get_id().as_str() {
+        "protocol" => arg.help("Measure these protocols in turn, on temporary clusters [default: raft]"),
+        "rounds" => arg.help("How many times to run all measurements [default: 3]"),
+        "bench_endpoints" => arg.hide(true),
+        "nodes" | "fault" | "in_process" => arg.requires(Resettable::Reset),
+        _ => arg,
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum ApiArg {
     Etcd,
@@ -102,9 +137,10 @@ enum FaultArg {
 #[derive(Debug)]
 pub(super) struct Settings {
     pub(super) target: Clusters,
-    /// The load, whose number of callers `concurrency` replaces.
+    /// The load, whose numbers of callers and keys the next two replace.
     pub(super) load: Load,
     pub(super) concurrency: Vec<usize>,
+    keys: Vec<u64>,
     pub(super) rounds: u32,
     pub(super) plot: Option<PathBuf>,
 }
@@ -165,14 +201,70 @@ impl Settings {
         Ok(self)
     }
 
+    /// Measures stores of these sizes, in MiB.
+    pub(super) fn with_sizes(mut self, mut mib: Vec<u32>) -> CliResult<Self> {
+        let Clusters::Temporary(clusters) = &self.target else { return Ok(self) };
+        if self.concurrency.len() > 1 || clusters.faults.len() > 1 {
+            return Err(CliError::usage(
+                "growth varies the size, so it takes one --concurrency and one --fault",
+            ));
+        }
+        mib.sort_unstable();
+        let bytes: Vec<u64> = distinct(mib).into_iter().map(|mib| u64::from(mib) << 20).collect();
+        let keys =
+            |bytes: &u64| bytes.checked_div(self.load.value_size as u64).filter(|keys| *keys <= MAX_KEYS);
+        self.keys = bytes.iter().map(keys).collect::<Option<_>>().ok_or_else(|| {
+            CliError::usage(format!("--mib: more than {MAX_KEYS} keys of this size"))
+                .hint("use a larger --value-size")
+        })?;
+        let nodes = |system: &System| match system {
+            System::Protocol(protocol) => clusters.nodes.unwrap_or_else(|| protocol.nodes_for(1)),
+            System::Etcd(_) | System::Echo => 0,
+        };
+        let needed =
+            clusters.systems.iter().map(nodes).max().unwrap_or(0) * bytes.last().unwrap_or(&0) / 2 * 3;
+        if let Some(memory) = usable_memory().filter(|memory| *memory < needed) {
+            let (needed, memory) = (needed >> 20, memory >> 20);
+            return Err(CliError::usage(format!(
+                "--mib: the nodes would need {needed} MiB of memory, and there are {memory}"
+            ))
+            .hint("use smaller sizes, or --nodes 1"));
+        }
+        Ok(self)
+    }
+
+    /// The loads for one cluster, in order.
+    pub(super) fn loads(&self) -> Vec<Load> {
+        let of = |&keys| {
+            self.concurrency.iter().map(move |&concurrency| Load { concurrency, keys, ..self.load.clone() })
+        };
+        self.keys.iter().flat_map(of).collect()
+    }
+
     /// The number of measurements on one cluster.
     pub(super) fn measurements(&self) -> usize {
-        self.concurrency.len() * self.rounds as usize
+        self.loads().len() * self.rounds as usize
     }
 }
 
 impl LoadArgs {
-    pub(super) fn validate(self, operation: Operation) -> CliResult<Settings> {
+    pub(super) fn validate(mut self, operation: Operation) -> CliResult<Settings> {
+        if matches!(operation, Operation::Growth | Operation::Kubernetes) {
+            let name = operation.name();
+            if !self.endpoints.is_empty() {
+                return Err(CliError::usage(format!(
+                    "--endpoints: {name} compacts the history, so it runs only on temporary clusters"
+                )));
+            }
+            if self.compare.iter().any(|other| other == "echo") {
+                return Err(CliError::usage(format!(
+                    "--compare echo: {name} needs a system that stores keys"
+                )));
+            }
+            if self.protocol.is_empty() {
+                self.protocol.push(registry::default_protocol().name.to_owned());
+            }
+        }
         if let Some(dir) = self.plot.as_deref().and_then(Path::parent)
             && !dir.as_os_str().is_empty()
             && !dir.is_dir()
@@ -211,7 +303,7 @@ impl LoadArgs {
         };
         let rounds = self.rounds.unwrap_or(if self.is_comparison() { ROUNDS } else { 1 });
         let (concurrency, plot) = (distinct(self.concurrency.clone()), self.plot.clone());
-        Ok(Settings { target: self.target(&load)?, load, concurrency, rounds, plot })
+        Ok(Settings { target: self.target(&load)?, keys: vec![load.keys], load, concurrency, rounds, plot })
     }
 
     fn target(self, load: &Load) -> CliResult<Clusters> {

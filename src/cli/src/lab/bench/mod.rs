@@ -29,6 +29,8 @@ Examples:
                                                                  compare Raft with etcd, if it is installed
   consensusctl bench mixed --rate 2000                           2000 calls per second, half of them writes
   consensusctl bench put --watchers 100                          also measure how quickly changes arrive
+  consensusctl bench growth --compare etcd --mib 64,512,2048     what a write costs as the store grows
+  consensusctl bench kubernetes --compare etcd                   the load of a Kubernetes API server
   consensusctl bench put --api client --batch 128                many commands in each message
   consensusctl bench get --serializable                          measure the running cluster
   consensusctl bench get --endpoints 10.0.0.1:5001,10.0.0.2:5001
@@ -80,6 +82,30 @@ pub(crate) enum BenchCommand {
         #[command(flatten)]
         load: LoadArgs,
     },
+    /// Fill a store in steps, and measure writes at each size
+    ///
+    /// At each size, the callers overwrite the keys and compact the history, so that the size stays the same. Each
+    /// measurement covers whole cycles from one snapshot to the next, which takes minutes for a large store.
+    #[command(after_help = EXAMPLES, mut_args = args::of_growth)]
+    Growth {
+        #[command(flatten)]
+        load: LoadArgs,
+        /// The sizes of all values together, in MiB
+        #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "64,256,1024", value_parser = clap::value_parser!(u32).range(1..))]
+        mib: Vec<u32>,
+    },
+    /// Do what Kubernetes does to its store
+    ///
+    /// Callers update objects of 20 kinds with compare-and-swap. Each watch follows one kind, one client lists kinds in
+    /// pages of 500, and the history is compacted every three minutes, or twice in a shorter measurement.
+    #[command(after_help = EXAMPLES, mut_args = args::of_kubernetes)]
+    Kubernetes {
+        #[command(flatten)]
+        load: LoadArgs,
+        /// The number of watches
+        #[arg(long, value_name = "N", default_value = "300", value_parser = args::watchers)]
+        watchers: usize,
+    },
 }
 
 /// Makes the measurements and prints the results, even if it ends early.
@@ -95,10 +121,15 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> Cli
         }
         BenchCommand::Mixed { load } => load.validate(Operation::Mixed)?,
         BenchCommand::Txn { load } => load.validate(Operation::Txn)?,
+        BenchCommand::Growth { load, mib } => load.validate(Operation::Growth)?.with_sizes(mib)?,
+        BenchCommand::Kubernetes { load, watchers } => {
+            load.validate(Operation::Kubernetes)?.with_watchers(watchers)?
+        }
     };
     if context.name.is_some() && !matches!(settings.target, Clusters::Running) {
         return Err(CliError::usage(
-            "--cluster chooses a running cluster, and cannot be combined with --protocol, --compare or --endpoints",
+            "--cluster chooses a running cluster, and cannot be combined with --protocol, --compare or --endpoints, \
+             or with a benchmark that compacts the history",
         ));
     }
     if let Clusters::Temporary(clusters) = &mut settings.target {
@@ -160,8 +191,7 @@ async fn measure_temporary(
         nodes: clusters.nodes,
         faults: clusters.faults.clone(),
         rounds: settings.rounds,
-        load: settings.load.clone(),
-        concurrency: settings.concurrency.clone(),
+        loads: settings.loads(),
         in_process: clusters.in_process,
         program,
         log: context.log.clone(),
@@ -171,7 +201,7 @@ async fn measure_temporary(
     let ended = compare(&plan, interrupted, |event| match event {
         Update::Progress(what) => bar.set_message(what),
         Update::Measured(one) => {
-            bar.suspend(|| note(context, one));
+            bar.suspend(|| note(context, &settings.load, one));
             measured.push(one.clone());
             bar.inc(1);
         }
@@ -194,17 +224,16 @@ async fn measure_running(
     let seconds = settings.load.warm_up_seconds + settings.load.seconds;
     let bar = context.out.planned_progress(settings.measurements() as u64, seconds, "measuring");
     for round in 1..=settings.rounds {
-        for &concurrency in &settings.concurrency {
+        for load @ Load { concurrency, keys, .. } in settings.loads() {
             if *interrupted.borrow() {
                 break;
             }
             bar.set_message(format!("round {round}: {}", counted(concurrency as u64, "caller", "callers")));
-            let load = Load { concurrency, ..settings.load.clone() };
             let figures =
                 measure(&target, &load, interrupted.clone()).await.map_err(|error| cannot(&error))?;
             let protocol = protocol.clone();
-            let one = Measurement { protocol, nodes, fault: Fault::None, concurrency, round, figures };
-            bar.suspend(|| note(context, &one));
+            let one = Measurement { protocol, nodes, fault: Fault::None, concurrency, keys, round, figures };
+            bar.suspend(|| note(context, &load, &one));
             measured.push(one);
             bar.inc(1);
         }
@@ -215,9 +244,9 @@ async fn measure_running(
 
 /// Prints one measurement while the others continue. The tables combine all rounds; JSON output contains each
 /// measurement.
-fn note(context: &mut Context<'_>, one: &Measurement) {
+fn note(context: &mut Context<'_>, load: &Load, one: &Measurement) {
     if !context.out.is_json() {
-        context.out.note(&print::line(one));
+        context.out.note(&print::line(load, one));
     }
 }
 
@@ -286,7 +315,7 @@ fn cannot(error: &ClientError) -> CliError {
 
 fn draw(settings: &Settings, results: &BenchResults<'_>) -> CliResult {
     let Some(file) = &settings.plot else { return Ok(()) };
-    let svg = plot::svg(&results.title(), &results.summary).map_err(CliError::failed)?;
+    let svg = plot::svg(&results.title(), &settings.load, &results.summary).map_err(CliError::failed)?;
     std::fs::write(file, svg).map_err(|error| CliError::cannot("write", file, error))
 }
 

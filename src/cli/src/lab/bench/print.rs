@@ -2,7 +2,8 @@
 
 use consensusctl_core::text::counted;
 use consensusctl_lab::bench::{
-    Api, Costs, Errors, Latency, Load, Measurement, Ratio, Spread, Summary, count_runs, ratios, summarize,
+    Api, ArrivalsSummary, Costs, Errors, Footprint, Latency, Load, Measurement, Operation, Ratio, Spread,
+    Summary, count_runs, ratios, summarize,
 };
 use serde::Serialize;
 
@@ -74,7 +75,12 @@ impl<'a> BenchResults<'a> {
             Api::Etcd => "etcd API",
             Api::Client => "the protocol's client",
         };
-        format!("{kind}{}, {value_size}-byte values, {how}{batch}{rate}", operation.name())
+        let smallest = if *operation == Operation::Kubernetes {
+            format!("{}- to ", value_size / 8)
+        } else {
+            String::new()
+        };
+        format!("{kind}{}, {smallest}{value_size}-byte values, {how}{batch}{rate}", operation.name())
     }
 
     pub(super) fn print(&self, out: &mut Output) -> CliResult {
@@ -83,30 +89,80 @@ impl<'a> BenchResults<'a> {
         }
         let Load { connections, seconds, warm_up_seconds, keys, .. } = self.load;
         let Machine { os, arch, cores, build } = &self.machine;
+        let is_growth = self.load.operation == Operation::Growth;
+        let (size, window) = if is_growth {
+            (counted(self.load.concurrency as u64, "caller", "callers"), "whole snapshot cycles".to_owned())
+        } else {
+            (counted(*keys, "key", "keys"), format!("{seconds} s after {warm_up_seconds} s"))
+        };
         out.line(&format!(
-            "{}; {}, {}, {} x {seconds} s after {warm_up_seconds} s; {build} build on {os}/{arch} with {}\n",
+            "{}; {size}, {}, {} x {window}; {build} build on {os}/{arch} with {}\n",
             self.title(),
-            counted(*keys, "key", "keys"),
             counted(*connections as u64, "connection", "connections"),
             self.rounds,
             counted(*cores as u64, "core", "cores")
         ))?;
+        if is_growth {
+            return self.print_growth(out);
+        }
         if self.rounds > 1 {
             out.line("medians of all rounds (latencies in ms; MAX is the longest of all rounds)")?;
         }
         out.table(SUMMARY, self.summary.iter().map(summary_row).collect())?;
         if self.load.watchers > 0 {
             let watches = counted(self.load.watchers as u64, "watch", "watches");
+            let of = if self.load.operation == Operation::Kubernetes { "one kind each" } else { "all keys" };
             out.line(&format!(
-                "\nchanges that {watches} of all keys returned, and how long after they were sent"
+                "\nchanges that {watches} of {of} returned, and how long after they were sent"
             ))?;
-            out.table(CHANGES, self.summary.iter().filter_map(changes_row).collect())?;
+            out.table(
+                CHANGES,
+                self.summary
+                    .iter()
+                    .filter_map(|one| Some(arrivals_row(one, one.changes.as_ref()?)))
+                    .collect(),
+            )?;
+        }
+        if self.load.operation == Operation::Kubernetes {
+            out.line("\nlists of one kind, with all their pages")?;
+            out.table(
+                LISTS,
+                self.summary.iter().filter_map(|one| Some(arrivals_row(one, one.lists.as_ref()?))).collect(),
+            )?;
         }
         out.line("\ncost per command, summed over all nodes")?;
         out.table(COSTS, self.summary.iter().map(costs_row).collect())?;
         if !self.ratios.is_empty() {
             out.line("\nratios within each round: median (lowest to highest)")?;
             out.table(RATIOS, self.ratios.iter().map(ratio_row).collect())?;
+        }
+        self.print_errors(out)
+    }
+
+    fn print_growth(&self, out: &mut Output) -> CliResult {
+        out.line("medians of all rounds; for each node, disk bytes per byte put and memory per stored byte")?;
+        let row = |one: &Summary| {
+            let smallest = self.summary.iter().find(|first| first.protocol == one.protocol).unwrap_or(one);
+            let mut row = vec![stored(self.load, one.keys), one.protocol.clone()];
+            row.extend(rates(one.per_second));
+            row.extend(
+                [one.per_second.median / smallest.per_second.median, one.latency_ms.p99].map(two_decimals),
+            );
+            let footprint = one.footprint.map(|Footprint { disk, memory_filled, memory_loaded }| {
+                [disk, memory_filled, memory_loaded].map(two_decimals)
+            });
+            row.extend(footprint.unwrap_or_else(|| ["-"; 3].map(str::to_owned)));
+            row.push(one.errors.total().to_string());
+            row
+        };
+        out.table(GROWTH, self.summary.iter().map(row).collect())?;
+        if !self.ratios.is_empty() {
+            out.line("\nratios within each round: median (lowest to highest)")?;
+            let row = |one: &Ratio| {
+                let protocols = format!("{} / {}", one.protocol, one.to);
+                vec![stored(self.load, one.keys), protocols, spread(one.per_second), spread(one.p99)]
+            };
+            out.table(&["stored", "protocols", "puts/s", "p99"], self.ratios.iter().map(row).collect())?;
         }
         self.print_errors(out)
     }
@@ -178,6 +234,21 @@ const SUMMARY: &[&str] = &[
 ];
 const CHANGES: &[&str] =
     &["protocol", "down", "callers", "changes/s", "least", "most", "p50 ms", "p90", "p99", "p99.9", "max"];
+const LISTS: &[&str] =
+    &["protocol", "down", "callers", "lists/s", "least", "most", "p50 ms", "p90", "p99", "p99.9", "max"];
+const GROWTH: &[&str] = &[
+    "stored",
+    "protocol",
+    "puts/s",
+    "least",
+    "most",
+    "over smallest",
+    "p99 ms",
+    "disk",
+    "memory filled",
+    "loaded",
+    "errors",
+];
 const COSTS: &[&str] = &[
     "protocol",
     "down",
@@ -194,11 +265,16 @@ const COSTS: &[&str] = &[
 const RATIOS: &[&str] = &["protocols", "down", "callers", "commands/s", "p50", "p99"];
 
 /// One measurement in one line, printed while the others are still running.
-pub(super) fn line(one: &Measurement) -> String {
+pub(super) fn line(load: &Load, one: &Measurement) -> String {
     let Measurement { protocol, fault, concurrency, round, figures, .. } = one;
     let Latency { p50, p99, .. } = figures.latency_ms;
+    let size = if load.operation == Operation::Growth {
+        format!(", {}", stored(load, one.keys))
+    } else {
+        String::new()
+    };
     format!(
-        "round {round}: {protocol}, down: {fault}, callers: {concurrency}: {:.0} commands/s, p50 {p50:.2} ms, p99 \
+        "round {round}: {protocol}, down: {fault}, callers: {concurrency}{size}: {:.0} commands/s, p50 {p50:.2} ms, p99 \
          {p99:.2} ms, {}",
         figures.per_second,
         counted(figures.errors.total(), "error", "errors")
@@ -207,7 +283,16 @@ pub(super) fn line(one: &Measurement) -> String {
 
 fn latencies(latency: &Latency) -> Vec<String> {
     let Latency { p50, p90, p99, p99_9, max } = *latency;
-    [p50, p90, p99, p99_9, max].map(|ms| format!("{ms:.2}")).to_vec()
+    [p50, p90, p99, p99_9, max].map(two_decimals).to_vec()
+}
+
+fn two_decimals(figure: f64) -> String {
+    format!("{figure:.2}")
+}
+
+/// The size of all values.
+fn stored(load: &Load, keys: u64) -> String {
+    format!("{} MiB", (keys * load.value_size as u64).div_ceil(1 << 20))
 }
 
 fn summary_row(one: &Summary) -> Vec<String> {
@@ -219,12 +304,11 @@ fn summary_row(one: &Summary) -> Vec<String> {
     row
 }
 
-fn changes_row(one: &Summary) -> Option<Vec<String>> {
-    let changes = one.changes.as_ref()?;
+fn arrivals_row(one: &Summary, arrivals: &ArrivalsSummary) -> Vec<String> {
     let mut row = vec![one.protocol.clone(), one.fault.to_string(), one.concurrency.to_string()];
-    row.extend(rates(changes.per_second));
-    row.extend(latencies(&changes.latency_ms));
-    Some(row)
+    row.extend(rates(arrivals.per_second));
+    row.extend(latencies(&arrivals.latency_ms));
+    row
 }
 
 fn rates(per_second: Spread) -> [String; 3] {
@@ -253,8 +337,11 @@ fn small(figure: f64) -> String {
     format!("{figure:.3}")
 }
 
+fn spread(spread: Spread) -> String {
+    format!("{:.2} ({:.2} to {:.2})", spread.median, spread.min, spread.max)
+}
+
 fn ratio_row(one: &Ratio) -> Vec<String> {
-    let spread = |spread: Spread| format!("{:.2} ({:.2} to {:.2})", spread.median, spread.min, spread.max);
     vec![
         format!("{} / {}", one.protocol, one.to),
         one.fault.to_string(),

@@ -1,0 +1,64 @@
+//! What [`Operation::Growth`](crate::Operation::Growth) does in addition to its puts.
+
+use std::time::Duration;
+
+use consensusctl_client::{Consistency, Error};
+use consensusctl_kv::{KeyRange, RangeRequest};
+use tokio::time::sleep;
+
+use crate::caller::names;
+use crate::measure::LoadState;
+use crate::{Caller, Meter};
+
+/// How often progress is checked.
+const POLL: Duration = Duration::from_millis(50);
+
+/// The history is compacted once it is this fraction of the store.
+const HISTORY_FRACTION: u64 = 16;
+
+/// The shortest time between two compactions.
+const COMPACTION_PAUSE: Duration = Duration::from_secs(1);
+
+/// More than a node with a small store writes between two snapshots, in bytes.
+const SMALL_CYCLE_BYTES: u64 = 32 << 20;
+
+/// The number of keys that an earlier, smaller load has written.
+pub(crate) async fn existing_keys(caller: &Caller, keys: u64) -> Result<u64, Error> {
+    let KeyRange { key, range_end } = names(0..keys);
+    let count = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
+    Ok(caller.range(count, Consistency::Linearizable).await?.count as u64)
+}
+
+/// Compacts the history again and again.
+pub(crate) async fn keep_compacting(caller: &Caller, shared: &LoadState) {
+    loop {
+        tokio::join!(sleep(COMPACTION_PAUSE), calls(shared, shared.load.keys.div_ceil(HISTORY_FRACTION)));
+        shared.record_error(async { caller.compact(caller.revision().await?).await }.await);
+    }
+}
+
+/// Waits until a node has finished its next snapshot. Another system, which does not report that, overwrites half of its
+/// keys instead.
+pub(crate) async fn next_snapshot(meter: &Meter, shared: &LoadState) {
+    let load = &shared.load;
+    let Some(last) = meter.snapshot().await else { return calls(shared, load.keys / 2).await };
+    let changed = async {
+        while meter.snapshot().await.is_none_or(|snapshot| snapshot == last) {
+            sleep(POLL).await;
+        }
+    };
+    // If the calls fail, there is none.
+    let most = 4 * load.keys.max(SMALL_CYCLE_BYTES / load.value_size.max(1) as u64);
+    tokio::select! {
+        () = changed => {}
+        () = calls(shared, most) => {}
+    }
+}
+
+/// Waits until this many further calls have begun.
+async fn calls(shared: &LoadState, count: u64) {
+    let end = shared.calls() + count;
+    while shared.calls() < end {
+        sleep(POLL).await;
+    }
+}

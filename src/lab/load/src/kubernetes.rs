@@ -1,0 +1,104 @@
+//! What [`Operation::Kubernetes`](crate::Operation::Kubernetes) does. Each key is an object, and each kind is a range of
+//! keys.
+
+use std::ops::Range;
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_client::{Consistency, Error};
+use consensusctl_kv::{
+    CompareResult, CompareTarget, KeyRange, PutRequest, RangeRequest, TxnOp, TxnOpResponse, TxnRequest,
+};
+use tokio::time::{Instant, sleep};
+
+use crate::caller::{compare, name, names};
+use crate::measure::LoadState;
+use crate::{Caller, Load, MIN_WATCHED_BYTES};
+
+/// The number of kinds.
+const KINDS: u64 = 20;
+
+/// The number of objects in a page, as `kubectl` asks for.
+const PAGE: i64 = 500;
+
+/// The pause between two lists.
+const LIST_PAUSE: Duration = Duration::from_millis(250);
+
+/// The time between two compactions, unless the measurement is too short for it.
+const COMPACTION_INTERVAL: Duration = Duration::from_mins(3);
+
+/// A prime above the number of keys. Its multiples visit every key, and all kinds in between.
+const STRIDE: u128 = 2_147_483_647;
+
+/// The last revision of each object that the callers have seen, like the API server's cache.
+#[derive(Debug, Default)]
+pub(crate) struct Objects(Vec<AtomicI64>);
+
+impl Objects {
+    pub(crate) fn new(keys: u64) -> Self {
+        Self((0..keys).map(|_| AtomicI64::new(0)).collect())
+    }
+
+    /// Writes the object whose turn it is, unless it has changed. If it has, tries again with its new revision.
+    pub(crate) async fn update(&self, caller: &Caller, number: u64, largest: Bytes) -> Result<(), Error> {
+        let key = (u128::from(number) * STRIDE % self.0.len() as u128) as u64;
+        let bytes = (largest.len() * (1 + key as usize % 8) / 8).max(MIN_WATCHED_BYTES.min(largest.len()));
+        let put = PutRequest { key: name(key), value: largest.slice(..bytes), ..PutRequest::default() };
+        let known = &self.0[key as usize];
+        loop {
+            let compare = vec![compare(key, CompareResult::Equal, CompareTarget::Mod(known.load(Relaxed)))];
+            let failure = vec![TxnOp::Range(RangeRequest { key: name(key), ..RangeRequest::default() })];
+            let response =
+                caller.txn(TxnRequest { compare, success: vec![TxnOp::Put(put.clone())], failure }).await?;
+            let Some(TxnOpResponse::Range(current)) = response.responses.first() else {
+                known.fetch_max(response.revision, Relaxed);
+                return Ok(());
+            };
+            known.store(current.kvs.first().map_or(0, |kv| kv.mod_revision), Relaxed);
+        }
+    }
+}
+
+/// The keys of the kind whose turn it is.
+pub(crate) fn kind(number: u64, load: &Load) -> Range<u64> {
+    let kinds = KINDS.min(load.keys);
+    let start = |kind| load.keys * kind / kinds;
+    start(number % kinds)..start(number % kinds + 1)
+}
+
+/// Lists one kind after the other.
+pub(crate) async fn keep_listing(caller: &Caller, shared: &LoadState) {
+    for number in 0.. {
+        let started = Instant::now();
+        let listed = list(caller, kind(number, &shared.load)).await;
+        shared.record_list(started.elapsed(), listed);
+        sleep(LIST_PAUSE).await;
+    }
+}
+
+/// Reads keys in pages, all at the revision of the first.
+async fn list(caller: &Caller, keys: Range<u64>) -> Result<(), Error> {
+    let KeyRange { key, range_end } = names(keys);
+    let mut request = RangeRequest { key, range_end, limit: PAGE, ..RangeRequest::default() };
+    loop {
+        let page = caller.range(request.clone(), Consistency::Linearizable).await?;
+        let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(()) };
+        request.key = [&last.key[..], b"\0"].concat().into();
+        if request.revision == 0 {
+            request.revision = page.revision;
+        }
+    }
+}
+
+/// Again and again, compacts the history up to the revision of the time before.
+pub(crate) async fn keep_compacting(caller: &Caller, shared: &LoadState) {
+    let interval =
+        Duration::from_secs_f64(shared.load.seconds / 2.0).clamp(Duration::from_secs(2), COMPACTION_INTERVAL);
+    loop {
+        let revision = caller.revision().await;
+        sleep(interval).await;
+        shared.record_error(async { caller.compact(revision?).await }.await);
+    }
+}
