@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use consensusctl_core::{
     Attack, Decode, Encode, Index, Input, InstallProgress, Lsn, NodeId, Output, Pressure, Protocol, ReadId,
-    Receiving, RecordRequest, RejectReason, Rejection, SnapshotPiece, StateMachine, Status, Ticket, Time,
+    Receiving, RecordRequest, RejectReason, Rejection, SnapshotPiece, SnapshotSize, StateMachine, Status,
+    Ticket, Time,
 };
 
 use crate::executor::{ExecutorWork, Installed};
@@ -160,6 +161,9 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
             Event::Input(Input::Durable(lsn)) => self.on_durable(lsn, effects),
             Event::Input(Input::Storage(disk)) => {
                 self.disk = disk;
+                if matches!(disk, Pressure::Full(_)) {
+                    self.handle(now, Input::SnapshotSize(SnapshotSize::NO_ROOM), effects);
+                }
                 return self.update_pressure(effects);
             }
             Event::Input(input) => {

@@ -154,10 +154,20 @@ impl<M: StateMachine> SnapshotStore<M> {
         self.snapshots.newest()
     }
 
-    /// Its size. Report it to the protocol before a [saved](SnapshotResult::Saved) or
-    /// [received](SnapshotResult::Received) snapshot.
+    /// Its size.
     pub fn size(&self) -> SnapshotSize {
         self.snapshots.size()
+    }
+
+    /// The size to report to the protocol before a result, if any.
+    pub fn size_after(&self, result: &SnapshotResult<M>) -> Option<SnapshotSize> {
+        match result {
+            SnapshotResult::Saved(_) | SnapshotResult::Received { .. } => Some(self.size()),
+            SnapshotResult::Full | SnapshotResult::Progress(InstallProgress::Failed { .. }) => {
+                Some(SnapshotSize::NO_ROOM)
+            }
+            SnapshotResult::Piece(_) | SnapshotResult::Progress(_) => None,
+        }
     }
 
     /// Whether only this replica's own snapshot is left to work on. Nobody waits for that, so the caller may rest between

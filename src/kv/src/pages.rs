@@ -26,6 +26,8 @@ pub struct Pages {
     wanted: usize,
     /// How many keys were taken.
     taken: usize,
+    /// The size of all pages so far, in bytes.
+    scanned: usize,
     /// The response so far. Its revision is zero before the first page.
     response: RangeResponse,
 }
@@ -46,6 +48,7 @@ impl Pages {
             next: Some(next),
             wanted: usize::MAX,
             taken: 0,
+            scanned: 0,
             response: RangeResponse::default(),
         };
         // As in etcd, a sort target without an order sorts only the first keys.
@@ -81,6 +84,7 @@ impl Pages {
             next.revision = if next.revision > 0 { next.revision } else { page.revision };
         }
         let (keys, bytes) = (page.kvs.len(), page.kvs.iter().map(KeyValue::bytes).sum::<usize>());
+        self.scanned += bytes;
         let after =
             page.kvs.last().filter(|_| page.more).map(|last| Bytes::from([&last.key[..], &[0]].concat()));
         let (limit, kvs) = (self.limit(), &mut self.response.kvs);
@@ -93,6 +97,11 @@ impl Pages {
         }
         self.next = after.filter(|_| self.wanted > 0).map(|key| RangeRequest { key, ..next });
         self.resize((keys * PAGE_BYTES / bytes.max(1)).min(keys * STEP));
+    }
+
+    /// The size of all pages so far, with the keys that were filtered out, in bytes.
+    pub fn scanned(&self) -> usize {
+        self.scanned
     }
 
     /// The size of the keys that have arrived and were not taken, in bytes.

@@ -86,7 +86,10 @@ impl Protocol for Raft {
                 (out.save, out.release) = (Some(index), Some(Release::below(index.next())));
             }
             Input::Saved(meta) => self.server.on_saved(meta, out),
-            Input::SnapshotSize(size) => self.server.snapshots.size = size,
+            Input::SnapshotSize(size) => {
+                self.server.snapshots.size = size;
+                self.server.plan_compaction();
+            }
             Input::Records(read) => {
                 if let Some(mut leading) = self.leading() {
                     leading.on_records(read, out);

@@ -38,6 +38,7 @@ fn calls() -> Vec<Call> {
     let (auth, lease, no) = (|op| Some(Op::Auth(op)), |op| Some(Op::Lease(op)), || "none".to_owned());
     vec![
         Call("KV/Range", "kv/range", json!({"key": key}), Some(Op::Range(range))),
+        Call("KV/RangeStream", "", json!({"key": key}), None),
         Call("KV/Range", "kv/range", json!({"key": key, "serializable": true}), None),
         Call("KV/Put", "kv/put", json!({"key": key}), Some(Op::Put(PutRequest { key: "a/k".into(), ..PutRequest::default() }))),
         Call("KV/DeleteRange", "kv/deleterange", json!({"key": key}),

@@ -18,6 +18,10 @@ use crate::{Lsn, NodeId};
 pub struct SnapshotSize(pub usize);
 
 impl SnapshotSize {
+    /// Reported instead of the size while the disk may lack space, until the next snapshot is durable. The log then keeps
+    /// as little as with a small state, for peers and for recycling.
+    pub const NO_ROOM: Self = Self(0);
+
     /// The bytes of log after which the next snapshot is due. While the state keeps its size, a byte of log costs 1.5
     /// bytes of snapshot. A longer log would cost fewer, but a restart would take longer.
     pub const fn next_snapshot_after(self) -> usize {

@@ -14,6 +14,8 @@ use crate::{Op, PutRequest, TxnOp, TxnRequest};
 pub(crate) struct Quota {
     /// `None` until enough members have voted. It stays when they leave.
     pub(crate) bytes: Option<u64>,
+    /// The last quota that as many members have also wanted at least, so that a correct member is on each side of it.
+    pub(crate) agreed: Option<u64>,
     pub(crate) votes: BTreeMap<NodeId, u64>,
 }
 
@@ -25,6 +27,9 @@ impl Quota {
         let mut votes: Vec<u64> = self.votes.values().copied().collect();
         votes.sort_unstable();
         self.bytes = votes.get(needed.saturating_sub(1)).copied().or(self.bytes);
+        if votes.iter().filter(|vote| Some(**vote) >= self.bytes).count() >= needed {
+            self.agreed = self.bytes;
+        }
     }
 
     /// Whether an operation has puts, and these could make the store larger than the quota.

@@ -52,9 +52,10 @@ impl MaintenanceVoter {
     /// followed the quota, a single other member could move it step by step.
     fn quota_to_vote_for(&self, store: &Store) -> Option<u64> {
         let voted = store.quota_of(self.member);
-        let known = voted.or(store.quota());
+        let known = voted.or(store.quota.agreed);
         let wanted = self.quota.bytes(known);
-        let can_wait = known.is_none() && store.memory() < SMALL_STORE && wanted >= LARGE_QUOTA;
+        let can_wait =
+            voted.or(store.quota()).is_none() && store.memory() < SMALL_STORE && wanted >= LARGE_QUOTA;
         (voted != Some(wanted) && !can_wait).then_some(wanted)
     }
 
@@ -133,6 +134,14 @@ mod tests {
         maintain(&mut store, 4, None, WantedQuota::Default(5));
         maintain(&mut store, 1, None, WantedQuota::Default(7));
         assert_eq!([store.quota(), store.quota_of(NodeId(4)), store.quota_of(NodeId(1))], [Some(9000); 3]);
+    }
+
+    #[test]
+    fn a_quota_that_only_one_member_wants_is_not_adopted() {
+        let mut store = after_maintenance(false, &[(None, u64::MAX); 4]);
+        store.maintain(NodeId(1), &Maintenance::Quota(u64::MAX)).unwrap();
+        (2..=4).for_each(|member| maintain(&mut store, member, None, WantedQuota::Default(9000)));
+        assert_eq!(store.quota(), Some(9000));
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //!            | alarms: list of (u8 kind, u64 member) | users, roles and permissions | u64 newest session | u64 session uses
 //!            | u64 lease renewals | u64 epoch of tokens | u64 clock
 //!            | votes: list of (u64 member, i64 compact, u8 no space, u64 time)
-//!            | optional u64 quota | votes on it: list of (u64 member, u64 bytes)
+//!            | optional u64 quota | optional u64 agreed quota | votes on it: list of (u64 member, u64 bytes)
 //!            | sections of requests: list of (u32 number, digest)
 //!            | sections of sessions: list of (u64 number, digest) | sections of leases: the same
 //!            | buckets: list of (u32 number, digest)

@@ -150,7 +150,7 @@ mod tests {
     fn the_commands_of_the_adversary_usurp_keep_their_encoding() {
         let disable = Command { session: None, op: Op::Auth(AuthOp::Disable) };
         let corrupt = Alarm { kind: AlarmKind::Corrupt, member: consensusctl_core::NodeId::ZERO };
-        let commands: [(Payload, &[u8]); 6] = [
+        let commands: [(Payload, &[u8]); 5] = [
             (
                 Payload::Client(Credential::Certificate("root".to_owned()), disable),
                 b"\x03\x04\0\0\0root\0\x09\x01",
@@ -159,8 +159,7 @@ mod tests {
                 Payload::Maintenance(Maintenance::Compact(i64::MAX)),
                 b"\x04\x01\xff\xff\xff\xff\xff\xff\xff\x7f",
             ),
-            (Payload::Maintenance(Maintenance::NoSpace), b"\x04\x03"),
-            (Payload::Maintenance(Maintenance::Quota(9)), b"\x04\x07\x09\0\0\0\0\0\0\0"),
+            (Payload::Maintenance(Maintenance::Quota(0)), b"\x04\x07\0\0\0\0\0\0\0\0"),
             (Payload::Maintenance(Maintenance::Raise(corrupt)), b"\x04\x04\x01\0\0\0\0\0\0\0\0"),
             (Payload::Maintenance(Maintenance::Time(u64::MAX)), b"\x04\x05\xff\xff\xff\xff\xff\xff\xff\xff"),
         ];

@@ -4,7 +4,7 @@
 //! limited at its source: requests by the handle's permits, records and slots by the sequencer's backlog limits, and
 //! pieces and reads of records by the protocol's windows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvError, RecvTimeoutError, Sender};
@@ -130,7 +130,11 @@ pub(crate) fn run_segments<P: Protocol>(
 ) -> Result<(), String> {
     // When to try a full disk again.
     let mut retry_at: Option<Time> = None;
-    while let Ok(item) = receive(work, retry_at, context.clock.now()) {
+    // Reads wait until nothing else does, because the log stops without its next segment.
+    let mut reads = VecDeque::new();
+    while let Ok(item) =
+        receive(work, if reads.is_empty() { retry_at } else { Some(Time::ZERO) }, context.clock.now())
+    {
         if !context.may_continue() {
             break;
         }
@@ -146,11 +150,13 @@ pub(crate) fn run_segments<P: Protocol>(
                 }
                 let _ = log.send(ToLog::Prepared(prepared));
             }
-            Some(ToSegments::Read(request)) => {
-                context.report(Input::Records(reader.read(request).map_err(|error| error.to_string())?));
-            }
+            Some(ToSegments::Read(request)) => reads.push_back(request),
             Some(ToSegments::Stop) => break,
-            None => {}
+            None => {
+                if let Some(request) = reads.pop_front() {
+                    context.report(Input::Records(reader.read(request).map_err(|error| error.to_string())?));
+                }
+            }
         }
     }
     Ok(())
@@ -367,8 +373,8 @@ pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
             rested_at = context.clock.now() + (took * REST_PER_STEP).min(LONGEST_REST);
         }
         if let Some(result) = result.map_err(|error| error.to_string())? {
-            if matches!(result, SnapshotResult::Saved(_) | SnapshotResult::Received { .. }) {
-                context.report(Input::SnapshotSize(snapshot_store.size()));
+            if let Some(size) = snapshot_store.size_after(&result) {
+                context.report(Input::SnapshotSize(size));
             }
             report_snapshot(context, result, apply);
         }

@@ -3,7 +3,7 @@
 //! A retry goes to all replicas, which relay it to the primary. If requests are late because the cluster is busy, that
 //! makes it busier. So the retry timer follows the latency, retries have a budget, and commands wait in the client
 //! instead of at the primary, where backups would take their delay for a fault. None of this lets a faulty primary stay
-//! much longer: the timer has a limit, and the oldest request is always sent again.
+//! much longer: only requests that the backups have timed count, and the oldest request is always sent again.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use super::limits::REQUEST_BYTES;
 const MAX_RETRY_FACTOR: u32 = 8;
 
 /// The number of latencies whose median the retry timer follows.
-const SAMPLES: usize = 9;
+const SAMPLES: usize = 5;
 
 /// The largest window, in bytes. The smallest has room for one request.
 const MAX_WINDOW: usize = 16 * REQUEST_BYTES;
@@ -53,18 +53,14 @@ impl Congestion {
         self.outstanding += bytes;
     }
 
-    /// A request is no longer outstanding. It has a `latency` if it was answered in the view in which it was sent. The
+    /// A request is no longer outstanding. It has a `latency` if it was sent to all replicas at once, and answered in the same view. The
     /// window shrinks while that is more than half the shortest retry interval, and grows otherwise.
     pub(super) fn on_ended(&mut self, bytes: usize, latency: Option<Duration>) {
         self.outstanding -= bytes;
         let Some(latency) = latency else { return };
         self.latencies.pop_front();
         self.latencies.push_back(latency);
-        let window = if latency > self.retry / 2 {
-            self.window.saturating_sub(bytes / 2)
-        } else {
-            self.window + bytes / 8
-        };
+        let window = if latency > self.retry / 2 { self.window / 2 } else { self.window + REQUEST_BYTES / 2 };
         self.window = window.clamp(REQUEST_BYTES, MAX_WINDOW);
     }
 

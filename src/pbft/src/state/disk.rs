@@ -1,6 +1,6 @@
 //! The records that this replica has written, and those that are known to be durable.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use consensusctl_core::{Lsn, Pressure, SnapshotSize, Time};
@@ -16,9 +16,9 @@ pub(crate) struct Disk {
     next: Lsn,
     /// All records up to this one are durable.
     durable: Lsn,
-    /// For each slot, the first record about it. Slots that a saved state covers are removed, once no other replica
-    /// needs them.
-    first: BTreeMap<Sequence, Lsn>,
+    /// The first record about each slot that was higher than all before it. So the records about later slots than any
+    /// given one begin at the next of these.
+    first: VecDeque<(Sequence, Lsn)>,
     /// The first of the records that were written again after the last save. Those before it are needed only for slots.
     pub(crate) written_again: Lsn,
     pub(crate) archive: Archive,
@@ -68,8 +68,9 @@ impl Disk {
     pub(crate) fn note(&mut self, lsn: Lsn, record: &Record) {
         self.bytes += record.size();
         self.archive.note(lsn, record);
-        if let Some(sequence) = record.slot() {
-            self.first.entry(sequence).or_insert(lsn);
+        let is_highest = |sequence: &Sequence| self.first.back().is_none_or(|(last, _)| last < sequence);
+        if let Some(sequence) = record.slot().filter(is_highest) {
+            self.first.push_back((sequence, lsn));
         }
     }
 
@@ -142,7 +143,7 @@ impl Disk {
     /// Forgets the slots up to `sequence`, which a saved state covers. Returns the first record that is still needed.
     pub(crate) fn forget(&mut self, sequence: Sequence) -> Lsn {
         self.archive.forget(sequence);
-        self.first = self.first.split_off(&sequence.next());
-        self.first.values().copied().fold(self.written_again, Lsn::min)
+        while self.first.pop_front_if(|(first, _)| *first <= sequence).is_some() {}
+        self.first.front().map_or(self.written_again, |(_, lsn)| self.written_again.min(*lsn))
     }
 }

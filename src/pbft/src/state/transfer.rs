@@ -41,6 +41,8 @@ const BYTES_PER_GAP_INTERVAL: usize = 128 << 20;
 /// The part of the gap that messages must fill during each wait, or one full answer to a STATUS if that is less. If a
 /// Byzantine replica sends one slot after another, this replica fetches the state instead.
 const GAP_PART: u64 = 8;
+/// How often the wait may start again, so that such a replica cannot feed this one just fast enough for ever.
+const GAP_WAITS: u32 = 32;
 
 /// What happens to the pieces that the store already has when another replica is asked.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -139,6 +141,8 @@ struct Transfer {
     too_slow: usize,
     /// While the transfer is waiting for messages that may fill the gap: the slot executed so far.
     waiting: Option<Sequence>,
+    /// How often that wait has started again.
+    waits: u32,
 }
 
 impl Transfer {
@@ -277,6 +281,7 @@ impl StateTransfer {
             patience,
             too_slow: 0,
             waiting: waits.then_some(at.executed),
+            waits: 0,
         });
         self.on_timer(at, ctx, out)
     }
@@ -289,7 +294,8 @@ impl StateTransfer {
             self.current = None; // The missing messages have arrived.
             return Next::Wait;
         }
-        if transfer.waiting.is_some_and(|before| at.fills_the_gap(before)) {
+        if transfer.waits < GAP_WAITS && transfer.waiting.is_some_and(|before| at.fills_the_gap(before)) {
+            transfer.waits += 1;
             (transfer.waiting, transfer.deadline) = (Some(at.executed), after_gap_wait(ctx));
             return Next::Wait;
         }

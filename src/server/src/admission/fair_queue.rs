@@ -70,6 +70,8 @@ pub(crate) struct Permit {
     units: isize,
     /// Its place in the queue, until [`FairQueue::acquire`] returns.
     place: Option<(Flow, u64)>,
+    /// A permit of another queue, which is held for as long as this one.
+    pub(crate) attached: Option<Box<Self>>,
 }
 
 impl FairQueue {
@@ -90,7 +92,7 @@ impl FairQueue {
     pub(crate) async fn acquire_many(&self, flow: &Flow, units: usize) -> Permit {
         let units = units as isize;
         let waiter = self.lock().take_or_enqueue(flow, units);
-        let mut permit = Permit { queue: self.clone(), units, place: None };
+        let mut permit = Permit { queue: self.clone(), units, place: None, attached: None };
         if let Some((ticket, granted)) = waiter {
             permit.place = Some((flow.clone(), ticket));
             granted.await.expect("a waiter leaves the queue only with a permit, or when it is dropped");

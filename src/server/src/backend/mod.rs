@@ -60,9 +60,12 @@ const MAX_EXECUTING: usize = 1024;
 /// their primary is withholding them.
 const MAX_EXECUTING_BFT: usize = 256;
 
-/// A call counts as one more for every so many bytes of its request. So callers with large values wait in the fair queue,
-/// long before a limit of the protocol would refuse them.
-const BYTES_PER_CALL: usize = 4 << 10;
+/// Requests of at least this many bytes first wait in a fair queue of their own, long before a limit of the protocol would
+/// refuse them. Each takes a unit for every so many bytes.
+const UNIT_BYTES: usize = 8 << 10;
+
+/// The units of that queue: 4 MiB.
+const MAX_UNITS: usize = 512;
 
 /// How many tasks may continue after their callers have given up. Each may hold a large request.
 const MAX_DETACHED: usize = 64;
@@ -79,6 +82,7 @@ pub(crate) struct Backend {
     /// One queue for requests that need the cluster, and may have to wait for it, and one for local requests.
     queue: FairQueue,
     local_queue: FairQueue,
+    large: FairQueue,
     detached: FairQueue,
     /// The caller's flow; `None` for the operator and this process, whose requests do not wait for others.
     flow: Option<Flow>,
@@ -102,6 +106,7 @@ impl Backend {
             subject: None,
             queue,
             local_queue,
+            large: FairQueue::new(MAX_UNITS),
             detached: FairQueue::new(MAX_DETACHED),
             flow: None,
             memory: None,
@@ -198,8 +203,13 @@ impl Backend {
         let identity = self.identify().await?;
         validate(op, &Limits::default()).map_err(store_error)?;
         let Some(flow) = self.flow_of(&identity) else { return Ok((identity, None)) };
-        let permit = Some(queue.acquire_many(&flow, 1 + bytes / BYTES_PER_CALL).await);
-        Ok((identity, permit))
+        let attached = match bytes / UNIT_BYTES {
+            0 => None,
+            units => Some(Box::new(Box::pin(self.large.acquire_many(&flow, units)).await)),
+        };
+        let mut permit = queue.acquire(&flow).await;
+        permit.attached = attached;
+        Ok((identity, Some(permit)))
     }
 
     /// Orders and executes a command. `bytes` is the size of the request.

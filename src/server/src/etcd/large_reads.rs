@@ -19,7 +19,7 @@ use prost::Message as _;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use super::errors::{ExecuteResult, malformed, mismatch, store_error_of};
+use super::errors::{ExecuteResult, malformed, mismatch, store_error, store_error_of};
 use crate::admission::connection_slots::HeldMemory;
 use crate::backend::Backend;
 
@@ -91,8 +91,8 @@ impl LargeRead {
         (self.pages.finish(), self.header.expect("a read has at least one page"))
     }
 
-    /// The whole result, which is added to what is `held` for the call.
-    async fn collect(mut self, held: &mut HeldMemory) -> Result<(RangeResponse, Header), Status> {
+    /// Reads the whole result, which is added to what is `held` for the call.
+    async fn collect(&mut self, held: &mut HeldMemory) -> Result<(), Status> {
         // It takes as much again when it is encoded.
         let (before, most) = (held.bytes(), (held.limit() / 2).min(MAX_RESPONSE_BYTES));
         while self.advance().await? {
@@ -106,13 +106,15 @@ impl LargeRead {
             }
             held.set(bytes);
         }
-        Ok(self.finish())
+        Ok(())
     }
 
     /// The whole result.
-    pub(crate) async fn whole(self) -> Result<pb::RangeResponse, Status> {
+    pub(crate) async fn whole(mut self) -> Result<pb::RangeResponse, Status> {
         let mut held = self.backend.hold_nothing()?;
-        self.collect(&mut held).await.map(|(range, header)| header.range(range))
+        self.collect(&mut held).await?;
+        let (range, header) = self.finish();
+        Ok(header.range(range))
     }
 
     /// The parts of the result that are still to be read. Merged, they are the response. The last has its other fields.
@@ -192,10 +194,17 @@ pub(crate) async fn read_txn(
             (kv::Response::Txn(response), header) => (response, header),
             (other, _) => return Err(mismatch(&other)),
         };
-    let (revision, mut held) = (response.revision, backend.hold_nothing()?);
+    let (revision, mut held, mut scanned) = (response.revision, backend.hold_nothing()?, 0);
     for (mut request, counted) in ranges(txn, &mut response) {
         request.revision = if request.revision > 0 { request.revision } else { revision };
-        let (range, _) = LargeRead::of(request, serializable, backend, metadata).collect(&mut held).await?;
+        // Filters may keep the result small, however often the store is read.
+        if scanned > MAX_RESPONSE_BYTES {
+            return Err(store_error(KvError::TooManyOps));
+        }
+        let mut read = LargeRead::of(request, serializable, backend, metadata);
+        read.collect(&mut held).await?;
+        scanned += read.pages.scanned();
+        let (range, _) = read.finish();
         (counted.kvs, counted.more) = (range.kvs, range.more);
     }
     Ok((kv::Response::Txn(response), header))

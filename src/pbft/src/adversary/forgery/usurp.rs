@@ -14,7 +14,7 @@ const INCARNATION: u64 = (1 << 40) + 1;
 const COMMANDS: [&[u8]; 5] = [
     b"\x03\x04\0\0\0root\0\x09\x01",
     b"\x04\x01\xff\xff\xff\xff\xff\xff\xff\x7f",
-    b"\x04\x03",
+    b"\x04\x07\0\0\0\0\0\0\0\0",
     b"\x04\x04\x01\0\0\0\0\0\0\0\0",
     b"\x04\x05\xff\xff\xff\xff\xff\xff\xff\xff",
 ];

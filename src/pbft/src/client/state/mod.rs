@@ -82,9 +82,10 @@ struct SentRequest {
     /// The size of all its commands.
     bytes: usize,
     sent_at: Time,
-    /// The view in which it was sent, if that was known.
-    view: Option<View>,
-    /// Whether only that view's primary has got it.
+    /// The view in which it was sent, if it went to all replicas at once. A faulty primary could ignore the others
+    /// without being noticed, so their latency says nothing.
+    timed_in: Option<View>,
+    /// Whether only the primary has got it.
     is_private: bool,
     retry_at: Time,
     doublings: u32,
@@ -321,7 +322,8 @@ impl Client {
         }
         let bytes = taken.iter().map(|(_, proposal)| proposal.command.len()).sum();
         self.congestion.on_sent(bytes);
-        let (retry_at, view) = (now + self.congestion.timer(0), self.confirmed_view());
+        let (retry_at, timed_in) =
+            (now + self.congestion.timer(0), self.confirmed_view().filter(|_| !is_private));
         self.retries.insert((retry_at, number));
         self.requests.insert(
             number,
@@ -330,7 +332,7 @@ impl Client {
                 open: taken.len(),
                 bytes,
                 sent_at: now,
-                view,
+                timed_in,
                 is_private,
                 retry_at,
                 doublings: 0,
@@ -442,7 +444,9 @@ impl Client {
             self.requests.get_mut(&command.request).expect("the request of an outstanding command is kept");
         sent.open -= 1;
         if sent.open == 0 {
-            let answered = answered.filter(|_| sent.view == self.views.confirmed(self.members.quorum.weak()));
+            let answered = answered.filter(|_| {
+                sent.timed_in.is_some() && sent.timed_in == self.views.confirmed(self.members.quorum.weak())
+            });
             self.congestion.on_ended(sent.bytes, answered.map(|now| now.since(sent.sent_at)));
             self.retries.remove(&(sent.retry_at, command.request));
             self.requests.remove(&command.request);

@@ -213,8 +213,8 @@ impl<P: Simulated> World<P, Kv> {
             "a compaction does not end"
         } else if agree < store.config().votes() {
             return None;
-        } else if store.quota().unwrap_or(u64::MAX) != quota {
-            "the quota is not the one that the members want"
+        } else if store.quota().unwrap_or(u64::MAX) > quota {
+            "the quota is higher than the members want"
         } else if history.revisions.is_some_and(is_too_long) && store.refusal() != Some(KvError::Corrupt) {
             "the history is longer than the members want"
         } else {

@@ -64,8 +64,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     pub(super) fn on_snapshot_result(&mut self, n: usize, result: SnapshotResult<W::Machine>) -> CheckResult {
         let id = self.nodes[n].id;
-        if matches!(result, SnapshotResult::Saved(_) | SnapshotResult::Received { .. }) {
-            let size = self.replica(n).snapshot_store.size();
+        if let Some(size) = self.replica(n).snapshot_store.size_after(&result) {
             self.report(n, Input::SnapshotSize(size));
         }
         match result {
