@@ -32,7 +32,8 @@ fn main() -> ExitCode {
     };
     let (mut options, mut seeds) = (RunOptions::default(), u64::MAX);
     let mut jobs = std::thread::available_parallelism().map_or(1, usize::from);
-    while let (Some(name), Some(value)) = (args.next(), args.next()) {
+    while let Some(name) = args.next() {
+        let value = args.next().expect("a value for each option");
         match name.as_str() {
             "--seeds" => seeds = value.parse().expect("a number of seeds"),
             "--jobs" => jobs = value.parse().expect("a number of jobs"),
