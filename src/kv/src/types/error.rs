@@ -69,15 +69,12 @@ pub enum KvError {
     /// The store has reached its quota; see [`AlarmKind::NoSpace`](crate::AlarmKind::NoSpace).
     #[error("etcdserver: mvcc: database space exceeded")]
     #[codec(tag = 17)]
-    #[serde(skip)]
     NoSpace,
     /// The nodes' states differ; see [`AlarmKind::Corrupt`](crate::AlarmKind::Corrupt).
     #[error("etcdserver: corrupt cluster")]
-    #[serde(skip)]
     Corrupt,
     /// An alarm concerns a node that does not exist.
     #[error("etcdserver: member not found")]
-    #[serde(skip)]
     MemberNotFound,
     /// The result exceeds the size limit.
     #[error(
@@ -108,67 +105,51 @@ pub enum KvError {
     /// Auth cannot be enabled without a user `root`.
     #[error("etcdserver: root user does not exist")]
     #[codec(tag = 20)]
-    #[serde(skip)]
     RootUserMissing,
     /// The user `root` does not have the role `root`.
     #[error("etcdserver: root user does not have root role")]
-    #[serde(skip)]
     RootRoleMissing,
     /// A new user has the name of another one.
     #[error("etcdserver: user name already exists")]
-    #[serde(skip)]
     UserExists,
     /// The name of a user is missing, or the caller is unauthenticated.
     #[error("etcdserver: user name is empty")]
-    #[serde(skip)]
     UserEmpty,
     /// There is no such user.
     #[error("etcdserver: user name not found")]
-    #[serde(skip)]
     UserNotFound,
     /// A new role has the name of another one.
     #[error("etcdserver: role name already exists")]
-    #[serde(skip)]
     RoleExists,
     /// The name of a role is missing.
     #[error("etcdserver: role name is empty")]
-    #[serde(skip)]
     RoleEmpty,
     /// There is no such role.
     #[error("etcdserver: role name not found")]
-    #[serde(skip)]
     RoleNotFound,
     /// The name or the password is wrong.
     #[error("etcdserver: authentication failed, invalid user ID or password")]
-    #[serde(skip)]
     AuthFailed,
     /// The caller may not do this.
     #[error("etcdserver: permission denied")]
-    #[serde(skip)]
     PermissionDenied,
     /// The user does not have the role.
     #[error("etcdserver: role is not granted to the user")]
-    #[serde(skip)]
     RoleNotGranted,
     /// The role does not have the permission.
     #[error("etcdserver: permission is not granted to the role")]
-    #[serde(skip)]
     PermissionNotGranted,
     /// Nobody can log in, because auth is disabled.
     #[error("etcdserver: authentication is not enabled")]
-    #[serde(skip)]
     AuthNotEnabled,
     /// The credential is not valid, for example because the password has changed.
     #[error("etcdserver: invalid auth token")]
-    #[serde(skip)]
     InvalidAuthToken,
     /// The user `root` and its role cannot be removed while auth is enabled.
     #[error("etcdserver: invalid auth management")]
-    #[serde(skip)]
     InvalidAuthMgmt,
     /// There are too many users, roles and permissions.
     #[error("users, roles and permissions would take more than {KIB} KiB, which is the limit", KIB = MAX_AUTH_BYTES >> 10)]
-    #[serde(skip)]
     TooManyUsers,
 }
 
