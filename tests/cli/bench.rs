@@ -201,7 +201,7 @@ fn a_running_cluster_can_be_measured() {
     assert!(number(&one["per_command"]["fsyncs"]) < 0.5, "reads need no fsync: {one:#}");
     lab.run(&["bench", "put", "--cluster", "lab", "--protocol", "raft"]).fails(
         2,
-        "error: --cluster chooses a running cluster, and cannot be combined with --protocol, --compare or --endpoints",
+        "error: --cluster chooses a running cluster, and cannot be combined with --protocol, --compare or --endpoints, …",
     );
 }
 

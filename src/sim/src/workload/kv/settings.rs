@@ -68,7 +68,7 @@ impl Settings {
                 max_leases: *rng.pick(&[6, store.max_leases, store.max_leases]),
                 max_result_bytes: *rng.pick(&[small_result, 4 << 10, store.max_result_bytes]),
                 max_scans: *rng.pick(&[3, store.max_scans, store.max_scans]),
-                max_examined: *rng.pick(&[10, store.max_examined, store.max_examined]),
+                max_examined: *rng.pick(&[2, store.max_examined, store.max_examined]),
                 max_reported_changes: *rng.pick(&[1, 20, store.max_reported_changes]),
                 // A compaction visits 4096 buckets: at once, or in dozens of steps.
                 compaction_step: *rng.pick(&[150, 1000, store.compaction_step]),
