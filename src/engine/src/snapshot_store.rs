@@ -154,7 +154,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         self.snapshots.newest()
     }
 
-    /// Its size.
+    /// The size of the newest durable snapshot.
     pub fn size(&self) -> SnapshotSize {
         self.snapshots.size()
     }

@@ -70,7 +70,7 @@ pub struct ReadRecords {
 pub struct Recovered<'a, R> {
     /// The newest durable snapshot. The state machine has already been loaded from it.
     pub snapshot: Option<SnapshotMeta>,
-    /// Its size.
+    /// The size of the newest durable snapshot.
     pub snapshot_size: SnapshotSize,
     /// All records that are still in the log, in order. Some may be older than the snapshot. Together, they may be as
     /// large as the state.
