@@ -157,9 +157,6 @@ impl Leading<'_> {
                 && now.since(peer.last_heard) < options.retry_interval() * RETRIES;
             let most = if is_catching_up {
                 size.most_missed_after_snapshot().max(options.catch_up_log_bytes)
-            } else if self.server.is_active(peer) && !peer.full {
-                // However small the snapshot is, it would cost the follower's clients their replies.
-                size.most_missed().max(options.max_inflight_bytes)
             } else {
                 size.most_missed()
             };
