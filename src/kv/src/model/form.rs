@@ -24,7 +24,7 @@ pub(super) fn check(op: &Op, max_scans: usize) -> Result<(), KvError> {
 }
 
 /// How many of its comparisons and operations examine a range of keys, at all levels.
-pub(super) fn scans(txn: &TxnRequest) -> usize {
+fn scans(txn: &TxnRequest) -> usize {
     let of_txn = |txn: &TxnRequest| txn.compare.iter().filter(|it| !it.range_end.is_empty()).count();
     let of_op = |op: &TxnOp| match op {
         TxnOp::Range(range) => usize::from(!range.range_end.is_empty()),
@@ -33,6 +33,13 @@ pub(super) fn scans(txn: &TxnRequest) -> usize {
         TxnOp::Txn(nested) => of_txn(nested),
     };
     of_txn(txn) + txn.success.iter().chain(&txn.failure).flat_map(within).map(of_op).sum::<usize>()
+}
+
+/// At most how many keys it examines in a store of so many: all for each range, and one for anything else.
+pub(super) fn most_examined(txn: &TxnRequest, keys: usize) -> usize {
+    let of_op = |op: &TxnOp| if let TxnOp::Txn(nested) = op { nested.compare.len() } else { 1 };
+    let nested: usize = txn.success.iter().chain(&txn.failure).flat_map(within).map(of_op).sum();
+    scans(txn) * keys + txn.compare.len() + nested
 }
 
 /// An operation and all that are nested in it, in the order in which they are written.

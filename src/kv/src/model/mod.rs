@@ -19,7 +19,7 @@ mod users;
 use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::{Configuration, Encode as _, FaultModel, Index, NodeId};
-use form::{check, scans};
+use form::{check, most_examined};
 use keys::{KeySpace, ModelLease};
 use sessions::Sessions;
 use users::{Users, require};
@@ -214,7 +214,7 @@ impl Model {
                 require(response.bytes() <= self.room(), KvError::SlotResultsTooLarge).map(|()| response)
             }
             (Op::Txn(txn), Err(KvError::TooManyOps))
-                if scans(txn) * self.changes.len() > self.config.max_examined =>
+                if most_examined(txn, self.changes.len()) > self.config.max_examined =>
             {
                 actual.clone()
             }
