@@ -60,7 +60,7 @@
 //!
 //! - Reads within transactions that ask for a revision are not checked against earlier compactions.
 //! - The possible position of an error is limited by operations with revisions, not by other errors.
-//! - Errors because of alarms, permissions, leases or the other results of a slot are accepted at any time. So is
+//! - Errors because of alarms, permissions, missing leases or the other results of a slot are accepted at any time. So is
 //!   `Compacted` for a transaction that asks for a revision below -1 in any branch.
 //! - How long a lease lasts is not checked: it may end at any time after a key was attached to it, but only once.
 //! - Histories must begin with an empty store.

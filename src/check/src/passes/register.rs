@@ -81,7 +81,7 @@ fn access(operation: &Operation) -> Result<Option<(Bytes, RegisterAccess<'_>)>, 
         (CallOutcome::Ok(_), Some(value)) => {
             (RegisterOp::Write(value), operation.completed.unwrap_or(u64::MAX))
         }
-        (CallOutcome::Unknown(_), Some(value)) => (RegisterOp::Write(value), u64::MAX),
+        (outcome, Some(value)) if outcome.is_uncertain() => (RegisterOp::Write(value), u64::MAX),
         (CallOutcome::Ok(Response::Range(reply)), None) => {
             let value = reply.kvs.first().map(|kv| kv.value.clone());
             (RegisterOp::Read(value), operation.completed.unwrap_or(u64::MAX))

@@ -171,13 +171,32 @@ fn the_format_is_pinned() {
     assert_eq!(String::from_utf8(written).unwrap(), text);
     for (valid, invalid) in [
         ("\"open-session\",", "\"freeze\","),
-        ("empty-key", "no-space"),
+        ("empty-key", "no-such-error"),
         ("ff00", "ff0"),
         ("\"lease\":4", "\"leased\":4"),
         ("{\"compact\":{}}}}", "{\"compact\":{\"pending\":true}}}}"),
     ] {
         assert!(History::read(text.replace(valid, invalid).as_bytes()).is_err(), "{invalid}");
     }
+}
+
+#[test]
+fn every_error_of_the_store_can_be_written_and_read() {
+    for error in consensusctl_kv::KvError::ALL {
+        let text = serde_json::to_string(&error).unwrap();
+        assert_eq!(serde_json::from_str::<consensusctl_kv::KvError>(&text).unwrap(), error);
+    }
+}
+
+#[test]
+fn without_revisions_a_write_whose_reply_was_lost_may_have_happened() {
+    let text = [
+        r#"{"history":"consensusctl","version":1}"#,
+        r#"{"client":1,"invoked":0,"completed":5,"op":{"put":{"key":"a","value":"1"}},"outcome":{"error":"session-reply-lost"}}"#,
+        r#"{"client":2,"invoked":6,"completed":7,"op":{"range":{"key":"a"}},"outcome":{"ok":{"range":{"kvs":[{"key":"a","value":"1"}]}}}}"#,
+    ];
+    let history = History::read(text.join("\n").as_bytes()).unwrap();
+    assert!(matches!(verdict(&history), Verdict::Passed { .. }));
 }
 
 #[test]
