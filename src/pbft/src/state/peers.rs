@@ -216,7 +216,7 @@ impl Peers {
     /// the data that a state holds in memory is at most what has overwritten it.
     pub(crate) fn fetching(&self, ctx: &Context) -> BTreeSet<Sequence> {
         let most = KEPT_BYTES.max(ctx.disk.snapshot_size.0 / 2);
-        let heard = self.others.iter().filter(|(id, _)| self.hears(**id, ctx));
+        let heard = self.others.iter().filter(|(id, _)| self.heard_within(**id, CATCHING_UP, ctx));
         let fetching = heard.filter_map(|(_, peer)| Some(peer.status?.fetching));
         let is_recent =
             |state: &Sequence| ctx.disk.archive.bytes_since(*state).is_some_and(|bytes| bytes <= most);
