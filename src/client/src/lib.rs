@@ -43,8 +43,8 @@
 //!
 //! A task drives the protocol's own sans-I/O client ([`consensusctl_core::VotingClient`]), which signs requests,
 //! resends them, and compares the replies. Its messages use the same kind of links as those between replicas.
-//! Linearizable reads are ordered like writes. For a serializable read, the client asks one replica over etcd's API,
-//! and trusts its answer.
+//! Linearizable reads of single keys are ordered like writes. A range comes from one replica, and f + 1 sign its
+//! digest. For a serializable read, the client asks one replica over etcd's API, and trusts its answer.
 //!
 //! # Invariants
 //!

@@ -20,6 +20,7 @@ use super::proto::pb::etcdserverpb::maintenance_server::{Maintenance, Maintenanc
 use super::proto::pb::session::session_service_server::{SessionService, SessionServiceServer};
 use super::proto::pb::session::{
     BatchRequest, BatchResponse, BatchResult, ExecuteRequest, ExecuteResponse, OpenRequest, OpenResponse,
+    SummarizeRequest, SummarizeResponse,
 };
 use super::proto::{Execution, Reason, session_of, set_leader, set_outcome, set_reason};
 use super::*;
@@ -182,6 +183,10 @@ impl SessionService for TestNode {
 
     async fn execute(&self, _: Request<ExecuteRequest>) -> Result<Response<ExecuteResponse>, Status> {
         Err(Status::unimplemented("the test does not need this"))
+    }
+
+    async fn summarize(&self, _: Request<SummarizeRequest>) -> Result<Response<SummarizeResponse>, Status> {
+        unsupported()
     }
 
     async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {

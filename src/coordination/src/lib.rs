@@ -34,7 +34,7 @@
 //! | [`LeaseKeeper`] | when a member votes to end a lease |
 //! | [`Maintainer`] | when a member votes on compactions, the quota and the time |
 //! | [`QuorumCalls`], [`Incarnations`] | what a client with a key sends, in which incarnation, and which members it trusts |
-//! | [`WatchAgreement`] | which changes such a client accepts |
+//! | [`ReadAgreement`], [`WatchAgreement`] | which ranges and changes such a client accepts |
 //! | [`AddressBook`], [`Removals`] | whom a node calls, whom it cuts off, and when it ends because it was removed |
 //! | [`Handshake`], [`Markers`], [`Commits`] | whom a node accepts, and whether its own data is an older copy |
 //! | [`DesiredMembers`], [`RequestedChange`] | under crash faults, which membership change the operator requests, and when it is complete |
@@ -61,6 +61,7 @@ pub use membership::requested_change::{RequestStep, RequestedChange};
 pub use membership::signed_change::{ChangeStep, Claim, CurrentMembers, ListedNodes, MemberSearch, vouched};
 pub use quorum::calls::{ClientHost, QuorumCalls, QuorumError, QuorumOutput, Witnesses};
 pub use quorum::incarnations::Incarnations;
+pub use quorum::read::{ReadAgreement, ReadStep, Summary};
 pub use quorum::watch::{ReportEnd, WatchAgreement, WatchProgress};
 pub use sequence_numbers::SequenceNumbers;
 pub use wait_queue::{QueueEntry, Turn, WaitQueue, Waiter, Wakeup};

@@ -50,6 +50,8 @@ pub struct Effects<P: Protocol, M: StateMachine> {
     pub snapshot_store: Vec<SnapshotWork>,
     /// Answers that enough nodes agree on, under BFT.
     pub answered: Vec<(Ticket, M::Reply)>,
+    /// Whether to propose a [barrier](Output::barrier).
+    pub barrier: bool,
     /// Requests that get no answer.
     pub rejected: Vec<(Ticket, Rejection)>,
     /// Events for traces.
@@ -65,6 +67,7 @@ impl<P: Protocol, M: StateMachine> Default for Effects<P, M> {
             execute: Vec::new(),
             snapshot_store: Vec::new(),
             answered: Vec::new(),
+            barrier: false,
             rejected: Vec::new(),
             trace: Vec::new(),
         }
@@ -279,6 +282,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
     }
 
     fn take_reads(&mut self, effects: &mut Effects<P, M>) {
+        effects.barrier |= std::mem::take(&mut self.out.barrier);
         for (id, point) in self.out.reads.drain(..) {
             let Some(read) = self.reads.remove(&id) else { continue };
             match point {

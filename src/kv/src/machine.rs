@@ -10,7 +10,7 @@ use consensusctl_core::{
 
 use crate::snapshot::restore::Restore;
 use crate::snapshot::{FORMAT, StoreSnapshot};
-use crate::{Command, Payload, Read, Reply, Store};
+use crate::{Payload, Read, Reply, Store};
 
 /// How many slots later a pinned snapshot is dropped, if it has not been replaced. A large state takes minutes to
 /// download, and everything that is overwritten in the meantime stays in memory.
@@ -26,10 +26,6 @@ impl StateMachine for Store {
 
     fn encode_command(payload: &Payload) -> Bytes {
         payload.to_bytes()
-    }
-
-    fn encode_query(Read { credential, op }: Read) -> Bytes {
-        Payload::Client(credential, Command { session: None, op }).to_bytes()
     }
 
     fn apply(&mut self, proposal: &Proposal, context: &mut Context<'_>) -> Reply {

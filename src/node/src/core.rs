@@ -5,6 +5,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use consensusctl_coordination::Removals;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
@@ -20,7 +21,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::batches::answer_all;
 use crate::failure::NodeFailure;
-use crate::messages::{Call, QuietProgress, Request, ToApply, ToLog, ToSegments, ToSnapshotStore};
+use crate::messages::{Call, Proposer, QuietProgress, Request, ToApply, ToLog, ToSegments, ToSnapshotStore};
 use crate::reply::Responder;
 use crate::runtime::clock::Clock;
 use crate::runtime::counters::Counters;
@@ -73,8 +74,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) leader: Option<(NodeId, Epoch)>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) recorder: Recorder,
-    /// The origin of the commands that this node replies to: its id and its current incarnation.
-    pub(crate) origin: (NodeId, u64),
+    pub(crate) proposer: Proposer,
     /// The reply channels of requests that the protocol is working on.
     pub(crate) waiting: BTreeMap<Ticket, Responder<M::Reply>>,
     pub(crate) effects: Effects<P, M>,
@@ -134,7 +134,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             return;
         };
         links.cut_off(&removed);
-        if removed.contains(&self.origin.0) && self.failed.borrow().is_none() {
+        if removed.contains(&self.proposer.id) && self.failed.borrow().is_none() {
             tracing::warn!("the node is stopping: {}", NodeFailure::Removed);
             self.failed.send_replace(Some(NodeFailure::Removed));
         }
@@ -169,6 +169,9 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             self.handle_caused(Input::Message { from, message }.into(), Some((from, id)));
         }
         self.process_requests(batch);
+        while std::mem::take(&mut self.effects.barrier) {
+            self.handle(Input::Propose(vec![self.proposer.propose(Bytes::new())]));
+        }
     }
 
     fn process_requests(&mut self, batch: &mut InputBatch<P, M>) {
@@ -317,7 +320,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                     continue;
                 }
                 ExecutorWork::Commit(slots) => {
-                    self.commits.lock().on_commit(self.origin, self.sequencer.protocol(), slots);
+                    self.commits.lock().on_commit(self.proposer.origin(), self.sequencer.protocol(), slots);
                     self.take_replies(slots)
                 }
                 _ => Vec::new(),
@@ -336,7 +339,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             let (first, last) = (first.index, last.index);
             self.recorder.record(|| RawEvent::Committed { first, last });
         }
-        let (mut replies, origin) = (Vec::new(), self.origin);
+        let (mut replies, origin) = (Vec::new(), self.proposer.origin());
         for Committed { index, proposals, .. } in slots {
             let ids = proposals.iter().map(|proposal| proposal.id);
             for id in ids.filter(|id| (id.origin, id.incarnation) == origin) {
@@ -367,7 +370,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             }
             let leader = match event {
                 TraceEvent::Follows { leader, epoch } => Some((leader, epoch)),
-                TraceEvent::Became { role: Role::Leader, epoch, .. } => Some((self.origin.0, epoch)),
+                TraceEvent::Became { role: Role::Leader, epoch, .. } => Some((self.proposer.id, epoch)),
                 _ => None,
             };
             // A new leader may say both.

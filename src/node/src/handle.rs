@@ -8,8 +8,8 @@ use bytes::Bytes;
 use consensusctl_core as consensus;
 use consensusctl_core::text::joined;
 use consensusctl_core::{
-    Attack, Configuration, Digest, FaultModel, Index, NodeId, Proofs, Proposal, ReadId, RejectReason,
-    Rejection, RequestId, State, StateMachine, Time,
+    Attack, Configuration, Digest, FaultModel, Index, NodeId, Proofs, ReadId, RejectReason, Rejection,
+    Signature, State, StateMachine, Time,
 };
 use consensusctl_engine::{Attestation, ExecutorWork};
 use consensusctl_net::tls::Credentials;
@@ -20,9 +20,9 @@ use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 
 use crate::batches::Batcher;
 use crate::config::{Member, NodeConfig, version};
-use crate::messages::{Call, Progress, Request, ToApply};
+use crate::messages::{Call, Progress, Proposer, Request, ToApply};
 use crate::reply::{NodeError, NodeReply, ReplyReceiver, RequestGuard, Responder};
-use crate::runtime::clock::{Clock, wall_time};
+use crate::runtime::clock::Clock;
 use crate::runtime::counters::{Counters, Timings};
 
 /// How many requests a node may have in progress. Further ones are refused immediately instead of queued.
@@ -51,7 +51,6 @@ struct Shared<M: StateMachine> {
     permits: Arc<Semaphore>,
     calls: Batcher<async_mpsc::UnboundedSender<Request<M>>>,
     local_reads: Batcher<mpsc::Sender<ToApply<M>>>,
-    next_command: AtomicU64,
     next_read: AtomicU64,
 }
 
@@ -61,7 +60,7 @@ pub(crate) struct Parts<M: StateMachine> {
     pub(crate) protocol: &'static str,
     pub(crate) fault_model: FaultModel,
     pub(crate) reconfigurable: bool,
-    pub(crate) incarnation: u64,
+    pub(crate) proposer: Proposer,
     pub(crate) clock: Clock,
     pub(crate) requests: async_mpsc::UnboundedSender<Request<M>>,
     pub(crate) apply: mpsc::Sender<ToApply<M>>,
@@ -75,11 +74,11 @@ pub(crate) struct Parts<M: StateMachine> {
 impl<M: StateMachine> Handle<M> {
     pub(crate) fn new(config: NodeConfig, parts: Parts<M>) -> Self {
         let permits = Arc::new(Semaphore::new(MAX_REQUESTS));
-        let (next_command, next_read) = (AtomicU64::new(0), AtomicU64::new(0));
+        let next_read = AtomicU64::new(0);
         let (calls, local_reads) =
             (Batcher::start(parts.requests.clone()), Batcher::start(parts.apply.clone()));
         Self {
-            shared: Arc::new(Shared { config, parts, permits, calls, local_reads, next_command, next_read }),
+            shared: Arc::new(Shared { config, parts, permits, calls, local_reads, next_read }),
             held: None,
         }
     }
@@ -114,7 +113,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// The incarnation of the node, which grows with every start.
     pub fn incarnation(&self) -> u64 {
-        self.shared.parts.incarnation
+        self.shared.parts.proposer.incarnation
     }
 
     /// The faults that its protocol tolerates.
@@ -160,9 +159,7 @@ impl<M: StateMachine> Handle<M> {
 
     pub(crate) async fn propose(&self, command: Bytes) -> Result<NodeReply<M::Reply>, NodeError> {
         let (reply, answer) = self.admit()?;
-        let counter = self.shared.next_command.fetch_add(1, Ordering::Relaxed) + 1;
-        let id = RequestId { origin: self.id(), incarnation: self.incarnation(), counter };
-        let proposal = Proposal { id, time: wall_time(), command };
+        let proposal = self.shared.parts.proposer.propose(command);
         self.shared.calls.send(Call::Propose(proposal, reply), self.pending() == 1)?;
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
@@ -185,12 +182,8 @@ impl<M: StateMachine> Handle<M> {
         applied.map_err(|_| rejected(RejectReason::TimedOut))?.map_err(|_| NodeError::Stopped)
     }
 
-    /// Reads linearizably: the read sees every write that any node acknowledged before the call. Under BFT, the read is
-    /// ordered like a command, but changes nothing.
+    /// Reads linearizably: the read sees every write that any node acknowledged before the call.
     pub async fn read(&self, read: M::Query) -> Result<NodeReply<M::Reply>, NodeError> {
-        if self.shared.parts.fault_model == FaultModel::Byzantine {
-            return self.propose(M::encode_query(read)).await;
-        }
         let (reply, answer) = self.admit()?;
         self.shared.calls.send(Call::Read(self.next_read(), read, reply), self.pending() == 1)?;
         // The protocol rejects a read that gets no read point. A read that has one waits for the executor, which may
@@ -280,7 +273,7 @@ impl<M: StateMachine> Handle<M> {
             cluster_id: config.cluster_id,
             cluster_name: config.cluster_name.clone(),
             protocol: parts.protocol.to_owned(),
-            incarnation: parts.incarnation,
+            incarnation: parts.proposer.incarnation,
             version: version::<M>(),
             certificate_days: Some(config.credentials.time_left().as_secs() / (24 * 60 * 60)),
             pid: std::process::id(),
@@ -351,6 +344,11 @@ impl<M: StateMachine> Handle<M> {
         self.ask(Request::Evidence).await
     }
 
+    /// Signs a statement with the node's key, if it has one. The statement must begin with a domain separator of its own.
+    pub fn sign(&self, statement: &[u8]) -> Option<Signature> {
+        self.shared.config.keys.sign(statement)
+    }
+
     /// Attests that this node has had the state with this digest. `None` unless `has_had` confirms it, and the node has
     /// a key.
     pub async fn attest(
@@ -361,7 +359,7 @@ impl<M: StateMachine> Handle<M> {
         // Anybody may ask, so this counts as a request.
         let _permit =
             self.shared.permits.try_acquire().map_err(|_| rejected(RejectReason::TooManyRequests))?;
-        let sign = || self.shared.config.keys.sign(&Attestation::statement(self.cluster_id(), &state));
+        let sign = || self.sign(&Attestation::statement(self.cluster_id(), &state));
         let Some(signature) = self.inspect(has_had).await?.then(sign).flatten() else { return Ok(None) };
         Ok(Some(Attestation {
             members: self.evidence().await?.members,

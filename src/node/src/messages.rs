@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytes::Bytes;
 use consensusctl_core::{
-    Attack, Configuration, Digest, Index, NodeId, Proofs, Proposal, ReadId, RecordRequest, State,
+    Attack, Configuration, Digest, Index, NodeId, Proofs, Proposal, ReadId, RecordRequest, RequestId, State,
     StateMachine, Ticket,
 };
 use consensusctl_engine::{Executor, ExecutorWork, LogWork, Query, SnapshotWork};
@@ -13,6 +14,7 @@ use consensusctl_wal::{Preparation, Prepared};
 use tokio::sync::oneshot;
 
 use crate::reply::Responder;
+use crate::runtime::clock::wall_time;
 
 /// A request of a client that needs the protocol.
 #[derive(Debug)]
@@ -123,4 +125,28 @@ pub(crate) enum ToSnapshotStore {
     Work(SnapshotWork),
     /// The last message.
     Stop,
+}
+
+/// Numbers the commands that a node proposes in one incarnation. Clones share the counter.
+#[derive(Clone, Debug)]
+pub(crate) struct Proposer {
+    pub(crate) id: NodeId,
+    pub(crate) incarnation: u64,
+    last: Arc<AtomicU64>,
+}
+
+impl Proposer {
+    pub(crate) fn new(id: NodeId, incarnation: u64) -> Self {
+        Self { id, incarnation, last: Arc::default() }
+    }
+
+    pub(crate) fn origin(&self) -> (NodeId, u64) {
+        (self.id, self.incarnation)
+    }
+
+    pub(crate) fn propose(&self, command: Bytes) -> Proposal {
+        let counter = self.last.fetch_add(1, Ordering::Relaxed) + 1;
+        let id = RequestId { origin: self.id, incarnation: self.incarnation, counter };
+        Proposal { id, time: wall_time(), command }
+    }
 }

@@ -24,7 +24,7 @@ use crate::config::{NodeConfig, new_data_id};
 use crate::core::{Core, Inputs, Work};
 use crate::failure::NodeFailure;
 use crate::handle::{Handle, Parts};
-use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore};
+use crate::messages::{Progress, Proposer, QuietProgress, ToApply, ToLog, ToSegments, ToSnapshotStore};
 use crate::runtime::clock::{Clock, unix_micros, wall_time};
 use crate::runtime::counters::Counters;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
@@ -148,6 +148,7 @@ impl<M: StateMachine> Node<M> {
         threads.push(spawn(format!("markers-{}", config.id), failed.clone(), write_markers)?);
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
+        let proposer = Proposer::new(config.id, recovery.incarnation);
         let core = Core {
             sequencer,
             applied: context.applied.clone(),
@@ -163,7 +164,7 @@ impl<M: StateMachine> Node<M> {
             epoch: context.epoch.clone(),
             counters: counters.clone(),
             recorder: recorder.clone(),
-            origin: (config.id, recovery.incarnation),
+            proposer: proposer.clone(),
             leader: None,
             waiting: BTreeMap::new(),
             effects: engine::Effects::default(),
@@ -177,7 +178,7 @@ impl<M: StateMachine> Node<M> {
             fault_model: P::FAULT_MODEL,
             // Under BFT, only the operator makes membership changes.
             reconfigurable: P::RECONFIGURABLE && P::FAULT_MODEL == FaultModel::Crash,
-            incarnation: recovery.incarnation,
+            proposer,
             clock,
             requests,
             apply: work.apply.clone(),

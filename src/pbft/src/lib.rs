@@ -151,7 +151,8 @@
 //!
 //! - A request can contain several commands. Each has an id, under which it is executed only once: the store remembers
 //!   which commands it has executed, and what it answered. A client can have many outstanding requests.
-//! - Reads are ordered like writes, so they need no larger quorum than writes.
+//! - A replica serves the reads of its own callers once a quorum has reported that nothing later has prepared
+//!   (`state::reads`). Clients order their reads, or a barrier for them, so they need no larger quorum than for writes.
 //! - Replies are compared command by command, without the view and the replica that they name.
 //!
 //! Lost messages and stored state:

@@ -232,3 +232,29 @@ fn a_stopped_gateway_finishes_calls_in_progress_first() {
     assert_eq!(gateway.end("TERM"), 0);
     assert_eq!(lab.get("a"), "2");
 }
+
+#[test]
+fn a_range_is_not_sent_in_replies_even_while_replicas_are_stopped() {
+    const VALUE_BYTES: usize = 1 << 20;
+    let lab = four(&[]);
+    let gateway = Gateway::start(&lab, &[]);
+    let runtime = runtime();
+    let client = runtime.block_on(client_of(&gateway));
+    runtime.block_on(client.put(put("k", "v".repeat(VALUE_BYTES)))).unwrap();
+    let sent = || {
+        let status = lab.status();
+        status["nodes"][0]["counters"]["bytes_sent"].as_u64().unwrap()
+    };
+    let before = sent();
+    for stopped in ["2", "3", "4"] {
+        lab.run(&["pause", stopped]).ok();
+        for _ in 0..10 {
+            let all = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
+            let range = runtime.block_on(client.get(all, Consistency::Linearizable)).unwrap();
+            assert_eq!((range.revision, range.kvs[0].value.len()), (2, VALUE_BYTES));
+        }
+        lab.run(&["resume", stopped]).ok();
+    }
+    // On a slow machine, a few of the thirty may be ordered.
+    assert!(sent() - before < 15 * VALUE_BYTES as u64);
+}

@@ -116,7 +116,12 @@ fn visit(message: &mut Message, visitor: Visitor<'_>) {
         Message::Members(chain) | Message::Successors(chain) => {
             visit_all!(visitor, chain.iter_mut().flat_map(|next| &mut next.stable.checkpoints), replica);
         }
-        Message::FetchBatch(_) | Message::FetchState(_) | Message::State(_) | Message::FetchMembers(_) => {}
+        Message::FetchBatch(_)
+        | Message::FetchState(_)
+        | Message::State(_)
+        | Message::FetchMembers(_)
+        | Message::Read(_)
+        | Message::ReadReport(_) => {}
     }
 }
 

@@ -1,13 +1,15 @@
 //! [`MemberEndpoints`]: the nodes that a client may ask one by one, across membership changes.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use consensusctl_coordination::Witnesses;
-use consensusctl_core::{Distrust, Index, Member, NodeId};
+use consensusctl_core::{Distrust, Index, Keys, Member, NodeId, PublicKey};
 use consensusctl_kv::KeyRange;
+use rand::seq::SliceRandom as _;
 use tokio::sync::{mpsc, watch};
 
+use super::QuorumConfig;
 use super::watching::agree;
 use crate::Error;
 use crate::etcd::any_node::AnyNode;
@@ -19,6 +21,9 @@ use crate::watch::{Watch, WatchEnd, WatchReport, follow};
 #[derive(Debug)]
 pub(super) struct MemberEndpoints {
     options: Options,
+    pub(super) cluster_id: u64,
+    /// Those of the bootstrap members.
+    keys: Keys,
     /// The addresses with which the client has started.
     listed: BTreeMap<NodeId, String>,
     now: watch::Sender<Arc<MemberSet>>,
@@ -33,15 +38,37 @@ pub(super) struct MemberSet {
     pub(super) votes: usize,
     /// The index of their configuration, if they are [witnesses](consensusctl_coordination::QuorumCalls::witnesses).
     proven: Result<Option<Index>, Distrust>,
+    /// The key of each endpoint; empty unless they are witnesses.
+    pub(super) keys: Vec<Option<PublicKey>>,
+    /// The positions of the keys, in the order in which reads ask them.
+    preferred: Mutex<Vec<usize>>,
+}
+
+impl MemberSet {
+    fn new(
+        any_node: Arc<AnyNode>,
+        keys: Vec<Option<PublicKey>>,
+        votes: usize,
+        proven: Result<Option<Index>, Distrust>,
+    ) -> Arc<Self> {
+        let mut preferred: Vec<_> = (0..keys.len()).collect();
+        preferred.shuffle(&mut rand::rng());
+        Arc::new(Self { any_node, votes, proven, keys, preferred: Mutex::new(preferred) })
+    }
+
+    pub(super) fn preferred(&self) -> MutexGuard<'_, Vec<usize>> {
+        self.preferred.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl MemberEndpoints {
-    /// Starts with the replicas at these addresses.
-    pub(super) fn new(listed: &[(NodeId, String)], votes: usize, options: Options) -> Result<Self, Error> {
-        let addresses: Vec<_> = listed.iter().map(|(_, address)| address).collect();
+    /// Starts with the replicas that `config` lists.
+    pub(super) fn new(config: &QuorumConfig, options: Options) -> Result<Self, Error> {
+        let addresses: Vec<_> = config.members.iter().map(|(_, address)| address).collect();
         let any_node = Arc::new(AnyNode::new(&addresses, options.clone())?);
-        let (now, _) = watch::channel(Arc::new(MemberSet { any_node, votes, proven: Ok(None) }));
-        Ok(Self { options, listed: listed.iter().cloned().collect(), now })
+        let (now, _) = watch::channel(MemberSet::new(any_node, Vec::new(), config.votes, Ok(None)));
+        let (listed, keys) = (config.members.iter().cloned().collect(), config.keys.clone());
+        Ok(Self { options, cluster_id: config.cluster_id, keys, listed, now })
     }
 
     pub(super) fn now(&self) -> Arc<MemberSet> {
@@ -54,20 +81,22 @@ impl MemberEndpoints {
         if proven == before.proven {
             return;
         }
-        let address = |(id, member): (NodeId, &Member)| {
+        let address_and_key = |(id, member): (NodeId, &Member)| {
             let is_known = !member.address.is_empty();
-            if is_known { Some(member.address.clone()) } else { self.listed.get(&id).cloned() }
+            let address = if is_known { Some(member.address.clone()) } else { self.listed.get(&id).cloned() };
+            Some((address?, member.key.or(self.keys.public(id).copied())))
         };
-        let (any_node, votes) = if let Ok(Some((members, votes))) = witnesses {
-            let voters: Vec<_> = members.members().filter(|(_, it)| it.votes()).filter_map(address).collect();
+        let (any_node, keys, votes) = if let Ok(Some((members, votes))) = witnesses {
+            let (voters, keys): (Vec<_>, _) =
+                members.members().filter(|(_, it)| it.votes()).filter_map(address_and_key).unzip();
             match AnyNode::new(&voters, self.options.clone()) {
-                Ok(any_node) => (Arc::new(any_node), votes),
+                Ok(any_node) => (Arc::new(any_node), keys, votes),
                 Err(error) => return tracing::warn!("cannot use the addresses of the new members: {error}"),
             }
         } else {
-            (Arc::clone(&before.any_node), before.votes)
+            (Arc::clone(&before.any_node), Vec::new(), before.votes)
         };
-        self.now.send_replace(Arc::new(MemberSet { any_node, votes, proven }));
+        self.now.send_replace(MemberSet::new(any_node, keys, votes, proven));
     }
 
     /// Sends the changes of `keys` from revision `from` on, as enough of the members report them. After a membership

@@ -21,6 +21,7 @@ mod current;
 mod driver;
 mod equivocating;
 mod links;
+mod reading;
 mod response;
 #[cfg(test)]
 mod scripted;
@@ -33,12 +34,12 @@ use std::time::Duration;
 
 use calls::{Call, Calls, ThisProcess};
 pub use checkpoints::CheckpointStore;
-use consensusctl_coordination::{ClientHost as _, QuorumCalls};
+use consensusctl_coordination::{ClientHost as _, QuorumCalls, ReadAgreement};
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     ClientSetup, Configuration, Decode, Encode, Keys, NodeId, Protocol, RejectReason, Time, VotingClient,
 };
-use consensusctl_kv::{Command, KeyRange, Limits, Op, Payload, Renewal, Reply, validate};
+use consensusctl_kv::{Command, KeyRange, Limits, Op, Payload, RangeRequest, Renewal, Reply, validate};
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
 use current::MemberEndpoints;
 use driver::{MAX_CALLS, Replicas, drive};
@@ -46,7 +47,7 @@ pub use equivocating::{EquivocatingClient, VARIANT_A, VARIANT_B};
 pub(crate) use response::FromResponse;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::Error;
 use crate::error::THIS_CLIENT;
@@ -165,7 +166,7 @@ impl QuorumClient {
         replies: Inbox<P::Message>,
     ) -> Result<Self, Error> {
         let timeout = timeout_of(&options);
-        let members = Arc::new(MemberEndpoints::new(&config.members, config.votes, options)?);
+        let members = Arc::new(MemberEndpoints::new(config, options)?);
         let (queue, queued) = mpsc::channel(MAX_CALLS);
         let driver = tokio::spawn(drive(calls, replicas, queued, replies, Arc::clone(&members)));
         Ok(Self { queue, driver: Some(driver), timeout, members, id: config.id, login: Login::default() })
@@ -208,30 +209,41 @@ impl QuorumClient {
     /// Executes an operation, and returns the answer on which enough replicas agree.
     pub(crate) async fn execute<A: FromResponse>(&self, op: Op) -> Result<A, Error> {
         validate(&op, &Limits::default()).map_err(|error| Error::refused(THIS_CLIENT, error))?;
-        self.order(&Payload::Client(self.login.credential(), Command { session: None, op })).await
+        answer_in(self.reply_to(Command { session: None, op }).await?)
     }
 
     /// Submits a payload for ordering, and returns the answer on which enough replicas agree.
     pub(crate) async fn order<A: FromResponse>(&self, payload: &Payload) -> Result<A, Error> {
-        match self.send(payload).await? {
-            Ok(response) => A::of(response).ok_or_else(|| unreadable("it is for another kind of request")),
-            Err(error) if error.never_executed() => Err(Error::refused("the replicas", error)),
-            Err(error) => Err(Error::Unknown { message: error.to_string() }),
-        }
+        answer_in(self.send(payload, Instant::now() + self.timeout).await?)
     }
 
     /// Executes a command, and returns the reply on which enough replicas agree. It may be an error of the store.
     pub(crate) async fn reply_to(&self, command: Command) -> Result<Reply, Error> {
-        self.send(&Payload::Client(self.login.credential(), command)).await
+        let deadline = Instant::now() + self.timeout;
+        // In a box, because space for it would make every call larger.
+        if let Some(range) = ReadAgreement::range_of(&command)
+            && let Some(reply) = Box::pin(self.read(range.clone(), deadline)).await?
+        {
+            return Ok(reply);
+        }
+        self.send(&Payload::Client(self.login.credential(), command), deadline).await
     }
 
-    async fn send(&self, payload: &Payload) -> Result<Reply, Error> {
+    /// Reads a range beside the replicas' executors. Returns `None` if the read has to be ordered.
+    async fn read(&self, range: RangeRequest, deadline: Instant) -> Result<Option<Reply>, Error> {
+        let barrier = Command { session: None, op: Op::Range(RangeRequest::only_revision()) };
+        let reply = self.send(&Payload::Client(self.login.credential(), barrier), deadline).await?;
+        let Ok(response) = reply else { return Ok(None) };
+        let read = self.members.read(&self.login, range, response.revision());
+        Ok(timeout(deadline.saturating_duration_since(Instant::now()) / 2, read).await.ok().flatten())
+    }
+
+    async fn send(&self, payload: &Payload, deadline: Instant) -> Result<Reply, Error> {
         let reads = matches!(payload, Payload::Client(_, command) if command.op.is_read_only());
         let command = payload.to_bytes();
         if command.len() > MAX_COMMAND_BYTES {
             return Err(Error::refused(THIS_CLIENT, RejectReason::TooLarge));
         }
-        let deadline = Instant::now() + self.timeout;
         let (caller, result) = oneshot::channel();
         let call = Call { command, reads, deadline, caller };
         match timeout_at(deadline, self.queue.send(call)).await {
@@ -242,6 +254,14 @@ impl QuorumClient {
         let lost = |_| Error::Unknown { message: "the client has stopped".to_owned() };
         let agreed = result.await.map_err(lost)??;
         Reply::from_bytes(agreed).map_err(|error| unreadable(&error.to_string()))
+    }
+}
+
+fn answer_in<A: FromResponse>(reply: Reply) -> Result<A, Error> {
+    match reply {
+        Ok(response) => A::of(response).ok_or_else(|| unreadable("it is for another kind of request")),
+        Err(error) if error.never_executed() => Err(Error::refused("the replicas", error)),
+        Err(error) => Err(Error::Unknown { message: error.to_string() }),
     }
 }
 

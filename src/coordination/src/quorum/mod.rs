@@ -1,5 +1,6 @@
-//! A client that trusts no single replica: its calls, its incarnations and its watches.
+//! A client that trusts no single replica: its calls, its incarnations, its reads of ranges and its watches.
 
 pub(crate) mod calls;
 pub(crate) mod incarnations;
+pub(crate) mod read;
 pub(crate) mod watch;

@@ -58,13 +58,9 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     /// [`MembershipChange::COMMAND`](crate::MembershipChange::COMMAND), which marks a membership change.
     fn encode_command(command: &Self::Command) -> Bytes;
 
-    /// The bytes that [`apply`](Self::apply) gets for a query that is ordered like a command, as linearizable ones are
-    /// under BFT.
-    fn encode_query(query: Self::Query) -> Bytes;
-
     /// Applies the command of a committed proposal. Its bytes may also be a membership change, which the protocol has
-    /// already carried out, or come from a Byzantine client: any bytes must have a defined effect, and none may cause a
-    /// panic.
+    /// already carried out, be empty as in a [barrier](crate::Output::barrier), or come from a Byzantine client: any
+    /// bytes must have a defined effect, and none may cause a panic.
     fn apply(&mut self, proposal: &Proposal, context: &mut Context<'_>) -> Self::Reply;
 
     /// Answers a query from the current state.

@@ -1,7 +1,7 @@
 //! [`SimpleStateMachine`]: a state machine whose snapshots are its encoding.
 //!
 //! ```text
-//! command    u8 0 | the command        or        u8 1 | a query that is ordered
+//! command    u8 0 | the command
 //! piece 0    u64 index | list of the digests of all other pieces; its hash is the digest of the state
 //! piece n    the next bytes of: client table | state machine
 //! ```
@@ -17,7 +17,6 @@ use super::{Context, Hasher, PIECE_BYTES, Restore, RestoreError, Snapshot, State
 use crate::{Decode, Digest, Encode, Index, Proposal, Reader};
 
 const COMMAND: u8 = 0;
-const QUERY: u8 = 1;
 
 /// A deterministic state machine that is small enough to be encoded for every snapshot and every checkpoint. Each is a
 /// [`StateMachine`]. [`Default`] is the state before the first command. A snapshot cannot be restored if the state
@@ -48,7 +47,7 @@ pub trait SimpleStateMachine: Encode + Decode + Clone + Debug + Default + Send +
     /// A request that may change the state.
     type Command: Encode + Decode + Debug + Sync;
     /// A request that only reads.
-    type Query: Encode + Decode + Debug + Send + 'static;
+    type Query: Debug + Send + 'static;
     /// The result of either. Its default is the reply to a membership change, and to bytes that cannot be decoded.
     type Reply: Encode + Decode + Clone + Debug + Default + Send + 'static;
 
@@ -59,19 +58,8 @@ pub trait SimpleStateMachine: Encode + Decode + Clone + Debug + Default + Send +
     fn query(&self, query: &Self::Query) -> Self::Reply;
 }
 
-enum SimpleRequest<S: SimpleStateMachine> {
-    Command(S::Command),
-    Query(S::Query),
-}
-
-impl<S: SimpleStateMachine> SimpleRequest<S> {
-    fn decode(bytes: &Bytes) -> Option<Self> {
-        match *bytes.first()? {
-            COMMAND => S::Command::from_bytes(bytes.slice(1..)).ok().map(Self::Command),
-            QUERY => S::Query::from_bytes(bytes.slice(1..)).ok().map(Self::Query),
-            _ => None,
-        }
-    }
+fn decode_command<S: SimpleStateMachine>(bytes: &Bytes) -> Option<S::Command> {
+    (*bytes.first()? == COMMAND).then(|| S::Command::from_bytes(bytes.slice(1..)).ok())?
 }
 
 impl<S: SimpleStateMachine> StateMachine for S {
@@ -86,16 +74,9 @@ impl<S: SimpleStateMachine> StateMachine for S {
         [&[COMMAND], &command.to_bytes()[..]].concat().into()
     }
 
-    fn encode_query(query: S::Query) -> Bytes {
-        (QUERY, query).to_bytes()
-    }
-
     fn apply(&mut self, proposal: &Proposal, _: &mut Context<'_>) -> S::Reply {
-        match SimpleRequest::<S>::decode(&proposal.command) {
-            Some(SimpleRequest::Command(command)) => SimpleStateMachine::apply(self, command),
-            Some(SimpleRequest::Query(query)) => SimpleStateMachine::query(self, &query),
-            None => S::Reply::default(),
-        }
+        let command = decode_command::<S>(&proposal.command);
+        command.map(|command| SimpleStateMachine::apply(self, command)).unwrap_or_default()
     }
 
     fn query(&self, query: &S::Query) -> S::Reply {
@@ -123,10 +104,7 @@ impl<S: SimpleStateMachine> StateMachine for S {
     }
 
     fn describe_command(bytes: Bytes) -> Option<String> {
-        Some(match SimpleRequest::<S>::decode(&bytes)? {
-            SimpleRequest::Command(command) => format!("{command:?}"),
-            SimpleRequest::Query(query) => format!("{query:?}"),
-        })
+        decode_command::<S>(&bytes).map(|command| format!("{command:?}"))
     }
 }
 

@@ -4,15 +4,13 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultModel {
     /// Nodes may crash, but otherwise follow the protocol. A client gets its answer from the state machine of the node
-    /// that it asked. A linearizable read gets a read point ([`Input::Read`](crate::Input::Read)) and is served at that
-    /// point.
+    /// that it asked.
     Crash,
     /// Faulty nodes may do anything, so members and clients have keys, and a client needs equal replies from enough
     /// nodes. The protocol gets the state machine's answers ([`Input::Applied`](crate::Input::Applied)), sends them to
     /// the client as messages of its own, and reports when enough nodes agree on the answer to a proposal of this node
-    /// ([`Output::answers`](crate::Output::answers)). Linearizable reads are ordered as commands, so there is no
-    /// [`Input::Read`](crate::Input::Read). The client table keeps the replies, so that a repeated request gets the
-    /// same answer again.
+    /// ([`Output::answers`](crate::Output::answers)). The client table keeps the replies, so that a repeated request
+    /// gets the same answer again.
     Byzantine,
 }
 

@@ -360,8 +360,7 @@ pub enum Input<M> {
     /// Clients of this node propose these commands: everything that was waiting, as one batch. Each command ends with
     /// its execution or with a rejection.
     Propose(Vec<Proposal>),
-    /// Clients of this node request a linearizable read point, one for all of these ids. Only with
-    /// [`FaultModel::Crash`].
+    /// Clients of this node request a linearizable read point, one for all of these ids.
     Read(Vec<ReadId>),
     /// The deadline may have passed.
     Timeout,
@@ -410,6 +409,8 @@ pub struct Output<M, R> {
     pub committed: Vec<Committed>,
     /// Answers to [`Input::Read`]: serve each from the state machine once it has executed up to the index.
     pub reads: Vec<(ReadId, Result<Index, Rejection>)>,
+    /// Reads need a barrier: propose an empty command of this node, for which no caller waits.
+    pub barrier: bool,
     /// Proposals of this node that end without an answer from the state machine.
     pub rejected: Vec<(RequestId, Rejection)>,
     /// Proposals of this node with the answer that enough nodes agree on. Only with [`FaultModel::Byzantine`].
@@ -442,6 +443,7 @@ impl<M, R> Default for Output<M, R> {
             messages: Vec::new(),
             committed: Vec::new(),
             reads: Vec::new(),
+            barrier: false,
             rejected: Vec::new(),
             answers: Vec::new(),
             request_status: Vec::new(),

@@ -66,7 +66,7 @@ impl Protocol for SingleNode {
             }),
             Input::RequestStatuses(requests) => self.request_statuses.extend(requests),
             Input::Install(InstallProgress::Done(meta)) => self.committed = meta.index,
-            Input::Read(_) => panic!("reads are ordered as commands under BFT"),
+            Input::Read(ids) => out.reads.extend(ids.into_iter().map(|id| (id, Ok(self.committed)))),
             _ => {}
         }
     }

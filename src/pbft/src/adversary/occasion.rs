@@ -3,7 +3,7 @@
 use consensusctl_core::Attack;
 
 use super::attack::FaultyReplica;
-use crate::message::{Message, Signed};
+use crate::message::{Message, ReadReport, Signed};
 
 /// A domain separator that keeps these choices apart from those of the attacks, see [`FaultyReplica::choose`].
 const OCCASION: u64 = 0x0CCA_5104;
@@ -50,6 +50,9 @@ fn subject(message: &Message) -> [u64; 4] {
         Message::Batch { sequence, .. } => [STATE, sequence.0, 0, 0],
         Message::FetchState(fetch) => [STATE, fetch.sequence.0, fetch.number.into(), 1],
         Message::State(state) => [STATE, state.sequence.0, state.number.into(), 1],
+        Message::Read(round) | Message::ReadReport(ReadReport { round, .. }) => {
+            [REQUEST, 0, round.incarnation, round.number]
+        }
         Message::Evidence(_) => [EVIDENCE, 0, 0, 0],
         Message::FetchMembers(fetch) => [MEMBERS, fetch.after.0, 0, 0],
         Message::Members(successors) | Message::Successors(successors) => {

@@ -24,8 +24,8 @@
 //! - Its timer follows the latency, and the bytes that it sends and repeats are limited (see `congestion`).
 //! - If f + 1 replicas contradict an answer, the client sends it to the replicas, which would not learn of it otherwise
 //!   (see `observers::dispute`).
-//! - Reads are ordered like writes (unlike §5.1.3). Optimised reads need a larger quorum, which a Byzantine primary
-//!   could block forever.
+//! - It orders reads like writes (unlike §5.1.3). Optimised reads need a larger quorum, which a Byzantine primary
+//!   could block forever. A replica's own callers do not need it for their reads (see `state::reads`).
 
 mod congestion;
 mod limits;

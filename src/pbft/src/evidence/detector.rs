@@ -75,6 +75,8 @@ impl Detector {
             | Message::FetchState(_)
             | Message::State(_)
             | Message::FetchMembers(_)
+            | Message::Read(_)
+            | Message::ReadReport(_)
             | Message::Members(_)
             | Message::Successors(_) => {}
         }

@@ -186,6 +186,25 @@ pub struct Status {
     pub replica: NodeId,
 }
 
+/// READ: asks a voter how far it has got, for linearizable reads that have arrived at the sender.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct ReadRound {
+    /// The sender's incarnation.
+    pub incarnation: u64,
+    /// Counts the sender's rounds in that incarnation.
+    pub number: u64,
+}
+
+/// READ-REPORT: the answer to a READ. It is not signed, because only its receiver relies on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ReadReport {
+    pub round: ReadRound,
+    /// The slot after which the sender's configuration begins.
+    pub configuration: Sequence,
+    /// The sender has sent no COMMIT for a higher slot of that configuration.
+    pub prepared: Sequence,
+}
+
 /// Requests the configurations that begin after a later slot than this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FetchMembers {

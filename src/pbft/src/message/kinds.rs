@@ -4,7 +4,8 @@ use consensusctl_core::{Decode, Encode};
 
 use super::content::{
     Batch, Checkpoint, Commit, ConfigurationCertificate, FetchBatch, FetchMembers, FetchState, NewView,
-    PrePrepare, Prepare, Reply, Request, Sequence, Signed, Stable, State, Status, ViewChange,
+    PrePrepare, Prepare, ReadReport, ReadRound, Reply, Request, Sequence, Signed, Stable, State, Status,
+    ViewChange,
 };
 use crate::evidence::Evidence;
 
@@ -50,4 +51,6 @@ pub enum Message {
     Members(Vec<ConfigurationCertificate>),
     /// The same, for a replica that has not asked because it may not know this one yet.
     Successors(Vec<ConfigurationCertificate>),
+    Read(ReadRound),
+    ReadReport(ReadReport),
 }

@@ -49,6 +49,8 @@ impl Message {
             Self::State(state) => {
                 Outline::new("piece").number(state.number.into()).about(Scope::UpTo(state.sequence.0))
             }
+            Self::Read(round) => Outline::new("round").number(round.number),
+            Self::ReadReport(report) => Outline::new("prepared up to").number(report.prepared.0),
             Self::Evidence(_) => Outline::new("proof of a lie"),
             Self::FetchMembers(fetch) => Outline::new("after").number(fetch.after.0),
             Self::Members(_) | Self::Successors(_) => Outline::new("the next members"),

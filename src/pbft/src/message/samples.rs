@@ -16,6 +16,10 @@ pub(crate) fn view() -> impl Strategy<Value = View> {
     any::<u64>().prop_map(View)
 }
 
+fn read_round() -> impl Strategy<Value = ReadRound> {
+    any::<(u64, u64)>().prop_map(|(incarnation, number)| ReadRound { incarnation, number })
+}
+
 pub(crate) fn sequence() -> impl Strategy<Value = Sequence> {
     any::<u64>().prop_map(Sequence)
 }
@@ -208,5 +212,9 @@ pub(crate) fn message() -> impl Strategy<Value = Message> {
         sequence().prop_map(|after| Message::FetchMembers(FetchMembers { after })),
         vec(config_certificate(), 0..3).prop_map(Message::Members),
         vec(config_certificate(), 0..3).prop_map(Message::Successors),
+        read_round().prop_map(Message::Read),
+        (read_round(), sequence(), sequence()).prop_map(|(round, configuration, prepared)| {
+            Message::ReadReport(ReadReport { round, configuration, prepared })
+        }),
     ]
 }

@@ -117,6 +117,8 @@ impl consensusctl_core::Message for Message {
         MessageKind::new("FetchMembers", MessagePhase::State),
         MessageKind::new("Members", MessagePhase::State),
         MessageKind::new("Successors", MessagePhase::State),
+        MessageKind::new("Read", MessagePhase::Client),
+        MessageKind::new("ReadReport", MessagePhase::Client),
     ];
 
     fn kind(&self) -> &'static str {
@@ -140,6 +142,8 @@ impl consensusctl_core::Message for Message {
             Self::FetchMembers(_) => "FetchMembers",
             Self::Members(_) => "Members",
             Self::Successors(_) => "Successors",
+            Self::Read(_) => "Read",
+            Self::ReadReport(_) => "ReadReport",
         }
     }
 
@@ -163,6 +167,8 @@ impl consensusctl_core::Message for Message {
                 | Self::Status(_)
                 | Self::FetchBatch(_)
                 | Self::FetchMembers(_)
+                | Self::Read(_)
+                | Self::ReadReport(_)
                 | Self::FetchState(_) => 0,
             }
     }

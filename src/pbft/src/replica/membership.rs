@@ -63,6 +63,7 @@ impl Replica {
         self.peers.reconfigure(&new, &self.ctx);
         self.pace.on_left(self.ctx.quorum.weak());
         self.detector.reconfigure(after);
+        self.reads.reconfigure(self.ctx.now);
         // The former members introduce themselves to the new ones.
         for id in new.into_iter().filter(|_| former.quorum.contains(self.ctx.id)) {
             self.introduce_members(id, Index::ZERO, out);

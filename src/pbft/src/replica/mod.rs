@@ -9,6 +9,7 @@ mod conviction;
 mod judgement;
 mod membership;
 mod ordering;
+mod reads;
 mod recover;
 mod requests;
 mod resend;
@@ -28,6 +29,7 @@ use crate::state::context::{Context, Handled, Out, OwnVote, Position};
 use crate::state::observers::{Disputes, Pace, Suspicions};
 use crate::state::ordering::Ordering;
 use crate::state::peers::Peers;
+use crate::state::reads::Reads;
 use crate::state::requests::Pool;
 use crate::state::transfer::StateTransfer;
 use crate::state::views::Views;
@@ -43,6 +45,7 @@ pub(crate) struct Replica {
     pool: Pool,
     /// The client that acts for the callers of this node.
     client: Client,
+    reads: Reads,
     peers: Peers,
     pace: Pace,
     suspicions: Suspicions,
@@ -61,7 +64,7 @@ impl Replica {
         match input {
             Input::Message { from, message } => self.on_message(from, message, out),
             Input::Propose(proposals) => self.on_propose(proposals, out),
-            Input::Read(ids) => Self::on_read(&ids, out),
+            Input::Read(ids) => self.on_read(ids, out),
             Input::Timeout => {}
             Input::Durable(lsn) => {
                 self.ctx.disk.on_durable(self.ctx.now, lsn);
@@ -85,6 +88,7 @@ impl Replica {
         self.execute_decided(out);
         self.transfer.drop_unneeded(self.ordering.executed(), out);
         self.ask_for_more(out);
+        self.advance_reads(out);
         self.propose(out);
         self.count_room();
         self.assert_invariants();
@@ -100,12 +104,16 @@ impl Replica {
         let retained = Retained { views: &self.views, remembered: self.remembered() };
         self.detector.observe(message.get(), &retained, &mut self.ctx, out);
         let (kind, before) = (message.get().kind(), out.trace.len());
+        // A replica with many callers may well be the only one that reads.
+        let is_read = matches!(message.get(), Message::Read(_));
         let handled = self.dispatch(from, message, out);
         if let Err(why) = handled {
             // The trace names the reason before its consequences.
             out.trace.insert(before, TraceEvent::Ignored { from, kind, why });
         }
-        self.suspicions.note_traffic(from, handled.is_err(), &self.ctx);
+        if !is_read {
+            self.suspicions.note_traffic(from, handled.is_err(), &self.ctx);
+        }
     }
 
     fn dispatch(&mut self, from: NodeId, message: Checked<Message>, out: &mut Out) -> Handled {
@@ -132,6 +140,8 @@ impl Replica {
                 self.on_successors(from, successors, out)?;
             }
             Message::Reply(reply) => self.on_reply(reply, out),
+            Message::Read(round) => self.report_for_reads(from, round, out)?,
+            Message::ReadReport(report) => self.on_read_report(from, report)?,
         }
         Ok(())
     }
@@ -189,6 +199,7 @@ impl Replica {
         }
         let timers = [
             self.client.next_deadline(),
+            self.reads.deadline(),
             self.request_deadline(),
             self.views.deadline(),
             self.transfer.deadline(),

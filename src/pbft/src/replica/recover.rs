@@ -22,6 +22,7 @@ use crate::state::disk::Disk;
 use crate::state::observers::{Disputes, Pace, Suspicions};
 use crate::state::ordering::{Accepted, Ordering, Slot, committed};
 use crate::state::peers::Peers;
+use crate::state::reads::Reads;
 use crate::state::record::Record;
 use crate::state::requests::Pool;
 use crate::state::transfer::StateTransfer;
@@ -237,6 +238,7 @@ impl Replica {
         Ok(Self {
             peers: Peers::new(&ctx),
             client: client(setup, &ctx),
+            reads: Reads::new(setup.incarnation, setup.options.status_interval(), setup.request_timeout),
             asked_members: None,
             ctx,
             views,

@@ -15,8 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    ClientOutput, Index, Lsn, NodeId, Outcome, Pressure, Proposal, ReadId, RejectReason, Rejection,
-    RequestId, RequestStatus, Signature, TraceEvent,
+    ClientOutput, Index, Lsn, NodeId, Outcome, Pressure, Proposal, RejectReason, Rejection, RequestId,
+    RequestStatus, Signature, TraceEvent, probe,
 };
 
 use super::Replica;
@@ -44,6 +44,7 @@ const NEGLECTED_AT_ONCE: usize = 32;
 impl Replica {
     /// Callers of this node propose commands: its client sends requests for them.
     pub(super) fn on_propose(&mut self, proposals: Vec<Proposal>, out: &mut Out) {
+        proposals.iter().take(1).for_each(|first| self.reads.on_proposed(self.ctx.now, first.id));
         let reason = match self.ctx.disk.pressure() {
             _ if !self.ctx.is_member() => RejectReason::NoLeader,
             Pressure::Ok => {
@@ -56,13 +57,6 @@ impl Replica {
         };
         let rejection = Rejection { reason, never_executed: true, leader: Some(self.primary()) };
         out.rejected.extend(proposals.into_iter().map(|proposal| (proposal.id, rejection.clone())));
-    }
-
-    /// Rejects reads. They never arrive here, because they are ordered (see
-    /// [`consensusctl_core::FaultModel::Byzantine`]).
-    pub(super) fn on_read(ids: &[ReadId], out: &mut Out) {
-        let rejection = Rejection { reason: RejectReason::TimedOut, never_executed: true, leader: None };
-        out.reads.extend(ids.iter().map(|id| (*id, Err(rejection.clone()))));
     }
 
     /// Runs the timers of this node's client.
@@ -190,6 +184,9 @@ impl Replica {
         let mut of: BTreeMap<(NodeId, u64), Results> = BTreeMap::new();
         for (id, outcome) in outcomes {
             self.pool.on_executed(id);
+            let reads = self.reads.on_executed(self.ctx.now, id);
+            probe!("a barrier is the read point of a read", if !reads.is_empty());
+            self.serve_reads(reads, out);
             of.entry((id.origin, id.incarnation)).or_default().insert(id.counter, outcome);
         }
         self.pool.on_applied(applied);

@@ -65,6 +65,8 @@ pub(super) fn message(message: &Message) -> String {
         Message::Evidence(evidence) => {
             format!("Evidence: {}", joined(evidence.statements().iter().map(statement)))
         }
+        Message::Read(round) => format!("Read round {}", round.number),
+        Message::ReadReport(it) => format!("ReadReport round {}: prepared {}", it.round.number, it.prepared),
         Message::FetchMembers(fetch) => format!("FetchMembers after {}", fetch.after),
         Message::Members(successors) => format!("Members {}", members(successors)),
         Message::Successors(successors) => format!("Successors {}", members(successors)),

@@ -7,6 +7,7 @@ pub(crate) mod disk;
 pub(crate) mod observers;
 pub(crate) mod ordering;
 pub(crate) mod peers;
+pub(crate) mod reads;
 pub(crate) mod record;
 pub(crate) mod requests;
 pub(crate) mod transfer;

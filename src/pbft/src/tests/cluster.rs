@@ -7,9 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_core::{
     Checked, Committed, Configuration, DataId, Encode as _, Epoch, Index, Input, Install, InstallProgress,
-    Lsn, Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal, Protocol, ReadRecords,
-    RecordRequest, Recovered, Rejection, RequestId, Role, Setup, SnapshotMeta, SnapshotPiece, SnapshotSize,
-    Status, Time, TraceEvent, WallTime,
+    Lsn, Message as _, NodeId, Outgoing, Output, PieceRequest, Pressure, Proposal, Protocol, ReadId,
+    ReadRecords, RecordRequest, Recovered, Rejection, RequestId, Role, Setup, SnapshotMeta, SnapshotPiece,
+    SnapshotSize, Status, Time, TraceEvent, WallTime,
 };
 
 use super::promises::Promises;
@@ -90,6 +90,7 @@ pub(super) struct Node {
     promises: Promises,
     pub(super) answers: Vec<(RequestId, Bytes)>,
     pub(super) rejected: Vec<(RequestId, Rejection)>,
+    pub(super) reads: Vec<(ReadId, Result<Index, Rejection>)>,
     pub(super) trace: Vec<TraceEvent>,
 }
 
@@ -117,6 +118,7 @@ impl Node {
             promises: Promises::default(),
             answers: Vec::new(),
             rejected: Vec::new(),
+            reads: Vec::new(),
             trace: Vec::new(),
         }
     }
@@ -274,7 +276,11 @@ impl Cluster {
         let Some(pbft) = &mut node.pbft else { return };
         let mut out = Output::default();
         pbft.handle(now, input, &mut out);
+        let barrier = out.barrier;
         self.carry_out(id, out);
+        if barrier {
+            self.propose(id, "");
+        }
         if self.node(id).disk_on {
             self.sync(id);
         }
@@ -292,6 +298,7 @@ impl Cluster {
         node.held.extend(out.messages);
         node.answers.extend(out.answers);
         node.rejected.extend(out.rejected);
+        node.reads.extend(out.reads);
         node.trace.extend(out.trace);
         self.release(id);
         self.execute(id, out.committed);

@@ -10,6 +10,7 @@ mod normal;
 mod notation;
 mod pace;
 mod promises;
+mod reads;
 mod requests;
 mod salvage;
 mod store;

@@ -66,6 +66,8 @@ impl Notation {
             Message::State(state) => {
                 format!("DATA(n={}, piece {} of {})", state.sequence, state.number, state.pieces)
             }
+            Message::Read(round) => format!("READ(r={})", round.number),
+            Message::ReadReport(it) => format!("READ-REPORT(r={}, n={})", it.round.number, it.prepared),
             Message::Evidence(_) => "EVIDENCE".to_owned(),
             Message::FetchMembers(fetch) => format!("FETCH-MEMBERS(n={})", fetch.after),
             Message::Members(_) | Message::Successors(_) => "MEMBERS".to_owned(),

@@ -1,4 +1,5 @@
-//! Work that is cheap to ask for and takes a lot of processor time: TLS handshakes, and messages that are compressed.
+//! Work that is cheap to ask for and takes a lot of processor time: TLS handshakes, messages that are compressed, and
+//! digests of large results.
 //!
 //! Each kind has one thread, so that everyone else need not wait for it.
 
@@ -16,6 +17,7 @@ use crate::etcd::errors::stopped;
 /// The threads, which all ports of this process share. Members need the first one, too.
 pub(crate) static HANDSHAKES: LazyLock<Runtime> = LazyLock::new(|| thread("handshakes"));
 static COMPRESSION: LazyLock<Runtime> = LazyLock::new(|| thread("compression"));
+pub(crate) static DIGESTS: LazyLock<Runtime> = LazyLock::new(|| thread("digests"));
 
 fn thread(name: &str) -> Runtime {
     let runtime =

@@ -6,18 +6,23 @@ use bytes::Bytes;
 use consensusctl_client::proto::pb::session::session_service_server::SessionService;
 use consensusctl_client::proto::pb::session::{
     BatchRequest, BatchResponse, BatchResult, ExecuteRequest, ExecuteResponse, OpenRequest, OpenResponse,
+    SummarizeRequest, SummarizeResponse,
 };
 use consensusctl_client::proto::{Execution, MAX_BATCH_COMMANDS, outcome_of, session_of};
+use consensusctl_coordination::Summary;
 use consensusctl_core::{Decode, Encode};
-use consensusctl_kv::{self as kv, Command, KvError, Op, Reply};
+use consensusctl_kv::{self as kv, Command, KvError, Op, RangeRequest, Reply};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tokio::task::JoinSet;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
 
 use super::Backend;
 use super::deadline::Deadline;
+use super::upstream::Upstream;
+use crate::admission::cpu_offload::DIGESTS;
 use crate::admission::memory::hold_for_batch;
-use crate::etcd::errors::{malformed, store_error, store_error_of, too_large};
+use crate::etcd::errors::{malformed, stopped, store_error, store_error_of, too_large};
 use crate::listener::connection::ConnectionInfo;
 
 /// The replies to reads are left out if those of a batch would exceed this size. Otherwise, a small request for many
@@ -52,6 +57,35 @@ impl SessionService for SessionHandler {
         let session = session_of(&metadata).map_err(malformed)?;
         let response = serve(&backend, Command { session, op }, bytes, &metadata).await?;
         Ok(Response::new(ExecuteResponse { reply: Reply::Ok(response).to_bytes() }))
+    }
+
+    async fn summarize(
+        &self,
+        request: Request<SummarizeRequest>,
+    ) -> Result<Response<SummarizeResponse>, Status> {
+        let backend = self.backend.on_behalf_of(&request);
+        let (metadata, _, SummarizeRequest { range, limit, nonce }) = request.into_parts();
+        let Upstream::Node(node) = backend.upstream() else {
+            return Err(Status::unimplemented("only replicas summarize their results"));
+        };
+        let request = RangeRequest::from_bytes(range.clone()).map_err(|_| store_error(KvError::Malformed))?;
+        let reply = match backend.query(Op::Range(request), range.len(), false, &metadata).await {
+            Ok((response, _)) => Ok(response),
+            Err(status) => Err(store_error_of(&status).ok_or(status)?),
+        };
+        let is_large = matches!(&reply, Ok(kv::Response::Range(it)) if it.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>() > Summary::SMALL);
+        let summarize = async move { Summary::of(reply, limit as usize).to_bytes() };
+        let summary = if is_large {
+            // The task is cancelled if the caller gives up.
+            let mut task = JoinSet::new();
+            task.spawn_on(summarize, DIGESTS.handle());
+            task.join_next().await.and_then(Result::ok).ok_or_else(stopped)?
+        } else {
+            summarize.await
+        };
+        let sign = || node.sign(&Summary::statement(node.cluster_id(), nonce, &range, &summary));
+        let signature = (limit <= Summary::SMALL as u64).then(sign).flatten().map(|it| it.to_bytes());
+        Ok(Response::new(SummarizeResponse { summary, signature: signature.unwrap_or_default() }))
     }
 
     async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {

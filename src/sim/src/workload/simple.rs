@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
-use consensusctl_core::{
-    Configuration, Encode as _, FaultModel, Index, SimpleStateMachine, State, StateMachine,
-};
+use consensusctl_core::{Configuration, Encode as _, Index, SimpleStateMachine, State, StateMachine};
 use consensusctl_engine::{ApplyResult, apply_slot};
 
 use super::{Workload, WorkloadSetup};
@@ -79,14 +77,11 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
         }
         let (endpoints, after, now) = (world.endpoints(), world.observed.agreement.last(), world.now);
         let Client { rng, attempt, call, .. } = &mut world.workload.clients[client];
-        let ordered = |bytes: Bytes| (Request::Ordered(bytes.clone()), ClientRequest::Command(bytes));
-        let (noted, request) = match (rng.chance(700), P::FAULT_MODEL) {
-            (true, _) => ordered(M::encode_command(&M::draw_command(rng))),
-            (false, FaultModel::Byzantine) => ordered(M::encode_query(M::draw_query(rng))),
-            (false, FaultModel::Crash) => (
-                Request::Read(M::draw_query(&mut rng.clone())),
-                ClientRequest::Linearizable(M::draw_query(rng)),
-            ),
+        let (noted, request) = if rng.chance(700) {
+            let bytes = M::encode_command(&M::draw_command(rng));
+            (Request::Ordered(bytes.clone()), ClientRequest::Command(bytes))
+        } else {
+            (Request::Read(M::draw_query(&mut rng.clone())), ClientRequest::Linearizable(M::draw_query(rng)))
         };
         *call = Some(Call { request: noted, after, began: now });
         let (node, caller) = (*rng.pick(&endpoints), ReplyTo::Client { client, attempt: *attempt });

@@ -75,6 +75,8 @@ pub(crate) enum ClientRequest<M: StateMachine> {
 pub(crate) enum ReplyTo {
     /// A client, with one of its attempts.
     Client { client: usize, attempt: u64 },
+    /// The gateway, which has asked a voter for a summary with this limit, in an attempt of a client.
+    Summary { client: usize, attempt: u64, limit: usize },
     /// A program at a node, with one of its calls.
     Program { node: usize, number: u64 },
     /// Nobody waits for the answer.

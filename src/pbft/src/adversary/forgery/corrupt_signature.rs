@@ -58,6 +58,8 @@ fn own_signature(of: NodeId, message: &mut Message) -> Option<(u8, &mut Signatur
         | Message::State(_)
         | Message::Evidence(_)
         | Message::FetchMembers(_)
+        | Message::Read(_)
+        | Message::ReadReport(_)
         | Message::Members(_)
         | Message::Successors(_) => None,
     }

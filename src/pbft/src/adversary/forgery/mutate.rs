@@ -90,11 +90,16 @@ impl Mutation {
             Message::State(state) => {
                 Message::State(State { sequence: self.sequence(state.sequence), ..state })
             }
+            Message::ReadReport(mut report) => {
+                report.prepared = self.sequence(report.prepared);
+                Message::ReadReport(report)
+            }
             Message::Members(successors) => Message::Members(self.successors(successors)),
             Message::Successors(successors) => Message::Successors(self.successors(successors)),
             message @ (Message::Request(_)
             | Message::Disputed(_)
             | Message::FetchMembers(_)
+            | Message::Read(_)
             | Message::Stable(_)
             | Message::Evidence(_)) => message,
         }

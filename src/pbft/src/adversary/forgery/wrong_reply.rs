@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use consensusctl_core::{Outcome, Outgoing};
 
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox};
-use crate::message::{Message, Reply, Signed};
+use crate::message::{Message, ReadReport, Reply, Sequence, Signed};
 
 /// Domain separators for [`FaultyReplica::choose`].
 const VARIANT: u64 = 1;
@@ -12,7 +12,7 @@ const BIT: u64 = 2;
 
 /// Changes the results in its REPLYs, with valid signatures: it flips a bit, claims that a result was forgotten or that the
 /// client's incarnation has ended, swaps two results, or leaves out all but the first. Clients that wait for f + 1 equal
-/// replies never accept one.
+/// replies never accept one. It also tells replicas that serve reads that nothing has prepared.
 #[derive(Debug)]
 pub(crate) struct WrongReply;
 
@@ -21,6 +21,9 @@ impl AttackStrategy for WrongReply {
         let Outgoing { to, message, after } = outgoing;
         let message = match message {
             Message::Reply(reply) if reply.body.replica == me.id() => Message::Reply(wrong(me, reply.body)),
+            Message::ReadReport(report) => {
+                Message::ReadReport(ReadReport { prepared: Sequence::ZERO, ..report })
+            }
             message => message,
         };
         out.push(Outgoing { to, message, after });

@@ -48,6 +48,7 @@ const FETCH_BATCH: usize = 9;
 const FETCH_STATE: usize = 10;
 const EVIDENCE: usize = 11;
 const MEMBERS: usize = 12;
+const READ: usize = 13;
 
 impl Wire for Pbft {
     const SERVICE: &'static str = "consensusctl.pbft.v1.PbftService";
@@ -65,6 +66,7 @@ impl Wire for Pbft {
         "FetchState",
         "Evidence",
         "Members",
+        "Read",
     ];
     const CLIENT_LANES: &'static [usize] = &[REQUEST, REPLY, MEMBERS];
 
@@ -89,6 +91,8 @@ impl Wire for Pbft {
             Message::Evidence(_) => Lane::Request(EVIDENCE),
             Message::FetchMembers(_) | Message::Successors(_) => Lane::Request(MEMBERS),
             Message::Members(_) => Lane::Response(MEMBERS),
+            Message::Read(_) => Lane::Request(READ),
+            Message::ReadReport(_) => Lane::Response(READ),
         }
     }
 
@@ -121,6 +125,8 @@ impl Wire for Pbft {
             Message::FetchMembers(fetch) => pack::fetch_members(fetch).encode(buf),
             Message::Members(successors) => pack::members(&successors).encode(buf),
             Message::Successors(successors) => pack::successors(&successors).encode(buf),
+            Message::Read(round) => pack::read(round).encode(buf),
+            Message::ReadReport(report) => pack::read_report(report).encode(buf),
         };
         encoded.expect("the buffer grows as needed");
     }
@@ -163,6 +169,8 @@ impl Wire for Pbft {
             Lane::Response(MEMBERS) => {
                 Message::Members(unpack::successors(pb::MembersResponse::decode(buf)?.successors)?)
             }
+            Lane::Request(READ) => Message::Read(unpack::read(pb::ReadRequest::decode(buf)?)),
+            Lane::Response(READ) => Message::ReadReport(unpack::read_report(pb::ReadResponse::decode(buf)?)),
             Lane::Request(_) | Lane::Response(_) => {
                 return Err(Malformed::Value { field: "rpc", why: "carries no messages in this direction" });
             }

@@ -7,7 +7,8 @@ use super::pb;
 use crate::evidence::Evidence;
 use crate::message::{
     Batch, Checkpoint, Commit, ConfigurationCertificate, FetchBatch, FetchMembers, FetchState, NewView,
-    PrePrepare, Prepare, Prepared, Reply, Request, Sequence, Signed, Stable, State, Status, ViewChange,
+    PrePrepare, Prepare, Prepared, ReadReport, ReadRound, Reply, Request, Sequence, Signed, Stable, State,
+    Status, ViewChange,
 };
 
 fn digest(digest: &Digest) -> Bytes {
@@ -162,6 +163,15 @@ pub(super) fn fetch_state(fetch: &FetchState) -> pb::FetchStateRequest {
 pub(super) fn state(state: State) -> pb::FetchStateResponse {
     let State { sequence, pieces, number, data } = state;
     pb::FetchStateResponse { sequence: sequence.0, pieces, number, data }
+}
+
+pub(super) fn read(ReadRound { incarnation, number }: ReadRound) -> pb::ReadRequest {
+    pb::ReadRequest { incarnation, round: number }
+}
+
+pub(super) fn read_report(ReadReport { round, configuration, prepared }: ReadReport) -> pb::ReadResponse {
+    let (configuration, prepared) = (configuration.0, prepared.0);
+    pb::ReadResponse { incarnation: round.incarnation, round: round.number, configuration, prepared }
 }
 
 pub(super) fn fetch_members(fetch: FetchMembers) -> pb::MembersRequest {

@@ -9,8 +9,8 @@ use super::pb;
 use crate::evidence::Evidence;
 use crate::message::{
     Batch, Checkpoint, Commit, ConfigurationCertificate, FetchBatch, FetchMembers, FetchState, Message,
-    NewView, PrePrepare, Prepare, Prepared, Reply, Request, Sequence, Signed, Stable, State, Status, View,
-    ViewChange,
+    NewView, PrePrepare, Prepare, Prepared, ReadReport, ReadRound, Reply, Request, Sequence, Signed, Stable,
+    State, Status, View, ViewChange,
 };
 
 fn digest(bytes: &Bytes) -> Result<Digest, Malformed> {
@@ -174,6 +174,16 @@ pub(super) fn fetch_state(message: &pb::FetchStateRequest) -> FetchState {
 pub(super) fn state(message: pb::FetchStateResponse) -> State {
     let pb::FetchStateResponse { sequence, pieces, number, data } = message;
     State { sequence: Sequence(sequence), pieces, number, data }
+}
+
+pub(super) fn read(pb::ReadRequest { incarnation, round }: pb::ReadRequest) -> ReadRound {
+    ReadRound { incarnation, number: round }
+}
+
+pub(super) fn read_report(message: pb::ReadResponse) -> ReadReport {
+    let pb::ReadResponse { incarnation, round, configuration, prepared } = message;
+    let round = ReadRound { incarnation, number: round };
+    ReadReport { round, configuration: Sequence(configuration), prepared: Sequence(prepared) }
 }
 
 pub(super) fn successors(bytes: Bytes) -> Result<Vec<ConfigurationCertificate>, Malformed> {

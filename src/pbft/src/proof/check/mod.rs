@@ -169,7 +169,7 @@ impl Checker {
                 Err(UNKNOWN_MEMBERS) => return Err(Unaccepted::Later),
                 verdict => verdict?,
             },
-            Message::FetchMembers(_) => {}
+            Message::FetchMembers(_) | Message::Read(_) | Message::ReadReport(_) => {}
             Message::Members(successors) | Message::Successors(successors) => {
                 self.configurations.check_chain(successors)?;
             }

@@ -177,7 +177,9 @@ impl Forger<'_> {
                 nested(lies, Message::State)
             }
             Message::Members(_) | Message::Successors(_) => nested(self.successors(), Message::Members),
-            Message::Evidence(_) | Message::FetchMembers(_) => Vec::new(),
+            Message::Evidence(_) | Message::FetchMembers(_) | Message::Read(_) | Message::ReadReport(_) => {
+                Vec::new()
+            }
         }
     }
 

@@ -58,6 +58,13 @@ impl Ordering {
         accepted.map_or(self.executed, |(sequence, _)| (*sequence).max(self.executed))
     }
 
+    /// The last slot that has prepared here in any view, or was executed.
+    pub(crate) fn last_prepared(&self) -> Sequence {
+        let prepared =
+            self.slots.range(self.executed.next()..).rev().find(|(_, slot)| slot.prepared.is_some());
+        prepared.map_or(self.executed, |(sequence, _)| *sequence)
+    }
+
     /// P: the certificates above a checkpoint (TOCS §4.5).
     pub(crate) fn prepared_above(&self, checkpoint: Sequence) -> Vec<Prepared> {
         let above = self.slots.range(checkpoint.next()..);

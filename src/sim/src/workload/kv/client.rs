@@ -15,6 +15,7 @@ use consensusctl_kv::{
 use consensusctl_telemetry::EventKind;
 
 use super::Kv;
+use super::gateway_reads::GatewayRead;
 use super::requests::Requests;
 use super::settings::Settings;
 use crate::world::World;
@@ -35,7 +36,7 @@ pub(super) type Session = (u64, SequenceNumbers);
 
 #[derive(Debug)]
 pub(super) struct Client {
-    rng: Rng,
+    pub(super) rng: Rng,
     pub(super) requests: Requests,
     pub(super) user: &'static str,
     /// Which of the sessions it uses, if any.
@@ -48,7 +49,9 @@ pub(super) struct Client {
     follows_hints: bool,
     /// The node that it tries first.
     node: usize,
-    attempt: u64,
+    pub(super) attempt: u64,
+    /// The range that the gateway reads in this attempt, unless it orders the read.
+    pub(super) reading: Option<GatewayRead>,
     current: Option<PendingCall>,
     /// Whether the store has answered a command that it began after the faults had ended.
     pub(super) served: bool,
@@ -110,6 +113,7 @@ impl Client {
             follows_hints: rng.chance(500),
             node: *rng.pick(endpoints),
             attempt: 0,
+            reading: None,
             current: None,
             served: false,
             rng,
@@ -171,7 +175,7 @@ impl<P: Simulated> World<P, Kv> {
         let Some(current) = &client.current else { return };
         let (command, consistency) = (current.command.clone(), current.consistency);
         let times_out = micros(current.attempts.times_out(time(self.now)));
-        client.attempt += 1;
+        (client.attempt, client.reading) = (client.attempt + 1, None);
         let (node, attempt, user, delay) = (client.node, client.attempt, client.user, client.delay());
         // A few reads are sent as commands, as some clients do.
         let (is_ordered, mut abuse) =
@@ -184,6 +188,10 @@ impl<P: Simulated> World<P, Kv> {
         if let Some(process) = self.workload.clients[c].process {
             let (credential, reads) =
                 (self.credential_for(CLIENT, node, user, abuse.as_mut()), command.op.is_read_only());
+            let deadline = times_out.saturating_sub(1000);
+            let is_plain = process == ProcessKind::Gateway && abuse.is_none();
+            let command =
+                if is_plain { self.begin_read(c, (&credential, command), node, deadline) } else { command };
             let call = (Payload::Client(credential, command).to_bytes(), reads);
             // A client with a key can also have the members' own commands ordered.
             if let Some(rng) = abuse.as_mut().filter(|_| process == ProcessKind::Gateway) {
@@ -194,7 +202,7 @@ impl<P: Simulated> World<P, Kv> {
                 self.call_replicas((process, node), ReplyTo::Nobody, call, times_out);
             }
             // The call ends by its deadline, so that its own error arrives before the client gives up.
-            self.call_replicas((process, node), caller, call, times_out.saturating_sub(1000));
+            self.call_replicas((process, node), caller, call, deadline);
         } else {
             let credential = self.credential(node, user, abuse.as_mut());
             let request = Self::request_for(credential, command, Some(consistency).filter(|_| !is_ordered));

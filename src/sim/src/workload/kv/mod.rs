@@ -2,6 +2,7 @@
 
 mod client;
 mod eavesdroppers;
+mod gateway_reads;
 mod gateway_watch;
 mod keepers;
 mod leases;
@@ -149,7 +150,7 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// A command, unless it is a read with this consistency that need not be ordered. Under BFT, linearizable reads are.
+    /// A command, unless it is a read with this consistency that need not be ordered.
     fn request_for(
         credential: Credential,
         command: Command,
@@ -159,10 +160,10 @@ impl<P: Simulated> World<P, Kv> {
             Some(Consistency::Serializable) => {
                 ClientRequest::Serializable(Read { credential, op: command.op })
             }
-            Some(_) if P::FAULT_MODEL == FaultModel::Crash => {
+            Some(Consistency::Linearizable) => {
                 ClientRequest::Linearizable(Read { credential, op: command.op })
             }
-            _ => ClientRequest::Command(Payload::Client(credential, command).to_bytes()),
+            None => ClientRequest::Command(Payload::Client(credential, command).to_bytes()),
         }
     }
 }
@@ -236,11 +237,14 @@ impl Workload for Kv {
     fn on_answer<P: Simulated>(
         world: &mut World<P, Self>,
         caller: ReplyTo,
-        _node: usize,
+        node: usize,
         answer: AttemptResult<Reply>,
     ) -> CheckResult {
         match caller {
-            ReplyTo::Client { client, attempt } => world.on_answer(client, attempt, Some(answer)),
+            ReplyTo::Client { client, attempt } => world.on_reply(client, attempt, answer),
+            ReplyTo::Summary { client, attempt, limit } => {
+                world.on_summary((client, attempt), node, limit, answer);
+            }
             ReplyTo::Program { node, number } => {
                 let reply = if let AttemptResult::Reply(reply) = answer { Some(reply) } else { None };
                 let task = match world.workload.programs[node].asked.remove(&number) {
@@ -264,7 +268,7 @@ impl Workload for Kv {
 
     fn delay(&mut self, caller: ReplyTo) -> u64 {
         match caller {
-            ReplyTo::Client { client, .. } => self.clients[client].delay(),
+            ReplyTo::Client { client, .. } | ReplyTo::Summary { client, .. } => self.clients[client].delay(),
             ReplyTo::Program { .. } | ReplyTo::Nobody => 50,
         }
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{
     Checked, Decode as _, Index, Input, Message as _, NodeId, Proposal, ReadId, RequestId, Ticket,
@@ -354,6 +355,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.replica(n).core.asked_at.remove(&id);
             }
             self.reply(n, ticket, AttemptResult::Rejected(rejection));
+        }
+        if std::mem::take(&mut effects.barrier) {
+            self.request(n, ReplyTo::Nobody, ClientRequest::Command(Bytes::new()));
         }
         for event in &effects.trace {
             self.trace_decision(n, event);

@@ -1,0 +1,68 @@
+//! Reads a range from several replicas, as a [`ReadAgreement`] decides.
+
+use std::time::Duration;
+
+use consensusctl_coordination::{ReadAgreement, ReadStep, Summary};
+use consensusctl_core::{Decode as _, Encode as _, Signature};
+use consensusctl_kv::{RangeRequest, Reply};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tokio::time::timeout;
+
+use super::current::{MemberEndpoints, MemberSet};
+use crate::login::Login;
+use crate::proto::pb::session::session_service_client::SessionServiceClient;
+use crate::proto::pb::session::{SummarizeRequest, SummarizeResponse};
+
+/// How long to wait for an answer before more replicas are asked.
+const PATIENCE: Duration = Duration::from_millis(500);
+
+/// The most bytes that an answer has besides the result.
+const FRAMING: usize = 128;
+
+impl MemberEndpoints {
+    /// The reply to `range` at the moment when the store had `revision`; `None` if the read has to be ordered.
+    pub(super) async fn read(&self, login: &Login, range: RangeRequest, revision: i64) -> Option<Reply> {
+        let voters = self.now();
+        let order = voters.preferred().clone();
+        let (mut read, mut step) =
+            ReadAgreement::start(range, revision, &order, voters.votes, Summary::SMALL);
+        let (range, nonce, mut answers) =
+            (read.request().to_bytes(), rand::random(), FuturesUnordered::new());
+        let ask = |replica, limit: usize| {
+            let request = SummarizeRequest { range: range.clone(), limit: limit as u64, nonce };
+            let summary = self.summarize((&voters, replica), login, request);
+            async move { (replica, limit, summary.await) }
+        };
+        while let ReadStep::Ask(replicas, limit) = step {
+            answers.extend(replicas.into_iter().map(|replica| ask(replica, limit)));
+            step = match timeout(PATIENCE, answers.next()).await {
+                Ok(answer) => answer.map(|(replica, limit, it)| read.on_answer(replica, limit, it))?,
+                Err(_) => read.on_late(),
+            };
+        }
+        let ReadStep::Done(reply) = step else { return None };
+        voters
+            .preferred()
+            .sort_by_key(|replica| read.trusted().position(|it| it == *replica).unwrap_or(usize::MAX));
+        Some(reply)
+    }
+
+    /// Asks a voter. An answer with a larger limit needs no signature, because its digest is agreed.
+    async fn summarize(
+        &self,
+        (voters, replica): (&MemberSet, usize),
+        login: &Login,
+        request: SummarizeRequest,
+    ) -> Option<Summary> {
+        let (connection, limit) =
+            (voters.any_node.endpoints()[replica].with_login(login).connection(), request.limit as usize);
+        let mut client = SessionServiceClient::new(connection).max_decoding_message_size(limit + FRAMING);
+        let SummarizeResponse { summary, signature } =
+            client.summarize(request.clone()).await.ok()?.into_inner();
+        if limit <= Summary::SMALL {
+            let statement = Summary::statement(self.cluster_id, request.nonce, &request.range, &summary);
+            voters.keys[replica]?.verify(&statement, &Signature::from_bytes(signature).ok()?).then_some(())?;
+        }
+        Summary::from_bytes(summary).ok()
+    }
+}

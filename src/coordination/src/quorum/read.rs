@@ -1,0 +1,241 @@
+//! [`ReadAgreement`]: reads a range of keys from replicas that may lie, without ordering the read.
+//!
+//! The client first orders a barrier that returns the store's revision. Replicas then read the range at that revision,
+//! beside their executors, and return a [`Summary`] of the result. This is the digest reply of PBFT (TOCS §5.1.1).
+//! `docs/pbft.md` has the argument.
+//!
+//! # Invariants
+//!
+//! 1. A result is accepted only if f + 1 different replicas have given its summary.
+//! 2. No replica is asked for more bytes than f + 1 have announced.
+//! 3. An error that depends on the moment, such as a denial or a compaction, is only returned from an ordered read.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use consensusctl_core::machine::Hasher;
+use consensusctl_core::{Decode, Digest, Encode, probe};
+use consensusctl_kv::{Command, KvError, Op, RangeRequest, RangeResponse, Reply, Response};
+
+/// The domain separator for signatures of summaries.
+const DOMAIN: &[u8] = b"consensusctl summary 1";
+
+/// The domain of the digests of results.
+const RESULT: u8 = 253;
+
+/// What a replica says about its result.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Summary {
+    /// The encoded reply, if it is small.
+    Whole(Bytes),
+    /// The length of the encoded reply in bytes, and its digest.
+    Digest(u64, Digest),
+}
+
+impl Summary {
+    /// The largest result that is returned whole, in bytes, unless it is asked for.
+    pub const SMALL: usize = 16 << 10;
+
+    /// The summary of a replica's reply, which is whole if it has at most `limit` bytes. It leaves out the current
+    /// revision, which differs between replicas.
+    pub fn of(mut reply: Reply, limit: usize) -> Self {
+        if let Ok(Response::Range(range)) = &mut reply {
+            range.revision = 0;
+        }
+        let bytes = reply.to_bytes();
+        if bytes.len() <= limit { Self::Whole(bytes) } else { Self::digest_of(&bytes) }
+    }
+
+    /// What a replica signs about the encoded summary of an encoded range. The client chooses a new `nonce` for each read.
+    pub fn statement(cluster_id: u64, nonce: u64, range: &Bytes, summary: &Bytes) -> Vec<u8> {
+        let numbers = [cluster_id, nonce, range.len() as u64].map(u64::to_le_bytes);
+        [DOMAIN, numbers.as_flattened(), range, summary].concat()
+    }
+
+    fn digest_of(bytes: &[u8]) -> Self {
+        Self::Digest(bytes.len() as u64, Hasher::new(RESULT).bytes(bytes).finish())
+    }
+}
+
+/// What the client does next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReadStep {
+    /// Ask these replicas, if any, for a summary with this limit, and wait.
+    Ask(Vec<usize>, usize),
+    /// Return this.
+    Done(Reply),
+    /// Order the read like a write.
+    Order,
+}
+
+/// One read. Replicas are named by their positions among the voters.
+#[derive(Clone, Debug)]
+pub struct ReadAgreement {
+    request: RangeRequest,
+    /// That of the barrier.
+    revision: i64,
+    votes: usize,
+    small: usize,
+    /// The replicas to ask next: for a summary, or once there is an agreed one, for the result.
+    unasked: VecDeque<usize>,
+    /// The limit of each question that is not answered yet.
+    asked: BTreeMap<usize, usize>,
+    /// In the order of their arrival.
+    summaries: Vec<(usize, Summary)>,
+    agreed: Option<(u64, Digest)>,
+}
+
+impl ReadAgreement {
+    /// The range that a command reads, if it is worth a second round trip.
+    pub fn range_of(command: &Command) -> Option<&RangeRequest> {
+        match command {
+            Command { session: None, op: Op::Range(range) } if !range.range_end.is_empty() => Some(range),
+            _ => None,
+        }
+    }
+
+    /// Begins to read after a barrier that has returned `revision`. It asks `replicas` in this order, `votes` of which must
+    /// agree, and expects results of up to `small` bytes at once.
+    pub fn start(
+        mut request: RangeRequest,
+        revision: i64,
+        replicas: &[usize],
+        votes: usize,
+        small: usize,
+    ) -> (Self, ReadStep) {
+        let is_future = request.revision > revision;
+        request.revision = if request.revision > 0 { request.revision } else { revision };
+        let (unasked, asked, summaries) = (replicas.iter().copied().collect(), BTreeMap::new(), Vec::new());
+        let mut read = Self { request, revision, votes, small, unasked, asked, summaries, agreed: None };
+        let step = if is_future { ReadStep::Order } else { read.ask(votes) };
+        (read, step)
+    }
+
+    /// What the replicas must read, linearizably.
+    pub fn request(&self) -> &RangeRequest {
+        &self.request
+    }
+
+    /// Handles the answer to a question with this limit; `None` if the call has failed, or a summary lacks its signature.
+    pub fn on_answer(&mut self, replica: usize, limit: usize, answer: Option<Summary>) -> ReadStep {
+        if self.asked.get(&replica) != Some(&limit) {
+            return self.ask(0);
+        }
+        self.asked.remove(&replica);
+        match (self.agreed, answer) {
+            (None, Some(summary)) => self.on_summary(replica, summary),
+            (Some((length, digest)), Some(Summary::Whole(bytes)))
+                if Summary::digest_of(&bytes) == Summary::Digest(length, digest) =>
+            {
+                self.accept(bytes)
+            }
+            _ => {
+                probe!(Bft, "a replica does not deliver the result that it has announced", if self.agreed.is_some());
+                self.summaries.retain(|(other, _)| *other != replica);
+                self.on_late()
+            }
+        }
+    }
+
+    fn on_summary(&mut self, replica: usize, summary: Summary) -> ReadStep {
+        self.summaries.push((replica, summary.clone()));
+        let agreeing = self.summaries.iter().filter(|(_, other)| *other == summary).count();
+        if agreeing < self.votes {
+            return if agreeing < self.summaries.len() { self.on_late() } else { self.ask(0) };
+        }
+        self.summaries.retain(|(_, other)| *other == summary);
+        match summary {
+            Summary::Whole(bytes) => self.accept(bytes),
+            Summary::Digest(length, digest) => {
+                (self.agreed, self.unasked) = (Some((length, digest)), self.trusted().collect());
+                self.asked.clear();
+                self.ask(1)
+            }
+        }
+    }
+
+    /// The answers take long, or are of no use: asks all others for a summary, or one more for the result.
+    pub fn on_late(&mut self) -> ReadStep {
+        self.ask(if self.agreed.is_some() { 1 } else { usize::MAX })
+    }
+
+    fn ask(&mut self, count: usize) -> ReadStep {
+        let limit = self.agreed.map_or(self.small, |(length, _)| length as usize);
+        let replicas: Vec<_> = self.unasked.drain(..count.min(self.unasked.len())).collect();
+        self.asked.extend(replicas.iter().map(|replica| (*replica, limit)));
+        if self.asked.is_empty() { ReadStep::Order } else { ReadStep::Ask(replicas, limit) }
+    }
+
+    fn accept(&mut self, bytes: Bytes) -> ReadStep {
+        self.summaries.retain(|(replica, _)| !self.asked.contains_key(replica));
+        match Reply::from_bytes(bytes) {
+            Ok(Ok(Response::Range(range))) => {
+                probe!(Bft, "a client reads a range beside the executors");
+                ReadStep::Done(Ok(Response::Range(RangeResponse { revision: self.revision, ..range })))
+            }
+            Ok(Err(KvError::ResultTooLarge)) => ReadStep::Done(Err(KvError::ResultTooLarge)),
+            _ => ReadStep::Order,
+        }
+    }
+
+    /// Once the read is done: the replicas whose answers were right and in time, the fastest first.
+    pub fn trusted(&self) -> impl Iterator<Item = usize> {
+        self.summaries.iter().map(|(replica, _)| *replica)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[expect(clippy::unnecessary_wraps, reason = "a reply may be an error")]
+    fn reply(count: i64) -> Reply {
+        Ok(Response::Range(RangeResponse { revision: 7, count, ..RangeResponse::default() }))
+    }
+
+    fn start(revision: i64, small: usize) -> (ReadAgreement, ReadStep) {
+        ReadAgreement::start(RangeRequest { revision, ..RangeRequest::default() }, 7, &[3, 2, 1, 0], 2, small)
+    }
+
+    #[test]
+    fn a_liar_is_outvoted_and_asked_last_the_next_time() {
+        let (mut read, first) = start(0, 99);
+        assert_eq!((first, read.request().revision), (ReadStep::Ask(vec![3, 2], 99), 7));
+        let mut answer = |replica, count| read.on_answer(replica, 99, Some(Summary::of(reply(count), 99)));
+        assert_eq!(answer(3, 666), ReadStep::Ask(vec![], 99));
+        assert_eq!(answer(3, 666), ReadStep::Ask(vec![], 99));
+        assert_eq!(answer(2, 1), ReadStep::Ask(vec![1, 0], 99));
+        assert_eq!(answer(0, 1), ReadStep::Done(reply(1)));
+        assert_eq!(read.trusted().collect::<Vec<_>>(), [2, 0]);
+    }
+
+    #[test]
+    fn a_wrong_or_late_result_is_fetched_from_another_replica() {
+        for is_late in [false, true] {
+            let (mut read, _) = start(0, 0);
+            read.on_answer(2, 0, Some(Summary::of(reply(1), 0)));
+            let ReadStep::Ask(asked, length) = read.on_answer(3, 0, Some(Summary::of(reply(1), 0))) else {
+                panic!("only the digest is known")
+            };
+            assert_eq!(asked, [2]);
+            let lie = Some(Summary::of(reply(2), length));
+            let next = if is_late { read.on_late() } else { read.on_answer(2, length, lie) };
+            assert_eq!(next, ReadStep::Ask(vec![3], length));
+            assert_eq!(
+                read.on_answer(3, length, Some(Summary::of(reply(1), length))),
+                ReadStep::Done(reply(1))
+            );
+            assert_eq!(read.trusted().collect::<Vec<_>>(), [3]);
+        }
+    }
+
+    #[test]
+    fn errors_and_future_revisions_are_left_to_an_ordered_read() {
+        assert_eq!(start(8, 99).1, ReadStep::Order);
+        for answer in [None, Some(Summary::of(Err(KvError::Compacted), 99))] {
+            let (mut read, _) = start(0, 99);
+            let mut steps = (0..4).rev().map(|replica| read.on_answer(replica, 99, answer.clone()));
+            assert_eq!(steps.find(|step| !matches!(step, ReadStep::Ask(..))), Some(ReadStep::Order));
+        }
+    }
+}

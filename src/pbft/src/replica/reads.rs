@@ -1,0 +1,82 @@
+//! Read points for this node's callers, and reports for those of other nodes: see [`Reads`](crate::state::reads::Reads).
+
+use consensusctl_core::{Lsn, NodeId, ReadId, RejectReason, Rejection, probe};
+
+use super::Replica;
+use crate::message::{Message, ReadReport, ReadRound, Sequence};
+use crate::state::context::{Handled, Out};
+
+impl Replica {
+    pub(super) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Out) {
+        if self.ctx.is_member() {
+            self.reads.add(self.ctx.now, ids);
+        } else {
+            self.reject_reads(ids, RejectReason::NoLeader, out);
+        }
+    }
+
+    /// Answers a READ. The report promises nothing, so it does not wait for the disk.
+    pub(super) fn report_for_reads(&self, to: NodeId, round: ReadRound, out: &mut Out) -> Handled {
+        if !self.ctx.is_voter() {
+            return Err("this replica does not vote");
+        }
+        let (configuration, prepared) = (self.ctx.configuration.index.into(), self.last_prepared());
+        self.ctx.send(to, Message::ReadReport(ReadReport { round, configuration, prepared }), Lsn::ZERO, out);
+        Ok(())
+    }
+
+    /// The highest slot for which this replica may have sent a COMMIT. Certificates are dropped only below a stable
+    /// checkpoint.
+    fn last_prepared(&self) -> Sequence {
+        self.ordering.last_prepared().max(self.checkpoints.low_water_mark())
+    }
+
+    pub(super) fn on_read_report(&mut self, from: NodeId, report: ReadReport) -> Handled {
+        if report.configuration != self.ctx.configuration.index.into() || !self.ctx.quorum.contains(from) {
+            return Err("it is not from a voter of this configuration");
+        }
+        self.reads.on_report(from, report.round, report.prepared);
+        Ok(())
+    }
+
+    /// Does what is due for the waiting reads.
+    pub(super) fn advance_reads(&mut self, out: &mut Out) {
+        if self.reads.is_empty() {
+            return;
+        }
+        let (now, quorum) = (self.ctx.now, self.ctx.quorum.quorum());
+        if let Some(round) = self.reads.ask(now, quorum) {
+            for voter in self.ctx.others().filter(|id| self.ctx.quorum.contains(*id)) {
+                self.ctx.send(voter, Message::Read(round), Lsn::ZERO, out);
+            }
+            if self.ctx.is_voter() {
+                self.reads.on_report(self.ctx.id, round, self.last_prepared());
+            }
+        }
+        // The voters of a configuration that has ended know nothing about what the next one has executed.
+        if self.ctx.successor.is_none() {
+            let confirmed = self.reads.take_confirmed(self.ordering.executed(), quorum);
+            self.serve_reads(confirmed, out);
+        }
+        let expired = self.reads.take_expired(now);
+        self.reject_reads(expired, RejectReason::TimedOut, out);
+        if self.reads.needs_barrier(now) {
+            probe!("a read needs a barrier");
+            out.barrier = true;
+        }
+    }
+
+    /// Makes the last executed slot the read point of these reads.
+    /// A state that is known to be wrong serves none.
+    pub(super) fn serve_reads(&self, ids: Vec<ReadId>, out: &mut Out) {
+        if self.checkpoints.diverged().is_some() {
+            return self.reject_reads(ids, RejectReason::TimedOut, out);
+        }
+        out.reads.extend(ids.into_iter().map(|id| (id, Ok(self.ordering.executed().into()))));
+    }
+
+    fn reject_reads(&self, ids: Vec<ReadId>, reason: RejectReason, out: &mut Out) {
+        let rejection = Rejection { reason, never_executed: true, leader: Some(self.primary()) };
+        out.reads.extend(ids.into_iter().map(|id| (id, Err(rejection.clone()))));
+    }
+}

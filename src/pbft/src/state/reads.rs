@@ -1,0 +1,238 @@
+//! [`Reads`]: the linearizable reads of this node's callers that wait for a read point.
+//!
+//! The papers order reads, or compare the results of a quorum (TOCS §5.1.3). A replica trusts its own state, so it only
+//! has to know that this is recent enough. `docs/pbft.md` has the argument.
+//!
+//! # Invariants
+//!
+//! 1. A report counts only for reads that arrived before its READ was first sent, in this incarnation.
+//! 2. A barrier counts only for reads that arrived before it was signed.
+//! 3. Each read gets a read point or is rejected, once.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use consensusctl_core::{NodeId, ReadId, RequestId, Time};
+
+use crate::message::{ReadRound, Sequence};
+
+/// For how many status intervals a barrier is trusted to arrive. It may be rejected, or be part of a state that is fetched.
+const BARRIER_INTERVALS: u32 = 10;
+
+/// The waiting reads, in rounds. One round at a time waits for reports, and later reads wait for the next.
+#[derive(Debug)]
+pub(crate) struct Reads {
+    /// The newest round that has begun.
+    newest: ReadRound,
+    /// The rounds that have begun, the oldest first.
+    rounds: VecDeque<Round>,
+    /// The reads for the next round.
+    next: Vec<(Time, ReadId)>,
+    /// When to ask again, if reads are waiting.
+    retry_at: Time,
+    /// Whether the next command of this node will be a barrier.
+    wants_barrier: bool,
+    /// The barriers that are not executed yet, the oldest first.
+    barriers: VecDeque<Barrier>,
+    /// Until then, reads get a barrier at once.
+    impatient_until: Time,
+    /// The status interval.
+    interval: Duration,
+    timeout: Duration,
+}
+
+#[derive(Debug)]
+struct Round {
+    number: u64,
+    /// In the order of their arrival.
+    reads: VecDeque<(Time, ReadId)>,
+    /// The lowest slot that each replica of the current configuration has reported.
+    reports: BTreeMap<NodeId, Sequence>,
+}
+
+#[derive(Debug)]
+struct Barrier {
+    id: RequestId,
+    /// The last round that had begun when it was proposed.
+    last: u64,
+    proposed: Time,
+}
+
+impl Reads {
+    /// Reads are rejected after `timeout`.
+    pub(crate) fn new(incarnation: u64, interval: Duration, timeout: Duration) -> Self {
+        Self {
+            newest: ReadRound { incarnation, number: 0 },
+            rounds: VecDeque::new(),
+            next: Vec::new(),
+            retry_at: Time::ZERO,
+            wants_barrier: false,
+            barriers: VecDeque::new(),
+            impatient_until: Time::ZERO,
+            interval,
+            timeout,
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.rounds.is_empty() && self.next.is_empty()
+    }
+
+    pub(crate) fn add(&mut self, now: Time, ids: Vec<ReadId>) {
+        self.next.extend(ids.into_iter().map(|id| (now, id)));
+    }
+
+    /// The READ to send now: that of a new round once the last has `quorum` reports, and otherwise one in each
+    /// interval.
+    pub(crate) fn ask(&mut self, now: Time, quorum: usize) -> Option<ReadRound> {
+        let is_answered = self.rounds.back().is_none_or(|round| round.reports.len() >= quorum);
+        let is_due = (is_answered && !self.next.is_empty()) || (self.retry_at <= now && !self.is_empty());
+        if !is_due {
+            return None;
+        }
+        if !self.next.is_empty() {
+            self.newest.number += 1;
+            let reads = std::mem::take(&mut self.next).into();
+            self.rounds.push_back(Round { number: self.newest.number, reads, reports: BTreeMap::new() });
+        }
+        self.retry_at = now + self.interval;
+        Some(self.newest)
+    }
+
+    /// Counts a voter's report for its round, and for all earlier ones.
+    pub(crate) fn on_report(&mut self, from: NodeId, asked: ReadRound, prepared: Sequence) {
+        if asked.incarnation != self.newest.incarnation {
+            return;
+        }
+        for round in self.rounds.iter_mut().take_while(|round| round.number <= asked.number) {
+            let reported = round.reports.entry(from).or_insert(prepared);
+            *reported = prepared.min(*reported);
+        }
+    }
+
+    /// Another configuration has begun, whose voters have to be asked.
+    pub(crate) fn reconfigure(&mut self, now: Time) {
+        self.rounds.iter_mut().for_each(|round| round.reports.clear());
+        self.retry_at = now;
+    }
+
+    /// Removes the reads for which `quorum` voters have reported no slot above `executed`.
+    pub(crate) fn take_confirmed(&mut self, executed: Sequence, quorum: usize) -> Vec<ReadId> {
+        self.take_while(|round| round.reports.values().filter(|slot| **slot <= executed).count() >= quorum)
+    }
+
+    fn take_while(&mut self, is_ready: impl Fn(&Round) -> bool) -> Vec<ReadId> {
+        let ready = std::iter::from_fn(|| self.rounds.pop_front_if(|round| is_ready(round)));
+        ready.flat_map(|round| round.reads).map(|(_, id)| id).collect()
+    }
+
+    fn oldest(&self) -> Option<Time> {
+        self.rounds.front().and_then(|round| round.reads.front()).map(|(arrived, _)| *arrived)
+    }
+
+    /// Whether a barrier has to be proposed, because a read has waited for an interval and has none.
+    pub(crate) fn needs_barrier(&mut self, now: Time) -> bool {
+        let (Some(first), Some(arrived)) = (self.rounds.front(), self.oldest()) else { return false };
+        self.barriers.retain(|barrier| barrier.last >= first.number);
+        let is_recent = |barrier: &Barrier| now.since(barrier.proposed) < self.interval * BARRIER_INTERVALS;
+        let is_due = now < self.impatient_until || arrived + self.interval <= now;
+        let is_needed = is_due && !self.wants_barrier && !self.barriers.back().is_some_and(is_recent);
+        self.wants_barrier |= is_needed;
+        is_needed
+    }
+
+    /// This node proposes a command.
+    pub(crate) fn on_proposed(&mut self, now: Time, id: RequestId) {
+        if std::mem::take(&mut self.wants_barrier) {
+            self.barriers.push_back(Barrier { id, last: self.newest.number, proposed: now });
+        }
+    }
+
+    /// A command was executed here. Removes the reads whose barrier it is. If there are any, the next reads do not wait
+    /// for their barrier: a primary that leaves a gap below a prepared slot could otherwise delay each by an interval.
+    pub(crate) fn on_executed(&mut self, now: Time, id: RequestId) -> Vec<ReadId> {
+        let Some(&Barrier { last, .. }) = self.barriers.iter().find(|it| it.id == id) else {
+            return Vec::new();
+        };
+        let reads = self.take_while(|round| round.number <= last);
+        if !reads.is_empty() {
+            self.impatient_until = now + self.interval * BARRIER_INTERVALS;
+        }
+        reads
+    }
+
+    /// Removes the reads that have waited for too long.
+    pub(crate) fn take_expired(&mut self, now: Time) -> Vec<ReadId> {
+        let mut expired = Vec::new();
+        while self.oldest().is_some_and(|arrived| arrived + self.timeout <= now) {
+            expired.extend(self.rounds[0].reads.pop_front().map(|(_, id)| id));
+            self.rounds.pop_front_if(|round| round.reads.is_empty());
+        }
+        expired
+    }
+
+    /// When to ask again. Barriers and timeouts need no timer of their own.
+    pub(crate) fn deadline(&self) -> Option<Time> {
+        (!self.is_empty()).then_some(self.retry_at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const INTERVAL: Duration = Duration::from_millis(100);
+
+    fn at(intervals: u32) -> Time {
+        Time::ZERO + INTERVAL * intervals
+    }
+
+    fn with_one_read() -> (Reads, ReadRound) {
+        let mut reads = Reads::new(7, INTERVAL, INTERVAL * 50);
+        reads.add(at(0), vec![ReadId(1)]);
+        let round = reads.ask(at(0), 3).unwrap();
+        (reads, round)
+    }
+
+    fn report(reads: &mut Reads, round: ReadRound, slots: &[u64]) {
+        (1..).zip(slots).for_each(|(from, slot)| reads.on_report(NodeId(from), round, Sequence(*slot)));
+    }
+
+    #[test]
+    fn neither_a_low_nor_a_high_report_decides() {
+        let (mut reads, round) = with_one_read();
+        report(&mut reads, round, &[0, 4, 5, u64::MAX]);
+        assert_eq!(reads.take_confirmed(Sequence(4), 3), []);
+        assert_eq!(reads.take_confirmed(Sequence(5), 3), [ReadId(1)]);
+        assert_eq!(reads.deadline(), None);
+    }
+
+    #[test]
+    fn reports_do_not_count_for_later_reads_or_in_another_incarnation_or_configuration() {
+        let (mut reads, round) = with_one_read();
+        report(&mut reads, ReadRound { incarnation: 6, ..round }, &[0, 0, 0]);
+        assert_eq!(reads.take_confirmed(Sequence(9), 3), []);
+        reads.add(at(0), vec![ReadId(2)]);
+        let next = reads.ask(at(1), 3).unwrap();
+        report(&mut reads, round, &[0, 0, 0]);
+        assert_eq!(reads.take_confirmed(Sequence(9), 3), [ReadId(1)]);
+        report(&mut reads, next, &[0, 0, 0]);
+        reads.reconfigure(at(1));
+        assert_eq!(reads.take_confirmed(Sequence(9), 3), []);
+        assert_eq!(reads.take_expired(at(50)), [ReadId(2)]);
+    }
+
+    #[test]
+    fn a_barrier_is_repeated_and_serves_only_earlier_reads() {
+        let id = |counter| RequestId { origin: NodeId(1), incarnation: 7, counter };
+        let (mut reads, _) = with_one_read();
+        assert_eq!([0, 1, 1].map(|time| reads.needs_barrier(at(time))), [false, true, false]);
+        reads.on_proposed(at(1), id(1));
+        assert_eq!([10, 11].map(|time| reads.needs_barrier(at(time))), [false, true]);
+        reads.on_proposed(at(11), id(2));
+        reads.add(at(11), vec![ReadId(2)]);
+        reads.ask(at(11), 3).unwrap();
+        assert_eq!(reads.on_executed(at(11), id(2)), [ReadId(1)]);
+        assert!(reads.needs_barrier(at(11)), "the next read does not wait");
+    }
+}

@@ -1,0 +1,130 @@
+//! The gateway's reads of ranges under BFT: the [`ReadAgreement`] of real gateways, with replicas that lie to it.
+
+use bytes::Bytes;
+use consensusctl_coordination::{ReadAgreement, ReadStep, Summary};
+use consensusctl_core::simulation::{Rng, Simulated};
+use consensusctl_core::{Encode as _, NodeId};
+use consensusctl_kv::{Command, Credential, KvError, Op, Payload, RangeRequest, Read, Reply, Response};
+
+use super::Kv;
+use crate::world::World;
+use crate::world::event::{AttemptResult, SimEvent};
+use crate::world::node::{ClientRequest, ReplyTo};
+use crate::world::voting_clients::ProcessKind;
+
+/// A read in one attempt of a client.
+#[derive(Debug)]
+pub(super) struct GatewayRead {
+    range: RangeRequest,
+    /// The command to order if the voters do not agree, the node at which it would begin, and its deadline.
+    fallback: (Bytes, usize, u64),
+    /// With the voters, once the barrier is answered.
+    agreement: Option<(ReadAgreement, Vec<NodeId>)>,
+}
+
+impl<P: Simulated> World<P, Kv> {
+    /// The command that the gateway orders for this one: a barrier if it reads a range, and otherwise the same.
+    pub(super) fn begin_read(
+        &mut self,
+        c: usize,
+        (credential, command): (&Credential, Command),
+        node: usize,
+        deadline: u64,
+    ) -> Command {
+        let Some(range) = ReadAgreement::range_of(&command).cloned() else { return command };
+        let fallback = (Payload::Client(credential.clone(), command).to_bytes(), node, deadline);
+        self.workload.clients[c].reading = Some(GatewayRead { range, fallback, agreement: None });
+        Command { session: None, op: Op::Range(RangeRequest::only_revision()) }
+    }
+
+    /// Handles the answer to a client's command, which may be a barrier.
+    pub(super) fn on_reply(&mut self, c: usize, attempt: u64, answer: AttemptResult<Reply>) {
+        let (members, client) = (self.clients.members_of_gateway(), &mut self.workload.clients[c]);
+        let reading = client.reading.as_mut().filter(|_| client.attempt == attempt);
+        let (Some(read), AttemptResult::Reply(reply)) = (reading, &answer) else {
+            return self.on_answer(c, attempt, Some(answer));
+        };
+        let (Ok(barrier), Some((members, votes))) = (reply, members) else {
+            return self.continue_read(c, ReadStep::Order);
+        };
+        let mut order: Vec<_> = (0..members.len()).collect();
+        order.rotate_left(client.rng.below(members.len() as u64) as usize);
+        let small = *client.rng.pick(&[0, 100, Summary::SMALL]);
+        let (agreement, step) =
+            ReadAgreement::start(read.range.clone(), barrier.revision(), &order, votes, small);
+        read.agreement = Some((agreement, members));
+        self.continue_read(c, step);
+    }
+
+    /// A voter has read the range.
+    pub(super) fn on_summary(
+        &mut self,
+        (c, attempt): (usize, u64),
+        n: usize,
+        limit: usize,
+        answer: AttemptResult<Reply>,
+    ) {
+        let (node, client) = (&self.nodes[n], &mut self.workload.clients[c]);
+        let reading = client.reading.as_mut().filter(|_| client.attempt == attempt);
+        let Some((agreement, voters)) = reading.and_then(|read| read.agreement.as_mut()) else { return };
+        let Some(position) = voters.iter().position(|id| *id == node.id) else { return };
+        let mut reply = if let AttemptResult::Reply(reply) = answer { Some(reply) } else { None };
+        if node.is_lying() {
+            // The same lie for the same question, so adversaries collude.
+            let mut rng = Rng::new(self.plan.options.seed, attempt ^ (limit as u64) << 32);
+            reply = reply.and_then(|truth| lie(truth, &mut rng));
+        }
+        let is_late = client.rng.chance(200);
+        let step = agreement.on_answer(position, limit, reply.map(|reply| Summary::of(reply, limit)));
+        let late = (is_late && matches!(step, ReadStep::Ask(..))).then(|| agreement.on_late());
+        for step in [Some(step), late].into_iter().flatten() {
+            self.continue_read(c, step);
+        }
+    }
+
+    fn continue_read(&mut self, c: usize, step: ReadStep) {
+        let client = &mut self.workload.clients[c];
+        let (attempt, user) = (client.attempt, client.user);
+        match step {
+            ReadStep::Ask(asked, limit) => {
+                let Some((agreement, voters)) = client.reading.as_ref().and_then(|it| it.agreement.clone())
+                else {
+                    return;
+                };
+                for node in asked.into_iter().map(|position| voters[position].prev().0 as usize) {
+                    let read = Read {
+                        credential: self.credential(node, user, None),
+                        op: Op::Range(agreement.request().clone()),
+                    };
+                    let (caller, request) =
+                        (ReplyTo::Summary { client: c, attempt, limit }, ClientRequest::Linearizable(read));
+                    let at = self.now + self.workload.clients[c].delay();
+                    self.queue.at(at, SimEvent::Request { node, caller, request });
+                }
+            }
+            ReadStep::Done(reply) => self.on_answer(c, attempt, Some(AttemptResult::Reply(reply))),
+            ReadStep::Order => {
+                let Some(GatewayRead { fallback: (command, node, deadline), .. }) = client.reading.take()
+                else {
+                    return;
+                };
+                let caller = ReplyTo::Client { client: c, attempt };
+                self.call_replicas((ProcessKind::Gateway, node), caller, (command, true), deadline);
+            }
+        }
+    }
+}
+
+/// Changes a reply in one way, or not at all.
+fn lie(mut reply: Reply, rng: &mut Rng) -> Option<Reply> {
+    match (rng.below(10), &mut reply) {
+        (0, _) => return None,
+        (1, _) => reply = Err(KvError::ResultTooLarge),
+        (2, Ok(Response::Range(range))) => range.count += 1,
+        (3, Ok(Response::Range(range))) => range.more ^= true,
+        (4, Ok(Response::Range(range))) => drop(range.kvs.pop()),
+        (5, Ok(Response::Range(range))) => range.kvs.iter_mut().for_each(|kv| kv.version += 1),
+        _ => {}
+    }
+    Some(reply)
+}
