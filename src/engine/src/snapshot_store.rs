@@ -98,6 +98,8 @@ pub struct SnapshotStore<M: StateMachine> {
     /// A state that could not be saved because the disk was full.
     given_up: Option<KeptState>,
     receiving: Option<IncomingSnapshot<M>>,
+    /// Whether the last piece from a peer was refused because the disk was full.
+    lacks_room: bool,
     /// The snapshot on disk that each peer is reading. It stays readable after a newer one has replaced it.
     reading: BTreeMap<NodeId, PeerReader>,
 }
@@ -140,6 +142,7 @@ impl<M: StateMachine> SnapshotStore<M> {
             has_read: false,
             given_up: None,
             receiving: None,
+            lacks_room: false,
             reading: BTreeMap::new(),
         }
     }
@@ -163,10 +166,9 @@ impl<M: StateMachine> SnapshotStore<M> {
     pub fn size_after(&self, result: &SnapshotResult<M>) -> Option<SnapshotSize> {
         match result {
             SnapshotResult::Saved(_) | SnapshotResult::Received { .. } => Some(self.size()),
-            SnapshotResult::Full | SnapshotResult::Progress(InstallProgress::Failed { .. }) => {
-                Some(SnapshotSize::NO_ROOM)
-            }
-            SnapshotResult::Piece(_) | SnapshotResult::Progress(_) => None,
+            SnapshotResult::Full => Some(SnapshotSize::NO_ROOM),
+            SnapshotResult::Progress(_) => self.lacks_room.then_some(SnapshotSize::NO_ROOM),
+            SnapshotResult::Piece(_) => None,
         }
     }
 
@@ -322,12 +324,13 @@ impl<M: StateMachine> SnapshotStore<M> {
 
     fn receive(&mut self, install: Install) -> Result<Option<SnapshotResult<M>>, WalError> {
         let Install { piece, repair } = install;
+        self.lacks_room = false;
         let Some(data) = piece.data else { return Ok(None) };
         // The first piece starts over: a leader that sends it again does not know which pieces arrived before.
         if piece.number == 0
             && let Err(error) = self.begin_receiving(piece.meta.clone(), piece.peer)
         {
-            return failed(piece.meta.index, error);
+            return self.failed(piece.meta.index, error);
         }
         match self.receiving.as_mut() {
             Some(receiving) if receiving.meta == piece.meta => {
@@ -357,19 +360,22 @@ impl<M: StateMachine> SnapshotStore<M> {
                 return Ok(Some(invalid(index, receiving.from, &error)));
             }
             if let Err(error) = receiving.writer.put(number, data) {
-                return failed(index, error);
+                return self.failed(index, error);
             }
             receiving.next += 1;
         }
         if receiving.next == receiving.meta.pieces {
-            return Self::finish_receiving(receiving);
+            return self.finish_receiving(receiving);
         }
         let next = receiving.next;
         self.receiving = Some(receiving);
         Ok(Some(stored(index, next)))
     }
 
-    fn finish_receiving(receiving: IncomingSnapshot<M>) -> Result<Option<SnapshotResult<M>>, WalError> {
+    fn finish_receiving(
+        &mut self,
+        receiving: IncomingSnapshot<M>,
+    ) -> Result<Option<SnapshotResult<M>>, WalError> {
         let IncomingSnapshot { meta, from, writer, restore, repair, .. } = receiving;
         let state = match restore.finish() {
             Ok(state) => state,
@@ -377,7 +383,17 @@ impl<M: StateMachine> SnapshotStore<M> {
         };
         match writer.finish() {
             Ok(meta) => Ok(Some(SnapshotResult::Received { meta, state: Box::new(state), repair })),
-            Err(error) => failed(meta.index, error),
+            Err(error) => self.failed(meta.index, error),
+        }
+    }
+
+    /// If the disk is full or there is a newer snapshot, only the receiving ends. Any other error stops the node.
+    fn failed(&mut self, index: Index, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
+        self.lacks_room = error.shortage().is_some();
+        if self.lacks_room || matches!(error, WalError::StaleSnapshot { .. }) {
+            Ok(Some(SnapshotResult::Progress(InstallProgress::Failed { index, why: error.to_string() })))
+        } else {
+            Err(error)
         }
     }
 }
@@ -388,15 +404,6 @@ fn stored<M>(index: Index, next: u32) -> SnapshotResult<M> {
 
 fn invalid<M>(index: Index, from: NodeId, error: &RestoreError) -> SnapshotResult<M> {
     SnapshotResult::Progress(InstallProgress::Failed { index, why: format!("{error} (sent by node {from})") })
-}
-
-/// If the disk is full or there is a newer snapshot, only the receiving ends. Any other error stops the node.
-fn failed<M>(index: Index, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
-    if error.shortage().is_some() || matches!(error, WalError::StaleSnapshot { .. }) {
-        Ok(Some(SnapshotResult::Progress(InstallProgress::Failed { index, why: error.to_string() })))
-    } else {
-        Err(error)
-    }
 }
 
 /// Describes a snapshot that does not exist.
