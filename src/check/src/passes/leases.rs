@@ -77,7 +77,7 @@ impl LeaseEnds {
             return;
         }
         let lease = self.leases.entry(put.lease).or_default();
-        if matches!(operation.outcome, CallOutcome::Ok(_) | CallOutcome::Unknown(_)) {
+        if matches!(operation.outcome, CallOutcome::Ok(_)) || operation.outcome.is_uncertain() {
             lease.keys.insert(put.key.clone());
             lease.last = lease.last.max(revision);
             lease.invoked = lease.invoked.min(operation.invoked);
