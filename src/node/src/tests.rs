@@ -35,7 +35,7 @@ fn get() -> Read {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn under_bft_the_protocol_answers_and_reads_are_ordered() {
+async fn under_bft_the_protocol_answers_and_reads_take_no_slot() {
     let data = tempfile::tempdir().unwrap();
     let node = Node::<consensusctl_kv::Store>::start::<SingleNode>(config(&data, None)).unwrap();
     let handle = node.handle();
@@ -43,10 +43,9 @@ async fn under_bft_the_protocol_answers_and_reads_are_ordered() {
     let Ok(Response::Range(range)) = handle.read(get()).await.unwrap().reply else { panic!("no range") };
     assert_eq!(&range.kvs[0].value[..], b"v");
     let status = handle.status(false).await.unwrap();
-    assert_eq!((status.replica.applied, status.attack), (2, None), "the read took a slot");
+    assert_eq!((status.replica.applied, status.attack), (1, None), "only the put took a slot");
     let serializable = handle.read_serializable(get()).await.unwrap().reply;
     assert_eq!(serializable, Ok(Response::Range(range)));
-    assert_eq!(handle.status(false).await.unwrap().replica.applied, 2, "the serializable read took none");
     node.stop().await;
 }
 

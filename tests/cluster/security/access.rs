@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use consensusctl_client::proto::pb::session::SummarizeResponse;
+use consensusctl_coordination::Summary;
 use consensusctl_core::{Encode as _, NodeId};
 use consensusctl_kv::{
     Alarm, AlarmKind, AlarmOp, AuthOp, CompactionRequest, DeleteRangeRequest, KeyRange, KvError, LeaseOp, Op,
@@ -37,6 +39,7 @@ fn calls() -> Vec<Call> {
     let alarm = Alarm { kind: AlarmKind::NoSpace, member: NodeId(99) };
     let (auth, lease, no) = (|op| Some(Op::Auth(op)), |op| Some(Op::Lease(op)), || "none".to_owned());
     vec![
+        Call("SessionService/Summarize", "", json!({"range": STANDARD.encode(range.to_bytes()), "limit": 1000}), None),
         Call("KV/Range", "kv/range", json!({"key": key}), Some(Op::Range(range))),
         Call("KV/RangeStream", "", json!({"key": key}), None),
         Call("KV/Range", "kv/range", json!({"key": key, "serializable": true}), None),
@@ -207,6 +210,15 @@ impl Principal {
         let message = DynamicMessage::deserialize(method.input(), &body).unwrap();
         let answer = if name == "Watch/Watch" {
             self.grpc::<Watched>(method, message, path).await.map(|watched| watched.cancel_reason)
+        } else if name == "SessionService/Summarize" {
+            match self.grpc::<SummarizeResponse>(method, message, path).await {
+                // A gateway.
+                Err(status) if status.code() == tonic::Code::Unimplemented => return None,
+                answer => answer.map(|SummarizeResponse { summary, .. }| {
+                    let is_it = |error: &KvError| Summary::of(Err(*error), 1000).to_bytes() == summary;
+                    KvError::ALL.into_iter().find(is_it).map(|error| error.to_string()).unwrap_or_default()
+                }),
+            }
         } else {
             self.grpc::<()>(method, message, path).await.map(|()| String::new())
         };
@@ -304,7 +316,9 @@ fn is_denial(error: &str) -> bool {
 fn the_table_and_the_calls_here_cover_every_method_for_clients() {
     let is_for_clients = |method: &&MethodDescriptor| !method.full_name().starts_with("consensusctl.");
     let mut all: BTreeSet<_> = methods().iter().filter(is_for_clients).map(name_of).collect();
-    all.extend(["SessionService/Open", "Maintenance/Alarm (list)"].map(str::to_owned));
+    all.extend(
+        ["SessionService/Open", "SessionService/Summarize", "Maintenance/Alarm (list)"].map(str::to_owned),
+    );
     assert_eq!(table().into_keys().collect::<BTreeSet<_>>(), all);
     assert_eq!(calls().iter().map(|call| call.0.to_owned()).collect::<BTreeSet<_>>(), all);
 }

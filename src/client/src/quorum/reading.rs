@@ -16,6 +16,9 @@ use crate::proto::pb::session::{SummarizeRequest, SummarizeResponse};
 /// How long to wait for an answer before more replicas are asked.
 const PATIENCE: Duration = Duration::from_millis(500);
 
+/// One of so many reads asks all replicas at once. Otherwise, one that is slow, but not late, would be preferred forever.
+const ASK_ALL_EVERY: u32 = 32;
+
 /// The most bytes that an answer has besides the result.
 const FRAMING: usize = 128;
 
@@ -28,6 +31,12 @@ impl MemberEndpoints {
             ReadAgreement::start(range, revision, &order, voters.votes, Summary::SMALL);
         let (range, nonce, mut answers) =
             (read.request().to_bytes(), rand::random(), FuturesUnordered::new());
+        if let ReadStep::Ask(replicas, _) = &mut step
+            && rand::random_ratio(1, ASK_ALL_EVERY)
+            && let ReadStep::Ask(others, _) = read.on_late()
+        {
+            replicas.extend(others);
+        }
         let ask = |replica, limit: usize| {
             let request = SummarizeRequest { range: range.clone(), limit: limit as u64, nonce };
             let summary = self.summarize((&voters, replica), login, request);

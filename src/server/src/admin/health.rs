@@ -1,8 +1,8 @@
 //! Health checks for load balancers and supervisors: `/health` and `/version` over plain HTTP, in etcd's format, and
 //! gRPC's standard health service.
 //!
-//! A node or gateway is healthy if a linearizable read through it succeeds. This means that it is running, that there
-//! is a leader, and that a quorum responds.
+//! A node or gateway is healthy if a linearizable read through it succeeds. This means that it is running, and that a
+//! quorum responds.
 
 use std::time::Duration;
 

@@ -70,6 +70,9 @@ const MAX_UNITS: usize = 512;
 /// How many tasks may continue after their callers have given up. Each may hold a large request.
 const MAX_DETACHED: usize = 64;
 
+/// How many large results are handed to the thread that computes digests. It takes them in the order of their arrival.
+const MAX_DIGESTS: usize = 2;
+
 /// Executes the requests of the services, in the name of a caller.
 #[derive(Clone)]
 pub(crate) struct Backend {
@@ -84,6 +87,7 @@ pub(crate) struct Backend {
     local_queue: FairQueue,
     large: FairQueue,
     detached: FairQueue,
+    digests: FairQueue,
     /// The caller's flow; `None` for the operator and this process, whose requests do not wait for others.
     flow: Option<Flow>,
     /// What the requests of the caller's connection take.
@@ -108,6 +112,7 @@ impl Backend {
             local_queue,
             large: FairQueue::new(MAX_UNITS),
             detached: FairQueue::new(MAX_DETACHED),
+            digests: FairQueue::new(MAX_DIGESTS),
             flow: None,
             memory: None,
         }

@@ -68,17 +68,22 @@ impl SessionService for SessionHandler {
         let Upstream::Node(node) = backend.upstream() else {
             return Err(Status::unimplemented("only replicas summarize their results"));
         };
+        let flow = backend.flow().await?;
         let request = RangeRequest::from_bytes(range.clone()).map_err(|_| store_error(KvError::Malformed))?;
         let reply = match backend.query(Op::Range(request), range.len(), false, &metadata).await {
             Ok((response, _)) => Ok(response),
             Err(status) => Err(store_error_of(&status).ok_or(status)?),
         };
-        let is_large = matches!(&reply, Ok(kv::Response::Range(it)) if it.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>() > Summary::SMALL);
+        let kvs = if let Ok(kv::Response::Range(range)) = &reply { &range.kvs[..] } else { &[] };
+        // The keys and values are shared with the store.
+        let _held = backend.memory.as_ref().map(|memory| memory.hold(size_of_val(kvs)));
+        let bytes = kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
         let summarize = async move { Summary::of(reply, limit as usize).to_bytes() };
-        let summary = if is_large {
+        let summary = if bytes > Summary::SMALL {
+            let permit = backend.digests.acquire(&flow).await;
             // The task is cancelled if the caller gives up.
             let mut task = JoinSet::new();
-            task.spawn_on(summarize, DIGESTS.handle());
+            task.spawn_on(async move { (summarize.await, permit).0 }, DIGESTS.handle());
             task.join_next().await.and_then(Result::ok).ok_or_else(stopped)?
         } else {
             summarize.await
