@@ -247,7 +247,8 @@ impl Store {
                 self.alarm(AlarmOp::Raise(STORE_IS_FULL))
             }
             Maintenance::Quota(bytes) => {
-                self.quota.cast(member, bytes, needed);
+                self.quota.votes.insert(member, bytes);
+                self.quota.count(needed);
                 Ok(Response::Auth(AuthResponse { revision, result: AuthResult::Done }))
             }
             Maintenance::Raise(alarm) if self.config.trusts_nodes => self.alarm(AlarmOp::Raise(alarm)),
@@ -286,6 +287,7 @@ impl Store {
         self.votes.0.retain(|member, _| members.contains(member));
         self.quota.votes.retain(|member, _| members.contains(member));
         (self.config.members, self.config.expiry_votes) = (members.into(), expiry_votes);
+        self.quota.count(self.config.votes());
     }
 
     /// Executes one operation of an anonymous caller outside the order, for models and tests. [`Self::applied`] does

@@ -138,7 +138,8 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
         "# The same on every host of the cluster.\nname = {}\ncluster_id = {id:#018x}\nprotocol = {}\n{}",
         toml::Value::String(name.to_owned()),
         toml::Value::String(entry.name.to_owned()),
-        ClusterConfig::generated(entry).store_settings()
+        // The nodes choose the quota, because they run on other machines.
+        ClusterConfig { quota_bytes: None, ..ClusterConfig::generated(entry) }.store_settings()
     );
     let unsigned = |members: &[(u64, String)]| -> String {
         let section = |(id, address): &(u64, String)| {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use consensusctl_core::Time;
 
 /// How much of the history is kept. If there are several limits, the history is kept for as long as any of them asks
-/// for.
+/// for. But once the store has reached half of its quota, only the time counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HistoryLimits {
     /// The number of revisions.
@@ -33,12 +33,19 @@ impl AutoCompaction {
     }
 
     /// Returns the revision to compact at, if it is time to. Must be called regularly.
-    pub(crate) fn check(&mut self, now: Time, revision: i64, compacted: i64) -> Option<i64> {
-        let by_number = self.limits.revisions.map(|kept| {
-            let slack = (kept / u64::from(SLACK)).max(1) as i64;
-            let oldest = revision.saturating_sub_unsigned(kept);
-            if oldest - compacted.max(1) >= slack { oldest } else { 0 }
-        });
+    pub(crate) fn check(
+        &mut self,
+        now: Time,
+        revision: i64,
+        compacted: i64,
+        is_half_full: bool,
+    ) -> Option<i64> {
+        let by_number =
+            self.limits.revisions.filter(|_| !is_half_full || self.limits.time.is_none()).map(|kept| {
+                let slack = (kept / u64::from(SLACK)).max(1) as i64;
+                let oldest = revision.saturating_sub_unsigned(kept);
+                if oldest - compacted.max(1) >= slack { oldest } else { 0 }
+            });
         let by_time = self.limits.time.map(|time| self.reached_before(now, time, revision));
         let oldest = by_number.into_iter().chain(by_time).min()?;
         (oldest > compacted.max(1)).then_some(oldest)
@@ -68,11 +75,11 @@ mod tests {
     #[test]
     fn a_number_of_revisions_is_kept() {
         let mut auto = AutoCompaction::new(HistoryLimits { revisions: Some(100), time: None });
-        assert_eq!(auto.check(at(0), 100, -1), None);
-        assert_eq!(auto.check(at(0), 110, -1), None, "too few to be worth it");
-        assert_eq!(auto.check(at(0), 111, -1), Some(11));
-        assert_eq!(auto.check(at(0), 120, 11), None);
-        assert_eq!(auto.check(at(0), 121, 11), Some(21));
+        assert_eq!(auto.check(at(0), 100, -1, false), None);
+        assert_eq!(auto.check(at(0), 110, -1, false), None, "too few to be worth it");
+        assert_eq!(auto.check(at(0), 111, -1, false), Some(11));
+        assert_eq!(auto.check(at(0), 120, 11, false), None);
+        assert_eq!(auto.check(at(0), 121, 11, false), Some(21));
     }
 
     #[test]
@@ -80,19 +87,20 @@ mod tests {
         let limits = HistoryLimits { revisions: None, time: Some(Duration::from_secs(100)) };
         let mut auto = AutoCompaction::new(limits);
         let compactions: Vec<(u64, i64)> = (0..=130)
-            .filter_map(|second| Some((second, auto.check(at(second), 10 * second as i64, -1)?)))
+            .filter_map(|second| Some((second, auto.check(at(second), 10 * second as i64, -1, false)?)))
             .filter(|(second, _)| second % 10 == 0)
             .collect();
         assert_eq!(compactions, [(110, 100), (120, 200), (130, 300)], "after 100 s, as far as it is known");
-        assert_eq!(auto.check(at(131), 1310, 300), None, "nothing new is old enough");
+        assert_eq!(auto.check(at(131), 1310, 300, false), None, "nothing new is old enough");
     }
 
     #[test]
     fn the_more_generous_limit_counts() {
         let limits = HistoryLimits { revisions: Some(10), time: Some(Duration::from_secs(100)) };
         let mut auto = AutoCompaction::new(limits);
-        assert_eq!(auto.check(at(0), 50, -1), None);
-        assert_eq!(auto.check(at(100), 1000, -1), Some(50));
-        assert_eq!(auto.check(at(100), 55, -1), Some(45));
+        assert_eq!(auto.check(at(0), 50, -1, false), None);
+        assert_eq!(auto.check(at(100), 1000, -1, false), Some(50));
+        assert_eq!(auto.check(at(100), 55, -1, false), Some(45));
+        assert_eq!(auto.check(at(100), 55, -1, true), Some(50), "unless the quota is near");
     }
 }

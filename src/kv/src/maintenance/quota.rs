@@ -20,10 +20,9 @@ pub(crate) struct Quota {
 }
 
 impl Quota {
-    /// Records a vote. The quota becomes the lowest that `needed` members do not want to exceed, so fewer can neither
+    /// Counts the votes after they have changed. The quota becomes the lowest that `needed` members do not want to exceed, so fewer can neither
     /// lower it below what the others want, nor keep them from raising it.
-    pub(crate) fn cast(&mut self, member: NodeId, bytes: u64, needed: usize) {
-        self.votes.insert(member, bytes);
+    pub(crate) fn count(&mut self, needed: usize) {
         let mut votes: Vec<u64> = self.votes.values().copied().collect();
         votes.sort_unstable();
         self.bytes = votes.get(needed.saturating_sub(1)).copied().or(self.bytes);

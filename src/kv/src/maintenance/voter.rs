@@ -62,7 +62,8 @@ impl MaintenanceVoter {
     /// What to ask for now. Must be called regularly. `continues` is whether this member drives compactions to their
     /// end.
     pub fn next(&mut self, store: &Store, now: Time, wall: WallTime, continues: bool) -> Option<Maintenance> {
-        let due = self.compaction.check(now, store.revision(), store.compacted());
+        let is_half_full = store.quota().is_some_and(|quota| store.memory() > quota / 2);
+        let due = self.compaction.check(now, store.revision(), store.compacted(), is_half_full);
         let (vote, seconds) = (store.vote_of(self.member), wall.0 / 1000);
         // Votes from a time when it had other settings, or a wrong clock, must not add up with those of another
         // misconfigured member.
@@ -134,6 +135,15 @@ mod tests {
         maintain(&mut store, 4, None, WantedQuota::Default(5));
         maintain(&mut store, 1, None, WantedQuota::Default(7));
         assert_eq!([store.quota(), store.quota_of(NodeId(4)), store.quota_of(NodeId(1))], [Some(9000); 3]);
+    }
+
+    #[test]
+    fn the_votes_of_members_that_have_left_no_longer_limit_the_quota() {
+        let mut store =
+            after_maintenance(true, &[(None, 9000), (None, 9000), (None, 20_000), (None, 20_000)]);
+        assert_eq!(store.quota(), Some(9000));
+        store.change_members([2, 3, 4].map(NodeId).into(), 1);
+        assert_eq!(store.quota(), Some(20_000));
     }
 
     #[test]

@@ -104,6 +104,13 @@ impl Model {
         self.quota_votes.retain(|voter, _| members.contains(voter));
         let expiry_votes = if trusts_nodes { 1 } else { members.len().div_ceil(3) };
         self.config = StoreConfig { members: members.into(), expiry_votes, trusts_nodes, ..self.config };
+        self.count_quota_votes();
+    }
+
+    fn count_quota_votes(&mut self) {
+        let votes = || self.quota_votes.values().copied();
+        let is_agreed = |quota: &u64| votes().filter(|vote| vote <= quota).count() > self.faulty();
+        self.quota = votes().filter(is_agreed).min().or(self.quota);
     }
 
     /// The store becomes the first state of a new cluster: see [`Store::for_new_cluster`](crate::Store::for_new_cluster).
@@ -293,9 +300,7 @@ impl Model {
             }
             Maintenance::Quota(bytes) => {
                 self.quota_votes.insert(member, bytes);
-                let votes = || self.quota_votes.values().copied();
-                let is_agreed = |quota: &u64| votes().filter(|vote| vote <= quota).count() > self.faulty();
-                self.quota = votes().filter(is_agreed).min().or(self.quota);
+                self.count_quota_votes();
                 done
             }
             Maintenance::Raise(alarm) => {

@@ -61,7 +61,9 @@ impl Keepers {
                 let was_reached =
                     |kept| self.revisions.iter().any(|(at, it)| *it >= before && now.since(*at) >= kept);
                 (history.revisions.is_some() || history.time.is_some())
-                    && history.revisions.is_none_or(|kept| before + kept as i64 <= store.revision())
+                    && (history.revisions.is_none_or(|kept| before + kept as i64 <= store.revision())
+                        || history.time.is_some()
+                            && store.quota().is_some_and(|quota| 2 * store.memory() > quota))
                     && history.time.is_none_or(was_reached)
             }
             Maintenance::Quota(bytes) => bytes == self.limits.quota,
