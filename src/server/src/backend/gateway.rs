@@ -17,7 +17,7 @@ use consensusctl_client::Client;
 use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_core::NodeId;
-use consensusctl_kv::{AuthOp, Command, Op, Renewal, Token};
+use consensusctl_kv::{AuthOp, Command, KvError, Op, Renewal, Token};
 use consensusctl_node::Member;
 use consensusctl_telemetry::Histogram;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -94,7 +94,13 @@ impl Gateway {
         let began = Instant::now();
         // Each scrape of the metrics causes a shared read, which must not count as a request.
         let counts = command.op != Op::Auth(AuthOp::Status);
-        let reply = client.unwrap_or(&self.0.config.client).execute(command).await.map_err(client_error)?;
+        let client = client.unwrap_or(&self.0.config.client);
+        let read = command.op.is_read_only().then(|| command.clone());
+        let mut reply = client.execute(command).await.map_err(client_error)?;
+        // Other reads have used up the room of its slot. The first of each slot succeeds.
+        while let (Err(KvError::SlotResultsTooLarge), Some(read)) = (&reply, &read) {
+            reply = client.execute(read.clone()).await.map_err(client_error)?;
+        }
         if counts {
             self.0.requests.add(began.elapsed());
         }

@@ -26,6 +26,7 @@ use axum::http::{HeaderMap, HeaderName, StatusCode, request};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use bytes::{Buf as _, BufMut as _, Bytes};
+use consensusctl_client::proto::ONE_PAGE;
 use consensusctl_client::proto::pb::DESCRIPTORS;
 use prost_reflect::prost::{Message as _, decode_length_delimiter};
 use prost_reflect::{
@@ -189,7 +190,9 @@ impl Method {
             (Translations { queue: self.translations.clone(), connection }, self.descriptor.clone());
         let requests = translations.run(body, move |body| from_json(&method, &body)).await?;
         let requests = tokio_stream::iter(split(requests));
-        let request = tonic::Request::from_parts(metadata_of(&headers), extensions, requests);
+        let mut request = tonic::Request::from_parts(metadata_of(&headers), extensions, requests);
+        // A result of several pages would exceed the largest response.
+        request.metadata_mut().insert(ONE_PAGE, tonic::metadata::MetadataValue::from_static("1"));
         let service = self.descriptor.parent_service().full_name();
         let path = format!("/{service}/{}", self.descriptor.name());
         let path = path.parse().map_err(|_| Status::internal(format!("{path} is not a valid path")))?;
