@@ -2,7 +2,7 @@
 
 use consensusctl_core::{Index, Input, ReadId};
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, REQUEST_TIMEOUT};
 
 fn read(cluster: &mut Cluster, id: u64) {
     cluster.handle(id, Input::Read(vec![ReadId(1)]));
@@ -48,6 +48,6 @@ fn without_a_quorum_a_read_is_rejected() {
     let mut cluster = Cluster::new(4);
     (3..=4).for_each(|id| cluster.crash(id));
     read(&mut cluster, 2);
-    cluster.wait_until("the read ends", |cluster| !cluster.node(2).reads.is_empty());
+    cluster.advance(REQUEST_TIMEOUT.as_millis() as u64 + 1000);
     assert!(cluster.node(2).reads[0].1.is_err());
 }
