@@ -159,7 +159,9 @@ pub use protocol::log::{ReadRecords, RecordRequest, Recovered, SnapshotSize};
 pub use protocol::message::*;
 pub use protocol::pressure::{Pressure, Shortage};
 pub use protocol::salvage::{Incomplete, Remains};
-pub use protocol::snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece};
+pub use protocol::snapshot::{
+    Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece, StoredAction,
+};
 pub use protocol::status::{
     Conviction, LostCommit, PeerStatus, Receiving, Role, Status, Suspicion, TraceEvent,
 };

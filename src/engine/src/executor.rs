@@ -9,7 +9,7 @@ use std::sync::Arc;
 use consensusctl_core::machine::Observer;
 use consensusctl_core::{
     Committed, Configuration, Digest, Epoch, FaultModel, Index, NodeId, Outcome, Proposal, ReadId, RequestId,
-    RequestStatus, SnapshotMeta, State, StateMachine, Ticket, probe,
+    RequestStatus, SnapshotMeta, SnapshotSize, State, StateMachine, Ticket, probe,
 };
 
 use crate::dedup::{ApplyResult, apply_slot};
@@ -25,6 +25,8 @@ pub enum ExecutorWork<M: StateMachine> {
     Read { id: ReadId, read: M::Query, at: Index },
     /// Take a checkpoint at this index, the last one executed: compute the digest of the state, and keep the state.
     Checkpoint(Index),
+    /// Give the current state to the snapshot store, to compare it with a snapshot that is being received.
+    Compare,
     /// Do the next step of [unfinished](Executed::unfinished) work.
     Continue,
     /// Look up the status of these requests in the client table.
@@ -113,6 +115,8 @@ pub struct Executor<M: StateMachine> {
     checkpoint: Option<Checkpoint<M>>,
     /// Whether an [`ExecutorWork::Continue`] is queued.
     will_continue: bool,
+    /// The largest size of the state since the snapshot store was last told that it has shrunk, in bytes.
+    largest: usize,
 }
 
 /// The state at a checkpoint, before it has a digest.
@@ -133,6 +137,7 @@ impl<M: StateMachine> Executor<M> {
         piece_bytes: usize,
     ) -> Self {
         Self {
+            largest: state.size_hint(),
             state,
             fault_model,
             repaired: false,
@@ -155,6 +160,10 @@ impl<M: StateMachine> Executor<M> {
                 self.reads.insert((at, id), read);
             }
             ExecutorWork::Checkpoint(index) => self.checkpoint(index, done),
+            ExecutorWork::Compare => {
+                done.snapshot_store
+                    .push(SnapshotWork::Compare(M::snapshot(&mut self.state, self.piece_bytes)));
+            }
             ExecutorWork::Continue => self.step(done),
             ExecutorWork::RequestStatus(ids) => {
                 done.request_statuses
@@ -240,6 +249,12 @@ impl<M: StateMachine> Executor<M> {
     fn moved(&mut self, done: &mut Executed<M>) {
         let applied = self.state.applied;
         done.applied = Some(applied);
+        let bytes = self.state.size_hint();
+        self.largest = self.largest.max(bytes);
+        if bytes < self.largest / 2 {
+            self.largest = bytes;
+            done.snapshot_store.push(SnapshotWork::Shrunk(applied, SnapshotSize(bytes.max(1))));
+        }
         let later = self.reads.split_off(&(applied.next(), ReadId::ZERO));
         for ((_, id), read) in std::mem::replace(&mut self.reads, later) {
             self.read(id, read, done);

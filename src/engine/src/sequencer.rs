@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use consensusctl_core::{
     Attack, Decode, Encode, Index, Input, InstallProgress, Lsn, NodeId, Output, Pressure, Protocol, ReadId,
-    Receiving, RecordRequest, RejectReason, Rejection, SnapshotPiece, SnapshotSize, StateMachine, Status,
-    Ticket, Time,
+    Receiving, RecordRequest, RejectReason, Rejection, Shortage, SnapshotPiece, SnapshotSize, StateMachine,
+    Status, StoredAction, Ticket, Time,
 };
 
 use crate::executor::{ExecutorWork, Installed};
@@ -164,7 +164,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
             Event::Input(Input::Durable(lsn)) => self.on_durable(lsn, effects),
             Event::Input(Input::Storage(disk)) => {
                 self.disk = disk;
-                if matches!(disk, Pressure::Full(_)) {
+                if disk == Pressure::Full(Shortage::Disk) {
                     self.handle(now, Input::SnapshotSize(SnapshotSize::NO_ROOM), effects);
                 }
                 return self.update_pressure(effects);
@@ -300,6 +300,11 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
         effects.snapshot_store.extend(self.out.save.take().map(SnapshotWork::Save));
         effects.snapshot_store.extend(self.out.release.take().map(SnapshotWork::Release));
         effects.snapshot_store.extend(self.out.pieces.drain(..).map(SnapshotWork::Read));
+        match self.out.stored.take() {
+            Some(StoredAction::Compare) => effects.execute.push(ExecutorWork::Compare),
+            Some(StoredAction::Abandon) => effects.snapshot_store.push(SnapshotWork::Abandon),
+            None => {}
+        }
         for install in self.out.install.drain(..) {
             count_piece(&mut self.receiving, &install.piece);
             effects.snapshot_store.push(SnapshotWork::Receive(install));

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use consensusctl_core::machine::{Restore, RestoreError, Snapshot};
 use consensusctl_core::{
     Configuration, Digest, Epoch, FaultModel, Index, Install, InstallProgress, NodeId, PieceRequest, Release,
-    SnapshotMeta, SnapshotPiece, SnapshotSize, State, StateMachine,
+    Shortage, SnapshotMeta, SnapshotPiece, SnapshotSize, State, StateMachine, probe,
 };
 use consensusctl_wal::{SnapshotReader, SnapshotWriter, Snapshots, WalError};
 
@@ -36,6 +36,12 @@ pub enum SnapshotWork {
     Read(PieceRequest),
     /// Store a piece that a peer sent.
     Receive(Install),
+    /// Report what the snapshot that is being received shares with this state, and complete its pieces from that.
+    Compare(Arc<dyn Snapshot>),
+    /// Discard what was received.
+    Abandon,
+    /// The state at this index has lost half of its size.
+    Shrunk(Index, SnapshotSize),
 }
 
 /// A state kept in memory. It shares data with the current state, so it takes up only as much memory as has been
@@ -78,6 +84,8 @@ pub enum SnapshotResult<M> {
     Received { meta: SnapshotMeta, state: Box<State<M>>, repair: bool },
     /// The disk is full. Saving the snapshot was abandoned until the next [`SnapshotStore::retry`].
     Full,
+    /// The [size](SnapshotStore::size) has fallen.
+    Shrunk,
 }
 
 /// Writes, reads and receives snapshots.
@@ -98,7 +106,12 @@ pub struct SnapshotStore<M: StateMachine> {
     /// A state that could not be saved because the disk was full.
     given_up: Option<KeptState>,
     receiving: Option<IncomingSnapshot<M>>,
-    /// Whether the last piece from a peer was refused because the disk was full.
+    /// The state from which the pieces of the snapshot at an index are completed. It stays the same if their transfer
+    /// starts again, because the peers were told what it has.
+    compared: Option<(Index, Arc<dyn Snapshot>)>,
+    /// The size of the state at an index after the newest snapshot, if it has shrunk.
+    shrunk: Option<(Index, SnapshotSize)>,
+    /// Whether the last step has failed because the disk was full.
     lacks_room: bool,
     /// The snapshot on disk that each peer is reading. It stays readable after a newer one has replaced it.
     reading: BTreeMap<NodeId, PeerReader>,
@@ -125,6 +138,8 @@ struct IncomingSnapshot<M: StateMachine> {
     from: NodeId,
     writer: SnapshotWriter,
     restore: M::Restore,
+    /// Piece 0, once it is verified.
+    manifest: Option<Bytes>,
     repair: bool,
     next: u32,
 }
@@ -142,6 +157,8 @@ impl<M: StateMachine> SnapshotStore<M> {
             has_read: false,
             given_up: None,
             receiving: None,
+            compared: None,
+            shrunk: None,
             lacks_room: false,
             reading: BTreeMap::new(),
         }
@@ -157,17 +174,22 @@ impl<M: StateMachine> SnapshotStore<M> {
         self.snapshots.newest()
     }
 
-    /// The size of the newest durable snapshot.
+    /// The size of the newest durable snapshot, or that of a later state which is much smaller.
     pub fn size(&self) -> SnapshotSize {
-        self.snapshots.size()
+        let is_later = |index| self.newest().is_some_and(|newest| newest.index < index);
+        let shrunk = self.shrunk.filter(|(index, _)| is_later(*index));
+        shrunk.map_or(self.snapshots.size(), |(_, size)| size.min(self.snapshots.size()))
     }
 
     /// The size to report to the protocol before a result, if any.
     pub fn size_after(&self, result: &SnapshotResult<M>) -> Option<SnapshotSize> {
         match result {
-            SnapshotResult::Saved(_) | SnapshotResult::Received { .. } => Some(self.size()),
-            SnapshotResult::Full => Some(SnapshotSize::NO_ROOM),
-            SnapshotResult::Progress(_) => self.lacks_room.then_some(SnapshotSize::NO_ROOM),
+            SnapshotResult::Saved(_) | SnapshotResult::Received { .. } | SnapshotResult::Shrunk => {
+                Some(self.size())
+            }
+            SnapshotResult::Full | SnapshotResult::Progress(_) => {
+                self.lacks_room.then_some(SnapshotSize::NO_ROOM)
+            }
             SnapshotResult::Piece(_) => None,
         }
     }
@@ -190,7 +212,10 @@ impl<M: StateMachine> SnapshotStore<M> {
 
     /// Whether the next [`step`](Self::step) neither reads nor writes a piece, and so takes no time worth mentioning.
     pub fn is_next_quick(&self) -> bool {
-        !matches!(self.waiting.front(), None | Some(SnapshotWork::Read(_) | SnapshotWork::Receive(_)))
+        !matches!(
+            self.waiting.front(),
+            None | Some(SnapshotWork::Read(_) | SnapshotWork::Receive(_) | SnapshotWork::Compare(_))
+        )
     }
 
     /// Tries again to save a snapshot that failed because the disk was full, unless a newer one is waiting.
@@ -207,6 +232,7 @@ impl<M: StateMachine> SnapshotStore<M> {
     /// Does one unit of work. Queued work comes first, then the next piece of this replica's own snapshot. Reads for
     /// peers alternate with it: otherwise, the log would grow without limit during long transfers.
     pub fn step(&mut self) -> Result<Option<SnapshotResult<M>>, WalError> {
+        self.lacks_room = false;
         let is_saving = self.saving.is_some() || self.to_save.is_some();
         if is_saving && self.has_read && matches!(self.waiting.front(), Some(SnapshotWork::Read(_))) {
             return self.save();
@@ -222,9 +248,17 @@ impl<M: StateMachine> SnapshotStore<M> {
             Some(SnapshotWork::Discard) => self.kept.clear(),
             Some(SnapshotWork::Read(request)) => {
                 self.has_read = true;
-                return self.read(request).map(Some);
+                return self.read(&request).map(Some);
             }
             Some(SnapshotWork::Receive(install)) => return self.receive(install),
+            Some(SnapshotWork::Compare(own)) => return Ok(self.compare(own)),
+            Some(SnapshotWork::Abandon) => (self.receiving, self.compared) = (None, None),
+            Some(SnapshotWork::Shrunk(index, size)) => {
+                let before = self.size();
+                self.shrunk = Some((index, size));
+                probe!("a state has become much smaller than its snapshot", if self.size() < before);
+                return Ok((self.size() < before).then_some(SnapshotResult::Shrunk));
+            }
             None => return self.save(),
         }
         Ok(None)
@@ -284,14 +318,18 @@ impl<M: StateMachine> SnapshotStore<M> {
         if error.shortage().is_none() {
             return Err(error);
         }
+        self.lacks_room = error.shortage() == Some(Shortage::Disk);
+        // An older snapshot takes space for as long as it is open.
+        let newest = self.newest();
+        self.reading.retain(|_, reading| Some(reading.snapshot.meta()) == newest.as_ref());
         self.given_up = Some(kept);
         Ok(Some(SnapshotResult::Full))
     }
 
     /// Reads a piece of a kept state, or of the newest snapshot on disk if the state is not kept.
-    fn read(&mut self, request: PieceRequest) -> Result<SnapshotResult<M>, WalError> {
+    fn read(&mut self, request: &PieceRequest) -> Result<SnapshotResult<M>, WalError> {
         let (meta, data) = match self.kept.get(&request.index) {
-            Some(kept) => (kept.meta(), kept.snapshot.piece(request.number)),
+            Some(kept) => (kept.meta(), kept.snapshot.piece_without(request.number, &request.shared)),
             None => match self.read_from_disk(request) {
                 // The peer will request the piece again.
                 Err(error) if error.shortage().is_some() => (missing(request.index), None),
@@ -301,7 +339,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         Ok(SnapshotResult::Piece(SnapshotPiece { peer: request.to, meta, number: request.number, data }))
     }
 
-    fn read_from_disk(&mut self, request: PieceRequest) -> Result<(SnapshotMeta, Option<Bytes>), WalError> {
+    fn read_from_disk(&mut self, request: &PieceRequest) -> Result<(SnapshotMeta, Option<Bytes>), WalError> {
         let of = |snapshot: &SnapshotReader| snapshot.meta().index == request.index;
         if !self.reading.get(&request.to).is_some_and(|reading| of(&reading.snapshot)) {
             let open = self.reading.values().map(|reading| &reading.snapshot).find(|snapshot| of(snapshot));
@@ -324,7 +362,6 @@ impl<M: StateMachine> SnapshotStore<M> {
 
     fn receive(&mut self, install: Install) -> Result<Option<SnapshotResult<M>>, WalError> {
         let Install { piece, repair } = install;
-        self.lacks_room = false;
         let Some(data) = piece.data else { return Ok(None) };
         // The first piece starts over: a leader that sends it again does not know which pieces arrived before.
         if piece.number == 0
@@ -336,18 +373,29 @@ impl<M: StateMachine> SnapshotStore<M> {
             Some(receiving) if receiving.meta == piece.meta => {
                 receiving.from = piece.peer;
                 receiving.repair = repair;
+                let own = self.compared.as_ref().filter(|_| piece.number > 0);
+                let data = own.map_or_else(|| data.clone(), |(_, own)| own.complete(data.clone()));
                 self.store_piece(piece.number, &data)
             }
             _ => Ok(Some(stored(piece.meta.index, 0))),
         }
     }
 
+    fn compare(&mut self, own: Arc<dyn Snapshot>) -> Option<SnapshotResult<M>> {
+        let receiving = self.receiving.as_ref()?;
+        let (index, manifest) = (receiving.meta.index, receiving.manifest.clone()?);
+        let parts = self.compared.get_or_insert((index, own)).1.shared_with(manifest);
+        Some(SnapshotResult::Progress(InstallProgress::Shared { index, parts }))
+    }
+
     fn begin_receiving(&mut self, meta: SnapshotMeta, from: NodeId) -> Result<(), WalError> {
         self.receiving = None;
+        self.compared.take_if(|(index, _)| *index != meta.index);
         let writer = self.snapshots.begin(meta.clone())?;
         let empty = State::new(self.empty.clone(), &meta.configuration, self.fault_model);
         let restore = M::restore(empty, meta.index, meta.digest);
-        self.receiving = Some(IncomingSnapshot { meta, from, writer, restore, repair: false, next: 0 });
+        self.receiving =
+            Some(IncomingSnapshot { meta, from, writer, restore, manifest: None, repair: false, next: 0 });
         Ok(())
     }
 
@@ -362,6 +410,7 @@ impl<M: StateMachine> SnapshotStore<M> {
             if let Err(error) = receiving.writer.put(number, data) {
                 return self.failed(index, error);
             }
+            receiving.manifest.get_or_insert_with(|| data.clone());
             receiving.next += 1;
         }
         if receiving.next == receiving.meta.pieces {
@@ -377,6 +426,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         receiving: IncomingSnapshot<M>,
     ) -> Result<Option<SnapshotResult<M>>, WalError> {
         let IncomingSnapshot { meta, from, writer, restore, repair, .. } = receiving;
+        self.compared = None;
         let state = match restore.finish() {
             Ok(state) => state,
             Err(error) => return Ok(Some(invalid(meta.index, from, &error))),
@@ -389,8 +439,8 @@ impl<M: StateMachine> SnapshotStore<M> {
 
     /// If the disk is full or there is a newer snapshot, only the receiving ends. Any other error stops the node.
     fn failed(&mut self, index: Index, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
-        self.lacks_room = error.shortage().is_some();
-        if self.lacks_room || matches!(error, WalError::StaleSnapshot { .. }) {
+        self.lacks_room = error.shortage() == Some(Shortage::Disk);
+        if error.shortage().is_some() || matches!(error, WalError::StaleSnapshot { .. }) {
             Ok(Some(SnapshotResult::Progress(InstallProgress::Failed { index, why: error.to_string() })))
         } else {
             Err(error)

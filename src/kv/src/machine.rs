@@ -67,6 +67,10 @@ impl StateMachine for Store {
         self.mvcc.continue_compaction(self.config.compacted_after_slot());
     }
 
+    fn size_hint(&self) -> usize {
+        self.memory() as usize
+    }
+
     fn is_slow(read: &Read) -> bool {
         !read.op.reads_one_key()
     }

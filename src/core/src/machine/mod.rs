@@ -33,7 +33,7 @@ pub use clients::{
 pub use hasher::Hasher;
 pub use reply_cache::{Lookup, ReplyCache, ReplyLimits};
 pub use simple::SimpleStateMachine;
-pub use snapshot::{MAX_PIECE_BYTES, PIECE_BYTES, Restore, RestoreError, Snapshot};
+pub use snapshot::{MAX_PIECE_BYTES, MAX_SHARED_BYTES, PIECE_BYTES, Restore, RestoreError, Snapshot};
 
 use crate::{Configuration, Decode, Digest, Encode, FaultModel, Index, Proposal};
 
@@ -83,6 +83,11 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
 
     /// Called after the commands of each slot.
     fn end_slot(&mut self) {}
+
+    /// The approximate size of the state in bytes; 0 if it is not known. When it falls, the log is shortened.
+    fn size_hint(&self) -> usize {
+        0
+    }
 
     /// Whether a query may take long. It is then answered from a clone, on another thread.
     fn is_slow(_query: &Self::Query) -> bool {

@@ -15,6 +15,9 @@ pub const PIECE_BYTES: usize = 1024 * 1024;
 /// refuse larger pieces than this.
 pub const MAX_PIECE_BYTES: usize = 2 * 1024 * 1024;
 
+/// The maximum size of what [`Snapshot::shared_with`] returns.
+pub const MAX_SHARED_BYTES: usize = 512;
+
 /// A [`State`] that no longer changes, in pieces. Another thread writes or sends them while the replica continues.
 pub trait Snapshot: Debug + Send + Sync {
     /// The last slot that the state includes.
@@ -28,6 +31,22 @@ pub trait Snapshot: Debug + Send + Sync {
 
     /// Returns a piece of at most [`MAX_PIECE_BYTES`]; `None` if it does not exist.
     fn piece(&self, number: u32) -> Option<Bytes>;
+
+    /// Which parts this state shares with the one whose piece 0 is `manifest`, in at most [`MAX_SHARED_BYTES`]. A
+    /// replica that has this state need not fetch them (TOCS §5.3.2).
+    fn shared_with(&self, _manifest: Bytes) -> Bytes {
+        Bytes::new()
+    }
+
+    /// A piece for a peer that claims to have the `shared` parts, which may be left out.
+    fn piece_without(&self, number: u32, _shared: &[u8]) -> Option<Bytes> {
+        self.piece(number)
+    }
+
+    /// Fills in from this state what a peer has left out of a piece. The result is as untrusted as the piece.
+    fn complete(&self, piece: Bytes) -> Bytes {
+        piece
+    }
 }
 
 /// Builds a state from the pieces of a snapshot, which come in order, but may come from a Byzantine replica. Each piece

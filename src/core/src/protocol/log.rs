@@ -13,7 +13,8 @@ use super::snapshot::SnapshotMeta;
 use crate::{Lsn, NodeId};
 
 /// The size of the newest durable snapshot in bytes; zero if there is none. The limits of the log are in proportion to
-/// it, so that a write costs the same whatever the size of the state (Ongaro's dissertation, §5.1.2).
+/// it, so that a write costs the same whatever the size of the state (Ongaro's dissertation, §5.1.2). Once the state has
+/// lost half of its size, that size is reported instead, until the next snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotSize(pub usize);
 

@@ -22,7 +22,7 @@ use pressure::Pressure;
 use salvage::{Incomplete, Remains};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece};
+use snapshot::{Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece, StoredAction};
 use status::{Status, TraceEvent};
 use vocabulary::Vocabulary;
 
@@ -429,6 +429,8 @@ pub struct Output<M, R> {
     pub pieces: Vec<PieceRequest>,
     /// Pieces of a peer's snapshot to store. After the last one, the snapshot replaces the state.
     pub install: Vec<Install>,
+    /// What to do with the pieces that were stored before this output.
+    pub stored: Option<StoredAction>,
     /// Events for traces. Only rare ones, such as role changes and refusals.
     pub trace: Vec<TraceEvent>,
 }
@@ -452,6 +454,7 @@ impl<M, R> Default for Output<M, R> {
             release: None,
             pieces: Vec::new(),
             install: Vec::new(),
+            stored: None,
             trace: Vec::new(),
         }
     }

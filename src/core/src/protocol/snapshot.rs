@@ -41,7 +41,7 @@ pub struct SnapshotMeta {
 }
 
 /// A request to read a piece, to send it to a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PieceRequest {
     /// The peer that it is for. Returned with the piece.
     pub to: NodeId,
@@ -49,6 +49,8 @@ pub struct PieceRequest {
     pub index: Index,
     /// From 0, which is the manifest.
     pub number: u32,
+    /// The parts that the peer has already; empty for none.
+    pub shared: Bytes,
 }
 
 /// A piece of a snapshot, on its way to or from a peer.
@@ -73,12 +75,24 @@ pub struct Install {
     pub repair: bool,
 }
 
+/// What to do with a snapshot of which some pieces are stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoredAction {
+    /// Find out which parts it shares with the current state. Its other pieces may then leave these out.
+    Compare,
+    /// Discard it.
+    Abandon,
+}
+
 /// The progress of a snapshot that is being received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum InstallProgress {
     /// All pieces below `next` of the snapshot at `index` are stored.
     Stored { index: Index, next: u32 },
+    /// The answer to [`StoredAction::Compare`]: the snapshot at `index` shares these `parts` with this
+    /// replica's state.
+    Shared { index: Index, parts: Bytes },
     /// The snapshot is complete, verified and durable, and has replaced the replicated state.
     Done(SnapshotMeta),
     /// The snapshot at `index` could not be stored or does not match its digest. The received pieces are discarded.

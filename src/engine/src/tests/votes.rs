@@ -89,7 +89,7 @@ impl Replica {
     }
 
     fn read(&mut self, index: u64, number: u32) -> SnapshotPiece {
-        let request = PieceRequest { to: NodeId(2), index: Index(index), number };
+        let request = PieceRequest { to: NodeId(2), index: Index(index), number, shared: Bytes::new() };
         match self.snapshot_store(SnapshotWork::Read(request)).pop() {
             Some(SnapshotResult::Piece(piece)) => piece,
             other => panic!("{other:?}"),

@@ -7,8 +7,8 @@
 use std::ops::Range;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use consensusctl_core::machine::TablePartId;
-use consensusctl_core::{Digest, Encode, State, probe, put_bytes};
+use consensusctl_core::machine::{MAX_PIECE_BYTES, TablePartId};
+use consensusctl_core::{Decode, Digest, Encode, Reader, State, probe, put_bytes};
 
 use crate::mvcc::bucket::{BLOCK, Bucket, BucketSlot, HashPrefix};
 use crate::mvcc::history::History;
@@ -54,21 +54,37 @@ struct SlotRange {
 }
 
 /// The nodes of each piece after the manifest.
-#[derive(Debug)]
-pub(crate) struct Layout(Vec<Piece>);
-
 #[derive(Debug, Default)]
-struct Piece {
+pub(crate) struct Layout {
+    /// Those of buckets come last, in the order of the buckets.
     nodes: Vec<PieceNode>,
+    pieces: Vec<Piece>,
+}
+
+#[derive(Debug)]
+struct Piece {
+    nodes: Range<usize>,
     /// The approximate size of `nodes`.
     bytes: usize,
 }
+
+/// A part of an abridged piece.
+#[derive(Debug, Encode, Decode)]
+enum Fragment {
+    /// Bytes of the piece.
+    Literal(Bytes),
+    /// The node at a position among those of a bucket that the receiver has, too.
+    Shared { bucket: u32, position: u32 },
+}
+
+/// What an abridged piece begins with, in place of the number of its nodes.
+const ABRIDGED: u32 = 0;
 
 impl Layout {
     /// Splits a store into pieces of about `bytes`. A piece is larger only if it contains a single version or part that
     /// is.
     pub(crate) fn of(store: &State<Store>, bytes: usize) -> Self {
-        let mut builder = LayoutBuilder { limit: bytes, pieces: Vec::new(), piece: Piece::default() };
+        let mut builder = LayoutBuilder { limit: bytes, layout: Self::default() };
         for (part, weight) in store.clients.parts() {
             builder.add(PieceNode::Clients(part), weight);
         }
@@ -79,39 +95,92 @@ impl Layout {
             builder.add(PieceNode::Leases(number), weight);
         }
         store.mvcc.tree.filled_buckets().for_each(|(number, bucket)| builder.add_bucket(number, bucket));
-        builder.finish()
+        builder.layout
     }
 
     /// The number of pieces after the manifest.
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.pieces.len()
     }
 
     /// Encodes a piece of `store`, which must be the store of this layout. Piece 0 is the first after the manifest.
     pub(crate) fn encode(&self, store: &State<Store>, number: usize) -> Option<Bytes> {
-        let Piece { nodes, bytes } = self.0.get(number)?;
+        let Piece { nodes, bytes } = self.pieces.get(number)?;
         let mut buf = BytesMut::with_capacity(bytes + bytes / 8);
         buf.put_u32_le(nodes.len() as u32);
-        for node in nodes {
+        for node in &self.nodes[nodes.clone()] {
             node.encode(store, &mut buf);
         }
         Some(buf.freeze())
+    }
+
+    /// The same without the content of the buckets that the receiver has.
+    pub(crate) fn abridge(
+        &self,
+        store: &State<Store>,
+        number: usize,
+        has: impl Fn(u32) -> bool,
+    ) -> Option<Bytes> {
+        let nodes = self.pieces.get(number)?.nodes.clone();
+        let shared = |at: usize| self.nodes[at].bucket().filter(|bucket| has(*bucket));
+        if nodes.clone().all(|at| shared(at).is_none()) {
+            return self.encode(store, number);
+        }
+        let (mut fragments, mut literal) = (Vec::new(), BytesMut::new());
+        literal.put_u32_le(nodes.len() as u32);
+        for at in nodes {
+            let Some(bucket) = shared(at) else {
+                self.nodes[at].encode(store, &mut literal);
+                continue;
+            };
+            fragments.extend((!literal.is_empty()).then(|| Fragment::Literal(literal.split().freeze())));
+            fragments.push(Fragment::Shared { bucket, position: (at - self.first_of(bucket)) as u32 });
+        }
+        fragments.push(Fragment::Literal(literal.freeze()));
+        probe!(Bft, "a piece leaves out buckets that its receiver has");
+        Some((ABRIDGED, fragments).to_bytes())
+    }
+
+    /// Undoes [`abridge`](Self::abridge) with the buckets of `store`. Returns `None` if the piece is not abridged, or is
+    /// invalid.
+    pub(crate) fn complete(&self, store: &State<Store>, piece: Bytes) -> Option<Bytes> {
+        let mut reader = Reader::new(piece);
+        reader.u32().ok().filter(|first| *first == ABRIDGED)?;
+        let (fragments, mut buf) = (reader.list().ok()?, BytesMut::new());
+        reader.finish().ok()?;
+        for fragment in fragments {
+            match fragment {
+                Fragment::Literal(bytes) => buf.put_slice(&bytes),
+                Fragment::Shared { bucket, position } => {
+                    self.nodes[self.first_of(bucket)..].get(position as usize)?.encode(store, &mut buf);
+                }
+            }
+            if buf.len() > MAX_PIECE_BYTES {
+                return None;
+            }
+        }
+        Some(buf.freeze())
+    }
+
+    /// Where the nodes of a bucket begin.
+    fn first_of(&self, bucket: u32) -> usize {
+        self.nodes.partition_point(|node| node.bucket() < Some(bucket))
     }
 }
 
 struct LayoutBuilder {
     limit: usize,
-    pieces: Vec<Piece>,
-    piece: Piece,
+    layout: Layout,
 }
 
 impl LayoutBuilder {
     fn add(&mut self, node: PieceNode, weight: usize) {
-        if self.piece.bytes + weight > self.limit && !self.piece.nodes.is_empty() {
-            self.pieces.push(std::mem::take(&mut self.piece));
+        let Layout { nodes, pieces } = &mut self.layout;
+        match pieces.last_mut().filter(|piece| piece.bytes + weight <= self.limit) {
+            Some(piece) => (piece.nodes.end, piece.bytes) = (piece.nodes.end + 1, piece.bytes + weight),
+            None => pieces.push(Piece { nodes: nodes.len()..nodes.len() + 1, bytes: weight }),
         }
-        self.piece.nodes.push(node);
-        self.piece.bytes += weight;
+        nodes.push(node);
     }
 
     /// Adds a bucket's blocks, the last one first.
@@ -147,13 +216,6 @@ impl LayoutBuilder {
             end = start;
         }
     }
-
-    fn finish(mut self) -> Layout {
-        if !self.piece.nodes.is_empty() {
-            self.pieces.push(self.piece);
-        }
-        Layout(self.pieces)
-    }
 }
 
 /// Returns the first version of each run, the oldest run first. Runs are filled from the newest version on, up to
@@ -185,6 +247,13 @@ fn chains_at(history: &History, starts: &[usize]) -> Vec<Option<Digest>> {
 }
 
 impl PieceNode {
+    fn bucket(&self) -> Option<u32> {
+        match self {
+            Self::Clients(_) | Self::Sessions(_) | Self::Leases(_) => None,
+            Self::Block(place, _) | Self::Outline(place, _) | Self::Run { place, .. } => Some(place.bucket),
+        }
+    }
+
     fn encode(&self, store: &State<Store>, buf: &mut BytesMut) {
         match self {
             Self::Clients(part) => store.clients.encode_part(*part, buf),

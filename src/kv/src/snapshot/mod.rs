@@ -30,6 +30,9 @@
 //!      8     a section of sessions
 //! ```
 //!
+//! On its way to a replica that has some of the buckets, a piece may be *abridged*: `u32 0 | list of fragments`, each of
+//! which is either bytes of the piece, or names a node of such a bucket. The receiver completes it before it checks it.
+//!
 //! This module and `store` import each other, because a command can pin a snapshot, which is then a part of the state.
 
 mod bootstrap;
@@ -41,7 +44,7 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
-use consensusctl_core::machine::{ClientTable, Snapshot};
+use consensusctl_core::machine::{ClientTable, MAX_SHARED_BYTES, Snapshot};
 use consensusctl_core::{Decode, DecodeError, Digest, Encode, Index, Reader, State};
 use layout::Layout;
 
@@ -62,6 +65,8 @@ pub(crate) const FORMAT: u32 = 9;
 /// The versions that are read, because backups have them. Format 8 lacks the quota. Format 7 also lacks the validity of
 /// tokens, the votes, and the owners of sessions. A state without these has the same digest in all.
 pub(crate) const READABLE_FORMATS: RangeInclusive<u32> = 7..=FORMAT;
+
+const _: () = assert!(BUCKETS / 8 <= MAX_SHARED_BYTES);
 
 /// A state that no longer changes.
 #[derive(Debug)]
@@ -112,6 +117,30 @@ impl Snapshot for StoreSnapshot {
             None => Some(self.manifest().to_bytes()),
             Some(number) => self.layout().encode(&self.store, number),
         }
+    }
+
+    /// A bit for each bucket. The other sections change with almost every command.
+    fn shared_with(&self, manifest: Bytes) -> Bytes {
+        let Ok(Manifest { buckets, .. }) = Manifest::from_bytes(manifest) else { return Bytes::new() };
+        let mut bits = [0_u8; BUCKETS / 8];
+        for (number, bucket) in self.store.mvcc.tree.filled_buckets() {
+            bits[number as usize / 8] |=
+                u8::from(buckets.get(&number) == Some(bucket.digest())) << (number % 8);
+        }
+        Bytes::copy_from_slice(&bits)
+    }
+
+    fn piece_without(&self, number: u32, shared: &[u8]) -> Option<Bytes> {
+        let has =
+            |bucket: u32| shared.get(bucket as usize / 8).is_some_and(|bits| bits >> (bucket % 8) & 1 == 1);
+        match (number as usize).checked_sub(1) {
+            None => self.piece(number),
+            Some(number) => self.layout().abridge(&self.store, number, has),
+        }
+    }
+
+    fn complete(&self, piece: Bytes) -> Bytes {
+        self.layout().complete(&self.store, piece.clone()).unwrap_or(piece)
     }
 }
 

@@ -91,6 +91,24 @@ proptest! {
     }
 
     #[test]
+    fn abridged_pieces_are_completed_from_an_older_state(
+        before in generate::ops(40),
+        after in generate::ops(5),
+        piece_bytes in piece_sizes(),
+    ) {
+        let mut store = populated_store(FaultModel::Byzantine, &before);
+        let old = crate::Store::snapshot(&mut store, piece_bytes);
+        for op in &after {
+            drop(store.execute(op));
+        }
+        let new = crate::Store::snapshot(&mut store, piece_bytes);
+        let shared = old.shared_with(new.piece(0).unwrap());
+        for number in 1..new.pieces() {
+            prop_assert_eq!(Some(old.complete(new.piece_without(number, &shared).unwrap())), new.piece(number));
+        }
+    }
+
+    #[test]
     fn a_piece_with_any_changed_byte_is_refused(
         ops in generate::ops(40),
         fault_model in fault_models(),
@@ -300,4 +318,26 @@ fn missing_pieces_and_pieces_of_another_state_are_refused() {
     )
     .finish()
     .unwrap_err();
+}
+
+#[test]
+fn a_replica_that_lacks_one_write_is_sent_little_more_than_its_bucket() {
+    let mut store = slow(FaultModel::Byzantine);
+    let mut write_and_snapshot = |keys: std::ops::Range<u32>| {
+        for key in keys {
+            let (key, value) = (key.to_string().into(), vec![0; 4096].into());
+            store.execute(&Op::Put(PutRequest { key, value, ..PutRequest::default() })).unwrap();
+        }
+        crate::Store::snapshot(&mut store, PIECE_BYTES)
+    };
+    let (old, new) = (write_and_snapshot(0..1000), write_and_snapshot(0..1));
+    let shared = old.shared_with(new.piece(0).unwrap());
+    let sent: usize = (1..new.pieces()).map(|number| new.piece_without(number, &shared).unwrap().len()).sum();
+    assert!((2 * 4096..8 * 4096).contains(&sent), "{sent} bytes");
+    // One node, named so often that no piece could hold it.
+    let node = (1_u8, (0_u32, 0_u32)).to_bytes();
+    let bomb = Bytes::from([(0_u32, 1000_u32).to_bytes().to_vec(), node.repeat(1000)].concat());
+    assert_eq!(old.complete(bomb.clone()), bomb);
+    let once = Bytes::from([(0_u32, 1_u32).to_bytes(), node].concat());
+    assert!(old.complete(once).len() > 4096);
 }

@@ -403,6 +403,7 @@ fn report_snapshot<P: Protocol, M: StateMachine>(
             // If the apply thread has ended, there is no state to replace.
             let _ = apply.send(ToApply::Work { work, replies: Vec::new() });
         }
+        SnapshotResult::Shrunk => {}
         SnapshotResult::Full => {
             context.counters.snapshot_lacks_space.store(true, Ordering::Relaxed);
             tracing::warn!(target: crate::STORAGE, "there is no space for the snapshot: it will be retried");

@@ -221,11 +221,13 @@ pub struct FetchBatch {
 }
 
 /// Requests a piece of the state at a stable checkpoint.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FetchState {
     pub sequence: Sequence,
     /// The number of the piece, from 0, which is the manifest.
     pub number: u32,
+    /// The parts of that state which the sender [has already](consensusctl_core::machine::Snapshot::shared_with).
+    pub shared: Bytes,
 }
 
 /// A piece of the state. It is not signed, because its digest proves it.

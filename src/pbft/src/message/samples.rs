@@ -205,8 +205,11 @@ pub(crate) fn message() -> impl Strategy<Value = Message> {
         (sequence(), digest())
             .prop_map(|(sequence, digest)| Message::FetchBatch(FetchBatch { sequence, digest })),
         (sequence(), batch()).prop_map(|(sequence, batch)| Message::Batch { sequence, batch }),
-        (sequence(), any::<u32>())
-            .prop_map(|(sequence, number)| Message::FetchState(FetchState { sequence, number })),
+        (sequence(), any::<u32>()).prop_map(|(sequence, number)| Message::FetchState(FetchState {
+            sequence,
+            number,
+            shared: vec![1; number as usize % 3].into()
+        })),
         state().prop_map(Message::State),
         evidence().prop_map(Message::Evidence),
         sequence().prop_map(|after| Message::FetchMembers(FetchMembers { after })),

@@ -168,8 +168,8 @@ impl consensusctl_core::Message for Message {
                 | Self::FetchBatch(_)
                 | Self::FetchMembers(_)
                 | Self::Read(_)
-                | Self::ReadReport(_)
-                | Self::FetchState(_) => 0,
+                | Self::ReadReport(_) => 0,
+                Self::FetchState(fetch) => fetch.shared.len(),
             }
     }
 

@@ -114,7 +114,7 @@ fn the_encoding_is_pinned() {
         Message::Status(signed(status)),
         Message::FetchBatch(FetchBatch { sequence, digest }),
         Message::Batch { sequence, batch: batch.clone() },
-        Message::FetchState(FetchState { sequence, number: 14 }),
+        Message::FetchState(FetchState { sequence, number: 14, shared: "s".into() }),
         Message::State(State { sequence, pieces: 15, number: 16, data: Some("d".into()) }),
         Message::Evidence(Evidence::pair(statements[0].clone(), statements[1].clone())),
         Message::FetchMembers(FetchMembers { after: sequence }),
@@ -133,5 +133,5 @@ fn the_encoding_is_pinned() {
         Record::Members(config_certificate),
     ];
     let digests = [encoding_digest(&statements), encoding_digest(&messages), encoding_digest(&records)];
-    assert_eq!(digests, ["154e643ab838e113", "5b299226d41b84f3", "c38d9af57de4bc3b"]);
+    assert_eq!(digests, ["154e643ab838e113", "a59ab9a78ce46f27", "c38d9af57de4bc3b"]);
 }

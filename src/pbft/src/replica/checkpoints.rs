@@ -93,14 +93,12 @@ impl Replica {
     /// behind.
     pub(super) fn trim_log(&mut self, out: &mut Out) {
         let last = self.last_unneeded();
-        if last <= self.ctx.disk.archive.base() {
-            return;
+        if self.ctx.disk.written_again == Lsn::ZERO && self.checkpoints.saved() > Sequence::ZERO {
+            // After a restart, the log keeps all that it has, and it is not known where the view and the proofs are.
+            self.retain_needed(out);
+        } else if last > self.ctx.disk.archive.base() {
+            out.retain_from = Some(self.ctx.disk.forget(last));
         }
-        if self.ctx.disk.written_again == Lsn::ZERO {
-            // After a restart, it is not known where the view and the proofs are.
-            return self.retain_needed(out);
-        }
-        out.retain_from = Some(self.ctx.disk.forget(last));
     }
 
     /// The last slot that the log need not keep: the saved state covers it, it is before the tail, and no other replica

@@ -69,6 +69,9 @@ impl Replica {
                 let next = self.transfer.on_stored(index.into(), next, &self.ctx, out);
                 self.continue_transfer(next, out);
             }
+            InstallProgress::Shared { index, parts } => {
+                self.transfer.on_shared(index.into(), parts, &self.ctx, out);
+            }
             InstallProgress::Failed { index, why: _ } => {
                 if let Some(source) = self.transfer.on_install_failed(index.into(), &self.ctx) {
                     probe!("a replica has received a wrong state");
@@ -101,14 +104,14 @@ impl Replica {
 /// The pieces of this replica's own state.
 impl Replica {
     pub(super) fn on_fetch_state(&mut self, from: NodeId, fetch: FetchState, out: &mut Out) -> Handled {
-        let FetchState { sequence, number } = fetch;
+        let FetchState { sequence, number, shared } = fetch;
         if !self.checkpoints.holds(sequence) {
             self.peers.count_refusal(from)?;
             let state = State { sequence, pieces: 0, number, data: None };
             self.ctx.send(from, Message::State(state), Lsn::ZERO, out);
         } else if self.ctx.is_peer(from) {
             self.peers.begin_piece(from)?;
-            out.pieces.push(PieceRequest { to: from, index: Index(sequence.0), number });
+            out.pieces.push(PieceRequest { to: from, index: Index(sequence.0), number, shared });
         }
         Ok(())
     }

@@ -5,6 +5,10 @@
 //! piece is checked as soon as it arrives, so a wrong one is detected immediately. A replica also repairs its own state
 //! this way when that turns out to be wrong.
 //!
+//! Once it has the manifest, the replica compares it with its own state, and the other pieces leave out the parts that
+//! are the same (TOCS §5.3.2). A repair does not do that, and neither does a transfer after a wrong piece: the fault may
+//! be in this replica's own state.
+//!
 //! Under load, a new checkpoint may become stable every second, and a large state takes longer than that. So a transfer
 //! that has started continues: the replica's STATUS names the state, and the others keep it, and what was ordered after
 //! it, within limits ([`peers`](super::peers)). If they do not, the transfer starts again with the newest
@@ -15,7 +19,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use consensusctl_core::text::counted;
 use consensusctl_core::{
-    Configuration, Digest, Index, Install, Lsn, NodeId, SnapshotMeta, SnapshotPiece, Time, TraceEvent,
+    Configuration, Digest, Index, Install, Lsn, NodeId, SnapshotMeta, SnapshotPiece, StoredAction, Time,
+    TraceEvent,
 };
 
 use super::context::{Context, Out};
@@ -41,7 +46,8 @@ const BYTES_PER_GAP_INTERVAL: usize = 128 << 20;
 /// The part of the gap that messages must fill during each wait, or one full answer to a STATUS if that is less. If a
 /// Byzantine replica sends one slot after another, this replica fetches the state instead.
 const GAP_PART: u64 = 8;
-/// How often the wait may start again, so that such a replica cannot feed this one just fast enough for ever.
+/// How often the wait may start again before the gap has shrunk by a quarter, so that such a replica cannot feed this
+/// one just fast enough for ever.
 const GAP_WAITS: u32 = 32;
 
 /// What happens to the pieces that the store already has when another replica is asked.
@@ -67,6 +73,11 @@ pub(crate) struct Situation {
 }
 
 impl Situation {
+    /// The number of slots up to the last stable checkpoint that are not executed.
+    fn gap(&self) -> u64 {
+        self.stable.0.saturating_sub(self.executed.0)
+    }
+
     /// Whether the messages since slot `before` was executed have filled enough of the gap to wait for more.
     fn fills_the_gap(&self, before: Sequence) -> bool {
         let (filled, gap) = (self.executed.0 - before.0, self.stable.0.saturating_sub(before.0));
@@ -141,8 +152,11 @@ struct Transfer {
     too_slow: usize,
     /// While the transfer is waiting for messages that may fill the gap: the slot executed so far.
     waiting: Option<Sequence>,
-    /// How often that wait has started again.
+    /// How often that wait has started again since the gap was `gap` slots.
     waits: u32,
+    gap: u64,
+    /// The parts that this replica has already; `None` until it has compared its state with the manifest.
+    shared: Option<Bytes>,
 }
 
 impl Transfer {
@@ -282,6 +296,8 @@ impl StateTransfer {
             too_slow: 0,
             waiting: waits.then_some(at.executed),
             waits: 0,
+            gap: at.gap(),
+            shared: repair.then(Bytes::new),
         });
         self.on_timer(at, ctx, out)
     }
@@ -293,6 +309,9 @@ impl StateTransfer {
         if at.executed >= at.stable && !transfer.repair {
             self.current = None; // The missing messages have arrived.
             return Next::Wait;
+        }
+        if at.gap() < transfer.gap - transfer.gap / 4 {
+            (transfer.waits, transfer.gap) = (0, at.gap());
         }
         if transfer.waits < GAP_WAITS && transfer.waiting.is_some_and(|before| at.fills_the_gap(before)) {
             transfer.waits += 1;
@@ -341,7 +360,11 @@ impl StateTransfer {
             None => 1, // The manifest.
         };
         for number in transfer.next..end {
-            let fetch = FetchState { sequence: transfer.sequence, number };
+            let fetch = FetchState {
+                sequence: transfer.sequence,
+                number,
+                shared: transfer.shared.clone().unwrap_or_default(),
+            };
             ctx.send(transfer.source, Message::FetchState(fetch), Lsn::ZERO, out);
         }
         transfer.next = transfer.next.max(end);
@@ -374,7 +397,10 @@ impl StateTransfer {
             let deadline = after(transfer.patience, ctx);
             (transfer.deadline, transfer.refusals) = (deadline.min(transfer.turn), 0);
             transfer.hand_over(pieces, ctx, out);
-            self.ask_for_pieces(ctx, out);
+            // If the comparison takes too long, the next source is asked for whole pieces.
+            if number > 0 || transfer.shared.is_some() {
+                self.ask_for_pieces(ctx, out);
+            }
         }
         Ok(())
     }
@@ -406,7 +432,23 @@ impl StateTransfer {
         if self.current.as_ref().is_some_and(lost) {
             return self.ask_next_source(StoredPieces::Lost, ctx, out);
         }
+        if next == 1 && self.uncompared(sequence).is_some() {
+            out.stored = Some(StoredAction::Compare);
+        }
         Next::Wait
+    }
+
+    /// The state that is being fetched shares these parts with this replica's own.
+    pub(crate) fn on_shared(&mut self, sequence: Sequence, parts: Bytes, ctx: &Context, out: &mut Out) {
+        if let Some(transfer) = self.uncompared(sequence) {
+            transfer.shared = Some(parts);
+            self.ask_for_pieces(ctx, out);
+        }
+    }
+
+    /// The transfer of this state, if it has its manifest, and waits for the comparison.
+    fn uncompared(&mut self, sequence: Sequence) -> Option<&mut Transfer> {
+        self.current.as_mut().filter(|it| it.sequence == sequence && it.handed > 0 && it.shared.is_none())
     }
 
     /// The store cannot install the state. Pauses for a status interval before asking the next replica, because the
@@ -415,6 +457,7 @@ impl StateTransfer {
         let transfer = self.current.as_mut().filter(|transfer| transfer.sequence == sequence)?;
         (transfer.pieces, transfer.next, transfer.handed) = (None, 0, 0);
         transfer.arrived.clear();
+        transfer.shared.iter_mut().for_each(Bytes::clear);
         transfer.deadline = after(1, ctx);
         Some(transfer.source)
     }
@@ -430,6 +473,7 @@ impl StateTransfer {
             !transfer.repair && !transfer.is_complete() && transfer.sequence <= executed
         };
         if let Some(transfer) = self.current.take_if(unneeded) {
+            out.stored = Some(StoredAction::Abandon);
             out.trace.push(TraceEvent::Noted {
                 what: "no longer needs a state",
                 index: Index(transfer.sequence.0),

@@ -275,9 +275,18 @@ impl Cluster {
         let node = self.node_mut(id);
         let Some(pbft) = &mut node.pbft else { return };
         let mut out = Output::default();
+        let stored = if let Input::Install(InstallProgress::Stored { index, .. }) = input {
+            Some(index)
+        } else {
+            None
+        };
         pbft.handle(now, input, &mut out);
-        let barrier = out.barrier;
+        let (barrier, compared) =
+            (out.barrier, stored.filter(|_| out.stored == Some(consensusctl_core::StoredAction::Compare)));
         self.carry_out(id, out);
+        if let Some(index) = compared {
+            self.handle(id, Input::Install(InstallProgress::Shared { index, parts: "shared".into() }));
+        }
         if barrier {
             self.propose(id, "");
         }
@@ -320,7 +329,7 @@ impl Cluster {
                 .collect();
             self.report(id, Input::RequestStatuses(known));
         }
-        out.pieces.into_iter().for_each(|request| self.read_piece(id, request));
+        out.pieces.into_iter().for_each(|request| self.read_piece(id, &request));
         out.install.into_iter().for_each(|install| self.store_piece(id, install));
         out.read_records.into_iter().for_each(|request| self.read_records(id, request));
     }
@@ -393,8 +402,8 @@ impl Cluster {
         self.handle(id, Input::Saved(meta));
     }
 
-    fn read_piece(&mut self, id: u64, request: PieceRequest) {
-        let PieceRequest { to, index, number } = request;
+    fn read_piece(&mut self, id: u64, request: &PieceRequest) {
+        let PieceRequest { to, index, number, .. } = *request;
         let node = self.node(id);
         let saved = node.saved.as_ref().filter(|(meta, _)| meta.index == index).map(|(_, state)| state);
         let digest = node.kept.get(&index).or(saved).map(Store::digest).filter(|_| !node.forgets);

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 
+use bytes::Bytes;
 use consensusctl_core::{Input, SnapshotSize};
 
 use super::cluster::{Cluster, PIECES};
@@ -144,7 +145,7 @@ fn only_a_limited_number_of_queries_is_answered() {
     let answers = cluster.network.iter().filter(|envelope| matches!(envelope.message, Message::Batch { .. }));
     assert_eq!(answers.count(), 128);
     for _ in 0..1000 {
-        let fetch = FetchState { sequence: super::cluster::sequence(4), number: 0 };
+        let fetch = FetchState { sequence: super::cluster::sequence(4), number: 0, shared: Bytes::new() };
         cluster.inject(2, 1, Message::FetchState(fetch));
     }
     let answers = cluster.network.iter().filter(|envelope| matches!(envelope.message, Message::State(_)));

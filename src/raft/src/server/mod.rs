@@ -133,6 +133,8 @@ pub(crate) struct Snapshots {
     pub(crate) receiving: Option<IncomingSnapshot>,
     /// Recovery discarded the log, and the reset must be written to disk before the next entry.
     pub(crate) reset_pending: bool,
+    /// Whether the log on disk has not been told since the start which records it may drop.
+    pub(crate) retention_pending: bool,
 }
 
 impl Raft {

@@ -1,9 +1,10 @@
 //! Snapshots: taking them, compacting the log, and sending and receiving them in pieces (§7, Diss. §5).
 
+use bytes::Bytes;
 use consensusctl_core::text::counted;
 use consensusctl_core::{
-    Index, Install, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece, Time,
-    TraceEvent, probe,
+    Index, Install, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece, StoredAction,
+    Time, TraceEvent, probe,
 };
 
 use super::leader::Leading;
@@ -132,6 +133,9 @@ impl Server {
             probe!("a server has crashed between a snapshot and the reset of its log");
             self.reset_log(self.log.base_index(), self.log.base_term(), out);
         }
+        if std::mem::take(&mut self.snapshots.retention_pending) {
+            self.retain_needed(out);
+        }
     }
 
     /// Discards the log, in memory and on disk, and continues after `index`.
@@ -192,7 +196,12 @@ impl Leading<'_> {
         let Some(sending) = self.sending(to) else { return };
         let limit = sending.next.saturating_add(window).min(sending.meta.pieces);
         while sending.asked < limit && sending.reading < window {
-            out.pieces.push(PieceRequest { to, index: sending.meta.index, number: sending.asked });
+            out.pieces.push(PieceRequest {
+                to,
+                index: sending.meta.index,
+                number: sending.asked,
+                shared: Bytes::new(),
+            });
             (sending.asked, sending.reading) = (sending.asked + 1, sending.reading + 1);
         }
     }
@@ -312,6 +321,7 @@ impl Raft {
     pub(crate) fn on_install(&mut self, progress: InstallProgress, out: &mut Out) {
         match progress {
             InstallProgress::Stored { index, next } => self.server.on_stored(index, next, out),
+            InstallProgress::Shared { .. } => {}
             InstallProgress::Done(meta) => self.on_installed(meta, out),
             InstallProgress::Failed { index, .. } => self.server.on_install_failed(index, out),
         }
@@ -434,6 +444,7 @@ impl Server {
     /// Gives up an incomplete snapshot, because it is no longer needed or no longer arrives.
     pub(crate) fn abandon_receiving(&mut self, out: &mut Out) {
         if let Some(receiving) = self.snapshots.receiving.take_if(|receiving| !receiving.is_complete()) {
+            out.stored = Some(StoredAction::Abandon);
             out.trace.push(TraceEvent::Noted {
                 what: "gave up receiving a snapshot",
                 index: receiving.meta.index,

@@ -400,7 +400,7 @@ impl<P: Simulated> Step<'_, P> {
                 Some(SnapshotResult::Received { meta, state, repair }) => {
                     self.execute(ExecutorWork::Replace { meta, state, repair })?;
                 }
-                Some(SnapshotResult::Full) | None => {}
+                Some(SnapshotResult::Full | SnapshotResult::Shrunk) | None => {}
             }
         }
         Ok(())

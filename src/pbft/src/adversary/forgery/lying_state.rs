@@ -92,7 +92,7 @@ impl AttackStrategy for LyingState {
 
     /// Sends pieces that do not exist. The replica itself would not answer these requests.
     fn observe(&mut self, me: &FaultyReplica, from: NodeId, message: &Message, out: &mut Outbox) {
-        let Message::FetchState(FetchState { sequence, number }) = *message else { return };
+        let Message::FetchState(FetchState { sequence, number, .. }) = *message else { return };
         let beyond = |(at, pieces, _): &&(Sequence, u32, Bytes)| *at == sequence && number >= *pieces;
         let data = match TransferFault::of(me, sequence.0, from) {
             TransferFault::Endless if number > 0 => Bytes::from(vec![0; MADE_UP]),

@@ -167,7 +167,7 @@ fn a_state_is_wrong_endless_late_or_gone() {
         if state.pieces > 3 {
             endless += 1;
             let mut answers = Vec::new();
-            let fetch = FetchState { sequence: Sequence(sequence), number: 777 };
+            let fetch = FetchState { sequence: Sequence(sequence), number: 777, shared: Bytes::new() };
             byzantine.observe(NodeId(2), &Message::FetchState(fetch), &mut answers);
             assert!(matches!(
                 &answers[..],

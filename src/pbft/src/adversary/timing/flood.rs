@@ -52,7 +52,7 @@ impl Flood {
                 Message::Request(me.sign(Request { client: replica, incarnation, time, commands }))
             }
             1 => Message::FetchBatch(FetchBatch { sequence, digest }),
-            2 => Message::FetchState(FetchState { sequence, number: 0 }),
+            2 => Message::FetchState(FetchState { sequence, number: 0, shared: Bytes::new() }),
             3 => Message::Status(me.sign(Status {
                 view,
                 active: true,

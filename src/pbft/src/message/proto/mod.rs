@@ -159,7 +159,7 @@ impl Wire for Pbft {
             }
             Lane::Response(FETCH_BATCH) => unpack::batch(pb::FetchBatchResponse::decode(buf)?)?,
             Lane::Request(FETCH_STATE) => {
-                Message::FetchState(unpack::fetch_state(&pb::FetchStateRequest::decode(buf)?))
+                Message::FetchState(unpack::fetch_state(pb::FetchStateRequest::decode(buf)?))
             }
             Lane::Response(FETCH_STATE) => {
                 Message::State(unpack::state(pb::FetchStateResponse::decode(buf)?))

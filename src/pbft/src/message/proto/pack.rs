@@ -157,7 +157,7 @@ pub(super) fn batch(sequence: Sequence, batch: Batch) -> pb::FetchBatchResponse 
 }
 
 pub(super) fn fetch_state(fetch: &FetchState) -> pb::FetchStateRequest {
-    pb::FetchStateRequest { sequence: fetch.sequence.0, number: fetch.number }
+    pb::FetchStateRequest { sequence: fetch.sequence.0, number: fetch.number, shared: fetch.shared.clone() }
 }
 
 pub(super) fn state(state: State) -> pb::FetchStateResponse {

@@ -167,8 +167,8 @@ pub(super) fn batch(message: pb::FetchBatchResponse) -> Result<Message, Malforme
     Ok(Message::Batch { sequence: Sequence(message.sequence), batch: requests(message.batch)? })
 }
 
-pub(super) fn fetch_state(message: &pb::FetchStateRequest) -> FetchState {
-    FetchState { sequence: Sequence(message.sequence), number: message.number }
+pub(super) fn fetch_state(message: pb::FetchStateRequest) -> FetchState {
+    FetchState { sequence: Sequence(message.sequence), number: message.number, shared: message.shared }
 }
 
 pub(super) fn state(message: pb::FetchStateResponse) -> State {

@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use consensusctl_core::machine::MAX_SHARED_BYTES;
 use consensusctl_core::{Message as _, NodeId, Refused};
 
 use super::certificate::{Validated, check_pre_prepare, check_slot, require};
@@ -162,6 +163,9 @@ impl Checker {
             Message::Batch { sequence, batch } => {
                 check_slot(*sequence)?;
                 self.check_fetched(*sequence, batch)?;
+            }
+            Message::FetchState(fetch) if fetch.shared.len() > MAX_SHARED_BYTES => {
+                Err("it lists more parts than a state has")?;
             }
             Message::FetchState(fetch) => check_slot(fetch.sequence)?,
             Message::State(state) => check_state(state)?,

@@ -213,7 +213,9 @@ fn replies_statuses_and_fetches() {
     assert_eq!(state(1, Some(Bytes::new())), Ok(()));
     assert_eq!(state(2, Some(Bytes::new())), Err("there is no such piece"));
     assert_eq!(state(2, None), Ok(()));
-    let fetch_state = |sequence| FetchState { sequence: Sequence(sequence), number: 0 };
+    let fetch_state = |sequence| FetchState { sequence: Sequence(sequence), number: 0, shared: Bytes::new() };
+    let too_much = FetchState { shared: vec![0; 513].into(), ..fetch_state(8) };
+    assert_eq!(verdict(1, Message::FetchState(too_much)), Err("it lists more parts than a state has"));
     assert_eq!(verdict(1, Message::FetchState(fetch_state(8))), Ok(()));
     assert!(verdict(1, Message::FetchState(fetch_state(0))).is_err());
     let fetch_batch = FetchBatch { sequence: Sequence::ZERO, digest: digest() };

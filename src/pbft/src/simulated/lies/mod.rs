@@ -10,6 +10,7 @@ mod views;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use consensusctl_core::machine::MAX_SHARED_BYTES;
 use consensusctl_core::simulation::{Lie, LieSetup};
 use consensusctl_core::{Digest, NodeId, Outcome};
 
@@ -166,7 +167,12 @@ impl Forger<'_> {
                     .concat()
             }
             Message::FetchState(fetch) => {
-                nested(no_slots, |sequence| Message::FetchState(FetchState { sequence, ..*fetch }))
+                let mut lies = nested(no_slots, |sequence| FetchState { sequence, ..fetch.clone() });
+                lies.push((
+                    "too many shared parts",
+                    FetchState { shared: vec![0; MAX_SHARED_BYTES + 1].into(), ..fetch.clone() },
+                ));
+                nested(lies, Message::FetchState)
             }
             Message::State(state) => {
                 let mut lies = nested(no_slots, |sequence| State { sequence, ..state.clone() });

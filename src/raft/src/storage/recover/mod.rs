@@ -95,6 +95,7 @@ pub(crate) fn recover(
         election,
         clients,
         snapshots: Snapshots {
+            retention_pending: snapshot.is_some(),
             newest: snapshot,
             size: snapshot_size,
             compact_to: Index::ZERO,

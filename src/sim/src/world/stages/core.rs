@@ -404,6 +404,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
             ExecutorWork::Checkpoint(_)
             | ExecutorWork::Continue
+            | ExecutorWork::Compare
             | ExecutorWork::RequestStatus(_)
             | ExecutorWork::Replace { .. } => Ok(()),
         }

@@ -91,6 +91,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 });
                 self.give_executor(n, ExecutorWork::Replace { meta, state, repair });
             }
+            SnapshotResult::Shrunk => {}
             SnapshotResult::Full => self.later(n, FULL_DISK_RETRY, Step::Retry),
         }
         Ok(())

@@ -152,6 +152,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 InstallProgress::Stored { index, next } => {
                     format!("stored snapshot {index} up to piece {next}")
                 }
+                InstallProgress::Shared { index, .. } => format!("compared its state with snapshot {index}"),
                 InstallProgress::Done(meta) => {
                     let again = if repairs { ", to repair the store" } else { "" };
                     format!("installed the snapshot of index {}{again}", meta.index)
