@@ -283,11 +283,13 @@ impl Store {
     /// Applies a membership change: `members`, in ascending order, can ask for maintenance, and `expiry_votes` of them
     /// must report that a lease has expired.
     pub(crate) fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
+        let needed = self.config.votes();
         self.mvcc.leases.change_members(&self.config.members, &members);
         self.votes.0.retain(|member, _| members.contains(member));
         self.quota.votes.retain(|member, _| members.contains(member));
         (self.config.members, self.config.expiry_votes) = (members.into(), expiry_votes);
-        self.quota.count(self.config.votes());
+        // A cluster that is smaller while it replaces a member must not adopt the quota of a single one.
+        self.quota.count(needed.max(self.config.votes()));
     }
 
     /// Executes one operation of an anonymous caller outside the order, for models and tests. [`Self::applied`] does

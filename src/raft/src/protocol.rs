@@ -87,7 +87,12 @@ impl Protocol for Raft {
             }
             Input::Saved(meta) => self.server.on_saved(meta, out),
             Input::SnapshotSize(size) => {
-                self.server.snapshots.size = size;
+                let snapshots = &mut self.server.snapshots;
+                if size.ends_shortage(std::mem::replace(&mut snapshots.size, size))
+                    && snapshots.newest.is_some()
+                {
+                    snapshots.requested = None;
+                }
                 self.server.plan_compaction();
             }
             Input::Records(read) => {

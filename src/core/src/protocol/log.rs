@@ -23,6 +23,12 @@ impl SnapshotSize {
     /// as little as with a small state, for peers and for recycling.
     pub const NO_ROOM: Self = Self(0);
 
+    /// Whether this size follows a lack of room. A snapshot that has failed is then not waited for: the state may have
+    /// shrunk so much that a newer one fits.
+    pub fn ends_shortage(self, before: Self) -> bool {
+        before == Self::NO_ROOM && self != Self::NO_ROOM
+    }
+
     /// The bytes of log after which the next snapshot is due. While the state keeps its size, a byte of log costs 1.5
     /// bytes of snapshot. A longer log would cost fewer, but a restart would take longer.
     pub const fn next_snapshot_after(self) -> usize {

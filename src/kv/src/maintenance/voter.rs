@@ -147,6 +147,15 @@ mod tests {
     }
 
     #[test]
+    fn replacing_a_member_does_not_let_another_decide_alone() {
+        let mut store = after_maintenance(true, &[(None, 9000), (None, 9000), (None, 5000)]);
+        store.change_members([1, 3].map(NodeId).into(), 1);
+        store.change_members([1, 3, 4].map(NodeId).into(), 1);
+        maintain(&mut store, 4, None, WantedQuota::Default(7));
+        assert_eq!(store.quota(), Some(9000));
+    }
+
+    #[test]
     fn a_quota_that_only_one_member_wants_is_not_adopted() {
         let mut store = after_maintenance(false, &[(None, u64::MAX); 4]);
         store.maintain(NodeId(1), &Maintenance::Quota(u64::MAX)).unwrap();

@@ -96,7 +96,7 @@ impl Model {
 
     /// Applies a membership change.
     pub fn reconfigure(&mut self, configuration: &Configuration, fault_model: FaultModel) {
-        let trusts_nodes = fault_model == FaultModel::Crash;
+        let (trusts_nodes, faulty) = (fault_model == FaultModel::Crash, self.faulty());
         let members: Vec<_> =
             configuration.ids().filter(|id| trusts_nodes || configuration.is_voter(*id)).collect();
         self.leases.values_mut().for_each(|lease| lease.voters.retain(|voter| members.contains(voter)));
@@ -104,12 +104,12 @@ impl Model {
         self.quota_votes.retain(|voter, _| members.contains(voter));
         let expiry_votes = if trusts_nodes { 1 } else { members.len().div_ceil(3) };
         self.config = StoreConfig { members: members.into(), expiry_votes, trusts_nodes, ..self.config };
-        self.count_quota_votes();
+        self.count_quota_votes(faulty.max(self.faulty()));
     }
 
-    fn count_quota_votes(&mut self) {
+    fn count_quota_votes(&mut self, faulty: usize) {
         let votes = || self.quota_votes.values().copied();
-        let is_agreed = |quota: &u64| votes().filter(|vote| vote <= quota).count() > self.faulty();
+        let is_agreed = |quota: &u64| votes().filter(|vote| vote <= quota).count() > faulty;
         self.quota = votes().filter(is_agreed).min().or(self.quota);
     }
 
@@ -300,7 +300,7 @@ impl Model {
             }
             Maintenance::Quota(bytes) => {
                 self.quota_votes.insert(member, bytes);
-                self.count_quota_votes();
+                self.count_quota_votes(self.faulty());
                 done
             }
             Maintenance::Raise(alarm) => {
@@ -327,7 +327,7 @@ impl Model {
     }
 
     fn faulty(&self) -> usize {
-        (self.config.members.len() - 1) / if self.config.trusts_nodes { 2 } else { 3 }
+        self.config.members.len().saturating_sub(1) / if self.config.trusts_nodes { 2 } else { 3 }
     }
 
     /// Refuses puts that could exceed the quota, and raises the alarm. While a compaction is in progress, that is the

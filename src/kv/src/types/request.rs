@@ -92,7 +92,7 @@ impl Op {
     }
 
     /// Whether the operation reads a single key or none, and is therefore fast in any state.
-    pub(crate) fn reads_one_key(&self) -> bool {
+    pub fn reads_one_key(&self) -> bool {
         match self {
             Self::Range(range) => range.range_end.is_empty(),
             op => matches!(op, Self::Auth(AuthOp::Status | AuthOp::Challenge(_) | AuthOp::Check(_))),

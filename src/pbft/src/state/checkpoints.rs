@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consensusctl_core::{Digest, Index, Lsn, NodeId, Release, SnapshotMeta, TraceEvent};
+use consensusctl_core::{Digest, Index, Lsn, NodeId, Release, SnapshotMeta, SnapshotSize, TraceEvent};
 
 use super::context::{Context, Out, OwnVote};
 use super::record::Record;
@@ -220,6 +220,13 @@ impl Checkpoints {
             self.saving = Some(sequence);
             ctx.disk.begin_saving();
             out.save = Some(Index(sequence.0));
+        }
+    }
+
+    /// Handles a new size of the state on disk.
+    pub(crate) fn on_snapshot_size(&mut self, size: SnapshotSize, ctx: &mut Context) {
+        if size.ends_shortage(std::mem::replace(&mut ctx.disk.snapshot_size, size)) && self.saved.is_some() {
+            self.saving = None;
         }
     }
 

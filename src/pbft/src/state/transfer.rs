@@ -256,7 +256,7 @@ impl StateTransfer {
             return Next::Wait;
         }
         if !repair && (executed.0 + 1..=stable.0).all(|sequence| can_execute(Sequence(sequence))) {
-            self.current = None;
+            self.abandon(out);
             return Next::Wait;
         }
         match &mut self.current {
@@ -307,10 +307,10 @@ impl StateTransfer {
         let is_due = |transfer: &&mut Transfer| transfer.deadline().is_some_and(|due| due <= ctx.now);
         let Some(transfer) = self.current.as_mut().filter(is_due) else { return Next::Wait };
         if at.executed >= at.stable && !transfer.repair {
-            self.current = None; // The missing messages have arrived.
+            self.abandon(out); // The missing messages have arrived.
             return Next::Wait;
         }
-        if at.gap() < transfer.gap - transfer.gap / 4 {
+        if transfer.waits == 0 || at.gap() < transfer.gap - transfer.gap / 4 {
             (transfer.waits, transfer.gap) = (0, at.gap());
         }
         if transfer.waits < GAP_WAITS && transfer.waiting.is_some_and(|before| at.fills_the_gap(before)) {
@@ -452,14 +452,15 @@ impl StateTransfer {
     }
 
     /// The store cannot install the state. Pauses for a status interval before asking the next replica, because the
-    /// cause may be this replica's own disk, which may be full for a while. Returns the replica that sent the state.
+    /// cause may be this replica's own disk, which may be full for a while. Returns the replica that sent the state,
+    /// unless parts of this replica's own state may have been at fault.
     pub(crate) fn on_install_failed(&mut self, sequence: Sequence, ctx: &Context) -> Option<NodeId> {
         let transfer = self.current.as_mut().filter(|transfer| transfer.sequence == sequence)?;
         (transfer.pieces, transfer.next, transfer.handed) = (None, 0, 0);
         transfer.arrived.clear();
-        transfer.shared.iter_mut().for_each(Bytes::clear);
+        let shared = transfer.shared.as_mut().map(std::mem::take).unwrap_or_default();
         transfer.deadline = after(1, ctx);
-        Some(transfer.source)
+        shared.iter().all(|bits| *bits == 0).then_some(transfer.source)
     }
 
     /// The state has replaced the store's own. Returns whether that was wrong.
@@ -469,15 +470,23 @@ impl StateTransfer {
 
     /// Drops a transfer that is no longer needed, because the missing messages have arrived.
     pub(crate) fn drop_unneeded(&mut self, executed: Sequence, out: &mut Out) {
-        let unneeded = |transfer: &mut Transfer| {
+        let unneeded = |transfer: &&Transfer| {
             !transfer.repair && !transfer.is_complete() && transfer.sequence <= executed
         };
-        if let Some(transfer) = self.current.take_if(unneeded) {
-            out.stored = Some(StoredAction::Abandon);
+        if let Some(transfer) = self.current.as_ref().filter(unneeded) {
             out.trace.push(TraceEvent::Noted {
                 what: "no longer needs a state",
                 index: Index(transfer.sequence.0),
             });
+            self.abandon(out);
+        }
+    }
+
+    /// Ends a transfer that is not complete, and discards its pieces.
+    fn abandon(&mut self, out: &mut Out) {
+        if self.current.take().is_some() {
+            out.install.clear();
+            out.stored = Some(StoredAction::Abandon);
         }
     }
 }

@@ -323,6 +323,21 @@ fn the_log_between_snapshots_grows_with_the_snapshot() {
 }
 
 #[test]
+fn a_snapshot_that_found_no_room_is_replaced_once_the_state_has_shrunk() {
+    let mut cluster = Cluster::led_with(1, eager);
+    write(&mut cluster, 1, 20);
+    cluster.finish_checkpoint(1);
+    write(&mut cluster, 1, 20);
+    let failed = cluster.node(1).checkpoint;
+    cluster.handle(1, Input::SnapshotSize(SnapshotSize::NO_ROOM));
+    write(&mut cluster, 1, 20);
+    assert!(failed.is_some() && cluster.node(1).checkpoint == failed);
+    cluster.handle(1, Input::SnapshotSize(SnapshotSize(10)));
+    write(&mut cluster, 1, 1);
+    assert!(cluster.node(1).checkpoint > failed);
+}
+
+#[test]
 fn a_follower_gets_a_snapshot_only_if_it_has_missed_more() {
     for (missed, snapshots) in [(30, 0), (40, 1)] {
         let mut cluster = Cluster::led_with(3, eager);

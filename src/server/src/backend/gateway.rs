@@ -95,9 +95,9 @@ impl Gateway {
         // Each scrape of the metrics causes a shared read, which must not count as a request.
         let counts = command.op != Op::Auth(AuthOp::Status);
         let client = client.unwrap_or(&self.0.config.client);
-        let read = command.op.is_read_only().then(|| command.clone());
+        let read = command.op.reads_one_key().then(|| command.clone());
         let mut reply = client.execute(command).await.map_err(client_error)?;
-        // Other reads have used up the room of its slot. The first of each slot succeeds.
+        // Other reads have used up the room of its slot. The first of each slot succeeds. Larger reads are paged.
         while let (Err(KvError::SlotResultsTooLarge), Some(read)) = (&reply, &read) {
             reply = client.execute(read.clone()).await.map_err(client_error)?;
         }
