@@ -11,8 +11,8 @@ use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{WalError, cannot};
 use crate::options::WalOptions;
 
-/// Zeros are written in chunks of this size: large enough to be fast, small enough to keep in memory.
-const FILL_BYTES: u64 = 256 << 10;
+/// Zeros are written a page at a time. Linux caches a larger write in larger folios, and each batch would dirty a whole one.
+const FILL_BYTES: u64 = 4 << 10;
 
 /// How many segments one job removes at most, because the log may be waiting for the segment that it prepares.
 const REMOVED_AT_ONCE: usize = 8;
