@@ -140,7 +140,7 @@ fn a_new_configuration_is_complete_and_nothing_is_overwritten() {
         "error: invalid value 'nowhere' for '--member <ADDRESS>': invalid address `nowhere`: the port is missing; \
          write it as in 127.0.0.1:5001",
     );
-    new(&["--member", "a:1,a:1"]).fails(2, &format!("error: {}:15: duplicate address a:1", text(&path)));
+    new(&["--member", "a:1,a:1"]).fails(2, &format!("error: {}:14: duplicate address a:1", text(&path)));
     new(&["--nodes", "40"]).fails(2, "error: a cluster can have 1 to 31 nodes, not 40");
     new(&["--name", "a/b"]).fails(
         2,
