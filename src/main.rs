@@ -1,5 +1,6 @@
 //! The `consensusctl` binary.
 
+use std::ffi::{c_int, c_long};
 use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
@@ -12,10 +13,18 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// How long the allocator keeps free memory, in case it is needed again.
 const PURGE_DELAY: Duration = Duration::from_secs(1);
 
-#[expect(unsafe_code, reason = "the allocator's crate does not wrap this function")]
+/// The number of `mi_option_page_reclaim_on_free` in `mimalloc.h`. By default, a thread takes a page back when it frees a
+/// part of it. If the snapshot thread frees the rest, the page is not returned while its owner is idle.
+const RECLAIM_ON_FREE: c_int = 35;
+
+#[expect(unsafe_code, reason = "the allocator's crate does not wrap these functions")]
 unsafe extern "C" {
     /// Returns memory to the system that has been free for [`PURGE_DELAY`]; with `force`, all that is free.
     safe fn mi_collect(force: bool);
+    /// Sets an option, unless the environment does.
+    safe fn mi_option_set_default(option: c_int, value: c_long);
+    #[cfg(test)]
+    safe fn mi_option_get(option: c_int) -> c_long;
 }
 
 /// By itself, the allocator returns memory only while more is freed. A node that becomes idle after a restart or a burst of
@@ -29,8 +38,14 @@ fn return_free_memory() {
 }
 
 fn main() -> ExitCode {
+    mi_option_set_default(RECLAIM_ON_FREE, -1);
     // Without this thread, the program only takes more memory.
     let _ = thread::Builder::new().name("allocator".to_owned()).spawn(return_free_memory);
     let (protocols, commit) = (&consensusctl_protocols::BUILT_IN, option_env!("CONSENSUSCTL_COMMIT"));
     consensusctl_cli::run(consensusctl_cli::Program { protocols, commit })
+}
+
+#[test]
+fn the_option_is_between_its_neighbours_in_this_version_of_the_allocator() {
+    assert_eq!([-1, 0, 1].map(|offset| mi_option_get(RECLAIM_ON_FREE + offset)), [10_000, 0, 2]);
 }

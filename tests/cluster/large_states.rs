@@ -1,12 +1,12 @@
-//! A node comes back after one key has got a history that is larger than any message.
+//! Large states: a node comes back after one key has got a history that is larger than any message, and returns memory.
 
 use bytes::Bytes;
 use consensusctl_client::Options;
 use consensusctl_cluster::{Connector, StateDir};
-use consensusctl_kv::PutRequest;
+use consensusctl_kv::{PutRequest, TxnOp, TxnRequest};
 use consensusctl_net::transport::MAX_MESSAGE_BYTES;
 
-use crate::support::{Lab, Mode, TIMEOUT, eventually};
+use crate::support::{Lab, Mode, TIMEOUT, eventually, http};
 
 const PUTS: usize = 52;
 const VALUE_BYTES: usize = 1_400_000;
@@ -46,4 +46,37 @@ fn raft_sends_a_state_that_is_larger_than_a_message() {
 fn pbft_sends_a_state_that_is_larger_than_a_message() {
     let often = "[pbft]\ncheckpoint_interval = 8\nwindow = 16\n";
     restart_a_node_after_a_key_got_a_long_history("pbft", 4, often);
+}
+
+#[test]
+fn an_idle_node_returns_the_memory_of_what_was_compacted() {
+    let lab = Lab::of("raft", 1, Mode::Processes);
+    lab.start().ok();
+    let metric = |name: &str| -> f64 {
+        let (_, metrics) = http(&lab.address(1), "GET /metrics", &[], "");
+        metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).unwrap()
+    };
+    let dir = StateDir::new(Some(lab.state_dir())).unwrap().cluster(&lab.name).unwrap();
+    let connector = Connector::to_local(&dir).unwrap();
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = connector.connect(Options { timeout: TIMEOUT, ..Options::default() }).await.unwrap();
+        let value = Bytes::from(vec![b'v'; 4096]);
+        for first in (0..30_000).step_by(100) {
+            let put = |key| PutRequest {
+                key: format!("k{key}").into(),
+                value: value.clone(),
+                ..PutRequest::default()
+            };
+            let success = (first..first + 100).map(put).map(TxnOp::Put).collect();
+            client.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap();
+        }
+        client.close().await;
+    });
+    let (stored, full) =
+        (metric("etcd_mvcc_db_total_size_in_bytes"), metric("process_resident_memory_bytes"));
+    lab.run(&["kv", "del", "--prefix", "k"]).ok();
+    lab.run(&["kv", "compact"]).ok();
+    eventually("the memory is returned", || {
+        (metric("process_resident_memory_bytes") < full - stored * 0.6).then_some(())
+    });
 }
