@@ -77,6 +77,8 @@ fn an_idle_node_returns_the_memory_of_what_was_compacted() {
     lab.run(&["kv", "del", "--prefix", "k"]).ok();
     lab.run(&["kv", "compact"]).ok();
     eventually("the memory is returned", || {
+        #[expect(clippy::disallowed_methods, reason = "without a pause, the node would not be idle")]
+        std::thread::sleep(std::time::Duration::from_millis(250));
         (metric("process_resident_memory_bytes") < full - stored * 0.6).then_some(())
     });
 }

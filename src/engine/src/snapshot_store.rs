@@ -257,7 +257,8 @@ impl<M: StateMachine> SnapshotStore<M> {
                 let before = self.size();
                 self.shrunk = Some((index, size));
                 probe!("a state has become much smaller than its snapshot", if self.size() < before);
-                return Ok((self.size() < before).then_some(SnapshotResult::Shrunk));
+                let is_outdated = self.given_up.as_ref().is_some_and(|kept| kept.snapshot.index() < index);
+                return Ok((self.size() < before || is_outdated).then_some(SnapshotResult::Shrunk));
             }
             None => return self.save(),
         }
@@ -322,6 +323,9 @@ impl<M: StateMachine> SnapshotStore<M> {
         // An older snapshot takes space for as long as it is open.
         let newest = self.newest();
         self.reading.retain(|_, reading| Some(reading.snapshot.meta()) == newest.as_ref());
+        // The protocol has to hear again that a later state is smaller, so that it saves that one instead.
+        let later = self.shrunk.filter(|(index, _)| *index > kept.snapshot.index());
+        self.waiting.extend(later.map(|(index, size)| SnapshotWork::Shrunk(index, size)));
         self.given_up = Some(kept);
         Ok(Some(SnapshotResult::Full))
     }

@@ -92,6 +92,7 @@ impl Protocol for Raft {
                     && snapshots.newest.is_some()
                 {
                     snapshots.requested = None;
+                    self.server.trigger_snapshot_if_due(out);
                 }
                 self.server.plan_compaction();
             }

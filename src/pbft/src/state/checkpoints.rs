@@ -225,8 +225,11 @@ impl Checkpoints {
 
     /// Handles a new size of the state on disk.
     pub(crate) fn on_snapshot_size(&mut self, size: SnapshotSize, ctx: &mut Context) {
-        if size.ends_shortage(std::mem::replace(&mut ctx.disk.snapshot_size, size)) && self.saved.is_some() {
-            self.saving = None;
+        if size.ends_shortage(std::mem::replace(&mut ctx.disk.snapshot_size, size))
+            && self.saved.is_some()
+            && self.saving.take().is_some()
+        {
+            ctx.disk.count_since(self.saved());
         }
     }
 

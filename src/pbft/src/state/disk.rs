@@ -135,7 +135,7 @@ impl Disk {
         self.bytes = 0;
     }
 
-    /// Notes that the state on disk includes this slot, after a restart. Only later records count towards the next save.
+    /// Notes that the state on disk includes this slot, after a restart or a failed save. Only later records count towards the next save.
     pub(crate) fn count_since(&mut self, saved: Sequence) {
         self.bytes = self.archive.bytes_since(saved).unwrap_or(self.bytes);
     }

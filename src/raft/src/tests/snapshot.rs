@@ -333,7 +333,6 @@ fn a_snapshot_that_found_no_room_is_replaced_once_the_state_has_shrunk() {
     write(&mut cluster, 1, 20);
     assert!(failed.is_some() && cluster.node(1).checkpoint == failed);
     cluster.handle(1, Input::SnapshotSize(SnapshotSize(10)));
-    write(&mut cluster, 1, 1);
     assert!(cluster.node(1).checkpoint > failed);
 }
 

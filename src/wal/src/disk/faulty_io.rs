@@ -11,6 +11,11 @@ use super::faulty::{DirEntry, FaultyDisk, Inode, NameChange, is_root, lock};
 use super::{Disk, DiskFile, DiskLock, OpenMode};
 
 impl Disk for FaultyDisk {
+    /// Few operations, so that a power loss within the next few can hit every step of preparing a segment.
+    fn fill_bytes(&self) -> u64 {
+        256 << 10
+    }
+
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         if self.state().faults.refuse_opens {
             return Err(Errno::EMFILE.into());

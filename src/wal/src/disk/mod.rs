@@ -46,6 +46,12 @@ pub enum OpenMode {
 
 /// A file system.
 pub trait Disk: Debug + Send + Sync {
+    /// How many zeros are written at once into a new segment: a page. Linux caches a larger write in larger folios, and
+    /// each batch would dirty a whole one.
+    fn fill_bytes(&self) -> u64 {
+        4 << 10
+    }
+
     /// Opens a file.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>>;
 

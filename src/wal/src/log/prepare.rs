@@ -11,9 +11,6 @@ use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{WalError, cannot};
 use crate::options::WalOptions;
 
-/// Zeros are written a page at a time. Linux caches a larger write in larger folios, and each batch would dirty a whole one.
-const FILL_BYTES: u64 = 4 << 10;
-
 /// How many segments one job removes at most, because the log may be waiting for the segment that it prepares.
 const REMOVED_AT_ONCE: usize = 8;
 
@@ -142,9 +139,10 @@ impl Preparation {
 
     fn fill(&self, path: &Path) -> Result<Arc<dyn DiskFile>, WalError> {
         let file = self.disk.open(path, OpenMode::Create).map_err(cannot("create", path))?;
-        let zeros = vec![0; FILL_BYTES.min(self.options.segment_bytes) as usize];
-        for at in (0..self.options.segment_bytes).step_by(FILL_BYTES as usize) {
-            let count = (self.options.segment_bytes - at).min(FILL_BYTES) as usize;
+        let step = self.disk.fill_bytes();
+        let zeros = vec![0; step.min(self.options.segment_bytes) as usize];
+        for at in (0..self.options.segment_bytes).step_by(step as usize) {
+            let count = (self.options.segment_bytes - at).min(step) as usize;
             file.write_at(at, &zeros[..count]).map_err(cannot("fill", path))?;
         }
         Ok(file)
