@@ -227,8 +227,9 @@ impl Log {
             let (before, start) = self.before_run(self.runs.len().saturating_sub(1));
             let fits = index.0 - before.0 <= options.max_append_entries as u64
                 && end - start <= options.max_append_bytes as u64;
-            let first =
-                self.runs.pop_back_if(|run| run.term == term && fits).map_or(lsn, |run| *run.records.start());
+            // A run whose beginning is compacted would always fit, and keep its first record for ever.
+            let can_grow = |run: &mut Run| run.term == term && fits && *run.records.start() > self.base_lsn;
+            let first = self.runs.pop_back_if(can_grow).map_or(lsn, |run| *run.records.start());
             self.runs.push_back(Run { last: index, term, records: first..=lsn, end });
         }
         // Release the memory when a long tail has become short.
