@@ -73,6 +73,11 @@ impl Simulated for Raft {
     // Check-quorum (Diss. §6.2).
     const RESIGNS_WITHOUT_QUORUM: bool = true;
 
+    // A follower takes one window of entries per sync. If that is less than the clients write, it never catches up.
+    fn slowest_sync(options: &Options) -> u64 {
+        5_000 * (options.max_inflight_messages * options.max_append_entries) as u64
+    }
+
     fn small_options(rng: &mut Rng) -> Options {
         use RollbackProtection::{Marker, Strict};
         const KIB: usize = 1024;
