@@ -120,6 +120,7 @@ impl LogReader {
         let file = self.disk.open(&path, OpenMode::Read).map_err(cannot("open", &path))?;
         let mut buf = vec![0; (span.bytes.end - span.bytes.start) as usize];
         file.read_at(span.bytes.start, &mut buf).map_err(cannot("read", &path))?;
+        let buf = Bytes::from(buf);
         let (mut records, mut offset, mut next) = (Vec::new(), 0, span.records.start);
         while next < span.records.end {
             match parse_batch(&buf, offset, span.salt) {

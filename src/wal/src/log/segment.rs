@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::path::{Path, PathBuf};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use consensusctl_core::{Lsn, NodeId, Reader};
 
 use crate::directory::identity::Identity;
@@ -227,10 +227,10 @@ fn is_framed(mut payload: &[u8], count: u32) -> bool {
     count > 0 && payload.is_empty()
 }
 
-/// The records of a batch that [`parse_batch`] found valid. They share one copy of the payload.
-pub(crate) fn records_of(segment: &[u8], batch: &Batch) -> Vec<(Lsn, Bytes)> {
-    let payload = &segment[(batch.offset + BATCH_HEADER_BYTES) as usize..batch.end() as usize];
-    let mut reader = Reader::new(BytesMut::from(payload).freeze());
+/// The records of a batch that [`parse_batch`] found valid. They share the memory of `segment`.
+pub(crate) fn records_of(segment: &Bytes, batch: &Batch) -> Vec<(Lsn, Bytes)> {
+    let mut reader =
+        Reader::new(segment.slice((batch.offset + BATCH_HEADER_BYTES) as usize..batch.end() as usize));
     (batch.first.0..batch.next_lsn().0)
         .map(|lsn| (Lsn(lsn), reader.bytes().expect("a valid batch is framed")))
         .collect()

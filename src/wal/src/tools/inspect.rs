@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use consensusctl_core::Lsn;
 use serde::Serialize;
 
@@ -118,7 +119,7 @@ pub fn inspect(
     let bad = find_bad(disk, &dir)?;
     for id in segment_ids(disk, &dir)? {
         let path = segment_path(&dir, id);
-        let buf = read_file(disk, &path)?;
+        let buf = Bytes::from(read_file(disk, &path)?);
         let scan = SegmentScan::of(&path, &buf);
         visit(Entry::Segment(report_segment(&path, id, buf.len() as u64, scan.as_ref())));
         let batches = scan.map(|scan| scan.batches).unwrap_or_default();
@@ -150,7 +151,7 @@ fn report_segment(path: &Path, id: u64, bytes: u64, scan: Result<&SegmentScan, &
 
 fn show_batch(
     segment: u64,
-    buf: &[u8],
+    buf: &Bytes,
     batch: &Batch,
     inspection: &Inspection<'_>,
     visit: &mut dyn FnMut(Entry),

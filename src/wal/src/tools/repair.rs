@@ -87,7 +87,7 @@ fn read_log(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(Records, O
     let ids = segment_ids(disk, dir)?;
     for id in &ids {
         let path = segment_path(dir, *id);
-        let buf = read_file(disk, &path)?;
+        let buf = Bytes::from(read_file(disk, &path)?);
         match SegmentScan::of(&path, &buf) {
             Ok(scan) => {
                 owner.check(&path, &scan.header.identity)?;
