@@ -200,6 +200,11 @@ impl<M: StateMachine> SnapshotStore<M> {
         self.waiting.is_empty() && !self.is_idle()
     }
 
+    /// How many bytes of the snapshot that is being saved are written; zero if there is none.
+    pub fn saved_bytes(&self) -> u64 {
+        self.saving.as_ref().map_or(0, |saving| saving.writer.bytes())
+    }
+
     /// The number of states of this replica that are kept in memory.
     pub fn kept(&self) -> usize {
         self.kept.len()

@@ -39,6 +39,12 @@ const REST_PER_STEP: u32 = 3;
 /// The longest such rest. A step that took longer has mostly waited for other work.
 const LONGEST_REST: Duration = Duration::from_millis(30);
 
+/// Whether a snapshot has to go on without a rest, given its bytes so far and those of the log since it began. Until it
+/// is saved, memory holds the values that are overwritten, and the disk holds their log.
+const fn is_urgent(saved: u64, logged: u64) -> bool {
+    logged > (16 << 20) + saved / 16
+}
+
 /// State that every thread needs.
 pub(crate) struct ThreadContext<P: Protocol> {
     /// For reports to the core.
@@ -353,6 +359,7 @@ pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
 ) -> Result<(), String> {
     // When to try a full disk again, and when to write the next piece of this node's own snapshot.
     let (mut retry_at, mut rested_at): (Option<Time>, Time) = (None, Time::ZERO);
+    let mut logged_before = 0;
     loop {
         let next_step = if snapshot_store.is_only_saving() { rested_at } else { Time::ZERO };
         let deadline = if snapshot_store.is_idle() { retry_at } else { Some(next_step) };
@@ -369,7 +376,12 @@ pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
         }
         let is_saving = snapshot_store.is_only_saving();
         let (took, result) = context.clock.time(|| snapshot_store.step());
-        if is_saving {
+        let (saved, logged) =
+            (snapshot_store.saved_bytes(), context.counters.wal_bytes.load(Ordering::Relaxed));
+        if saved == 0 {
+            logged_before = logged;
+        }
+        if is_saving && !is_urgent(saved, logged - logged_before) {
             rested_at = context.clock.now() + (took * REST_PER_STEP).min(LONGEST_REST);
         }
         if let Some(result) = result.map_err(|error| error.to_string())? {

@@ -57,6 +57,11 @@ impl SnapshotWriter {
         self.table.len() as u32
     }
 
+    /// The size of the file so far.
+    pub const fn bytes(&self) -> u64 {
+        self.end
+    }
+
     /// Writes a piece. Pieces must be written in order. Nothing is durable before [`finish`](Self::finish).
     pub fn put(&mut self, number: u32, content: &[u8]) -> Result<(), WalError> {
         if number != self.next() || number >= self.meta.pieces {
