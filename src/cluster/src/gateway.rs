@@ -75,6 +75,7 @@ pub async fn serve_gateway(
     listener: TcpListener,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<()> {
+    crate::os::memory::stop_using_huge_pages();
     let grace = options.timeout;
     let unusable = |error: ClientError| Error::usage(error.to_string());
     let watcher = connector.connect(options).await.map_err(unusable)?;

@@ -157,6 +157,7 @@ impl NodeServer {
         let started = tokio::task::spawn_blocking(move || (entry.start)(config.node, config.store)).await;
         let started = started.map_err(|panic| Error::failed(format!("a panic while starting: {panic}")))?;
         let node = started.map_err(|error| cannot_start(&error))?;
+        crate::os::memory::stop_using_huge_pages();
         let (shutdown, stopped) = oneshot::channel();
         let stop = async {
             let _ = stopped.await;

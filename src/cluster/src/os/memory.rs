@@ -1,4 +1,4 @@
-//! How much memory this process may use.
+//! How much memory this process may use, and in which pages.
 
 use std::path::Path;
 
@@ -10,6 +10,14 @@ pub fn usable_memory() -> Option<u64> {
     let machine = Meminfo::from_file("/proc/meminfo").map(|memory| memory.mem_total);
     let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     machine.into_iter().chain(cgroup_limit(&cgroups, Path::new("/sys/fs/cgroup"))).min()
+}
+
+/// Stops the use of transparent huge pages in this process and its future children. They halve the time in which a node
+/// loads a large store. But once it serves, clearing one would hold up the request that happens to touch it first.
+pub(crate) fn stop_using_huge_pages() {
+    // If this fails, only latency suffers.
+    #[cfg(target_os = "linux")]
+    let _ = nix::sys::prctl::set_thp_disable(true);
 }
 
 /// `cgroups` has a line `ID:CONTROLLERS:PATH` for each hierarchy; version 2 names no controllers.
