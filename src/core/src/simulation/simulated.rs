@@ -99,6 +99,11 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         format!("{record:?}")
     }
 
+    /// The subject of a record that no snapshot covers, such as a vote. The log must retain the newest one of each.
+    fn lasting_subject(_record: &Self::Record) -> Option<&'static str> {
+        None
+    }
+
     // Optional: bounds on memory and overhead. A bound that is `None` is not checked.
 
     /// The maximum size of records that wait to become durable on a node, however long its disk stalls, in bytes.

@@ -218,6 +218,14 @@ impl Simulated for Pbft {
         describe::record(record)
     }
 
+    fn lasting_subject(record: &Record) -> Option<&'static str> {
+        match record {
+            Record::ViewChange(_) | Record::NewView(_) | Record::Members(_) => Some("view"),
+            Record::Stable(_) => Some("stable checkpoint"),
+            _ => None,
+        }
+    }
+
     fn leads(&self) -> bool {
         self.is_primary()
     }

@@ -113,6 +113,10 @@ impl Simulated for Raft {
         describe::record(record)
     }
 
+    fn lasting_subject(record: &Record) -> Option<&'static str> {
+        matches!(record, Record::HardState { .. }).then_some("term and vote")
+    }
+
     fn leads(&self) -> bool {
         self.role() == Role::Leader
     }

@@ -382,6 +382,8 @@ pub(crate) struct LogThread {
     /// The records of this incarnation that the protocol still needs, with the bytes that they take in the log.
     pub(crate) logged: VecDeque<(Lsn, usize)>,
     pub(crate) logged_bytes: usize,
+    /// The newest record of this incarnation with each [`Simulated::lasting_subject`].
+    pub(crate) lasting: BTreeMap<&'static str, Lsn>,
     /// The number of segments that earlier incarnations left, until the protocol needs none of their records.
     pub(crate) old_segments: usize,
     /// Whether a write is due, or a sync is in progress.

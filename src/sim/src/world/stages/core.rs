@@ -272,10 +272,16 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 told.push(format!("writes {lsn}: {}", P::describe_record(&record)));
             }
             if !node.byzantine {
+                replica.log.lasting.extend(P::lasting_subject(&record).map(|subject| (subject, *lsn)));
                 self.observed.invariants.wrote(node.id, *lsn, record)?;
             }
         }
         if let Some(retain_from) = effects.log.retain_from {
+            // A restart rarely shows this, because the log deletes whole segments, and not at once.
+            if let Some((subject, lsn)) = replica.log.lasting.iter().find(|(_, lsn)| **lsn < retain_from) {
+                let detail = format!("node {} lets its log delete its {subject}, record {lsn}", node.id);
+                return Err(Violation::new("promises-survive", detail));
+            }
             while let Some((_, bytes)) = replica.log.logged.pop_front_if(|(lsn, _)| *lsn < retain_from) {
                 replica.log.logged_bytes -= bytes;
                 replica.log.old_segments = 0;
