@@ -29,9 +29,9 @@ use crate::transport::faults::{Direction, LinkFaults};
 const CLIENT_STREAMS: usize = 64;
 
 /// The queue of a stream whose client reads slowly or not at all: one window of replies. A client that stopped reading
-/// asks again. A single reply may exceed the limit in bytes. The streams of one client share the memory of their
-/// replies.
-const CLIENT_QUEUE: QueueLimits = QueueLimits { messages: 4096, bytes: 4 * 1024 * 1024 };
+/// asks again, but replicas do not keep large replies, so there is room for the largest results of two slots. The streams
+/// of one client share the memory of their replies.
+const CLIENT_QUEUE: QueueLimits = QueueLimits { messages: 4096, bytes: 128 << 20 };
 
 /// One of the processes that have a client's key.
 #[derive(Clone, Copy, Debug)]
