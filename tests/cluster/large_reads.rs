@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
 use consensusctl_client::proto::pb::etcdserverpb::{self as pb, request_op, response_op};
+use futures_util::future::join_all;
 use prost::Message as _;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -46,6 +47,15 @@ fn read_more_than_a_reply(protocol: &'static str, nodes: usize) {
                 merged.merge(&part.range_response.unwrap().encode_to_vec()[..]).unwrap();
             }
             check(&merged, 0..KEYS, false);
+        }
+        // Together, they exceed the memory for calls, and the replies to one client on PBFT take more than a few MiB.
+        let some = pb::RangeRequest { limit: 70, ..all.clone() };
+        let one = pb::RangeRequest { key: vec![b'k', 7].into(), ..Default::default() };
+        for (client, request, calls, keys) in
+            [(&node, &some, 12, 70), (&gateway, &some, 4, 70), (&gateway, &one, 40, 1)]
+        {
+            let read = async || client.clone().range(request.clone()).await.unwrap().get_ref().kvs.len();
+            assert_eq!(join_all((0..calls).map(|_| read())).await, vec![keys; calls]);
         }
         let descending =
             pb::RangeRequest { sort_order: pb::range_request::SortOrder::Descend.into(), ..all.clone() };

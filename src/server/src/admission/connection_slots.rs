@@ -10,19 +10,20 @@
 //! every few seconds.
 //!
 //! Connections also share a limit on the memory for their calls. When little is left, those that hold much are read
-//! slowly. When the limit is exceeded, a connection is closed: of the address that holds the most, the one that holds
-//! the most. Links between members hold none of it.
+//! slowly, and large results of reads [wait for room](ConnectionMemory::reserve). When the limit is exceeded, a connection
+//! is closed: of the address that holds the most, the one that holds the most. Links between members hold none of it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
+use std::time::Duration;
 
 use consensusctl_net::log_throttle::RepeatedWarning;
 use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::fair_queue::{Flow, Principal};
 use super::throttle::{CpuBudget, Throttle};
@@ -52,6 +53,13 @@ pub fn limit_call_memory(bytes: u64) {
 /// read slowly.
 const MUCH_BYTES: usize = 1 << 20;
 
+/// Results of at least this many bytes wait for room.
+pub(crate) const LARGE_RESULT: usize = 64 << 10;
+
+/// How long a result waits for other connections while they take nothing, and how long in all.
+const STALLED: Duration = Duration::from_secs(1);
+const LONGEST_WAIT: Duration = Duration::from_secs(10);
+
 /// The connection slots of a process's ports.
 #[derive(Clone)]
 pub(crate) struct ConnectionSlots(Arc<Shared>);
@@ -65,6 +73,8 @@ struct Shared {
     freed: Notify,
     /// How much memory all connections hold together.
     held: AtomicUsize,
+    /// Notified when they free at least [`LARGE_RESULT`].
+    drained: Notify,
     /// How much they may hold.
     limit: AtomicUsize,
     budget: Arc<CpuBudget>,
@@ -88,6 +98,8 @@ struct SlotState {
     last_active: AtomicU64,
     /// How much memory the connection holds.
     held: AtomicUsize,
+    /// How many [`Room`]s it has.
+    rooms: AtomicUsize,
     /// Whether the connection is that of a member, which is never closed to free its slot.
     is_kept: AtomicBool,
     flow: Flow,
@@ -123,6 +135,7 @@ impl ConnectionSlots {
             open,
             freed,
             held,
+            drained: Notify::new(),
             limit: AtomicUsize::new(DEFAULT_CALL_MEMORY as usize),
             budget: Arc::new(CpuBudget::new()),
         }))
@@ -132,7 +145,8 @@ impl ConnectionSlots {
         self.0.open.lock().expect("no panic while the lock is held")
     }
 
-    fn limit(&self) -> usize {
+    /// How much memory all connections together may hold, in bytes.
+    pub(crate) fn limit(&self) -> usize {
         self.0.limit.load(Ordering::Relaxed)
     }
 
@@ -283,6 +297,48 @@ impl ConnectionMemory {
         held.set(bytes);
         held
     }
+
+    /// Room for a large result, unless that is scarce. The last quarter of the memory is left to requests, and the one
+    /// before it to connections without a large result, so that a client that does not read delays only itself.
+    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Room> {
+        let quarters = if self.is_sending() { 2 } else { 3 };
+        let fits = self.slots.0.held.load(Ordering::Relaxed) + bytes <= self.slots.limit() / 4 * quarters;
+        fits.then(|| self.room(bytes))
+    }
+
+    /// Waits for room. A connection waits for its own results without a limit. It waits for others only while they make
+    /// progress, and then exceeds the limit at the cost of whoever holds the most.
+    pub(crate) async fn reserve(&self, bytes: usize) -> Room {
+        let latest = Instant::now() + LONGEST_WAIT;
+        loop {
+            let drained = self.slots.0.drained.notified();
+            if let Some(room) = self.try_reserve(bytes) {
+                return room;
+            }
+            let is_stalled = timeout_at(Instant::now() + STALLED, drained).await.is_err();
+            if (is_stalled || Instant::now() > latest) && !self.is_sending() {
+                return self.room(bytes);
+            }
+        }
+    }
+
+    fn is_sending(&self) -> bool {
+        self.state.rooms.load(Ordering::Relaxed) > 0
+    }
+
+    fn room(&self, bytes: usize) -> Room {
+        self.state.rooms.fetch_add(1, Ordering::Relaxed);
+        Room(self.hold(bytes))
+    }
+}
+
+/// The memory for a large result, until that has been sent.
+pub(crate) struct Room(pub(crate) HeldMemory);
+
+impl Drop for Room {
+    fn drop(&mut self) {
+        self.0.memory.state.rooms.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl HeldMemory {
@@ -314,6 +370,8 @@ impl HeldMemory {
         let all = slots.0.held.fetch_add(change, Ordering::Relaxed).wrapping_add(change);
         if bytes > self.bytes && all > slots.limit() {
             slots.lock().evict_largest(slots.limit());
+        } else if self.bytes >= bytes + LARGE_RESULT {
+            slots.0.drained.notify_waiters();
         }
         self.bytes = bytes;
     }
@@ -376,6 +434,26 @@ mod tests {
         );
         drop(held);
         assert_eq!(slots.0.held.load(Ordering::Relaxed), 0);
+    }
+
+    #[tokio::test]
+    async fn a_large_result_waits_for_its_own_connection_but_not_for_one_that_is_stalled() {
+        const QUARTER: usize = DEFAULT_CALL_MEMORY as usize / 4;
+        let slots = ConnectionSlots::new(3);
+        let all = [slots.take(CALLER).await, slots.take(CALLER).await, slots.take(CALLER).await];
+        let [one, two, three] = all.each_ref().map(ConnectionSlot::memory);
+        let (first, _second) = (one.reserve(QUARTER).await, one.reserve(QUARTER).await);
+        let mut third = std::pin::pin!(one.reserve(QUARTER));
+        let other = two.try_reserve(QUARTER).unwrap();
+        assert!(three.try_reserve(QUARTER).is_none());
+        tokio::select! {
+            biased;
+            _ = &mut third => panic!("a connection has taken more than half"),
+            _ = three.reserve(QUARTER) => {}
+        }
+        drop((first, other));
+        third.await;
+        assert_eq!(slots.lock().closing, None);
     }
 
     #[tokio::test]

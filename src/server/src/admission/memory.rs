@@ -134,7 +134,7 @@ impl<B: HttpBody<Data = Bytes> + Unpin, C: Unpin> HttpBody for CountedResponse<B
                     return data;
                 }
                 let held = self.memory.hold(data.len());
-                Bytes::from_owner(UnsentData { data, _held: held })
+                holding(data, held)
             })
         })
     }
@@ -148,13 +148,17 @@ impl<B: HttpBody<Data = Bytes> + Unpin, C: Unpin> HttpBody for CountedResponse<B
     }
 }
 
-/// A part of a response, which is dropped when it has been sent.
-struct UnsentData {
-    data: Bytes,
-    _held: HeldMemory,
+/// A part of a response, which keeps `held` until all of it has been sent.
+pub(crate) fn holding(data: Bytes, held: impl Send + 'static) -> Bytes {
+    Bytes::from_owner(UnsentData { data, _held: held })
 }
 
-impl AsRef<[u8]> for UnsentData {
+struct UnsentData<H> {
+    data: Bytes,
+    _held: H,
+}
+
+impl<H> AsRef<[u8]> for UnsentData<H> {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }

@@ -28,8 +28,8 @@ use consensusctl_coordination::Freshness;
 use consensusctl_core::FaultModel;
 use consensusctl_core::transport::Subject;
 use consensusctl_kv::{
-    Action, AuthOp, AuthResponse, AuthResult, Command, KvError, Limits, Op, Password, RangeResponse, Renewal,
-    Response, SystemPrincipal, validate,
+    Action, AuthOp, AuthResponse, AuthResult, Command, KvError, Limits, MAX_RESULT_BYTES, Op, Password,
+    RangeRequest, RangeResponse, Renewal, Response, SystemPrincipal, validate,
 };
 use consensusctl_telemetry::NodeStatus;
 use identity::{UserClaim, UserIdentity};
@@ -41,7 +41,7 @@ use upstream::Upstream;
 
 use crate::Handle;
 use crate::admission::authenticator::Authenticator;
-use crate::admission::connection_slots::{ConnectionMemory, HeldMemory};
+use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlots, HeldMemory};
 use crate::admission::fair_queue::{FairQueue, Flow, Permit};
 use crate::etcd::errors::{ExecuteResult, deadline_exceeded, node_error, store_error, store_error_of};
 use crate::etcd::membership;
@@ -73,6 +73,12 @@ const MAX_DETACHED: usize = 64;
 /// How many large results are handed to the thread that computes digests. It takes them in the order of their arrival.
 const MAX_DIGESTS: usize = 2;
 
+/// How many MiB the result of a range may have.
+fn most_mib(range: &RangeRequest) -> usize {
+    let keys = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+    keys.saturating_mul(calls::MAX_REQUEST_BYTES).min(MAX_RESULT_BYTES).div_ceil(1 << 20)
+}
+
 /// Executes the requests of the services, in the name of a caller.
 #[derive(Clone)]
 pub(crate) struct Backend {
@@ -88,6 +94,8 @@ pub(crate) struct Backend {
     large: FairQueue,
     detached: FairQueue,
     digests: FairQueue,
+    /// The results that a gateway is receiving, in MiB.
+    fetches: FairQueue,
     /// The caller's flow; `None` for the operator and this process, whose requests do not wait for others.
     flow: Option<Flow>,
     /// What the requests of the caller's connection take.
@@ -113,6 +121,7 @@ impl Backend {
             large: FairQueue::new(MAX_UNITS),
             detached: FairQueue::new(MAX_DETACHED),
             digests: FairQueue::new(MAX_DIGESTS),
+            fetches: FairQueue::new((ConnectionSlots::of_this_process().limit() / 2) >> 20),
             flow: None,
             memory: None,
         }
@@ -236,6 +245,16 @@ impl Backend {
             return Ok(answer);
         }
         let _held = self.hold(&op);
+        // The size of a result is not known in advance. Too many large ones at once would all miss their timeout.
+        let _fetch = match (&self.upstream, &op) {
+            (Upstream::Gateway(_), Op::Range(range)) if !range.range_end.is_empty() && !range.count_only => {
+                let fetch = async {
+                    Ok::<_, Status>(self.fetches.acquire_many(&self.flow().await?, most_mib(range)).await)
+                };
+                Some(Box::pin(fetch).await?)
+            }
+            _ => None,
+        };
         let (identity, mut permit) = self.admit(&op, bytes, &self.queue).await?;
         if identity.is_read_only {
             Box::pin(self.authenticator.read_points.catch_up(Freshness::Current)).await?;

@@ -35,7 +35,7 @@ pub(crate) struct KvService {
 }
 
 /// A request that reads or writes keys.
-pub(crate) trait KvCall: Message + Default + 'static {
+pub(crate) trait KvCall: Message + Clone + Default + 'static {
     type Response: Message;
 
     /// Executes the request with the backend of its caller.
@@ -45,8 +45,9 @@ pub(crate) trait KvCall: Message + Default + 'static {
         metadata: &MetadataMap,
     ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
 
-    /// The request, if it reads a range of keys, whose result may be [too large](super::large_reads) for `execute`.
-    fn range(&self) -> Option<pb::RangeRequest> {
+    /// The request, if it is a `Range`. It may be repeated, and its result may be [too large](super::large_reads) for
+    /// `execute`.
+    fn as_range(&self) -> Option<&pb::RangeRequest> {
         None
     }
 }
@@ -63,8 +64,8 @@ impl KvCall for pb::RangeRequest {
         }
     }
 
-    fn range(&self) -> Option<Self> {
-        (!self.range_end.is_empty()).then(|| self.clone())
+    fn as_range(&self) -> Option<&Self> {
+        Some(self)
     }
 }
 

@@ -41,6 +41,8 @@ pub(crate) struct LargeRead {
     backend: Backend,
     metadata: MetadataMap,
     serializable: bool,
+    /// Whether the caller has named no revision.
+    is_current: bool,
     pages: Pages,
     /// That of the first page.
     header: Option<Header>,
@@ -58,7 +60,8 @@ impl LargeRead {
 
     fn of(request: RangeRequest, serializable: bool, backend: &Backend, metadata: &MetadataMap) -> Self {
         let (backend, metadata) = (backend.clone(), metadata.clone());
-        Self { backend, metadata, serializable, pages: Pages::new(request), header: None }
+        let is_current = request.revision <= 0;
+        Self { backend, metadata, serializable, is_current, pages: Pages::new(request), header: None }
     }
 
     /// Reads the next page. Returns `false` if there was none left.
@@ -80,6 +83,10 @@ impl LargeRead {
                         && store_error_of(&status) == Some(KvError::FutureRevision) =>
                 {
                     is_local = false;
+                }
+                // Callers do not expect that error for the current revision, but they repeat a read after this one.
+                Err(status) if self.is_current && store_error_of(&status) == Some(KvError::Compacted) => {
+                    return Err(Status::unavailable("a compaction has overtaken a read in pages: try again"));
                 }
                 Err(status) => return Err(status),
             }
@@ -196,12 +203,13 @@ pub(crate) async fn read_txn(
         };
     let (revision, mut held, mut scanned) = (response.revision, backend.hold_nothing()?, 0);
     for (mut request, counted) in ranges(txn, &mut response) {
-        request.revision = if request.revision > 0 { request.revision } else { revision };
+        let is_current = request.revision <= 0;
+        request.revision = if is_current { revision } else { request.revision };
         // Filters may keep the result small, however often the store is read.
         if scanned > MAX_RESPONSE_BYTES {
             return Err(store_error(KvError::TooManyOps));
         }
-        let mut read = LargeRead::of(request, serializable, backend, metadata);
+        let mut read = LargeRead { is_current, ..LargeRead::of(request, serializable, backend, metadata) };
         read.collect(&mut held).await?;
         scanned += read.pages.scanned();
         let (range, _) = read.finish();

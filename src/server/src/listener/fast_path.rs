@@ -18,8 +18,11 @@ use prost::Message;
 use tonic::Status;
 
 use super::connection::ConnectionInfo;
-use crate::admission::connection_slots::HeldMemory;
-use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, PREFIX, count_response};
+use crate::admission::connection_slots::{HeldMemory, Room};
+use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, PREFIX, count_response, holding};
+
+/// The size of the parts in which a large result is sent.
+const PART_BYTES: usize = 256 << 10;
 
 /// The body of a request, as the gRPC library passes it on.
 pub(crate) type RequestBody = tonic::body::Body;
@@ -65,9 +68,10 @@ fn put_back(
     RequestBody::new(StreamBody::new(stream::iter(read).chain(BodyStream::new(rest))))
 }
 
-/// The response of a call that has succeeded. `call` is held until it has been sent.
+/// The response of a call that has succeeded. `call` and `room` are held until it has been sent.
 pub(crate) fn respond(
     message: &impl Message,
+    room: Option<Room>,
     call: impl Send + Unpin + 'static,
     connection: &ConnectionInfo,
 ) -> Response {
@@ -75,7 +79,15 @@ pub(crate) fn respond(
     let mut data = BytesMut::with_capacity(PREFIX + length);
     data.put_slice(&prefix(length));
     message.encode(&mut data).expect("the buffer has room for the message");
-    grpc_response(stream::iter([Frame::data(data.freeze()), success()]), call, connection)
+    let Some(mut room) = room else {
+        return grpc_response(stream::iter([Frame::data(data.freeze()), success()]), call, connection);
+    };
+    room.0.set(data.len());
+    // In parts, each of which shows those who wait for room that the client is reading.
+    let data = holding(data.freeze(), room);
+    let starts = (0..data.len()).step_by(PART_BYTES);
+    let parts = starts.map(move |start| Frame::data(data.slice(start..data.len().min(start + PART_BYTES))));
+    grpc_response(stream::iter(parts.chain([success()])), call, connection)
 }
 
 /// The same for a message of `length` bytes that arrives in parts. An error ends the response within the message.

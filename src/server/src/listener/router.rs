@@ -12,6 +12,7 @@ use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use futures_util::FutureExt as _;
+use prost::Message;
 use tonic::codegen::Service;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
@@ -21,6 +22,7 @@ use super::fast_path::{RequestBody, read_message, respond, respond_in_parts};
 use super::middleware::{PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted};
 use crate::admin::corruption_check::CorruptionFlag;
 use crate::admin::health::HealthService;
+use crate::admission::connection_slots::LARGE_RESULT;
 use crate::admission::memory::hold_for_call;
 use crate::backend::Backend;
 use crate::etcd::json_gateway::with_json;
@@ -76,14 +78,26 @@ impl PortRouter {
         };
         let metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
         let backend = self.0.backend.for_caller(&metadata, &parts.extensions);
-        let is_range = parts.uri.path().ends_with("/Range");
-        let permit = if is_range { connection.throttle.begin_range().await } else { None };
-        let range = call.range();
-        let response = match (call.execute(&backend, &metadata).await, range) {
-            (Ok(response), _) => Ok(respond(&response, (held, permit), connection)),
+        let again = call.as_range().is_some().then(|| call.clone());
+        let permit = if again.is_some() { connection.throttle.begin_range().await } else { None };
+        let (mut answer, mut room) = (call.execute(&backend, &metadata).await, None);
+        if let Some(again) = &again
+            && let Ok(bytes @ LARGE_RESULT..) = answer.as_ref().map(Message::encoded_len)
+        {
+            room = connection.memory.try_reserve(bytes);
+            if room.is_none() {
+                // It would take memory while it waits.
+                drop(answer);
+                room = Some(Box::pin(connection.memory.reserve(bytes)).await);
+                answer = Box::pin(again.clone().execute(&backend, &metadata)).await;
+            }
+        }
+        let response = match (answer, again.as_ref().and_then(KvCall::as_range)) {
+            (Ok(response), _) => Ok(respond(&response, room, (held, permit), connection)),
             (Err(status), Some(range)) if needs_pages(&status, &metadata) => {
                 let encoded =
-                    Box::pin(async { LargeRead::new(range, &backend, &metadata)?.encode().await }).await;
+                    Box::pin(async { LargeRead::new(range.clone(), &backend, &metadata)?.encode().await })
+                        .await;
                 encoded.map(|(length, parts)| respond_in_parts(length, parts, (held, permit), connection))
             }
             (Err(status), _) => Err(status),
