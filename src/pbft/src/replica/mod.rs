@@ -77,7 +77,9 @@ impl Replica {
             Input::RequestStatuses(request_statuses) => self.on_request_status(request_statuses, out),
             Input::Checkpointed { index, digest } => self.on_checkpointed(index.into(), digest, out),
             Input::Saved(meta) => self.on_saved(meta, out),
-            Input::SnapshotSize(size) => self.checkpoints.on_snapshot_size(size, &mut self.ctx),
+            Input::SnapshotSize(size) => {
+                self.checkpoints.on_snapshot_size(size, self.ordering.executed(), &mut self.ctx)
+            }
             Input::Records(read) => self.on_records(read, out),
             Input::Piece(piece) => self.on_piece(piece, out),
             Input::Install(progress) => self.on_install(progress, out),

@@ -29,6 +29,10 @@ impl Replica {
         self.consider_transfer(out);
         self.relay_neglected(out);
         self.trim_log(out);
+        if self.ctx.is_voter() && self.checkpoints.needs_slot(self.ordering.executed()) {
+            probe!("a replica orders a barrier to release its old states");
+            out.barrier = true;
+        }
     }
 
     /// Draws the conclusions from its own records that a crash or a slow disk has cut off. Usually, a repeated message

@@ -87,7 +87,7 @@ impl Replica {
         let sequence = Sequence::from(meta.index);
         out.trace.push(TraceEvent::Noted { what: "installed a state", index: meta.index });
         probe!(Trigger, "a replica installs a state");
-        let repaired = self.transfer.finish();
+        let repaired = self.transfer.finish(&self.ctx);
         probe!("a replica repairs its state", if repaired);
         if sequence < self.ordering.executed() && !repaired {
             return;

@@ -39,6 +39,10 @@ pub(crate) struct Checkpoints {
     saving: Option<Sequence>,
     /// The stable checkpoint at which this replica's own state differs from the digest that Q replicas signed.
     diverged: Option<Sequence>,
+    /// The kept states hold much deleted data until a checkpoint from this slot on is stable.
+    outdated_until: Sequence,
+    /// The last executed slot when this replica last proposed a barrier to get there.
+    hurried: Sequence,
 }
 
 impl Checkpoints {
@@ -224,13 +228,22 @@ impl Checkpoints {
     }
 
     /// Handles a new size of the state on disk.
-    pub(crate) fn on_snapshot_size(&mut self, size: SnapshotSize, ctx: &mut Context) {
-        if size.ends_shortage(std::mem::replace(&mut ctx.disk.snapshot_size, size))
-            && self.saved.is_some()
-            && self.saving.take().is_some()
-        {
+    pub(crate) fn on_snapshot_size(&mut self, size: SnapshotSize, executed: Sequence, ctx: &mut Context) {
+        let before = std::mem::replace(&mut ctx.disk.snapshot_size, size);
+        let is_replaced = size.ends_shortage(before) && self.saved.is_some() && self.saving.take().is_some();
+        if is_replaced {
             ctx.disk.count_since(self.saved());
         }
+        let has_halved = before.0 >= ctx.options.snapshot_bytes && (1..=before.0 / 2).contains(&size.0);
+        if has_halved || is_replaced {
+            self.outdated_until = Sequence(executed.0 + ctx.options.checkpoint_interval);
+        }
+    }
+
+    /// Whether to propose a barrier, so that a cluster without clients reaches the checkpoints that free its memory.
+    pub(crate) fn needs_slot(&mut self, executed: Sequence) -> bool {
+        self.low_water_mark() < self.outdated_until
+            && std::mem::replace(&mut self.hurried, executed) < executed
     }
 
     /// A stable state is on disk. Returns whether it is newer than the last one.

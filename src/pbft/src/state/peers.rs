@@ -102,6 +102,8 @@ impl Peer {
 struct SlotLimit {
     /// The highest progress that it has reported.
     furthest: Sequence,
+    /// Whether it has lacked an executed slot since. Before, it may have made no progress because there was none to make.
+    was_behind: bool,
     slots: usize,
     /// How many answers without slots follow the next one with a slot, and how many of them are left.
     pause: u32,
@@ -110,15 +112,17 @@ struct SlotLimit {
 
 impl Default for SlotLimit {
     fn default() -> Self {
-        Self { furthest: Sequence::ZERO, slots: 2 * SLOTS_AT_ONCE, pause: 0, left: 0 }
+        Self { furthest: Sequence::ZERO, was_behind: false, slots: 2 * SLOTS_AT_ONCE, pause: 0, left: 0 }
     }
 }
 
 impl SlotLimit {
-    /// The limit for a replica that has committed the slots up to `committed`.
-    fn next(&mut self, committed: Sequence) -> usize {
-        if committed > self.furthest {
-            *self = Self { furthest: committed, slots: SLOTS_AT_ONCE, pause: 0, left: 0 };
+    /// The limit for a replica that has committed the slots up to `committed`, while this one has `executed`.
+    fn next(&mut self, committed: Sequence, executed: Sequence) -> usize {
+        let is_behind = committed < executed;
+        if committed > self.furthest || (is_behind && !self.was_behind) {
+            let furthest = self.furthest.max(committed);
+            *self = Self { furthest, was_behind: is_behind, slots: SLOTS_AT_ONCE, pause: 0, left: 0 };
         } else if self.slots > 1 {
             self.slots /= 2;
         } else if self.left > 0 {
@@ -270,7 +274,7 @@ impl Peers {
         // were executed in the meantime.
         let is_stuck = before.is_none_or(|before| before.committed == status.committed)
             || status.committed.0 + ctx.options.max_in_flight.max(BEHIND) < executed.0;
-        let slots = if is_stuck { peer.slot_limit.next(status.committed).min(most) } else { 0 };
+        let slots = if is_stuck { peer.slot_limit.next(status.committed, executed).min(most) } else { 0 };
         peer.sent = is_stuck.then_some(Sequence(status.committed.0 + slots as u64));
         Some(Help { slots, everything })
     }
@@ -365,7 +369,7 @@ mod tests {
     #[test]
     fn replicas_that_make_no_progress_are_sent_fewer_and_fewer_slots() {
         let mut slot_limit = SlotLimit::default();
-        let mut next = |committed| slot_limit.next(Sequence(committed));
+        let mut next = |committed| slot_limit.next(Sequence(committed), Sequence(u64::MAX));
         assert_eq!([next(0), next(0), next(0)], [64, 32, 16]);
         assert_eq!([next(3), next(3)], [64, 32]);
         assert_eq!(

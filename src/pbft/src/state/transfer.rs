@@ -120,6 +120,9 @@ impl Refusal {
 #[derive(Debug, Default)]
 pub(crate) struct StateTransfer {
     current: Option<Transfer>,
+    /// The state that was installed last, and a time as long after that as its transfer took, up to a turn. Until
+    /// then, any progress by messages is better than another transfer.
+    installed: Option<(Sequence, Time)>,
 }
 
 /// The transfer of a state to this replica.
@@ -131,6 +134,7 @@ struct Transfer {
     newest: Sequence,
     /// Whether the state replaces this replica's own because that is wrong.
     repair: bool,
+    began: Time,
     source: NodeId,
     /// The number of pieces, as reported by the source.
     pieces: Option<u32>,
@@ -284,6 +288,7 @@ impl StateTransfer {
             digest,
             newest: at.stable,
             repair,
+            began: ctx.now,
             source,
             pieces: None,
             next: 0,
@@ -313,7 +318,9 @@ impl StateTransfer {
         if transfer.waits == 0 || at.gap() < transfer.gap - transfer.gap / 4 {
             (transfer.waits, transfer.gap) = (0, at.gap());
         }
-        if transfer.waits < GAP_WAITS && transfer.waiting.is_some_and(|before| at.fills_the_gap(before)) {
+        let is_recent = self.installed.is_some_and(|(state, until)| at.executed > state && ctx.now < until);
+        let is_worth_waiting = |before| is_recent || (transfer.waits < GAP_WAITS && at.fills_the_gap(before));
+        if transfer.waiting.is_some_and(is_worth_waiting) {
             transfer.waits += 1;
             (transfer.waiting, transfer.deadline) = (Some(at.executed), after_gap_wait(ctx));
             return Next::Wait;
@@ -464,8 +471,11 @@ impl StateTransfer {
     }
 
     /// The state has replaced the store's own. Returns whether that was wrong.
-    pub(crate) fn finish(&mut self) -> bool {
-        self.current.take().is_some_and(|transfer| transfer.repair)
+    pub(crate) fn finish(&mut self, ctx: &Context) -> bool {
+        let Some(transfer) = self.current.take() else { return false };
+        let until = (ctx.now + ctx.now.since(transfer.began)).min(after(TURN_INTERVALS, ctx));
+        self.installed = Some((transfer.sequence, until));
+        transfer.repair
     }
 
     /// Drops a transfer that is no longer needed, because the missing messages have arrived.

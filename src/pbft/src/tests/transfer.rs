@@ -93,6 +93,55 @@ fn a_replica_fetches_the_state_only_if_it_has_missed_more() {
 }
 
 #[test]
+fn a_replica_that_went_away_while_the_cluster_was_idle_needs_no_state() {
+    let mut cluster = Cluster::with_options(4, |options| options.snapshot_bytes = 1 << 20);
+    fill(&mut cluster, 1..=1);
+    cluster.advance(5000);
+    cluster.isolate(4);
+    fill(&mut cluster, 2..=80);
+    cluster.heal();
+    cluster.wait_executed(&["x"; 80]);
+    assert!(!cluster.node(4).traced("fetches a state"));
+}
+
+#[test]
+fn after_a_long_transfer_a_replica_accepts_slow_progress_by_messages() {
+    let mut cluster = left_behind();
+    cluster.hold("State");
+    cluster.wait_until("the transfer", |cluster| cluster.node(4).traced("fetches a state"));
+    fill(&mut cluster, 15..=54);
+    cluster.block_kind("Commit", 4);
+    for _ in 0..PIECES {
+        cluster.advance(400);
+        cluster.deliver_one_held();
+        cluster.settle();
+    }
+    cluster.stop_holding();
+    cluster.hold("Batch");
+    cluster.unblock_kind("Commit");
+    cluster.advance(200);
+    cluster.deliver_one_held();
+    cluster.advance(1000);
+    let events = cluster.node(4).trace.iter().map(|event| format!("{event:?}"));
+    assert_eq!(
+        (cluster.applied(4), events.filter(|event| event.contains("fetches a state")).count()),
+        (13, 1)
+    );
+}
+
+#[test]
+fn an_idle_cluster_reaches_two_checkpoints_once_its_state_has_halved() {
+    let mut cluster = Cluster::new(4);
+    fill(&mut cluster, 1..=5);
+    for bytes in [64 << 20, 48 << 20, 0, 48 << 20, 1 << 20] {
+        assert_eq!(cluster.applied(1), 5);
+        cluster.handle(2, Input::SnapshotSize(SnapshotSize(bytes)));
+        cluster.advance(3000);
+    }
+    assert_eq!(cluster.applied(1), 12);
+}
+
+#[test]
 fn the_log_of_a_single_replica_is_enough_even_after_its_restart() {
     let mut cluster = Cluster::with_options(4, |options| options.snapshot_bytes = 1 << 20);
     cluster.isolate(4);
