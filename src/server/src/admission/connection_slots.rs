@@ -23,7 +23,7 @@ use std::time::Duration;
 use consensusctl_net::log_throttle::RepeatedWarning;
 use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::fair_queue::{Flow, Principal};
 use super::throttle::{CpuBudget, Throttle};
@@ -100,6 +100,8 @@ struct SlotState {
     held: AtomicUsize,
     /// How many [`Room`]s it has.
     rooms: AtomicUsize,
+    /// Held by the one of its calls that is waiting for room.
+    turn: tokio::sync::Mutex<()>,
     /// Whether the connection is that of a member, which is never closed to free its slot.
     is_kept: AtomicBool,
     flow: Flow,
@@ -299,24 +301,27 @@ impl ConnectionMemory {
     }
 
     /// Room for a large result, unless that is scarce. The last quarter of the memory is left to requests, and the one
-    /// before it to connections without a large result, so that a client that does not read delays only itself.
+    /// before it to connections that hold little or send no other large result.
     pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Room> {
-        let quarters = if self.is_sending() { 2 } else { 3 };
-        let fits = self.slots.0.held.load(Ordering::Relaxed) + bytes <= self.slots.limit() / 4 * quarters;
-        fits.then(|| self.room(bytes))
+        let limit = self.slots.limit();
+        let holds_much = self.is_sending() && self.state.held.load(Ordering::Relaxed) + bytes > limit / 64;
+        let most = if holds_much { limit / 2 } else { limit / 4 * 3 };
+        (self.slots.0.held.load(Ordering::Relaxed) + bytes <= most).then(|| self.room(bytes))
     }
 
     /// Waits for room. A connection waits for its own results without a limit. It waits for others only while they make
-    /// progress, and then exceeds the limit at the cost of whoever holds the most.
+    /// progress, and then whoever holds the most loses a connection.
     pub(crate) async fn reserve(&self, bytes: usize) -> Room {
+        let _turn = self.state.turn.lock().await;
         let latest = Instant::now() + LONGEST_WAIT;
         loop {
             let drained = self.slots.0.drained.notified();
             if let Some(room) = self.try_reserve(bytes) {
                 return room;
             }
-            let is_stalled = timeout_at(Instant::now() + STALLED, drained).await.is_err();
+            let is_stalled = timeout(STALLED, drained).await.is_err();
             if (is_stalled || Instant::now() > latest) && !self.is_sending() {
+                self.slots.lock().evict_largest(self.slots.limit() / 4 * 3);
                 return self.room(bytes);
             }
         }
@@ -337,7 +342,9 @@ pub(crate) struct Room(pub(crate) HeldMemory);
 
 impl Drop for Room {
     fn drop(&mut self) {
+        self.0.set(0);
         self.0.memory.state.rooms.fetch_sub(1, Ordering::Relaxed);
+        self.0.memory.slots.0.drained.notify_waiters();
     }
 }
 
@@ -451,9 +458,9 @@ mod tests {
             _ = &mut third => panic!("a connection has taken more than half"),
             _ = three.reserve(QUARTER) => {}
         }
+        assert_eq!(slots.lock().closing, Some(all[0].number));
         drop((first, other));
         third.await;
-        assert_eq!(slots.lock().closing, None);
     }
 
     #[tokio::test]

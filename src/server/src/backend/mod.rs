@@ -73,6 +73,10 @@ const MAX_DETACHED: usize = 64;
 /// How many large results are handed to the thread that computes digests. It takes them in the order of their arrival.
 const MAX_DIGESTS: usize = 2;
 
+fn may_be_large(range: &RangeRequest) -> bool {
+    !range.range_end.is_empty() && !range.count_only && range.limit != 1
+}
+
 /// How many MiB the result of a range may have.
 fn most_mib(range: &RangeRequest) -> usize {
     let keys = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
@@ -110,6 +114,8 @@ impl Backend {
             _ => MAX_EXECUTING,
         };
         let (queue, local_queue) = (FairQueue::new(most), FairQueue::new(MAX_EXECUTING));
+        // The queue grants a permit as long as it has any unit left.
+        let fetches = (ConnectionSlots::of_this_process().limit() / 2).saturating_sub(MAX_RESULT_BYTES) >> 20;
         let authenticator = Arc::new(Authenticator::new(upstream.clone()));
         Self {
             upstream,
@@ -121,7 +127,7 @@ impl Backend {
             large: FairQueue::new(MAX_UNITS),
             detached: FairQueue::new(MAX_DETACHED),
             digests: FairQueue::new(MAX_DIGESTS),
-            fetches: FairQueue::new((ConnectionSlots::of_this_process().limit() / 2) >> 20),
+            fetches: FairQueue::new(fetches + 1),
             flow: None,
             memory: None,
         }
@@ -246,8 +252,8 @@ impl Backend {
         }
         let _held = self.hold(&op);
         // The size of a result is not known in advance. Too many large ones at once would all miss their timeout.
-        let _fetch = match (&self.upstream, &op) {
-            (Upstream::Gateway(_), Op::Range(range)) if !range.range_end.is_empty() && !range.count_only => {
+        let _fetch = match (&self.upstream, &self.flow, &op) {
+            (Upstream::Gateway(_), Some(_), Op::Range(range)) if may_be_large(range) => {
                 let fetch = async {
                     Ok::<_, Status>(self.fetches.acquire_many(&self.flow().await?, most_mib(range)).await)
                 };

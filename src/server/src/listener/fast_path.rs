@@ -82,7 +82,8 @@ pub(crate) fn respond(
     let Some(mut room) = room else {
         return grpc_response(stream::iter([Frame::data(data.freeze()), success()]), call, connection);
     };
-    room.0.set(data.len());
+    // The part that is being sent counts by itself.
+    room.0.set(data.len().saturating_sub(PART_BYTES));
     // In parts, each of which shows those who wait for room that the client is reading.
     let data = holding(data.freeze(), room);
     let starts = (0..data.len()).step_by(PART_BYTES);

@@ -95,6 +95,7 @@ impl PortRouter {
         let response = match (answer, again.as_ref().and_then(KvCall::as_range)) {
             (Ok(response), _) => Ok(respond(&response, room, (held, permit), connection)),
             (Err(status), Some(range)) if needs_pages(&status, &metadata) => {
+                drop(room);
                 let encoded =
                     Box::pin(async { LargeRead::new(range.clone(), &backend, &metadata)?.encode().await })
                         .await;

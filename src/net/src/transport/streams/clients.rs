@@ -33,6 +33,9 @@ const CLIENT_STREAMS: usize = 64;
 /// of one client share the memory of their replies.
 const CLIENT_QUEUE: QueueLimits = QueueLimits { messages: 4096, bytes: 128 << 20 };
 
+/// What each stream may queue once all streams of its client have as many bytes as [`CLIENT_QUEUE`] together.
+const SHARED_QUEUE_BYTES: usize = 4 << 20;
+
 /// One of the processes that have a client's key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientProcess {
@@ -125,8 +128,14 @@ impl<P: Wire> Clients<P> {
         };
         let streams = self.lock();
         let recipients = streams.recipients(to, lane, P::incarnation(message));
+        let of_client = streams.open.range((to, lane, 0)..=(to, lane, u64::MAX));
+        let has_room = of_client.map(|(_, stream)| stream.queue.bytes()).sum::<usize>() < CLIENT_QUEUE.bytes;
         for stream in &recipients {
-            stream.queue.push(message.clone());
+            if has_room || stream.queue.bytes() < SHARED_QUEUE_BYTES {
+                stream.queue.push(message.clone());
+            } else {
+                self.context.counters.dropped_by_full_queue();
+            }
         }
         if recipients.is_empty() {
             self.context.counters.dropped_unconnected(1);

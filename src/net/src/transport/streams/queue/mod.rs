@@ -82,6 +82,11 @@ impl<M: Message> Queue<M> {
         unlock_and_wake(inner);
     }
 
+    /// The size of the messages that are waiting.
+    pub(crate) fn bytes(&self) -> usize {
+        self.lock().bytes
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.lock().messages.is_empty()
     }
