@@ -78,7 +78,7 @@ impl Replica {
             Input::Checkpointed { index, digest } => self.on_checkpointed(index.into(), digest, out),
             Input::Saved(meta) => self.on_saved(meta, out),
             Input::SnapshotSize(size) => {
-                self.checkpoints.on_snapshot_size(size, self.ordering.executed(), &mut self.ctx)
+                self.checkpoints.on_snapshot_size(size, self.ordering.executed(), &mut self.ctx);
             }
             Input::Records(read) => self.on_records(read, out),
             Input::Piece(piece) => self.on_piece(piece, out),

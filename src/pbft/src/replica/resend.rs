@@ -4,7 +4,7 @@
 //! be lost without harm, and no replica has to remember who received what. The reports also show a replica which others
 //! it can hear.
 
-use consensusctl_core::{Decode as _, Lsn, NodeId, ReadRecords, RecordRequest, probe};
+use consensusctl_core::{Decode as _, Lsn, NodeId, Pressure, ReadRecords, RecordRequest, probe};
 
 use super::Replica;
 use crate::message::{Message, Sequence, Status};
@@ -29,7 +29,8 @@ impl Replica {
         self.consider_transfer(out);
         self.relay_neglected(out);
         self.trim_log(out);
-        if self.ctx.is_voter() && self.checkpoints.needs_slot(self.ordering.executed()) {
+        let can_propose = self.ctx.is_voter() && self.ctx.disk.pressure() == Pressure::Ok;
+        if can_propose && self.checkpoints.needs_slot(self.ordering.executed()) {
             probe!("a replica orders a barrier to release its old states");
             out.barrier = true;
         }

@@ -22,7 +22,9 @@ impl Ordering {
                 return;
             }
             if same_view {
-                bytes += resend_accepted(to, slot, at, ctx, out);
+                // The COMMITs of a decided slot make the receiver fetch its batch, so that would arrive twice.
+                let with_batch = slot.decided.is_none() || *sequence == status.committed.next();
+                bytes += resend_accepted(to, (slot, with_batch), at, ctx, out);
             }
             if let Some(prepared) = slot.prepared.as_ref().filter(|prepared| ctx.has_key_of(prepared.view()))
             {
@@ -61,12 +63,18 @@ fn pass_on_decision(to: NodeId, slot: &Slot, ctx: &Context, out: &mut Out) {
 
 /// Sends the PRE-PREPARE of a slot and this replica's own PREPARE. Only the primary includes the batch, which can be
 /// fetched from the others. Returns the bytes of the batch.
-fn resend_accepted(to: NodeId, slot: &Slot, at: &Position, ctx: &Context, out: &mut Out) -> usize {
+fn resend_accepted(
+    to: NodeId,
+    (slot, with_batch): (&Slot, bool),
+    at: &Position,
+    ctx: &Context,
+    out: &mut Out,
+) -> usize {
     let Some(accepted) = slot.accepted_in(at.view) else { return 0 };
     let pre_prepare = accepted.pre_prepare;
     let is_primary = at.is_primary(ctx);
     let mut batch = Batch::default();
-    if is_primary {
+    if is_primary && with_batch {
         batch = slot.batch(&pre_prepare.body.digest).cloned().unwrap_or_default();
     }
     let bytes = batch.size();
