@@ -240,10 +240,16 @@ impl Promises {
     pub(super) fn sent(&mut self, node: NodeId, message: &Message) -> CheckResult {
         let Some(fact) = promise(message, node) else { return Ok(()) };
         let had_memory_error = self.had_memory_error(node);
+        // The log has the COMMITs that have decided a slot. To pass them on is not a vote.
+        let is_passed_on =
+            matches!(fact, Fact::Prepared(_, at, digest) if self.holds(node, &Fact::Committed(at, digest)));
         let state = self.nodes.entry(node).or_default();
         if let Fact::Accepted(view, ..) | Fact::Prepared(view, ..) | Fact::ViewChange(view, _) = fact
             && state.lost_in.is_some_and(|config_index| view.config_index() <= config_index)
         {
+            if is_passed_on && state.sent.get(&fact.subject()).is_none_or(|sent| *sent == fact) {
+                return Ok(());
+            }
             let detail =
                 format!("node {node} sends {fact:?}, but has forgotten what it promised to these members");
             return Err(Violation::new("spent-keys-are-unused", detail));
