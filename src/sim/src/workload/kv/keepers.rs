@@ -211,12 +211,16 @@ impl<P: Simulated> World<P, Kv> {
         let MemberLimits { history, quota } = settings.usual;
         let kept = store.revision() - store.compacted().max(1);
         let is_too_long = |most: u64| history.time.is_none() && kept as u64 > most + most / 10;
+        // Where one vote is enough, the lowest is the quota.
+        let one_decides = store.config().votes() == 1 && settings.misconfigured.is_some();
         let what = if store.is_compacting() {
             "a compaction does not end"
         } else if agree < store.config().votes() {
             return None;
         } else if store.quota().unwrap_or(u64::MAX) > quota {
             "the quota is higher than the members want"
+        } else if store.quota().is_some_and(|it| it < quota) && !one_decides {
+            "the quota is lower than the members want"
         } else if history.revisions.is_some_and(is_too_long) && store.refusal() != Some(KvError::Corrupt) {
             "the history is longer than the members want"
         } else {

@@ -39,7 +39,7 @@ pub(super) struct Settings {
     pub(super) is_bursty: bool,
     pub(super) usual: MemberLimits,
     /// A member that would keep no history, and allow no data.
-    misconfigured: Option<NodeId>,
+    pub(super) misconfigured: Option<NodeId>,
 }
 
 impl Settings {
