@@ -12,7 +12,7 @@ pub fn usable_memory() -> Option<u64> {
     machine.into_iter().chain(cgroup_limit(&cgroups, Path::new("/sys/fs/cgroup"))).min()
 }
 
-/// Stops the use of transparent huge pages in this process and its future children. They halve the time in which a node
+/// Stops the use of transparent huge pages in this process and its future children. They cut the time in which a node
 /// loads a large store. But once it serves, clearing one would hold up the request that happens to touch it first.
 pub(crate) fn stop_using_huge_pages() {
     // If this fails, only latency suffers.
