@@ -247,7 +247,7 @@ impl Promises {
         if let Fact::Accepted(view, ..) | Fact::Prepared(view, ..) | Fact::ViewChange(view, _) = fact
             && state.lost_in.is_some_and(|config_index| view.config_index() <= config_index)
         {
-            if is_passed_on && state.sent.get(&fact.subject()).is_none_or(|sent| *sent == fact) {
+            if is_passed_on && state.lost.contains(&fact) {
                 return Ok(());
             }
             let detail =
