@@ -234,8 +234,9 @@ impl Checkpoints {
         if is_replaced {
             ctx.disk.count_since(self.saved());
         }
-        let has_halved = before.0 >= ctx.options.snapshot_bytes && (1..=before.0 / 2).contains(&size.0);
-        if has_halved || is_replaced {
+        // A state that has halved may have grown by two thirds since its snapshot, which leaves five sixths of that.
+        let has_shrunk = before.0 >= ctx.options.snapshot_bytes && (1..=before.0 / 8 * 7).contains(&size.0);
+        if has_shrunk || is_replaced {
             self.outdated_until = Sequence(executed.0 + ctx.options.checkpoint_interval);
         }
     }
