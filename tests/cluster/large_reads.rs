@@ -4,6 +4,7 @@ use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
 use consensusctl_client::proto::pb::etcdserverpb::{self as pb, request_op, response_op};
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use prost::Message as _;
 use tonic::Code;
 use tonic::transport::Channel;
@@ -56,6 +57,17 @@ fn read_more_than_a_reply(protocol: &'static str, nodes: usize) {
         {
             let read = async || client.clone().range(request.clone()).await.unwrap().get_ref().kvs.len();
             assert_eq!(join_all((0..calls).map(|_| read())).await, vec![keys; calls]);
+        }
+        // The large ones take all of the gateway's permits. In the order of arrival, the small one would end last.
+        let keys = pb::RangeRequest { keys_only: true, ..all.clone() };
+        let read = async |request: &pb::RangeRequest| {
+            gateway.clone().range(request.clone()).await.unwrap().get_ref().kvs.len()
+        };
+        let mut large: FuturesUnordered<_> = (0..6).map(|_| read(&some)).collect();
+        large.next().await;
+        tokio::select! {
+            count = read(&keys) => assert_eq!(count, usize::from(KEYS)),
+            _ = large.take(3).count() => panic!("a small range has waited for large ones"),
         }
         let descending =
             pb::RangeRequest { sort_order: pb::range_request::SortOrder::Descend.into(), ..all.clone() };

@@ -21,7 +21,7 @@ use crate::download::Sources;
 use crate::etcd::any_node::AnyNode;
 use crate::login::{Login, sign_token};
 use crate::options::{Consistency, Options, User};
-use crate::proto::{MAX_BATCH_COMMANDS, Reason};
+use crate::proto::{MAX_BATCH_COMMANDS, Reason, ResultLimit};
 use crate::quorum::{QuorumClient, QuorumConfig};
 use crate::watch::Watch;
 
@@ -148,6 +148,20 @@ impl Client {
                 quorum.one_replica().get(range, consistency).await
             }
             ClientKind::QuorumClient(quorum) => quorum.execute(Op::Range(range)).await,
+        }
+    }
+
+    /// Reads a range linearizably, without ever receiving a [large result](crate::proto::LARGE_RESULT). Returns `None`
+    /// if it takes [`get`](Self::get) to answer: the result may be large, or the store has refused the read.
+    pub async fn get_if_small(&self, range: RangeRequest) -> Result<Option<RangeResponse>, Error> {
+        match &*self.0 {
+            ClientKind::AnyNode(nodes) => {
+                match nodes.get_within(range, Consistency::Linearizable, ResultLimit::Small).await {
+                    Err(Error::Refused { reason: Some(Reason::Store(_)), .. }) => Ok(None),
+                    answer => answer.map(Some),
+                }
+            }
+            ClientKind::QuorumClient(quorum) => quorum.get_if_small(range).await,
         }
     }
 

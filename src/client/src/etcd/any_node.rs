@@ -23,7 +23,7 @@ use crate::download::Download;
 use crate::error::THIS_CLIENT;
 use crate::login::Login;
 use crate::options::{Consistency, Options};
-use crate::proto::in_one_page;
+use crate::proto::ResultLimit;
 use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::kv_client::KvClient;
 use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -125,11 +125,20 @@ impl AnyNode {
         range: RangeRequest,
         consistency: Consistency,
     ) -> BoxFuture<'_, Result<RangeResponse, Error>> {
+        self.get_within(range, consistency, ResultLimit::OnePage)
+    }
+
+    pub(crate) fn get_within(
+        &self,
+        range: RangeRequest,
+        consistency: Consistency,
+        limit: ResultLimit,
+    ) -> BoxFuture<'_, Result<RangeResponse, Error>> {
         Box::pin(async move {
             let serializable = consistency == Consistency::Serializable;
             let request = pb::RangeRequest { serializable, ..range.into() };
             let send = |connection| {
-                let request = in_one_page(Request::new(request.clone()));
+                let request = limit.mark(Request::new(request.clone()));
                 async move { kv(connection).range(request).await }
             };
             self.nodes.call(Retry::Always, self.timeouts(), send).await.map(Into::into)
@@ -177,7 +186,9 @@ impl AnyNode {
         tag: Option<SessionTag>,
     ) -> BoxFuture<'_, Result<TxnResponse, Error>> {
         Box::pin(async move {
-            let send = |connection, request| async move { kv(connection).txn(in_one_page(request)).await };
+            let send = |connection, request| async move {
+                kv(connection).txn(ResultLimit::OnePage.mark(request)).await
+            };
             let answer = self.call(Op::Txn(txn.clone()), tag, pb::TxnRequest::from(txn), send).await?;
             // The transaction was executed, but an invalid answer does not show what it did.
             TxnResponse::try_from(answer).map_err(|error| Error::Unknown { message: error.to_string() })

@@ -5,7 +5,7 @@ use consensusctl_kv::SessionTag;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::{Request, Status};
 
-use super::names::{LEADER, ONE_PAGE, OUTCOME, SESSION, STATE};
+use super::names::{LEADER, ONE_PAGE, ONLY_SMALL, OUTCOME, SESSION, STATE};
 use super::requests::Malformed;
 
 /// What an error says about the execution of a command.
@@ -31,10 +31,23 @@ pub(crate) fn set_session(metadata: &mut MetadataMap, tag: SessionTag) {
     metadata.insert(SESSION, ascii(&format!("{}-{}", tag.session, tag.sequence)));
 }
 
-/// Marks a read whose result this client could not receive if it were too large for the store.
-pub(crate) fn in_one_page<T>(mut request: Request<T>) -> Request<T> {
-    request.metadata_mut().insert(ONE_PAGE, MetadataValue::from_static("1"));
-    request
+/// The largest result that a read asks for. Nodes refuse a larger one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ResultLimit {
+    /// One reply of the store. This client could not receive more.
+    OnePage,
+    /// Less than [`LARGE_RESULT`](super::LARGE_RESULT).
+    Small,
+}
+
+impl ResultLimit {
+    pub(crate) fn mark<T>(self, mut request: Request<T>) -> Request<T> {
+        request.metadata_mut().insert(ONE_PAGE, MetadataValue::from_static("1"));
+        if self == Self::Small {
+            request.metadata_mut().insert(ONLY_SMALL, MetadataValue::from_static("1"));
+        }
+        request
+    }
 }
 
 /// The session and number of a write, if it has them.

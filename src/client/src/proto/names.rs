@@ -13,6 +13,12 @@ pub const STATE: &str = "consensusctl-state";
 /// does that itself, if it wants to.
 pub const ONE_PAGE: &str = "consensusctl-one-page";
 
+/// On reads of a range: refuse a result of [`LARGE_RESULT`] bytes or more as too large.
+pub const ONLY_SMALL: &str = "consensusctl-only-small";
+
+/// Results of at least this many bytes wait for memory in nodes and gateways.
+pub const LARGE_RESULT: usize = 64 << 10;
+
 /// On watches: end the stream if the node has no leader. etcd's name.
 pub const REQUIRE_LEADER: &str = "hasleader";
 

@@ -39,7 +39,9 @@ use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     ClientSetup, Configuration, Decode, Encode, Keys, NodeId, Protocol, RejectReason, Time, VotingClient,
 };
-use consensusctl_kv::{Command, KeyRange, Limits, Op, Payload, RangeRequest, Renewal, Reply, validate};
+use consensusctl_kv::{
+    Command, KeyRange, Limits, Op, Payload, RangeRequest, RangeResponse, Renewal, Reply, validate,
+};
 use consensusctl_net::transport::{ClientLinkSetup, ClientLinks, Inbox, inbox};
 use current::MemberEndpoints;
 use driver::{MAX_CALLS, Replicas, drive};
@@ -55,6 +57,7 @@ use crate::etcd::any_node::AnyNode;
 use crate::etcd::attempt::MAX_TIMEOUT;
 use crate::login::Login;
 use crate::options::Options;
+use crate::proto::ResultLimit;
 use crate::watch::Watch;
 
 /// The size limit for commands, the same as in a node's API.
@@ -222,19 +225,30 @@ impl QuorumClient {
         let deadline = Instant::now() + self.timeout;
         // In a box, because space for it would make every call larger.
         if let Some(range) = ReadAgreement::range_of(&command)
-            && let Some(reply) = Box::pin(self.read(range.clone(), deadline)).await?
+            && let Some(reply) = Box::pin(self.read(range.clone(), ResultLimit::OnePage, deadline)).await?
         {
             return Ok(reply);
         }
         self.send(&Payload::Client(self.login.credential(), command), deadline).await
     }
 
+    /// See [`Client::get_if_small`](crate::Client::get_if_small).
+    pub(crate) async fn get_if_small(&self, range: RangeRequest) -> Result<Option<RangeResponse>, Error> {
+        let reply = self.read(range, ResultLimit::Small, Instant::now() + self.timeout).await?;
+        Ok(reply.and_then(Result::ok).and_then(RangeResponse::of))
+    }
+
     /// Reads a range beside the replicas' executors. Returns `None` if the read has to be ordered.
-    async fn read(&self, range: RangeRequest, deadline: Instant) -> Result<Option<Reply>, Error> {
+    async fn read(
+        &self,
+        range: RangeRequest,
+        size: ResultLimit,
+        deadline: Instant,
+    ) -> Result<Option<Reply>, Error> {
         let barrier = Command { session: None, op: Op::Range(RangeRequest::only_revision()) };
         let reply = self.send(&Payload::Client(self.login.credential(), barrier), deadline).await?;
         let Ok(response) = reply else { return Ok(None) };
-        let read = self.members.read(&self.login, range, response.revision());
+        let read = self.members.read(&self.login, range, size, response.revision());
         Ok(timeout(deadline.saturating_duration_since(Instant::now()) / 2, read).await.ok().flatten())
     }
 

@@ -7,9 +7,11 @@ use consensusctl_core::{Decode as _, Encode as _, Signature};
 use consensusctl_kv::{RangeRequest, Reply};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::timeout;
+use tonic::Request;
 
 use super::current::{MemberEndpoints, MemberSet};
 use crate::login::Login;
+use crate::proto::ResultLimit;
 use crate::proto::pb::session::session_service_client::SessionServiceClient;
 use crate::proto::pb::session::{SummarizeRequest, SummarizeResponse};
 
@@ -24,7 +26,13 @@ const FRAMING: usize = 128;
 
 impl MemberEndpoints {
     /// The reply to `range` at the moment when the store had `revision`; `None` if the read has to be ordered.
-    pub(super) async fn read(&self, login: &Login, range: RangeRequest, revision: i64) -> Option<Reply> {
+    pub(super) async fn read(
+        &self,
+        login: &Login,
+        range: RangeRequest,
+        size: ResultLimit,
+        revision: i64,
+    ) -> Option<Reply> {
         let voters = self.now();
         let order = voters.preferred().clone();
         let (mut read, mut step) =
@@ -39,7 +47,7 @@ impl MemberEndpoints {
         }
         let ask = |replica, limit: usize| {
             let request = SummarizeRequest { range: range.clone(), limit: limit as u64, nonce };
-            let summary = self.summarize((&voters, replica), login, request);
+            let summary = self.summarize((&voters, replica), login, request, size);
             async move { (replica, limit, summary.await) }
         };
         while let ReadStep::Ask(replicas, limit) = step {
@@ -62,12 +70,13 @@ impl MemberEndpoints {
         (voters, replica): (&MemberSet, usize),
         login: &Login,
         request: SummarizeRequest,
+        size: ResultLimit,
     ) -> Option<Summary> {
         let (connection, limit) =
             (voters.any_node.endpoints()[replica].with_login(login).connection(), request.limit as usize);
         let mut client = SessionServiceClient::new(connection).max_decoding_message_size(limit + FRAMING);
         let SummarizeResponse { summary, signature } =
-            client.summarize(request.clone()).await.ok()?.into_inner();
+            client.summarize(size.mark(Request::new(request.clone()))).await.ok()?.into_inner();
         if limit <= Summary::SMALL {
             let statement = Summary::statement(self.cluster_id, request.nonce, &request.range, &summary);
             voters.keys[replica]?.verify(&statement, &Signature::from_bytes(signature).ok()?).then_some(())?;

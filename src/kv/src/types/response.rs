@@ -107,7 +107,8 @@ fn bytes_of(kvs: &[KeyValue]) -> usize {
 }
 
 impl KeyValue {
-    pub(crate) fn bytes(&self) -> usize {
+    /// How many bytes it counts towards the size of a result.
+    pub fn bytes(&self) -> usize {
         FIXED_BYTES + self.key.len() + self.value.len()
     }
 }

@@ -17,15 +17,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
-use std::time::Duration;
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock};
 
 use consensusctl_net::log_throttle::RepeatedWarning;
 use nix::sys::resource::{Resource, getrlimit};
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::fair_queue::{Flow, Principal};
+use super::result_queue::{ConnectionResults, PATIENCE, POLL, ResultQueue, Room};
 use super::throttle::{CpuBudget, Throttle};
 
 /// At least this many descriptors stay free for logs, snapshots, links and everything else, if the process may have
@@ -53,13 +53,6 @@ pub fn limit_call_memory(bytes: u64) {
 /// read slowly.
 const MUCH_BYTES: usize = 1 << 20;
 
-/// Results of at least this many bytes wait for room.
-pub(crate) const LARGE_RESULT: usize = 64 << 10;
-
-/// How long a result waits for other connections while they take nothing, and how long in all.
-const STALLED: Duration = Duration::from_secs(1);
-const LONGEST_WAIT: Duration = Duration::from_secs(10);
-
 /// The connection slots of a process's ports.
 #[derive(Clone)]
 pub(crate) struct ConnectionSlots(Arc<Shared>);
@@ -73,10 +66,10 @@ struct Shared {
     freed: Notify,
     /// How much memory all connections hold together.
     held: AtomicUsize,
-    /// Notified when they free at least [`LARGE_RESULT`].
-    drained: Notify,
     /// How much they may hold.
     limit: AtomicUsize,
+    /// Created for the first large result, when the limit is known.
+    results: OnceLock<Arc<ResultQueue>>,
     budget: Arc<CpuBudget>,
 }
 
@@ -98,14 +91,11 @@ struct SlotState {
     last_active: AtomicU64,
     /// How much memory the connection holds.
     held: AtomicUsize,
-    /// How many [`Room`]s it has.
-    rooms: AtomicUsize,
-    /// Held by the one of its calls that is waiting for room.
-    turn: tokio::sync::Mutex<()>,
+    results: OnceLock<ConnectionResults>,
     /// Whether the connection is that of a member, which is never closed to free its slot.
     is_kept: AtomicBool,
     flow: Flow,
-    evicted: Notify,
+    evicted: Arc<Notify>,
 }
 
 /// A connection's slot. Dropping it frees the slot.
@@ -137,7 +127,7 @@ impl ConnectionSlots {
             open,
             freed,
             held,
-            drained: Notify::new(),
+            results: OnceLock::new(),
             limit: AtomicUsize::new(DEFAULT_CALL_MEMORY as usize),
             budget: Arc::new(CpuBudget::new()),
         }))
@@ -300,51 +290,22 @@ impl ConnectionMemory {
         held
     }
 
-    /// Room for a large result, unless that is scarce. The last quarter of the memory is left to requests, and the one
-    /// before it to connections that hold little or send no other large result.
-    pub(crate) fn try_reserve(&self, bytes: usize) -> Option<Room> {
-        let limit = self.slots.limit();
-        let holds_much = self.is_sending() && self.state.held.load(Ordering::Relaxed) + bytes > limit / 64;
-        let most = if holds_much { limit / 2 } else { limit / 4 * 3 };
-        (self.slots.0.held.load(Ordering::Relaxed) + bytes <= most).then(|| self.room(bytes))
-    }
-
-    /// Waits for room. A connection waits for its own results without a limit. It waits for others only while they make
-    /// progress, and then whoever holds the most loses a connection.
-    pub(crate) async fn reserve(&self, bytes: usize) -> Room {
-        let _turn = self.state.turn.lock().await;
-        let latest = Instant::now() + LONGEST_WAIT;
-        loop {
-            let drained = self.slots.0.drained.notified();
-            if let Some(room) = self.try_reserve(bytes) {
-                return room;
+    /// Waits for room for a large result, and holds its memory. If other calls leave too little of that for too long,
+    /// whoever holds the most loses a connection.
+    pub(crate) async fn reserve(&self, bytes: usize) -> (Room, HeldMemory) {
+        let Self { state, slots } = self;
+        let all = slots.0.results.get_or_init(|| ResultQueue::new(slots.limit()));
+        let results = state.results.get_or_init(|| all.join(state.flow.clone(), Arc::clone(&state.evicted)));
+        let room = results.reserve(bytes).await;
+        // The last eighth is left to requests.
+        let (most, deadline) = (slots.limit() / 8 * 7, Instant::now() + PATIENCE);
+        while slots.0.held.load(Ordering::Relaxed) + bytes > most {
+            if Instant::now() >= deadline {
+                slots.lock().evict_largest(most);
             }
-            let is_stalled = timeout(STALLED, drained).await.is_err();
-            if (is_stalled || Instant::now() > latest) && !self.is_sending() {
-                self.slots.lock().evict_largest(self.slots.limit() / 4 * 3);
-                return self.room(bytes);
-            }
+            sleep(POLL).await;
         }
-    }
-
-    fn is_sending(&self) -> bool {
-        self.state.rooms.load(Ordering::Relaxed) > 0
-    }
-
-    fn room(&self, bytes: usize) -> Room {
-        self.state.rooms.fetch_add(1, Ordering::Relaxed);
-        Room(self.hold(bytes))
-    }
-}
-
-/// The memory for a large result, until that has been sent.
-pub(crate) struct Room(pub(crate) HeldMemory);
-
-impl Drop for Room {
-    fn drop(&mut self) {
-        self.0.set(0);
-        self.0.memory.state.rooms.fetch_sub(1, Ordering::Relaxed);
-        self.0.memory.slots.0.drained.notify_waiters();
+        (room, self.hold(bytes))
     }
 }
 
@@ -377,8 +338,6 @@ impl HeldMemory {
         let all = slots.0.held.fetch_add(change, Ordering::Relaxed).wrapping_add(change);
         if bytes > self.bytes && all > slots.limit() {
             slots.lock().evict_largest(slots.limit());
-        } else if self.bytes >= bytes + LARGE_RESULT {
-            slots.0.drained.notify_waiters();
         }
         self.bytes = bytes;
     }
@@ -443,24 +402,18 @@ mod tests {
         assert_eq!(slots.0.held.load(Ordering::Relaxed), 0);
     }
 
-    #[tokio::test]
-    async fn a_large_result_waits_for_its_own_connection_but_not_for_one_that_is_stalled() {
-        const QUARTER: usize = DEFAULT_CALL_MEMORY as usize / 4;
-        let slots = ConnectionSlots::new(3);
-        let all = [slots.take(CALLER).await, slots.take(CALLER).await, slots.take(CALLER).await];
-        let [one, two, three] = all.each_ref().map(ConnectionSlot::memory);
-        let (first, _second) = (one.reserve(QUARTER).await, one.reserve(QUARTER).await);
-        let mut third = std::pin::pin!(one.reserve(QUARTER));
-        let other = two.try_reserve(QUARTER).unwrap();
-        assert!(three.try_reserve(QUARTER).is_none());
-        tokio::select! {
-            biased;
-            _ = &mut third => panic!("a connection has taken more than half"),
-            _ = three.reserve(QUARTER) => {}
-        }
-        assert_eq!(slots.lock().closing, Some(all[0].number));
-        drop((first, other));
-        third.await;
+    #[tokio::test(start_paused = true)]
+    async fn a_large_result_waits_for_the_memory_of_other_calls_but_not_forever() {
+        let slots = ConnectionSlots::new(2);
+        let [greedy, reader] = [slots.take(CALLER).await, slots.take(CALLER).await];
+        let (held, began) = (greedy.memory().hold(DEFAULT_CALL_MEMORY as usize - 1), Instant::now());
+        let closing = async {
+            greedy.evicted().await;
+            drop(held);
+        };
+        let memory = reader.memory();
+        tokio::join!(memory.reserve(1 << 20), closing);
+        assert!(began.elapsed() >= PATIENCE);
     }
 
     #[tokio::test]

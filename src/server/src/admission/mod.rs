@@ -5,5 +5,6 @@ pub(crate) mod connection_slots;
 pub(crate) mod cpu_offload;
 pub(crate) mod fair_queue;
 pub(crate) mod memory;
+pub(crate) mod result_queue;
 pub(crate) mod stream_limit;
 pub(crate) mod throttle;

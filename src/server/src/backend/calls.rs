@@ -2,8 +2,8 @@
 
 use std::pin::pin;
 
-use consensusctl_client::proto::session_of;
-use consensusctl_kv::{Command, Limits, Op, validate};
+use consensusctl_client::proto::{LARGE_RESULT, ONLY_SMALL, session_of};
+use consensusctl_kv::{self as kv, Command, KvError, Limits, Op, Response, validate};
 use consensusctl_net::spans::RequestSpan;
 use opentelemetry::KeyValue;
 use tonic::metadata::MetadataMap;
@@ -57,7 +57,14 @@ impl Backend {
         let answer = pin!(async {
             if serializable { self.read_serializable(op, bytes).await } else { self.read(op, bytes).await }
         });
-        within(span, pin!(Deadline::of(metadata).enforce(self, false, answer))).await
+        let answer = within(span, pin!(Deadline::of(metadata).enforce(self, false, answer))).await?;
+        if let (Response::Range(range), _) = &answer
+            && range.kvs.iter().map(kv::KeyValue::bytes).sum::<usize>() >= LARGE_RESULT
+            && metadata.contains_key(ONLY_SMALL)
+        {
+            return Err(store_error(KvError::ResultTooLarge));
+        }
+        Ok(answer)
     }
 
     /// Begins the span of a call, if spans are exported.

@@ -17,7 +17,7 @@ use consensusctl_client::Client;
 use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_core::NodeId;
-use consensusctl_kv::{AuthOp, Command, KvError, Op, Renewal, Token};
+use consensusctl_kv::{AuthOp, Command, KvError, Op, RangeRequest, Renewal, Response, Token};
 use consensusctl_node::Member;
 use consensusctl_telemetry::Histogram;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -105,6 +105,19 @@ impl Gateway {
             self.0.requests.add(began.elapsed());
         }
         Ok((reply.map_err(store_error)?, self.base_header()))
+    }
+
+    /// Reads a range; `None` if that takes [`execute`](Self::execute), because the result may be large.
+    pub(crate) async fn read_if_small(
+        &self,
+        client: Option<&Client>,
+        range: RangeRequest,
+    ) -> Result<Option<(Response, Header)>, Status> {
+        let began = Instant::now();
+        let range =
+            client.unwrap_or(&self.0.config.client).get_if_small(range).await.map_err(client_error)?;
+        self.0.requests.add(began.elapsed());
+        Ok(range.map(|range| (Response::Range(range), self.base_header())))
     }
 
     /// How long the cluster took to answer commands.

@@ -32,6 +32,8 @@ use consensusctl_kv::{
     RangeRequest, RangeResponse, Renewal, Response, SystemPrincipal, validate,
 };
 use consensusctl_telemetry::NodeStatus;
+use futures_util::FutureExt as _;
+use gateway::Gateway;
 use identity::{UserClaim, UserIdentity};
 use read_points::ReadPoint;
 use tokio::time::timeout;
@@ -43,6 +45,7 @@ use crate::Handle;
 use crate::admission::authenticator::Authenticator;
 use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlots, HeldMemory};
 use crate::admission::fair_queue::{FairQueue, Flow, Permit};
+use crate::admission::result_queue::capacity_for_results;
 use crate::etcd::errors::{ExecuteResult, deadline_exceeded, node_error, store_error, store_error_of};
 use crate::etcd::membership;
 use crate::etcd::version::VERSION;
@@ -77,10 +80,10 @@ fn may_be_large(range: &RangeRequest) -> bool {
     !range.range_end.is_empty() && !range.count_only && range.limit != 1
 }
 
-/// How many MiB the result of a range may have.
-fn most_mib(range: &RangeRequest) -> usize {
+/// How many bytes the result of a range may have.
+fn most_bytes(range: &RangeRequest) -> usize {
     let keys = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    keys.saturating_mul(calls::MAX_REQUEST_BYTES).min(MAX_RESULT_BYTES).div_ceil(1 << 20)
+    keys.saturating_mul(calls::MAX_REQUEST_BYTES).min(MAX_RESULT_BYTES)
 }
 
 /// Executes the requests of the services, in the name of a caller.
@@ -98,7 +101,7 @@ pub(crate) struct Backend {
     large: FairQueue,
     detached: FairQueue,
     digests: FairQueue,
-    /// The results that a gateway is receiving, in MiB.
+    /// The results that a gateway is receiving, in bytes.
     fetches: FairQueue,
     /// The caller's flow; `None` for the operator and this process, whose requests do not wait for others.
     flow: Option<Flow>,
@@ -114,8 +117,6 @@ impl Backend {
             _ => MAX_EXECUTING,
         };
         let (queue, local_queue) = (FairQueue::new(most), FairQueue::new(MAX_EXECUTING));
-        // The queue grants a permit as long as it has any unit left.
-        let fetches = (ConnectionSlots::of_this_process().limit() / 2).saturating_sub(MAX_RESULT_BYTES) >> 20;
         let authenticator = Arc::new(Authenticator::new(upstream.clone()));
         Self {
             upstream,
@@ -127,7 +128,7 @@ impl Backend {
             large: FairQueue::new(MAX_UNITS),
             detached: FairQueue::new(MAX_DETACHED),
             digests: FairQueue::new(MAX_DIGESTS),
-            fetches: FairQueue::new(fetches + 1),
+            fetches: FairQueue::new(capacity_for_results(ConnectionSlots::of_this_process().limit())),
             flow: None,
             memory: None,
         }
@@ -251,16 +252,11 @@ impl Backend {
             return Ok(answer);
         }
         let _held = self.hold(&op);
-        // The size of a result is not known in advance. Too many large ones at once would all miss their timeout.
-        let _fetch = match (&self.upstream, &self.flow, &op) {
-            (Upstream::Gateway(_), Some(_), Op::Range(range)) if may_be_large(range) => {
-                let fetch = async {
-                    Ok::<_, Status>(self.fetches.acquire_many(&self.flow().await?, most_mib(range)).await)
-                };
-                Some(Box::pin(fetch).await?)
-            }
-            _ => None,
-        };
+        if let (Upstream::Gateway(gateway), Some(_), Op::Range(range)) = (&self.upstream, &self.flow, &op)
+            && may_be_large(range)
+        {
+            return Box::pin(self.fetch(gateway, range, bytes)).await;
+        }
         let (identity, mut permit) = self.admit(&op, bytes, &self.queue).await?;
         if identity.is_read_only {
             Box::pin(self.authenticator.read_points.catch_up(Freshness::Current)).await?;
@@ -268,6 +264,25 @@ impl Backend {
         } else {
             self.upstream.holding(&mut permit).read(identity, op, bytes).await
         }
+    }
+
+    /// Reads a range of unknown size through a gateway. Too many large results at once would exceed its memory, and all
+    /// miss their timeout. So a read needs a permit for the worst case, but waits for one only if its result is large.
+    async fn fetch(&self, gateway: &Gateway, range: &RangeRequest, bytes: usize) -> ExecuteResult {
+        let (flow, op) = (self.flow().await?, Op::Range(range.clone()));
+        let acquire = || self.fetches.acquire_many(&flow, most_bytes(range));
+        let _fetch = if let Some(fetch) = acquire().now_or_never() {
+            fetch
+        } else {
+            let (identity, permit) = self.admit(&op, bytes, &self.queue).await?;
+            if let Some(answer) = gateway.read_if_small(identity.client.as_deref(), range.clone()).await? {
+                return Ok(answer);
+            }
+            drop(permit);
+            acquire().await
+        };
+        let (identity, _permit) = self.admit(&op, bytes, &self.queue).await?;
+        self.upstream.read(identity, op, bytes).await
     }
 
     /// Reads state that may be old, if this is a node.

@@ -18,11 +18,9 @@ use prost::Message;
 use tonic::Status;
 
 use super::connection::ConnectionInfo;
-use crate::admission::connection_slots::{HeldMemory, Room};
+use crate::admission::connection_slots::HeldMemory;
 use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, PREFIX, count_response, holding};
-
-/// The size of the parts in which a large result is sent.
-const PART_BYTES: usize = 256 << 10;
+use crate::admission::result_queue::Room;
 
 /// The body of a request, as the gRPC library passes it on.
 pub(crate) type RequestBody = tonic::body::Body;
@@ -79,16 +77,11 @@ pub(crate) fn respond(
     let mut data = BytesMut::with_capacity(PREFIX + length);
     data.put_slice(&prefix(length));
     message.encode(&mut data).expect("the buffer has room for the message");
-    let Some(mut room) = room else {
-        return grpc_response(stream::iter([Frame::data(data.freeze()), success()]), call, connection);
+    let data = match room {
+        Some(room) => holding(data.freeze(), room.begin_sending()),
+        None => data.freeze(),
     };
-    // The part that is being sent counts by itself.
-    room.0.set(data.len().saturating_sub(PART_BYTES));
-    // In parts, each of which shows those who wait for room that the client is reading.
-    let data = holding(data.freeze(), room);
-    let starts = (0..data.len()).step_by(PART_BYTES);
-    let parts = starts.map(move |start| Frame::data(data.slice(start..data.len().min(start + PART_BYTES))));
-    grpc_response(stream::iter(parts.chain([success()])), call, connection)
+    grpc_response(stream::iter([Frame::data(data), success()]), call, connection)
 }
 
 /// The same for a message of `length` bytes that arrives in parts. An error ends the response within the message.

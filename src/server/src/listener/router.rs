@@ -10,7 +10,9 @@ use axum::body::Body;
 use axum::http::Request;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
+use consensusctl_client::proto::LARGE_RESULT;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_kv::MAX_RESULT_BYTES;
 use futures_util::FutureExt as _;
 use prost::Message;
 use tonic::codegen::Service;
@@ -22,8 +24,8 @@ use super::fast_path::{RequestBody, read_message, respond, respond_in_parts};
 use super::middleware::{PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted};
 use crate::admin::corruption_check::CorruptionFlag;
 use crate::admin::health::HealthService;
-use crate::admission::connection_slots::LARGE_RESULT;
 use crate::admission::memory::hold_for_call;
+use crate::admission::result_queue::Room;
 use crate::backend::Backend;
 use crate::etcd::json_gateway::with_json;
 use crate::etcd::kv::KvCall;
@@ -80,17 +82,24 @@ impl PortRouter {
         let backend = self.0.backend.for_caller(&metadata, &parts.extensions);
         let again = call.as_range().is_some().then(|| call.clone());
         let permit = if again.is_some() { connection.throttle.begin_range().await } else { None };
-        let (mut answer, mut room) = (call.execute(&backend, &metadata).await, None);
-        if let Some(again) = &again
+        let (mut answer, mut room) = (call.execute(&backend, &metadata).await, None::<Room>);
+        while let Some(again) = &again
             && let Ok(bytes @ LARGE_RESULT..) = answer.as_ref().map(Message::encoded_len)
+            && room.as_ref().is_none_or(|room| room.bytes() < bytes)
         {
-            room = connection.memory.try_reserve(bytes);
-            if room.is_none() {
+            // A result that has outgrown its room gets twice as much, so that this ends.
+            let doubled = room.take().map_or(0, |room| MAX_RESULT_BYTES.min(2 * room.bytes()));
+            let mut reserving = Box::pin(connection.memory.reserve(bytes.max(doubled)));
+            let (reserved, _held) = if let Some(reserved) = (&mut reserving).now_or_never() {
+                reserved
+            } else {
                 // It would take memory while it waits.
                 drop(answer);
-                room = Some(Box::pin(connection.memory.reserve(bytes)).await);
+                let reserved = reserving.await;
                 answer = Box::pin(again.clone().execute(&backend, &metadata)).await;
-            }
+                reserved
+            };
+            room = Some(reserved);
         }
         let response = match (answer, again.as_ref().and_then(KvCall::as_range)) {
             (Ok(response), _) => Ok(respond(&response, room, (held, permit), connection)),
