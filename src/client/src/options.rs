@@ -8,7 +8,7 @@ use consensusctl_net::tls::ClientTls;
 /// The settings of a client.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How long a call may take in total.
+    /// How long a call may take in total. Under BFT, a range gets up to a second more for every 4 MiB of its result.
     pub timeout: Duration,
     /// How long the first attempt of a call may take before another node is tried, if the call can be repeated. After
     /// an attempt without an answer, the next one may take twice as long.

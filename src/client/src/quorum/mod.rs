@@ -49,7 +49,7 @@ pub use equivocating::{EquivocatingClient, VARIANT_A, VARIANT_B};
 pub(crate) use response::FromResponse;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
 use crate::Error;
 use crate::error::THIS_CLIENT;
@@ -248,8 +248,13 @@ impl QuorumClient {
         let barrier = Command { session: None, op: Op::Range(RangeRequest::only_revision()) };
         let reply = self.send(&Payload::Client(self.login.credential(), barrier), deadline).await?;
         let Ok(response) = reply else { return Ok(None) };
-        let read = self.members.read(&self.login, range, size, response.revision());
-        Ok(timeout(deadline.saturating_duration_since(Instant::now()) / 2, read).await.ok().flatten())
+        let halfway = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+        match self.members.read(&self.login, range, size, response.revision(), halfway).await {
+            None if Instant::now() >= deadline => {
+                Err(Error::Unreachable { message: "no replica has delivered the result in time".to_owned() })
+            }
+            reply => Ok(reply),
+        }
     }
 
     async fn send(&self, payload: &Payload, deadline: Instant) -> Result<Reply, Error> {

@@ -6,7 +6,7 @@ use consensusctl_coordination::{ReadAgreement, ReadStep, Summary};
 use consensusctl_core::{Decode as _, Encode as _, Signature};
 use consensusctl_kv::{RangeRequest, Reply};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Request;
 
 use super::current::{MemberEndpoints, MemberSet};
@@ -18,6 +18,13 @@ use crate::proto::pb::session::{SummarizeRequest, SummarizeResponse};
 /// How long to wait for an answer before more replicas are asked.
 const PATIENCE: Duration = Duration::from_millis(500);
 
+/// A result that f + 1 replicas have announced gets as much more time as it takes at this many bytes per second. To ask
+/// for another copy, or to order the read, would only add to the load that delays it.
+const EXPECTED_RATE: u32 = 16 << 20;
+
+/// The same before the read is given up, which leaves time to ask other replicas.
+const SLOWEST_RATE: u32 = EXPECTED_RATE / 4;
+
 /// One of so many reads asks all replicas at once. Otherwise, one that is slow, but not late, would be preferred forever.
 const ASK_ALL_EVERY: u32 = 32;
 
@@ -25,13 +32,15 @@ const ASK_ALL_EVERY: u32 = 32;
 const FRAMING: usize = 128;
 
 impl MemberEndpoints {
-    /// The reply to `range` at the moment when the store had `revision`; `None` if the read has to be ordered.
+    /// The reply to `range` at the moment when the store had `revision`; `None` if the read has to be ordered, for
+    /// example because `deadline` has passed.
     pub(super) async fn read(
         &self,
         login: &Login,
         range: RangeRequest,
         size: ResultLimit,
         revision: i64,
+        deadline: Instant,
     ) -> Option<Reply> {
         let voters = self.now();
         let order = voters.preferred().clone();
@@ -50,17 +59,29 @@ impl MemberEndpoints {
             let summary = self.summarize((&voters, replica), login, request, size);
             async move { (replica, limit, summary.await) }
         };
+        // The replica that was last asked for a large result, and those that were slow to deliver it.
+        let (mut source, mut slow) = (None, Vec::new());
         while let ReadStep::Ask(replicas, limit) = step {
+            source = replicas.first().copied().filter(|_| limit > Summary::SMALL).or(source);
             answers.extend(replicas.into_iter().map(|replica| ask(replica, limit)));
-            step = match timeout(PATIENCE, answers.next()).await {
+            let time_at = |rate| Duration::from_secs(limit as u64) / rate;
+            let next = async {
+                let answer = timeout(PATIENCE, answers.next()).await;
+                let (Err(_), Some(source)) = (&answer, source) else { return answer };
+                // At once, because the caller may give up.
+                voters.preferred().sort_by_key(|replica| *replica == source);
+                slow.push(source);
+                timeout(time_at(EXPECTED_RATE), answers.next()).await
+            };
+            step = match timeout_at(deadline + time_at(SLOWEST_RATE), next).await.ok()? {
                 Ok(answer) => answer.map(|(replica, limit, it)| read.on_answer(replica, limit, it))?,
                 Err(_) => read.on_late(),
             };
         }
         let ReadStep::Done(reply) = step else { return None };
-        voters
-            .preferred()
-            .sort_by_key(|replica| read.trusted().position(|it| it == *replica).unwrap_or(usize::MAX));
+        voters.preferred().sort_by_key(|replica| {
+            (slow.contains(replica), read.trusted().position(|it| it == *replica).unwrap_or(usize::MAX))
+        });
         Some(reply)
     }
 

@@ -8,7 +8,7 @@ use consensusctl_client::proto::pb::session::{
     BatchRequest, BatchResponse, BatchResult, ExecuteRequest, ExecuteResponse, OpenRequest, OpenResponse,
     SummarizeRequest, SummarizeResponse,
 };
-use consensusctl_client::proto::{Execution, MAX_BATCH_COMMANDS, outcome_of, session_of};
+use consensusctl_client::proto::{Execution, LARGE_RESULT, MAX_BATCH_COMMANDS, outcome_of, session_of};
 use consensusctl_coordination::Summary;
 use consensusctl_core::{Decode, Encode};
 use consensusctl_kv::{self as kv, Command, KvError, Op, RangeRequest, Reply};
@@ -79,7 +79,7 @@ impl SessionService for SessionHandler {
         let _held = backend.memory.as_ref().map(|memory| memory.hold(size_of_val(kvs)));
         let bytes = kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
         let summarize = async move { Summary::of(reply, limit as usize).to_bytes() };
-        let summary = if bytes > Summary::SMALL {
+        let summary = if bytes >= LARGE_RESULT {
             let permit = backend.digests.acquire(&flow).await;
             // The task is cancelled if the caller gives up.
             let mut task = JoinSet::new();
