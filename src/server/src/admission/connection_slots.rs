@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock};
+use std::time::Duration;
 
 use consensusctl_net::log_throttle::RepeatedWarning;
 use nix::sys::resource::{Resource, getrlimit};
@@ -25,7 +26,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::fair_queue::{Flow, Principal};
-use super::result_queue::{ConnectionResults, PATIENCE, POLL, ResultQueue, Room};
+use super::result_queue::{ConnectionResults, POLL, ResultQueue, Room};
 use super::throttle::{CpuBudget, Throttle};
 
 /// At least this many descriptors stay free for logs, snapshots, links and everything else, if the process may have
@@ -52,6 +53,9 @@ pub fn limit_call_memory(bytes: u64) {
 /// While less than a quarter of the memory is left, connections that hold more than this, and more than an equal share, are
 /// read slowly.
 const MUCH_BYTES: usize = 1 << 20;
+
+/// How long a large result waits for memory that other calls hold.
+const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The connection slots of a process's ports.
 #[derive(Clone)]

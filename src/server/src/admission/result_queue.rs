@@ -5,12 +5,11 @@
 //! 1. All [`Room`]s together have at most half of the memory for calls, or a quarter and one result if that is more.
 //! 2. Results get room in the order of a [`FairQueue`], whatever their sizes.
 //! 3. One connection alone does not keep others waiting, as long as its share and one more result fit into the queue.
-//! 4. The queue closes a connection only for a delay of its own: it has not taken a result in time, and another result
-//!    waits. The time that a result spends in the queue or in the cluster does not count.
+//! 4. The queue closes a connection only while a result waits: one that has stopped reading, or the slowest if all
+//!    together are too slow. The time that a result spends in the queue or in the cluster is not held against it.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::pin::pin;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -21,11 +20,15 @@ use tokio::time::{Instant, timeout};
 
 use super::fair_queue::{FairQueue, Flow, Permit};
 
-/// How long a client may take to receive a result while others wait, in addition to the time at [`SLOWEST_RATE`].
-pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+/// How fast a connection must take its results while others wait, in bytes per second.
+const SLOWEST_RATE: u32 = 2 << 20;
 
-/// In bytes per second. Four of the largest results at once then need a link of about 50 Mbit/s.
-const SLOWEST_RATE: usize = 2 << 20;
+/// How far it may fall behind that rate: less than the usual timeout of those who wait.
+const GRACE: Duration = Duration::from_secs(3);
+
+/// A connection that has missed its deadline by this much has stopped reading: any progress leaves it at most [`GRACE`]
+/// behind.
+const STOPPED: Duration = Duration::from_secs(7);
 
 /// How often a waiting result checks what holds it up.
 pub(super) const POLL: Duration = Duration::from_millis(100);
@@ -43,15 +46,25 @@ pub(crate) const fn capacity_for_results(call_memory: usize) -> usize {
 pub(super) struct ResultQueue {
     queue: FairQueue,
     share: usize,
-    next: AtomicU64,
     sending: Mutex<Sending>,
 }
 
 #[derive(Default)]
 struct Sending {
-    /// How to close the connection of each result that is being sent, by its deadline and number.
-    results: BTreeMap<(Instant, u64), Arc<Notify>>,
+    /// The connections to which results are being sent.
+    receivers: BTreeMap<Flow, Receiver>,
+    /// The deadline of all of them together. If they share a slow link, none is to blame.
+    deadline: Option<Instant>,
+    /// When their deadlines were last checked. Thousands of waiters may ask for that.
+    checked: Option<Instant>,
     warning: RepeatedWarning,
+}
+
+struct Receiver {
+    results: usize,
+    /// Every byte that it takes postpones this.
+    deadline: Instant,
+    evicted: Arc<Notify>,
 }
 
 /// A connection's access to the queue.
@@ -68,15 +81,17 @@ pub(crate) struct Room {
     bytes: usize,
     all: Arc<ResultQueue>,
     evicted: Arc<Notify>,
-    /// Its key in [`Sending::results`].
-    key: Option<(Instant, u64)>,
+    flow: Flow,
 }
+
+/// The room of a result that only its client holds up.
+pub(crate) struct Transfer(Room);
 
 impl ResultQueue {
     pub(super) fn new(call_memory: usize) -> Arc<Self> {
         let capacity = capacity_for_results(call_memory).max(call_memory / 4);
         let (queue, share) = (FairQueue::new(capacity), capacity.div_ceil(SHARES));
-        Arc::new(Self { queue, share, next: AtomicU64::new(0), sending: Mutex::default() })
+        Arc::new(Self { queue, share, sending: Mutex::default() })
     }
 
     /// Adds a connection, which closes when `evicted` is notified.
@@ -88,19 +103,23 @@ impl ResultQueue {
         self.sending.lock().expect("no panic while the lock is held")
     }
 
-    /// Closes the connection of the result that is most overdue, if any is. It stays so until its room is free, so
-    /// many waiters close no more connections than one does.
+    /// Closes at most one connection (invariant 4), which may be enough.
     fn evict_overdue(&self) {
-        let (mut sending, now) = (self.sending(), Instant::now());
-        let Some((_, evicted)) = sending.results.first_key_value().filter(|((due, _), _)| *due <= now) else {
+        let (Sending { receivers, deadline, checked, warning }, now) = (&mut *self.sending(), Instant::now());
+        if checked.is_some_and(|checked| now < checked + POLL) {
             return;
-        };
-        evicted.notify_one();
-        if sending.warning.record(now).is_some() {
-            tracing::warn!(
-                "closed a connection that is slow to receive a large result, while others wait for \
-                 memory (raise call_memory_bytes if its client is only slow)"
-            );
+        }
+        *checked = Some(now);
+        let tolerated = if *deadline > Some(now) { STOPPED } else { Duration::ZERO };
+        let slowest = receivers.values().min_by_key(|receiver| receiver.deadline);
+        if let Some(receiver) = slowest.filter(|receiver| receiver.deadline + tolerated <= now) {
+            receiver.evicted.notify_one();
+            if let Some(evicted) = warning.record(now) {
+                tracing::warn!(
+                    "closed {evicted} connections that were slow to receive large results, while others waited for \
+                     memory (if the network is slow, raise call_memory_bytes)"
+                );
+            }
         }
     }
 }
@@ -113,7 +132,7 @@ impl ConnectionResults {
         loop {
             if let Ok(shared) = timeout(POLL, &mut shared).await {
                 let (all, evicted) = (Arc::clone(&self.all), Arc::clone(&self.evicted));
-                return Room { _permits: [shared, own], bytes, all, evicted, key: None };
+                return Room { _permits: [shared, own], bytes, all, evicted, flow: self.flow.clone() };
             }
             self.all.evict_overdue();
         }
@@ -125,20 +144,41 @@ impl Room {
         self.bytes
     }
 
-    /// From now on, only the client holds up the result.
-    pub(crate) fn begin_sending(mut self) -> Self {
-        let allowed = PATIENCE + Duration::from_secs((self.bytes / SLOWEST_RATE) as u64);
-        let key = (Instant::now() + allowed, self.all.next.fetch_add(1, Ordering::Relaxed));
-        self.all.sending().results.insert(key, Arc::clone(&self.evicted));
-        self.key = Some(key);
-        self
+    pub(crate) fn begin_sending(self) -> Transfer {
+        let new =
+            Receiver { results: 0, deadline: Instant::now() + GRACE, evicted: Arc::clone(&self.evicted) };
+        let mut sending = self.all.sending();
+        // The queue has moved.
+        sending.deadline = Some(new.deadline);
+        sending.receivers.entry(self.flow.clone()).or_insert(new).results += 1;
+        drop(sending);
+        Transfer(self)
     }
 }
 
-impl Drop for Room {
+impl Transfer {
+    /// Notes that the connection has taken a part of the result.
+    pub(crate) fn advance(&self, bytes: usize) {
+        let (earned, now) = (Duration::from_secs(bytes as u64) / SLOWEST_RATE, Instant::now());
+        // Neither a fast nor a slow time is remembered for long.
+        let earliest = now.checked_sub(GRACE).unwrap_or(now);
+        let postpone =
+            |deadline: &mut Instant| *deadline = (earliest.max(*deadline) + earned).min(now + GRACE);
+        let mut sending = self.0.all.sending();
+        postpone(sending.deadline.get_or_insert(now));
+        if let Some(receiver) = sending.receivers.get_mut(&self.0.flow) {
+            postpone(&mut receiver.deadline);
+        }
+    }
+}
+
+impl Drop for Transfer {
     fn drop(&mut self) {
-        if let Some(key) = self.key {
-            self.all.sending().results.remove(&key);
+        if let Entry::Occupied(mut receiver) = self.0.all.sending().receivers.entry(self.0.flow.clone()) {
+            receiver.get_mut().results -= 1;
+            if receiver.get().results == 0 {
+                receiver.remove();
+            }
         }
     }
 }
@@ -165,16 +205,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_long_queue_and_a_stalled_cluster_cost_no_connection() {
+    async fn a_long_queue_a_slow_link_and_a_stalled_cluster_cost_no_connection() {
         let (all, began) = (connections::<60>(), Instant::now());
         let list = async |connection: &ConnectionResults| {
             let room = connection.reserve(LIST).await;
-            sleep(6 * PATIENCE).await;
-            let _room = room.begin_sending();
-            sleep(2 * PATIENCE).await;
+            sleep(Duration::from_secs(35)).await;
+            let transfer = room.begin_sending();
+            for _ in 0..50 {
+                sleep(Duration::from_secs(1)).await;
+                transfer.advance(LIST / 50);
+            }
         };
         join_all(all.iter().map(list)).await;
-        assert_eq!(began.elapsed().as_secs(), 60 / 4 * 8 * PATIENCE.as_secs(), "four fit at a time");
+        assert_eq!(began.elapsed().as_secs(), 60 / 4 * (35 + 50), "four fit at a time");
         assert!(!all.iter().any(is_evicted));
     }
 
@@ -182,18 +225,33 @@ mod tests {
     async fn a_connection_that_does_not_read_delays_only_itself() {
         let [stuck, other] = connections();
         let _unread = [stuck.reserve(LIST).await, stuck.reserve(LIST).await].map(Room::begin_sending);
-        assert!(timeout(6 * PATIENCE, stuck.reserve(LIST)).await.is_err());
+        assert!(timeout(2 * GRACE, stuck.reserve(LIST)).await.is_err());
         assert!(other.reserve(LIST).now_or_never().is_some());
         assert!(!is_evicted(&stuck));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_oldest_unread_result_makes_room_and_no_small_one_overtakes_a_waiter() {
+    async fn a_reader_does_not_shield_a_connection_that_has_stopped() {
+        let [stuck, reader, waiter] = connections();
+        let _unread = stuck.reserve(2 * LIST).await.begin_sending();
+        let transfer = reader.reserve(2 * LIST).await.begin_sending();
+        for second in 1..=11 {
+            assert!(timeout(Duration::from_secs(1), waiter.reserve(LIST)).await.is_err());
+            assert!(second >= 10 || !is_evicted(&stuck));
+            transfer.advance(4 << 20);
+        }
+        assert_eq!([&stuck, &reader].map(is_evicted), [true, false]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_results_make_room_and_no_small_one_overtakes_a_waiter() {
         let [stuck @ .., large, small] = connections::<6>();
         let rooms = join_all(stuck.iter().map(|connection| connection.reserve(LIST))).await;
         let mut unread: Vec<_> = rooms.into_iter().map(Room::begin_sending).collect();
+        // A fast start earns no time for later.
+        unread[0].advance(LIST / 2);
         let mut waiting = pin!(large.reserve(LIST));
-        assert!(timeout(6 * PATIENCE, &mut waiting).await.is_err());
+        assert!(timeout(2 * GRACE, &mut waiting).await.is_err());
         assert_eq!(stuck.each_ref().map(is_evicted), [true, false, false, false]);
         unread.remove(0);
         assert!(small.reserve(1).now_or_never().is_none());

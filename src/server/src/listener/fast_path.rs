@@ -6,6 +6,7 @@
 //! only.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
@@ -20,7 +21,10 @@ use tonic::Status;
 use super::connection::ConnectionInfo;
 use crate::admission::connection_slots::HeldMemory;
 use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, PREFIX, count_response, holding};
-use crate::admission::result_queue::Room;
+use crate::admission::result_queue::{Room, Transfer};
+
+/// The size of the parts in which a large result is sent.
+const PART_BYTES: usize = 64 << 10;
 
 /// The body of a request, as the gRPC library passes it on.
 pub(crate) type RequestBody = tonic::body::Body;
@@ -77,11 +81,29 @@ pub(crate) fn respond(
     let mut data = BytesMut::with_capacity(PREFIX + length);
     data.put_slice(&prefix(length));
     message.encode(&mut data).expect("the buffer has room for the message");
-    let data = match room {
-        Some(room) => holding(data.freeze(), room.begin_sending()),
-        None => data.freeze(),
+    let Some(room) = room else {
+        return grpc_response(stream::iter([Frame::data(data.freeze()), success()]), call, connection);
     };
-    grpc_response(stream::iter([Frame::data(data), success()]), call, connection)
+    // The parts that are being sent count by themselves, and there is at least one.
+    let held = connection.memory.hold(data.len().saturating_sub(PART_BYTES));
+    let transfer = Arc::new(room.begin_sending());
+    let data = holding(data.freeze(), (held, Arc::clone(&transfer)));
+    // A part is dropped once it has been written, which shows how fast the client reads.
+    let parts = (0..data.len()).step_by(PART_BYTES).map(move |start| {
+        let part = data.slice(start..data.len().min(start + PART_BYTES));
+        let progress = Progress(Arc::clone(&transfer), part.len());
+        Frame::data(holding(part, progress))
+    });
+    grpc_response(stream::iter(parts.chain([success()])), call, connection)
+}
+
+/// Advances a transfer by so many bytes when it is dropped.
+struct Progress(Arc<Transfer>, usize);
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.0.advance(self.1);
+    }
 }
 
 /// The same for a message of `length` bytes that arrives in parts. An error ends the response within the message.

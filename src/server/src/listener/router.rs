@@ -87,9 +87,9 @@ impl PortRouter {
             && let Ok(bytes @ LARGE_RESULT..) = answer.as_ref().map(Message::encoded_len)
             && room.as_ref().is_none_or(|room| room.bytes() < bytes)
         {
-            // A result that has outgrown its room gets twice as much, so that this ends.
-            let doubled = room.take().map_or(0, |room| MAX_RESULT_BYTES.min(2 * room.bytes()));
-            let mut reserving = Box::pin(connection.memory.reserve(bytes.max(doubled)));
+            // It may grow while it waits. If it outgrows its room, it gets twice as much, so that this ends.
+            let ample = room.take().map_or(bytes + bytes / 16, |room| 2 * room.bytes());
+            let mut reserving = Box::pin(connection.memory.reserve(ample.min(MAX_RESULT_BYTES).max(bytes)));
             let (reserved, _held) = if let Some(reserved) = (&mut reserving).now_or_never() {
                 reserved
             } else {
