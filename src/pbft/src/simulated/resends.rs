@@ -1,6 +1,6 @@
 //! Checks that replicas are not sent messages again and again that they have or do not use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::simulation::{CheckResult, Violation};
 use consensusctl_core::{Configuration, NodeId};
@@ -10,7 +10,8 @@ use crate::message::{Message, Sequence, Status, ViewChange};
 use crate::proof::Quorum;
 
 /// How many STATUS messages with the same progress may be answered with COMMITs that were sent before. A replica that
-/// does not use what it gets is helped about every 16 status intervals, which is 40 times in a minute.
+/// does not use what it gets is helped about every 16 status intervals, which is 40 times in a minute, or twice as
+/// often if it floods.
 const MOST_REPEATS: u32 = 100;
 
 /// How many VIEW-CHANGEs one replica may send to another one that has reported to have them. This happens only if
@@ -28,8 +29,8 @@ pub(super) struct Resends {
 struct LinkHistory {
     /// The progress that the receiver has last reported to the sender.
     committed: Sequence,
-    /// The last slot for which the sender has sent its own COMMIT.
-    last: Sequence,
+    /// The slots for which the sender has sent its own COMMIT. They may prepare in any order.
+    sent: BTreeSet<Sequence>,
     /// Whether the sender has repeated a COMMIT since the last STATUS.
     has_repeated: bool,
     /// How many STATUS messages with this progress were answered like this.
@@ -67,8 +68,7 @@ impl Resends {
             return Ok(());
         }
         let link = self.links.entry((node, to)).or_default();
-        if commit.body.sequence > link.last {
-            link.last = commit.body.sequence;
+        if link.sent.insert(commit.body.sequence) {
             return Ok(());
         }
         link.repeats += u32::from(!std::mem::replace(&mut link.has_repeated, true));

@@ -254,7 +254,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// A command must end once the clients have stopped, if all nodes that it needs are honest and connected.
+    /// A command must end if all nodes that it needs are honest and connected.
     pub(super) fn unfinished_command(&self) -> Option<Violation> {
         let (desired, connected) = (self.operator.desired.as_ref()?.roles(), self.connected_nodes());
         let is_able = |id: &NodeId| connected.contains(&(id.prev().0 as usize));
