@@ -7,24 +7,21 @@ use super::slot::Slot;
 use crate::message::{Batch, FetchBatch, Message, Status};
 use crate::state::context::{Context, Handled, Out, Position};
 
-/// The maximum size in bytes of the batches in the answer to a STATUS.
-const BYTES_AT_ONCE: usize = 1 << 20;
+/// The size in bytes up to which a batch is sent again unasked, which saves a round trip. A replica fetches a larger one
+/// if it lacks it: usually it has it, and only waits for slow disks or links.
+const SMALL_BATCH_BYTES: usize = 16 << 10;
 
 impl Ordering {
     /// Sends this replica's votes about the slots that the other one has not committed, and the COMMITs that decided
     /// them.
     pub(crate) fn help(&self, status: &Status, slots: usize, at: &Position, ctx: &Context, out: &mut Out) {
         let (to, same_view) = (status.replica, at.active && status.active && status.view == at.view);
-        let mut bytes = 0;
         let lacking = self.slots.range(status.committed.next()..).take(slots);
         for (sequence, slot) in lacking {
-            if bytes > BYTES_AT_ONCE {
-                return;
-            }
             if same_view {
                 // The COMMITs of a decided slot make the receiver fetch its batch, so that would arrive twice.
                 let with_batch = slot.decided.is_none() || *sequence == status.committed.next();
-                bytes += resend_accepted(to, (slot, with_batch), at, ctx, out);
+                resend_accepted(to, (slot, with_batch), at, ctx, out);
             }
             if let Some(prepared) = slot.prepared.as_ref().filter(|prepared| ctx.has_key_of(prepared.view()))
             {
@@ -61,27 +58,22 @@ fn pass_on_decision(to: NodeId, slot: &Slot, ctx: &Context, out: &mut Out) {
     }
 }
 
-/// Sends the PRE-PREPARE of a slot and this replica's own PREPARE. Only the primary includes the batch, which can be
-/// fetched from the others. Returns the bytes of the batch.
+/// Sends the PRE-PREPARE of a slot and this replica's own PREPARE. Only the primary includes the batch, if it is small.
 fn resend_accepted(
     to: NodeId,
     (slot, with_batch): (&Slot, bool),
     at: &Position,
     ctx: &Context,
     out: &mut Out,
-) -> usize {
-    let Some(accepted) = slot.accepted_in(at.view) else { return 0 };
+) {
+    let Some(accepted) = slot.accepted_in(at.view) else { return };
     let pre_prepare = accepted.pre_prepare;
     let is_primary = at.is_primary(ctx);
-    let mut batch = Batch::default();
-    if is_primary && with_batch {
-        batch = slot.batch(&pre_prepare.body.digest).cloned().unwrap_or_default();
-    }
-    let bytes = batch.size();
+    let is_included = |batch: &&Batch| is_primary && with_batch && batch.size() <= SMALL_BATCH_BYTES;
+    let batch = slot.batch(&pre_prepare.body.digest).filter(is_included).cloned().unwrap_or_default();
     ctx.send_again(to, Message::PrePrepare { pre_prepare, batch }, accepted.lsn, out);
     if !is_primary && ctx.is_voter() {
         let prepare = ctx.own_prepare(&pre_prepare.body);
         ctx.send_again(to, Message::Prepare(prepare), accepted.lsn, out);
     }
-    bytes
 }
