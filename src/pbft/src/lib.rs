@@ -139,10 +139,8 @@
 //! - Each request has its own timer, which starts when this replica starts to wait for the request (TOCS has one timer
 //!   for all). So a primary cannot make up for ignoring some requests by ordering others. Like the view change timer,
 //!   this timer doubles with each view change.
-//! - The timers return to their initial values only when an execution shows that these are long enough: no request is
-//!   waiting any more, or the view has lasted for a while and no request has waited for long. The papers reset them
-//!   immediately. On a machine that is too slow for them, the view changes would then never end, with a little progress
-//!   in each view.
+//! - After an execution, the timers shrink only as far as the recent waits of requests allow. The papers reset them. With
+//!   disks or links that are too slow for them, the view changes would then never end, with a little progress in each view.
 //! - Replicas leave a primary as soon as there is proof against it, and skip its later views: see
 //!   `replica::conviction`.
 //! - A NEW-VIEW contains complete VIEW-CHANGEs, so it proves itself, and any replica in an earlier view can follow it.

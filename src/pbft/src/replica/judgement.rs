@@ -46,6 +46,13 @@ impl Replica {
         Some(since + self.request_timeout())
     }
 
+    /// Measures how long requests wait. The primary does so too, because it will be a backup in the next view.
+    pub(super) fn note_wait(&mut self) {
+        if let Some(oldest) = self.pool.oldest().filter(|_| self.views.is_active()) {
+            self.views.note_wait(oldest, &self.ctx);
+        }
+    }
+
     /// The ticket of the oldest request, and how long it may wait, if this replica judges the primary. Used by the
     /// simulator.
     pub(crate) fn timed_request(&self) -> Option<(u64, Duration)> {
@@ -53,7 +60,7 @@ impl Replica {
         Some((self.pool.oldest_ticket()?, self.request_timeout()))
     }
 
-    /// How long a request may wait. This grows with each view change, until a view serves requests in time.
+    /// How long a request may wait. This grows with each view change, and shrinks to what requests need.
     pub(crate) fn request_timeout(&self) -> Duration {
         self.views.request_timeout(&self.ctx.options)
     }

@@ -93,6 +93,7 @@ impl Replica {
         self.advance_reads(out);
         self.propose(out);
         self.count_room();
+        self.note_wait();
         self.assert_invariants();
     }
 

@@ -190,7 +190,7 @@ impl Replica {
             of.entry((id.origin, id.incarnation)).or_default().insert(id.counter, outcome);
         }
         self.pool.on_applied(applied);
-        self.views.on_applied(applied, self.pool.oldest(), &self.ctx);
+        self.views.on_applied(applied, self.pool.oldest().is_none(), &self.ctx);
         for ((client, incarnation), results) in of {
             self.reply(client, incarnation, results, out);
         }

@@ -66,6 +66,53 @@ fn a_primary_that_is_slow_because_of_the_network_stays() {
     assert!((1..=4).all(|id| cluster.view(id) == 0));
 }
 
+/// Lets each disk take `sync_ms` for each of `syncs` syncs, with a request before every `pause`th one.
+fn load_slow_disks(cluster: &mut Cluster, counter: &mut u64, (sync_ms, syncs): (u64, u64), pause: u64) {
+    (1..=4).for_each(|id| cluster.node_mut(id).disk_on = false);
+    for sync in 0..syncs {
+        if sync % pause == 0 {
+            *counter += 1;
+            cluster.send_to_all(&cluster.sign(*counter, "a"));
+        }
+        cluster.advance(sync_ms);
+        (1..=4).for_each(|id| cluster.sync(id));
+        cluster.settle();
+    }
+}
+
+#[test]
+fn the_request_timer_follows_slow_disks_up_and_down() {
+    for (sync_ms, pause) in [(110, 1), (200, 1), (200, 5), (200, 30), (700, 1), (700, 2)] {
+        let (mut cluster, mut counter) = (Cluster::with_options(4, |all| *all = Options::default()), 0);
+        load_slow_disks(&mut cluster, &mut counter, (sync_ms, 90), pause);
+        let settled = cluster.view(1);
+        load_slow_disks(&mut cluster, &mut counter, (sync_ms, 120), pause);
+        assert!((1..=4).all(|id| cluster.view(id) == settled), "{sync_ms} ms, {pause}: after view {settled}");
+        assert!(cluster.replica(1).request_timeout() > Options::default().request_timer());
+        load_slow_disks(&mut cluster, &mut counter, (20, 150), 10);
+        assert!(
+            (1..=4).all(|id| cluster.replica(id).request_timeout() == Options::default().request_timer())
+        );
+    }
+}
+
+#[test]
+fn a_large_batch_is_sent_again_only_to_a_replica_that_asks_for_it() {
+    let mut cluster = Cluster::with_options(4, |all| *all = Options::default());
+    let command = "a".repeat(20_000);
+    cluster.send(1, &cluster.sign(1, &command));
+    cluster.lose(|_| true);
+    cluster.tick(100);
+    cluster.deliver_kinds(&["Status"]);
+    let resent = cluster.network.iter().filter_map(|envelope| match &envelope.message {
+        Message::PrePrepare { batch, .. } => Some(batch.is_null()),
+        _ => None,
+    });
+    assert_eq!(resent.collect::<Vec<_>>(), [true; 3]);
+    cluster.settle();
+    cluster.assert_equal(&[&command]);
+}
+
 /// Slots are proposed one after the other, each as soon as the one before is executed. A backup waits a little for each
 /// of them, and for some of them longer, which would add up for the last requests.
 #[test]

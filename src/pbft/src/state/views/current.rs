@@ -151,10 +151,14 @@ impl Views {
         self.changes.await_progress(sequence);
     }
 
-    /// Notes that the store has executed the slots up to `applied`; `oldest` is when the oldest request started to
-    /// wait.
-    pub(crate) fn on_applied(&mut self, applied: Sequence, oldest: Option<Time>, ctx: &Context) {
-        self.changes.on_applied(applied, ctx.now, oldest, &ctx.options);
+    /// Notes since when the oldest request has been waiting.
+    pub(crate) fn note_wait(&mut self, since: Time, ctx: &Context) {
+        self.changes.note_wait(since, ctx.now, &ctx.options);
+    }
+
+    /// Notes that the store has executed the slots up to `applied`; `is_idle` if no request waits any more.
+    pub(crate) fn on_applied(&mut self, applied: Sequence, is_idle: bool, ctx: &Context) {
+        self.changes.on_applied(applied, ctx.now, is_idle, &ctx.options);
     }
 
     /// Whether the view change has taken too long. While the disk is behind, the delay is not the primary's fault, and

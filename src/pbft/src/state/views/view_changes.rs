@@ -11,8 +11,11 @@ use crate::options::Options;
 /// How many VIEW-CHANGEs are kept per replica: those for its latest views, and the one that is needed next.
 const KEPT_PER_REPLICA: usize = 3;
 
-/// How many request timers a view must last before it counts as stable.
+/// For how many request timers a wait is remembered, and a busy view must last before the timers shrink.
 const LASTING: u32 = 4;
+
+/// The request timer shrinks only as far as it stays this many times as long as requests wait, because waits vary.
+const MARGIN: u32 = 2;
 
 /// The VIEW-CHANGEs, and the timer of the view change.
 #[derive(Debug, Default)]
@@ -24,8 +27,10 @@ pub(super) struct ViewChanges {
     own: Option<(Signed<ViewChange>, Lsn)>,
     /// When to move on to the next view if there is no NEW-VIEW by then.
     deadline: Option<Time>,
-    /// The number of view changes since the timers were last reset. Each one after the first doubles the timers.
-    changes_since_reset: u32,
+    /// Grows by one with each view change. Each step after the first doubles the timers.
+    backoff: u32,
+    /// When a request in the installed view last needed each backoff.
+    needed: BTreeMap<u32, Time>,
     /// When this view was installed; `None` for the view in which this replica started.
     installed: Option<Time>,
     /// A slot of the installed view that has been handed to the store.
@@ -36,7 +41,7 @@ impl ViewChanges {
     /// Restores the VIEW-CHANGE that this replica sent before a restart, if it was still waiting for the NEW-VIEW.
     pub(super) fn recover(own: Signed<ViewChange>, lsn: Lsn) -> Self {
         let of = BTreeMap::from([(own.body.replica, BTreeMap::from([(own.body.view, own.clone())]))]);
-        Self { of, own: Some((own, lsn)), deadline: None, changes_since_reset: 1, ..Self::default() }
+        Self { of, own: Some((own, lsn)), deadline: None, backoff: 1, ..Self::default() }
     }
 
     pub(super) fn own(&self) -> Option<&Signed<ViewChange>> {
@@ -50,7 +55,7 @@ impl ViewChanges {
 
     /// Notes that this replica leaves its view.
     pub(super) fn leave(&mut self, own: Signed<ViewChange>, lsn: Lsn) {
-        self.changes_since_reset = self.changes_since_reset.saturating_add(1);
+        self.backoff = self.backoff.saturating_add(1);
         self.progress = None;
         self.deadline = None;
         self.own = Some((own, lsn));
@@ -64,7 +69,7 @@ impl ViewChanges {
     }
 
     pub(super) fn restart_timer(&mut self, now: Time, options: &Options) {
-        self.deadline = Some(now + self.with_backoff(options.view_change_timer(), options));
+        self.deadline = Some(now + with_backoff(options.view_change_timer(), self.backoff, options));
     }
 
     /// When the view change times out.
@@ -77,35 +82,41 @@ impl ViewChanges {
         self.progress.get_or_insert(sequence);
     }
 
-    /// Notes that the store has executed the slots up to `applied`; `oldest` is when the oldest request started to
-    /// wait. If a slot of the installed view was among them, and the initial timers are long enough, the timers return
-    /// to them. They are long enough if no request is waiting any more, or if the view has lasted for a while and no
-    /// request has waited for long. (The paper resets the timers immediately. On a machine that is too slow for them,
-    /// the view changes would then never end, with a little progress in each view.)
-    pub(super) fn on_applied(
-        &mut self,
-        applied: Sequence,
-        now: Time,
-        oldest: Option<Time>,
-        options: &Options,
-    ) {
+    /// Notes since when the oldest request has been waiting. Only the time in the installed view counts.
+    pub(super) fn note_wait(&mut self, since: Time, now: Time, options: &Options) {
+        let waited = now.since(since.max(self.installed.unwrap_or(since)));
+        let suffices = |backoff: &u32| {
+            let timeout = with_backoff(options.request_timer(), *backoff, options);
+            timeout / MARGIN > waited || timeout == options.max_timer()
+        };
+        self.needed.insert((0..self.backoff).find(suffices).unwrap_or(self.backoff), now);
+    }
+
+    /// Notes that the store has executed the slots up to `applied`. If a slot of the installed view was among them, the
+    /// timers shrink to what requests have needed lately. That is known once no request waits any more (`is_idle`), or
+    /// the view has lasted for a while.
+    ///
+    /// The paper resets the timers. With disks or links that are too slow for them, the view changes would then never
+    /// end, with a little progress in each view. Long waits alone never make the timers grow: a Byzantine primary could
+    /// stretch them step by step.
+    pub(super) fn on_applied(&mut self, applied: Sequence, now: Time, is_idle: bool, options: &Options) {
         if self.progress.take_if(|sequence| *sequence <= applied).is_none() {
             return;
         }
-        let timer = options.request_timer();
-        let lasted = self.installed.is_none_or(|installed| now.since(installed) >= timer * LASTING);
-        if oldest.is_none_or(|oldest| lasted && now.since(oldest) < timer) {
-            self.changes_since_reset = 0;
+        let is_recent = |time: Time, backoff: u32| {
+            now.since(time) / LASTING < with_backoff(options.request_timer(), backoff, options)
+        };
+        // While the cluster is slow, a longer wait is remembered for longer, because there are fewer slots to learn from.
+        let is_slow = self.needed.range(1..).any(|(_, when)| is_recent(*when, 0));
+        self.needed.retain(|backoff, when| is_slow && is_recent(*when, *backoff));
+        if is_idle || !self.installed.is_some_and(|installed| is_recent(installed, 0)) {
+            self.backoff = self.needed.last_key_value().map_or(0, |(backoff, _)| *backoff);
         }
     }
 
     /// How long a request may wait.
     pub(super) fn request_timeout(&self, options: &Options) -> Duration {
-        self.with_backoff(options.request_timer(), options)
-    }
-
-    fn with_backoff(&self, timer: Duration, options: &Options) -> Duration {
-        Backoff { first: timer, limit: options.max_timer() }.delay(self.changes_since_reset.saturating_sub(1))
+        with_backoff(options.request_timer(), self.backoff, options)
     }
 
     /// Keeps a VIEW-CHANGE, unless the replica has already sent one for the same view. `current` is this replica's
@@ -150,6 +161,7 @@ impl ViewChanges {
     /// A view is installed: drops the VIEW-CHANGEs for it and for earlier views.
     pub(super) fn installed(&mut self, view: View, now: Time) {
         self.installed = Some(now);
+        self.needed.clear();
         self.progress = None;
         self.own = None;
         self.deadline = None;
@@ -157,6 +169,10 @@ impl ViewChanges {
             *of = of.split_off(&view.next());
         }
     }
+}
+
+fn with_backoff(timer: Duration, backoff: u32, options: &Options) -> Duration {
+    Backoff { first: timer, limit: options.max_timer() }.delay(backoff.saturating_sub(1))
 }
 
 #[cfg(test)]
