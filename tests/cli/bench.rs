@@ -223,6 +223,7 @@ fn invalid_options_are_refused() {
             "invalid value '2000000' for '--value-size <BYTES>': must be at most 1048576: a request is limited to \
              1.5 MiB, with its key and encoding",
         ),
+        ("--cert nope.pem", "--cert and --cacert do not apply to a local or temporary cluster"),
         (
             "--watchers 2 --value-size 7",
             "--value-size 7: too small to watch\n\

@@ -21,6 +21,11 @@ pub(crate) struct TlsArgs {
 }
 
 impl TlsArgs {
+    /// Whether any file was named.
+    pub(crate) fn is_given(&self) -> bool {
+        self.cacert.is_some() || self.cert.is_some()
+    }
+
     /// How to connect to nodes whose cluster is not known.
     pub(crate) fn access(&self) -> CliResult<Access> {
         Ok(Access::with_files(self.cacert.as_deref(), self.cert.as_deref())?)
@@ -28,7 +33,7 @@ impl TlsArgs {
 
     /// How to connect to the nodes in a configuration file.
     pub(crate) fn access_to(&self, config: &ClusterConfig, file: &Path) -> CliResult<Access> {
-        if self.cacert.is_some() || self.cert.is_some() {
+        if self.is_given() {
             return self.access();
         }
         Ok(Access::of(config, file.parent().unwrap_or(Path::new("")))?)

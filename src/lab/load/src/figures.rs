@@ -15,6 +15,8 @@ const LONGEST_US: u64 = 60_000_000;
 #[derive(Debug)]
 pub(crate) struct LatencyRecorder {
     latencies: Histogram<u64>,
+    /// The longest wait of a call that had no answer when the measurement ended.
+    abandoned: Duration,
     pub(crate) errors: Errors,
 }
 
@@ -64,8 +66,13 @@ impl LatencyRecorder {
     }
 
     pub(crate) fn new() -> Self {
-        let latencies = Histogram::new_with_bounds(1, LONGEST_US, 3);
-        Self { latencies: latencies.expect("bounds and precision are valid"), errors: Errors::default() }
+        let latencies = Histogram::new_with_bounds(1, LONGEST_US, 3).expect("bounds and precision are valid");
+        Self { latencies, abandoned: Duration::ZERO, errors: Errors::default() }
+    }
+
+    /// Counts a call without an answer towards the longest latency. Otherwise, a stall at the end would not show.
+    pub(crate) fn record_abandoned(&mut self, waited: Duration) {
+        self.abandoned = self.abandoned.max(waited);
     }
 
     pub(crate) fn record_latency(&mut self, took: Duration) {
@@ -77,11 +84,12 @@ impl LatencyRecorder {
     }
 
     pub(crate) fn figures(&self, took: Duration, costs: Option<Costs>) -> Figures {
+        let answered = Latency::of(&self.latencies);
         Figures {
             seconds: took.as_secs_f64(),
             commands: self.commands(),
             per_second: self.per_second(took),
-            latency_ms: Latency::of(&self.latencies),
+            latency_ms: Latency { max: answered.max.max(self.abandoned.as_secs_f64() * 1e3), ..answered },
             errors: self.errors.clone(),
             per_command: costs,
             cpu_us: None,

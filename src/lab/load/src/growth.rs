@@ -37,6 +37,16 @@ pub(crate) async fn keep_compacting(caller: &Caller, shared: &LoadState) {
     }
 }
 
+/// Waits until a snapshot cycle of the full store begins. Another system, which has none, gets two compactions instead.
+pub(crate) async fn warm_up(meter: &Meter, shared: &LoadState) {
+    if meter.snapshot().await.is_none() {
+        return calls(shared, 2 * shared.load.keys / HISTORY_FRACTION).await;
+    }
+    // The first may have begun while the store was smaller.
+    next_snapshot(meter, shared).await;
+    next_snapshot(meter, shared).await;
+}
+
 /// Waits until a node has finished its next snapshot. Another system, which does not report that, overwrites half of its
 /// keys instead.
 pub(crate) async fn next_snapshot(meter: &Meter, shared: &LoadState) {

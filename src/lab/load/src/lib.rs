@@ -42,7 +42,7 @@
 //! # Invariants
 //!
 //! 1. A call counts if it is answered within the measurement window. The warm-up before the window does not count,
-//!    except for the errors of [`Operation::Growth`].
+//!    except for the errors of [`Operation::Growth`]. A call that still waits at the end counts for the longest latency.
 //! 2. A failed call counts as an error of its kind, never as throughput or latency.
 //! 3. Counters are read right before the window opens and right before it closes, so that the time that reading takes
 //!    shifts both readings alike. If a node stopped or started in between, no costs are reported.

@@ -160,11 +160,7 @@ pub fn measure<'a>(
         }
         let filled = meter::usage(&target.processes).map(|usage| usage.resident);
         let background = start_background(&callers, &shared).await?;
-        let snapshots = async |count| {
-            for _ in (0..count).filter(|_| load.operation == Operation::Growth) {
-                growth::next_snapshot(&meter, &shared).await;
-            }
-        };
+        let is_growth = load.operation == Operation::Growth;
         let (over, is_over) = watch::channel(false);
         let mut calling = JoinSet::new();
         for (number, caller) in callers.iter().cycle().take(load.concurrency).enumerate() {
@@ -173,8 +169,9 @@ pub fn measure<'a>(
         }
         drop(is_over);
         pause(load.warm_up_seconds, &mut interrupted).await;
-        // The first may have begun while the store was smaller.
-        unless(&mut interrupted, snapshots(2)).await;
+        if is_growth {
+            unless(&mut interrupted, growth::warm_up(&meter, &shared)).await;
+        }
         let counter = if load.system_calls && !target.processes.is_empty() {
             SystemCalls::start(&target.processes).await.ok()
         } else {
@@ -184,7 +181,9 @@ pub fn measure<'a>(
         let started = Instant::now();
         shared.counting.store(true, Relaxed);
         pause(load.seconds, &mut interrupted).await;
-        unless(&mut interrupted, snapshots(1)).await;
+        if is_growth {
+            unless(&mut interrupted, growth::next_snapshot(&meter, &shared)).await;
+        }
         let (limit, is_empty) = (Instant::now() + MAX_EXTENSION, || lock(&shared.tally).is_empty());
         while is_empty() && Instant::now() < limit && !*interrupted.borrow() {
             pause(load.seconds, &mut interrupted).await;
@@ -208,7 +207,7 @@ pub fn measure<'a>(
         let system_calls = calls.and_then(|calls| per_command(calls as f64));
         let changes = (load.watchers > 0).then(|| lock(&shared.arrivals).arrivals(took));
         let lists = (load.operation == Operation::Kubernetes).then(|| lock(&shared.lists).arrivals(took));
-        let footprint = used.filter(|_| load.operation == Operation::Growth).and_then(|(before, after)| {
+        let footprint = used.filter(|_| is_growth).and_then(|(before, after)| {
             let per_byte = |bytes: f64| bytes / (target.endpoints.len() * load.value_size) as f64;
             Some(Footprint {
                 disk: per_byte(per_command(after.written?.saturating_sub(before.written?) as f64)?),
@@ -308,13 +307,16 @@ async fn keep_calling(
     mut schedule: Option<Schedule>,
     mut is_over: watch::Receiver<bool>,
 ) {
+    let mut in_progress = None;
     let calling = async {
         loop {
             let started = match &mut schedule {
                 Some(schedule) => schedule.wait().await,
                 None => Instant::now(),
             };
+            in_progress = Some(started);
             let answer = shared.call(&caller, shared.number()).await;
+            in_progress = None;
             shared.record(started.elapsed(), &answer);
             if answer.is_err() {
                 sleep(ERROR_PAUSE).await;
@@ -324,6 +326,9 @@ async fn keep_calling(
     tokio::select! {
         () = calling => {}
         _ = is_over.wait_for(|over| *over) => {}
+    }
+    if let Some(started) = in_progress {
+        lock(&shared.tally).record_abandoned(started.elapsed());
     }
 }
 

@@ -205,6 +205,10 @@ async fn measure_loads(
             (counted(concurrency as u64, "caller", "callers"), counted(keys, "key", "keys"));
         on_update(Update::Progress(format!("round {round}: {system}, fault {fault}, {callers}, {used}")));
         let figures = measure(target, load, interrupted.clone()).await;
+        if *interrupted.borrow() && load.operation == Operation::Growth {
+            // A part of a snapshot cycle says nothing.
+            break;
+        }
         let figures = figures.map_err(|error| Error::failed(format!("{system}: {error}")))?;
         let (protocol, nodes, round, fault) = (system.clone(), *nodes, *round, *fault);
         on_update(Update::Measured(&Measurement {

@@ -115,7 +115,8 @@ fn of_temporary(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "protocol" => arg.help("Measure these protocols in turn, on temporary clusters [default: raft]"),
         "rounds" => arg.help("How many times to run all measurements [default: 3]"),
-        "bench_endpoints" => arg.hide(true),
+        "compare" => arg.help("Compare the protocols with `etcd`, or with the etcd program at a path"),
+        "bench_endpoints" | "cacert" | "cert" => arg.hide(true),
         "nodes" | "fault" | "in_process" => arg.requires(Resettable::Reset),
         _ => arg,
     }
@@ -209,10 +210,12 @@ impl Settings {
                 "growth varies the size, so it takes one --concurrency and one --fault",
             ));
         }
+        if self.load.value_size == 0 {
+            return Err(CliError::usage("--value-size 0: empty values do not fill a store"));
+        }
         mib.sort_unstable();
         let bytes: Vec<u64> = distinct(mib).into_iter().map(|mib| u64::from(mib) << 20).collect();
-        let keys =
-            |bytes: &u64| bytes.checked_div(self.load.value_size as u64).filter(|keys| *keys <= MAX_KEYS);
+        let keys = |bytes: &u64| Some(bytes / self.load.value_size as u64).filter(|keys| *keys <= MAX_KEYS);
         self.keys = bytes.iter().map(keys).collect::<Option<_>>().ok_or_else(|| {
             CliError::usage(format!("--mib: more than {MAX_KEYS} keys of this size"))
                 .hint("use a larger --value-size")
@@ -264,6 +267,9 @@ impl LoadArgs {
             if self.protocol.is_empty() {
                 self.protocol.push(registry::default_protocol().name.to_owned());
             }
+        }
+        if self.tls.is_given() && self.endpoints.is_empty() {
+            return Err(CliError::usage("--cert and --cacert do not apply to a local or temporary cluster"));
         }
         if let Some(dir) = self.plot.as_deref().and_then(Path::parent)
             && !dir.as_os_str().is_empty()

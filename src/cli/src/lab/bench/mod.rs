@@ -46,6 +46,16 @@ bench/`.
 
 Exit codes: 0 done, 1 failed or interrupted, 2 wrong usage, 5 no node could be reached.";
 
+const TEMPORARY_EXAMPLES: &str = "\
+Examples:
+  consensusctl bench growth --compare etcd --mib 64,512,2048 --plot growth.svg
+  consensusctl bench kubernetes --protocol raft,pbft --compare etcd
+
+Clusters are started one at a time, on free ports and in a temporary directory (see $TMPDIR). Each node needs about \
+three times the size of the store there.
+
+Exit codes: 0 done, 1 failed or interrupted, 2 wrong usage.";
+
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum BenchCommand {
@@ -86,7 +96,7 @@ pub(crate) enum BenchCommand {
     ///
     /// At each size, the callers overwrite the keys and compact the history, so that the size stays the same. Each
     /// measurement covers whole cycles from one snapshot to the next, which takes minutes for a large store.
-    #[command(after_help = EXAMPLES, mut_args = args::of_growth)]
+    #[command(after_help = TEMPORARY_EXAMPLES, mut_args = args::of_growth)]
     Growth {
         #[command(flatten)]
         load: LoadArgs,
@@ -98,7 +108,7 @@ pub(crate) enum BenchCommand {
     ///
     /// Callers update objects of 20 kinds with compare-and-swap. Each watch follows one kind, one client lists kinds in
     /// pages of 500, and the history is compacted every three minutes, or twice in a shorter measurement.
-    #[command(after_help = EXAMPLES, mut_args = args::of_kubernetes)]
+    #[command(after_help = TEMPORARY_EXAMPLES, mut_args = args::of_kubernetes)]
     Kubernetes {
         #[command(flatten)]
         load: LoadArgs,

@@ -201,8 +201,9 @@ impl<'a> BenchResults<'a> {
         }
         if self.interrupted {
             let (done, planned) = (self.measurements.len(), self.planned);
+            let last = if self.load.operation == Operation::Growth { "" } else { ", the last one cut short" };
             return Err(CliError::failed(format!(
-                "interrupted: {done} of {planned} measurements, the last one cut short; nothing is left running"
+                "interrupted: {done} of {planned} measurements{last}; nothing is left running"
             )));
         }
         let failed = |one: &&Measurement| one.figures.errors.total() > one.figures.commands;
