@@ -37,7 +37,8 @@ pub(crate) async fn keep_compacting(caller: &Caller, shared: &LoadState) {
     }
 }
 
-/// Waits until a snapshot cycle of the full store begins. Another system, which has none, gets two compactions instead.
+/// Waits until a snapshot cycle of the full store begins. Another system, which has none, overwrites enough
+/// keys for two compactions instead.
 pub(crate) async fn warm_up(meter: &Meter, shared: &LoadState) {
     if meter.snapshot().await.is_none() {
         return calls(shared, 2 * shared.load.keys / HISTORY_FRACTION).await;

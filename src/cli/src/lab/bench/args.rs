@@ -92,6 +92,8 @@ pub(crate) struct LoadArgs {
 pub(super) fn of_growth(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "value_size" => arg.default_value("4096"),
+        // etcd's file grows until a few compactions have freed pages.
+        "warm_up" => arg.default_value("15"),
         "seconds" => arg.help("The shortest measurement window, in seconds; it ends with the next snapshot"),
         "keys" => arg.hide(true).conflicts_with("mib"),
         _ => of_temporary(arg),

@@ -95,7 +95,8 @@ pub(crate) enum BenchCommand {
     /// Fill a store in steps, and measure writes at each size
     ///
     /// At each size, the callers overwrite the keys and compact the history, so that the size stays the same. Each
-    /// measurement covers whole cycles from one snapshot to the next, which takes minutes for a large store.
+    /// measurement covers whole cycles from one snapshot to the next, which takes minutes for a large store. On etcd,
+    /// it covers at least half of the keys.
     #[command(after_help = TEMPORARY_EXAMPLES, mut_args = args::of_growth)]
     Growth {
         #[command(flatten)]

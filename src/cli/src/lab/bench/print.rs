@@ -146,7 +146,8 @@ impl<'a> BenchResults<'a> {
             let mut row = vec![stored(self.load, one.keys), one.protocol.clone()];
             row.extend(rates(one.per_second));
             row.extend(
-                [one.per_second.median / smallest.per_second.median, one.latency_ms.p99].map(two_decimals),
+                [one.per_second.median / smallest.per_second.median, one.latency_ms.p99, one.latency_ms.max]
+                    .map(two_decimals),
             );
             let footprint = one.footprint.map(|Footprint { disk, memory_filled, memory_loaded }| {
                 [disk, memory_filled, memory_loaded].map(two_decimals)
@@ -245,6 +246,7 @@ const GROWTH: &[&str] = &[
     "most",
     "over smallest",
     "p99 ms",
+    "max",
     "disk",
     "memory filled",
     "loaded",
