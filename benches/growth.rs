@@ -4,9 +4,8 @@
 //! cargo bench --profile dist --bench growth [-- KEYS [NODES]]
 //! ```
 //!
-//! The defaults are a million keys and three nodes. Values have 256 bytes. With more keys, the limits of the log grow
-//! in proportion, as `docs/performance.md` recommends. The command fails if an answer is wrong, or if a writer waits
-//! longer than the shortest election timeout for each million keys.
+//! The defaults are a million keys and three nodes. Values have 256 bytes. The command fails if an answer is wrong, or if
+//! a writer waits longer than the shortest election timeout for each million keys.
 
 #![expect(clippy::print_stdout, reason = "the output of a benchmark is its result")]
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures time")]
@@ -41,13 +40,10 @@ const WAIT_LIMIT: Duration = Duration::from_millis(300);
 /// How many keys a transaction writes when the store is filled, and how many such transactions are in progress.
 const BATCH: usize = 100;
 const FILLERS: usize = 4;
-/// The number of keys that the default limits of the log are meant for.
 const MILLION: usize = 1_000_000;
-/// How many callers overwrite keys. With these limits, the first number of puts is too small for a snapshot, and the
-/// second one is enough.
+/// How many callers overwrite keys, and how often. In an empty store, that is too little for a snapshot.
 const CALLERS: usize = 64;
-const FEW_PUTS: usize = 32_000;
-const MANY_PUTS: usize = 64_000;
+const PUTS: usize = 32_000;
 
 struct Bench {
     lab: Lab,
@@ -85,15 +81,15 @@ impl Bench {
         try_join_all((0..FILLERS).map(filler)).await.map(drop)
     }
 
-    async fn observe_puts(&self, puts: usize, when: &str) -> Result<(), Failure> {
+    async fn observe_puts(&self, when: &str) -> Result<(), Failure> {
         let caller = async |caller: usize| {
-            for number in (caller..puts).step_by(CALLERS) {
+            for number in (caller..PUTS).step_by(CALLERS) {
                 self.client.put(self.put(number, 0)).await?;
             }
             Ok::<_, Failure>(())
         };
         let all = async { try_join_all((0..CALLERS).map(caller)).await.map(drop) };
-        self.observe(&format!("{puts} puts by {CALLERS} callers, {when}"), all).await
+        self.observe(&format!("{PUTS} puts by {CALLERS} callers, {when}"), all).await
     }
 
     /// Reads the first thousand keys, and checks the number of all of them.
@@ -183,21 +179,18 @@ impl Bench {
     }
 
     async fn run(&mut self) -> Result<(), Failure> {
-        let began = Instant::now();
-        self.fill(0).await?;
-        println!("{:<44}{:>7} ms", "write all keys", began.elapsed().as_millis());
-        sleep(self.aftermath()).await;
+        self.observe("write all keys, with snapshots", self.fill(0)).await?;
         self.print_memory("memory of the largest node").await?;
         self.restart().await?;
         self.observe("read 1000 keys, and count all", self.list(self.keys)).await?;
         self.print_memory("memory after the restart").await?;
-        self.observe_puts(MANY_PUTS * self.keys.div_ceil(MILLION), "with a snapshot").await?;
+        self.observe_puts("full store").await?;
         self.observe("delete all keys", self.delete()).await?;
         self.list(0).await?;
         self.observe("compact them", self.compact()).await?;
         self.client.lease(LeaseOp::Grant { id: LEASE, ttl: 100_000 }).await?;
         self.fill(LEASE).await?;
-        // The nodes are still busy with snapshots of the new keys.
+        // The nodes may still be busy with a snapshot of the new keys.
         self.observe("revoke a lease with as many keys", self.revoke()).await?;
         self.list(0).await?;
         Ok(self.lab.cluster.wait(&[Condition::Converged], TIMEOUT).await.map(drop)?)
@@ -206,8 +199,8 @@ impl Bench {
 
 async fn run(keys: usize, nodes: usize) -> Result<(), Failure> {
     println!("keys: {keys}, nodes: {nodes}");
-    let empty = Bench::start(FEW_PUTS, nodes).await?;
-    let result = empty.observe_puts(FEW_PUTS, "no snapshot").await;
+    let empty = Bench::start(PUTS, nodes).await?;
+    let result = empty.observe_puts("empty store").await;
     empty.lab.cluster.down().await?;
     result?;
     let mut bench = Bench::start(keys, nodes).await?;
@@ -223,9 +216,15 @@ async fn run(keys: usize, nodes: usize) -> Result<(), Failure> {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let mut numbers =
-        std::env::args().filter_map(|argument| argument.parse().ok()).filter(|number| *number > 0);
-    match run(numbers.next().unwrap_or(MILLION), numbers.next().unwrap_or(3)).await {
+    let arguments = std::env::args().skip(1).filter(|argument| argument != "--bench");
+    let numbers: Vec<usize> = arguments.map(|argument| argument.parse().unwrap_or(0)).collect();
+    let result = match numbers[..] {
+        [] => run(MILLION, 3).await,
+        [keys @ (1..)] => run(keys, 3).await,
+        [keys @ (1..), nodes @ (1..)] => run(keys, nodes).await,
+        _ => Err("usage: cargo bench --bench growth [-- KEYS [NODES]]".into()),
+    };
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             println!("benchmark failed: {error}");
