@@ -336,7 +336,7 @@ fn the_commands_in_the_documents_are_valid() {
     let text = ["docs/raft-vs-pbft.md", "docs/performance.md"].map(|file| fs::read_to_string(file).unwrap());
     let commands = text.iter().flat_map(|text| text.lines()).filter_map(|line| line.strip_prefix("$ "));
     let commands: Vec<&str> = commands.filter(|command| command.starts_with("consensusctl bench")).collect();
-    assert_eq!(commands.len(), 16, "one for each table of figures: {commands:?}");
+    assert_eq!(commands.len(), 18, "one for each table of figures: {commands:?}");
     for command in commands {
         let parsed = consensusctl_cli::Cli::try_parse_from(command.split_whitespace());
         assert!(parsed.is_ok(), "{command}: {}", parsed.unwrap_err());
