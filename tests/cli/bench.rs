@@ -165,10 +165,8 @@ fn the_load_of_kubernetes_has_updates_watches_and_lists() {
     let one = &results["measurements"][0];
     assert_sound(one);
     assert!(one["changes"].is_object() && one["lists"].is_object(), "{one:#}");
-    run(temp.path(), &["bench", "kubernetes", "--endpoints", "127.0.0.1:1"]).fails(
-        2,
-        "error: --endpoints: kubernetes compacts the history, so it runs only on temporary clusters",
-    );
+    run(temp.path(), &["bench", "kubernetes", "--endpoints", "127.0.0.1:1"])
+        .fails(2, "error: --endpoints has no effect: this benchmark runs on temporary clusters");
 }
 
 #[test]
@@ -199,10 +197,8 @@ fn a_running_cluster_can_be_measured() {
     let one = &found["measurements"][0];
     assert_sound(one);
     assert!(number(&one["per_command"]["fsyncs"]) < 0.5, "reads need no fsync: {one:#}");
-    lab.run(&["bench", "put", "--cluster", "lab", "--protocol", "raft"]).fails(
-        2,
-        "error: --cluster chooses a running cluster, and cannot be combined with --protocol, --compare or --endpoints, …",
-    );
+    lab.run(&["bench", "put", "--cluster", "lab", "--protocol", "raft"])
+        .fails(2, "error: --cluster has no effect: this benchmark runs on temporary clusters");
 }
 
 #[test]
@@ -223,7 +219,7 @@ fn invalid_options_are_refused() {
             "invalid value '2000000' for '--value-size <BYTES>': must be at most 1048576: a request is limited to \
              1.5 MiB, with its key and encoding",
         ),
-        ("--cert nope.pem", "--cert and --cacert do not apply to a local or temporary cluster"),
+        ("--cert nope.pem", "--cert has no effect: a cluster on this machine is measured as its operator"),
         (
             "--watchers 2 --value-size 7",
             "--value-size 7: too small to watch\n\
@@ -238,7 +234,7 @@ fn invalid_options_are_refused() {
         ("--protocol raft,paxos", "unknown protocol paxos; known protocols: raft, pbft"),
         (
             "--protocol raft --endpoints 127.0.0.1:1",
-            "the argument '--protocol <LIST>' cannot be used with '--endpoints <ADDRESS>'",
+            "--endpoints has no effect: this benchmark runs on temporary clusters",
         ),
         (
             "--fault one",

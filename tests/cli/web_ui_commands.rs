@@ -45,7 +45,7 @@ fn every_command_is_understood_by_the_command_line() {
         },
     ];
     for request in requests {
-        let command = dir.command_for(&request).unwrap();
+        let command = dir.command(request.command().unwrap());
         let parsed = Cli::try_parse_from(command.split_whitespace());
         assert!(parsed.is_ok(), "{command}: {}", parsed.unwrap_err());
     }

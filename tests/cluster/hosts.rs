@@ -107,10 +107,10 @@ fn invalid_ways_to_choose_a_cluster_are_refused() {
     let (config, here, there) = (hosts.config(), hosts.address(1), others.address(1));
     let run = |args: &[&str]| hosts.lab.run(args);
     run(&["status", "--config", &config, "--endpoints", &here])
-        .fails(2, "error: the argument '--config <FILE>' cannot be used with '--endpoints <ADDRESS>'");
+        .fails(2, "error: --config and --endpoints both choose a cluster\nhint: remove one of them");
     run(&["status", "--config", &config, "--cluster", "x"]).fails(
         2,
-        "error: --cluster x cannot be combined with another option that chooses a cluster\n\
+        "error: --cluster and --config both choose a cluster\n\
          hint: remove one of them",
     );
     let missing = "error: /nowhere/c.toml: cannot be read: No such file or directory (os error 2)";
@@ -157,7 +157,7 @@ fn invalid_ways_to_choose_a_cluster_are_refused() {
     let timed_out = format!(
         "error: timed out after 300ms: no leader: no quorum: 0 of 1 nodes reachable, 1 needed; node 1: does not answer: \
          its address is used by another cluster: lab (id {their_id:016x})\n\
-         hint: wait longer with --timeout, or run `status` with the same options for details"
+         hint: wait longer with --timeout, or show details with: consensusctl status --config {wrong}"
     );
     run(&["wait", "--until", "leader", "--config", wrong, "--timeout", "300ms"]).fails(1, &timed_out);
     std::fs::remove_dir_all(others.data(1)).unwrap();

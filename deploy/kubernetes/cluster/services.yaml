@@ -17,7 +17,7 @@ spec:
       targetPort: etcd
 ---
 # One address for clients, which leads to nodes that can reach a quorum. The nodes' certificates are valid for it if they were
-# issued with `consensusctl keys certify cluster.toml --host consensusctl-client`.
+# issued with `consensusctl keys certify --config cluster.toml --host consensusctl-client`.
 apiVersion: v1
 kind: Service
 metadata:

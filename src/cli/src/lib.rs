@@ -150,6 +150,8 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
     raise_descriptor_limit();
     forbid_core_dumps();
     let mut context = Context::new(&cli.global, output)?;
+    let (unused, why) = cli.command.unused_options();
+    context.select.refuse(unused, why)?;
     match cli.command {
         Command::Cluster(command) => cluster::run(&mut context, command).await,
         Command::Member(args) => member::run(&mut context, args).await,
@@ -171,7 +173,7 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
         }
         Command::Gateway(args) => gateway::run(&mut context, args).await,
         Command::Status(args) => status::run(&mut context, args).await,
-        Command::Top(args) => top::run(&mut context, args).await,
+        Command::Top => top::run(&mut context).await,
         Command::Completions(args) => complete::run(&mut context, &args),
         Command::Man { dir } => man::run(&dir, Cli::command()),
         Command::Learn(args) => learn::run(&mut context, args).await,
@@ -187,6 +189,7 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
         Command::Link(command) => link::run(&mut context, command).await,
         Command::Disk(args) => fault::disk(&mut context, args).await,
         Command::Byzantine(command) => byzantine::run(&mut context, command).await,
+        Command::Heal => fault::heal(&mut context).await,
         Command::Wal(command) => wal::run(&mut context, command).await,
         Command::Check(args) => check::run(&args, context.out),
         Command::Test(args) => test::run(&mut context, args).await,

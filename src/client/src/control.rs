@@ -7,7 +7,7 @@ use consensusctl_core::{
 };
 use consensusctl_engine::Attestation;
 use consensusctl_net::tls::ClientTls;
-use consensusctl_net::transport::{Effect, Rule};
+use consensusctl_net::transport::Rule;
 use consensusctl_telemetry::{ConfigurationReport, NodeStatus, Position, Recorded};
 use consensusctl_wal::DiskFault;
 use pb::control_service_client::ControlServiceClient;
@@ -153,6 +153,13 @@ impl ControlClient {
         Ok(self.call(client.get_evidence(pb::GetEvidenceRequest { number: 0 })).await?.members)
     }
 
+    /// Returns the faults on the node's links and disk, without kinds that only later versions have.
+    pub async fn faults(&self) -> Result<(Vec<Rule>, DiskFault), Error> {
+        let faults = self.call(self.client().get_faults(pb::GetFaultsRequest {})).await?;
+        let rules = faults.links.into_iter().filter_map(|fault| fault.try_into().ok()).collect();
+        Ok((rules, faults.disk.unwrap_or_default().into()))
+    }
+
     /// Cuts the node off from exactly these peers, in both directions, and returns them. An empty list heals the
     /// partition.
     pub async fn set_partition(&self, blocked: &[NodeId]) -> Result<Vec<NodeId>, Error> {
@@ -167,13 +174,13 @@ impl ControlClient {
     /// Replaces the node's link faults; an empty list clears them. Only rules for outgoing messages can be set this
     /// way. Times are rounded down to whole milliseconds.
     pub async fn set_link_faults(&self, rules: &[Rule]) -> Result<(), Error> {
-        let request = pb::SetLinkFaultsRequest { faults: rules.iter().map(rule_to_pb).collect() };
+        let request = pb::SetLinkFaultsRequest { faults: rules.iter().map(Into::into).collect() };
         self.call(self.client().set_link_faults(request)).await.map(drop)
     }
 
     /// Replaces the node's disk fault; [`DiskFault::Ok`] clears it. Times are rounded down to whole milliseconds.
     pub async fn set_disk_fault(&self, fault: DiskFault) -> Result<(), Error> {
-        let request = pb::SetDiskFaultRequest { fault: fault_to_pb(fault) };
+        let request = pb::SetDiskFaultRequest::from(fault);
         self.call(self.client().set_disk_fault(request)).await.map(drop)
     }
 
@@ -226,33 +233,5 @@ impl ControlClient {
                 message: format!("{endpoint}: no answer within {}", humantime::format_duration(self.timeout)),
             }),
         }
-    }
-}
-
-fn rule_to_pb(rule: &Rule) -> pb::LinkFault {
-    use pb::link_fault::Effect as Wire;
-    let ms = |time: Duration| time.as_millis() as u64;
-    let effect = match rule.effect {
-        Effect::Drop(probability) => Wire::Drop(probability),
-        Effect::Delay { by, jitter } => Wire::Delay(pb::LinkDelay { by_ms: ms(by), jitter_ms: ms(jitter) }),
-        Effect::Duplicate(probability) => Wire::Duplicate(probability),
-        Effect::Reorder { probability, by } => Wire::Reorder(pb::LinkReorder { probability, by_ms: ms(by) }),
-        Effect::Throttle { bytes_per_second } => Wire::Throttle(bytes_per_second),
-    };
-    pb::LinkFault {
-        to: rule.peer.map_or(0, |peer| peer.0),
-        kind: rule.kind.clone().unwrap_or_default(),
-        effect: Some(effect),
-    }
-}
-
-fn fault_to_pb(fault: DiskFault) -> Option<pb::set_disk_fault_request::Fault> {
-    use pb::set_disk_fault_request::Fault;
-    match fault {
-        DiskFault::Ok => None,
-        DiskFault::Slow(by) => Some(Fault::SlowMs(by.as_millis() as u64)),
-        DiskFault::Stall => Some(Fault::Stall(true)),
-        DiskFault::Fail => Some(Fault::Fail(true)),
-        DiskFault::Full => Some(Fault::Full(true)),
     }
 }

@@ -403,6 +403,11 @@ impl<M: StateMachine> Handle<M> {
         self.shared.parts.links.blocked()
     }
 
+    /// The faults on the node's links and disk.
+    pub fn faults(&self) -> (Vec<Rule>, DiskFault) {
+        (self.shared.parts.links.rules(), self.shared.parts.disk.get())
+    }
+
     /// Replaces the disk fault.
     pub fn set_disk_fault(&self, fault: DiskFault) {
         if self.shared.parts.disk.get() != fault {

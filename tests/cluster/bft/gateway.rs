@@ -205,7 +205,10 @@ fn on_raft_a_gateway_finds_the_leader_and_executes_each_write_once() {
     let other = Gateway::start(&lab, &["--endpoints", &endpoints]);
     assert!(lab.run(&["kv", "get", "k", "--endpoints", &other.address]).ok().stdout.contains('.'));
     let endless = lab.run(&["gateway", "--endpoints", &endpoints, "--key", "x"]);
-    endless.fails(2, "error: the argument '--endpoints <ADDRESS>' cannot be used with '--key <FILE>'");
+    endless.fails(
+        2,
+        "error: --key needs the public keys of the cluster\nhint: name its configuration with --config …",
+    );
 }
 
 #[test]

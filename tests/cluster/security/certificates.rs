@@ -40,7 +40,7 @@ fn a_node_needs_its_own_certificate_and_errors_say_how_to_get_it() {
         2,
         &format!(
             "error: there is no certificate {}\n\
-             hint: issue certificates with `consensusctl keys certify FILE`, and copy each to the host of its node",
+             hint: issue certificates with `consensusctl keys certify --config FILE`, and copy each to the host of its node",
             own.display()
         ),
     );

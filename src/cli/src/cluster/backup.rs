@@ -47,11 +47,8 @@ pub(crate) enum BackupCommand {
         /// The backup file to write; it must not exist yet
         file: PathBuf,
     },
-    /// Verify a backup, and summarize its contents
+    /// Verify a backup, and summarize its contents; with --config of the source cluster, also its signatures
     Verify {
-        /// Also verify its attestation, with the public keys in this configuration of the source cluster
-        #[arg(long, value_name = "FILE")]
-        config: Option<PathBuf>,
         /// The backup file to verify
         file: PathBuf,
     },
@@ -73,8 +70,8 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
             let connector = connect.connector(context).await?;
             save(context, &connector, timeout, &file).await
         }
-        BackupCommand::Verify { config, file } => {
-            let config = config.as_deref().map(ClusterConfig::load).transpose()?;
+        BackupCommand::Verify { file } => {
+            let config = context.select.config.as_deref().map(ClusterConfig::load).transpose()?;
             let backup = read_backup(&file, |input| context.out.reading(input))?;
             let signers = config.map(|config| check_attestation(&config, &backup)).transpose()?;
             if backup.attestation.is_some() && signers.is_none() {

@@ -9,7 +9,7 @@ use consensusctl_client::Options;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::config::key_file::read_private;
 use consensusctl_cluster::keys::Claim;
-use consensusctl_cluster::{ClusterDir, Connector, gateway_connector, keys, listen, serve_gateway};
+use consensusctl_cluster::{Connector, gateway_connector, keys, listen, serve_gateway};
 use consensusctl_net::tls::ServerTls;
 use consensusctl_server::{DEFAULT_CALL_MEMORY, MIN_CALL_MEMORY, limit_call_memory};
 use serde_json::json;
@@ -17,9 +17,9 @@ use serde_json::json;
 use super::node::warn_beyond_loopback;
 use crate::kv::connect::{to_endpoints, with_key};
 use crate::security::password::log_in_as;
-use crate::security::tls::TlsArgs;
 use crate::shell::logging;
 use crate::shell::parse::positive_duration;
+use crate::shell::select::Selection;
 use crate::{CliError, CliResult, Context, interrupted};
 
 /// The default log filter: a gateway logs little.
@@ -47,19 +47,10 @@ pub(crate) struct GatewayArgs {
     /// The address to listen on, as host:port; port 0 picks a free port
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:2379", value_parser = address)]
     listen: String,
-    /// Nodes to connect to, as host:port, separated by commas; the gateway trusts each of them [default: the nodes of
-    /// the cluster on this machine]
-    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = address, conflicts_with_all = ["config", "key"])]
-    endpoints: Vec<String>,
-    /// The configuration of the cluster to connect to, which may run on other hosts
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
     /// The client's private key, if the protocol signs messages, as PBFT does [default: one that no other gateway uses,
     /// from the cluster on this machine or from a `key_file` in the configuration]
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
-    #[command(flatten)]
-    tls: TlsArgs,
     /// Read changes for watches as this user, if authentication is enabled; the user must be allowed to read all keys
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
@@ -105,15 +96,26 @@ pub(crate) async fn run(context: &mut Context<'_>, args: GatewayArgs) -> CliResu
 impl GatewayArgs {
     /// Chooses the cluster, and the key to use there.
     async fn upstream(&self, context: &mut Context<'_>) -> CliResult<Upstream> {
-        if !self.endpoints.is_empty() {
-            let connector = to_endpoints(&self.endpoints, self.tls.access()?, context.out).await;
-            return Ok(Upstream { connector, cluster: self.endpoints.join(","), _claim: None });
-        }
         // The cluster need not be running yet.
-        let dir = if self.config.is_some() { None } else { Some(context.dir()?) };
-        let file = self.config.clone().or(dir.as_ref().map(ClusterDir::config)).unwrap_or_default();
+        let dir = match context.stored_selection()? {
+            Selection::Endpoints(endpoints) => {
+                for endpoint in &endpoints {
+                    address(endpoint)
+                        .map_err(|why| CliError::usage(format!("endpoint {endpoint:?}: {why}")))?;
+                }
+                let cluster = endpoints.join(",");
+                let connector = to_endpoints(context, endpoints, self.key.as_deref()).await?;
+                return Ok(Upstream { connector, cluster, _claim: None });
+            }
+            Selection::File(_) => None,
+            Selection::Local(_) => Some(context.dir()?),
+        };
+        let file = context.config_file()?;
         let config = ClusterConfig::load(&file)?;
-        let access = self.tls.access_to(&config, &file)?;
+        let access = match &dir {
+            Some(dir) => context.select.given_access()?.map_or_else(|| dir.access(), Ok)?,
+            None => context.select.access_to(&config, &file)?,
+        };
         let (connector, claim) = match &self.key {
             Some(key) => {
                 let connector = with_key(&config, key, access)?;

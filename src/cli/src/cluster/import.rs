@@ -1,12 +1,11 @@
 //! `import`: a new cluster with the data of an etcd cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 use consensusctl_client::{Client, Consistency, Options};
-use consensusctl_cluster::{Access, Connector};
+use consensusctl_cluster::Connector;
 use consensusctl_core::text::counted;
 use consensusctl_engine::BackupOrigin;
 use consensusctl_kv::{KeyValue, LeaseOp, LeaseResult, MIN_LEASE_TTL, RangeRequest, Store};
@@ -24,7 +23,7 @@ Examples:
   consensusctl import --from-etcd 10.0.0.1:2379,10.0.0.2:2379 --name moved
   consensusctl import --from-etcd 10.0.0.1:2379 --cacert ca.crt --user root:secret
 
-The new cluster has all keys with their revisions and leases. Older versions of keys, users and roles are not imported. \
+--cacert and --cert are for etcd. The new cluster has all keys with their revisions and leases. Older versions of keys, users and roles are not imported. \
 First stop the programs that write to etcd: later changes will be missing from the new cluster.";
 
 /// How long a single request to etcd may take.
@@ -39,12 +38,6 @@ pub(crate) struct ImportArgs {
     /// Log in as this user. If the password is omitted, it is read from `$CONSENSUSCTL_PASSWORD` or prompted for
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
-    /// Connect with TLS, and verify etcd's certificates with this CA certificate
-    #[arg(long, value_name = "FILE")]
-    cacert: Option<PathBuf>,
-    /// A private key and its certificate in one file, if etcd requires client certificates
-    #[arg(long, value_name = "FILE")]
-    cert: Option<PathBuf>,
     #[command(flatten)]
     new: NewClusterArgs,
 }
@@ -60,7 +53,7 @@ struct Contents {
 
 pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResult {
     let user = args.user.as_deref().map(log_in_as).transpose()?;
-    let access = Access::with_files(args.cacert.as_deref(), args.cert.as_deref())?;
+    let access = context.select.given_access()?.unwrap_or_default();
     let etcd = Connector::to_any_node(args.from_etcd.clone(), access).as_user(user);
     let contents = read(&etcd, None, context.out.progress(0, "reading keys")).await?;
     let spinner = context.out.spinner("preparing the data");

@@ -50,7 +50,7 @@ impl NewClusterArgs {
             return Err(boot.refuse_existing().into());
         }
         context.out.note(&format!("the cluster {name} is up with the data"));
-        context.name = Some(name);
+        context.select.cluster = Some(name);
         Ok(())
     }
 }
@@ -58,8 +58,8 @@ impl NewClusterArgs {
 /// A cluster with these options, as processes.
 pub(crate) fn boot(context: &Context<'_>, options: LaunchOptions) -> CliResult<Boot> {
     let program = this_program()?;
-    let name = match &context.name {
-        Some(name) => name.clone(),
+    let name = match context.select.new_name() {
+        Some(name) => name,
         None => options.default_name()?,
     };
     let (dir, log) = (context.state()?.cluster(&name)?, context.log.clone());

@@ -12,7 +12,6 @@ use consensusctl_telemetry::{ConfigurationReport, MemberReport};
 use indicatif::ProgressBar;
 
 use crate::shell::parse;
-use crate::shell::select::SelectArgs;
 use crate::{CliError, CliResult, Context, Output, interrupted};
 
 const EXAMPLES: &str = "\
@@ -34,8 +33,6 @@ it. On Raft, the cluster completes the change by itself.";
 pub(crate) struct MemberArgs {
     #[command(subcommand)]
     command: MemberCommand,
-    #[command(flatten)]
-    select: SelectArgs,
     #[command(flatten)]
     options: ChangeOptions,
 }
@@ -132,7 +129,7 @@ fn new_member(text: &str) -> Result<NewMember, String> {
 }
 
 pub(crate) async fn run(context: &mut Context<'_>, args: MemberArgs) -> CliResult {
-    let mut cluster = args.select.cluster(context).await?;
+    let mut cluster = context.cluster().await?;
     match args.command {
         MemberCommand::Recover { id } => recover(context, cluster, id, args.options.timeout).await,
         MemberCommand::List => list(context, &mut cluster).await,
@@ -191,7 +188,7 @@ fn plan(
 
 /// `cluster scale`: adds or removes nodes until this many vote.
 pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
-    let cluster = AnyCluster::Supervised(context.cluster().await?);
+    let cluster = AnyCluster::Supervised(context.supervised().await?);
     let plan = |now: &ConfigurationReport, _: &BTreeSet<u64>| {
         let mut desired = DesiredMembers::from(now);
         desired.scale(nodes, now)?;

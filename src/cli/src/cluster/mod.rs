@@ -30,6 +30,7 @@ use serde::Serialize;
 use upgrade::UpgradeArgs;
 
 use crate::inspect::{status, ui};
+use crate::shell::select::Selection;
 use crate::shell::{logging, parse};
 use crate::{CliError, CliResult, Context, Exit, interrupted};
 
@@ -38,6 +39,7 @@ Examples:
   consensusctl cluster up                five Raft nodes, as processes, on ports 5001-5005
   consensusctl cluster up --nodes 3 --port 7001 --name small
   consensusctl cluster up --in-process   the nodes as tasks of one process
+  consensusctl cluster up --config FILE  with settings; the project's cluster.toml documents all of them
   consensusctl cluster up --fresh        discard the old data and keys
   consensusctl cluster up --foreground   stay attached; Ctrl-C stops the cluster
   consensusctl cluster up --protocol pbft --malicious 4
@@ -97,9 +99,6 @@ struct LaunchArgs {
     /// The port of the first node; the others use the ports after it [default: 5001 for raft, 6001 for pbft]
     #[arg(long, value_name = "BASE", value_parser = parse::port)]
     port: Option<u16>,
-    /// A configuration file; the project's cluster.toml documents all settings
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
     /// Make a node Byzantine, for example 4 or 4=equivocate (see `byzantine list`); this lasts until `byzantine clear`
     /// or --malicious none
     #[arg(long, value_name = "ID[=ATTACK]", value_delimiter = ',')]
@@ -117,12 +116,12 @@ struct LaunchArgs {
 
 impl LaunchArgs {
     /// The options that have no effect on a running cluster, except those that it already satisfies.
-    fn ignored(&self, running: &Info) -> Vec<&'static str> {
+    fn ignored(&self, boot: &Boot, running: &Info) -> Vec<&'static str> {
         let first = running.nodes.first().and_then(|node| node.address.rsplit(':').next()?.parse().ok());
         let all = [
             ("--nodes", self.nodes.is_some_and(|nodes| nodes != running.nodes.len())),
             ("--port", self.port.is_some_and(|port| Some(port) != first)),
-            ("--config", self.config.is_some()),
+            ("--config", boot.options.config.is_some()),
             ("--malicious", !self.malicious.is_empty()),
             ("--metrics-port", self.metrics_port.is_some()),
             ("--fresh", self.fresh),
@@ -132,7 +131,7 @@ impl LaunchArgs {
     }
 
     /// The options, with an absolute path.
-    fn to_options(&self) -> CliResult<LaunchOptions> {
+    fn to_options(&self, context: &Context<'_>) -> CliResult<LaunchOptions> {
         let absolute = |path: &PathBuf| {
             std::path::absolute(path).map_err(|error| CliError::usage(format!("{}: {error}", path.display())))
         };
@@ -140,7 +139,7 @@ impl LaunchArgs {
             protocol: self.protocol.clone(),
             nodes: self.nodes,
             port: self.port,
-            config: self.config.as_ref().map(absolute).transpose()?,
+            config: context.select.config.as_ref().map(absolute).transpose()?,
             malicious: self.malicious.clone(),
             metrics_port: self.metrics_port,
         })
@@ -148,7 +147,7 @@ impl LaunchArgs {
 
     /// The cluster to start.
     fn to_boot(&self, context: &Context<'_>) -> CliResult<Boot> {
-        let boot = boot(context, self.to_options()?)?;
+        let boot = boot(context, self.to_options(context)?)?;
         Ok(Boot { in_process: self.in_process, fresh: self.fresh, ..boot })
     }
 }
@@ -209,7 +208,7 @@ async fn up(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
                 .hint("to start another cluster, give it a different name with --name NAME"));
             }
             context.out.note(&format!("the cluster {name} is already up; nothing was changed"));
-            let ignored = launch.ignored(&running);
+            let ignored = launch.ignored(&boot, &running);
             if !ignored.is_empty() {
                 let hint = if ignored.contains(&"--malicious") {
                     "; to change which nodes lie now, use `byzantine set` and `byzantine clear`"
@@ -334,9 +333,10 @@ async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
 
 async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
     // Ctrl-C ends only this command; the supervisor finishes what it has begun.
+    let is_any = context.stored_selection()? == Selection::Local(None);
     let dir = match context.dir() {
         Ok(dir) => dir,
-        Err(error) if context.name.is_none() && context.state()?.clusters()?.is_empty() => {
+        Err(error) if is_any && context.state()?.clusters()?.is_empty() => {
             context.out.note(&format!("nothing to stop: {}", error.message));
             return Ok(());
         }
@@ -365,7 +365,7 @@ async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
 }
 
 async fn restart(context: &mut Context<'_>, args: RestartArgs) -> CliResult {
-    let mut cluster = context.cluster().await?;
+    let mut cluster = context.supervised().await?;
     let ids = cluster.resolve(&args.targets.concat()).await?;
     upgrade::restart(context, cluster, ids.len(), Request::Restart { ids, rolling: args.rolling }).await
 }

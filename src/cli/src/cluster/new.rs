@@ -70,7 +70,11 @@ pub(crate) fn run(context: &mut Context<'_>, args: &NewArgs) -> CliResult {
 fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
     let (path, shown) = (&args.file, args.file.display());
     let new = format!("consensusctl cluster new {}", shell_path(path));
-    if args.protocol.is_some() || !args.member.is_empty() || args.nodes.is_some() || context.name.is_some() {
+    if args.protocol.is_some()
+        || !args.member.is_empty()
+        || args.nodes.is_some()
+        || context.select.cluster.is_some()
+    {
         return Err(CliError::usage(format!("{shown} already exists; nothing was changed"))
             .hint(format!("`{new}` without other options adds an id if there is none")));
     }
@@ -121,7 +125,7 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
         Some(name) => registry::named(name).map_err(CliError::usage)?,
         None => registry::default_protocol(),
     };
-    let name = context.name.as_deref().unwrap_or(entry.name);
+    let name = context.select.cluster.as_deref().unwrap_or(entry.name);
     if !is_valid_name(name) {
         return Err(CliError::usage(format!(
             "invalid cluster name {name:?}: use 1 to 64 letters, digits, `-`, `_` or `.`, beginning with a letter or digit"

@@ -37,9 +37,6 @@ pub(crate) struct NodeArgs {
     /// The id of the member to run
     #[arg(long)]
     id: u64,
-    /// The cluster's configuration, the same on every host
-    #[arg(long, value_name = "FILE")]
-    config: PathBuf,
     /// The address to listen on, as host:port, if it differs from the member's address in the configuration
     #[arg(long, value_name = "ADDRESS", value_parser = parse::address)]
     listen: Option<String>,
@@ -77,15 +74,16 @@ pub(crate) struct NodeArgs {
 
 pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult {
     let interrupted = interrupted()?;
-    let config = ClusterConfig::load(&args.config)?;
+    let file = context.select.node_file();
+    let config = ClusterConfig::load(&file)?;
     let _log = logging::start(context.log.as_deref(), &config.log, None)?;
     if config.member(args.id).is_none() {
-        return Err(CliError::usage(format!("{} has no member {}", args.config.display(), args.id))
+        return Err(CliError::usage(format!("{} has no member {}", file.display(), args.id))
             .hint(format!("its members are {}", joined(config.members.iter().map(|member| member.id)))));
     }
     let malicious = attack(&args, &config)?;
     let key_file = key_file(&args, &config)?;
-    let config_dir = args.config.parent().unwrap_or(Path::new(""));
+    let config_dir = file.parent().unwrap_or(Path::new(""));
     let certificate = args.certificate.clone().unwrap_or_else(|| certificate_file(config_dir, args.id));
     // Absolute, because the log is read from other directories.
     let data_dir = match &args.data_dir {
@@ -232,7 +230,7 @@ fn announce(context: &mut Context<'_>, cluster: &str, id: u64, address: &str, da
 
 /// The default data directory of a node of this configuration.
 pub(crate) fn default_data_dir(context: &Context<'_>, config: &ClusterConfig, id: u64) -> CliResult<PathBuf> {
-    let name = context.name.as_deref().unwrap_or(&config.name);
+    let name = context.select.cluster.as_deref().unwrap_or(&config.name);
     Ok(match &config.data_dir {
         Some(dir) => dir.join(format!("node-{id}")),
         None => context.state()?.cluster(name)?.node_dir(id),

@@ -48,7 +48,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
     let spinner = context.out.spinner("preparing the data");
     let backup = write_temporary(&found.origin, found.state)?;
     spinner.finish_and_clear();
-    context.name = Some(args.new_name.clone().unwrap_or_else(|| format!("{}-recovered", dir.name())));
+    context.select.cluster =
+        Some(args.new_name.clone().unwrap_or_else(|| format!("{}-recovered", dir.name())));
     args.new.start(context, backup.path(), config.protocol).await
 }
 

@@ -34,7 +34,7 @@ pub(crate) struct UpgradeArgs {
 pub(crate) async fn run(context: &mut Context<'_>, args: UpgradeArgs) -> CliResult {
     let program = args.program.canonicalize();
     let program = program.map_err(|error| CliError::usage(format!("{}: {error}", args.program.display())))?;
-    let mut cluster = context.cluster().await?;
+    let mut cluster = context.supervised().await?;
     let ids = cluster.resolve(&args.targets.concat()).await?;
     restart(context, cluster, ids.len(), Request::Upgrade { ids, program, rolling: args.rolling }).await
 }

@@ -1,7 +1,7 @@
 //! `byzantine`: starts and stops attacks on running replicas.
 
 use clap::{Args, Subcommand};
-use consensusctl_cluster::{AttackSpec, ObservedNode, Target, per_mille};
+use consensusctl_cluster::{AttackSpec, ObservedNode, Request, Target, per_mille};
 use consensusctl_core::Proof;
 use consensusctl_server::registry;
 use consensusctl_server::registry::{Entry, protocols};
@@ -18,8 +18,8 @@ Examples:
   consensusctl byzantine set primary equivocate
   consensusctl byzantine set 1 equivocate --probability 0.2 --from-view 3 --seed 7
 
-The node must be running. The attack is active when the command returns, and survives kills, restarts, \
-`cluster down` and `cluster up`, until `byzantine clear`. A new attack replaces the previous one.";
+The node must be running. The attack is active when the command returns. Under a supervisor, it survives kills, \
+restarts, `cluster down` and `cluster up`, until `byzantine clear`. A new attack replaces the previous one.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ByzantineCommand {
@@ -137,16 +137,23 @@ async fn set(context: &mut Context<'_>, args: SetArgs) -> CliResult {
     apply(context, nodes, Some(attack)).await
 }
 
-/// Sets the attack of these nodes, or clears it, and prints their new state.
+/// Sets the attack of these nodes, or clears it, and prints the new state of those that have changed.
 async fn apply(context: &mut Context<'_>, targets: Vec<Target>, attack: Option<AttackSpec>) -> CliResult {
     let mut cluster = context.cluster().await?;
     let ids = cluster.resolve(&targets).await?;
-    cluster.set_attack(ids.clone(), attack).await?;
+    let before = cluster.roster().await?.nodes;
+    cluster.inject(Request::SetAttack { ids: ids.clone(), attack }).await?;
+    super::warn_of_silent(context, &cluster);
     let status = cluster.status(false).await?;
     for warning in &status.warnings {
         context.out.warn(warning);
     }
-    let nodes: Vec<&ObservedNode> = status.nodes.iter().filter(|node| ids.contains(&node.id)).collect();
+    let is_same =
+        |node: &ObservedNode| before.iter().any(|old| old.id == node.id && old.attack == node.attack);
+    let nodes: Vec<_> = status.nodes.iter().filter(|node| ids.contains(&node.id) && !is_same(node)).collect();
+    if nodes.is_empty() {
+        context.out.note("nothing was changed");
+    }
     if context.out.is_json() {
         let object = |node: &&ObservedNode| {
             serde_json::json!({

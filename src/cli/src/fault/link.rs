@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use consensusctl_cluster::{Info, LinkEffect, LinkFault, Target, per_mille};
+use consensusctl_cluster::{LinkEffect, LinkFault, Request, Roster, Target, per_mille};
 
 use crate::shell::parse::positive_duration;
 use crate::{CliResult, Context};
@@ -18,8 +18,8 @@ Examples:
   consensusctl link set 2 all --throttle 65536
 
 Faults are cumulative, and also combine with a partition. A new fault replaces an earlier one of the same type that \
-affects the same messages on the same links. Faults are in force when this command returns, and survive kills and \
-restarts, until `link heal` or `cluster down`.";
+affects the same messages on the same links. Faults are in force when this command returns. Under a supervisor, they survive \
+kills and restarts, until `link heal` or `cluster down`.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum LinkCommand {
@@ -103,25 +103,28 @@ impl SetArgs {
 pub(crate) async fn run(context: &mut Context<'_>, command: LinkCommand) -> CliResult {
     let mut cluster = context.cluster().await?;
     let info = match command {
-        LinkCommand::Show => cluster.info().await?,
-        LinkCommand::Heal => cluster.heal_links().await?,
+        LinkCommand::Show => cluster.current_roster().await?,
+        LinkCommand::Heal => cluster.inject(Request::HealLinks).await?,
         LinkCommand::Set(args) => {
             let from = cluster.resolve(&args.from).await?;
             let to = cluster.resolve(&args.to).await?;
-            let fault = |from: &BTreeSet<u64>, to: &BTreeSet<u64>| LinkFault {
-                from: from.clone(),
-                to: to.clone(),
-                kinds: args.kinds.iter().cloned().collect(),
-                effect: args.effect(),
+            let fault = |from: &BTreeSet<u64>, to: &BTreeSet<u64>| {
+                Request::Link(LinkFault {
+                    from: from.clone(),
+                    to: to.clone(),
+                    kinds: args.kinds.iter().cloned().collect(),
+                    effect: args.effect(),
+                })
             };
-            let info = cluster.link(fault(&from, &to)).await?;
-            if args.both && from != to { cluster.link(fault(&to, &from)).await? } else { info }
+            let info = cluster.inject(fault(&from, &to)).await?;
+            if args.both && from != to { cluster.inject(fault(&to, &from)).await? } else { info }
         }
     };
+    super::warn_of_silent(context, &cluster);
     show(context, &info)
 }
 
-fn show(context: &mut Context<'_>, info: &Info) -> CliResult {
+fn show(context: &mut Context<'_>, info: &Roster) -> CliResult {
     if context.out.is_json() {
         return context.out.document(&serde_json::json!({"name": info.name, "links": info.links}));
     }

@@ -1,4 +1,4 @@
-//! `kill`, `pause`, `resume`, `partition`, `disk`, `link` and `byzantine`: fault injection.
+//! `kill`, `pause`, `resume`, `partition`, `disk`, `link`, `byzantine` and `heal`: fault injection.
 
 pub(crate) mod byzantine;
 pub(crate) mod link;
@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
-use consensusctl_cluster::{Cluster, DiskFault, Info, KillSignal, NodeInfo, NodeState, Partition, Target};
+use consensusctl_cluster::{
+    AnyCluster, DiskFault, KillSignal, NodeInfo, NodeState, Partition, Request, Roster, Target, node_list,
+};
 
 use crate::shell::{candidates, parse};
 use crate::{CliError, CliResult, Context};
@@ -77,7 +79,7 @@ impl ShapeArgs {
     /// The partition of the chosen shape, if there is one.
     async fn partition(
         &self,
-        cluster: &mut Cluster,
+        cluster: &mut AnyCluster,
         members: &BTreeSet<u64>,
     ) -> CliResult<Option<Partition>> {
         let isolated = self.isolate.concat();
@@ -96,7 +98,7 @@ impl ShapeArgs {
 }
 
 /// The node that a target stands for.
-async fn single_node(cluster: &mut Cluster, target: Target) -> CliResult<u64> {
+async fn single_node(cluster: &mut AnyCluster, target: Target) -> CliResult<u64> {
     let ids = cluster.resolve(&[target]).await?;
     ids.first().copied().ok_or_else(|| CliError::failed("the target matches no node"))
 }
@@ -159,53 +161,66 @@ impl DiskFaultArgs {
 }
 
 pub(crate) async fn kill(context: &mut Context<'_>, args: KillArgs) -> CliResult {
-    let (cluster, ids) = resolve(context, args.nodes).await?;
-    let before = cluster.info().await?;
-    let down = |node: &&NodeInfo| matches!(node.state, NodeState::Stopped | NodeState::Failed);
-    for node in before.nodes.iter().filter(down).filter(|node| ids.contains(&node.id)) {
-        context.out.note(&format!("node {} was already down", node.id));
-    }
-    let info = cluster.kill(ids.clone(), args.signal).await?;
-    show(context, &info, &ids)
+    let (cluster, ids) = processes(context, &args.nodes).await?;
+    change(context, cluster, ids, "was already down", |ids| Request::Kill { ids, signal: args.signal }).await
 }
 
 pub(crate) async fn pause(context: &mut Context<'_>, args: TargetArgs) -> CliResult {
-    let (cluster, ids) = resolve(context, args).await?;
-    let info = cluster.pause(ids.clone()).await?;
-    show(context, &info, &ids)
+    let (cluster, ids) = processes(context, &args).await?;
+    change(context, cluster, ids, "was already paused", |ids| Request::Pause { ids }).await
 }
 
 pub(crate) async fn resume(context: &mut Context<'_>, args: TargetArgs) -> CliResult {
-    let all = args.targets.iter().flatten().any(|target| *target == Target::All);
-    let (cluster, mut ids) = resolve(context, args).await?;
-    if all {
+    let (cluster, mut ids) = processes(context, &args).await?;
+    if args.targets.concat().contains(&Target::All) {
         // Here `all` stands for the nodes that can be resumed.
-        let info = cluster.info().await?;
-        let runs = |node: &NodeInfo| matches!(node.state, NodeState::Running | NodeState::Paused);
-        ids = info.nodes.iter().filter(|node| runs(node)).map(|node| node.id).collect();
+        let runs = |node: &&NodeInfo| matches!(node.state, NodeState::Running | NodeState::Paused);
+        ids = cluster.roster().await?.nodes.iter().filter(runs).map(|node| node.id).collect();
     }
-    let info = cluster.resume(ids.clone()).await?;
-    show(context, &info, &ids)
+    change(context, cluster, ids, "was not paused", |ids| Request::Resume { ids }).await
 }
 
 pub(crate) async fn disk(context: &mut Context<'_>, args: DiskArgs) -> CliResult {
-    let fault = args.fault.fault();
-    let (cluster, ids) = resolve(context, args.nodes).await?;
-    let info = cluster.disk(ids.clone(), fault).await?;
-    show(context, &info, &ids)
+    let (mut cluster, fault) = (context.cluster().await?, args.fault.fault());
+    let ids = cluster.resolve(&args.nodes.targets.concat()).await?;
+    change(context, cluster, ids, "is unchanged", |ids| Request::Disk { ids, fault }).await
 }
 
-async fn resolve(context: &mut Context<'_>, args: TargetArgs) -> CliResult<(Cluster, BTreeSet<u64>)> {
+pub(crate) async fn heal(context: &mut Context<'_>) -> CliResult {
     let mut cluster = context.cluster().await?;
+    let spinner = context.out.spinner("healing");
+    let done = cluster.heal().await;
+    spinner.finish_and_clear();
+    let done = done?;
+    warn_of_silent(context, &cluster);
+    let text = if done.is_empty() { "there was nothing to heal".to_owned() } else { done.join("\n") };
+    context.out.result(&serde_json::json!({"name": cluster.name(), "done": done}), &text)
+}
+
+fn warn_of_silent(context: &mut Context<'_>, cluster: &AnyCluster) {
+    if let AnyCluster::Unsupervised(cluster) = cluster
+        && !cluster.silent().is_empty()
+    {
+        context.out.warn(&format!(
+            "no answer from {}: any faults there are unknown and unchanged",
+            node_list(cluster.silent())
+        ));
+    }
+}
+
+/// The chosen cluster and nodes, for a command that needs a supervisor.
+async fn processes(context: &mut Context<'_>, args: &TargetArgs) -> CliResult<(AnyCluster, BTreeSet<u64>)> {
+    let mut cluster = AnyCluster::Supervised(context.supervised().await?);
     let ids = cluster.resolve(&args.targets.concat()).await?;
     Ok((cluster, ids))
 }
 
 pub(crate) async fn partition(context: &mut Context<'_>, args: PartitionArgs) -> CliResult {
     let mut cluster = context.cluster().await?;
-    let before = cluster.info().await?;
+    let before = cluster.current_roster().await?;
+    warn_of_silent(context, &cluster);
     let words: Vec<&str> = args.sides.iter().map(String::as_str).collect();
-    let members = before.nodes.iter().map(|node| node.id).collect();
+    let members = before.ids();
     let wanted = match words.as_slice() {
         ["show"] => return show_partition(context, &before),
         ["heal"] => Partition::default(),
@@ -221,11 +236,11 @@ pub(crate) async fn partition(context: &mut Context<'_>, args: PartitionArgs) ->
             Partition::groups(&members, groups)?
         }
     };
-    let info = cluster.partition(wanted).await?;
+    let info = cluster.inject(Request::Partition(wanted)).await?;
     show_partition(context, &info)
 }
 
-fn show_partition(context: &mut Context<'_>, info: &Info) -> CliResult {
+fn show_partition(context: &mut Context<'_>, info: &Roster) -> CliResult {
     if context.out.is_json() {
         let blocked: Vec<_> = info
             .nodes
@@ -241,15 +256,31 @@ fn show_partition(context: &mut Context<'_>, info: &Info) -> CliResult {
     context.out.line(&format!("partition: {}", info.partition))
 }
 
-/// Prints the new state of the nodes that a command changed.
-fn show(context: &mut Context<'_>, info: &Info, ids: &BTreeSet<u64>) -> CliResult {
-    let nodes: Vec<_> = info.nodes.iter().filter(|node| ids.contains(&node.id)).collect();
+/// Carries out a request, and prints the new state of the nodes that it has changed. If there are none, it says of each
+/// that it was `unchanged`.
+async fn change(
+    context: &mut Context<'_>,
+    mut cluster: AnyCluster,
+    ids: BTreeSet<u64>,
+    unchanged: &str,
+    request: impl FnOnce(BTreeSet<u64>) -> Request,
+) -> CliResult {
+    let before = cluster.roster().await?.nodes;
+    let mut nodes = cluster.inject(request(ids.clone())).await?.nodes;
+    warn_of_silent(context, &cluster);
+    let state = |node: &NodeInfo| (node.id, node.state, node.disk);
+    nodes.retain(|node| ids.contains(&node.id) && before.iter().all(|old| state(old) != state(node)));
+    for id in ids.iter().filter(|_| nodes.is_empty()) {
+        context.out.note(&format!("node {id} {unchanged}"));
+    }
     if context.out.is_json() {
         return context.out.document(&nodes);
     }
-    for node in nodes {
-        let disk = if node.disk == DiskFault::Ok { String::new() } else { format!(", disk {}", node.disk) };
-        context.out.line(&format!("node {}: {}{disk}", node.id, node.state.name()))?;
-    }
-    Ok(())
+    nodes.iter().try_for_each(|NodeInfo { id, state, disk, .. }| {
+        context.out.line(&match (state, disk) {
+            (NodeState::Unknown, _) => format!("node {id}: disk {disk}"),
+            (_, DiskFault::Ok) => format!("node {id}: {}", state.name()),
+            _ => format!("node {id}: {}, disk {disk}", state.name()),
+        })
+    })
 }

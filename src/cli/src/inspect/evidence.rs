@@ -12,8 +12,6 @@ use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{Attack, FieldValue};
 use serde::Serialize;
 
-use crate::security::tls::TlsArgs;
-use crate::shell::select::refuse_name;
 use crate::{CliError, CliResult, Context, Exit};
 
 #[derive(Debug, Subcommand)]
@@ -56,10 +54,6 @@ pub(crate) struct ListArgs {
     /// Also write each piece to this directory, as `evidence-NODE-ID.json`
     #[arg(long, value_name = "DIR")]
     save: Option<PathBuf>,
-    /// The configuration of a cluster whose nodes were started with `node`, on any host [default: a cluster on this
-    /// machine]
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -70,9 +64,9 @@ pub(crate) struct ShowArgs {
     /// Also write it to this file
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// The configuration with the members' addresses and public keys [default: that of the chosen cluster]
-    #[arg(long, value_name = "FILE", visible_alias = "keys")]
-    config: Option<PathBuf>,
+    /// An older name of --config
+    #[arg(long, hide = true)]
+    keys: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -80,9 +74,9 @@ pub(crate) struct VerifyArgs {
     /// The file to verify
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// The configuration with the members' public keys [default: that of the chosen cluster]
-    #[arg(long, value_name = "FILE", visible_alias = "keys")]
-    config: Option<PathBuf>,
+    /// An older name of --config
+    #[arg(long, hide = true)]
+    keys: Option<PathBuf>,
 }
 
 /// A conviction in the output of `list`.
@@ -117,28 +111,22 @@ pub(crate) async fn run(context: &mut Context<'_>, command: EvidenceCommand) -> 
         EvidenceCommand::List(args) => list(context, &args).await,
         EvidenceCommand::Show(args) => show(context, &args).await,
         EvidenceCommand::Verify(args) => {
-            let (config, evidence) = verify(context, &args.file, args.config.as_deref())?;
+            context.adopt_config(args.keys.as_deref())?;
+            let (config, evidence) = verify(context, &args.file)?;
             print(context, &config, &evidence)
         }
     }
 }
 
 /// The cluster to ask, and its configuration.
-async fn select(context: &Context<'_>, config: Option<&Path>) -> CliResult<(ClusterConfig, AnyCluster)> {
-    if let Some(file) = config {
-        refuse_name(context)?;
-        let config = ClusterConfig::load(file)?;
-        let access = TlsArgs::default().access_to(&config, file)?;
-        let cluster = AnyCluster::of(&config, file, access);
-        return Ok((config, cluster));
-    }
+async fn select(context: &mut Context<'_>) -> CliResult<(ClusterConfig, AnyCluster)> {
     let cluster = context.cluster().await?;
-    Ok((ClusterConfig::load(&cluster.dir().config())?, AnyCluster::Supervised(cluster)))
+    Ok((ClusterConfig::load(&context.config_file()?)?, cluster))
 }
 
 async fn list(context: &mut Context<'_>, args: &ListArgs) -> CliResult {
-    let (config, mut cluster) = select(context, args.config.as_deref()).await?;
-    let held = collect_evidence(&config, &cluster, |warning| context.out.warn(&warning)).await?;
+    let (config, mut cluster) = select(context).await?;
+    let held = collect_evidence(&config, &mut cluster, |warning| context.out.warn(&warning)).await?;
     let status = cluster.status(false).await?;
     let suspicions = &status.suspicions;
     let detected = |id| {
@@ -223,8 +211,9 @@ fn save(
 }
 
 async fn show(context: &mut Context<'_>, args: &ShowArgs) -> CliResult {
+    context.adopt_config(args.keys.as_deref())?;
     let (config, evidence) = if Path::new(&args.which).is_file() {
-        verify(context, Path::new(&args.which), args.config.as_deref())?
+        verify(context, Path::new(&args.which))?
     } else {
         find(context, args).await?
     };
@@ -236,8 +225,8 @@ async fn show(context: &mut Context<'_>, args: &ShowArgs) -> CliResult {
 
 /// Finds a piece of evidence among those that the nodes hold, by its number or id.
 async fn find(context: &mut Context<'_>, args: &ShowArgs) -> CliResult<(ClusterConfig, VerifiedEvidence)> {
-    let (config, cluster) = select(context, args.config.as_deref()).await?;
-    let held = collect_evidence(&config, &cluster, |warning| context.out.warn(&warning)).await?;
+    let (config, mut cluster) = select(context).await?;
+    let held = collect_evidence(&config, &mut cluster, |warning| context.out.warn(&warning)).await?;
     let numbered = args.which.parse::<usize>().ok().filter(|number| (1..=held.len()).contains(number));
     let found: Vec<&HeldEvidence> = match numbered {
         Some(number) => held.get(number - 1).into_iter().collect(),
@@ -249,10 +238,7 @@ async fn find(context: &mut Context<'_>, args: &ShowArgs) -> CliResult<(ClusterC
         [] => CliError::failed(format!("there is no evidence {which:?}, and no such file")),
         _ => CliError::usage(format!("{} of {all} have an id that begins with {which:?}", found.len())),
     };
-    let list = match &cluster {
-        AnyCluster::Supervised(cluster) => cluster.dir().command("evidence list"),
-        AnyCluster::Unsupervised(_) => "`evidence list` and the same --config".to_owned(),
-    };
+    let list = cluster.command("evidence list");
     Err(error.hint(format!("list all evidence with: {list}")))
 }
 
@@ -280,18 +266,10 @@ fn print(context: &mut Context<'_>, config: &ClusterConfig, evidence: &VerifiedE
     Ok(())
 }
 
-/// Reads a file and verifies it with the keys in `config`, or else with those of the chosen cluster.
-fn verify(
-    context: &Context<'_>,
-    file: &Path,
-    config: Option<&Path>,
-) -> CliResult<(ClusterConfig, VerifiedEvidence)> {
-    let path = match config {
-        Some(path) => path.to_owned(),
-        None => {
-            context.dir().map_err(|error| error.hint("name the configuration with --config FILE"))?.config()
-        }
-    };
+/// Reads a file and verifies it with the keys of the chosen cluster.
+fn verify(context: &mut Context<'_>, file: &Path) -> CliResult<(ClusterConfig, VerifiedEvidence)> {
+    let path =
+        context.config_file().map_err(|error| error.hint("name the configuration with --config FILE"))?;
     let config = ClusterConfig::load(&path)?;
     let text = read(file)?;
     match VerifiedEvidence::read(&config, &text) {

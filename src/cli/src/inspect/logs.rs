@@ -76,7 +76,11 @@ pub(crate) async fn run(context: &mut Context<'_>, args: LogsArgs) -> CliResult 
 
 /// The logs of a target. Ids also work for a cluster that is down; roles need a running one.
 async fn logs_of(context: &mut Context<'_>, target: &str) -> CliResult<Vec<LogFile>> {
-    let dir = context.dir()?;
+    let dir = context.local_dir()?.ok_or_else(|| {
+        cluster::needs_supervisor().hint(
+            "read the logs on the hosts, for example with `journalctl`; to merge copies of them, use --file",
+        )
+    })?;
     if target == "supervisor" {
         return Ok(vec![LogFile::new("supervisor".to_owned(), dir.supervisor_log())]);
     }

@@ -16,7 +16,6 @@ use consensusctl_telemetry::{Event, EventKind};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::shell::parse;
-use crate::shell::select::SelectArgs;
 use crate::{CliError, CliResult, Context, interrupted};
 
 /// Polling interval. The nodes buffer far more events than occur in this time.
@@ -54,8 +53,6 @@ pub(crate) struct RecordArgs {
     /// The format [default: from the file's extension]
     #[arg(long, value_enum)]
     format: Option<TraceFormat>,
-    #[command(flatten)]
-    select: SelectArgs,
 }
 
 #[derive(Debug, Args)]
@@ -122,7 +119,7 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
     let format = TraceFormat::of(args.format, &args.file)?;
     check_writable(&args.file)?;
     let interrupted = interrupted()?;
-    let mut cluster = args.select.cluster(context).await?;
+    let mut cluster = context.cluster().await?;
     let mut collector = EventCollector::new(cluster.access().clone());
     let (mut events, mut left_out) = (Vec::new(), 0);
     let status = cluster.status(false).await?;

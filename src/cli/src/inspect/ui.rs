@@ -4,9 +4,10 @@ use std::pin::Pin;
 
 use clap::Args;
 use consensusctl_cluster as cluster;
-use consensusctl_cluster::{Cluster, ClusterDir, Lock, Request};
+use consensusctl_cluster::{AnyCluster, Cluster, ClusterDir, Request};
 
-use crate::{CliResult, Context};
+use crate::shell::select::Selection;
+use crate::{CliResult, Context, interrupted};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -15,8 +16,8 @@ Examples:
   consensusctl ui --no-open --port 8080    for a browser on another machine: ssh -L 8080:127.0.0.1:8080 HOST
 
 The web UI shows the nodes, every message between them, the log, and the reasons for their state. It can also \
-inject and heal faults. The cluster's supervisor serves it on a loopback port until the cluster is taken down. Only \
-root and the user who started the cluster can use it. Do not share its address.")]
+inject and heal faults. The cluster's supervisor serves it on a loopback port until the cluster is taken down; \
+without a supervisor, this command does, until Ctrl-C. Only root and the user who serves it can use it. Do not share its address.")]
 pub(crate) struct UiArgs {
     /// Only print the address, and do not open it in the browser
     #[arg(long)]
@@ -27,8 +28,16 @@ pub(crate) struct UiArgs {
 }
 
 pub(crate) async fn run(context: &mut Context<'_>, args: UiArgs) -> CliResult {
-    let cluster = choose(context).await?;
-    show(context, &cluster, args.port, !args.no_open).await
+    let mut cluster = choose(context).await?;
+    if let AnyCluster::Supervised(cluster) = &cluster {
+        return show(context, cluster, args.port, !args.no_open).await;
+    }
+    let (name, interrupted) = (cluster.current_roster().await?.name, interrupted()?);
+    let page = consensusctl_lab::ui::serve_unsupervised(cluster, context.state()?.clone(), args.port).await?;
+    announce(context, &format!("{page}#{name}"), !args.no_open)?;
+    context.out.note("press Ctrl-C to stop the web UI");
+    interrupted.await;
+    Ok(())
 }
 
 /// Opens the web UI with this cluster, and prints its address.
@@ -39,22 +48,25 @@ pub(crate) async fn show(
     in_browser: bool,
 ) -> CliResult {
     let info = cluster.call(Request::Page { port }, |_| {}).await?;
-    let address = format!("{}#{}", info.page.unwrap_or_default(), info.name);
-    context.out.result(&serde_json::json!({"address": address}), &address)?;
-    if in_browser && open::that_detached(&address).is_err() {
+    announce(context, &format!("{}#{}", info.page.unwrap_or_default(), info.name), in_browser)
+}
+
+fn announce(context: &mut Context<'_>, address: &str, in_browser: bool) -> CliResult {
+    context.out.result(&serde_json::json!({"address": address}), address)?;
+    if in_browser && open::that_detached(address).is_err() {
         context.out.note("no browser could be started: open this address in one");
     }
     Ok(())
 }
 
 /// The chosen cluster. Without a choice, any running one will do, because the web UI shows all of them.
-async fn choose(context: &Context<'_>) -> CliResult<Cluster> {
-    if context.name.is_none() {
+async fn choose(context: &mut Context<'_>) -> CliResult<AnyCluster> {
+    if context.selection()? == Selection::Local(None) {
         for dir in context.state()?.clusters()? {
-            if Lock::holder(&dir.lock())?.is_some()
+            if dir.is_running()
                 && let Ok(cluster) = Cluster::open(dir).await
             {
-                return Ok(cluster);
+                return Ok(AnyCluster::Supervised(cluster));
             }
         }
     }

@@ -10,8 +10,8 @@ use consensusctl_server::registry;
 use tokio::task::JoinSet;
 
 use crate::security::password::log_in_as;
-use crate::security::tls::TlsArgs;
-use crate::{CliError, CliResult, Context, Output};
+use crate::shell::select::Selection;
+use crate::{CliError, CliResult, Context};
 
 /// How long to wait for nodes to name their protocol. Only a note to the user depends on it.
 const PROTOCOL_TIMEOUT: Duration = Duration::from_millis(300);
@@ -20,28 +20,13 @@ const PROTOCOL_TIMEOUT: Duration = Duration::from_millis(300);
 const ANY_NODE_IS_TRUSTED: &str = "note: this is a BFT cluster, but --endpoints trusts any node that answers; use \
                                    --config and --key to accept only answers that enough nodes agree on";
 
-/// The options that choose a cluster.
-#[derive(Args, Clone, Debug)]
+/// The options that say who a client is.
+#[derive(Args, Clone, Debug, Default)]
 pub(crate) struct ConnectArgs {
-    /// Nodes to connect to, as host:port, separated by commas; each of them is trusted [default: the nodes of the
-    /// cluster on this machine]
-    #[arg(
-        long,
-        global = true,
-        value_name = "ADDRESS",
-        value_delimiter = ',',
-        conflicts_with_all = ["kv_config", "kv_key"]
-    )]
-    endpoints: Vec<String>,
-    /// The configuration of the cluster to connect to, which may run on other hosts
-    #[arg(id = "kv_config", long = "config", global = true, value_name = "FILE")]
-    config: Option<PathBuf>,
     /// The client's private key, if the protocol signs messages, as PBFT does [default: the key of the cluster on this
     /// machine, or the `key_file` of a client in the configuration]
     #[arg(id = "kv_key", long = "key", global = true, value_name = "FILE")]
     key: Option<PathBuf>,
-    #[command(flatten)]
-    tls: TlsArgs,
     /// Log in as this user. If the password is omitted, it is read from `$CONSENSUSCTL_PASSWORD` or prompted for
     #[arg(long, global = true, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
@@ -55,35 +40,47 @@ impl ConnectArgs {
     }
 
     async fn cluster(&self, context: &mut Context<'_>) -> CliResult<Connector> {
-        if !self.endpoints.is_empty() {
-            return Ok(to_endpoints(&self.endpoints, self.tls.access()?, context.out).await);
-        }
-        if let Some(file) = &self.config {
-            let config = ClusterConfig::load(file)?;
-            let access = self.tls.access_to(&config, file)?;
-            let connector = match &self.key {
-                Some(key) => with_key(&config, key, access)?,
-                None => with_named_key(&config, access)?,
-            };
-            return Ok(connector.following(file));
-        }
-        let cluster = context.cluster().await?;
-        match &self.key {
-            Some(key) => {
-                let file = cluster.dir().config();
-                Ok(with_key(&ClusterConfig::load(&file)?, key, cluster.access().clone())?.following(&file))
+        let (config, file, access) = match context.selection()? {
+            Selection::Endpoints(endpoints) => {
+                return to_endpoints(context, endpoints, self.key.as_deref()).await;
             }
-            None => Ok(Connector::to_local(cluster.dir())?),
-        }
+            Selection::File(file) => {
+                let config = ClusterConfig::load(&file)?;
+                let access = context.select.access_to(&config, &file)?;
+                (config, file, access)
+            }
+            Selection::Local(_) => {
+                let cluster = context.supervised().await?;
+                let access = context.select.given_access()?.unwrap_or_else(|| cluster.access().clone());
+                if self.key.is_none() {
+                    return Ok(Connector::to_local(cluster.dir())?.with_access(access));
+                }
+                (ClusterConfig::load(&cluster.dir().config())?, cluster.dir().config(), access)
+            }
+        };
+        let connector = match &self.key {
+            Some(key) => with_key(&config, key, access)?,
+            None => with_named_key(&config, access)?,
+        };
+        Ok(connector.following(&file))
     }
 }
 
-/// A connector that trusts each of these nodes. Prints a note under BFT.
-pub(crate) async fn to_endpoints(endpoints: &[String], access: Access, out: &mut Output) -> Connector {
-    if is_bft(endpoints, &access).await {
-        out.note(ANY_NODE_IS_TRUSTED);
+/// A connector that trusts each of these nodes, and so has no use for a key. Prints a note under BFT.
+pub(crate) async fn to_endpoints(
+    context: &mut Context<'_>,
+    endpoints: Vec<String>,
+    key: Option<&Path>,
+) -> CliResult<Connector> {
+    if key.is_some() {
+        return Err(CliError::usage("--key needs the public keys of the cluster")
+            .hint("name its configuration with --config FILE instead of --endpoints"));
     }
-    Connector::to_any_node(endpoints.to_vec(), access)
+    let access = context.select.access()?;
+    if is_bft(&endpoints, &access).await {
+        context.out.note(ANY_NODE_IS_TRUSTED);
+    }
+    Ok(Connector::to_any_node(endpoints, access))
 }
 
 /// A connector for the client whose private key is in `file`.

@@ -19,7 +19,8 @@ use crate::{CliError, CliResult, Context, Exit};
 /// Arguments of all commands that issue certificates.
 #[derive(Debug, Args)]
 pub(crate) struct IssueArgs {
-    /// The configuration of the cluster [default: that of the cluster on this machine]
+    /// An older form of --config
+    #[arg(hide = true)]
     file: Option<PathBuf>,
     /// An additional host name or address for the certificates of all members, or with --client for that of a gateway
     #[arg(long, value_name = "HOST")]
@@ -57,11 +58,9 @@ fn client_name(text: &str) -> Result<String, String> {
 
 impl IssueArgs {
     /// The configuration, and its file.
-    fn load(&self, context: &Context<'_>) -> CliResult<(ClusterConfig, PathBuf)> {
-        let file = match &self.file {
-            Some(file) => file.clone(),
-            None => context.dir()?.config(),
-        };
+    fn load(&self, context: &mut Context<'_>) -> CliResult<(ClusterConfig, PathBuf)> {
+        context.adopt_config(self.file.as_deref())?;
+        let file = context.config_file()?;
         Ok((Draft::load(&file, None)?.into_new(), file))
     }
 

@@ -41,9 +41,9 @@ For a cluster on a single machine, `cluster up` generates the keys.")]
     /// Issue new certificates for all members of a configuration, or one for a client
     #[command(after_help = "\
 Examples:
-  consensusctl keys certify cluster.toml
-  consensusctl keys certify cluster.toml --client alice
-  consensusctl keys certify cluster.toml --client shop --host shop.example.org   for a gateway that serves other hosts
+  consensusctl keys certify --config cluster.toml
+  consensusctl keys certify --config cluster.toml --client alice
+  consensusctl keys certify --config cluster.toml --client shop --host shop.example.org   for a gateway that serves other hosts
 
 The certificates are written to the directory `keys` next to the configuration. Run this on the host that has the CA's \
 key, `keys/authority.key`; if there are no certificates yet, a new CA is created. Then copy each file \
@@ -57,7 +57,7 @@ need one only if the configuration says so; see [client_tls] in cluster.toml.
     /// Give all running nodes new private keys and certificates, on all hosts and without a restart
     #[command(after_help = "\
 Example:
-  consensusctl keys renew cluster.toml
+  consensusctl keys renew --config cluster.toml
 
 Run this on the host that has the CA's key. Each node replaces its own file. `status` warns half a year before a \
 certificate expires; the supervisor of a cluster on this machine renews them by itself.")]
@@ -94,12 +94,9 @@ The old key is revoked at the same point in the log on all replicas, without a r
 
 #[derive(Debug, Args)]
 pub(crate) struct GenerateArgs {
-    /// The number of members, with ids from 1
-    #[arg(long, value_name = "N", required_unless_present = "config", conflicts_with = "config")]
+    /// The number of members, with ids from 1 [default: those in --config]
+    #[arg(long, value_name = "N")]
     nodes: Option<u64>,
-    /// The configuration whose members need keys
-    #[arg(long, value_name = "FILE")]
-    config: Option<PathBuf>,
     /// The number of clients, with ids from 1001
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(0..=MAX_CLIENTS))]
     clients: u64,
@@ -172,7 +169,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: &KeysCommand) -> Cli
         KeysCommand::Renew(args) => return certificates::renew(context, args).await,
         KeysCommand::Rotate(args) => return certificates::rotate(context, args).await,
     };
-    let (members, named_id) = members(args)?;
+    let (members, named_id) = members(args, context.select.config.as_deref())?;
     let pairs = KeyPairs::generate(&args.out, members, args.clients)?;
     // A configuration without an id belongs to a new cluster.
     let id = named_id.unwrap_or_else(new_cluster_id);
@@ -200,9 +197,12 @@ pub(crate) fn placeholder_addresses(nodes: u64, entry: &Entry) -> CliResult<Addr
 }
 
 /// The ids and addresses of the members that get keys, and the cluster's id if the configuration has one.
-fn members(args: &GenerateArgs) -> CliResult<(Addresses, Option<u64>)> {
+fn members(args: &GenerateArgs, file: Option<&Path>) -> CliResult<(Addresses, Option<u64>)> {
     let signing = protocols().find(|entry| entry.signs);
-    let Some(path) = &args.config else {
+    if args.nodes.is_some() == file.is_some() {
+        return Err(CliError::usage("name the members with either --nodes N or --config FILE"));
+    }
+    let Some(path) = file else {
         let entry = signing.ok_or_else(|| CliError::usage("none of the protocols uses keys"))?;
         return Ok((placeholder_addresses(args.nodes.unwrap_or_default(), entry)?, None));
     };

@@ -4,5 +4,4 @@ mod certificates;
 pub(crate) mod keys;
 pub(crate) mod password;
 mod rekey;
-pub(crate) mod tls;
 pub(crate) mod users;

@@ -7,7 +7,6 @@ use consensusctl_cluster::config::parse_key_owner;
 use consensusctl_cluster::keys::owner;
 use serde_json::json;
 
-use crate::shell::select::SelectArgs;
 use crate::{CliResult, Context};
 
 /// Arguments of `keys add`, `keys replace` and `keys revoke`.
@@ -16,17 +15,15 @@ pub(crate) struct RekeyArgs {
     /// The key's owner: the id of a client, or `operator`
     #[arg(value_parser = parse_key_owner)]
     owner: u64,
-    #[command(flatten)]
-    select: SelectArgs,
 }
 
 pub(crate) async fn add(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
-    let file = args.select.cluster(context).await?.add_key(args.owner).await?;
+    let file = context.cluster().await?.add_key(args.owner).await?;
     report(context, args.owner, &file, "the key")
 }
 
 pub(crate) async fn replace(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
-    let file = args.select.cluster(context).await?.replace_key(args.owner).await?;
+    let file = context.cluster().await?.replace_key(args.owner).await?;
     report(context, args.owner, &file, "the old key is revoked, and the new one")
 }
 
@@ -41,7 +38,7 @@ fn report(context: &mut Context<'_>, id: u64, file: &Path, key: &str) -> CliResu
 }
 
 pub(crate) async fn revoke(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
-    args.select.cluster(context).await?.revoke_key(args.owner).await?;
+    context.cluster().await?.revoke_key(args.owner).await?;
     let owner = owner(args.owner);
     context.out.result(&json!({ "owner": owner, "revoked": true }), &format!("{owner}: the key is revoked"))
 }

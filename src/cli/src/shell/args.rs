@@ -85,7 +85,8 @@ pub(crate) enum Command {
     /// Open the web UI, a live view of nodes, messages and logs
     Ui(ui::UiArgs),
     /// Show a cluster in the terminal, live, and inject faults with single keys
-    Top(top::TopArgs),
+    #[command(after_help = top::HELP)]
+    Top,
     /// Learn how consensus works, step by step on a real cluster
     Learn(learn::LearnArgs),
     /// Record the messages and decisions of a cluster, and turn them into diagrams
@@ -114,6 +115,8 @@ pub(crate) enum Command {
     /// Make replicas Byzantine, or honest again
     #[command(subcommand)]
     Byzantine(byzantine::ByzantineCommand),
+    /// Undo all injected faults and attacks; under a supervisor, also resume and restart nodes
+    Heal,
     /// Inspect, verify, repair and remove the write-ahead logs on disk
     #[command(subcommand)]
     Wal(wal::WalCommand),
@@ -137,4 +140,32 @@ pub(crate) enum Command {
         #[arg(value_name = "DIR")]
         dir: PathBuf,
     },
+}
+
+impl Command {
+    /// The options for choosing a cluster that would have no effect, and why.
+    pub(crate) fn unused_options(&self) -> (&'static [&'static str], &'static str) {
+        use cluster::ClusterCommand::{List, New, Up};
+        match self {
+            Self::Cluster(List | New(_))
+            | Self::Trace(trace::TraceCommand::Export(_))
+            | Self::Byzantine(byzantine::ByzantineCommand::List { .. })
+            | Self::Learn(_)
+            | Self::Check(_)
+            | Self::Test(_)
+            | Self::Sim(_)
+            | Self::Version
+            | Self::Completions(_) => {
+                (&["--config", "--endpoints", "--cacert", "--cert"], "this command uses no existing cluster")
+            }
+            Self::Cluster(Up(_))
+            | Self::Node(_)
+            | Self::Keys(keys::KeysCommand::Generate(_))
+            | Self::Backup(backup::BackupCommand::Restore { .. } | backup::BackupCommand::Verify { .. }) => {
+                (&["--endpoints", "--cacert", "--cert"], "this command is no client of a cluster")
+            }
+            Self::Import(_) => (&["--endpoints"], "the data goes to a new cluster"),
+            _ => (&[], ""),
+        }
+    }
 }

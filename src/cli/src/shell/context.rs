@@ -5,18 +5,21 @@ use std::path::PathBuf;
 
 use clap::Args;
 use consensusctl_cluster::config::ConfigError;
-use consensusctl_cluster::{Cluster, ClusterDir, Error, ErrorKind, InvalidEdit, StateDir};
+use consensusctl_cluster::{Error, ErrorKind, InvalidEdit, StateDir};
 use consensusctl_wal::WalError;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::{candidates, logging};
+use super::logging;
+use super::select::{SelectArgs, Selection};
 use crate::{CliError, CliResult, Exit, Format, Output};
 
 /// Options of all subcommands.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct GlobalArgs {
+    #[command(flatten)]
+    select: SelectArgs,
     /// The output format
     #[arg(long, global = true, value_enum, default_value_t, help_heading = "Global options")]
     pub(crate) output: Format,
@@ -24,16 +27,6 @@ pub(crate) struct GlobalArgs {
     /// ~/.local/state/consensusctl]
     #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
     pub(crate) state_dir: Option<PathBuf>,
-    /// The cluster to use [default: the running one, if there is only one]
-    #[arg(
-        long,
-        global = true,
-        value_name = "NAME",
-        visible_alias = "name",
-        add = candidates::cluster(),
-        help_heading = "Global options"
-    )]
-    pub(crate) cluster: Option<String>,
     /// The log filter, instead of `RUST_LOG`: levels and `TARGET=LEVEL` pairs, such as `debug` or `info,consensusctl::storage=debug`
     #[arg(long, global = true, value_name = "FILTER", help_heading = "Global options")]
     pub(crate) log: Option<String>,
@@ -45,8 +38,10 @@ pub(crate) struct Context<'a> {
     pub(crate) out: &'a mut Output,
     /// The state directory, or the error from looking for it, which only some commands care about.
     state: Result<StateDir, Error>,
-    /// The cluster chosen with `--cluster`.
-    pub(crate) name: Option<String>,
+    /// The options that choose a cluster.
+    pub(crate) select: SelectArgs,
+    /// The cluster that they stand for, once that was needed.
+    pub(super) chosen: Option<Selection>,
     /// The log filter from `--log`.
     pub(crate) log: Option<String>,
 }
@@ -57,7 +52,8 @@ impl<'a> Context<'a> {
         Ok(Self {
             out,
             state: StateDir::new(global.state_dir.clone().or_else(state_dir_of_environment)),
-            name: global.cluster.clone(),
+            select: global.select.clone(),
+            chosen: None,
             log: global.log.clone(),
         })
     }
@@ -65,16 +61,6 @@ impl<'a> Context<'a> {
     /// The state directory, which holds all clusters.
     pub(crate) fn state(&self) -> CliResult<&StateDir> {
         self.state.as_ref().map_err(|error| error.clone().into())
-    }
-
-    /// The chosen cluster, which must be running.
-    pub(crate) async fn cluster(&self) -> CliResult<Cluster> {
-        Ok(Cluster::choose(self.state()?, self.name.as_deref()).await?)
-    }
-
-    /// The directory of the chosen cluster, which need not be running.
-    pub(crate) fn dir(&self) -> CliResult<ClusterDir> {
-        Ok(self.state()?.choose(self.name.as_deref())?)
     }
 }
 

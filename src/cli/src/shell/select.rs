@@ -1,53 +1,264 @@
-//! Options that choose the cluster to look at, which may run without a supervisor or on other hosts.
+//! Which cluster a command acts on. All commands choose it here, by the first of these that applies:
+//!
+//! 1. one of the options `--cluster`, `--config` and `--endpoints`;
+//! 2. one of their environment variables;
+//! 3. a cluster that `cluster up` has started on this machine;
+//! 4. `./cluster.toml`, if it has a cluster id.
+//!
+//! The file comes last, so that an experiment in the directory of a production cluster does not reach that cluster.
 
-use std::path::PathBuf;
+use std::env;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
-use consensusctl_cluster::AnyCluster;
-use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::config::{ClusterConfig, Draft};
+use consensusctl_cluster::{Access, AnyCluster, Cluster, ClusterDir, needs_supervisor};
 
-use crate::security::tls::TlsArgs;
+use super::candidates;
 use crate::{CliError, CliResult, Context};
 
-/// Options that choose a cluster whose nodes were started with `node`.
+/// The configuration that is used if it is in the working directory.
+const DEFAULT_FILE: &str = "cluster.toml";
+const HEADING: &str = "Choosing a cluster";
+
+/// The options that choose a cluster, and how to connect to it.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SelectArgs {
-    /// The configuration of a cluster whose nodes were started with `node`, on any host
-    #[arg(long, value_name = "FILE", global = true)]
+    /// A cluster of `cluster up`, or `$CONSENSUSCTL_CLUSTER` [default: the running one, or else ./cluster.toml]
+    #[arg(long, global = true, value_name = "NAME", visible_alias = "name", add = candidates::cluster(), help_heading = HEADING)]
+    pub(crate) cluster: Option<String>,
+    /// The configuration of a cluster, which may run on any hosts, or `$CONSENSUSCTL_CONFIG`
+    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
     pub(crate) config: Option<PathBuf>,
-    /// Some nodes of the cluster, as host:port, separated by commas; the others are found through them
-    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', conflicts_with = "config", global = true)]
-    endpoints: Vec<String>,
-    #[command(flatten)]
-    tls: TlsArgs,
+    /// Nodes of a cluster, as host:port, separated by commas, or `$CONSENSUSCTL_ENDPOINTS`; each of them is trusted
+    #[arg(long, global = true, value_name = "ADDRESS", value_delimiter = ',', help_heading = HEADING)]
+    pub(crate) endpoints: Vec<String>,
+    /// Connect with TLS, and verify nodes with this CA certificate, or `$CONSENSUSCTL_CACERT` [default:
+    /// keys/authority.crt next to the configuration]
+    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
+    cacert: Option<PathBuf>,
+    /// A private key and its certificate in one file, or `$CONSENSUSCTL_CERT` [default: keys/operator.pem next to the
+    /// configuration]
+    #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
+    cert: Option<PathBuf>,
 }
 
-impl SelectArgs {
-    /// The chosen cluster; without these options, one on this machine.
-    pub(crate) async fn cluster(&self, context: &mut Context<'_>) -> CliResult<AnyCluster> {
-        if self.config.is_none() && self.endpoints.is_empty() {
-            return Ok(AnyCluster::Supervised(context.cluster().await?));
+/// The cluster that was chosen.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Selection {
+    /// One in the state directory: by name, or else the only one.
+    Local(Option<String>),
+    File(PathBuf),
+    Endpoints(Vec<String>),
+}
+
+/// A variable of this program. This does not use clap's `env` attribute, with which an option would conflict with the
+/// variable of another one instead of overriding it.
+fn variable(name: &str) -> Option<String> {
+    let value = env::var_os(format!("CONSENSUSCTL_{name}")).filter(|value| !value.is_empty())?;
+    Some(value.to_string_lossy().into_owned())
+}
+
+fn at_most_one(choices: [Option<Selection>; 3], names: [&str; 3]) -> CliResult<Option<Selection>> {
+    let mut given = choices.into_iter().zip(names).filter_map(|(choice, name)| Some((choice?, name)));
+    match (given.next(), given.next()) {
+        (Some((_, one)), Some((_, other))) => {
+            Err(CliError::usage(format!("{one} and {other} both choose a cluster"))
+                .hint("remove one of them"))
         }
-        refuse_name(context)?;
-        if let Some(file) = &self.config {
-            let config = ClusterConfig::load(file)?;
-            return Ok(AnyCluster::of(&config, file, self.tls.access_to(&config, file)?));
-        }
-        let (cluster, silent) = AnyCluster::at(&self.endpoints, self.tls.access()?).await?;
-        for warning in silent {
-            context.out.warn(&warning);
-        }
-        Ok(cluster)
+        (first, _) => Ok(first.map(|(choice, _)| choice)),
     }
 }
 
-/// Refuses `--cluster` together with another option that chooses a cluster.
-pub(crate) fn refuse_name(context: &Context<'_>) -> CliResult {
-    match &context.name {
-        None => Ok(()),
-        Some(name) => Err(CliError::usage(format!(
-            "--cluster {name} cannot be combined with another option that chooses a cluster"
-        ))
-        .hint("remove one of them")),
+impl SelectArgs {
+    /// The cluster that the options choose, or else the environment.
+    fn given(&self) -> CliResult<Option<Selection>> {
+        let local = |name| Selection::Local(Some(name));
+        let endpoints = (!self.endpoints.is_empty()).then(|| Selection::Endpoints(self.endpoints.clone()));
+        let options = [self.cluster.clone().map(local), self.config.clone().map(Selection::File), endpoints];
+        if let Some(chosen) = at_most_one(options, ["--cluster", "--config", "--endpoints"])? {
+            return Ok(Some(chosen));
+        }
+        let variables = [
+            variable("CLUSTER").map(local),
+            variable("CONFIG").map(|file| Selection::File(file.into())),
+            variable("ENDPOINTS")
+                .map(|list| Selection::Endpoints(list.split(',').map(str::to_owned).collect())),
+        ];
+        at_most_one(variables, ["CONSENSUSCTL_CLUSTER", "CONSENSUSCTL_CONFIG", "CONSENSUSCTL_ENDPOINTS"])
+    }
+
+    /// Refuses those of these options that were given, because they would have no effect.
+    pub(crate) fn refuse(&self, options: &[&str], why: &str) -> CliResult {
+        let given = [
+            ("--cluster", self.cluster.is_some()),
+            ("--config", self.config.is_some()),
+            ("--endpoints", !self.endpoints.is_empty()),
+            ("--cacert", self.cacert.is_some()),
+            ("--cert", self.cert.is_some()),
+        ];
+        match given.into_iter().find(|(name, is_given)| *is_given && options.contains(name)) {
+            Some((name, _)) => Err(CliError::usage(format!("{name} has no effect: {why}"))),
+            None => Ok(()),
+        }
+    }
+
+    /// The name for a cluster that is about to be started on this machine.
+    pub(crate) fn new_name(&self) -> Option<String> {
+        self.cluster.clone().or_else(|| variable("CLUSTER").filter(|_| self.config.is_none()))
+    }
+
+    /// The configuration of a node that runs in this process.
+    pub(crate) fn node_file(&self) -> PathBuf {
+        self.config.clone().unwrap_or_else(|| variable("CONFIG").as_deref().unwrap_or(DEFAULT_FILE).into())
+    }
+
+    /// The CA's certificate, and the client's own. Options override both variables.
+    fn tls_files(&self) -> [Option<PathBuf>; 2] {
+        match [self.cacert.clone(), self.cert.clone()] {
+            [None, None] => ["CACERT", "CERT"].map(|name| variable(name).map(PathBuf::from)),
+            given => given,
+        }
+    }
+
+    /// How to connect to nodes whose configuration is not known.
+    pub(crate) fn access(&self) -> CliResult<Access> {
+        let [ca, own] = self.tls_files();
+        Ok(Access::with_files(ca.as_deref(), own.as_deref())?)
+    }
+
+    /// How to connect according to the options alone, if there are any. The variables are meant neither for a cluster of
+    /// this machine nor for another system.
+    pub(crate) fn given_access(&self) -> CliResult<Option<Access>> {
+        (self.cacert.is_some() || self.cert.is_some()).then(|| self.access()).transpose()
+    }
+
+    /// How to connect to the nodes in a configuration file.
+    pub(crate) fn access_to(&self, config: &ClusterConfig, file: &Path) -> CliResult<Access> {
+        if self.tls_files() != [None, None] {
+            return self.access();
+        }
+        Ok(Access::of(config, file.parent().unwrap_or(Path::new("")))?)
+    }
+
+    /// This option, and those for TLS.
+    fn options(&self, option: &str, value: String) -> Vec<String> {
+        let tls = ["--cacert", "--cert"].into_iter().zip(self.tls_files());
+        let tls = tls.filter_map(|(name, file)| Some([name.to_owned(), file?.display().to_string()]));
+        [option.to_owned(), value].into_iter().chain(tls.flatten()).collect()
+    }
+}
+
+impl Context<'_> {
+    /// The cluster for a command that talks to nodes.
+    pub(crate) fn selection(&mut self) -> CliResult<Selection> {
+        self.selection_among(ClusterDir::is_running)
+    }
+
+    /// The cluster for a command that works on files, for which a cluster on this machine need not be running.
+    pub(crate) fn stored_selection(&mut self) -> CliResult<Selection> {
+        self.selection_among(|_| true)
+    }
+
+    /// Chooses only once, so that a command does not turn to another cluster when one starts or stops.
+    fn selection_among(&mut self, counts: fn(&ClusterDir) -> bool) -> CliResult<Selection> {
+        if let Some(chosen) = &self.chosen {
+            return Ok(chosen.clone());
+        }
+        let chosen = self.select.given()?.map_or_else(|| self.default_selection(counts), Ok)?;
+        Ok(self.chosen.insert(chosen).clone())
+    }
+
+    fn default_selection(&mut self, counts: fn(&ClusterDir) -> bool) -> CliResult<Selection> {
+        let file = Path::new(DEFAULT_FILE);
+        // The file may be that of another program, but one of ours with a mistake must not be passed over.
+        let sets_id = |text: String| text.lines().any(|line| line.trim_start().starts_with("cluster_id"));
+        if !std::fs::read_to_string(file).is_ok_and(sets_id) {
+            return Ok(Selection::Local(None));
+        }
+        if let Some(dir) = self.local_twin(file) {
+            return Ok(Selection::Local(Some(dir.name().to_owned())));
+        }
+        if self.local_clusters().iter().any(counts) {
+            self.out.warn("./cluster.toml is ignored, because this machine has a cluster: choose one with --cluster or --config");
+            return Ok(Selection::Local(None));
+        }
+        ClusterConfig::load(file)?;
+        Ok(Selection::File(file.to_owned()))
+    }
+
+    fn local_clusters(&self) -> Vec<ClusterDir> {
+        self.state().ok().and_then(|state| state.clusters().ok()).unwrap_or_default()
+    }
+
+    /// The cluster in the state directory that has the id in this file.
+    fn local_twin(&self, file: &Path) -> Option<ClusterDir> {
+        let id_in = |file: &Path| Draft::load(file, None).ok()?.named_id();
+        let id = id_in(file)?;
+        self.local_clusters().into_iter().find(|dir| id_in(&dir.config()) == Some(id))
+    }
+
+    /// The chosen cluster, which must be running.
+    pub(crate) async fn cluster(&mut self) -> CliResult<AnyCluster> {
+        match self.selection()? {
+            Selection::Local(_) => Ok(AnyCluster::Supervised(self.supervised().await?)),
+            Selection::File(file) => {
+                // A supervisor must not be bypassed: it would undo faults, and miss new nodes.
+                if let Some(dir) = self.local_twin(&file).filter(ClusterDir::is_running) {
+                    return Ok(AnyCluster::Supervised(Cluster::open(dir).await?));
+                }
+                let config = ClusterConfig::load(&file)?;
+                let cluster = AnyCluster::of(&config, &file, self.select.access_to(&config, &file)?);
+                Ok(cluster.selected_by(self.select.options("--config", file.display().to_string())))
+            }
+            Selection::Endpoints(endpoints) => {
+                let (cluster, silent) = AnyCluster::at(&endpoints, self.select.access()?).await?;
+                for warning in silent {
+                    self.out.warn(&warning);
+                }
+                Ok(cluster.selected_by(self.select.options("--endpoints", endpoints.join(","))))
+            }
+        }
+    }
+
+    /// The chosen cluster, which must be running under a supervisor.
+    pub(crate) async fn supervised(&mut self) -> CliResult<Cluster> {
+        Ok(match self.stored_selection()? {
+            Selection::Local(name) => Cluster::choose(self.state()?, name.as_deref()).await?,
+            _ => Cluster::open(self.dir()?).await?,
+        })
+    }
+
+    /// The directory of the chosen cluster if it is one of `cluster up`, running or not.
+    pub(crate) fn local_dir(&mut self) -> CliResult<Option<ClusterDir>> {
+        Ok(match self.stored_selection()? {
+            Selection::Local(name) => Some(self.state()?.choose(name.as_deref())?),
+            Selection::File(file) => ClusterConfig::load(&file).map(|_| self.local_twin(&file))?,
+            Selection::Endpoints(_) => None,
+        })
+    }
+
+    /// The same for a command that needs a supervisor.
+    pub(crate) fn dir(&mut self) -> CliResult<ClusterDir> {
+        Ok(self.local_dir()?.ok_or_else(needs_supervisor)?)
+    }
+
+    /// The configuration file of the chosen cluster, which need not be running.
+    pub(crate) fn config_file(&mut self) -> CliResult<PathBuf> {
+        match self.stored_selection()? {
+            Selection::Local(_) => Ok(self.dir()?.config()),
+            Selection::File(file) => Ok(file),
+            Selection::Endpoints(_) => Err(CliError::usage("this needs the configuration of the cluster")
+                .hint("name it with --config FILE instead of --endpoints")),
+        }
+    }
+
+    /// Takes a file that was named in an older way as if it had been named with `--config`.
+    pub(crate) fn adopt_config(&mut self, file: Option<&Path>) -> CliResult {
+        if let Some(file) = file {
+            self.select.refuse(&["--config"], "another configuration is named, too")?;
+            self.select.config = Some(file.to_owned());
+        }
+        Ok(())
     }
 }

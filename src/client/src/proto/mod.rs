@@ -23,6 +23,7 @@
 //! | [`LEADER`] | errors | the leader's id, if the node that responds knows it |
 
 mod control;
+mod faults;
 mod metadata;
 mod names;
 pub mod pb;

@@ -81,7 +81,29 @@ impl From<LinkEffect> for Effect {
     }
 }
 
+impl From<Effect> for LinkEffect {
+    fn from(effect: Effect) -> Self {
+        let per_mille = |probability: f64| (probability * f64::from(ALL)).round() as u16;
+        let ms = |time: Duration| time.as_millis() as u64;
+        match effect {
+            Effect::Drop(probability) => Self::Lose(per_mille(probability)),
+            Effect::Delay { by, jitter } => Self::Delay { by_ms: ms(by), jitter_ms: ms(jitter) },
+            Effect::Duplicate(probability) => Self::Duplicate(per_mille(probability)),
+            Effect::Reorder { probability, by } => {
+                Self::Reorder { per_mille: per_mille(probability), by_ms: ms(by) }
+            }
+            Effect::Throttle { bytes_per_second } => Self::Throttle(bytes_per_second),
+        }
+    }
+}
+
 impl LinkFault {
+    /// The fault that a rule of node `id` stands for.
+    pub(crate) fn of_rule(id: u64, rule: Rule, members: &BTreeSet<u64>) -> Self {
+        let to = rule.peer.map_or_else(|| members.clone(), |peer| [peer.0].into());
+        Self { from: [id].into(), to, kinds: rule.kind.into_iter().collect(), effect: rule.effect.into() }
+    }
+
     /// Checks that the links and types of messages exist.
     pub fn check(&self, entry: &Entry, members: &BTreeSet<u64>) -> Result<()> {
         if let Some(id) = self.from.union(&self.to).find(|id| !members.contains(id)) {
@@ -99,7 +121,7 @@ impl LinkFault {
     }
 
     /// The rules for messages sent by node `id`.
-    fn rules(&self, id: u64) -> impl Iterator<Item = Rule> {
+    pub(crate) fn rules(&self, id: u64) -> impl Iterator<Item = Rule> {
         let peers = self.to.iter().filter(move |peer| self.from.contains(&id) && **peer != id);
         let kinds: Vec<Option<String>> =
             if self.kinds.is_empty() { vec![None] } else { self.kinds.iter().cloned().map(Some).collect() };

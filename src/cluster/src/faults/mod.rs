@@ -91,6 +91,24 @@ impl Partition {
         Self { groups }
     }
 
+    /// The partition in which two members are cut off from each other if either of them `blocks` the other.
+    pub(crate) fn of_blocked(members: &BTreeSet<u64>, blocks: impl Fn(u64, u64) -> bool) -> Self {
+        let reach = |one, other| one == other || !(blocks(one, other) || blocks(other, one));
+        let mut groups: Vec<BTreeSet<u64>> = Vec::new();
+        for (&one, &other) in members.iter().flat_map(|one| members.iter().map(move |other| (one, other))) {
+            let mut group = BTreeSet::from([one, other]);
+            if reach(one, other) && !groups.iter().any(|known| known.is_superset(&group)) {
+                for &id in members {
+                    if group.iter().all(|&member| reach(member, id)) {
+                        group.insert(id);
+                    }
+                }
+                groups.push(group);
+            }
+        }
+        if groups.len() > 1 { Self { groups } } else { Self::default() }
+    }
+
     /// Whether there is no partition.
     pub fn is_healed(&self) -> bool {
         self.groups.is_empty()
@@ -161,6 +179,18 @@ impl From<DiskFault> for wal::DiskFault {
     }
 }
 
+impl From<wal::DiskFault> for DiskFault {
+    fn from(fault: wal::DiskFault) -> Self {
+        match fault {
+            wal::DiskFault::Ok => Self::Ok,
+            wal::DiskFault::Slow(by) => Self::Slow(by.as_millis() as u64),
+            wal::DiskFault::Stall => Self::Stall,
+            wal::DiskFault::Fail => Self::Fail,
+            wal::DiskFault::Full => Self::Full,
+        }
+    }
+}
+
 impl fmt::Display for DiskFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -216,6 +246,20 @@ mod tests {
             "a ring needs at least four nodes, as a ring of 3 nodes cuts no links"
         );
         assert!(Partition::bridge(&set(&[1, 2]), 1).is_err());
+    }
+
+    #[test]
+    fn any_blocked_links_among_four_nodes_make_a_partition_that_blocks_exactly_these() {
+        let all = set(&[0, 1, 2, 3]);
+        for bits in 0..1 << 12 {
+            let blocks = |one: u64, other: u64| one != other && bits >> (4 * one + other) & 1 == 1;
+            let partition = Partition::of_blocked(&all, blocks);
+            for id in 0..4 {
+                let expected = (0..4).filter(|other| blocks(id, *other) || blocks(*other, id));
+                assert_eq!(partition.blocked(id), expected.collect(), "{bits:b}");
+            }
+        }
+        assert!(Partition::of_blocked(&all, |_, _| false).is_healed());
     }
 
     #[test]

@@ -100,6 +100,12 @@ impl Connector {
         self
     }
 
+    /// Connects with other certificates.
+    #[must_use]
+    pub fn with_access(self, access: Access) -> Self {
+        Self { access, ..self }
+    }
+
     /// Logs in as this user, if there is one.
     #[must_use]
     pub fn as_user(self, user: Option<User>) -> Self {

@@ -28,30 +28,32 @@ impl ClusterDir {
     pub fn command(&self, args: impl Display) -> String {
         self.state_dir().command(format!("{args} --cluster {}", self.name()))
     }
+}
 
-    /// The command line that does the same as a request to the supervisor; `None` if there is no simple one.
-    pub fn command_for(&self, request: &Request) -> Option<String> {
-        let words = match request {
-            Request::Kill { ids, signal: KillSignal::Kill } => format!("kill {}", list(ids)),
-            Request::Kill { ids, signal: KillSignal::Term } => format!("kill --signal term {}", list(ids)),
-            Request::Pause { ids } => format!("pause {}", list(ids)),
-            Request::Resume { ids } => format!("resume {}", list(ids)),
-            Request::Restart { ids, rolling } => {
+impl Request {
+    /// The subcommand and its arguments that do the same; `None` if there is no simple one.
+    pub fn command(&self) -> Option<String> {
+        let words = match self {
+            Self::Kill { ids, signal: KillSignal::Kill } => format!("kill {}", list(ids)),
+            Self::Kill { ids, signal: KillSignal::Term } => format!("kill --signal term {}", list(ids)),
+            Self::Pause { ids } => format!("pause {}", list(ids)),
+            Self::Resume { ids } => format!("resume {}", list(ids)),
+            Self::Restart { ids, rolling } => {
                 format!("cluster restart {}{}", list(ids), if *rolling { " --rolling" } else { "" })
             }
-            Request::Partition(partition) if partition.is_healed() => "partition heal".to_owned(),
-            Request::Partition(partition) => {
+            Self::Partition(partition) if partition.is_healed() => "partition heal".to_owned(),
+            Self::Partition(partition) => {
                 let groups: Vec<String> = partition.groups.iter().map(list).collect();
                 format!("partition {}", groups.join(" "))
             }
-            Request::Link(LinkFault { from, to, kinds, effect }) => {
+            Self::Link(LinkFault { from, to, kinds, effect }) => {
                 let kinds: Vec<&str> = kinds.iter().map(String::as_str).collect();
                 let only =
                     if kinds.is_empty() { String::new() } else { format!(" --kinds {}", kinds.join(",")) };
                 format!("link set {} {}{only} {}", list(from), list(to), option_of(*effect))
             }
-            Request::HealLinks => "link heal".to_owned(),
-            Request::Disk { ids, fault } => {
+            Self::HealLinks => "link heal".to_owned(),
+            Self::Disk { ids, fault } => {
                 let fault = match fault {
                     DiskFault::Ok => "--heal".to_owned(),
                     DiskFault::Slow(by) => format!("--slow {}", time(*by)),
@@ -61,23 +63,23 @@ impl ClusterDir {
                 };
                 format!("disk {} {fault}", list(ids))
             }
-            Request::SetAttack { ids, attack: None } => format!("byzantine clear {}", list(ids)),
-            Request::SetAttack { ids, attack: Some(attack) } => {
+            Self::SetAttack { ids, attack: None } => format!("byzantine clear {}", list(ids)),
+            Self::SetAttack { ids, attack: Some(attack) } => {
                 let attack_kind = attack
                     .attack_kind
                     .as_ref()
                     .map_or_else(String::new, |name| format!(" {}", shell_word(name)));
                 format!("byzantine set {}{attack_kind}", list(ids))
             }
-            Request::Info
-            | Request::Page { .. }
-            | Request::Upgrade { .. }
-            | Request::AddNodes { .. }
-            | Request::RemoveNodes { .. }
-            | Request::Recover { .. }
-            | Request::Down => return None,
+            Self::Info
+            | Self::Page { .. }
+            | Self::Upgrade { .. }
+            | Self::AddNodes { .. }
+            | Self::RemoveNodes { .. }
+            | Self::Recover { .. }
+            | Self::Down => return None,
         };
-        Some(self.command(words))
+        Some(words)
     }
 }
 

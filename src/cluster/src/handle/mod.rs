@@ -1,4 +1,4 @@
-//! [`AnyCluster`]: a cluster whose status can be read, with or without a supervisor on this machine.
+//! [`AnyCluster`]: the handle that commands use for a cluster, with or without a supervisor on this machine.
 
 pub(crate) mod access;
 mod checkpoint_file;
@@ -8,47 +8,83 @@ pub(crate) mod roster;
 pub(crate) mod supervised;
 pub(crate) mod target;
 pub(crate) mod temporary;
+pub(crate) mod unsupervised;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use consensusctl_client::{ControlClient, Error as ClientError};
+use consensusctl_core::text::shell_word;
 use consensusctl_telemetry::NodeStatus;
 
 use crate::config::ClusterConfig;
 use crate::observe::status::until;
-use crate::{Access, Cluster, ClusterStatus, Condition, Error, Result, Roster, StatusCollector};
+use crate::{
+    Access, Cluster, ClusterStatus, Condition, Error, Request, Result, Roster, Target, UnsupervisedCluster,
+};
 
 /// How long a node may take to list the members of its cluster.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for a leader if a target like `leader` needs one.
+const ROLE: Duration = Duration::from_secs(5);
 
-/// A cluster whose status can be read.
-#[derive(Debug)]
+/// A running cluster, wherever its nodes are.
+#[derive(Clone, Debug)]
 pub enum AnyCluster {
     /// A cluster with a supervisor on this machine.
     Supervised(Cluster),
     /// A cluster without one. Only its nodes can be asked.
-    Unsupervised(UnsupervisedCluster),
-}
-
-/// A cluster whose nodes were started without a supervisor, for example on several hosts.
-#[derive(Debug)]
-pub struct UnsupervisedCluster {
-    roster: Roster,
-    collector: StatusCollector,
-    /// Its configuration file, if it was found by one.
-    file: Option<PathBuf>,
+    Unsupervised(Box<UnsupervisedCluster>),
 }
 
 impl AnyCluster {
     fn unsupervised(roster: Roster, access: Access, file: Option<PathBuf>) -> Self {
-        Self::Unsupervised(UnsupervisedCluster { roster, collector: StatusCollector::new(access), file })
+        Self::Unsupervised(Box::new(UnsupervisedCluster::new(roster, access, file)))
     }
 
     /// The cluster of a configuration, which is in `file`.
     pub fn of(config: &ClusterConfig, file: &Path, access: Access) -> Self {
         Self::unsupervised(config.into(), access, Some(file.to_owned()))
+    }
+
+    /// Names the command-line options that have selected a cluster without a supervisor.
+    #[must_use]
+    pub fn selected_by(mut self, options: Vec<String>) -> Self {
+        if let Self::Unsupervised(cluster) = &mut self {
+            cluster.options = options;
+        }
+        self
+    }
+
+    /// The command-line options that select it, whatever the environment says.
+    pub fn options(&self) -> Vec<String> {
+        match self {
+            Self::Supervised(cluster) => {
+                let state = cluster.dir().state_dir().path().display().to_string();
+                ["--cluster", cluster.dir().name(), "--state-dir", &state].map(str::to_owned).into()
+            }
+            Self::Unsupervised(cluster) => cluster.options.clone(),
+        }
+    }
+
+    /// A command line of this program with these arguments, for this cluster.
+    pub fn command(&self, args: impl Display) -> String {
+        if let Self::Supervised(cluster) = self {
+            return cluster.dir().command(args);
+        }
+        self.options()
+            .iter()
+            .fold(format!("consensusctl {args}"), |line, word| line + " " + &shell_word(word))
+    }
+
+    /// The cluster's name, for display.
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Supervised(cluster) => cluster.dir().name(),
+            Self::Unsupervised(cluster) => &cluster.listed.name,
+        }
     }
 
     /// Its configuration file, unless it was found by the addresses of its nodes.
@@ -69,7 +105,7 @@ impl AnyCluster {
     pub(crate) fn update(&mut self, config: &ClusterConfig) -> Result<()> {
         config.update_file(&self.required_file()?)?;
         if let Self::Unsupervised(cluster) = self {
-            cluster.roster = config.into();
+            cluster.listed = config.into();
         }
         Ok(())
     }
@@ -86,7 +122,7 @@ impl AnyCluster {
     pub fn access(&self) -> &Access {
         match self {
             Self::Supervised(cluster) => cluster.access(),
-            Self::Unsupervised(UnsupervisedCluster { collector, .. }) => collector.access(),
+            Self::Unsupervised(cluster) => cluster.collector.access(),
         }
     }
 
@@ -132,11 +168,28 @@ impl AnyCluster {
         Ok((Self::unsupervised(roster, access, None), silent))
     }
 
-    /// The nodes of the cluster, and what is currently known about them.
+    /// The nodes of the cluster and their faults. Without a supervisor, these are as of the last
+    /// [status](Self::status).
     pub async fn roster(&self) -> Result<Roster> {
         match self {
             Self::Supervised(cluster) => Ok(cluster.info().await?.into()),
-            Self::Unsupervised(UnsupervisedCluster { roster, .. }) => Ok(roster.clone()),
+            Self::Unsupervised(cluster) => Ok(cluster.roster()),
+        }
+    }
+
+    /// The [roster](Self::roster) as of now.
+    pub async fn current_roster(&mut self) -> Result<Roster> {
+        if let Self::Unsupervised(cluster) = self {
+            cluster.reach().await?;
+        }
+        self.roster().await
+    }
+
+    /// The nodes in its configuration file, whether or not they are members.
+    pub(crate) async fn listed(&self) -> Result<Roster> {
+        match self {
+            Self::Supervised(_) => self.roster().await,
+            Self::Unsupervised(cluster) => Ok(cluster.listed.clone()),
         }
     }
 
@@ -144,20 +197,49 @@ impl AnyCluster {
     pub async fn status(&mut self, with_digest: bool) -> Result<ClusterStatus> {
         match self {
             Self::Supervised(cluster) => cluster.status(with_digest).await,
-            Self::Unsupervised(UnsupervisedCluster { roster, collector, .. }) => {
-                Ok(collector.collect(roster, with_digest).await)
-            }
+            Self::Unsupervised(cluster) => Ok(cluster.status(with_digest).await),
         }
     }
 
     /// Waits until all of `conditions` hold at the same time. The error says what is missing.
     pub async fn wait(&mut self, conditions: &[Condition], limit: Duration) -> Result<ClusterStatus> {
-        if let Self::Supervised(cluster) = self {
-            return cluster.wait(conditions, limit).await;
+        let look = self.command("status");
+        until(conditions, limit, &look, async |with_digest| self.status(with_digest).await).await
+    }
+
+    /// The ids of the nodes that `targets` name. Waits a few seconds for a leader if a target needs one.
+    pub async fn resolve(&mut self, targets: &[Target]) -> Result<BTreeSet<u64>> {
+        let status = if targets.iter().any(|target| target.is_role())
+            && let Ok(status) = self.wait(&[Condition::Leader], ROLE).await
+        {
+            status
+        } else {
+            // If there is still no leader, this has the reason.
+            self.status(false).await?
+        };
+        target::resolve(targets, &status, &|words| self.command(words))
+    }
+
+    /// Injects or removes a fault, and returns the resulting roster once that has taken effect.
+    ///
+    /// # Errors
+    /// Without a supervisor, if the request [needs one](crate::needs_supervisor), or if a node that must apply the fault
+    /// does not answer or refuses faults.
+    pub async fn inject(&mut self, request: Request) -> Result<Roster> {
+        match self {
+            Self::Supervised(cluster) => Ok(cluster.call(request, |_| {}).await?.into()),
+            Self::Unsupervised(cluster) => Box::pin(cluster.inject(request)).await,
         }
-        let hint = "wait longer with --timeout, or run `status` with the same options for details";
-        let held = until(conditions, limit, async |with_digest| self.status(with_digest).await).await?;
-        held.map_err(|missing| missing.hint(hint))
+    }
+
+    /// Ends all injected faults and attacks, and lets all supervised nodes run. Returns the subcommands that do the same.
+    pub async fn heal(&mut self) -> Result<Vec<String>> {
+        let mut done = Vec::new();
+        for request in self.current_roster().await?.healing() {
+            done.extend(request.command());
+            self.inject(request).await?;
+        }
+        Ok(done)
     }
 }
 

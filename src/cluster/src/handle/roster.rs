@@ -1,19 +1,23 @@
 //! The nodes of a cluster, and what is known about them without asking them.
 
+use std::collections::BTreeSet;
+
 use consensusctl_telemetry::NodeStatus;
+use serde::Serialize;
 
 use crate::config::ClusterConfig;
-use crate::{Info, LinkFault, NodeInfo, Partition};
+use crate::{DiskFault, Info, LinkFault, NodeInfo, NodeState, Partition, Request};
 
 /// The nodes of a cluster, and what is known about them before they are asked. A supervisor knows a lot about its
 /// nodes; of nodes that were started without one, only the addresses are known.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Roster {
     /// The cluster's name.
     pub name: String,
     /// The name of its protocol in the registry.
     pub protocol: String,
     /// Its id. A node that reports another id is not part of the cluster. `None` if a supervisor vouches for the nodes.
+    #[serde(skip)]
     pub cluster_id: Option<u64>,
     /// The injected partition.
     pub partition: Partition,
@@ -50,6 +54,39 @@ impl Roster {
         nodes.sort_by_key(|node| node.id);
         let (cluster_id, partition) = (Some(cluster_id), Partition::default());
         Self { name, protocol, cluster_id, partition, links: Vec::new(), nodes }
+    }
+
+    /// The ids of all nodes.
+    pub fn ids(&self) -> BTreeSet<u64> {
+        self.nodes.iter().map(|node| node.id).collect()
+    }
+
+    /// The requests that end all faults and attacks, and let all nodes run.
+    pub fn healing(&self) -> Vec<Request> {
+        let with = |is: &dyn Fn(&NodeInfo) -> bool| -> BTreeSet<u64> {
+            self.nodes.iter().filter(|node| is(node)).map(|node| node.id).collect()
+        };
+        let down = |node: &NodeInfo| matches!(node.state, NodeState::Stopped | NodeState::Failed);
+        let of_nodes = [
+            (
+                with(&|node| node.disk != DiskFault::Ok),
+                (|ids| Request::Disk { ids, fault: DiskFault::Ok }) as fn(_) -> _,
+            ),
+            (with(&|node| node.state == NodeState::Paused), |ids| Request::Resume { ids }),
+            (with(&|node| node.attack.is_some()), |ids| Request::SetAttack { ids, attack: None }),
+            (with(&down), |ids| Request::Restart { ids, rolling: false }),
+        ];
+        let mut requests = Vec::new();
+        if !self.partition.is_healed() {
+            requests.push(Request::Partition(Partition::default()));
+        }
+        if !self.links.is_empty() {
+            requests.push(Request::HealLinks);
+        }
+        requests.extend(
+            of_nodes.into_iter().filter(|(ids, _)| !ids.is_empty()).map(|(ids, request)| request(ids)),
+        );
+        requests
     }
 
     /// Checks that an answer came from node `id` of this cluster.

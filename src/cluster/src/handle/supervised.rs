@@ -13,8 +13,8 @@ use crate::config::ClusterConfig;
 use crate::observe::status::until;
 use crate::supervisor::rpc::{Call, VERSION};
 use crate::{
-    Access, AttackSpec, ClusterDir, ClusterStatus, Condition, DiskFault, Error, Info, KillSignal, LinkFault,
-    Lock, Partition, ProcessId, Reply, Request, Result, StateDir, StatusCollector, Target, reap, resolve,
+    Access, AnyCluster, AttackSpec, ClusterDir, ClusterStatus, Condition, DiskFault, Error, Info, KillSignal,
+    LinkFault, Lock, Partition, ProcessId, Reply, Request, Result, StateDir, StatusCollector, Target, reap,
 };
 
 /// How long a supervisor may take to answer a request for information.
@@ -26,11 +26,9 @@ const LISTEN: Duration = Duration::from_secs(1);
 const EXIT: Duration = Duration::from_secs(10);
 /// How often to try to connect to a supervisor that has no socket yet.
 const POLL: Duration = Duration::from_millis(20);
-/// How long to wait for a leader if a target like `leader` needs one.
-const ROLE: Duration = Duration::from_secs(5);
 
 /// A cluster with a supervisor.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Cluster {
     dir: ClusterDir,
     collector: StatusCollector,
@@ -50,8 +48,7 @@ impl Cluster {
             return Self::open(state.cluster(name)?).await;
         }
         let dirs = state.clusters()?;
-        let runs = |dir: &&ClusterDir| Lock::holder(&dir.lock()).is_ok_and(|holder| holder.is_some());
-        let running: Vec<&ClusterDir> = dirs.iter().filter(runs).collect();
+        let running: Vec<&ClusterDir> = dirs.iter().filter(|dir| dir.is_running()).collect();
         match running.as_slice() {
             [dir] => Self::open((*dir).clone()).await,
             [] => Err(nothing_running(state, &dirs)),
@@ -124,22 +121,13 @@ impl Cluster {
 
     /// Waits until all of `conditions` hold at the same time. The error says what is missing.
     pub async fn wait(&mut self, conditions: &[Condition], limit: Duration) -> Result<ClusterStatus> {
-        let look = self.dir.command("status");
-        let held = until(conditions, limit, async |with_digest| self.status(with_digest).await).await?;
-        held.map_err(|missing| {
-            missing.hint(format!("wait longer with --timeout, or show details with: {look}"))
-        })
+        let doctor = self.dir.command("doctor");
+        until(conditions, limit, &doctor, async |with_digest| self.status(with_digest).await).await
     }
 
-    /// The ids of the nodes that `targets` name. Waits a few seconds for a leader if a target needs one.
+    /// See [`AnyCluster::resolve`].
     pub async fn resolve(&mut self, targets: &[Target]) -> Result<BTreeSet<u64>> {
-        if targets.iter().any(|target| target.is_role())
-            && let Ok(status) = self.wait(&[Condition::Leader], ROLE).await
-        {
-            return resolve(targets, &status, &self.dir);
-        }
-        // If there is still no leader, this reports that, with the reason.
-        resolve(targets, &self.status(false).await?, &self.dir)
+        AnyCluster::Supervised(self.clone()).resolve(targets).await
     }
 
     /// Kills nodes and leaves them down.
@@ -242,6 +230,11 @@ async fn sweep(dir: &ClusterDir) -> Result<bool> {
 }
 
 impl ClusterDir {
+    /// Whether a supervisor is known to hold its lock.
+    pub fn is_running(&self) -> bool {
+        Lock::holder(&self.lock()).is_ok_and(|holder| holder.is_some())
+    }
+
     /// How to connect to the nodes of the cluster in this directory.
     pub fn access(&self) -> Result<Access> {
         Access::of(&ClusterConfig::load(&self.config())?, self.path())

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use consensusctl_core::text::joined;
 
-use crate::{ClusterDir, ClusterStatus, Error, NodeState, Result};
+use crate::{ClusterStatus, Error, NodeState, Result};
 
 /// One or several nodes, by id or role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,8 +50,12 @@ impl Target {
     }
 }
 
-/// The ids of the nodes that `targets` name, given the status of the cluster in `dir`.
-pub fn resolve(targets: &[Target], status: &ClusterStatus, dir: &ClusterDir) -> Result<BTreeSet<u64>> {
+/// The ids of the nodes that `targets` name, given the status of their cluster. `command` makes a command line for it.
+pub(crate) fn resolve(
+    targets: &[Target],
+    status: &ClusterStatus,
+    command: &dyn Fn(String) -> String,
+) -> Result<BTreeSet<u64>> {
     let all: BTreeSet<u64> = status.nodes.iter().map(|node| node.id).collect();
     let mut ids = BTreeSet::new();
     for target in targets {
@@ -66,10 +70,10 @@ pub fn resolve(targets: &[Target], status: &ClusterStatus, dir: &ClusterDir) -> 
                     .hint(format!("valid targets are {all}, `{leader}`, `{follower}` and `all`")));
             }
             Target::Leader => {
-                ids.insert(status.leader.ok_or_else(|| no_leader(status, dir))?);
+                ids.insert(status.leader.ok_or_else(|| no_leader(status, command))?);
             }
             Target::Follower => {
-                let leader = status.leader.ok_or_else(|| no_leader(status, dir))?;
+                let leader = status.leader.ok_or_else(|| no_leader(status, command))?;
                 let mut followers = status.nodes.iter().rev();
                 let follower = followers
                     .find(|node| {
@@ -86,10 +90,10 @@ pub fn resolve(targets: &[Target], status: &ClusterStatus, dir: &ClusterDir) -> 
     Ok(ids)
 }
 
-fn no_leader(status: &ClusterStatus, dir: &ClusterDir) -> Error {
+fn no_leader(status: &ClusterStatus, command: &dyn Fn(String) -> String) -> Error {
     let why = if status.why.is_empty() { String::new() } else { format!(": {}", status.why.join("; ")) };
     let word = status.entry().vocabulary.leader;
-    let wait = dir.command(format!("wait --until {word}"));
+    let wait = command(format!("wait --until {word}"));
     Error::failed(format!("the cluster {} has no {word}{why}", status.name))
         .hint(format!("name a node by its id, or wait for a {word} with: {wait}"))
 }
@@ -97,13 +101,11 @@ fn no_leader(status: &ClusterStatus, dir: &ClusterDir) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::StateDir;
     use crate::observe::status::samples::{Known, assessed, node};
 
     fn ids(text: &str, status: &ClusterStatus) -> Result<Vec<u64>> {
         let targets = Target::parse_list(text).map_err(Error::usage)?;
-        let dir = StateDir::new(Some("/x".into()))?.cluster("lab")?;
-        resolve(&targets, status, &dir).map(|ids| ids.into_iter().collect())
+        resolve(&targets, status, &|words| words).map(|ids| ids.into_iter().collect())
     }
 
     fn status_of(nodes: Vec<Known>) -> ClusterStatus {

@@ -22,11 +22,11 @@ pub struct HeldEvidence {
 /// about pieces that prove nothing, and skips them.
 pub async fn collect_evidence(
     config: &ClusterConfig,
-    cluster: &AnyCluster,
+    cluster: &mut AnyCluster,
     mut warn: impl FnMut(String),
 ) -> Result<Vec<HeldEvidence>> {
     let mut all: BTreeMap<(u64, Bytes), HeldEvidence> = BTreeMap::new();
-    let roster = cluster.roster().await?;
+    let roster = cluster.current_roster().await?;
     for node in roster.nodes.iter().filter(|node| node.state.may_answer()) {
         let reply = async { cluster.access().control_client(&node.address)?.evidence().await };
         let Proofs { pieces, members } = match reply.await {

@@ -180,7 +180,7 @@ pub(crate) fn credentials(file: &Path, node: NodeId) -> Result<Credentials> {
         && error.kind() == io::ErrorKind::NotFound
     {
         return Err(Error::usage(format!("there is no certificate {}", file.display())).hint(format!(
-            "issue certificates with `{CERTIFY} FILE`, and copy each to the host of its node"
+            "issue certificates with `{CERTIFY} --config FILE`, and copy each to the host of its node"
         )));
     }
     let invalid = |why| Error::failed(format!("{}: {why}", file.display()));

@@ -4,17 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_core::NodeId;
 use consensusctl_core::text::joined;
-use consensusctl_net::transport::Rule;
+use futures_util::future::join_all;
 
 use super::node_handle::{self, Order, RunState};
 use crate::faults::attack::only_crashes;
-use crate::faults::links::{self, rules_of};
-use crate::faults::node_list;
+use crate::faults::{links, node_list};
+use crate::handle::unsupervised::hand_faults;
 use crate::{
-    Access, AttackSpec, DiskFault, Error, KillSignal, LinkFault, NodeInfo, NodeState, Partition, Request,
-    Result, Supervisor,
+    AttackSpec, DiskFault, Error, KillSignal, LinkFault, NodeInfo, NodeState, Partition, Request, Result,
+    Roster, Supervisor,
 };
 
 /// How long a node may take to exit, including the time for a clean shutdown.
@@ -259,39 +258,19 @@ impl Supervisor {
     /// Sends the current faults to the running nodes in parallel, and waits until each has confirmed. Nodes that are
     /// down or paused get them when they start or resume.
     async fn hand_out_faults(&self, ids: &BTreeSet<u64>) -> Result<()> {
-        let info = self.info();
+        let (access, roster) = (&self.access(), &Roster::from(self.info()));
         let mut handed = Vec::new();
         for node in
-            info.nodes.iter().filter(|node| ids.contains(&node.id) && node.state == NodeState::Running)
+            roster.nodes.iter().filter(|node| ids.contains(&node.id) && node.state == NodeState::Running)
         {
-            let blocked: Vec<NodeId> = info.partition.blocked(node.id).into_iter().map(NodeId).collect();
-            let links = rules_of(&info.links, node.id);
-            handed.push((node.id, tokio::spawn(hand_faults(self.access(), node.clone(), blocked, links))));
+            handed.push(async move { (node.id, hand_faults(access, roster, node).await) });
         }
-        for (id, handed) in handed {
-            let handed = handed.await.map_err(|error| error.to_string());
-            let handed = handed.and_then(|sent| sent.map_err(|error| error.to_string()));
+        for (id, handed) in join_all(handed).await {
             // A node that has exited in the meantime needs no faults.
-            if let Err(error) = handed
-                && self.watch(id).is_some()
-            {
-                return Err(Error::failed(format!("cannot apply the faults to node {id}: {error}"))
-                    .hint("the node will get them when it is restarted"));
+            if self.watch(id).is_some() {
+                handed.map_err(|error| error.hint("the node will get them when it is restarted"))?;
             }
         }
         Ok(())
     }
-}
-
-async fn hand_faults(
-    access: Access,
-    node: NodeInfo,
-    blocked: Vec<NodeId>,
-    links: Vec<Rule>,
-) -> std::result::Result<(), consensusctl_client::Error> {
-    let client = access.control_client(&node.address)?.with_timeout(CONTROL);
-    client.set_partition(&blocked).await?;
-    client.set_link_faults(&links).await?;
-    client.set_disk_fault(node.disk.into()).await?;
-    client.set_misbehaviour(node.attack.as_ref()).await
 }

@@ -144,34 +144,6 @@ pub struct Info {
 }
 
 impl Info {
-    /// The requests that end all faults and attacks, and let all nodes run.
-    pub fn healing(&self) -> Vec<Request> {
-        let with = |is: &dyn Fn(&NodeInfo) -> bool| -> BTreeSet<u64> {
-            self.nodes.iter().filter(|node| is(node)).map(|node| node.id).collect()
-        };
-        let down = |node: &NodeInfo| matches!(node.state, NodeState::Stopped | NodeState::Failed);
-        let of_nodes = [
-            (
-                with(&|node| node.disk != DiskFault::Ok),
-                (|ids| Request::Disk { ids, fault: DiskFault::Ok }) as fn(_) -> _,
-            ),
-            (with(&|node| node.state == NodeState::Paused), |ids| Request::Resume { ids }),
-            (with(&|node| node.malicious.is_some()), |ids| Request::SetAttack { ids, attack: None }),
-            (with(&down), |ids| Request::Restart { ids, rolling: false }),
-        ];
-        let mut requests = Vec::new();
-        if !self.partition.is_healed() {
-            requests.push(Request::Partition(Partition::default()));
-        }
-        if !self.links.is_empty() {
-            requests.push(Request::HealLinks);
-        }
-        requests.extend(
-            of_nodes.into_iter().filter(|(ids, _)| !ids.is_empty()).map(|(ids, request)| request(ids)),
-        );
-        requests
-    }
-
     /// The registry entry of its protocol.
     pub fn entry(&self) -> &'static Entry {
         entry_of(&self.protocol)

@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use consensusctl_client::{Consistency, Options};
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{
-    AnyCluster, Cluster, Connector, Error, HeldEvidence, Request, Result, collect_evidence,
-};
+use consensusctl_cluster::{AnyCluster, Connector, Error, HeldEvidence, Request, Result, collect_evidence};
 use consensusctl_core::NodeId;
 use consensusctl_core::text::shell_word;
 use consensusctl_kv::{DeleteRangeRequest, PutRequest, RangeRequest};
@@ -37,7 +35,7 @@ enum DirectAction {
 }
 
 /// What was done.
-#[derive(Default, Serialize)]
+#[derive(Serialize)]
 pub(super) struct Done {
     /// The commands that do the same.
     commands: Vec<String>,
@@ -46,18 +44,21 @@ pub(super) struct Done {
 }
 
 /// Carries out a request.
-pub(super) async fn act(cluster: &Cluster, body: &[u8]) -> Result<Done> {
+pub(super) async fn act(cluster: &mut AnyCluster, body: &[u8]) -> Result<Done> {
     let invalid = |error: serde_json::Error| Error::usage(format!("invalid request: {error}"));
     let body: &RawValue = serde_json::from_slice(body).map_err(invalid)?;
     if let Ok(own) = serde_json::from_str(body.get()) {
         return act_alone(cluster, own).await;
     }
     if let Ok(command) = serde_json::from_str::<UiCommand>(body.get()) {
-        let (line, said) = command.run(cluster.dir()).await?;
+        let (line, said) = command.run(cluster).await?;
         return Ok(Done { commands: vec![line], text: Some(said) });
     }
     let request: Request = serde_json::from_str(body.get()).map_err(invalid)?;
-    request_all(cluster, vec![request]).await
+    let words = request.command().filter(|_| is_allowed(&request));
+    let words = words.ok_or_else(|| Error::usage("the web UI cannot do this: use the command line"))?;
+    cluster.inject(request).await?;
+    Ok(Done { commands: vec![cluster.command(words)], text: None })
 }
 
 /// The requests that the web UI may pass to the supervisor: faults, and their repair. Anything else is refused.
@@ -76,26 +77,12 @@ const fn is_allowed(request: &Request) -> bool {
     )
 }
 
-async fn request_all(cluster: &Cluster, requests: Vec<Request>) -> Result<Done> {
-    let mut done = Done::default();
-    for request in requests {
-        let command = cluster
-            .dir()
-            .command_for(&request)
-            .filter(|_| is_allowed(&request))
-            .ok_or_else(|| Error::usage("the web UI cannot do this: use the command line"))?;
-        cluster.call(request, |_| {}).await?;
-        done.commands.push(command);
-    }
-    Ok(done)
-}
-
-async fn act_alone(cluster: &Cluster, request: DirectAction) -> Result<Done> {
+async fn act_alone(cluster: &mut AnyCluster, request: DirectAction) -> Result<Done> {
     match request {
         DirectAction::Heal => heal(cluster).await,
         DirectAction::Lead { id } => {
             // Only the leader can hand over.
-            let status = Cluster::open(cluster.dir().clone()).await?.status(false).await?;
+            let status = cluster.status(false).await?;
             let leader = status.nodes.iter().find(|node| Some(node.id) == status.leader);
             let leader = leader.ok_or_else(|| Error::failed("no node leads that could hand over"))?;
             let client = cluster.access().control_client(&leader.address).map_err(failed)?;
@@ -130,21 +117,21 @@ async fn act_alone(cluster: &Cluster, request: DirectAction) -> Result<Done> {
     }
 }
 
-fn done(cluster: &Cluster, (command, words): (&str, Vec<String>), began: Instant, text: &str) -> Done {
+fn done(cluster: &AnyCluster, (command, words): (&str, Vec<String>), began: Instant, text: &str) -> Done {
     let took = began.elapsed().as_secs_f64() * 1e3;
     let quoted = words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ");
     // What begins with a dash is not an option, if it follows two dashes.
     let command = if words.iter().any(|word| word.starts_with('-')) {
-        format!("{} -- {quoted}", cluster.dir().command(command))
+        format!("{} -- {quoted}", cluster.command(command))
     } else {
-        cluster.dir().command(format!("{command} {quoted}"))
+        cluster.command(format!("{command} {quoted}"))
     };
     Done { commands: vec![command], text: Some(format!("{text} ({took:.1} ms)")) }
 }
 
 /// A client that asks only this node, so that one can see what it does.
-async fn client(cluster: &Cluster, node: u64) -> Result<consensusctl_client::Client> {
-    let info = cluster.info().await?;
+async fn client(cluster: &mut AnyCluster, node: u64) -> Result<consensusctl_client::Client> {
+    let info = cluster.current_roster().await?;
     let node = info.nodes.iter().find(|info| info.id == node);
     let node = node.ok_or_else(|| Error::usage("there is no such node"))?;
     let connector = Connector::to_any_node(vec![node.address.clone()], cluster.access().clone());
@@ -153,7 +140,7 @@ async fn client(cluster: &Cluster, node: u64) -> Result<consensusctl_client::Cli
 
 /// Says whether a failed request had an effect, and how the cluster is.
 async fn explained<T>(
-    cluster: &Cluster,
+    cluster: &mut AnyCluster,
     result: std::result::Result<T, consensusctl_client::Error>,
 ) -> Result<T> {
     let error = match result {
@@ -165,7 +152,7 @@ async fn explained<T>(
     } else {
         "it may have been done, or may still be: read the key before you try again"
     };
-    let cluster = Cluster::open(cluster.dir().clone()).await?.status(false).await?;
+    let cluster = cluster.status(false).await?;
     Err(Error::failed(format!("{effect} ({})", error.of_one_node()))
         .hint(format!("the cluster: {}", cluster.headline)))
 }
@@ -175,10 +162,10 @@ fn failed(error: consensusctl_client::Error) -> Error {
     Error::failed(error.to_string())
 }
 
-async fn heal(cluster: &Cluster) -> Result<Done> {
-    let done = request_all(cluster, cluster.info().await?.healing()).await?;
-    let text = done.commands.is_empty().then(|| "there was nothing to heal".to_owned());
-    Ok(Done { text, ..done })
+async fn heal(cluster: &mut AnyCluster) -> Result<Done> {
+    let commands: Vec<String> = cluster.heal().await?.iter().map(|words| cluster.command(words)).collect();
+    let text = commands.is_empty().then(|| "there was nothing to heal".to_owned());
+    Ok(Done { commands, text })
 }
 
 /// A conviction, with the messages that contradict each other.
@@ -197,9 +184,9 @@ struct StatementRow {
 }
 
 /// The evidence that the nodes hold, verified.
-pub(super) async fn evidence(cluster: Cluster) -> Result<Vec<EvidenceRow>> {
-    let config = ClusterConfig::load(&cluster.dir().config())?;
-    let held = collect_evidence(&config, &AnyCluster::Supervised(cluster), |_| {}).await?;
+pub(super) async fn evidence(mut cluster: AnyCluster) -> Result<Vec<EvidenceRow>> {
+    let config = ClusterConfig::load(&cluster.required_file()?)?;
+    let held = collect_evidence(&config, &mut cluster, |_| {}).await?;
     let conviction = |HeldEvidence { evidence, nodes }: HeldEvidence| {
         let judgement = evidence.judgement;
         let message = |statement: consensusctl_core::Statement| StatementRow {

@@ -4,7 +4,7 @@
 use std::process::Stdio;
 use std::time::SystemTime;
 
-use consensusctl_cluster::{ClusterDir, Error, Result, this_program};
+use consensusctl_cluster::{AnyCluster, Error, Result, this_program};
 use consensusctl_core::text::shell_word;
 use serde::Deserialize;
 use tokio::process::Command;
@@ -26,11 +26,15 @@ pub(super) enum UiCommand {
 
 impl UiCommand {
     /// Runs the command. Returns its command line, and what it said.
-    pub(super) async fn run(self, dir: &ClusterDir) -> Result<(String, String)> {
-        let (program, words) = (this_program()?, self.words(dir));
+    pub(super) async fn run(self, cluster: &AnyCluster) -> Result<(String, String)> {
+        let (program, words) = (this_program()?, self.words(cluster));
         let mut command = Command::new(&program);
-        command.args(&words).args(["--cluster", dir.name(), "--state-dir"]).arg(dir.state_dir().path());
+        command.args(&words).args(cluster.options());
         let is_backup = matches!(self, Self::SaveBackup);
+        if !is_backup && matches!(cluster, AnyCluster::Unsupervised(_)) {
+            return Err(Error::usage("a membership change on several hosts has steps for you to take there")
+                .hint(format!("run: {}", cluster.command(words.join(" ")))));
+        }
         if !is_backup {
             command.args(["--timeout", CHANGE_TIMEOUT]);
         }
@@ -49,25 +53,29 @@ impl UiCommand {
         // The result of a change is the list of members, which the web UI shows anyway.
         let said = String::from_utf8_lossy(if is_backup { &output.stdout } else { &output.stderr });
         let quoted: Vec<_> = words.iter().map(|word| shell_word(word)).collect();
-        Ok((dir.command(quoted.join(" ")), said.trim().to_owned()))
+        Ok((cluster.command(quoted.join(" ")), said.trim().to_owned()))
     }
 
-    fn words(self, dir: &ClusterDir) -> Vec<String> {
+    fn words(self, cluster: &AnyCluster) -> Vec<String> {
         let (command, argument) = match self {
             Self::AddMember { learner } => ("member add", learner.then(|| "--learner".to_owned())),
             Self::PromoteMember { id } => ("member promote", Some(id.to_string())),
             Self::RemoveMember { id } => ("member remove", Some(id.to_string())),
             Self::ReplaceMember { id } => ("member replace", Some(id.to_string())),
             Self::RecoverMember { id } => ("member recover", Some(id.to_string())),
-            Self::SaveBackup => ("backup save", Some(backup_file(dir))),
+            Self::SaveBackup => ("backup save", Some(backup_file(cluster))),
         };
         command.split(' ').map(str::to_owned).chain(argument).collect()
     }
 }
 
-/// A new file next to the cluster's directory, where `cluster down --wipe` leaves it alone.
+/// A new file next to the cluster's directory, where `cluster down --wipe` leaves it alone; without a supervisor, in
+/// the working directory.
 #[expect(clippy::disallowed_methods, reason = "the name tells people when the backup was saved")]
-fn backup_file(dir: &ClusterDir) -> String {
+fn backup_file(cluster: &AnyCluster) -> String {
     let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string().replace(':', "");
-    format!("{}-{time}.backup", dir.path().display())
+    match cluster {
+        AnyCluster::Supervised(cluster) => format!("{}-{time}.backup", cluster.dir().path().display()),
+        AnyCluster::Unsupervised(_) => format!("{time}.backup"),
+    }
 }

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::response::sse;
-use consensusctl_cluster::{
-    Cluster, ClusterDir, ClusterStatus, EventCollector, EventLimits, Info, Result, Roster,
-};
+use consensusctl_cluster::{AnyCluster, ClusterStatus, EventCollector, EventLimits, Result, Roster};
 use serde_json::{Value, json};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
+use super::clusters::Clusters;
 use super::sample::sample;
 
 /// How often the web UI gets new events.
@@ -35,7 +34,8 @@ fn message(name: &str, data: &Value) -> sse::Event {
 
 /// Follows a cluster for one browser tab.
 pub(super) struct Live {
-    dir: ClusterDir,
+    all: Clusters,
+    name: String,
     /// The cluster, if it is running.
     cluster: Option<Followed>,
     interval: Interval,
@@ -45,31 +45,29 @@ pub(super) struct Live {
 }
 
 struct Followed {
-    cluster: Cluster,
+    cluster: AnyCluster,
     events: EventCollector,
     /// As of the last status.
     roster: Option<Roster>,
 }
 
 impl Followed {
-    async fn open(dir: ClusterDir) -> Result<Self> {
-        let cluster = Cluster::open(dir).await?;
+    fn new(cluster: AnyCluster) -> Self {
         let events = EventCollector::new(cluster.access().clone());
-        Ok(Self { cluster, events, roster: None })
+        Self { cluster, events, roster: None }
     }
 
-    async fn status(&mut self) -> Result<(Info, ClusterStatus)> {
-        let info = self.cluster.info().await?;
-        self.roster = Some(info.clone().into());
-        Ok((info, self.cluster.status(false).await?))
+    async fn status(&mut self) -> Result<(Roster, ClusterStatus)> {
+        let status = self.cluster.status(false).await?;
+        Ok((self.roster.insert(self.cluster.roster().await?).clone(), status))
     }
 }
 
 impl Live {
-    pub(super) fn new(dir: ClusterDir) -> Self {
+    pub(super) fn new(all: Clusters, name: String) -> Self {
         let mut interval = interval(INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { dir, cluster: None, interval, ticks: 0, busy: 0 }
+        Self { all, name, cluster: None, interval, ticks: 0, busy: 0 }
     }
 
     /// Waits for the next interval, and returns what is new.
@@ -101,10 +99,10 @@ impl Live {
         updates
     }
 
-    async fn status(&mut self) -> Result<(Info, ClusterStatus)> {
+    async fn status(&mut self) -> Result<(Roster, ClusterStatus)> {
         match &mut self.cluster {
             Some(cluster) => cluster.status().await,
-            none => none.insert(Followed::open(self.dir.clone()).await?).status().await,
+            none => none.insert(Followed::new(self.all.open(&self.name).await?)).status().await,
         }
     }
 }

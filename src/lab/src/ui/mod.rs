@@ -3,7 +3,7 @@
 //! The supervisor of a cluster serves the web UI on a port of its own, on loopback only. The web UI shows all clusters
 //! in the same state directory: the nodes and their links, every message as an arrow in a space-time diagram, logs,
 //! charts, reasons and evidence. It can break and heal a cluster as the command line can, and says which command does
-//! the same.
+//! the same. For a cluster without a supervisor, the `ui` command serves it.
 //!
 //! ```text
 //!  browser ──► server ──► Live ──► supervisor (status), nodes (events) ──► Clocks ──► browser
@@ -24,6 +24,7 @@
 
 mod actions;
 mod assets;
+mod clusters;
 mod commands;
 mod guard;
 mod lessons;
@@ -34,4 +35,4 @@ mod respond;
 mod sample;
 mod server;
 
-pub use server::serve;
+pub use server::{serve, serve_unsupervised};

@@ -11,7 +11,7 @@ use axum::response::sse::{self, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{Cluster, ClusterDir, Error, Lock, Result, StateDir};
+use consensusctl_cluster::{AnyCluster, ClusterDir, Error, Result, StateDir};
 use consensusctl_core::{MessageKind, Vocabulary};
 use consensusctl_server::registry::{Entry, protocols};
 use futures_util::stream::{self, Stream, StreamExt};
@@ -19,6 +19,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::net::TcpListener;
 
+use super::clusters::Clusters;
 use super::live::Live;
 use super::peer::PeerUser;
 use super::respond::respond;
@@ -27,13 +28,21 @@ use super::{actions, assets, guard, lessons};
 /// Serves the web UI until the runtime ends, on behalf of this cluster but for all in its state directory. Port 0 picks
 /// a free one. Returns the address to open, which contains the token.
 pub async fn serve(dir: ClusterDir, port: u16) -> Result<String> {
+    serve_all(Clusters { state: dir.state_dir(), other: None }, dir.lesson().exists(), port).await
+}
+
+/// The same for a cluster without a supervisor, beside those in a state directory.
+pub async fn serve_unsupervised(cluster: AnyCluster, state: StateDir, port: u16) -> Result<String> {
+    serve_all(Clusters { state, other: Some(cluster) }, false, port).await
+}
+
+async fn serve_all(all: Clusters, is_lesson: bool, port: u16) -> Result<String> {
     let failed = |error: std::io::Error| {
         Error::io(format!("cannot serve the web UI on port {port}"), &error)
             .hint("choose another port with --port N")
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(failed)?;
     let port = listener.local_addr().map_err(failed)?.port();
-    let is_lesson = dir.lesson().exists();
     let token = format!("{:032x}", rand::random::<u128>());
     let path = |path: &str| format!("/{token}/{path}");
     let routes = Router::new()
@@ -48,7 +57,7 @@ pub async fn serve(dir: ClusterDir, port: u16) -> Result<String> {
         .route(&path("api/classes/{cluster}/end"), post(lessons::end))
         .route(&path("api/classes/{cluster}/{name}/{step}"), post(lessons::run))
         .route(&path("api/classes/{cluster}/{name}/{step}/answer"), post(lessons::answer))
-        .with_state(dir.state_dir())
+        .with_state(all)
         .fallback(guard::without_token)
         .layer(from_fn(move |request, next| guard::guard(port, request, next)));
     tokio::spawn(async move {
@@ -92,39 +101,48 @@ impl From<&'static Entry> for ProtocolRow {
     }
 }
 
-async fn clusters(State(state): State<StateDir>) -> Response {
+async fn clusters(State(Clusters { state, other }): State<Clusters>) -> Response {
     let row = |dir: ClusterDir| ClusterListing {
         name: dir.name().to_owned(),
         protocol: ClusterConfig::load(&dir.config())
             .map_or_else(|_| String::new(), |config| config.protocol.to_owned()),
-        running: Lock::holder(&dir.lock()).is_ok_and(|holder| holder.is_some()),
+        running: dir.is_running(),
     };
     let protocols: Vec<ProtocolRow> = protocols().map(Into::into).collect();
-    let clusters = state.clusters().map(|dirs| dirs.into_iter().map(row).collect::<Vec<_>>());
-    respond(clusters.map(|clusters| json!({"clusters": clusters, "protocols": protocols})))
+    let listed = async {
+        let mut clusters: Vec<_> = state.clusters()?.into_iter().map(row).collect();
+        if let Some(other) = other {
+            let roster = other.roster().await?;
+            clusters.retain(|local| local.name != roster.name);
+            clusters
+                .insert(0, ClusterListing { name: roster.name, protocol: roster.protocol, running: true });
+        }
+        Ok(json!({"clusters": clusters, "protocols": protocols}))
+    };
+    respond(listed.await)
 }
 
-async fn live(State(state): State<StateDir>, Path(name): Path<String>) -> Response {
-    match state.cluster(&name) {
-        Ok(dir) => Sse::new(updates(dir)).keep_alive(KeepAlive::default()).into_response(),
+async fn live(State(all): State<Clusters>, Path(name): Path<String>) -> Response {
+    match all.state.cluster(&name) {
+        Ok(_) => Sse::new(updates(Live::new(all, name))).keep_alive(KeepAlive::default()).into_response(),
         Err(error) => respond::<()>(Err(error)),
     }
 }
 
-fn updates(dir: ClusterDir) -> impl Stream<Item = std::result::Result<sse::Event, Infallible>> {
-    let batches = stream::unfold(Live::new(dir), |mut live| async {
+fn updates(live: Live) -> impl Stream<Item = std::result::Result<sse::Event, Infallible>> {
+    let batches = stream::unfold(live, |mut live| async {
         let updates = live.next().await;
         Some((stream::iter(updates), live))
     });
     batches.flatten().map(Ok)
 }
 
-async fn act(State(state): State<StateDir>, Path(name): Path<String>, body: Bytes) -> Response {
-    let done = async { actions::act(&Cluster::open(state.cluster(&name)?).await?, &body).await }.await;
+async fn act(State(all): State<Clusters>, Path(name): Path<String>, body: Bytes) -> Response {
+    let done = async { actions::act(&mut all.open(&name).await?, &body).await }.await;
     respond(done)
 }
 
-async fn evidence(State(state): State<StateDir>, Path(name): Path<String>) -> Response {
-    let found = async { actions::evidence(Cluster::open(state.cluster(&name)?).await?).await }.await;
+async fn evidence(State(all): State<Clusters>, Path(name): Path<String>) -> Response {
+    let found = async { actions::evidence(all.open(&name).await?).await }.await;
     respond(found)
 }

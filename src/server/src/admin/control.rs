@@ -2,21 +2,19 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_client::proto::pb::control as pb;
 use consensusctl_client::proto::pb::control::control_service_server::ControlService;
-use consensusctl_client::proto::pb::control::set_disk_fault_request::Fault;
 use consensusctl_core::text::joined;
 use consensusctl_core::transport::Subject;
 use consensusctl_core::{
     Decode as _, DesiredMember, Digest, Encode as _, Index, MembershipRequest, NodeId, Proofs,
 };
 use consensusctl_net::tls::{Credentials, PeerIdentity};
-use consensusctl_net::transport::{Direction, Effect, Rule};
+use consensusctl_net::transport::Rule;
 use consensusctl_telemetry::{ConfigurationReport, Position, Recorded};
-use consensusctl_wal::{DiskFault, RealDisk, replace_file};
+use consensusctl_wal::{RealDisk, replace_file};
 use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
@@ -42,8 +40,7 @@ impl Control {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
-            "node {} does not run in laboratory mode, so it refuses faults: use a cluster that was started with \
-             `cluster up`",
+            "node {} does not run in laboratory mode, so it refuses faults: start it with `node --laboratory`",
             self.node.id()
         )))
     }
@@ -178,6 +175,16 @@ impl ControlService for Control {
         Ok(Response::new(pb::GetEvidenceResponse { total: total as u64, piece, members }))
     }
 
+    async fn get_faults(
+        &self,
+        request: Request<pb::GetFaultsRequest>,
+    ) -> Result<Response<pb::GetFaultsResponse>, Status> {
+        admit_operator(&request)?;
+        let (links, disk) = self.node.faults();
+        let links = links.iter().map(Into::into).collect();
+        Ok(Response::new(pb::GetFaultsResponse { links, disk: Some(disk.into()) }))
+    }
+
     async fn set_partition(
         &self,
         request: Request<pb::SetPartitionRequest>,
@@ -199,7 +206,7 @@ impl ControlService for Control {
     ) -> Result<Response<pb::SetLinkFaultsResponse>, Status> {
         self.admit_fault(&request)?;
         let rules = request.into_inner().faults.into_iter().map(|fault| {
-            let rule = rule_of(fault).map_err(Status::invalid_argument)?;
+            let rule = Rule::try_from(fault).map_err(Status::invalid_argument)?;
             rule.peer.map_or(Ok(()), |peer| self.peer(peer).map(drop))?;
             Ok(rule)
         });
@@ -214,7 +221,7 @@ impl ControlService for Control {
         request: Request<pb::SetDiskFaultRequest>,
     ) -> Result<Response<pb::SetDiskFaultResponse>, Status> {
         self.admit_fault(&request)?;
-        self.node.set_disk_fault(fault_of(request.into_inner().fault));
+        self.node.set_disk_fault(request.into_inner().into());
         Ok(Response::new(pb::SetDiskFaultResponse {}))
     }
 
@@ -274,42 +281,4 @@ fn admit_operator<T>(request: &Request<T>) -> Result<(), Status> {
     Err(Status::permission_denied(
         "only the operator of the cluster can do this: connect with the operator's certificate, keys/operator.pem",
     ))
-}
-
-/// The rule for a link fault, which applies to outgoing messages.
-fn rule_of(fault: pb::LinkFault) -> Result<Rule, String> {
-    use pb::link_fault::Effect as Wire;
-    let probability = |number: f64| {
-        let invalid = || format!("invalid probability {number}: it must be from 0 to 1");
-        (0.0..=1.0).contains(&number).then_some(number).ok_or_else(invalid)
-    };
-    let effect = match fault.effect.ok_or("a link fault needs an effect")? {
-        Wire::Drop(number) => Effect::Drop(probability(number)?),
-        Wire::Delay(pb::LinkDelay { by_ms, jitter_ms }) => {
-            Effect::Delay { by: Duration::from_millis(by_ms), jitter: Duration::from_millis(jitter_ms) }
-        }
-        Wire::Duplicate(number) => Effect::Duplicate(probability(number)?),
-        Wire::Reorder(pb::LinkReorder { probability: number, by_ms }) => {
-            Effect::Reorder { probability: probability(number)?, by: Duration::from_millis(by_ms) }
-        }
-        Wire::Throttle(bytes_per_second) => Effect::Throttle { bytes_per_second },
-    };
-    Ok(Rule {
-        peer: Some(fault.to).filter(|to| *to != 0).map(NodeId),
-        direction: Some(Direction::Out),
-        kind: Some(fault.kind).filter(|kind| !kind.is_empty()),
-        effect,
-    })
-}
-
-fn fault_of(fault: Option<Fault>) -> DiskFault {
-    match fault {
-        None | Some(Fault::SlowMs(0) | Fault::Stall(false) | Fault::Fail(false) | Fault::Full(false)) => {
-            DiskFault::Ok
-        }
-        Some(Fault::SlowMs(by)) => DiskFault::Slow(Duration::from_millis(by)),
-        Some(Fault::Stall(true)) => DiskFault::Stall,
-        Some(Fault::Fail(true)) => DiskFault::Fail,
-        Some(Fault::Full(true)) => DiskFault::Full,
-    }
 }

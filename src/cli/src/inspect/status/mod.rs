@@ -6,7 +6,6 @@ use clap::Args;
 use consensusctl_cluster::{ClusterStatus, Condition, NodeState, ObservedNode, node_list};
 
 use crate::shell::parse;
-use crate::shell::select::SelectArgs;
 use crate::{CliResult, Context, Output, Page, Span, Tone, interrupted};
 
 #[derive(Debug, Args)]
@@ -19,8 +18,6 @@ Examples:
   consensusctl status --endpoints 10.0.0.1:5001   the cluster of the node at this address
   consensusctl status --output json | jq .leader")]
 pub(crate) struct StatusArgs {
-    #[command(flatten)]
-    select: SelectArgs,
     /// Keep showing the current status until Ctrl-C
     #[arg(long)]
     watch: bool,
@@ -47,8 +44,6 @@ Examples:
   consensusctl wait --until leader --until 'applied>=100' --timeout 30s
   consensusctl wait --until healthy --config cluster.toml")]
 pub(crate) struct WaitArgs {
-    #[command(flatten)]
-    select: SelectArgs,
     /// The condition to wait for; if there are several, all must hold at the same time
     #[arg(long, value_name = "COND", required = true)]
     until: Vec<Condition>,
@@ -58,7 +53,7 @@ pub(crate) struct WaitArgs {
 }
 
 pub(crate) async fn run(context: &mut Context<'_>, args: StatusArgs) -> CliResult {
-    let mut cluster = args.select.cluster(context).await?;
+    let mut cluster = context.cluster().await?;
     if !args.watch {
         let status = cluster.status(true).await?;
         return show_in(context, &status, args.wide);
@@ -87,7 +82,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: StatusArgs) -> CliResul
 }
 
 pub(crate) async fn wait(context: &mut Context<'_>, args: WaitArgs) -> CliResult {
-    let mut cluster = args.select.cluster(context).await?;
+    let mut cluster = context.cluster().await?;
     let spinner = context.out.countdown(args.timeout, "waiting");
     let status = cluster.wait(&args.until, args.timeout).await;
     spinner.finish_and_clear();

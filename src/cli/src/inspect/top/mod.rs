@@ -6,17 +6,14 @@ use std::io::IsTerminal;
 use std::thread;
 use std::time::Duration;
 
-use clap::Args;
 use consensusctl_cluster::{
-    AnyCluster, AttackSpec, Cluster, Error, EventCollector, EventLimits, KillSignal, NodeState, Partition,
-    Request,
+    AnyCluster, AttackSpec, Error, EventCollector, EventLimits, KillSignal, NodeState, Partition, Request,
 };
 use ratatui::crossterm::event::{self, Event as Input, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use screen::Screen;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::shell::select::SelectArgs;
 use crate::{CliError, CliResult, Context, interrupted};
 
 /// How often the screen is updated.
@@ -28,8 +25,7 @@ const EVENTS: EventLimits = EventLimits { first: 100, later: 200 };
 /// Keyboard polling interval.
 const KEYS: Duration = Duration::from_millis(100);
 
-#[derive(Debug, Args)]
-#[command(after_help = "\
+pub(crate) const HELP: &str = "\
 Keys:
   up, down     choose a node
   k, r, p      kill it, restart it, pause or resume it
@@ -39,17 +35,13 @@ Keys:
   f            choose which events to show
   q            quit
 
-Keys that inject faults work only for clusters on this machine.")]
-pub(crate) struct TopArgs {
-    #[command(flatten)]
-    select: SelectArgs,
-}
+k, r and p need a supervisor.";
 
-pub(crate) async fn run(context: &mut Context<'_>, args: TopArgs) -> CliResult {
+pub(crate) async fn run(context: &mut Context<'_>) -> CliResult {
     if !std::io::stdout().is_terminal() {
         return Err(CliError::usage("`top` needs a terminal").hint("in scripts, use `status --output json`"));
     }
-    let mut cluster = args.select.cluster(context).await?;
+    let mut cluster = context.cluster().await?;
     // Fails here if nothing answers, while the terminal still shows it.
     let mut screen = Screen::new(cluster.status(false).await?);
     // A signal must not end the program before the terminal is restored.
@@ -122,26 +114,20 @@ async fn press(cluster: &mut AnyCluster, screen: &mut Screen, key: KeyEvent) -> 
         KeyCode::Up => screen.choose(-1),
         KeyCode::Down => screen.choose(1),
         KeyCode::Char('f') => screen.next_filter(),
-        KeyCode::Char(key) => {
-            let AnyCluster::Supervised(cluster) = cluster else {
-                screen.say("this cluster has no supervisor on this machine, so `top` can only watch it");
-                return false;
-            };
-            match request_for(screen, key) {
-                None => {}
-                Some(Ok(request)) => {
-                    let said = carry_out(cluster, request).await;
-                    screen.say(&said.unwrap_or_else(|error| error.to_string()));
-                }
-                Some(Err(why)) => screen.say(&why.to_string()),
+        KeyCode::Char(key) => match request_for(screen, key) {
+            None => {}
+            Some(Ok(request)) => {
+                let said = carry_out(cluster, request).await;
+                screen.say(&said.unwrap_or_else(|error| error.to_string()));
             }
-        }
+            Some(Err(why)) => screen.say(&why.to_string()),
+        },
         _ => {}
     }
     false
 }
 
-/// What a key asks of the supervisor; `None` for an unbound key. `Ok(None)` heals everything.
+/// What a key asks for; `None` for an unbound key. `Ok(None)` heals everything.
 fn request_for(screen: &Screen, key: char) -> Option<Result<Option<Request>, Error>> {
     let node = screen.chosen()?;
     let ids = [node.id].into();
@@ -164,15 +150,11 @@ fn request_for(screen: &Screen, key: char) -> Option<Result<Option<Request>, Err
 }
 
 /// Carries out a request, and returns the commands that do the same.
-async fn carry_out(cluster: &Cluster, request: Option<Request>) -> Result<String, Error> {
-    let requests = match request {
-        Some(request) => vec![request],
-        None => cluster.info().await?.healing(),
+async fn carry_out(cluster: &mut AnyCluster, request: Option<Request>) -> Result<String, Error> {
+    let done = match request {
+        Some(request) => cluster.inject(request.clone()).await.map(|_| Vec::from_iter(request.command()))?,
+        None => cluster.heal().await?,
     };
-    let mut done = Vec::new();
-    for request in requests {
-        done.extend(cluster.dir().command_for(&request));
-        cluster.call(request, |_| {}).await?;
-    }
+    let done: Vec<String> = done.iter().map(|words| cluster.command(words)).collect();
     Ok(if done.is_empty() { "there was nothing to heal".to_owned() } else { done.join("; ") })
 }

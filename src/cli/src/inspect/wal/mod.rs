@@ -53,12 +53,9 @@ Examples:
 /// Data directories.
 #[derive(Debug, Args)]
 pub(crate) struct DirArgs {
-    /// The data directories of nodes [default: those of the chosen cluster]
+    /// The data directories of nodes [default: those of the chosen cluster on this machine]
     #[arg(value_name = "DIR")]
     dirs: Vec<PathBuf>,
-    /// Use the default data directories of this configuration's nodes, if they are on this machine
-    #[arg(long, value_name = "FILE", conflicts_with = "dirs")]
-    config: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -92,7 +89,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: WalCommand) -> CliRe
 }
 
 /// The directories given on the command line, or those of the chosen cluster, if this user may read them.
-fn directories(context: &Context<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
+fn directories(context: &mut Context<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
     let dirs = chosen(context, args)?;
     for dir in &dirs {
         std::fs::read_dir(dir).map_err(|error| cluster::Error::at("cannot read", dir, &error))?;
@@ -100,17 +97,18 @@ fn directories(context: &Context<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>>
     Ok(dirs)
 }
 
-fn chosen(context: &Context<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
+fn chosen(context: &mut Context<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> {
     if !args.dirs.is_empty() {
+        context.select.refuse(&["--config", "--endpoints"], "the directories are named")?;
         if let Some(missing) = args.dirs.iter().find(|dir| !dir.is_dir()) {
             return Err(CliError::usage(format!("{} is not a directory", missing.display())));
         }
         return Ok(args.dirs.clone());
     }
-    if let Some(file) = &args.config {
-        return of_config(context, file);
-    }
-    let dir = context.dir()?;
+    let Some(dir) = context.local_dir()? else {
+        let file = context.config_file()?;
+        return of_config(context, &file);
+    };
     let mut nodes: Vec<(u64, PathBuf)> = std::fs::read_dir(dir.path())
         .map_err(|error| CliError::cannot("list", dir.path(), error))?
         .filter_map(|entry| {
@@ -267,8 +265,7 @@ fn describe(report: &Report) -> String {
 
 fn clean_all(context: &mut Context<'_>, args: &CleanArgs) -> CliResult {
     let dirs = directories(context, &args.dirs)?;
-    let cluster =
-        if args.dirs.dirs.is_empty() && args.dirs.config.is_none() { Some(context.dir()?) } else { None };
+    let cluster = if args.dirs.dirs.is_empty() { context.local_dir()? } else { None };
     if let Some(cluster) = &cluster
         && Lock::holder(&cluster.lock())?.is_some()
     {

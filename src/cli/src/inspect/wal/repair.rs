@@ -15,7 +15,6 @@ use serde_json::json;
 
 use super::render::renderer;
 use crate::cluster::node::default_data_dir;
-use crate::shell::select::SelectArgs;
 use crate::{CliError, CliResult, Context};
 
 /// How many characters of a record are shown. `wal inspect --records` shows all of them.
@@ -32,8 +31,6 @@ pub(crate) struct RepairArgs {
     /// Only print what is damaged and would be lost
     #[arg(long)]
     dry_run: bool,
-    #[command(flatten)]
-    select: SelectArgs,
 }
 
 pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResult {
@@ -52,7 +49,7 @@ pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResu
             CliError::failed("nothing before the damage can be read; nothing was changed").hint(start_empty)
         );
     };
-    let mut cluster = args.select.cluster(context).await?;
+    let mut cluster = context.cluster().await?;
     check_owner(&cluster, &dir, id, &found.identity).await?;
     require_quorum_without(&mut cluster, id).await?;
     let key = signing_key(&mut cluster, id).await?;
@@ -95,20 +92,25 @@ async fn signing_key(cluster: &mut AnyCluster, id: u64) -> CliResult<Option<Publ
     })
 }
 
-fn data_dir(context: &Context<'_>, args: &RepairArgs) -> CliResult<PathBuf> {
-    let dir = match (&args.data_dir, &args.select.config) {
-        (Some(dir), _) => dir.clone(),
-        (None, Some(file)) => default_data_dir(context, &ClusterConfig::load(file)?, args.id)?,
-        (None, None) => context.dir()?.node_dir(args.id),
+fn data_dir(context: &mut Context<'_>, args: &RepairArgs) -> CliResult<PathBuf> {
+    let dir = if let Some(dir) = &args.data_dir {
+        dir.clone()
+    } else if let Some(cluster) = context.local_dir()? {
+        cluster.node_dir(args.id)
+    } else {
+        let config = ClusterConfig::load(&context.config_file()?)?;
+        default_data_dir(context, &config, args.id)?
     };
     std::path::absolute(&dir).map_err(|error| CliError::failed(format!("{}: {error}", dir.display())))
 }
 
 /// How to bring back a node whose log cannot be repaired.
-fn start_empty(context: &Context<'_>, args: &RepairArgs) -> CliResult<String> {
-    let Some(file) = &args.select.config else {
-        let recover = context.dir()?.command(format!("member recover {}", args.id));
-        return Ok(format!("start it empty: {recover}"));
+fn start_empty(context: &mut Context<'_>, args: &RepairArgs) -> CliResult<String> {
+    if let Some(dir) = context.local_dir()? {
+        return Ok(format!("start it empty: {}", dir.command(format!("member recover {}", args.id))));
+    }
+    let Ok(file) = &context.config_file() else {
+        return Ok(format!("start it empty: consensusctl member recover {} --config FILE", args.id));
     };
     if ClusterConfig::load(file)?.entry().signs {
         return Ok(format!(

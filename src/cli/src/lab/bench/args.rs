@@ -14,7 +14,6 @@ use consensusctl_lab::bench::{
 use consensusctl_server::registry;
 use consensusctl_server::registry::Entry;
 
-use crate::security::tls::TlsArgs;
 use crate::{CliError, CliResult};
 
 /// The default number of connections that callers share.
@@ -31,17 +30,12 @@ const MAX_SECONDS: f64 = 3600.0;
 #[command(group = ArgGroup::new("temporary").args(["protocol", "compare"]).multiple(true))]
 pub(crate) struct LoadArgs {
     /// Measure these protocols in turn, on temporary clusters [default: measure a running cluster]
-    #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "bench_endpoints")]
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
     protocol: Vec<String>,
     /// Compare the protocols [default: raft] with other systems: `etcd`, the path of another etcd program, or `echo`, a
     /// server that does no work, which shows the limits of the machine
-    #[arg(long, value_name = "LIST", value_delimiter = ',', conflicts_with = "bench_endpoints")]
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
     compare: Vec<String>,
-    /// Measure the cluster at these addresses, as host:port, separated by commas
-    #[arg(id = "bench_endpoints", long = "endpoints", value_name = "ADDRESS", value_delimiter = ',')]
-    endpoints: Vec<String>,
-    #[command(flatten)]
-    tls: TlsArgs,
     /// The number of concurrent callers; several numbers are measured one after another
     #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "64", value_parser = callers)]
     concurrency: Vec<usize>,
@@ -81,7 +75,7 @@ pub(crate) struct LoadArgs {
     #[arg(long, requires = "temporary")]
     in_process: bool,
     /// Also count the system calls of the nodes, which slows them down a little. Needs `perf`, and usually root
-    #[arg(long, conflicts_with = "bench_endpoints")]
+    #[arg(long)]
     syscalls: bool,
     /// Also draw the results as an SVG file
     #[arg(long, value_name = "FILE")]
@@ -118,7 +112,6 @@ fn of_temporary(arg: Arg) -> Arg {
         "protocol" => arg.help("Measure these protocols in turn, on temporary clusters [default: raft]"),
         "rounds" => arg.help("How many times to run all measurements [default: 3]"),
         "compare" => arg.help("Compare the protocols with `etcd`, or with the etcd program at a path"),
-        "bench_endpoints" | "cacert" | "cert" => arg.hide(true),
         "nodes" | "fault" | "in_process" => arg.requires(Resettable::Reset),
         _ => arg,
     }
@@ -153,9 +146,7 @@ pub(super) struct Settings {
 pub(super) enum Clusters {
     /// Temporary clusters.
     Temporary(TemporaryClusters),
-    /// The nodes at these addresses.
-    Endpoints(Vec<String>, TlsArgs),
-    /// The cluster that is running on this machine.
+    /// The chosen cluster.
     Running,
 }
 
@@ -256,11 +247,6 @@ impl LoadArgs {
     pub(super) fn validate(mut self, operation: Operation) -> CliResult<Settings> {
         if matches!(operation, Operation::Growth | Operation::Kubernetes) {
             let name = operation.name();
-            if !self.endpoints.is_empty() {
-                return Err(CliError::usage(format!(
-                    "--endpoints: {name} compacts the history, so it runs only on temporary clusters"
-                )));
-            }
             if self.compare.iter().any(|other| other == "echo") {
                 return Err(CliError::usage(format!(
                     "--compare echo: {name} needs a system that stores keys"
@@ -269,9 +255,6 @@ impl LoadArgs {
             if self.protocol.is_empty() {
                 self.protocol.push(registry::default_protocol().name.to_owned());
             }
-        }
-        if self.tls.is_given() && self.endpoints.is_empty() {
-            return Err(CliError::usage("--cert and --cacert do not apply to a local or temporary cluster"));
         }
         if let Some(dir) = self.plot.as_deref().and_then(Path::parent)
             && !dir.as_os_str().is_empty()
@@ -316,11 +299,7 @@ impl LoadArgs {
 
     fn target(self, load: &Load) -> CliResult<Clusters> {
         if !self.is_comparison() {
-            return Ok(if self.endpoints.is_empty() {
-                Clusters::Running
-            } else {
-                Clusters::Endpoints(self.endpoints, self.tls)
-            });
+            return Ok(Clusters::Running);
         }
         let protocols = protocols(&self.protocol)?;
         let others = distinct(self.compare).into_iter().map(other).collect::<CliResult<Vec<_>>>()?;

@@ -19,6 +19,8 @@ use print::BenchResults;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::kv::connect::ConnectArgs;
+use crate::shell::select::Selection;
 use crate::{CliError, CliResult, Context, Interrupt};
 
 const EXAMPLES: &str = "\
@@ -137,13 +139,9 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> Cli
             load.validate(Operation::Kubernetes)?.with_watchers(watchers)?
         }
     };
-    if context.name.is_some() && !matches!(settings.target, Clusters::Running) {
-        return Err(CliError::usage(
-            "--cluster chooses a running cluster, and cannot be combined with --protocol, --compare or --endpoints, \
-             or with a benchmark that compacts the history",
-        ));
-    }
     if let Clusters::Temporary(clusters) = &mut settings.target {
+        let options = ["--cluster", "--config", "--endpoints", "--cacert", "--cert"];
+        context.select.refuse(&options, "this benchmark runs on temporary clusters")?;
         clusters.systems.retain(|system| {
             let is_installed = system.is_installed();
             if !is_installed {
@@ -170,9 +168,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> Cli
         Clusters::Temporary(clusters) => {
             measure_temporary(context, &settings, clusters, interrupt.subscribe(), &mut measured).await
         }
-        Clusters::Endpoints(..) | Clusters::Running => {
-            measure_running(context, &settings, interrupt.subscribe(), &mut measured).await
-        }
+        Clusters::Running => measure_running(context, &settings, interrupt.subscribe(), &mut measured).await,
     };
     let results = BenchResults::of(&settings, &measured, interrupt.received());
     if !measured.is_empty() {
@@ -262,13 +258,34 @@ fn note(context: &mut Context<'_>, load: &Load, one: &Measurement) {
 }
 
 /// The target of the load, and the number of nodes in the cluster as far as it is known.
-async fn target(context: &Context<'_>, settings: &Settings) -> CliResult<(BenchTarget, usize)> {
-    if let Clusters::Endpoints(endpoints, tls) = &settings.target {
-        let connector = Connector::to_any_node(endpoints.clone(), tls.access()?);
-        let target = BenchTarget { endpoints: endpoints.clone(), connector, processes: BTreeSet::new() };
-        return Ok((target, endpoints.len()));
-    }
-    let cluster = context.cluster().await.map_err(|error| {
+async fn target(context: &mut Context<'_>, settings: &Settings) -> CliResult<(BenchTarget, usize)> {
+    let (endpoints, connector) = match context.selection()? {
+        Selection::Local(_) => return local_target(context).await,
+        _ if settings.load.system_calls => return Err(CliError::usage("--syscalls needs a supervisor")),
+        Selection::Endpoints(endpoints) => {
+            (endpoints.clone(), Connector::to_any_node(endpoints, context.select.access()?))
+        }
+        Selection::File(_) => {
+            let mut nodes = context.cluster().await?.status(false).await?.nodes;
+            // Only the operator learns which nodes run.
+            if nodes.iter().any(|node| node.reachable) {
+                nodes.retain(|node| node.reachable);
+            }
+            (
+                nodes.into_iter().map(|node| node.address).collect(),
+                ConnectArgs::default().connector(context).await?,
+            )
+        }
+    };
+    let nodes = endpoints.len().max(connector.addresses().len());
+    Ok((BenchTarget { endpoints, connector, processes: BTreeSet::new() }, nodes))
+}
+
+async fn local_target(context: &mut Context<'_>) -> CliResult<(BenchTarget, usize)> {
+    context
+        .select
+        .refuse(&["--cacert", "--cert"], "a cluster on this machine is measured as its operator")?;
+    let cluster = context.supervised().await.map_err(|error| {
         let compare =
             "or compare protocols on temporary clusters: consensusctl bench put --protocol raft,pbft";
         let hint =

@@ -92,12 +92,14 @@ fn missing_convergence(status: &ClusterStatus) -> Option<String> {
     differs.map(|node| format!("digests differ: node {}'s from {whose}", node.id))
 }
 
-/// Polls until all of `conditions` hold. If they do not within `limit`, the inner error says what is missing.
+/// Polls until all of `conditions` hold. If they do not within `limit`, the error says what is missing, and
+/// its hint names the command `look`.
 pub(crate) async fn until(
     conditions: &[Condition],
     limit: Duration,
+    look: &str,
     mut ask: impl AsyncFnMut(bool) -> Result<ClusterStatus>,
-) -> Result<Result<ClusterStatus>> {
+) -> Result<ClusterStatus> {
     let with_digest = conditions.iter().any(|c| matches!(c, Condition::Converged | Condition::Healthy));
     let mut missing = "its nodes have not answered".to_owned();
     let held = async {
@@ -112,8 +114,9 @@ pub(crate) async fn until(
         }
     };
     if let Ok(held) = tokio::time::timeout(limit, held).await {
-        return held.map(Ok);
+        return held;
     }
     let limit = humantime::format_duration(limit);
-    Ok(Err(Error::failed(format!("timed out after {limit}: {missing}"))))
+    Err(Error::failed(format!("timed out after {limit}: {missing}"))
+        .hint(format!("wait longer with --timeout, or show details with: {look}")))
 }

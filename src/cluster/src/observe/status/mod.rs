@@ -26,7 +26,7 @@ pub mod samples;
 mod types;
 mod warnings;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub use condition::Condition;
@@ -36,6 +36,7 @@ use consensusctl_coordination::vouched;
 use consensusctl_core::text::counted;
 use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::{ConfigurationReport, NodeStatus};
+use tokio::time::Instant;
 pub(crate) use types::ConvictedNode;
 use types::NOT_A_MEMBER;
 pub use types::{ClusterStatus, ObservedNode, SuspectedNode};
@@ -51,18 +52,29 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a node may take to report its status. This is ample, as a node needs neither its disk nor its peers for
 /// that.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+/// The same for a node that may be far away. A connection takes four round trips.
+const REMOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Collects the status of nodes. Reuses its connections, so that repeated calls are cheap.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct StatusCollector {
     access: Access,
     clients: BTreeMap<String, ControlClient>,
+    timeout: Duration,
+    /// The addresses that did not answer last time. They get only [`ANSWER_TIMEOUT`], so that they do not hold up
+    /// every status.
+    silent: BTreeSet<String>,
 }
 
 impl StatusCollector {
-    /// A collector that connects like this.
+    /// A collector for nodes on this machine, which connects like this.
     pub fn new(access: Access) -> Self {
-        Self { access, clients: BTreeMap::new() }
+        Self { access, clients: BTreeMap::new(), timeout: ANSWER_TIMEOUT, silent: BTreeSet::new() }
+    }
+
+    /// The same for nodes anywhere.
+    pub(crate) fn remote(access: Access) -> Self {
+        Self { timeout: REMOTE_TIMEOUT, ..Self::new(access) }
     }
 
     /// How it connects.
@@ -72,14 +84,27 @@ impl StatusCollector {
 
     /// Asks all nodes that may be running, in parallel. A node that does not answer in time counts as unreachable.
     pub async fn collect(&mut self, info: &Roster, with_digest: bool) -> ClusterStatus {
+        let answers = self.ask_all(info, with_digest).await;
+        self.conclude(info, answers, with_digest).await
+    }
+
+    pub(crate) async fn ask_all(&mut self, info: &Roster, with_digest: bool) -> StatusReplies {
         let running = |node: &&NodeInfo| node.state.may_answer();
         let answers = self.ask(info.nodes.iter().filter(running), with_digest).await;
-        let mut answers: StatusReplies =
-            answers.into_iter().map(|(id, answer)| (id, info.recognize(id, answer))).collect();
-        let goal = committed(info, &answers);
+        answers.into_iter().map(|(id, answer)| (id, info.recognize(id, answer))).collect()
+    }
+
+    /// Gives nodes that are behind a moment to catch up, and assesses the answers.
+    pub(crate) async fn conclude(
+        &mut self,
+        info: &Roster,
+        mut answers: StatusReplies,
+        with_digest: bool,
+    ) -> ClusterStatus {
+        let (goal, limit) = (committed(info, &answers), Instant::now() + REMOTE_TIMEOUT);
         let mut late = lagging(info, &answers, goal);
         for _ in 0..HEALTHY_LAG.as_millis() / RETRY_INTERVAL.as_millis() {
-            if late.is_empty() {
+            if late.is_empty() || Instant::now() > limit {
                 break;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -97,22 +122,28 @@ impl StatusCollector {
             if let Some(client) = self.client(&node.address) {
                 let asking =
                     async move { client.status(!with_digest).await.map_err(ClientError::of_one_node) };
-                asked.push((node.id, tokio::spawn(asking)));
+                asked.push((node, tokio::spawn(asking)));
             }
         }
         let mut answers = StatusReplies::new();
-        for (id, answer) in asked {
-            answers.insert(id, answer.await.unwrap_or_else(|error| Err(error.to_string())));
+        for (node, answer) in asked {
+            let answer = answer.await.unwrap_or_else(|error| Err(error.to_string()));
+            if answer.is_ok() {
+                self.silent.remove(&node.address);
+            } else {
+                self.silent.insert(node.address.clone());
+            }
+            answers.insert(node.id, answer);
         }
         answers
     }
 
-    fn client(&mut self, address: &str) -> Option<ControlClient> {
+    pub(crate) fn client(&mut self, address: &str) -> Option<ControlClient> {
         if !self.clients.contains_key(address) {
-            let client = self.access.control_client(address).ok()?.with_timeout(ANSWER_TIMEOUT);
-            self.clients.insert(address.to_owned(), client);
+            self.clients.insert(address.to_owned(), self.access.control_client(address).ok()?);
         }
-        self.clients.get(address).cloned()
+        let timeout = if self.silent.contains(address) { ANSWER_TIMEOUT } else { self.timeout };
+        Some(self.clients.get(address)?.clone().with_timeout(timeout))
     }
 }
 

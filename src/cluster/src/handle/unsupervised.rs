@@ -1,0 +1,328 @@
+//! [`UnsupervisedCluster`]: a cluster of which only the nodes can be asked.
+//!
+//! A supervisor knows its nodes and their faults. Without one, the nodes are the record: the configuration file only says
+//! where to begin, each status follows the members that they report, and injected faults are read back from them. So
+//! commands on different machines see the same cluster, and a fault ends when its node exits.
+//!
+//! Under BFT, members count only if f + 1 nodes report the same configuration, and a partition only if f + 1 nodes accept
+//! faults. Other faults are taken from the node that applies them, so a Byzantine node can make up only its own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use consensusctl_core::{Attack, NodeId};
+use consensusctl_telemetry::{ConfigurationReport, NodeStatus};
+use futures_util::future::join_all;
+
+use crate::config::ClusterConfig;
+use crate::faults::attack::only_crashes;
+use crate::faults::links::{self, rules_of};
+use crate::{
+    Access, ClusterStatus, DiskFault, Error, ErrorKind, LinkFault, NodeInfo, ObservedNode, Partition,
+    Request, Result, Roster, StatusCollector, node_list,
+};
+
+/// How long a node may take to apply a fault.
+const INJECT: Duration = Duration::from_secs(5);
+
+/// A cluster whose nodes were started without a supervisor, for example on several hosts.
+#[derive(Clone, Debug)]
+pub struct UnsupervisedCluster {
+    /// The nodes in its file, or those that were found through its endpoints.
+    pub(super) listed: Roster,
+    /// Its configuration file, if it was found by one.
+    pub(super) file: Option<PathBuf>,
+    /// The command-line options that select it.
+    pub(super) options: Vec<String>,
+    pub(super) collector: StatusCollector,
+    /// The newest members that its nodes have reported.
+    members: ConfigurationReport,
+    partition: Partition,
+    /// Of the nodes in laboratory mode that answered last time.
+    faults: BTreeMap<u64, NodeFaults>,
+    silent: BTreeSet<u64>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct NodeFaults {
+    blocked: Vec<u64>,
+    links: Vec<LinkFault>,
+    disk: DiskFault,
+    attack: Option<Attack>,
+}
+
+/// The error for a command that starts, stops or signals processes, in a cluster without a supervisor.
+pub fn needs_supervisor() -> Error {
+    Error::usage("this needs a supervisor, and the chosen cluster has none on this machine").hint(
+        "start, stop and signal its nodes on their hosts, for example with `systemctl`; choose a cluster of `cluster up` \
+         with --cluster NAME",
+    )
+}
+
+impl UnsupervisedCluster {
+    pub(super) fn new(listed: Roster, access: Access, file: Option<PathBuf>) -> Self {
+        let (options, members, partition, faults, silent) = Default::default();
+        Self {
+            listed,
+            file,
+            options,
+            collector: StatusCollector::remote(access),
+            members,
+            partition,
+            faults,
+            silent,
+        }
+    }
+
+    /// The nodes whose faults are unknown, because they did not answer last time.
+    pub fn silent(&self) -> &BTreeSet<u64> {
+        &self.silent
+    }
+
+    /// The current members, and the listed nodes that may still become members. A listed address is preferred, because
+    /// the members may use others among themselves.
+    pub(super) fn roster(&self) -> Roster {
+        let members = self.members.members.iter().map(|member| (member.id, &member.address));
+        let listed = self.listed.nodes.iter().map(|node| (node.id, &node.address));
+        let addresses: BTreeMap<u64, &String> =
+            members.chain(listed).filter(|(id, _)| !self.members.removed.contains(id)).collect();
+        let node = |(id, address): (u64, &String)| {
+            let NodeFaults { disk, attack, .. } = self.faults.get(&id).cloned().unwrap_or_default();
+            NodeInfo { id, address: address.clone(), disk, attack, ..NodeInfo::default() }
+        };
+        Roster {
+            nodes: addresses.into_iter().map(node).collect(),
+            partition: self.partition.clone(),
+            links: self.faults.values().flat_map(|faults| faults.links.clone()).collect(),
+            ..self.listed.clone()
+        }
+    }
+
+    pub(super) async fn status(&mut self, with_digest: bool) -> ClusterStatus {
+        let asked = self.roster();
+        let mut answers = self.collector.ask_all(&asked, with_digest).await;
+        self.follow_members(&answers.values().flatten().collect::<Vec<_>>());
+        let mut new = self.roster();
+        answers.retain(|id, _| new.nodes.iter().any(|node| node.id == *id));
+        new.nodes.retain(|node| !answers.contains_key(&node.id));
+        answers.extend(self.collector.ask_all(&new, with_digest).await);
+        self.read_faults(&answers.values().flatten().collect::<Vec<_>>()).await;
+        let mut status = self.collector.conclude(&self.roster(), answers, with_digest).await;
+        status.warnings.extend(self.outdated_file(&status));
+        status
+    }
+
+    /// A status to which at least one node has contributed.
+    pub(super) async fn reach(&mut self) -> Result<ClusterStatus> {
+        let status = self.status(false).await;
+        if status.nodes.iter().any(|node| node.reachable) {
+            return Ok(status);
+        }
+        Err(Error::unreachable(status.why.join("; ")))
+    }
+
+    fn adversaries(&self) -> usize {
+        let nodes = self.listed.nodes.len().max(self.members.voters().count());
+        crate::rpc::entry_of(&self.listed.protocol).adversaries(nodes)
+    }
+
+    fn follow_members(&mut self, reports: &[&NodeStatus]) {
+        let all = reports.iter().map(|report| &report.configuration).filter(|it| !it.members.is_empty());
+        let vouched =
+            all.clone().filter(|one| all.clone().filter(|it| it == one).count() > self.adversaries());
+        let Some(newest) = vouched.max_by_key(|members| members.index) else { return };
+        if newest.index >= self.members.index {
+            self.members = newest.clone();
+        }
+    }
+
+    async fn read_faults(&mut self, reports: &[&NodeStatus]) {
+        let roster = self.roster();
+        let (ids, mut asked) = (roster.ids(), Vec::new());
+        for node in &roster.nodes {
+            if let Some(report) = reports.iter().find(|report| report.id == node.id && report.laboratory)
+                && let Some(client) = self.collector.client(&node.address)
+            {
+                asked.push(async move { (*report, client.faults().await) });
+            }
+        }
+        self.faults.clear();
+        for (NodeStatus { id, blocked, attack, .. }, answer) in join_all(asked).await {
+            let Ok((rules, disk)) = answer else { continue };
+            let links = rules.into_iter().map(|rule| LinkFault::of_rule(*id, rule, &ids)).collect();
+            let faults =
+                NodeFaults { blocked: blocked.clone(), links, disk: disk.into(), attack: attack.clone() };
+            self.faults.insert(*id, faults);
+        }
+        let known = reports.iter().filter(|it| !it.laboratory || self.faults.contains_key(&it.id));
+        self.silent = &ids - &known.map(|report| report.id).collect();
+        let is_credible = self.faults.len() > self.adversaries();
+        self.partition = Partition::of_blocked(&ids, |id, peer| {
+            is_credible && self.faults.get(&id).is_some_and(|faults| faults.blocked.contains(&peer))
+        });
+    }
+
+    /// A warning if the file disagrees with the members.
+    fn outdated_file(&mut self, status: &ClusterStatus) -> Option<String> {
+        let file = self.file.as_ref().filter(|_| !self.differences(status).is_empty())?;
+        // Another command may have updated it.
+        if let Ok(config) = ClusterConfig::load(file)
+            && Some(config.cluster_id) == self.listed.cluster_id
+        {
+            self.listed = (&config).into();
+        }
+        let differences = self.differences(status);
+        (!differences.is_empty())
+            .then(|| format!("{} disagrees with the cluster: {}", file.display(), differences.join("; ")))
+    }
+
+    fn differences(&self, status: &ClusterStatus) -> Vec<String> {
+        let mut differences = Vec::new();
+        for member in &self.members.members {
+            let (id, address) = (member.id, &member.address);
+            match self.listed.nodes.iter().find(|node| node.id == id) {
+                None => differences.push(format!("it lacks node {id} at {address}")),
+                Some(node) if node.address != *address && status.node(id).is_some_and(|it| !it.reachable) => {
+                    differences.push(format!("node {id} is at {address}"));
+                }
+                Some(_) => {}
+            }
+        }
+        let removed = &self.listed.ids() & &self.members.removed;
+        differences.extend(removed.iter().map(|id| format!("node {id} was removed")));
+        differences
+    }
+
+    pub(super) async fn inject(&mut self, request: Request) -> Result<Roster> {
+        let status = self.reach().await?;
+        let mut wanted = self.roster();
+        let ids = self.plan(request, &status, &mut wanted)?;
+        // All or nothing, as far as that can be known in advance.
+        let refusing = |node: &ObservedNode| node.report.as_ref().is_some_and(|report| !report.laboratory);
+        let refusing: Vec<_> = ids.iter().filter(|id| status.node(**id).is_some_and(refusing)).collect();
+        if !refusing.is_empty() {
+            return Err(Error::failed(format!(
+                "faults are not allowed on {}; nothing was changed",
+                node_list(refusing)
+            ))
+            .hint("only nodes that were started with `node --laboratory` accept them"));
+        }
+        let silent: Vec<_> = ids.iter().filter(|id| !self.faults.contains_key(id)).collect();
+        if !silent.is_empty() {
+            return Err(Error::unreachable(format!(
+                "no answer from {}; nothing was changed",
+                node_list(silent)
+            ))
+            .hint("without a supervisor, only running nodes have faults"));
+        }
+        let mut handed = Vec::new();
+        for node in wanted.nodes.iter().filter(|node| ids.contains(&node.id)) {
+            handed.push(hand_faults(self.collector.access(), &wanted, node));
+        }
+        let failed: Vec<String> =
+            join_all(handed).await.into_iter().filter_map(Result::err).map(|it| it.message).collect();
+        if failed.is_empty() {
+            return Ok(wanted);
+        }
+        let kind = if failed.len() < ids.len() { ErrorKind::Partial } else { ErrorKind::Failed };
+        Err(Error { kind, ..Error::failed(failed.join("; ")) })
+    }
+
+    /// Applies a request to `roster`, and returns the nodes that must carry it out.
+    fn plan(&self, request: Request, status: &ClusterStatus, roster: &mut Roster) -> Result<BTreeSet<u64>> {
+        let (entry, all) = (status.entry(), roster.ids());
+        // Nodes that are down or refuse faults have none to remove.
+        let accepting: BTreeSet<u64> = self.faults.keys().copied().collect();
+        Ok(match request {
+            Request::Partition(partition) => {
+                // One end suffices to cut a link.
+                let running = status.nodes.iter().filter(|node| node.reachable).map(|node| node.id);
+                roster.partition = partition;
+                if roster.partition.is_healed() { accepting } else { running.collect() }
+            }
+            Request::Link(fault) => {
+                fault.check(entry, &all)?;
+                for &id in &fault.from {
+                    for rule in fault.rules(id) {
+                        links::add(&mut roster.links, LinkFault::of_rule(id, rule, &all));
+                    }
+                }
+                fault.from
+            }
+            Request::HealLinks => {
+                roster.links.clear();
+                accepting
+            }
+            Request::Disk { ids, fault } => {
+                for node in roster.nodes.iter_mut().filter(|node| ids.contains(&node.id)) {
+                    node.disk = fault;
+                }
+                if fault == DiskFault::Ok { &ids & &accepting } else { ids }
+            }
+            Request::SetAttack { .. } if entry.attacks.is_empty() => return Err(only_crashes(entry)),
+            Request::SetAttack { ids, attack } => {
+                let cluster_id = roster.cluster_id.unwrap_or_default();
+                for node in roster.nodes.iter_mut().filter(|node| ids.contains(&node.id)) {
+                    node.attack =
+                        attack.as_ref().map(|it| it.for_node(entry, cluster_id, node.id)).transpose()?;
+                }
+                if attack.is_none() { &ids & &accepting } else { ids }
+            }
+            Request::Info
+            | Request::Page { .. }
+            | Request::Kill { .. }
+            | Request::Pause { .. }
+            | Request::Resume { .. }
+            | Request::Restart { .. }
+            | Request::Upgrade { .. }
+            | Request::AddNodes { .. }
+            | Request::RemoveNodes { .. }
+            | Request::Recover { .. }
+            | Request::Down => return Err(needs_supervisor()),
+        })
+    }
+}
+
+/// Gives a node the faults that it has in `roster`. The disk comes last, because a failing one stops the node.
+pub(crate) async fn hand_faults(access: &Access, roster: &Roster, node: &NodeInfo) -> Result<()> {
+    let hand = async {
+        let client = access.control_client(&node.address)?.with_timeout(INJECT);
+        let blocked: Vec<NodeId> = roster.partition.blocked(node.id).into_iter().map(NodeId).collect();
+        client.set_partition(&blocked).await?;
+        client.set_link_faults(&rules_of(&roster.links, node.id)).await?;
+        client.set_misbehaviour(node.attack.as_ref()).await?;
+        client.set_disk_fault(node.disk.into()).await
+    };
+    hand.await.map_err(|error| Error::failed(format!("cannot apply the faults to node {}: {error}", node.id)))
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_protocols::pbft;
+    use consensusctl_telemetry::MemberReport;
+
+    use super::*;
+
+    #[test]
+    fn members_are_followed_forwards_and_only_if_an_honest_node_reports_them() {
+        let listed = (&ClusterConfig::defaults(pbft())).into();
+        let mut cluster = UnsupervisedCluster::new(listed, Access::default(), None);
+        let report = |index, ids: [u64; 4], removed: &[u64]| {
+            let members = ids.map(|id| MemberReport { id, ..MemberReport::default() }).into();
+            let removed = removed.iter().copied().collect();
+            let configuration =
+                ConfigurationReport { index, members, removed, ..ConfigurationReport::default() };
+            NodeStatus { configuration, ..NodeStatus::default() }
+        };
+        let (old, new) = (report(0, [1, 2, 3, 4], &[]), report(9, [1, 2, 3, 5], &[4]));
+        let forged = report(7, [3, 6, 7, 8], &[1, 2]);
+        let mut after = |reports: &[&NodeStatus]| {
+            cluster.follow_members(reports);
+            Vec::from_iter(cluster.roster().ids())
+        };
+        assert_eq!(after(&[&old, &old, &forged, &new]), [1, 2, 3, 4]);
+        assert_eq!(after(&[&old, &new, &forged, &new]), [1, 2, 3, 5]);
+        assert_eq!(after(&[&old, &old]), [1, 2, 3, 5]);
+    }
+}
