@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::Args;
 use consensusctl_cluster as cluster;
-use consensusctl_cluster::config::{ClusterConfig, Draft, is_valid_name};
+use consensusctl_cluster::config::{ClusterConfig, Draft, MemberConfig, is_valid_name};
 use consensusctl_cluster::{
-    CA_KEY, CertificateTerms, KEYS, Rotation, certificate_file, hand_out_certificates,
+    Access, AnyCluster, CA_KEY, CertificateTerms, KEYS, Rotation, certificate_file, hand_out_certificates,
 };
 use consensusctl_core::text::counted;
 use serde_json::json;
@@ -64,6 +64,26 @@ impl IssueArgs {
         Ok((Draft::load(&file, None)?.into_new(), file))
     }
 
+    /// The same with the members that the nodes report. One that a rotation left out would be cut off.
+    async fn load_live(&self, context: &mut Context<'_>) -> CliResult<(ClusterConfig, PathBuf)> {
+        let (mut config, file) = self.load(context)?;
+        // Without usable certificates, no node can be asked, and new ones are needed all the more.
+        let access = Access::of(&config, dir_of(&file)).unwrap_or_default();
+        let nodes = AnyCluster::of(&config, &file, access).status(false).await?.nodes;
+        if nodes.iter().all(|node| !node.reachable) {
+            context.out.warn(&format!("no node answers, so {} must list all members", file.display()));
+        }
+        for node in nodes.iter().filter(|node| config.member(node.id).is_none()) {
+            context.out.warn(&format!(
+                "{} lacks node {}, which gets a certificate, too",
+                file.display(),
+                node.id
+            ));
+        }
+        config.members = nodes.into_iter().map(|node| MemberConfig::new(node.id, node.address)).collect();
+        Ok((config, file))
+    }
+
     fn terms(&self, keeps_hosts: bool) -> CertificateTerms {
         CertificateTerms { hosts: self.host.clone(), keeps_hosts, validity: self.valid_for }
     }
@@ -105,7 +125,7 @@ pub(crate) fn certify(context: &mut Context<'_>, CertifyArgs { issue, client }: 
 }
 
 pub(crate) async fn renew(context: &mut Context<'_>, args: &IssueArgs) -> CliResult {
-    let (config, file) = args.load(context)?;
+    let (config, file) = args.load_live(context).await?;
     let (dir, keys) = (dir_of(&file), dir_of(&file).join(KEYS));
     if !keys.join(CA_KEY).exists() {
         return Err(CliError::usage(format!("there is no {}", keys.join(CA_KEY).display()))
@@ -138,7 +158,7 @@ pub(crate) async fn rotate(
     context: &mut Context<'_>,
     RotateArgs { issue, offline }: &RotateArgs,
 ) -> CliResult {
-    let (config, file) = issue.load(context)?;
+    let (config, file) = issue.load_live(context).await?;
     let (dir, terms) = (dir_of(&file), issue.terms(true));
     let hand_out = async |hint: &str| {
         all_handed_out(&hand_out_certificates(&config, dir).await?, &config, dir)

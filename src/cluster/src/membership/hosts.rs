@@ -74,7 +74,8 @@ impl AnyCluster {
             let mut member =
                 MemberConfig { address, ..known.clone().unwrap_or_else(|| MemberConfig::new(id.0, "")) };
             if known.as_ref() != Some(&member) {
-                certify_node(&dir, &member, &CertificateTerms::default())?;
+                let models = if known.is_some() { known.as_slice() } else { &before };
+                certify_node(&dir, &member, &CertificateTerms::like(models, &dir))?;
             }
             if config.entry().signs && member.public_key.is_none() {
                 let file = keys::file_of(&config, &dir, id.0);

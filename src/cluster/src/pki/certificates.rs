@@ -15,6 +15,7 @@
 //! `up` issues all certificates anew, so they always fit the configuration. For clusters that span several hosts,
 //! `cluster new` and `keys certify` do this.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -54,6 +55,19 @@ pub struct CertificateTerms {
     pub validity: Option<Duration>,
 }
 
+impl CertificateTerms {
+    /// Terms with the further hosts that the certificates of these members have in common, such as a load balancer.
+    pub(crate) fn like<'a>(members: impl IntoIterator<Item = &'a MemberConfig>, dir: &Path) -> Self {
+        let further = |member: &MemberConfig| {
+            let mut hosts = issued(&certificate_file(dir, member.id))?.hosts;
+            hosts.retain(|host| host != member.host().trim_matches(['[', ']']));
+            Some(BTreeSet::from_iter(hosts))
+        };
+        let common = members.into_iter().filter_map(further).reduce(|one, other| &one & &other);
+        Self { hosts: common.into_iter().flatten().collect(), ..Self::default() }
+    }
+}
+
 /// The file with the certificate of a node. `dir` is the directory of the cluster's configuration.
 pub fn certificate_file(dir: &Path, id: u64) -> PathBuf {
     dir.join(KEYS).join(format!("node-{id}.pem"))
@@ -80,7 +94,12 @@ pub fn certify(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> 
     replace(&ca_file(dir), ca.trusted())?;
     let issued = ca.issue_to_operator().map_err(|error| cannot_issue(&error))?;
     replace(&operator_file(dir), &issued)?;
-    config.members.iter().try_for_each(|member| certify_node(dir, member, terms))
+    // A member that was added elsewhere has no last certificate here.
+    let mut terms = terms.clone();
+    if terms.keeps_hosts {
+        terms.hosts.extend(CertificateTerms::like(&config.members, dir).hosts);
+    }
+    config.members.iter().try_for_each(|member| certify_node(dir, member, &terms))
 }
 
 /// Issues a new certificate for one member; see [`certify`].

@@ -52,9 +52,8 @@ impl Supervisor {
         let started: BTreeSet<u64> = new.iter().map(|member| member.id).collect();
         check_free(&new).map_err(|error| error.hint("choose another address: member add ID=HOST:PORT"))?;
         if !new.is_empty() {
-            new.iter().try_for_each(|member| {
-                certify_node(self.setup.dir.path(), member, &CertificateTerms::default())
-            })?;
+            let terms = CertificateTerms::like(&config.members, self.setup.dir.path());
+            new.iter().try_for_each(|member| certify_node(self.setup.dir.path(), member, &terms))?;
             config.members.extend(new);
             config.members.sort_by_key(|member| member.id);
             if config.entry().signs {
