@@ -86,7 +86,7 @@ pub use log::segment::FORMAT;
 pub use log::{Counters, Wal};
 pub use options::WalOptions;
 pub use snapshot::{SnapshotReader, SnapshotWriter, Snapshots};
-pub use tools::clean::{DataDirContents, DataDirFile, clean, in_use, list_data_dir};
+pub use tools::clean::{DataDirContents, DataDirFile, clean, holds_data, in_use, list_data_dir};
 pub use tools::inspect::{
     BatchReport, BatchState, Entry, Inspection, RecordReport, Render, SegmentReport, inspect,
 };

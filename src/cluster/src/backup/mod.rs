@@ -10,7 +10,9 @@ use consensusctl_core::{BootstrapMember, Index, Keys, NodeId};
 use consensusctl_engine::{Backup, BackupError, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::Store;
 use consensusctl_server::registry;
-use consensusctl_wal::{RealDisk, WalOptions, is_partly_restored, restore_into};
+use consensusctl_wal::{
+    RealDisk, WalError, WalOptions, holds_data, is_partly_restored, list_data_dir, restore_into,
+};
 
 use crate::config::ClusterConfig;
 use crate::observe::evidence_file::trusted_cluster;
@@ -44,8 +46,9 @@ pub struct RestoreTarget {
 /// the start, so the cluster never tolerates fewer faults than the operator asked for. Each needs the same backup.
 pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -> Result<()> {
     for RestoreTarget { data_dir, .. } in targets {
-        let is_empty = !data_dir.read_dir().is_ok_and(|mut entries| entries.next().is_some());
-        if !is_empty && !is_partly_restored(&RealDisk, data_dir)? {
+        let is_foreign =
+            matches!(list_data_dir(&RealDisk, data_dir), Err(WalError::NotADataDirectory { .. }));
+        if (is_foreign || holds_data(&RealDisk, data_dir)) && !is_partly_restored(&RealDisk, data_dir)? {
             return Err(Error::usage(format!("{} is not empty; nothing was restored", data_dir.display())));
         }
     }

@@ -18,6 +18,12 @@ const OTHERS: u32 = 0o077;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
+/// Whether a file system or a file manager may have made an entry, such as `.nfs0001` or `.DS_Store`. No node makes such
+/// names. They are never listed, so they are in nobody's way, and nothing reads, changes or removes them.
+fn is_of_the_system(name: &str) -> bool {
+    name.starts_with('.') || name == "lost+found"
+}
+
 impl Disk for RealDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
@@ -40,6 +46,7 @@ impl Disk for RealDisk {
         let mut names = fs::read_dir(dir)?
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
             .collect::<io::Result<Vec<_>>>()?;
+        names.retain(|name| !is_of_the_system(name));
         names.sort_unstable();
         Ok(names)
     }

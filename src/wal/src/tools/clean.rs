@@ -1,6 +1,6 @@
 //! Removing a data directory that is not in use.
 
-use std::io;
+use std::io::ErrorKind::{DirectoryNotEmpty, NotFound, PermissionDenied, ReadOnlyFilesystem, ResourceBusy};
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
@@ -47,6 +47,16 @@ pub fn in_use(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
     }
 }
 
+/// Whether a directory has any file of a node, apart from the lock. One that cannot be read may have.
+pub fn holds_data(disk: &dyn Disk, dir: &Path) -> bool {
+    let has = |dir: &Path, is: fn(&str) -> bool| match disk.list(dir) {
+        Ok(names) => names.iter().any(|name| is(name)),
+        Err(error) => error.kind() != NotFound,
+    };
+    has(dir, |name| is_known(name) && ![LOCK, LOG, SNAPSHOTS].contains(&name))
+        || [LOG, SNAPSHOTS].iter().any(|part| has(&dir.join(part), is_data))
+}
+
 /// Lists the files that [`clean`] would remove. Returns an error if the directory contains anything that no node puts
 /// there, or if it is a symbolic link or contains one.
 pub fn list_data_dir(disk: &dyn Disk, dir: &Path) -> Result<DataDirContents, WalError> {
@@ -83,7 +93,16 @@ pub fn clean(disk: &dyn Disk, dir: &Path) -> Result<DataDirContents, WalError> {
     }
     for part in [dir.join(LOG), dir.join(SNAPSHOTS), dir.to_owned()] {
         match disk.remove_dir(&part) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) if error.kind() == NotFound => {}
+            // It has entries of the system, or is a mount point.
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    DirectoryNotEmpty | ResourceBusy | PermissionDenied | ReadOnlyFilesystem
+                ) =>
+            {
+                disk.sync_dir(&part).map_err(cannot("sync", &part))?;
+            }
             removed => removed.map_err(cannot("remove", &part))?,
         }
     }

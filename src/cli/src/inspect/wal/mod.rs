@@ -9,8 +9,8 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_core::Lsn;
 use consensusctl_core::text::{counted, shell_path};
 use consensusctl_wal::{
-    BatchState, DataDirContents, Entry, Inspection, RealDisk, Report, clean, in_use, inspect, list_data_dir,
-    verify,
+    BatchState, DataDirContents, Entry, Inspection, RealDisk, Report, clean, holds_data, in_use, inspect,
+    list_data_dir, verify,
 };
 use serde::Serialize;
 
@@ -117,6 +117,11 @@ fn chosen(context: &mut Context<'_>, args: &DirArgs) -> CliResult<Vec<PathBuf>> 
             entry.path().is_dir().then(|| (id, entry.path()))
         })
         .collect();
+    // A member's directory counts even if it is empty, because that is a problem.
+    let config = ClusterConfig::load(&dir.config());
+    nodes.retain(|(id, path)| {
+        holds_data(&RealDisk, path) || config.as_ref().is_ok_and(|it| it.member(*id).is_some())
+    });
     nodes.sort();
     Ok(nodes.into_iter().map(|(_, path)| path).collect())
 }

@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use consensusctl_core::text::{counted, joined, shell_path, shell_word};
 use consensusctl_server::registry::{self, Entry};
-use consensusctl_wal::{RealDisk, WalError, clean, final_name, in_use, list_data_dir};
+use consensusctl_wal::{RealDisk, WalError, clean, final_name, holds_data, in_use, list_data_dir};
 use serde::{Deserialize, Serialize};
 
 use crate::config::{ClientConfig, ClusterConfig, ConfigError, Draft, FIRST_CLIENT, MAX_NODES};
@@ -260,7 +260,12 @@ pub fn wipe(dir: &ClusterDir) -> Result<()> {
     // The configuration goes last, so that a partly wiped directory is still recognized as that of a cluster.
     names.sort_by_key(|name| name == "cluster.toml");
     let paths = names.iter().filter(|name| is_ours(name)).map(|name| dir.path().join(name));
-    let (nodes, files): (Vec<_>, Vec<_>) = paths.partition(|path| path.is_dir());
+    let (mut nodes, mut files): (Vec<_>, Vec<_>) = paths.partition(|path| path.is_dir());
+    // What only has the name of a node's directory is the user's.
+    nodes.retain(|node| holds_data(&RealDisk, node) || list_data_dir(&RealDisk, node).is_ok());
+    files.retain(|file| {
+        file.is_symlink() || !file.file_name().is_some_and(|name| is_node(&name.to_string_lossy()))
+    });
     // Check all directories before removing anything.
     for node in &nodes {
         list_data_dir(&RealDisk, node)?;
@@ -281,7 +286,8 @@ pub fn wipe(dir: &ClusterDir) -> Result<()> {
 pub(crate) fn has_data(dir: &ClusterDir) -> Result<bool> {
     let entries = fs::read_dir(dir.path()).map_err(|error| Error::at("cannot list", dir.path(), &error))?;
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-    Ok(names.filter(|name| is_ours(name)).any(|name| dir.path().join(name).is_dir()))
+    let mut paths = names.filter(|name| is_ours(name)).map(|name| dir.path().join(name));
+    Ok(paths.any(|path| path.is_dir() && holds_data(&RealDisk, &path)))
 }
 
 fn is_ours(name: &str) -> bool {
