@@ -102,7 +102,8 @@ use os::ports::check_free;
 pub use os::ports::{FreePorts, free_ports, holder, is_loopback, listen, tcp_sockets};
 pub use os::process::{ProcessId, this_program};
 pub use pki::certificates::{
-    CA_KEY, CertificateTerms, KEYS, Rotation, certificate_file, certify, certify_client, is_rotating, rotate,
+    CA_KEY, CertificateTerms, KEYS, Rotation, certificate_file, certify, certify_client, credentials,
+    is_rotating, rotate,
 };
 pub use pki::keys;
 pub use pki::renewal::hand_out_certificates;

@@ -74,7 +74,7 @@ pub use directory::restoring::{is_partly_restored, restore_into, restored_from};
 pub use directory::rollback_marker::{Lineage, RollbackMarker, Run};
 pub use directory::small_file::{final_name, replace_file};
 pub use directory::spent_key::{is_spent, mark_spent};
-pub use directory::{DataDir, bytes_on_disk};
+pub use directory::{DataDir, bytes_on_disk, read_identity};
 pub use disk::{
     Crash, Disk, DiskCounters, DiskFault, DiskFaults, DiskFile, DiskLock, FaultyDisk, OpenMode, RealDisk,
 };

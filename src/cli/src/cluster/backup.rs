@@ -1,15 +1,16 @@
 //! `backup`: the whole store in one file.
 
 use std::collections::BTreeSet;
-use std::fs::File;
-use std::io::{ErrorKind, Seek as _, Write as _};
+use std::io::{Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Subcommand;
 use consensusctl_client::{Download, Options};
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{Connector, check_attestation, collect_attestation, node_list, read_backup};
+use consensusctl_cluster::{
+    Connector, check_attestation, collect_attestation, node_list, read_backup, restore,
+};
 use consensusctl_core::text::counted;
 use consensusctl_engine::{Attestation, Backup, write_attestation};
 use consensusctl_kv::{RangeRequest, Store};
@@ -18,8 +19,10 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use super::launch::{NewClusterArgs, write_temporary};
+use super::node::NodeFiles;
 use crate::kv::connect::ConnectArgs;
 use crate::kv::failure::{KvFailure, explained};
+use crate::shell::files::{self, NewFile};
 use crate::shell::parse::positive_duration;
 use crate::{CliError, CliResult, Context, interrupted};
 
@@ -31,6 +34,8 @@ Examples:
   consensusctl backup save monday.backup
   consensusctl backup verify monday.backup
   consensusctl backup restore monday.backup --name restored --port 7001
+  consensusctl backup restore monday.backup --config cluster.toml   on each host of a new cluster
+  consensusctl backup save - | gzip > monday.backup.gz
 
 A backup contains everything in the store at one revision: keys with their history, leases, users and roles.";
 
@@ -52,10 +57,16 @@ pub(crate) enum BackupCommand {
         /// The backup file to verify
         file: PathBuf,
     },
-    /// Start a new cluster on this machine with the data of a backup
+    /// Start a new cluster on this machine with the data of a backup; with --config, create the data directory of
+    /// this host's node instead
     Restore {
         #[command(flatten)]
         new: NewClusterArgs,
+        #[command(flatten)]
+        node: NodeFiles,
+        /// Disable auth in the new cluster, for example to reset root's password
+        #[arg(long)]
+        disable_auth: bool,
         /// Restart the revision numbers, and drop the history, the leases and the keys attached to them
         #[arg(long)]
         anew: bool,
@@ -72,7 +83,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
         }
         BackupCommand::Verify { file } => {
             let config = context.select.config.as_deref().map(ClusterConfig::load).transpose()?;
-            let backup = read_backup(&file, |input| context.out.reading(input))?;
+            let backup = read_backup((*files::stored(&file)?).as_ref(), |input| context.out.reading(input))?;
             let signers = config.map(|config| check_attestation(&config, &backup)).transpose()?;
             if backup.attestation.is_some() && signers.is_none() {
                 context
@@ -81,53 +92,74 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
             }
             describe(context, "", &file, &backup, &signers.unwrap_or_default())
         }
-        BackupCommand::Restore { new, anew, file } => {
-            let Backup { origin, state: store, .. } = read_backup(&file, |input| context.out.reading(input))?;
-            let changed = anew.then(|| write_temporary(&origin, store.without_history())).transpose()?;
-            drop(store);
-            new.start(context, changed.as_ref().map_or(&file, |changed| changed.path()), &origin.protocol)
-                .await
+        BackupCommand::Restore { new, node, disable_auth, anew, file } => {
+            let host = if let Some(file) = &context.select.config {
+                new.refuse()?;
+                let config = ClusterConfig::load(file)?;
+                Some((node.locate(context, &config, file)?, config))
+            } else if node == NodeFiles::default() {
+                None
+            } else {
+                return Err(CliError::usage("--id, --data-dir, --certificate and --key need --config"));
+            };
+            let (file, protocol) = prepare(context, &file, anew, disable_auth)?;
+            let file = (*file).as_ref();
+            let Some((target, config)) = host else {
+                return new.start(context, file, &protocol).await.map(drop);
+            };
+            restore(file, &config, std::slice::from_ref(&target))?;
+            let (id, dir) = (target.id, &target.data_dir);
+            let text =
+                format!("restored the data of node {id} to {}: start the node as usual", dir.display());
+            context.out.result(&json!({"id": id, "data_dir": dir}), &text)
         }
     }
+}
+
+/// The backup with these changes, and the protocol that it comes from.
+fn prepare(
+    context: &Context<'_>,
+    file: &Path,
+    anew: bool,
+    disable_auth: bool,
+) -> CliResult<(Box<dyn AsRef<Path>>, String)> {
+    let mut file = files::stored(file)?;
+    let Backup { origin, mut state, .. } = read_backup((*file).as_ref(), |input| context.out.reading(input))?;
+    if anew {
+        state = state.without_history().into();
+    }
+    if disable_auth {
+        state.machine.disable_auth();
+    }
+    if anew || disable_auth {
+        file = Box::new(write_temporary(&origin, state)?);
+    }
+    Ok((file, origin.protocol))
 }
 
 /// Downloads to a temporary file of its own, checks it, and only then gives it its name, unless another file has taken
 /// that name in the meantime.
 async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duration, file: &Path) -> CliResult {
-    let exists = || CliError::usage(format!("{} exists already", file.display())).hint("choose another name");
-    if file.symlink_metadata().is_ok() {
-        return Err(exists());
-    }
     let interrupted = interrupted()?;
-    let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let mut prefix = file.file_name().unwrap_or_default().to_owned();
-    prefix.push(".");
-    // Only its owner may read it: it contains everything in the store, and the users' password hashes. It is removed
-    // when it is dropped.
-    let part = tempfile::Builder::new().prefix(&prefix).suffix(".part").tempfile_in(dir);
-    let part = part.map_err(|error| CliError::cannot("write", file, error))?;
+    let new = NewFile::begin(file, context.out)?;
     let bar = context.out.byte_progress(0, "saving");
     let attempts = async {
         // Under BFT, replicas keep one state for downloads, and another save may replace it before this one has begun.
         for _ in 1..if connector.counts_votes() { ATTEMPTS } else { 1 } {
-            match download(connector, timeout, &part, &bar).await? {
+            match download(connector, timeout, &new.part, &bar).await? {
                 Ok(backup) => return Ok(backup),
                 Err(_) => tokio::time::sleep(Duration::from_millis(rand::random_range(0..500))).await,
             }
         }
-        download(connector, timeout, &part, &bar).await?
+        download(connector, timeout, &new.part, &bar).await?
     };
     let saved = tokio::select! {
         saved = attempts => saved,
         () = interrupted => Err(CliError::failed("interrupted; nothing was saved").into()),
     };
     bar.finish_and_clear();
-    let backup = explained(saved, connector).await?;
-    part.persist_noclobber(file).map_err(|failed| match failed.error.kind() {
-        ErrorKind::AlreadyExists => exists(),
-        _ => CliError::cannot("write", file, failed.error),
-    })?;
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(|error| CliError::cannot("write", file, error))?;
+    let backup = explained(saved.map_err(KvFailure::of_read), connector).await?;
+    new.finish()?;
     if connector.counts_votes() && backup.attestation.is_none() {
         context.out.warn(
             "too few nodes have signed the backup in time, so it cannot be proved later that it is genuine",
@@ -199,7 +231,6 @@ async fn fetch(
         .into_iter()
         .try_for_each(|attestation| write_attestation(attestation, &mut output))
         .map_err(cannot)?;
-    output.sync_all().map_err(cannot)?;
     bar.reset();
     bar.set_message("checking");
     let backup = read_backup(part.path(), |input| bar.wrap_read(input)).map_err(CliError::from)?;

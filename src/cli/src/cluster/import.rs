@@ -1,27 +1,30 @@
 //! `import`: a new cluster with the data of an etcd cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use consensusctl_client::{Client, Consistency, Options};
-use consensusctl_cluster::Connector;
+use consensusctl_cluster::{ClusterDir, Connector};
 use consensusctl_core::text::counted;
 use consensusctl_engine::BackupOrigin;
 use consensusctl_kv::{KeyValue, LeaseOp, LeaseResult, MIN_LEASE_TTL, RangeRequest, Store};
 use consensusctl_server::registry;
 use indicatif::ProgressBar;
 
-use super::launch::{NewClusterArgs, write_temporary};
+use super::launch::{NewClusterArgs, write_new, write_temporary};
 use crate::kv::failure::{KvFailure, explained};
 use crate::kv::pages::each_page;
 use crate::security::password::log_in_as;
+use crate::shell::files::NewFile;
 use crate::{CliError, CliResult, Context};
 
 const EXAMPLES: &str = "\
 Examples:
   consensusctl import --from-etcd 10.0.0.1:2379,10.0.0.2:2379 --name moved
   consensusctl import --from-etcd 10.0.0.1:2379 --cacert ca.crt --user root:secret
+  consensusctl import --from-etcd 10.0.0.1:2379 --out etcd.backup   for a cluster on several hosts
 
 --cacert and --cert are for etcd. The new cluster has all keys with their revisions and leases. Older versions of keys, users and roles are not imported. \
 First stop the programs that write to etcd: later changes will be missing from the new cluster.";
@@ -38,6 +41,9 @@ pub(crate) struct ImportArgs {
     /// Log in as this user. If the password is omitted, it is read from `$CONSENSUSCTL_PASSWORD` or prompted for
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
+    /// Write a backup for `backup restore`, instead of starting a cluster [default with --config: imported.backup]
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
     #[command(flatten)]
     new: NewClusterArgs,
 }
@@ -52,6 +58,8 @@ struct Contents {
 }
 
 pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResult {
+    let out = args.out.as_deref().or(context.select.config.is_some().then_some(Path::new("imported.backup")));
+    let new = out.map(|out| args.new.refuse().and_then(|()| NewFile::begin(out, context.out))).transpose()?;
     let user = args.user.as_deref().map(log_in_as).transpose()?;
     let access = context.select.given_access()?.unwrap_or_default();
     let etcd = Connector::to_any_node(args.from_etcd.clone(), access).as_user(user);
@@ -61,10 +69,22 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResu
     let store = Store::with_keys(*revision, &mut keys.iter().cloned(), leases);
     let store = store.map_err(|error| CliError::failed(format!("the data cannot be imported: {error}")))?;
     let protocol = registry::default_protocol().name;
-    let backup = write_temporary(&BackupOrigin { cluster_id: 0, protocol: protocol.to_owned() }, store)?;
-    spinner.finish_and_clear();
-    args.new.start(context, backup.path(), protocol).await?;
-    check(context, &contents).await?;
+    let origin = BackupOrigin { cluster_id: 0, protocol: protocol.to_owned() };
+    if let Some((new, out)) = new.zip(out) {
+        write_new(&origin, store.into(), new)?;
+        spinner.finish_and_clear();
+        let count = counted(keys.len() as u64, "key", "keys");
+        let text = format!("wrote {count} at revision {revision} to {}", out.display());
+        context
+            .out
+            .result(&serde_json::json!({"file": out, "keys": keys.len(), "revision": revision}), &text)?;
+        context.out.note("copy it to each host of a new cluster, and run there: consensusctl backup restore BACKUP --config FILE");
+    } else {
+        let backup = write_temporary(&origin, store.into())?;
+        spinner.finish_and_clear();
+        let dir = args.new.start(context, backup.path(), protocol).await?;
+        check(context, &dir, &contents).await?;
+    }
     match read_revision(&etcd).await {
         Ok(now) if now <= *revision => {}
         Ok(now) => context.out.warn(&format!(
@@ -80,7 +100,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResu
 
 /// Reads everything as of one revision: the current one, unless it is given.
 async fn read(connector: &Connector, revision: Option<i64>, bar: ProgressBar) -> CliResult<Contents> {
-    explained(read_from(connector, revision, &bar).await, connector).await
+    explained(read_from(connector, revision, &bar).await.map_err(KvFailure::of_read), connector).await
 }
 
 async fn connect(connector: &Connector) -> Result<Client, KvFailure> {
@@ -147,8 +167,8 @@ async fn read_revision(connector: &Connector) -> CliResult<i64> {
 }
 
 /// Reads everything from the new cluster, and compares it with what was imported.
-async fn check(context: &mut Context<'_>, imported: &Contents) -> CliResult {
-    let connector = Connector::to_local(&context.dir()?)?;
+async fn check(context: &mut Context<'_>, dir: &ClusterDir, imported: &Contents) -> CliResult {
+    let connector = Connector::to_local(dir)?;
     let found = read(&connector, Some(imported.revision), context.out.progress(0, "comparing keys")).await?;
     let ended: BTreeSet<i64> =
         imported.leases.keys().filter(|id| !found.leases.contains_key(id)).copied().collect();

@@ -1,21 +1,23 @@
 //! Starting a cluster, perhaps with existing data.
 
-use std::io::{BufWriter, Write as _};
+use std::io::{self, BufWriter, Write as _};
 use std::path::Path;
 
 use clap::Args;
 use consensusctl_cluster as cluster;
-use consensusctl_cluster::{Boot, LaunchOptions, UpOutcome, this_program};
+use consensusctl_cluster::{Boot, ClusterDir, LaunchOptions, UpOutcome, this_program};
+use consensusctl_core::State;
 use consensusctl_engine::{BackupOrigin, write_backup};
 use consensusctl_kv::Store;
 use consensusctl_server::registry;
 use tempfile::NamedTempFile;
 
+use crate::shell::files::NewFile;
 use crate::shell::parse;
 use crate::{CliError, CliResult, Context, interrupted};
 
 /// How to start a new cluster with existing data.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NewClusterArgs {
     /// The protocol of the new cluster [default: that of the old one, or raft]
     #[arg(long)]
@@ -32,8 +34,23 @@ pub(crate) struct NewClusterArgs {
 }
 
 impl NewClusterArgs {
+    /// Refuses these options where no cluster is started.
+    pub(crate) fn refuse(&self) -> CliResult {
+        if *self == Self::default() {
+            return Ok(());
+        }
+        Err(CliError::usage(
+            "--protocol, --nodes, --port and --in-process are for a new cluster on this machine",
+        ))
+    }
+
     /// Starts the cluster with the data in `backup`, which comes from a cluster with the protocol `before`.
-    pub(crate) async fn start(&self, context: &mut Context<'_>, backup: &Path, before: &str) -> CliResult {
+    pub(crate) async fn start(
+        &self,
+        context: &mut Context<'_>,
+        backup: &Path,
+        before: &str,
+    ) -> CliResult<ClusterDir> {
         let protocol = self.protocol.as_deref().unwrap_or(before);
         let entry = registry::named(protocol).map_err(CliError::usage)?;
         let backup = std::path::absolute(backup)
@@ -50,8 +67,7 @@ impl NewClusterArgs {
             return Err(boot.refuse_existing().into());
         }
         context.out.note(&format!("the cluster {name} is up with the data"));
-        context.select.cluster = Some(name);
-        Ok(())
+        Ok(boot.dir)
     }
 }
 
@@ -80,17 +96,21 @@ pub(crate) async fn start(context: &mut Context<'_>, boot: &Boot) -> CliResult<U
 }
 
 /// Writes a state to a temporary file, from which a cluster can start.
-pub(crate) fn write_temporary(
-    origin: &BackupOrigin,
-    state: impl Into<consensusctl_core::State<Store>>,
-) -> CliResult<NamedTempFile> {
-    let failed = |error: std::io::Error| CliError::failed(format!("cannot write a temporary file: {error}"));
+pub(crate) fn write_temporary(origin: &BackupOrigin, state: State<Store>) -> CliResult<NamedTempFile> {
     // Only its owner can read it.
-    let mut file = NamedTempFile::new().map_err(failed)?;
-    let mut output = BufWriter::new(file.as_file_mut());
-    write_backup(origin, &*state.into().snapshot(), &mut output)
-        .and_then(|()| output.flush())
-        .map_err(failed)?;
-    drop(output);
-    Ok(file)
+    let written = NamedTempFile::new().and_then(|file| write_state(origin, state, &file).map(|()| file));
+    written.map_err(|error| CliError::failed(format!("cannot write a temporary file: {error}")))
+}
+
+/// Writes a state as a backup, for a cluster on other hosts.
+pub(crate) fn write_new(origin: &BackupOrigin, state: State<Store>, file: NewFile) -> CliResult {
+    write_state(origin, state, &file.part)
+        .map_err(|error| CliError::cannot("write", file.part.path(), error))?;
+    file.finish()
+}
+
+fn write_state(origin: &BackupOrigin, mut state: State<Store>, file: &NamedTempFile) -> io::Result<()> {
+    let mut output = BufWriter::new(file.as_file());
+    write_backup(origin, &*state.snapshot(), &mut output)?;
+    output.flush()
 }

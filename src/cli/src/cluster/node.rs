@@ -7,18 +7,18 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use consensusctl_cluster::config::{ClusterConfig, MAKE_KEYS};
 use consensusctl_cluster::{
-    AttackSpec, DiskFault, NodeServer, NodeStart, RestoreTarget, certificate_file, is_loopback, node_config,
-    restore,
+    AttackSpec, DiskFault, NodeServer, NodeStart, RestoreTarget, certificate_file, credentials, is_loopback,
+    node_config, restore,
 };
 use consensusctl_core::text::joined;
-use consensusctl_core::{Attack, DataId};
+use consensusctl_core::{Attack, DataId, NodeId};
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_node::new_data_id;
 use consensusctl_server::Handle;
 use consensusctl_wal::{RealDisk, list_data_dir};
 use sd_notify::NotifyState;
 
-use crate::shell::{logging, parse};
+use crate::shell::{files, logging, parse};
 use crate::{CliError, CliResult, Context, interrupted};
 
 #[derive(Debug, Args)]
@@ -34,21 +34,11 @@ needs a private key. `consensusctl cluster new` makes both for each node.
 SIGTERM and Ctrl-C stop the node gracefully. A node that was removed from the cluster exits with 7. Logs go to standard \
 error.")]
 pub(crate) struct NodeArgs {
-    /// The id of the member to run
-    #[arg(long)]
-    id: u64,
+    #[command(flatten)]
+    files: NodeFiles,
     /// The address to listen on, as host:port, if it differs from the member's address in the configuration
     #[arg(long, value_name = "ADDRESS", value_parser = parse::address)]
     listen: Option<String>,
-    /// The node's data directory [default: node-ID in the configuration's `data_dir`, or in the state directory]
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
-    /// The file with the node's certificate [default: keys/node-ID.pem next to the configuration]
-    #[arg(long, value_name = "FILE")]
-    certificate: Option<PathBuf>,
-    /// The file with the node's private key [default: the member's `key_file` in the configuration]
-    #[arg(long, value_name = "FILE")]
-    key: Option<PathBuf>,
     /// The rollback marker: a file outside the data directory in which the node records its durable position. If the
     /// directory is replaced with an older copy, the node detects this and catches up before it votes again
     #[arg(long, alias = "anchor", value_name = "FILE")]
@@ -72,33 +62,80 @@ pub(crate) struct NodeArgs {
     restore: Option<PathBuf>,
 }
 
+/// A node on this host, and where its files are.
+#[derive(Debug, Default, PartialEq, Eq, Args)]
+pub(crate) struct NodeFiles {
+    /// The id of the member [default: the one whose certificate is here]
+    #[arg(long)]
+    id: Option<u64>,
+    /// The node's data directory [default: node-ID in the configuration's `data_dir`, or in the state directory]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// The file with the node's certificate [default: keys/node-ID.pem next to the configuration]
+    #[arg(long, value_name = "FILE")]
+    certificate: Option<PathBuf>,
+    /// The file with the node's private key [default: the member's `key_file` in the configuration]
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+}
+
+impl NodeFiles {
+    /// Fills in the defaults, by the configuration in `file`.
+    pub(crate) fn locate(
+        &self,
+        context: &Context<'_>,
+        config: &ClusterConfig,
+        file: &Path,
+    ) -> CliResult<RestoreTarget> {
+        let members = || config.members.iter().map(|member| member.id);
+        let id = self.id.map_or_else(|| self.certified(members(), file), Ok)?;
+        if config.member(id).is_none() {
+            return Err(CliError::usage(format!("{} has no member {id}", file.display()))
+                .hint(format!("its members are {}", joined(members()))));
+        }
+        let data_dir = self.data_dir.clone().map_or_else(|| default_data_dir(context, config, id), Ok)?;
+        // Absolute, because the log is read from other directories.
+        let data_dir = std::path::absolute(&data_dir)
+            .map_err(|error| CliError::usage(format!("{}: {error}", data_dir.display())))?;
+        Ok(RestoreTarget { id, data_dir, key_file: key_file(self, config, id)? })
+    }
+
+    /// The only one of these members whose certificate is here.
+    fn certified(&self, members: impl Iterator<Item = u64>, file: &Path) -> CliResult<u64> {
+        let is_here = |id: &u64| match &self.certificate {
+            Some(named) => credentials(named, NodeId(*id)).is_ok(),
+            None => self.certificate_of(file, *id).exists(),
+        };
+        let problem = match members.filter(is_here).collect::<Vec<_>>()[..] {
+            [id] => return Ok(id),
+            [] => "there is no usable certificate of a member here",
+            _ => "the certificates of several members are here",
+        };
+        Err(CliError::usage(problem).hint("name the member with --id"))
+    }
+
+    fn certificate_of(&self, config: &Path, id: u64) -> PathBuf {
+        self.certificate
+            .clone()
+            .unwrap_or_else(|| certificate_file(config.parent().unwrap_or(Path::new("")), id))
+    }
+}
+
 pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult {
     let interrupted = interrupted()?;
     let file = context.select.node_file();
     let config = ClusterConfig::load(&file)?;
     let _log = logging::start(context.log.as_deref(), &config.log, None)?;
-    if config.member(args.id).is_none() {
-        return Err(CliError::usage(format!("{} has no member {}", file.display(), args.id))
-            .hint(format!("its members are {}", joined(config.members.iter().map(|member| member.id)))));
-    }
-    let malicious = attack(&args, &config)?;
-    let key_file = key_file(&args, &config)?;
-    let config_dir = file.parent().unwrap_or(Path::new(""));
-    let certificate = args.certificate.clone().unwrap_or_else(|| certificate_file(config_dir, args.id));
-    // Absolute, because the log is read from other directories.
-    let data_dir = match &args.data_dir {
-        Some(dir) => dir.clone(),
-        None => default_data_dir(context, &config, args.id)?,
-    };
-    let data_dir = std::path::absolute(&data_dir)
-        .map_err(|error| CliError::usage(format!("{}: {error}", data_dir.display())))?;
+    let target = args.files.locate(context, &config, &file)?;
+    let malicious = attack(&args, &config, target.id)?;
     if let Some(backup) = &args.restore {
-        let target = RestoreTarget { id: args.id, data_dir: data_dir.clone(), key_file: key_file.clone() };
-        restore(backup, &config, &[target])?;
+        restore((*files::stored(backup)?).as_ref(), &config, std::slice::from_ref(&target))?;
     }
+    let RestoreTarget { id, data_dir, key_file } = target;
+    let certificate = args.files.certificate_of(&file, id);
     let start = NodeStart {
-        id: args.id,
-        create: data_id(&args, &config, &data_dir)?.map(|id| id.0),
+        id,
+        create: data_id(&args, &config, id, &data_dir)?.map(|id| id.0),
         data_dir,
         marker: args.marker.clone(),
         laboratory: args.laboratory,
@@ -113,7 +150,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
 }
 
 /// The id with which the data directory may be created.
-fn data_id(args: &NodeArgs, config: &ClusterConfig, data_dir: &Path) -> CliResult<Option<DataId>> {
+fn data_id(args: &NodeArgs, config: &ClusterConfig, id: u64, data_dir: &Path) -> CliResult<Option<DataId>> {
     let has_data = || list_data_dir(&RealDisk, data_dir).is_ok_and(|found| found.identity.is_some());
     // Nodes that were added later could otherwise bootstrap the cluster a second time.
     if args.create && !config.bootstrap_members.is_empty() && !has_data() {
@@ -122,15 +159,13 @@ fn data_id(args: &NodeArgs, config: &ClusterConfig, data_dir: &Path) -> CliResul
         )
         .hint("start a new member, or one that has lost its data, with --join"));
     }
-    let key = config.member(args.id).and_then(|member| member.public_key);
-    if args.join && key.is_some() && config.bootstrap_keys().get(&args.id) == key.as_ref() {
+    let key = config.member(id).and_then(|member| member.public_key);
+    if args.join && key.is_some() && config.bootstrap_keys().get(&id) == key.as_ref() {
         return Err(CliError::usage(format!(
-            "node {} cannot join with its old key, because it has forgotten what it signed with it",
-            args.id
+            "node {id} cannot join with its old key, because it has forgotten what it signed with it"
         ))
         .hint(format!(
-            "give it a new one, where the operator's key is: consensusctl member recover {} --config FILE",
-            args.id
+            "give it a new one, where the operator's key is: consensusctl member recover {id} --config FILE"
         )));
     }
     Ok(match (args.create, args.join) {
@@ -185,7 +220,7 @@ async fn inform_systemd(node: Handle) -> Infallible {
 }
 
 /// The file with the node's private key, if the protocol signs.
-fn key_file(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<PathBuf>> {
+fn key_file(args: &NodeFiles, config: &ClusterConfig, id: u64) -> CliResult<Option<PathBuf>> {
     let (protocol, signs) = (config.protocol, config.entry().signs);
     if !signs {
         return match &args.key {
@@ -193,23 +228,19 @@ fn key_file(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<PathBuf
             None => Ok(None),
         };
     }
-    let named = config.member(args.id).and_then(|member| member.key_file.as_ref());
+    let named = config.member(id).and_then(|member| member.key_file.as_ref());
     let file = args.key.as_ref().or(named).ok_or_else(|| {
-        CliError::usage(format!(
-            "{protocol} nodes sign their messages, but node {} has no private key",
-            args.id
-        ))
-        .hint(format!("name its file with --key FILE or `key_file` in the configuration; {MAKE_KEYS}"))
+        CliError::usage(format!("{protocol} nodes sign their messages, but node {id} has no private key"))
+            .hint(format!("name its file with --key FILE or `key_file` in the configuration; {MAKE_KEYS}"))
     })?;
     Ok(Some(file.clone()))
 }
 
 /// The node's attack, if any. Refuses unknown attacks, and any attack on a node that does not allow
 /// faults.
-fn attack(args: &NodeArgs, config: &ClusterConfig) -> CliResult<Option<Attack>> {
+fn attack(args: &NodeArgs, config: &ClusterConfig, id: u64) -> CliResult<Option<Attack>> {
     let Some(name) = &args.malicious else { return Ok(None) };
-    let attack =
-        AttackSpec::always(Some(name.clone())).for_node(config.entry(), config.cluster_id, args.id)?;
+    let attack = AttackSpec::always(Some(name.clone())).for_node(config.entry(), config.cluster_id, id)?;
     if args.laboratory {
         return Ok(Some(attack));
     }

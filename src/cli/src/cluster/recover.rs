@@ -1,24 +1,31 @@
 //! `cluster recover`: a new cluster with the data of one that has permanently lost its quorum.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{ClusterDir, Lock, salvage};
-use consensusctl_core::text::{counted, joined};
+use consensusctl_core::text::{counted, joined, shell_path};
 use consensusctl_core::{Incomplete, Tally};
 use consensusctl_engine::Salvage;
 use consensusctl_kv::Store;
+use consensusctl_wal::{RealDisk, in_use, read_identity};
 
-use super::launch::{NewClusterArgs, write_temporary};
+use super::launch::{NewClusterArgs, write_new, write_temporary};
+use super::node::default_data_dir;
+use crate::shell::files::NewFile;
 use crate::{CliError, CliResult, Context};
 
 const EXAMPLES: &str = "\
 Examples:
   consensusctl cluster recover              use the data of all nodes
   consensusctl cluster recover --from 2 --as rescued --port 7001
+  consensusctl cluster recover --config cluster.toml --data-dir /var/lib/consensusctl/node-1
+                                            on a surviving host: see docs/hosts.md
 
-The new cluster has its own id and keys. The old one is not changed. Use this only if a quorum of the old nodes is lost: \
+The new cluster has its own id. The old one is not changed. Use this only if a quorum of the old nodes is lost: \
 otherwise, start them again, and use `member recover` for the others.";
 
 #[derive(Debug, Args)]
@@ -27,6 +34,14 @@ pub(crate) struct RecoverArgs {
     /// Use only the data of this node [default: that of all nodes]
     #[arg(long, value_name = "NODE")]
     from: Option<u64>,
+    /// A surviving data directory, whose node may still run; can be repeated [default: those of the cluster on this
+    /// machine]
+    #[arg(long, value_name = "DIR", conflicts_with = "from")]
+    data_dir: Vec<PathBuf>,
+    /// Write a backup for `backup restore`, instead of starting a cluster [default without a supervisor:
+    /// recovered.backup]
+    #[arg(long, value_name = "FILE", conflicts_with = "new_name")]
+    out: Option<PathBuf>,
     /// The name of the new cluster [default: the name of the old one with `-recovered`]
     #[arg(long = "as", value_name = "NAME")]
     new_name: Option<String>,
@@ -35,32 +50,71 @@ pub(crate) struct RecoverArgs {
 }
 
 pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliResult {
-    let dir = context.dir()?;
-    if Lock::holder(&dir.lock())?.is_some() {
+    let dir = context.local_dir()?;
+    if let Some(dir) = &dir
+        && Lock::holder(&dir.lock())?.is_some()
+    {
         return Err(CliError::failed(format!("the cluster {} is running", dir.name())).hint(format!(
             "if a quorum of its nodes can be started, it needs no new cluster; otherwise, stop it first: {}",
             dir.command("cluster down")
         )));
     }
-    let config = ClusterConfig::load(&dir.config())?;
-    let found = search(context, &dir, &config, args.from)?;
+    let file = dir.as_ref().map_or_else(|| context.config_file(), |dir| Ok(dir.config()))?;
+    let config = ClusterConfig::load(&file)?;
+    let stays_here = dir.is_some() || args.new_name.is_some() || args.new != NewClusterArgs::default();
+    let out = args.out.as_deref().or((!stays_here).then_some(Path::new("recovered.backup")));
+    let new = out.map(|out| args.new.refuse().and_then(|()| NewFile::begin(out, context.out))).transpose()?;
+    let found = search(context, dir.as_ref(), &config, args)?;
     context.out.note(&what_may_be_missing(&config, &found));
+    if dir.is_none() && found.incomplete.is_none() {
+        context.out.note("this holds only if no directory is an older copy: rollback markers were not read");
+    }
     let spinner = context.out.spinner("preparing the data");
+    if let Some((new, out)) = new.zip(out) {
+        let (revision, complete) = (found.state.revision(), found.incomplete.is_none());
+        write_new(&found.origin, found.state, new)?;
+        spinner.finish_and_clear();
+        let text = format!("wrote the data at revision {revision} to {}", out.display());
+        context
+            .out
+            .result(&serde_json::json!({"file": out, "revision": revision, "complete": complete}), &text)?;
+        if dir.is_none() {
+            context.out.note(&next_steps(&file, out));
+        }
+        return Ok(());
+    }
     let backup = write_temporary(&found.origin, found.state)?;
     spinner.finish_and_clear();
-    context.select.cluster =
-        Some(args.new_name.clone().unwrap_or_else(|| format!("{}-recovered", dir.name())));
-    args.new.start(context, backup.path(), config.protocol).await
+    let old = dir.as_ref().map_or(config.name.as_str(), ClusterDir::name);
+    context.select.cluster = Some(args.new_name.clone().unwrap_or_else(|| format!("{old}-recovered")));
+    args.new.start(context, backup.path(), config.protocol).await.map(drop)
 }
 
-/// Reads the data of the given node, or of all.
+fn next_steps(config: &Path, backup: &Path) -> String {
+    let (config, backup) = (shell_path(config), shell_path(backup));
+    format!(
+        "to continue with the same members and CA:\n  \
+         1. stop all nodes for good, and move their data directories and rollback markers aside\n  \
+         2. once, on your own copy of the file: consensusctl cluster new --replace-id {config}\n  \
+         3. copy both files to each host, and run there: consensusctl backup restore {backup} --config {config}\n  \
+         4. start the nodes"
+    )
+}
+
+/// Reads the chosen data directories.
 fn search(
     context: &mut Context<'_>,
-    dir: &ClusterDir,
+    dir: Option<&ClusterDir>,
     config: &ClusterConfig,
-    from: Option<u64>,
+    args: &RecoverArgs,
 ) -> CliResult<Salvage<Store>> {
-    let candidates = candidates(dir, config, from)?;
+    let candidates = match &args.data_dir[..] {
+        [] => candidates(context, dir, config, args.from)?,
+        named => owners(config, named)?,
+    };
+    for (id, _) in candidates.iter().filter(|(_, dir)| in_use(&RealDisk, dir).unwrap_or(false)) {
+        context.out.warn(&format!("node {id} is running: whatever it stores from now on will be missing"));
+    }
     let bar = context.out.progress(candidates.len() as u64, "reading data directories");
     let best = salvage(config, dir, &candidates, &mut |id, salvaged| {
         bar.inc(1);
@@ -70,19 +124,62 @@ fn search(
         });
     });
     best.ok_or_else(|| {
-        CliError::failed(format!("no data of the cluster {} can be used", dir.name()))
-            .hint("if there is a backup, start a new cluster from it with `backup restore`")
+        let backup = "if there is a backup, start a new cluster from it with `backup restore`";
+        CliError::failed(format!("no data of the cluster {} can be used", config.name)).hint(match dir {
+            Some(_) => backup.to_owned(),
+            None => {
+                format!("name a directory with --data-dir, and stop its node if that is busy; or, {backup}")
+            }
+        })
     })
 }
 
-/// The nodes whose data directories to look at.
-fn candidates(dir: &ClusterDir, config: &ClusterConfig, from: Option<u64>) -> CliResult<Vec<u64>> {
+/// The default data directory of the given node, or those of all nodes that have one here.
+fn candidates(
+    context: &Context<'_>,
+    dir: Option<&ClusterDir>,
+    config: &ClusterConfig,
+    from: Option<u64>,
+) -> CliResult<BTreeMap<u64, PathBuf>> {
+    let members = config.members.iter().map(|member| member.id);
     if let Some(id) = from.filter(|id| config.member(*id).is_none()) {
-        return Err(CliError::usage(format!("the cluster {} has no node {id}", dir.name()))
-            .hint(format!("its nodes are {}", joined(config.members.iter().map(|member| member.id)))));
+        return Err(CliError::usage(format!("the cluster {} has no node {id}", config.name))
+            .hint(format!("its nodes are {}", joined(members))));
     }
-    let ids = config.members.iter().map(|member| member.id).filter(|id| from.is_none_or(|from| from == *id));
-    Ok(ids.filter(|id| from.is_some() || dir.node_dir(*id).is_dir()).collect())
+    let mut found = BTreeMap::new();
+    for id in members {
+        let path = dir.map_or_else(|| default_data_dir(context, config, id), |dir| Ok(dir.node_dir(id)))?;
+        if from.map_or(path.is_dir(), |from| from == id) {
+            found.insert(id, path);
+        }
+    }
+    if dir.is_some() {
+        return Ok(found);
+    }
+    // Clusters with the same name have the same default directories.
+    found.retain(|_, path| read_identity(&RealDisk, path) != Ok(None));
+    owners(config, &Vec::from_iter(found.into_values()))
+}
+
+/// Data directories by their nodes. Two copies of one must not count as two nodes of a quorum.
+fn owners(config: &ClusterConfig, dirs: &[PathBuf]) -> CliResult<BTreeMap<u64, PathBuf>> {
+    let mut owners = BTreeMap::new();
+    for dir in dirs {
+        let refuse = |why: String| Err(CliError::usage(format!("{} {why}", dir.display())));
+        let Some(owner) = read_identity(&RealDisk, dir)? else {
+            return refuse("is not a data directory".to_owned());
+        };
+        if owner.cluster_id != config.cluster_id {
+            let (found, wanted) = (owner.cluster_id, config.cluster_id);
+            return refuse(format!(
+                "belongs to the cluster {found:#018x}, but the configuration is that of {wanted:#018x}"
+            ));
+        }
+        if let Some(other) = owners.insert(owner.node.0, dir.clone()) {
+            return refuse(format!("and {} both belong to node {}", other.display(), owner.node));
+        }
+    }
+    Ok(owners)
 }
 
 fn describe(config: &ClusterConfig, data: &Salvage<Store>) -> String {
@@ -124,7 +221,8 @@ fn what_may_be_missing(config: &ClusterConfig, found: &Salvage<Store>) -> String
     // A Byzantine replica's data may name fewer members than there were.
     let members = found.configuration.ids().count().max(config.members.len());
     if entry.signs && found.agree as u64 <= entry.max_faults(members as u64) {
-        text += "; too few other nodes have the same data, so it is wrong if this one has lied";
+        text += "; too few other nodes have the same data, so it is wrong if this one has lied: certificates of members and of \
+                 undecided slots were verified, but its snapshot and its decisions are trusted";
     }
     if found.last.1 > found.committed {
         text += "; the last writes in it may never have been acknowledged";

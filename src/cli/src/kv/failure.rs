@@ -34,7 +34,7 @@ pub(crate) enum KvFailure {
 
 impl KvFailure {
     /// The same for a read: one without an answer has changed nothing, so its outcome is not unknown.
-    pub(super) fn of_read(self) -> Self {
+    pub(crate) fn of_read(self) -> Self {
         match self {
             Self::Call(Error::Unknown { message }) => Self::Call(Error::Unreachable { message }),
             other => other,

@@ -8,6 +8,7 @@ pub(crate) mod complete;
 pub(crate) mod context;
 pub(crate) mod error;
 pub(crate) mod exit;
+pub(crate) mod files;
 pub(crate) mod logging;
 pub(crate) mod man;
 pub(crate) mod output;

@@ -2,6 +2,7 @@
 
 pub(crate) mod attestation;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -21,6 +22,9 @@ use crate::{ClusterDir, Error, Result};
 
 /// The slot after which the state of a new cluster begins. Any slot but the first would do.
 const FIRST: Index = Index(1);
+
+const NEW_ID: &str =
+    "restore it to a new cluster: `cluster new --replace-id FILE` makes one with the same members and CA";
 
 /// Reads a backup and checks everything in it. `observe` can wrap the open file, to show progress.
 pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Result<Backup<Store>> {
@@ -53,15 +57,14 @@ pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -
         }
     }
     if !config.bootstrap_members.is_empty() {
-        return Err(Error::usage("the configuration is that of a cluster that has run before")
-            .hint("restore the backup to a new cluster: see `consensusctl cluster new --help`"));
+        return Err(Error::usage("the configuration is that of a cluster that has run before").hint(NEW_ID));
     }
     let backup = read_backup(file, |input| input)?;
     if backup.origin.cluster_id == config.cluster_id {
         return Err(Error::usage(
             "the backup is of this cluster, whose other nodes may still have newer data",
         )
-        .hint("restore it to a new cluster: see `consensusctl cluster new --help`"));
+        .hint(NEW_ID));
     }
     let (entry, bootstrap) = (config.entry(), config.bootstrap());
     let mut backup =
@@ -78,19 +81,19 @@ pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -
     Ok(())
 }
 
-/// Reads the data of these members of a stopped cluster, and returns the best state.
+/// Reads the data directories of these nodes, and returns the best state. Only a cluster with a supervisor's directory
+/// has rollback markers at a known place.
 pub fn salvage(
     config: &ClusterConfig,
-    dir: &ClusterDir,
-    ids: &[u64],
+    supervised: Option<&ClusterDir>,
+    dirs: &BTreeMap<u64, PathBuf>,
     report: SalvageReport<'_, Store>,
 ) -> Option<Salvage<Store>> {
-    let survivor = |&id: &u64| Survivor {
+    let survivor = |(&id, dir): (&u64, &PathBuf)| Survivor {
         id: NodeId(id),
-        dir: dir.node_dir(id),
-        marker: dir.node_marker(id),
+        dir: dir.clone(),
+        marker: supervised.map(|cluster| cluster.node_marker(id)).unwrap_or_default(),
         key: config.member(id).and_then(|member| member.public_key),
     };
-    let (entry, trusted) = (config.entry(), trusted_cluster(config));
-    (entry.salvage)(&ids.iter().map(survivor).collect::<Vec<_>>(), &trusted, report)
+    (config.entry().salvage)(&dirs.iter().map(survivor).collect::<Vec<_>>(), &trusted_cluster(config), report)
 }

@@ -194,7 +194,7 @@ fn cannot_issue(error: &rcgen::Error) -> Error {
 }
 
 /// Reads the certificate of a node.
-pub(crate) fn credentials(file: &Path, node: NodeId) -> Result<Credentials> {
+pub fn credentials(file: &Path, node: NodeId) -> Result<Credentials> {
     if let Err(error) = file.metadata()
         && error.kind() == io::ErrorKind::NotFound
     {

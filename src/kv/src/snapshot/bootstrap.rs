@@ -19,6 +19,11 @@ impl Store {
         Self { applied: index, mvcc: self.mvcc, auth: self.auth, validity, ..Self::new() }
     }
 
+    /// Disables auth, for an operator who has lost root's password. Users and roles stay.
+    pub fn disable_auth(&mut self) {
+        self.auth.enabled = false;
+    }
+
     /// The same values, users and roles, as if the first command of a new store had written them. Leases and their keys
     /// are left out.
     #[must_use]

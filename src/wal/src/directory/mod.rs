@@ -176,7 +176,7 @@ pub(crate) fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DiskLock>, Wal
 }
 
 /// Reads the owner of the directory; `None` if it has none yet.
-pub(crate) fn read_identity(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, WalError> {
+pub fn read_identity(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, WalError> {
     let path = dir.join(IDENTITY);
     let Some(file) = ChecksummedFile::read(disk, &path)? else { return Ok(None) };
     let found: u32 = file.get("format")?;

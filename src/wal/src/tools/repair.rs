@@ -1,4 +1,4 @@
-//! Reading the log of a stopped node, as far as possible, and cutting it off where it is damaged.
+//! Reading a log as far as possible, and cutting it off where it is damaged.
 //!
 //! A node whose log was cut has forgotten promises. So the directory first gets a new id, under which the others do not
 //! count the node until it has caught up. A crash at any time leaves a directory that is still refused because it is
@@ -19,12 +19,13 @@ use crate::log::scan::{LogEnd, SegmentScan, follow, segment_ids};
 use crate::log::segment::{records_of, segment_path};
 use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 
-/// What can be read of the data directory of a stopped node.
+/// What can be read of a data directory.
 #[derive(Debug)]
 pub struct Readable {
     /// The directory's owner.
     pub identity: Identity,
-    /// The directory's durable position, unless the file with its id is damaged.
+    /// The directory's durable position, unless the file with its id is damaged, or its node is running and may get
+    /// further.
     pub reached: Option<RollbackMarker>,
     /// The newest snapshot. Its pieces were not checked.
     pub snapshot: Option<SnapshotReader>,
@@ -59,11 +60,27 @@ pub struct Cut {
     rest: Vec<PathBuf>,
 }
 
-/// Reads a data directory without changing it. Fails if its node is running.
+/// Reads a data directory without changing it. If its node is running, the result has everything that was durable when
+/// this was called.
+///
+/// # Errors
+/// [`WalError::InUse`] if a running node has replaced files in the meantime, or was caught between two writes.
 pub fn read_as_far_as_possible(disk: &dyn Disk, dir: &Path) -> Result<Readable, WalError> {
-    if in_use(disk, dir)? {
+    if !in_use(disk, dir)? {
+        return read(disk, dir);
+    }
+    // A node only appends to a segment, and never uses the name of a file again.
+    let files = || {
+        Ok::<_, WalError>((snapshot_indices(disk, &dir.join(SNAPSHOTS))?, segment_ids(disk, &dir.join(LOG))?))
+    };
+    let (before, found) = (files()?, read(disk, dir));
+    if files()? != before || found.as_ref().is_ok_and(|found| found.damage.is_some()) {
         return Err(WalError::InUse { dir: dir.to_owned() });
     }
+    Ok(Readable { reached: None, ..found? })
+}
+
+fn read(disk: &dyn Disk, dir: &Path) -> Result<Readable, WalError> {
     let identity = read_identity(disk, dir)?.ok_or_else(|| WalError::Missing { dir: dir.to_owned() })?;
     let snapshots = dir.join(SNAPSHOTS);
     let newest = snapshot_indices(disk, &snapshots)?.last().copied();

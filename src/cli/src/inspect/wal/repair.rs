@@ -9,7 +9,7 @@ use consensusctl_core::PublicKey;
 use consensusctl_core::text::{counted, shell_path};
 use consensusctl_node::new_data_id;
 use consensusctl_wal::{
-    Damage, Identity, Readable, RealDisk, WalError, cut_off, mark_spent, read_as_far_as_possible,
+    Damage, Identity, Readable, RealDisk, WalError, cut_off, in_use, mark_spent, read_as_far_as_possible,
 };
 use serde_json::json;
 
@@ -146,6 +146,9 @@ async fn check_owner(cluster: &AnyCluster, dir: &Path, id: u64, owner: &Identity
 
 /// Reads the log and the whole snapshot.
 fn read(dir: &Path, start_empty: &str) -> CliResult<Readable> {
+    if in_use(&RealDisk, dir)? {
+        return Err(WalError::InUse { dir: dir.to_owned() }.into());
+    }
     let readable = read_as_far_as_possible(&RealDisk, dir).and_then(|found| {
         if let Some(snapshot) = &found.snapshot {
             (0..snapshot.meta().pieces).try_for_each(|number| snapshot.piece(number).map(drop))?;

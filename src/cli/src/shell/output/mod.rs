@@ -12,6 +12,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
+use std::path::Path;
 use std::time::Duration;
 
 use consensusctl_core::text::escape_hidden;
@@ -21,6 +22,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 pub(crate) use page::{Page, Span, Tone};
 use serde::Serialize;
 
+use super::files;
 use crate::{CliError, CliResult};
 
 /// The format of results.
@@ -90,6 +92,19 @@ impl Output {
             message_capabilities: plain,
             result_capabilities: plain,
         }
+    }
+
+    /// Leaves standard output to one of these files if that is `-`. Results then go to standard error.
+    pub(crate) fn yield_to(&mut self, outputs: impl IntoIterator<Item: AsRef<Path>>) -> CliResult {
+        match outputs.into_iter().filter(|file| files::is_standard(file.as_ref())).count() {
+            0 => {}
+            1 => {
+                (self.results, self.terminal) = (Box::new(io::stderr()), io::stderr().is_terminal());
+                self.result_capabilities = self.message_capabilities;
+            }
+            _ => return Err(CliError::usage("only one file can go to standard output")),
+        }
+        Ok(())
     }
 
     /// Whether results are printed as JSON.
