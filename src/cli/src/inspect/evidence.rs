@@ -12,6 +12,7 @@ use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{Attack, FieldValue};
 use serde::Serialize;
 
+use crate::shell::files;
 use crate::{CliError, CliResult, Context, Exit};
 
 #[derive(Debug, Subcommand)]
@@ -205,15 +206,17 @@ fn save(
     config: &ClusterConfig,
     evidence: &VerifiedEvidence,
 ) -> CliResult {
-    std::fs::write(path, evidence.to_file(config)).map_err(|error| CliError::cannot("write", path, error))?;
+    files::write(path, &evidence.to_file(config))?;
     context.out.note(&format!("wrote {}", path.display()));
     Ok(())
 }
 
 async fn show(context: &mut Context<'_>, args: &ShowArgs) -> CliResult {
     context.adopt_config(args.keys.as_deref())?;
-    let (config, evidence) = if Path::new(&args.which).is_file() {
-        verify(context, Path::new(&args.which))?
+    context.out.yield_to(&args.out)?;
+    let file = Path::new(&args.which);
+    let (config, evidence) = if file.is_file() || files::is_standard(file) {
+        verify(context, file)?
     } else {
         find(context, args).await?
     };
@@ -282,7 +285,7 @@ fn verify(context: &mut Context<'_>, file: &Path) -> CliResult<(ClusterConfig, V
 }
 
 fn read(path: &Path) -> CliResult<Vec<u8>> {
-    let open = std::fs::File::open(path).map_err(|error| CliError::cannot("read", path, error))?;
+    let open = files::open(path).map_err(|error| CliError::cannot("read", path, error))?;
     let mut text = Vec::new();
     let limited = open.take(MAX_EVIDENCE_BYTES + 1).read_to_end(&mut text);
     limited.map_err(|error| CliError::cannot("read", path, error))?;

@@ -11,6 +11,7 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Cluster, Target};
 use consensusctl_core::text::joined;
 
+use crate::shell::files;
 use crate::{CliError, CliResult, Context, interrupted};
 
 /// How often files are checked for new lines.
@@ -46,9 +47,17 @@ pub(crate) struct LogsArgs {
 }
 
 pub(crate) async fn run(context: &mut Context<'_>, args: LogsArgs) -> CliResult {
+    if args.follow && args.files.iter().any(|file| files::is_standard(file)) {
+        return Err(CliError::usage("--follow cannot be used with standard input"));
+    }
+    let stored: Vec<_> = args.files.iter().map(|file| files::stored(file)).collect::<CliResult<_>>()?;
     let mut logs = match args.files.as_slice() {
         [] => logs_of(context, args.target.as_deref().unwrap_or("all")).await?,
-        files => files.iter().map(|file| of_file(file)).collect::<CliResult<_>>()?,
+        names => names
+            .iter()
+            .zip(&stored)
+            .map(|(name, file)| of_file(name, (**file).as_ref()))
+            .collect::<CliResult<_>>()?,
     };
     let several = logs.len() > 1;
     for (name, line) in merge(&mut logs, |log| log.tail(args.lines))? {
@@ -114,12 +123,12 @@ async fn logs_of(context: &mut Context<'_>, target: &str) -> CliResult<Vec<LogFi
 }
 
 /// The log in a file, which must exist.
-fn of_file(path: &Path) -> CliResult<LogFile> {
+fn of_file(name: &Path, path: &Path) -> CliResult<LogFile> {
     if !path.is_file() {
         return Err(CliError::usage(format!("{} is not a file", path.display()))
             .hint("nodes that were started with `node` log to standard error: redirect it to a file"));
     }
-    let name = path.file_stem().unwrap_or(path.as_os_str());
+    let name = name.file_stem().unwrap_or(name.as_os_str());
     Ok(LogFile::new(name.to_string_lossy().into_owned(), path.to_owned()))
 }
 

@@ -15,7 +15,7 @@ use consensusctl_telemetry as telemetry;
 use consensusctl_telemetry::{Event, EventKind};
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::shell::parse;
+use crate::shell::{files, parse};
 use crate::{CliError, CliResult, Context, interrupted};
 
 /// Polling interval. The nodes buffer far more events than occur in this time.
@@ -99,7 +99,7 @@ impl TraceFormat {
             Some("json") => Some(Self::Perfetto),
             Some("mmd" | "mermaid") => Some(Self::Mermaid),
             Some("jsonl") => Some(Self::Jsonl),
-            _ => None,
+            _ => files::is_standard(file).then_some(Self::Jsonl),
         };
         chosen.or(known).ok_or_else(|| {
             CliError::usage(format!("the format of {} is unknown", file.display()))
@@ -171,7 +171,8 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
     let caption = Caption { title: format!("The cluster {name}"), ..Caption::default() };
     let Err(error) = write(context, &args.file, format, &caption, &events, kinds) else { return Ok(()) };
     // What was recorded must not be lost because it does not fit into a diagram.
-    let kept = args.file.with_extension("jsonl");
+    let kept =
+        if files::is_standard(&args.file) { "trace.jsonl".into() } else { args.file.with_extension("jsonl") };
     write(context, &kept, TraceFormat::Jsonl, &caption, &events, kinds)?;
     let command =
         format!("trace export {} {} --from 1s --to 1.1s", shell_path(&kept), shell_path(&args.file));
@@ -180,6 +181,9 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
 
 /// Fails before the recording, and not after it, if the file cannot be written.
 fn check_writable(file: &Path) -> CliResult {
+    if files::is_standard(file) {
+        return Ok(());
+    }
     let opened = OpenOptions::new().create(true).append(true).open(file);
     opened.map(drop).map_err(|error| CliError::cannot("write", file, error))
 }
@@ -187,8 +191,9 @@ fn check_writable(file: &Path) -> CliResult {
 fn export(context: &mut Context<'_>, args: &ExportArgs) -> CliResult {
     let format = TraceFormat::of(args.format, &args.file)?;
     let spinner = context.out.spinner("reading the run");
-    let text =
-        std::fs::read_to_string(&args.run).map_err(|error| CliError::cannot("read", &args.run, error))?;
+    let text = files::open(&args.run)
+        .and_then(std::io::read_to_string)
+        .map_err(|error| CliError::cannot("read", &args.run, error))?;
     let mut events = telemetry::read_jsonl(&text).map_err(|why| {
         CliError::failed(format!("{}: {why}", args.run.display()))
             .hint("record a run with `trace record FILE.jsonl`, or with `sim --seed N --trace --output json`")
@@ -224,7 +229,7 @@ fn write(
         TraceFormat::Mermaid => telemetry::mermaid(events),
         TraceFormat::Jsonl => telemetry::jsonl(events),
     };
-    std::fs::write(file, text).map_err(|error| CliError::cannot("write", file, error))?;
+    files::write(file, &text)?;
     spinner.finish_and_clear();
     context.out.note(&format!(
         "wrote {} to {}",

@@ -1,6 +1,5 @@
 //! `consensusctl check`: checks recorded histories.
 
-use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -9,7 +8,7 @@ use consensusctl_check::{Explanation, History, Limits, Summary, Verdict, check};
 use consensusctl_core::text::counted;
 use serde::Serialize;
 
-use crate::shell::parse;
+use crate::shell::{files, parse};
 use crate::{CliError, CliResult, Exit, Output};
 
 const EXAMPLES: &str = "\
@@ -73,7 +72,7 @@ pub(crate) fn run(args: &CheckArgs, out: &mut Output) -> CliResult {
 }
 
 fn read(file: &Path, out: &Output) -> CliResult<History> {
-    let open = File::open(file).map_err(|error| CliError::failed(format!("{}: {error}", file.display())))?;
+    let open = files::open(file).map_err(|error| CliError::failed(format!("{}: {error}", file.display())))?;
     History::read(BufReader::new(out.reading(open))).map_err(|error| {
         CliError::usage(format!("{}: {error}", file.display()))
             .hint("docs/history-format.md describes the format of histories")

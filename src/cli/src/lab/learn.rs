@@ -9,6 +9,7 @@ use consensusctl_core::text::joined;
 use consensusctl_lab::lessons::{Lesson, LessonRun, Question, Ran, Step, built_in};
 
 use crate::inspect::ui;
+use crate::shell::files;
 use crate::{CliError, CliResult, Context, Page, Span, Tone, interrupted};
 
 /// The width of paragraphs without a terminal.
@@ -63,11 +64,13 @@ fn find(name: &str) -> CliResult<Lesson> {
     if let Some((_, lesson)) = built_in().find(|(known, _)| *known == name) {
         return Ok(lesson);
     }
-    if !Path::new(name).is_file() {
+    let file = Path::new(name);
+    if !file.is_file() && !files::is_standard(file) {
         return Err(CliError::usage(format!("there is no lesson {name}, and no such file"))
             .hint(format!("the lessons are {}", joined(built_in().map(|(name, _)| name)))));
     }
-    let text = std::fs::read_to_string(name)
+    let text = files::open(file)
+        .and_then(std::io::read_to_string)
         .map_err(|error| CliError::failed(format!("cannot read {name}: {error}")))?;
     Lesson::parse(&text).map_err(|why| CliError::usage(format!("{name}: {why}")))
 }

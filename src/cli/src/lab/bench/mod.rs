@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::kv::connect::ConnectArgs;
+use crate::shell::files;
 use crate::shell::select::Selection;
 use crate::{CliError, CliResult, Context, Interrupt};
 
@@ -162,6 +163,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> Cli
     if cfg!(debug_assertions) {
         context.out.warn("this is a debug build, so the results mean little; use cargo build --profile dist");
     }
+    context.out.yield_to(&settings.plot)?;
     let interrupt = Interrupt::listen()?;
     let mut measured = Vec::new();
     let ended = match &settings.target {
@@ -344,7 +346,7 @@ fn cannot(error: &ClientError) -> CliError {
 fn draw(settings: &Settings, results: &BenchResults<'_>) -> CliResult {
     let Some(file) = &settings.plot else { return Ok(()) };
     let svg = plot::svg(&results.title(), &settings.load, &results.summary).map_err(CliError::failed)?;
-    std::fs::write(file, svg).map_err(|error| CliError::cannot("write", file, error))
+    files::write(file, &svg)
 }
 
 /// Whether files in this directory are only in memory. False if that is unknown.

@@ -5,7 +5,6 @@ mod exhaustive;
 mod picture;
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::BufWriter;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -22,7 +21,7 @@ use consensusctl_sim::{
 use consensusctl_telemetry::{Event, EventKind};
 use serde::Serialize;
 
-use crate::shell::parse;
+use crate::shell::{files, parse};
 use crate::{CliError, CliResult, Exit, Output, Program};
 
 const EXAMPLES: &str = "\
@@ -245,6 +244,7 @@ struct FailureReport {
 /// Runs the seeds and prints the result.
 #[expect(clippy::disallowed_methods, reason = "the duration is only printed")]
 pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResult {
+    out.yield_to(args.html.iter().chain(&args.history))?;
     let simulated = program.protocols.iter().filter_map(|(entry, simulator)| Some((*entry, (*simulator)?)));
     let (entry, simulator) =
         simulated.clone().find(|(entry, _)| entry.name == args.protocol).ok_or_else(|| {
@@ -398,8 +398,9 @@ fn run_one(
         picture::write(file, entry, options, &report, out)?;
     }
     if let Some(path) = &args.history {
-        let write =
-            || -> std::io::Result<()> { report.history.write(BufWriter::new(File::create(path)?)).map(drop) };
+        let write = || -> std::io::Result<()> {
+            report.history.write(BufWriter::new(files::create(path)?)).map(drop)
+        };
         write().map_err(|error| CliError::failed(format!("{}: {error}", path.display())))?;
     }
     if out.is_json() {

@@ -9,7 +9,8 @@ use consensusctl_server::registry::Entry;
 use consensusctl_sim::{Report, RunOptions, Tracing};
 use consensusctl_telemetry::Event;
 
-use crate::{CliError, CliResult, Output};
+use crate::shell::files;
+use crate::{CliResult, Output};
 
 /// How many events a picture shows: the last ones of the run.
 const EVENTS: usize = 20_000;
@@ -41,8 +42,7 @@ pub(super) fn write(
         moment: report.failure.as_ref().map(|failure| failure.at),
     };
     let events = last(report);
-    std::fs::write(file, html(&caption, &events, entry.message_kinds))
-        .map_err(|error| CliError::cannot("write", file, error))?;
+    files::write(file, &html(&caption, &events, entry.message_kinds))?;
     out.note(&format!(
         "wrote the last {} to {}",
         counted(events.len() as u64, "event", "events"),

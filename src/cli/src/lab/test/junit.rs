@@ -1,12 +1,12 @@
 //! `test --junit`: the results in the format that CI systems show.
 
-use std::fs::File;
 use std::io::BufWriter;
 use std::path::Path;
 
 use consensusctl_lab::scenario::{Report, TestResult};
 use quick_junit::{NonSuccessKind, TestCase, TestCaseStatus, TestSuite};
 
+use crate::shell::files;
 use crate::{CliError, CliResult};
 
 /// Writes the results, with a suite for each protocol.
@@ -17,7 +17,7 @@ pub(super) fn write(path: &Path, reports: &[Report]) -> CliResult {
         suite.add_test_cases(of_protocol.iter().map(case));
         junit.add_test_suite(suite);
     }
-    let file = File::create(path).map_err(|error| CliError::cannot("write", path, error))?;
+    let file = files::create(path).map_err(|error| CliError::cannot("write", path, error))?;
     junit.serialize(BufWriter::new(file)).map_err(|error| CliError::cannot("write", path, error))
 }
 

@@ -92,6 +92,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: TestArgs) -> CliResult 
         );
     }
     let junit = args.junit.clone();
+    context.out.yield_to(&junit)?;
     let setup = setup(context, args)?;
     run_all(context, &cases, &setup, junit.as_deref()).await
 }
