@@ -17,12 +17,13 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{self, Child, Command, Stdio};
 use std::time::Duration;
 
-use nix::sys::signal::{self, SigHandler, Signal, killpg};
+use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, getpgrp, tcgetpgrp, tcsetpgrp};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::shell::signals::ignore;
 use crate::{CliError, CliResult, Exit};
 
 /// How often to poll for what no signal announces: the end of a process group, and a change of the terminal's
@@ -230,11 +231,4 @@ impl Drop for Job {
 /// The exit code of a process that a signal has ended.
 pub(super) fn exit_by(signal: Signal) -> Exit {
     Exit::Program(128 + signal as u8)
-}
-
-/// Ignores a signal from now on. Returns whether it was ignored already.
-#[expect(unsafe_code, reason = "there is no safe way to ignore a signal")]
-pub(super) fn ignore(signal: Signal) -> bool {
-    // SAFETY: this installs no handler, and the previous one is not called.
-    matches!(unsafe { signal::signal(signal, SigHandler::SigIgn) }, Ok(SigHandler::SigIgn))
 }

@@ -13,10 +13,8 @@
 //! Any process may be paused, or learn of a revocation late, so the job gets a fencing token.
 
 use std::ffi::{OsStr, OsString};
-use std::future::poll_fn;
 use std::os::unix::ffi::OsStrExt as _;
 use std::pin::pin;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,12 +22,12 @@ use consensusctl_client::{Client, Consistency};
 use consensusctl_kv::{KeyRange, LeaseOp, RangeRequest};
 use consensusctl_server::HeldLock;
 use nix::sys::signal::Signal;
-use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep};
 
 use super::failure::KvFailure;
-use super::job::{Guard, Job, exit_by, ignore};
+use super::job::{Guard, Job, exit_by};
 use super::lease::{Lapse, grant, keep_alive_forever};
+use crate::shell::signals::Signals;
 use crate::{CliError, CliResult, Exit, Output};
 
 /// How long a job may take to end after SIGTERM, at most.
@@ -51,7 +49,7 @@ pub(super) async fn run(
     let guard = (!program.is_empty()).then(Guard::start).transpose()?;
     let asked = Instant::now();
     let (lease, ttl) = grant(client, None, ttl).await?;
-    let mut signals = Signals::listen()?;
+    let mut signals = Signals::listen(&[Signal::SIGQUIT])?;
     // The job's time to end comes out of the lease. The last quarter of it is for SIGKILL to take effect.
     let margin = GRACE.min(Duration::from_secs(ttl.unsigned_abs()) / 5);
     let mut kept_alive = pin!(keep_alive_forever(client, lease, ttl, asked, margin));
@@ -147,30 +145,4 @@ async fn deleted(client: &Client, held: &HeldLock) {
 async fn release(client: &Client, lease: i64, exit: Exit) -> Result<(), KvFailure> {
     client.lease(LeaseOp::Revoke(lease)).await?;
     if exit.code() == 0 { Ok(()) } else { Err(CliError::new(exit, "").into()) }
-}
-
-/// The signals that would end this process.
-struct Signals(Vec<(Signal, unix::Signal)>);
-
-impl Signals {
-    fn listen() -> CliResult<Self> {
-        // Under `nohup`, it stays ignored, also for the job.
-        let hangup = (!ignore(Signal::SIGHUP)).then_some(Signal::SIGHUP);
-        let listen = |signal: Signal| match unix::signal(SignalKind::from_raw(signal as i32)) {
-            Ok(stream) => Ok((signal, stream)),
-            Err(error) => Err(CliError::failed(format!("cannot listen for signals: {error}"))),
-        };
-        let signals = [Signal::SIGINT, Signal::SIGQUIT, Signal::SIGTERM].into_iter().chain(hangup);
-        signals.map(listen).collect::<CliResult<_>>().map(Self)
-    }
-
-    async fn next(&mut self) -> Signal {
-        poll_fn(|context| {
-            let mut all = self.0.iter_mut();
-            let received =
-                all.find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
-            received.map_or(Poll::Pending, Poll::Ready)
-        })
-        .await
-    }
 }

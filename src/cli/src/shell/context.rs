@@ -1,4 +1,4 @@
-//! What every subcommand needs: output, state directory, global options, signals.
+//! What every subcommand needs: output, state directory, global options.
 
 use std::env;
 use std::path::PathBuf;
@@ -7,9 +7,6 @@ use clap::Args;
 use consensusctl_cluster::config::ConfigError;
 use consensusctl_cluster::{Error, ErrorKind, InvalidEdit, StateDir};
 use consensusctl_wal::WalError;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use super::logging;
 use super::select::{SelectArgs, Selection};
@@ -68,53 +65,6 @@ impl<'a> Context<'a> {
 /// usage lines as if it had been typed.
 fn state_dir_of_environment() -> Option<PathBuf> {
     env::var_os("CONSENSUSCTL_STATE_DIR").filter(|value| !value.is_empty()).map(PathBuf::from)
-}
-
-/// Completes on Ctrl-C or SIGTERM. As soon as this is called, even before it is awaited, they no longer end the
-/// process.
-pub(crate) fn interrupted() -> CliResult<impl Future<Output = ()>> {
-    let listen =
-        |kind| signal(kind).map_err(|error| CliError::failed(format!("cannot listen for signals: {error}")));
-    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-    })
-}
-
-/// Reports Ctrl-C or SIGTERM to several tasks, now or later. While this exists, the signals do not end the process.
-#[derive(Debug)]
-pub(crate) struct Interrupt {
-    received: watch::Receiver<bool>,
-    _listener: JoinSet<()>,
-}
-
-impl Interrupt {
-    /// Starts listening.
-    pub(crate) fn listen() -> CliResult<Self> {
-        let interrupted = interrupted()?;
-        let (interrupt, received) = watch::channel(false);
-        let mut listener = JoinSet::new();
-        listener.spawn(async move {
-            interrupted.await;
-            interrupt.send_replace(true);
-            // Keep the sender: receivers must not see a closed channel.
-            std::future::pending::<()>().await;
-        });
-        Ok(Self { received, _listener: listener })
-    }
-
-    /// Returns a receiver that turns true on the first signal.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<bool> {
-        self.received.clone()
-    }
-
-    /// Whether a signal was received.
-    pub(crate) fn received(&self) -> bool {
-        *self.received.borrow()
-    }
 }
 
 impl From<Error> for CliError {

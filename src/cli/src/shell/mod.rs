@@ -14,4 +14,5 @@ pub(crate) mod man;
 pub(crate) mod output;
 pub(crate) mod parse;
 pub(crate) mod select;
+pub(crate) mod signals;
 pub(crate) mod usage;
