@@ -46,7 +46,8 @@ fn seed_of(cluster_id: u64, id: u64) -> u64 {
     let hash = Sha256::new().chain_update(cluster_id.to_le_bytes()).chain_update(id.to_le_bytes()).finalize();
     let mut seed = [0; 8];
     seed.copy_from_slice(&hash[..8]);
-    u64::from_le_bytes(seed)
+    // Small enough to stay a number in JSON.
+    u64::from_le_bytes(seed) >> 16
 }
 
 /// Checks that nodes of the protocol support this attack and its settings.

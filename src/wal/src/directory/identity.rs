@@ -12,6 +12,7 @@ use crate::error::WalError;
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Serialize)]
 pub struct Identity {
     /// The same for all members of a cluster. Shown in hexadecimal.
+    #[serde(serialize_with = "as_hexadecimal")]
     pub cluster_id: u64,
     /// The owner's id within the cluster.
     #[serde(serialize_with = "node_as_number")]
@@ -23,6 +24,11 @@ pub struct Identity {
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
 fn node_as_number<S: serde::Serializer>(node: &NodeId, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_u64(node.0)
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde's signature")]
+fn as_hexadecimal<S: serde::Serializer>(id: &u64, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&format_args!("{id:016x}"))
 }
 
 impl Identity {

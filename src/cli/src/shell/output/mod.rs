@@ -4,6 +4,7 @@
 //! object per line if a command streams. Messages are progress, warnings and errors. The two never mix, so that
 //! `consensusctl … | jq` works while the user still sees what is going on.
 
+mod json;
 mod page;
 
 use std::borrow::Cow;
@@ -146,13 +147,13 @@ impl Output {
     /// Prints one JSON document, indented.
     pub(crate) fn document(&mut self, value: &impl Serialize) -> CliResult {
         let text = serde_json::to_string_pretty(value).map_err(not_json)?;
-        self.put(&format!("{}\n", json_visible(&text)))
+        self.put(&format!("{}\n", json_visible(&json::quote_large_integers(&text))))
     }
 
     /// Prints one JSON object as a line of a stream.
     pub(crate) fn object(&mut self, value: &impl Serialize) -> CliResult {
         let text = serde_json::to_string(value).map_err(not_json)?;
-        self.put(&format!("{}\n", json_visible(&text)))
+        self.put(&format!("{}\n", json_visible(&json::quote_large_integers(&text))))
     }
 
     /// Prints a table: a header line and rows, with columns aligned by spaces, readable for people and `awk`. On a
