@@ -220,6 +220,10 @@ async fn change(
             AnyCluster::Unsupervised(_) => error,
         });
     }
+    if context.out.asks {
+        cluster.status(false).await?.check_change(desired, now, force)?;
+        context.out.confirm(&losses(&cluster, now, desired))?;
+    }
     let status = cluster.status(false).await?;
     status.check_change(desired, now, force)?;
     let entry = status.entry();
@@ -237,6 +241,17 @@ async fn change(
     ended?;
     file.iter().try_for_each(|file| PendingChange::end(file))?;
     list(context, &mut cluster).await
+}
+
+/// The members that a change removes for good.
+fn losses(cluster: &AnyCluster, now: &ConfigurationReport, desired: &DesiredMembers) -> Vec<String> {
+    let loss = |MemberReport { id, address, .. }: &MemberReport| match cluster {
+        AnyCluster::Supervised(cluster) => {
+            format!("node {id}, and its data in {}", cluster.dir().node_dir(*id).display())
+        }
+        AnyCluster::Unsupervised(_) => format!("node {id} at {address}, whose data is then of no use"),
+    };
+    now.members.iter().filter(|member| !desired.members.contains_key(&member.id)).map(loss).collect()
 }
 
 /// Shows what a change is waiting for, and the steps that are complete.

@@ -23,6 +23,8 @@ use consensusctl_cluster::{
 };
 use consensusctl_core::Role;
 use consensusctl_core::text::joined;
+use consensusctl_wal::bytes_on_disk;
+use indicatif::HumanBytes;
 use launch::{boot, start};
 use new::NewArgs;
 use recover::RecoverArgs;
@@ -146,8 +148,11 @@ impl LaunchArgs {
     }
 
     /// The cluster to start.
-    fn to_boot(&self, context: &Context<'_>) -> CliResult<Boot> {
+    fn to_boot(&self, context: &mut Context<'_>) -> CliResult<Boot> {
         let boot = boot(context, self.to_options(context)?)?;
+        if self.fresh && boot.dir.config().exists() && !boot.dir.is_running() {
+            confirm_wipe(context, &boot.dir)?;
+        }
         Ok(Boot { in_process: self.in_process, fresh: self.fresh, ..boot })
     }
 }
@@ -294,8 +299,8 @@ fn note_faults(context: &mut Context<'_>, status: &ClusterStatus) {
 
 /// Runs the supervisor in this process.
 async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
-    let interrupted = interrupted()?;
     let boot = args.launch.to_boot(context)?;
+    let interrupted = interrupted()?;
     boot.create_dir()?;
     let log = cluster::open_log(&boot.dir.supervisor_log())?;
     let _log = logging::start(context.log.as_deref(), "info", Some(log))?;
@@ -331,6 +336,11 @@ async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
     shown
 }
 
+fn confirm_wipe(context: &mut Context<'_>, dir: &ClusterDir) -> CliResult {
+    let (name, path, bytes) = (dir.name(), dir.path().display(), HumanBytes(bytes_on_disk(dir.path())));
+    context.out.confirm(&[format!("the data, keys and logs of the cluster {name} in {path} ({bytes})")])
+}
+
 async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
     // Ctrl-C ends only this command; the supervisor finishes what it has begun.
     let is_any = context.stored_selection()? == Selection::Local(None);
@@ -342,6 +352,9 @@ async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
         }
         Err(error) => return Err(error),
     };
+    if wipe {
+        confirm_wipe(context, &dir)?;
+    }
     let spinner = context.out.spinner(&format!("stopping the cluster {}", dir.name()));
     let was_up = dir.down().await;
     spinner.finish_and_clear();

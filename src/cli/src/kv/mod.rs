@@ -245,6 +245,9 @@ impl KvArgs {
                 print::one(out, kv, found.revision)?;
             }
             KvCommand::Del { key, prefix } => {
+                if prefix && out.asks {
+                    out.confirm(&keys_with(connector, self.timeout, &key).await)?;
+                }
                 let (key, range_end) = span(bytes(key), prefix);
                 let delete = DeleteRangeRequest { key, range_end, prev_kv: false };
                 let answer =
@@ -271,6 +274,8 @@ impl KvArgs {
                 client.close().await;
             }
             KvCommand::Compact { revision } => {
+                let kept = revision.map_or("the current revision".to_owned(), |it| format!("revision {it}"));
+                out.confirm(&[format!("the history of all keys before {kept}")])?;
                 let compact = async |client: &Client| compact(client, revision).await;
                 let revision = once(connector, self.timeout, compact).await?;
                 print::compacted(out, revision)?;
@@ -288,6 +293,19 @@ impl KvArgs {
         }
         Ok(())
     }
+}
+
+/// The first keys with a prefix, and the number of the others, for people. A user may delete keys without reading them.
+async fn keys_with(connector: &Connector, timeout: Duration, prefix: &OsStr) -> Vec<String> {
+    const SHOWN: i64 = 10;
+    let (key, range_end) = span(bytes(prefix.to_owned()), true);
+    let range = RangeRequest { key, range_end, limit: SHOWN, keys_only: true, ..Default::default() };
+    let get = async |client: &Client| client.get(range, Consistency::Linearizable).await;
+    let Ok(found) = once(connector, timeout, get).await else {
+        return vec![format!("all keys that begin with `{}`", prefix.display())];
+    };
+    let more = found.more.then(|| format!("and more, {} keys in all", found.count));
+    found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).chain(more).collect()
 }
 
 /// Compacts at a revision, or at the current one, and returns it.

@@ -16,7 +16,8 @@ const MANY_KEYS: i64 = 10_000;
 
 /// Prints the result of a write.
 pub(super) fn put(out: &mut Output, put: &PutResponse) -> CliResult {
-    out.result(&json!({ "revision": put.revision }), "OK")
+    let text = if out.is_terminal() { format!("OK (revision {})", put.revision) } else { "OK".to_owned() };
+    out.result(&json!({ "revision": put.revision }), &text)
 }
 
 /// Prints the result of a compaction.

@@ -24,6 +24,9 @@ pub(crate) struct GlobalArgs {
     /// ~/.local/state/consensusctl]
     #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
     pub(crate) state_dir: Option<PathBuf>,
+    /// Do not ask before destroying data; without a terminal, nothing is asked anyway
+    #[arg(long, short, global = true, help_heading = "Global options")]
+    yes: bool,
     /// The log filter, instead of `RUST_LOG`: levels and `TARGET=LEVEL` pairs, such as `debug` or `info,consensusctl::storage=debug`
     #[arg(long, global = true, value_name = "FILTER", help_heading = "Global options")]
     pub(crate) log: Option<String>,
@@ -46,6 +49,7 @@ pub(crate) struct Context<'a> {
 impl<'a> Context<'a> {
     pub(crate) fn new(global: &GlobalArgs, out: &'a mut Output) -> CliResult<Self> {
         logging::check(global.log.as_deref())?;
+        out.asks &= !global.yes;
         Ok(Self {
             out,
             state: StateDir::new(global.state_dir.clone().or_else(state_dir_of_environment)),

@@ -287,6 +287,7 @@ fn clean_all(context: &mut Context<'_>, args: &CleanArgs) -> CliResult {
         held.push(list_data_dir(&RealDisk, dir)?);
     }
     if !args.dry_run {
+        context.out.confirm(&held.iter().map(summary).collect::<Vec<_>>())?;
         for dir in &dirs {
             clean(&RealDisk, dir)?;
         }
@@ -304,11 +305,15 @@ fn show_cleaned(out: &mut Output, held: &[DataDirContents], dry_run: bool) -> Cl
     }
     let verb = if dry_run { "would remove" } else { "removed" };
     for contents in held {
-        let files = counted(contents.files.len() as u64, "file", "files");
-        out.line(&format!("{verb} {}: {files}, {}", contents.dir.display(), count_bytes(contents.bytes)))?;
+        out.line(&format!("{verb} {}", summary(contents)))?;
     }
     if held.is_empty() {
         out.note("there is no data");
     }
     Ok(())
+}
+
+fn summary(contents: &DataDirContents) -> String {
+    let files = counted(contents.files.len() as u64, "file", "files");
+    format!("{}: {files}, {}", contents.dir.display(), count_bytes(contents.bytes))
 }

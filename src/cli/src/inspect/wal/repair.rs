@@ -57,6 +57,11 @@ pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResu
         context.out.note("the other nodes have everything that was acknowledged; nothing was changed");
         return Ok(());
     }
+    context.out.confirm(&[format!("the records from {} on in {}", damage.first_lost, dir.display())])?;
+    // The answer may have taken a while.
+    if context.out.asks {
+        require_quorum_without(&mut cluster, id).await?;
+    }
     let kept = keep_in(&dir, id)?;
     key.iter().try_for_each(|key| mark_spent(&RealDisk, &dir, key))?;
     cut_off(&RealDisk, &dir, cut, new_data_id(), &kept)?;

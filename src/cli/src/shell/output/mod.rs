@@ -20,6 +20,7 @@ use consensusctl_core::text::escape_hidden;
 use console::Term;
 use indicatif::{ProgressBar, ProgressBarIter, ProgressDrawTarget, ProgressState, ProgressStyle};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::unistd::{getpgrp, tcgetpgrp};
 pub(crate) use page::{Page, Span, Tone};
 use serde::Serialize;
 
@@ -49,6 +50,8 @@ pub(crate) struct Output {
     messages: Box<dyn Write + Send>,
     /// Whether results go to a terminal.
     terminal: bool,
+    /// Whether to [ask](Self::confirm) before data is destroyed.
+    pub(crate) asks: bool,
     /// What standard error can show: progress bars need a cursor that moves, labels may have colour.
     message_capabilities: Capabilities,
     /// What standard output can show.
@@ -72,6 +75,10 @@ impl Output {
             results: Box::new(io::stdout()),
             messages: Box::new(io::stderr()),
             terminal: io::stdout().is_terminal(),
+            // A job in the background would be stopped by reading the answer.
+            asks: io::stdout().is_terminal()
+                && io::stderr().is_terminal()
+                && tcgetpgrp(io::stdin()) == Ok(getpgrp()),
             message_capabilities: capabilities(io::stderr().is_terminal()),
             result_capabilities: capabilities(io::stdout().is_terminal()),
         }
@@ -90,6 +97,7 @@ impl Output {
             results,
             messages,
             terminal: false,
+            asks: false,
             message_capabilities: plain,
             result_capabilities: plain,
         }
@@ -191,6 +199,27 @@ impl Output {
     pub(crate) fn note(&mut self, text: &str) {
         // If standard error is closed, the message is lost.
         let _ = writeln!(self.messages, "{}", visible(text));
+    }
+
+    /// Lists what is about to be destroyed, and fails unless the user agrees. Scripts are not asked. Call this before
+    /// listening for signals, so that Ctrl-C ends the question.
+    pub(crate) fn confirm(&mut self, losses: &[String]) -> CliResult {
+        if !self.asks || losses.is_empty() {
+            return Ok(());
+        }
+        let _ = write!(self.messages, "This removes:\n  {}\nContinue? [y/N] ", visible(&losses.join("\n  ")));
+        let mut answer = String::new();
+        if io::stdin().read_line(&mut answer).is_ok()
+            && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
+        {
+            return Ok(());
+        }
+        Err(CliError::failed("cancelled; nothing was changed"))
+    }
+
+    /// Whether a person reads the results.
+    pub(crate) fn is_terminal(&self) -> bool {
+        self.terminal
     }
 
     pub(crate) fn warn(&mut self, text: &str) {
