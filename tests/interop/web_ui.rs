@@ -227,7 +227,7 @@ async fn a_cluster_can_be_watched_and_broken_in_the_browser() {
 
     // A write, and its way through every message.
     browser.press("store-form", "put").await;
-    browser.until("#event", "the command", |text| text.contains("put colour green")).await;
+    browser.until("#event", "the command", |text| text.contains("put colour=green")).await;
     let follow = browser.client.find(Locator::Css("#event button")).await.unwrap();
     follow.click().await.unwrap();
     let way = browser

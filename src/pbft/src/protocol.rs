@@ -17,6 +17,7 @@ use crate::message::{Checkpoint, Message, Sequence, Stable, View, largest_record
 use crate::options::Options;
 use crate::proof::{Checker, ConfigurationChain, Quorum, Signer, encode_chain};
 use crate::replica::Replica;
+use crate::simulated::describe;
 use crate::state::context::Context;
 use crate::state::record::Record;
 
@@ -156,6 +157,10 @@ impl Protocol for Pbft {
 
     fn show_epoch(epoch: u64) -> String {
         View(epoch).to_string()
+    }
+
+    fn show_record(record: &Record, command: fn(&Bytes) -> String) -> String {
+        describe::stored(record, command)
     }
 
     fn configuration(&self) -> &Arc<Configuration> {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use consensusctl_core::{
     CommitPoint, Configuration, Input, InvalidOption, Lsn, Message as _, NodeId, Pressure, Protocol,
     RecoverError, Recovered, Refused, Release, Remains, Salvaged, Setup, Shortage, Status, Time,
@@ -16,6 +17,7 @@ use crate::server::leader::StepDown;
 use crate::server::snapshot::IncomingSnapshot;
 use crate::server::transfer::BECAUSE_OF_DISK;
 use crate::server::{Out, Raft, RoleState, ignore, ignore_kind};
+use crate::simulated::describe;
 use crate::storage::record::{Record, Term};
 
 impl Protocol for Raft {
@@ -132,6 +134,10 @@ impl Protocol for Raft {
         let receiving = server.snapshots.receiving.as_ref().and_then(IncomingSnapshot::deadline);
         let requests = [server.clients.proposals.deadline(), server.clients.reads.deadline()];
         [Some(role), doubt, retry, receiving].into_iter().chain(requests).flatten().min()
+    }
+
+    fn show_record(record: &Record, command: fn(&Bytes) -> String) -> String {
+        describe::stored(record, command)
     }
 
     fn configuration(&self) -> &Arc<Configuration> {

@@ -14,7 +14,8 @@ use consensusctl_core::text::{counted, joined};
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Attack, AttackKind, BootstrapMember, Configuration, Decode, FaultModel, InvalidOption, JudgeEvidence,
-    Message, MessageKind, Protocol, ProvenMembers, TrustedCluster, Vocabulary, VotingClient,
+    Message, MessageKind, Protocol, ProvenMembers, StateMachine as _, TrustedCluster, Vocabulary,
+    VotingClient,
 };
 use consensusctl_engine as engine;
 use consensusctl_engine::{Backup, Salvage, SalvageReport, Survivor};
@@ -261,7 +262,10 @@ fn default_options<P: Protocol>() -> toml::Table {
 
 fn render_record<P: Protocol>(bytes: &[u8]) -> String {
     match P::Record::from_bytes(Bytes::copy_from_slice(bytes)) {
-        Ok(record) => format!("{record:?}"),
+        Ok(record) => P::show_record(&record, |command| {
+            Store::describe_command(command.clone())
+                .unwrap_or_else(|| format!("no command ({} bytes)", command.len()))
+        }),
         Err(error) => format!("not a {} record: {error}", P::NAME),
     }
 }

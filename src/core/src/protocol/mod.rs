@@ -117,6 +117,11 @@ pub trait Protocol: Sized + Send + 'static {
         epoch.to_string()
     }
 
+    /// A record in one line, for `wal inspect`. The function describes a command of the state machine.
+    fn show_record(record: &Self::Record, _command: fn(&Bytes) -> String) -> String {
+        format!("{record:?}")
+    }
+
     /// Describes an event in the protocol's own terms, for logs and traces.
     fn describe_event(event: &TraceEvent) -> String {
         event.describe(Self::VOCABULARY.epoch, Self::VOCABULARY.index)

@@ -2,9 +2,10 @@
 
 use std::fmt;
 
-use consensusctl_core::text::counted;
+use consensusctl_core::text::{counted, joined, lease_name};
 
-use super::request::Op;
+use super::payload::Maintenance;
+use super::request::{AlarmOp, LeaseOp, Op};
 
 /// How many characters of a key or value are shown.
 const SHOWN: usize = 40;
@@ -15,7 +16,7 @@ impl fmt::Display for Op {
         match self {
             Self::Range(range) if range.range_end.is_empty() => write!(f, "get {}", Short(&range.key))?,
             Self::Range(range) => write!(f, "range from {}", Short(&range.key))?,
-            Self::Put(put) => write!(f, "put {} {}", Short(&put.key), Short(&put.value))?,
+            Self::Put(put) => write!(f, "put {}={}", Short(&put.key), Short(&put.value))?,
             Self::DeleteRange(delete) => write!(f, "delete {}", Short(&delete.key))?,
             Self::Txn(txn) => {
                 let compared = counted(txn.compare.len() as u64, "comparison", "comparisons");
@@ -25,8 +26,17 @@ impl fmt::Display for Op {
             Self::Compact(compact) => write!(f, "compact at {}", compact.revision)?,
             Self::OpenSession => f.write_str("open a session")?,
             Self::ContinueCompaction => f.write_str("continue the compaction")?,
-            Self::Lease(op) => write!(f, "{op:?}")?,
-            Self::Alarm(op) => write!(f, "{op:?}")?,
+            Self::Lease(LeaseOp::Grant { id: 0, ttl }) => write!(f, "grant a lease for {ttl} s")?,
+            Self::Lease(LeaseOp::Grant { id, ttl }) => {
+                write!(f, "grant lease {} for {ttl} s", lease_name(*id))?
+            }
+            Self::Lease(LeaseOp::Revoke(id)) => write!(f, "revoke lease {}", lease_name(*id))?,
+            Self::Lease(LeaseOp::KeepAlive(ids)) => write!(f, "keep {} alive", leases(ids.iter().copied()))?,
+            Self::Lease(LeaseOp::Show { id, .. }) => write!(f, "show lease {}", lease_name(*id))?,
+            Self::Lease(LeaseOp::List) => f.write_str("list the leases")?,
+            Self::Alarm(AlarmOp::Raise(alarm)) => write!(f, "raise the alarm {:?}", alarm.kind)?,
+            Self::Alarm(AlarmOp::Disarm(alarm)) => write!(f, "disarm the alarm {:?}", alarm.kind)?,
+            Self::Alarm(AlarmOp::List) => f.write_str("list the alarms")?,
             Self::Auth(_) => f.write_str("a request about users or roles")?,
             Self::PinSnapshot => f.write_str("keep this state for a download")?,
         }
@@ -34,6 +44,30 @@ impl fmt::Display for Op {
             Self::Range(range) if range.revision > 0 => write!(f, " at revision {}", range.revision),
             _ => Ok(()),
         }
+    }
+}
+
+impl fmt::Display for Maintenance {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ExpireLeases(votes) => {
+                write!(f, "vote to expire {}", leases(votes.iter().map(|vote| vote.lease)))
+            }
+            Self::Compact(revision) => write!(f, "vote to compact at {revision}"),
+            Self::ContinueCompaction => Op::ContinueCompaction.fmt(f),
+            Self::NoSpace => f.write_str("vote that the quota is reached"),
+            Self::Raise(alarm) => Op::Alarm(AlarmOp::Raise(*alarm)).fmt(f),
+            Self::Time(seconds) => write!(f, "vote for the time {seconds}"),
+            Self::Withdraw => f.write_str("withdraw the votes"),
+            Self::Quota(bytes) => write!(f, "vote for a quota of {bytes} bytes"),
+        }
+    }
+}
+
+fn leases(ids: impl ExactSizeIterator<Item = i64>) -> String {
+    match ids.len() {
+        1..=3 => joined(ids.map(|id| format!("lease {}", lease_name(id)))),
+        count => format!("{count} leases"),
     }
 }
 
@@ -66,9 +100,9 @@ mod tests {
             let value = bytes::Bytes::copy_from_slice(value);
             Op::Put(PutRequest { key: "k".into(), value, ..PutRequest::default() }).to_string()
         };
-        assert_eq!(put(b"blue"), "put k blue");
-        assert_eq!(put(b"a\x1b[2J\n"), "put k a\\u{1b}[2J\\n");
-        assert_eq!(put("ä".repeat(50).as_bytes()), format!("put k {}…", "ä".repeat(40)));
-        assert_eq!(put(&[0xff]), "put k \u{fffd}");
+        assert_eq!(put(b"blue"), "put k=blue");
+        assert_eq!(put(b"a\x1b[2J\n"), "put k=a\\u{1b}[2J\\n");
+        assert_eq!(put("ä".repeat(50).as_bytes()), format!("put k={}…", "ä".repeat(40)));
+        assert_eq!(put(&[0xff]), "put k=\u{fffd}");
     }
 }

@@ -95,7 +95,7 @@ impl fmt::Display for Payload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Client(_, command) => command.op.fmt(f),
-            Self::Maintenance(maintenance) => write!(f, "{maintenance:?}"),
+            Self::Maintenance(maintenance) => maintenance.fmt(f),
             Self::MembershipChange(_) => f.write_str("membership change"),
         }
     }

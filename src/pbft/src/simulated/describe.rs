@@ -1,5 +1,6 @@
 //! Descriptions of PBFT's messages and records, for traces.
 
+use bytes::Bytes;
 use consensusctl_core::text::joined;
 use consensusctl_core::{Digest, Member, NodeId, RequestId};
 
@@ -97,6 +98,20 @@ pub(super) fn record(record: &Record) -> String {
         Record::Decision { sequence, commits, .. } => format!("COMMITs for {sequence}: {}", commits.len()),
         Record::Members(next) => format!("members {}", members(std::slice::from_ref(next))),
     }
+}
+
+/// A record with its commands instead of the requests' ids.
+pub(crate) fn stored(record: &Record, command: fn(&Bytes) -> String) -> String {
+    let (head, batch) = match record {
+        Record::PrePrepare { pre_prepare: Signed { body, .. }, batch: Some(batch) } => {
+            (format!("pre-prepared {}", slot(body.view, body.sequence, body.digest)), batch)
+        }
+        Record::Committed { batch: Some(batch), .. } => (self::record(record), batch),
+        _ => return self::record(record),
+    };
+    let commands = batch.0.iter().flat_map(|request| &request.body.commands);
+    let commands: Vec<String> = commands.map(|(_, bytes)| command(bytes)).collect();
+    format!("{head}  {}", if commands.is_empty() { "null request".to_owned() } else { commands.join("; ") })
 }
 
 fn members(successors: &[ConfigurationCertificate]) -> String {

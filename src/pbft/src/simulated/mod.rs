@@ -39,7 +39,7 @@ mod accusations;
 mod certificates;
 mod defences;
 mod departures;
-mod describe;
+pub(crate) mod describe;
 mod execution;
 mod invariants;
 mod lies;

@@ -1,5 +1,6 @@
 //! Descriptions of Raft's messages and records, for traces.
 
+use bytes::Bytes;
 use consensusctl_core::{Configuration, Member, MemberRole, Message as _, NodeId};
 
 use crate::message::{AppendOutcome, Attempt, Body, InstallOutcome, Message};
@@ -111,4 +112,15 @@ pub(crate) fn record(record: &Record) -> String {
         Record::Reset { index, term } => format!("reset to {index}@{term}"),
         Record::Commit(index) => format!("committed up to {index}"),
     }
+}
+
+/// A record with its command instead of the request's id.
+pub(crate) fn stored(record: &Record, command: fn(&Bytes) -> String) -> String {
+    let Record::Entry(Entry { index, term, payload }) = record else { return self::record(record) };
+    let content = match payload {
+        Payload::Noop => "no-op".to_owned(),
+        Payload::Command(proposal) => command(&proposal.command),
+        Payload::Configuration(configuration, _) => format!("members {}", members(configuration)),
+    };
+    format!("{index}  term {term}  {content}")
 }

@@ -220,7 +220,7 @@ fn show_entry(out: &mut Output, dir: &Path, entry: &Entry) -> CliResult {
             )
         }
         Entry::Record(record) => {
-            format!("      {} ({}) {}", record.lsn, count_bytes(record.bytes), record.text)
+            format!("      record {} ({}): {}", record.lsn, count_bytes(record.bytes), record.text)
         }
     })
 }
