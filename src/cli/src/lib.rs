@@ -36,7 +36,7 @@ use std::env;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser};
+use clap::{CommandFactory, FromArgMatches};
 use cluster::{backup, gateway, import, member, node, supervisor, upgrade};
 use consensusctl_node::worker_threads;
 use consensusctl_server::registry;
@@ -55,7 +55,7 @@ use shell::error::{CliError, CliResult};
 use shell::exit::Exit;
 use shell::output::{Format, Output, Page, Span, Tone};
 use shell::signals::{Interrupt, interrupted};
-use shell::{complete, logging, man, usage};
+use shell::{complete, help, logging, man, usage};
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -72,7 +72,7 @@ pub struct Program {
 pub fn run(program: Program) -> ExitCode {
     registry::register(program.protocols.iter().map(|(entry, _)| *entry));
     complete::answer_shell(Cli::command);
-    let cli = match Cli::try_parse() {
+    let cli = match help::grouped().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         // Help and usage errors; clap knows which stream they belong to.
         Err(error) => {

@@ -9,6 +9,7 @@ pub(crate) mod context;
 pub(crate) mod error;
 pub(crate) mod exit;
 pub(crate) mod files;
+pub(crate) mod help;
 pub(crate) mod logging;
 pub(crate) mod man;
 pub(crate) mod output;

@@ -1,0 +1,51 @@
+//! The top-level help, with the subcommands in groups, which clap does not offer.
+
+use std::fmt::Write as _;
+
+use clap::{Command, CommandFactory as _};
+
+use crate::Cli;
+
+const GROUPS: [(&str, &[&str]); 7] = [
+    ("Run clusters", &["cluster", "node", "gateway", "member", "backup", "import"]),
+    ("Use the store", &["kv"]),
+    ("Control access", &["user", "role", "auth", "keys"]),
+    ("See what happens", &["status", "wait", "ui", "top", "logs", "trace", "evidence", "wal"]),
+    ("Inject faults", &["kill", "pause", "resume", "partition", "link", "disk", "byzantine", "heal"]),
+    ("Learn, test and measure", &["learn", "test", "sim", "check", "bench"]),
+    ("This program", &["version", "completions"]),
+];
+
+/// The command line with that help.
+pub(crate) fn grouped() -> Command {
+    let cli = Cli::command();
+    let (header, literal) = (cli.get_styles().get_header(), cli.get_styles().get_literal());
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (heading, names) in GROUPS {
+        let _ = writeln!(template, "\n{header}{heading}:{header:#}");
+        for name in names {
+            let about = cli.find_subcommand(name).and_then(Command::get_about).cloned().unwrap_or_default();
+            let _ = writeln!(template, "  {literal}{name:<11}{literal:#}  {about}");
+        }
+    }
+    let _ = write!(template, "\n{header}Options:{header:#}\n{{options}}{{after-help}}");
+    cli.help_template(template)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_subcommand_is_in_one_group() {
+        consensusctl_protocols::register();
+        let cli = grouped();
+        let mut all: Vec<_> =
+            cli.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name).collect();
+        let mut listed = GROUPS.map(|(_, names)| names).concat();
+        all.sort_unstable();
+        listed.sort_unstable();
+        assert_eq!(listed, all);
+        cli.debug_assert();
+    }
+}
