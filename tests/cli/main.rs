@@ -16,6 +16,7 @@ mod signals;
 mod sim;
 #[path = "../support/mod.rs"]
 mod support;
+mod terminal;
 mod trace;
 mod upgrade;
 mod web_ui_commands;

@@ -6,6 +6,7 @@ mod alarms;
 mod backup;
 mod bft;
 mod crowd;
+mod everywhere;
 mod faults;
 mod hosts;
 mod interrupted;

@@ -1,0 +1,363 @@
+//! Commands do the same under a supervisor and on several hosts.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+use clap::CommandFactory as _;
+
+use crate::support::{CommandOutput, Lab, Mode, Node, Running, eventually, http};
+
+/// A cluster that commands find without options: a supervised one, or that of `./cluster.toml`.
+struct Site {
+    nodes: BTreeMap<u64, Node>,
+    lab: Lab,
+}
+
+impl Site {
+    fn new(protocol: &'static str) -> Self {
+        Self { nodes: BTreeMap::new(), lab: Lab::of(protocol, 6, Mode::Processes) }
+    }
+
+    fn supervised(protocol: &'static str) -> Self {
+        let site = Self::new(protocol);
+        site.ok(&format!("cluster up --protocol {protocol} --nodes 4 --port {}", site.lab.ports[0]));
+        site
+    }
+
+    fn hosts(protocol: &'static str, more: &[&str]) -> Self {
+        let mut site = Self::new(protocol);
+        let members: Vec<String> = (1..=4).map(|id| site.lab.address(id)).collect();
+        site.ok(&format!(
+            "cluster new cluster.toml --name lab --protocol {protocol} --member {}",
+            members.join(",")
+        ));
+        for id in 1..=4 {
+            site.start(id, &[&["--create"], more].concat());
+        }
+        site.ok(HEALTHY);
+        site
+    }
+
+    fn start(&mut self, id: u64, more: &[&str]) {
+        // As on a fresh mount.
+        fs::create_dir_all(self.lab.node_dir(id).join("lost+found")).unwrap();
+        self.nodes
+            .insert(id, Node::start(&self.lab, id, &self.path("cluster.toml"), &self.lab.node_dir(id), more));
+    }
+
+    /// Runs a membership change that adds this node, and on hosts starts the node.
+    fn join(&mut self, id: u64, change: &str) {
+        let line = format!("{change} {id}={} --timeout 2m", self.lab.address(id));
+        let mut change = Running(self.command(&line).spawn().unwrap());
+        if !self.nodes.is_empty() {
+            eventually("its folder is there", || {
+                self.path(&format!("hosts/node-{id}")).exists().then_some(())
+            });
+            self.start(id, &["--join"]);
+        }
+        assert!(change.0.wait().unwrap().success(), "{line}");
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.lab.dir.path().join(name)
+    }
+
+    /// A command line, which may end with `< FILE`.
+    fn command(&self, line: &str) -> Command {
+        let (line, input) = line.split_once(" < ").unwrap_or((line, "/dev/null"));
+        let mut command = self.lab.command(&line.split(' ').collect::<Vec<_>>());
+        command.current_dir(self.lab.dir.path()).stdin(fs::File::open(self.path(input)).unwrap());
+        command
+    }
+
+    fn run(&self, line: &str) -> CommandOutput {
+        self.command(line).output().unwrap().into()
+    }
+
+    /// Runs a command that must succeed, and returns its results.
+    #[track_caller]
+    fn ok(&self, line: &str) -> String {
+        let output = match line.split_once(' ') {
+            Some((group @ ("kv" | "user" | "role" | "auth"), rest)) => {
+                self.run(&format!("{group} --timeout 60s {rest}"))
+            }
+            _ => self.run(line),
+        };
+        assert_eq!(output.code, 0, "{line}: {output:#?}");
+        output.stdout
+    }
+
+    /// Starts a server, and returns the address that it prints.
+    fn serve(&self, line: &str) -> (Running, String) {
+        let mut server = Running(self.command(line).stdout(Stdio::piped()).spawn().unwrap());
+        let mut first = String::new();
+        BufReader::new(server.0.stdout.as_mut().unwrap()).read_line(&mut first).unwrap();
+        let address = first.split_whitespace().find(|word| word.contains("127.0.0.1"));
+        (server, address.unwrap_or_else(|| panic!("{line}: {first}")).to_owned())
+    }
+}
+
+const HEALTHY: &str = "wait --until healthy --timeout 60s";
+
+/// Command lines, each with a part of its results after `=>`.
+const EVERYWHERE: &str = "\
+kv put colour green => OK
+kv get colour => green
+kv watch colour --revision 1 --limit 1 => put colour green
+kv txn < txn => then
+kv del other => 1
+kv lease grant 1h --id 7
+kv lease keep-alive 7 --once
+kv lease show 7
+kv lease list => 7
+kv lease revoke 7
+kv lock door -- true
+kv alarm list
+kv alarm disarm
+kv compact => compacted
+role add editor
+role grant editor read colour
+role show editor => colour
+role revoke editor colour
+role list => editor
+user add root < password
+user passwd root < password
+user grant root editor
+user show root => editor
+user revoke root editor
+user list => root
+role delete editor
+auth enable
+auth disable --user root:secret
+auth status
+user delete root
+status => running
+member list => voter
+evidence list
+trace record - --time 2s => at_us
+wal inspect --records => put colour=green
+backup save a.backup --timeout 60s => saved
+backup verify - < a.backup => 1 key
+bench put --seconds 0.1 --warm-up 0 --concurrency 2 --keys 2
+bench get --seconds 0.1 --warm-up 0 --concurrency 2 --keys 2
+bench txn --seconds 0.1 --warm-up 0 --concurrency 2 --keys 2
+bench mixed --seconds 0.1 --warm-up 0 --concurrency 2 --keys 2 --plot - => <svg
+partition 1,2,3 4
+partition show => 1, 2, 3 | 4
+link set 1 2 --cut
+link heal => no faults
+link set 1 2 --lose 0.5
+link set 1 3 --duplicate 0.1
+link set 1 2 --lose 0.01
+link show => from 1 to 3: 10% duplicated
+status => links from 1 to 2: 1% lost
+disk 3 --slow 1ms => slow:1
+heal => disk 3 --heal
+heal => there was nothing to heal
+wait --until healthy --timeout 60s
+keys certify --client alice => alice
+keys renew => 4 of 4
+keys rotate => step 1";
+
+const UNDER_BFT: &str = "\
+byzantine set 4 silent => node 4 lies
+byzantine clear all => node 4 is honest
+keys add 1020
+keys add 1021
+keys replace 1021
+keys revoke 1021";
+
+const MEMBERS: &str = "\
+member promote 5
+member set 1,2,3,4,5
+wait --until healthy --timeout 60s
+member remove 5 --force";
+
+const NEED_A_SUPERVISOR: &str = "\
+logs 1
+pause 1
+resume 1
+kill 1
+cluster restart 1
+wait --until healthy --timeout 60s
+cluster scale 4
+cluster upgrade program 1
+cluster down";
+
+const STOPPED: &str = "\
+wal verify => sound
+wal repair 1
+cluster recover --out b.backup => revision
+wal clean => removed";
+
+/// Those that take more than a line, and have code of their own below.
+const IN_CODE: &str = "gateway, ui, member add, member replace, node, backup restore";
+
+/// Those that need a terminal, an etcd, evidence or a lost node, and are tested in other files.
+const ELSEWHERE: &str = "top, import, evidence show, evidence verify, member move, member recover";
+
+const WITHOUT_A_CLUSTER: &str = "cluster up, cluster new, cluster list, keys generate, trace export, byzantine list, learn, \
+                                 check, test, sim, bench growth, bench kubernetes, version, completions";
+
+#[test]
+fn no_subcommand_is_left_out() {
+    consensusctl_protocols::register();
+    let run = [EVERYWHERE, UNDER_BFT, MEMBERS, NEED_A_SUPERVISOR, STOPPED].into_iter().flat_map(str::lines);
+    let named = [IN_CODE, ELSEWHERE, WITHOUT_A_CLUSTER].into_iter().flat_map(|list| list.split(", "));
+    let lines: Vec<String> = run.chain(named).map(|line| format!("{line} ")).collect();
+    let cli = consensusctl_cli::Cli::command();
+    let mut open = vec![(String::new(), &cli)];
+    while let Some((words, command)) = open.pop() {
+        assert!(lines.iter().any(|line| line.starts_with(&words)), "{words}is not tested on several hosts");
+        let shown = command.get_subcommands().filter(|it| !it.is_hide_set());
+        open.extend(shown.map(|it| (format!("{words}{} ", it.get_name()), it)));
+    }
+}
+
+fn run_script(site: &Site, script: &str) {
+    for line in script.lines() {
+        let (line, expected) = line.split_once(" => ").unwrap_or((line, ""));
+        let results = site.ok(line);
+        assert!(results.contains(expected), "{line}: {results}");
+    }
+}
+
+fn run_every_subcommand(mut site: Site) {
+    fs::write(site.path("txn"), "then\nput other 1\n").unwrap();
+    fs::write(site.path("password"), "secret\n").unwrap();
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_consensusctl"), site.path("program")).unwrap();
+    run_script(&site, EVERYWHERE);
+    if site.lab.protocol == Some("pbft") {
+        run_script(&site, UNDER_BFT);
+    }
+
+    let (_gateway, address) = site.serve("gateway --listen 127.0.0.1:0");
+    assert_eq!(site.ok(&format!("kv get colour --endpoints {address}")), "green\n");
+    let (_ui, address) = site.serve("ui --no-open");
+    let [_, _, host, token, name] = address.split('/').collect::<Vec<_>>()[..] else { panic!("{address}") };
+    let call = format!("POST /{token}/api/clusters/{}/do", &name[1..]);
+    let headers = ["Content-Type: application/json", &format!("Origin: http://{host}")];
+    let (code, body) = http(host, &call, &headers, r#"{"do":"disk","ids":[2],"fault":{"slow":1}}"#);
+    assert_eq!(code, 200, "{body}");
+    assert_eq!(site.ok("disk all --heal").lines().count(), 1, "only node 2 is changed");
+
+    site.join(5, "member add --learner");
+    run_script(&site, MEMBERS);
+    site.join(6, "member replace --force 4");
+    if site.nodes.is_empty() {
+        run_script(&site, NEED_A_SUPERVISOR);
+    } else {
+        for line in NEED_A_SUPERVISOR.lines().filter(|line| *line != HEALTHY) {
+            site.run(line).fails(2, "error: this needs a supervisor, …\nhint: …");
+        }
+        site.nodes.clear();
+    }
+    run_script(&site, STOPPED);
+}
+
+#[test]
+fn every_subcommand_works_under_a_supervisor() {
+    run_every_subcommand(Site::supervised("pbft"));
+}
+
+#[test]
+fn every_subcommand_works_on_raft_hosts() {
+    run_every_subcommand(Site::hosts("raft", &["--laboratory"]));
+}
+
+#[test]
+fn every_subcommand_works_on_pbft_hosts() {
+    run_every_subcommand(Site::hosts("pbft", &["--laboratory"]));
+}
+
+#[test]
+fn options_override_variables_which_override_a_local_cluster_and_then_the_file() {
+    let mut site = Site::hosts("raft", &[]);
+    site.ok("kv put where hosts");
+    site.run("partition 1")
+        .fails(1, "error: faults are not allowed on nodes …; nothing was changed\nhint: …");
+    site.ok(&format!("cluster up --nodes 1 --port {}", site.lab.ports[5]));
+    let put = site.run("kv put where local --timeout 60s").ok();
+    assert!(put.stderr.starts_with("warning: ./cluster.toml is ignored"), "{put:#?}");
+    for variable in
+        [("CONSENSUSCTL_CONFIG", "cluster.toml".to_owned()), ("CONSENSUSCTL_ENDPOINTS", site.lab.address(1))]
+    {
+        site.lab.environment = vec![variable];
+        assert_eq!([site.ok("kv get where"), site.ok("kv get where --cluster raft")], ["hosts\n", "local\n"]);
+    }
+    site.lab.environment.push(("CONSENSUSCTL_CLUSTER", "raft".to_owned()));
+    site.run("status")
+        .fails(2, "error: CONSENSUSCTL_CLUSTER and CONSENSUSCTL_ENDPOINTS both choose a cluster\nhint: …");
+    site.lab.environment.clear();
+    site.run("test all --endpoints a:1").fails(2, "error: --endpoints has no effect: …");
+
+    site.nodes.clear();
+    site.ok("cluster down");
+    site.ok("wal clean");
+    assert!(site.lab.node_dir(1).join("identity").exists(), "the data of the file's cluster was removed");
+}
+
+#[test]
+fn a_member_that_the_file_lacks_is_shown_and_survives_a_rotation() {
+    let mut site = Site::hosts("raft", &[]);
+    site.ok("keys renew --host store.example.org");
+    fs::copy(site.path("cluster.toml"), site.path("old.toml")).unwrap();
+    site.join(5, "member add");
+    let certificate = |site: &Site| fs::read_to_string(site.path("keys/node-5.pem")).unwrap();
+    let hosts = consensusctl_net::tls::Issued::read(&certificate(&site)).unwrap().hosts;
+    assert!(hosts.contains(&"store.example.org".to_owned()), "{hosts:?}");
+    for _ in 0..3 {
+        let before = certificate(&site);
+        site.ok("keys rotate --config old.toml");
+        assert_ne!(certificate(&site), before);
+    }
+    let status = site.ok(&format!("{HEALTHY} --config old.toml"));
+    assert!(status.contains("old.toml disagrees with the cluster: it lacks node 5"), "{status}");
+    assert_eq!(status.matches(" running ").count(), 5, "{status}");
+}
+
+#[test]
+fn one_surviving_disk_is_enough_whether_or_not_its_node_runs() {
+    for protocol in ["raft", "pbft"] {
+        let mut site = Site::hosts(protocol, &[]);
+        fs::write(site.path("password"), "forgotten\n").unwrap();
+        // Without node 4, every quorum includes node 1.
+        site.nodes.remove(&4);
+        run_script(&site, "user add root < password\nauth enable\nkv put last word --user root:forgotten");
+        site.nodes.retain(|id, _| *id == 1);
+        (2..=4).for_each(|id| fs::remove_dir_all(site.lab.node_dir(id)).unwrap());
+        let running = site.run("cluster recover").ok();
+        assert!(
+            running.stderr.contains("node 1 is running") && running.stderr.contains("may be missing"),
+            "{running:#?}"
+        );
+        assert_eq!(running.stderr.contains("are trusted"), protocol == "pbft");
+        site.run("cluster recover").fails(2, "error: recovered.backup exists already\nhint: …");
+        site.nodes.clear();
+        fs::rename(site.lab.node_dir(1), site.path("aside")).unwrap();
+        run_script(
+            &site,
+            "cluster recover --data-dir aside --out stopped.backup\nbackup verify stopped.backup => 1 key",
+        );
+        site.run("cluster recover --data-dir aside --data-dir aside --out x")
+            .fails(2, "error: … both belong to node 1");
+
+        fs::copy(site.path("keys/authority.crt"), site.path("old.crt")).unwrap();
+        let restore = |id| {
+            format!("backup restore recovered.backup --disable-auth --config hosts/node-{id}/cluster.toml")
+        };
+        site.run(&restore(1)).fails(2, "error: the backup is of this cluster, …\nhint: …--replace-id…");
+        site.ok("cluster new --replace-id cluster.toml");
+        site.run("cluster recover --data-dir aside --out x")
+            .fails(2, "error: aside belongs to the cluster …");
+        for id in 1..=4 {
+            site.ok(&restore(id));
+            site.start(id, &[]);
+        }
+        assert_eq!(site.ok("kv get last"), "word\n");
+        site.ok(&format!("kv put next word --endpoints {} --cacert old.crt", site.lab.address(2)));
+    }
+}
