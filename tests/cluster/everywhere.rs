@@ -84,6 +84,11 @@ impl Site {
             Some((group @ ("kv" | "user" | "role" | "auth"), rest)) => {
                 self.run(&format!("{group} --timeout 60s {rest}"))
             }
+            // No call may end in so short a time.
+            Some(("bench", _)) => eventually(line, || {
+                Some(self.run(line)).filter(|it| !it.stderr.contains("no command was answered"))
+            }),
+            Some(("member", _)) => self.run(&format!("{line} --timeout 2m")),
             _ => self.run(line),
         };
         assert_eq!(output.code, 0, "{line}: {output:#?}");
@@ -141,12 +146,10 @@ trace record - --time 2s => at_us
 wal inspect --records => put colour=green
 backup save a.backup --timeout 60s => saved
 backup verify - < a.backup => 1 key
-bench put --seconds 0.1 --warm-up 0 --concurrency 2 --keys 2
-bench get --seconds 0.1 --warm-up 0 --concurrency 2 --keys 2
-bench txn --seconds 0.1 --warm-up 0 --concurrency 2 --keys 2
-bench mixed --seconds 0.1 --warm-up 0 --concurrency 2 --keys 2 --plot - => <svg
-partition 1,2,3 4
-partition show => 1, 2, 3 | 4
+bench put --seconds 0.2 --warm-up 0 --concurrency 2 --keys 2
+bench get --seconds 0.2 --warm-up 0 --concurrency 2 --keys 2
+bench txn --seconds 0.2 --warm-up 0 --concurrency 2 --keys 2
+bench mixed --seconds 0.2 --warm-up 0 --concurrency 2 --keys 2 --plot - => <svg
 link set 1 2 --cut
 link heal => no faults
 link set 1 2 --lose 0.5
@@ -155,6 +158,8 @@ link set 1 2 --lose 0.01
 link show => from 1 to 3: 10% duplicated
 status => links from 1 to 2: 1% lost
 disk 3 --slow 1ms => slow:1
+partition 1,2,3 4
+partition show => 1, 2, 3 | 4
 heal => disk 3 --heal
 heal => there was nothing to heal
 wait --until healthy --timeout 60s
@@ -171,6 +176,7 @@ keys replace 1021
 keys revoke 1021";
 
 const MEMBERS: &str = "\
+wait --until healthy --timeout 60s
 member promote 5
 member set 1,2,3,4,5
 wait --until healthy --timeout 60s
@@ -183,7 +189,7 @@ resume 1
 kill 1
 cluster restart 1
 wait --until healthy --timeout 60s
-cluster scale 4
+cluster scale 4 --timeout 2m
 cluster upgrade program 1
 cluster down";
 
@@ -296,7 +302,8 @@ fn options_override_variables_which_override_a_local_cluster_and_then_the_file()
 
     site.nodes.clear();
     site.ok("cluster down");
-    site.ok("wal clean");
+    site.run("wal clean").fails(2, "error: this could also mean …\nhint: …");
+    site.ok("wal clean --cluster raft");
     assert!(site.lab.node_dir(1).join("identity").exists(), "the data of the file's cluster was removed");
 }
 

@@ -28,8 +28,7 @@ class LocalCluster:
 
     def __enter__(self):
         count = {"raft": 3, "pbft": 4}[self.protocol]
-        self.run("cluster", "up", "--protocol", self.protocol, "--nodes", str(count), "--name", "strangers",
-                 "--port", str(_free_ports(count)))
+        self.run("cluster", "up", "--protocol", self.protocol, "--nodes", str(count), "--port", str(_free_ports(count)))
         return self
 
     def __exit__(self, *_):
@@ -37,7 +36,7 @@ class LocalCluster:
 
     def run(self, *arguments):
         """The output of a command, or None if it has none."""
-        command = [str(self.binary), *arguments, "--output", "json"]
+        command = [str(self.binary), *arguments, "--cluster", "strangers", "--output", "json"]
         done = subprocess.run(command, env=self.environment, capture_output=True, text=True)
         if done.returncode:
             raise CommandFailed(f"{' '.join(command)} failed: {done.stderr or done.stdout}")

@@ -103,10 +103,10 @@ pub use os::ports::{FreePorts, free_ports, holder, is_loopback, listen, tcp_sock
 pub use os::process::{ProcessId, this_program};
 pub use pki::certificates::{
     CA_KEY, CertificateTerms, KEYS, Rotation, certificate_file, certify, certify_client, credentials,
-    is_rotating, rotate,
+    is_rotating, operator_file, rotate,
 };
 pub use pki::keys;
-pub use pki::renewal::hand_out_certificates;
+pub use pki::renewal::{follow_live_members, hand_out_certificates};
 pub use supervisor::boot::{Boot, run};
 pub use supervisor::plan::{LaunchOptions, reap, remove, wipe};
 pub use supervisor::rpc::{Info, KillSignal, NodeInfo, NodeState, Phase, Reply, Request};

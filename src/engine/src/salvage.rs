@@ -67,7 +67,7 @@ struct Base<'a> {
     damage: Option<WalError>,
 }
 
-/// Reads the data of stopped nodes, without changing it, and returns the best state. `empty` is as for
+/// Reads the data of nodes, without changing it, and returns the best state. `empty` is as for
 /// [`open`](crate::open).
 pub fn salvage<P: Protocol, M: StateMachine>(
     disk: &dyn Disk,

@@ -117,7 +117,7 @@ async fn the_path_of_a_command_is_recorded() {
     handle.execute(&put()).await.unwrap();
     let recorded = handle.events(Position::default(), usize::MAX);
     let command = recorded.events.iter().find(|event| event.kind == EventKind::Request).unwrap();
-    assert!(command.text.ends_with(": put k v"), "{}", command.text);
+    assert!(command.text.ends_with(": put k=v"), "{}", command.text);
     let about = |event: &&Event| event.commands == command.commands;
     let way: Vec<_> = recorded.events.iter().filter(about).map(|event| (event.kind, event.slots)).collect();
     assert_eq!(

@@ -33,6 +33,7 @@ async fn only_the_operator_can_inject_faults_and_see_details() {
         let outcomes = [
             unauthenticated.set_partition(&[]).await.map(drop),
             unauthenticated.set_link_faults(&[]).await,
+            unauthenticated.faults().await.map(drop),
             unauthenticated.set_disk_fault(DiskFault::Fail).await,
             unauthenticated.set_misbehaviour(None).await,
             unauthenticated.status(true).await.map(drop),

@@ -97,7 +97,7 @@ impl GatewayArgs {
     /// Chooses the cluster, and the key to use there.
     async fn upstream(&self, context: &mut Context<'_>) -> CliResult<Upstream> {
         // The cluster need not be running yet.
-        let dir = match context.stored_selection()? {
+        let dir = match context.selection()? {
             Selection::Endpoints(endpoints) => {
                 for endpoint in &endpoints {
                     address(endpoint)

@@ -222,7 +222,14 @@ async fn change(
     }
     if context.out.asks {
         cluster.status(false).await?.check_change(desired, now, force)?;
-        context.out.confirm(&losses(&cluster, now, desired))?;
+        let losses = losses(&cluster, now, desired);
+        context.out.confirm(&losses)?;
+        if !losses.is_empty()
+            && cluster.members().await?.members.iter().any(|member| now.get(member.id).is_none())
+        {
+            return Err(CliError::failed("a member was added in the meantime; nothing was changed")
+                .hint("repeat the command"));
+        }
     }
     let status = cluster.status(false).await?;
     status.check_change(desired, now, force)?;

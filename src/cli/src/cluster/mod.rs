@@ -343,7 +343,7 @@ fn confirm_wipe(context: &mut Context<'_>, dir: &ClusterDir) -> CliResult {
 
 async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
     // Ctrl-C ends only this command; the supervisor finishes what it has begun.
-    let is_any = context.stored_selection()? == Selection::Local(None);
+    let is_any = context.selection()? == Selection::Local(None);
     let dir = match context.dir() {
         Ok(dir) => dir,
         Err(error) if is_any && context.state()?.clusters()?.is_empty() => {

@@ -122,14 +122,15 @@ impl NodeFiles {
 }
 
 pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult {
+    let backup = args.restore.as_deref().map(files::stored).transpose()?;
     let interrupted = interrupted()?;
     let file = context.select.node_file();
     let config = ClusterConfig::load(&file)?;
     let _log = logging::start(context.log.as_deref(), &config.log, None)?;
     let target = args.files.locate(context, &config, &file)?;
     let malicious = attack(&args, &config, target.id)?;
-    if let Some(backup) = &args.restore {
-        restore((*files::stored(backup)?).as_ref(), &config, std::slice::from_ref(&target))?;
+    if let Some(backup) = backup {
+        restore((*backup).as_ref(), &config, std::slice::from_ref(&target))?;
     }
     let RestoreTarget { id, data_dir, key_file } = target;
     let certificate = args.files.certificate_of(&file, id);

@@ -67,7 +67,9 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
     let found = search(context, dir.as_ref(), &config, args)?;
     context.out.note(&what_may_be_missing(&config, &found));
     if dir.is_none() && found.incomplete.is_none() {
-        context.out.note("this holds only if no directory is an older copy: rollback markers were not read");
+        context
+            .out
+            .note("this holds only if no directory is an older copy, or was copied while its node ran");
     }
     let spinner = context.out.spinner("preparing the data");
     if let Some((new, out)) = new.zip(out) {
@@ -79,7 +81,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
             .out
             .result(&serde_json::json!({"file": out, "revision": revision, "complete": complete}), &text)?;
         if dir.is_none() {
-            context.out.note(&next_steps(&file, out));
+            context.out.note(&next_steps(&file, out, !args.data_dir.is_empty()));
         }
         return Ok(());
     }
@@ -90,14 +92,15 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
     args.new.start(context, backup.path(), config.protocol).await.map(drop)
 }
 
-fn next_steps(config: &Path, backup: &Path) -> String {
+fn next_steps(config: &Path, backup: &Path, names_dirs: bool) -> String {
+    let dir = if names_dirs { " --data-dir DIR" } else { "" };
     let (config, backup) = (shell_path(config), shell_path(backup));
     format!(
         "to continue with the same members and CA:\n  \
          1. stop all nodes for good, and move their data directories and rollback markers aside\n  \
          2. once, on your own copy of the file: consensusctl cluster new --replace-id {config}\n  \
-         3. copy both files to each host, and run there: consensusctl backup restore {backup} --config {config}\n  \
-         4. start the nodes"
+         3. copy both files to each host, and run there: consensusctl backup restore {backup} --config {config}{dir}\n  \
+         4. start the nodes with the new configuration"
     )
 }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use clap::Args;
 use consensusctl_cluster as cluster;
-use consensusctl_cluster::config::{ClusterConfig, Draft, MemberConfig, is_valid_name};
+use consensusctl_cluster::config::{ClusterConfig, Draft, is_valid_name};
 use consensusctl_cluster::{
-    Access, AnyCluster, CA_KEY, CertificateTerms, KEYS, Rotation, certificate_file, hand_out_certificates,
+    CA_KEY, CertificateTerms, KEYS, Rotation, certificate_file, hand_out_certificates,
 };
 use consensusctl_core::text::counted;
 use serde_json::json;
@@ -59,6 +59,9 @@ fn client_name(text: &str) -> Result<String, String> {
 impl IssueArgs {
     /// The configuration, and its file.
     fn load(&self, context: &mut Context<'_>) -> CliResult<(ClusterConfig, PathBuf)> {
+        context
+            .select
+            .refuse(&["--cacert", "--cert"], "this command uses the keys next to the configuration")?;
         context.adopt_config(self.file.as_deref())?;
         let file = context.config_file()?;
         Ok((Draft::load(&file, None)?.into_new(), file))
@@ -67,20 +70,9 @@ impl IssueArgs {
     /// The same with the members that the nodes report. One that a rotation left out would be cut off.
     async fn load_live(&self, context: &mut Context<'_>) -> CliResult<(ClusterConfig, PathBuf)> {
         let (mut config, file) = self.load(context)?;
-        // Without usable certificates, no node can be asked, and new ones are needed all the more.
-        let access = Access::of(&config, dir_of(&file)).unwrap_or_default();
-        let nodes = AnyCluster::of(&config, &file, access).status(false).await?.nodes;
-        if nodes.iter().all(|node| !node.reachable) {
-            context.out.warn(&format!("no node answers, so {} must list all members", file.display()));
+        for warning in cluster::follow_live_members(&mut config, &file).await? {
+            context.out.warn(&warning);
         }
-        for node in nodes.iter().filter(|node| config.member(node.id).is_none()) {
-            context.out.warn(&format!(
-                "{} lacks node {}, which gets a certificate, too",
-                file.display(),
-                node.id
-            ));
-        }
-        config.members = nodes.into_iter().map(|node| MemberConfig::new(node.id, node.address)).collect();
         Ok((config, file))
     }
 

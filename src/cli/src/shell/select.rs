@@ -2,17 +2,18 @@
 //!
 //! 1. one of the options `--cluster`, `--config` and `--endpoints`;
 //! 2. one of their environment variables;
-//! 3. a cluster that `cluster up` has started on this machine;
-//! 4. `./cluster.toml`, if it has a cluster id.
+//! 3. a cluster that `cluster up` has started on this machine, and that was not taken down;
+//! 4. `./cluster.toml`, if it has a cluster id;
+//! 5. a cluster on this machine that is down.
 //!
-//! The file comes last, so that an experiment in the directory of a production cluster does not reach that cluster.
+//! So an experiment in the directory of a production cluster does not reach that cluster before `cluster down`.
 
 use std::env;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use consensusctl_cluster::config::{ClusterConfig, Draft};
-use consensusctl_cluster::{Access, AnyCluster, Cluster, ClusterDir, needs_supervisor};
+use consensusctl_cluster::config::{ClusterConfig, MemberConfig};
+use consensusctl_cluster::{Access, AnyCluster, Cluster, ClusterDir, needs_supervisor, operator_file};
 
 use super::candidates;
 use crate::{CliError, CliResult, Context};
@@ -133,69 +134,86 @@ impl SelectArgs {
         (self.cacert.is_some() || self.cert.is_some()).then(|| self.access()).transpose()
     }
 
-    /// How to connect to the nodes in a configuration file.
+    /// How to connect to the nodes in a configuration file. The keys next to it come before the variables.
     pub(crate) fn access_to(&self, config: &ClusterConfig, file: &Path) -> CliResult<Access> {
-        if self.tls_files() != [None, None] {
-            return self.access();
+        if let Some(access) = self.given_access()? {
+            return Ok(access);
         }
-        Ok(Access::of(config, file.parent().unwrap_or(Path::new("")))?)
+        let dir = file.parent().unwrap_or(Path::new(""));
+        if self.tls_files() == [None, None] || operator_file(dir).exists() {
+            Ok(Access::of(config, dir)?)
+        } else {
+            self.access()
+        }
     }
 
     /// This option, and those for TLS.
     fn options(&self, option: &str, value: String) -> Vec<String> {
-        let tls = ["--cacert", "--cert"].into_iter().zip(self.tls_files());
+        let tls = ["--cacert", "--cert"].into_iter().zip([self.cacert.as_ref(), self.cert.as_ref()]);
         let tls = tls.filter_map(|(name, file)| Some([name.to_owned(), file?.display().to_string()]));
         [option.to_owned(), value].into_iter().chain(tls.flatten()).collect()
     }
 }
 
 impl Context<'_> {
-    /// The cluster for a command that talks to nodes.
+    /// The chosen cluster. It is chosen only once, so that a command does not turn to another when one starts or stops.
     pub(crate) fn selection(&mut self) -> CliResult<Selection> {
-        self.selection_among(ClusterDir::is_running)
-    }
-
-    /// The cluster for a command that works on files, for which a cluster on this machine need not be running.
-    pub(crate) fn stored_selection(&mut self) -> CliResult<Selection> {
-        self.selection_among(|_| true)
-    }
-
-    /// Chooses only once, so that a command does not turn to another cluster when one starts or stops.
-    fn selection_among(&mut self, counts: fn(&ClusterDir) -> bool) -> CliResult<Selection> {
         if let Some(chosen) = &self.chosen {
             return Ok(chosen.clone());
         }
-        let chosen = self.select.given()?.map_or_else(|| self.default_selection(counts), Ok)?;
+        let chosen = self.select.given()?.map_or_else(|| self.default_selection(), Ok)?;
         Ok(self.chosen.insert(chosen).clone())
     }
 
-    fn default_selection(&mut self, counts: fn(&ClusterDir) -> bool) -> CliResult<Selection> {
+    fn default_selection(&mut self) -> CliResult<Selection> {
         let file = Path::new(DEFAULT_FILE);
         // The file may be that of another program, but one of ours with a mistake must not be passed over.
         let sets_id = |text: String| text.lines().any(|line| line.trim_start().starts_with("cluster_id"));
         if !std::fs::read_to_string(file).is_ok_and(sets_id) {
             return Ok(Selection::Local(None));
         }
-        if let Some(dir) = self.local_twin(file) {
+        // The lock file outlasts a killed supervisor and a reboot.
+        let (local, is_up) = (self.local_clusters(), |dir: &ClusterDir| dir.lock().exists());
+        if let Some(dir) = self.local_twin(file).filter(|twin| is_up(twin) || !local.iter().any(is_up)) {
             return Ok(Selection::Local(Some(dir.name().to_owned())));
         }
-        if self.local_clusters().iter().any(counts) {
-            self.out.warn("./cluster.toml is ignored, because this machine has a cluster: choose one with --cluster or --config");
+        if local.iter().any(is_up) {
+            self.out.warn("./cluster.toml is ignored, because a cluster is up on this machine: choose with --cluster or --config");
             return Ok(Selection::Local(None));
         }
-        ClusterConfig::load(file)?;
+        let name = ClusterConfig::load(file)?.name;
+        if self.out.asks || !local.is_empty() {
+            self.out.note(&format!("using the cluster {name} of ./cluster.toml"));
+        }
         Ok(Selection::File(file.to_owned()))
+    }
+
+    /// Fails if `./cluster.toml` was chosen over a cluster that is down, for a command that is meant for such a one.
+    pub(crate) fn refuse_ambiguity(&mut self) -> CliResult {
+        let is_file = self.select.given()?.is_none() && matches!(self.selection()?, Selection::File(_));
+        if is_file && !self.local_clusters().is_empty() {
+            return Err(CliError::usage(
+                "this could also mean a cluster of `cluster up`; nothing was changed",
+            )
+            .hint("choose one with --cluster NAME or --config cluster.toml"));
+        }
+        Ok(())
     }
 
     fn local_clusters(&self) -> Vec<ClusterDir> {
         self.state().ok().and_then(|state| state.clusters().ok()).unwrap_or_default()
     }
 
-    /// The cluster in the state directory that has the id in this file.
+    /// The cluster in the state directory that this file describes. A rehearsal with `cluster up --config FILE --port N`
+    /// has the same id, but not the same addresses.
     fn local_twin(&self, file: &Path) -> Option<ClusterDir> {
-        let id_in = |file: &Path| Draft::load(file, None).ok()?.named_id();
-        let id = id_in(file)?;
-        self.local_clusters().into_iter().find(|dir| id_in(&dir.config()) == Some(id))
+        let config = ClusterConfig::load(file).ok()?;
+        let is_same = |local: ClusterConfig| {
+            let is_shared =
+                |one: &MemberConfig| config.member(one.id).is_some_and(|it| it.address == one.address);
+            local.cluster_id == config.cluster_id && local.members.iter().any(is_shared)
+        };
+        self.local_clusters().into_iter().find(|dir| ClusterConfig::load(&dir.config()).is_ok_and(is_same))
     }
 
     /// The chosen cluster, which must be running.
@@ -223,7 +241,7 @@ impl Context<'_> {
 
     /// The chosen cluster, which must be running under a supervisor.
     pub(crate) async fn supervised(&mut self) -> CliResult<Cluster> {
-        Ok(match self.stored_selection()? {
+        Ok(match self.selection()? {
             Selection::Local(name) => Cluster::choose(self.state()?, name.as_deref()).await?,
             _ => Cluster::open(self.dir()?).await?,
         })
@@ -231,7 +249,7 @@ impl Context<'_> {
 
     /// The directory of the chosen cluster if it is one of `cluster up`, running or not.
     pub(crate) fn local_dir(&mut self) -> CliResult<Option<ClusterDir>> {
-        Ok(match self.stored_selection()? {
+        Ok(match self.selection()? {
             Selection::Local(name) => Some(self.state()?.choose(name.as_deref())?),
             Selection::File(file) => ClusterConfig::load(&file).map(|_| self.local_twin(&file))?,
             Selection::Endpoints(_) => None,
@@ -245,7 +263,7 @@ impl Context<'_> {
 
     /// The configuration file of the chosen cluster, which need not be running.
     pub(crate) fn config_file(&mut self) -> CliResult<PathBuf> {
-        match self.stored_selection()? {
+        match self.selection()? {
             Selection::Local(_) => Ok(self.dir()?.config()),
             Selection::File(file) => Ok(file),
             Selection::Endpoints(_) => Err(CliError::usage("this needs the configuration of the cluster")

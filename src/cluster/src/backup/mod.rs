@@ -11,9 +11,7 @@ use consensusctl_core::{BootstrapMember, Index, Keys, NodeId};
 use consensusctl_engine::{Backup, BackupError, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::Store;
 use consensusctl_server::registry;
-use consensusctl_wal::{
-    RealDisk, WalError, WalOptions, holds_data, is_partly_restored, list_data_dir, restore_into,
-};
+use consensusctl_wal::{RealDisk, WalOptions, holds_data, is_partly_restored, list_data_dir, restore_into};
 
 use crate::config::ClusterConfig;
 use crate::observe::evidence_file::trusted_cluster;
@@ -50,8 +48,7 @@ pub struct RestoreTarget {
 /// the start, so the cluster never tolerates fewer faults than the operator asked for. Each needs the same backup.
 pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -> Result<()> {
     for RestoreTarget { data_dir, .. } in targets {
-        let is_foreign =
-            matches!(list_data_dir(&RealDisk, data_dir), Err(WalError::NotADataDirectory { .. }));
+        let is_foreign = data_dir.canonicalize().is_ok_and(|dir| list_data_dir(&RealDisk, &dir).is_err());
         if (is_foreign || holds_data(&RealDisk, data_dir)) && !is_partly_restored(&RealDisk, data_dir)? {
             return Err(Error::usage(format!("{} is not empty; nothing was restored", data_dir.display())));
         }

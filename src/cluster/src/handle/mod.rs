@@ -186,7 +186,7 @@ impl AnyCluster {
     }
 
     /// The nodes in its configuration file, whether or not they are members.
-    pub(crate) async fn listed(&self) -> Result<Roster> {
+    pub(crate) async fn listed_nodes(&self) -> Result<Roster> {
         match self {
             Self::Supervised(_) => self.roster().await,
             Self::Unsupervised(cluster) => Ok(cluster.listed.clone()),

@@ -4,8 +4,10 @@
 //! where to begin, each status follows the members that they report, and injected faults are read back from them. So
 //! commands on different machines see the same cluster, and a fault ends when its node exits.
 //!
-//! Under BFT, members count only if f + 1 nodes report the same configuration, and a partition only if f + 1 nodes accept
-//! faults. Other faults are taken from the node that applies them, so a Byzantine node can make up only its own.
+//! Under BFT, members are followed only if f + 1 nodes report the same configuration. That proves nothing, because some of
+//! these may not vote, so it only adds nodes to ask, and hides former members that do not answer. Membership changes rely
+//! on proofs, and certificates on a [majority](crate::follow_live_members). A status shows a partition only if f + 1 nodes
+//! accept faults, and what one node reports of its faults is never applied to another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -25,6 +27,8 @@ use crate::{
 
 /// How long a node may take to apply a fault.
 const INJECT: Duration = Duration::from_secs(5);
+/// How many times a status asks the members of which it has just learned.
+const HOPS: usize = 4;
 
 /// A cluster whose nodes were started without a supervisor, for example on several hosts.
 #[derive(Clone, Debug)]
@@ -38,6 +42,8 @@ pub struct UnsupervisedCluster {
     pub(super) collector: StatusCollector,
     /// The newest members that its nodes have reported.
     members: ConfigurationReport,
+    /// The former members that did not answer last time.
+    gone: BTreeSet<u64>,
     partition: Partition,
     /// Of the nodes in laboratory mode that answered last time.
     faults: BTreeMap<u64, NodeFaults>,
@@ -62,13 +68,14 @@ pub fn needs_supervisor() -> Error {
 
 impl UnsupervisedCluster {
     pub(super) fn new(listed: Roster, access: Access, file: Option<PathBuf>) -> Self {
-        let (options, members, partition, faults, silent) = Default::default();
+        let (options, members, gone, partition, faults, silent) = Default::default();
         Self {
             listed,
             file,
             options,
             collector: StatusCollector::remote(access),
             members,
+            gone,
             partition,
             faults,
             silent,
@@ -86,7 +93,7 @@ impl UnsupervisedCluster {
         let members = self.members.members.iter().map(|member| (member.id, &member.address));
         let listed = self.listed.nodes.iter().map(|node| (node.id, &node.address));
         let addresses: BTreeMap<u64, &String> =
-            members.chain(listed).filter(|(id, _)| !self.members.removed.contains(id)).collect();
+            members.chain(listed).filter(|(id, _)| !self.gone.contains(id)).collect();
         let node = |(id, address): (u64, &String)| {
             let NodeFaults { disk, attack, .. } = self.faults.get(&id).cloned().unwrap_or_default();
             NodeInfo { id, address: address.clone(), disk, attack, ..NodeInfo::default() }
@@ -100,15 +107,21 @@ impl UnsupervisedCluster {
     }
 
     pub(super) async fn status(&mut self, with_digest: bool) -> ClusterStatus {
-        let asked = self.roster();
-        let mut answers = self.collector.ask_all(&asked, with_digest).await;
-        self.follow_members(&answers.values().flatten().collect::<Vec<_>>());
-        let mut new = self.roster();
-        answers.retain(|id, _| new.nodes.iter().any(|node| node.id == *id));
-        new.nodes.retain(|node| !answers.contains_key(&node.id));
-        answers.extend(self.collector.ask_all(&new, with_digest).await);
+        self.gone.clear();
+        let mut answers = BTreeMap::new();
+        for _ in 0..HOPS {
+            let mut new = self.roster();
+            new.nodes.retain(|node| !answers.contains_key(&node.id));
+            answers.extend(self.collector.ask_all(&new, with_digest).await);
+            self.follow_members(&answers.values().flatten().collect::<Vec<_>>());
+        }
+        self.gone = &self.members.removed - &answers.values().flatten().map(|report| report.id).collect();
         self.read_faults(&answers.values().flatten().collect::<Vec<_>>()).await;
-        let mut status = self.collector.conclude(&self.roster(), answers, with_digest).await;
+        let mut roster = self.roster();
+        if self.faults.len() <= self.adversaries() {
+            roster.partition = Partition::default();
+        }
+        let mut status = self.collector.conclude(&roster, answers, with_digest).await;
         status.warnings.extend(self.outdated_file(&status));
         status
     }
@@ -157,9 +170,8 @@ impl UnsupervisedCluster {
         }
         let known = reports.iter().filter(|it| !it.laboratory || self.faults.contains_key(&it.id));
         self.silent = &ids - &known.map(|report| report.id).collect();
-        let is_credible = self.faults.len() > self.adversaries();
         self.partition = Partition::of_blocked(&ids, |id, peer| {
-            is_credible && self.faults.get(&id).is_some_and(|faults| faults.blocked.contains(&peer))
+            self.faults.get(&id).is_some_and(|faults| faults.blocked.contains(&peer))
         });
     }
 
@@ -197,6 +209,7 @@ impl UnsupervisedCluster {
     pub(super) async fn inject(&mut self, request: Request) -> Result<Roster> {
         let status = self.reach().await?;
         let mut wanted = self.roster();
+        let is_partition = matches!(request, Request::Partition(_));
         let ids = self.plan(request, &status, &mut wanted)?;
         // All or nothing, as far as that can be known in advance.
         let refusing = |node: &ObservedNode| node.report.as_ref().is_some_and(|report| !report.laboratory);
@@ -218,7 +231,12 @@ impl UnsupervisedCluster {
         }
         let mut handed = Vec::new();
         for node in wanted.nodes.iter().filter(|node| ids.contains(&node.id)) {
-            handed.push(hand_faults(self.collector.access(), &wanted, node));
+            handed.push(hand_faults(
+                self.collector.access(),
+                is_partition.then_some(&wanted.partition),
+                &wanted.links,
+                node,
+            ));
         }
         let failed: Vec<String> =
             join_all(handed).await.into_iter().filter_map(Result::err).map(|it| it.message).collect();
@@ -284,13 +302,21 @@ impl UnsupervisedCluster {
     }
 }
 
-/// Gives a node the faults that it has in `roster`. The disk comes last, because a failing one stops the node.
-pub(crate) async fn hand_faults(access: &Access, roster: &Roster, node: &NodeInfo) -> Result<()> {
+/// Gives a node its faults, and any new partition. The disk comes last, because a failing one stops the node.
+pub(crate) async fn hand_faults(
+    access: &Access,
+    partition: Option<&Partition>,
+    links: &[LinkFault],
+    node: &NodeInfo,
+) -> Result<()> {
     let hand = async {
         let client = access.control_client(&node.address)?.with_timeout(INJECT);
-        let blocked: Vec<NodeId> = roster.partition.blocked(node.id).into_iter().map(NodeId).collect();
-        client.set_partition(&blocked).await?;
-        client.set_link_faults(&rules_of(&roster.links, node.id)).await?;
+        if let Some(partition) = partition {
+            client
+                .set_partition(&partition.blocked(node.id).into_iter().map(NodeId).collect::<Vec<_>>())
+                .await?;
+        }
+        client.set_link_faults(&rules_of(links, node.id)).await?;
         client.set_misbehaviour(node.attack.as_ref()).await?;
         client.set_disk_fault(node.disk.into()).await
     };
@@ -319,7 +345,7 @@ mod tests {
         let forged = report(7, [3, 6, 7, 8], &[1, 2]);
         let mut after = |reports: &[&NodeStatus]| {
             cluster.follow_members(reports);
-            Vec::from_iter(cluster.roster().ids())
+            cluster.members.members.iter().map(|member| member.id).collect::<Vec<_>>()
         };
         assert_eq!(after(&[&old, &old, &forged, &new]), [1, 2, 3, 4]);
         assert_eq!(after(&[&old, &new, &forged, &new]), [1, 2, 3, 5]);

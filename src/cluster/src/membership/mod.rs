@@ -64,7 +64,7 @@ impl AnyCluster {
     /// The members, as the leader knows them. Under BFT, as they can be proved with the
     /// configuration file.
     pub async fn members(&mut self) -> Result<ConfigurationReport> {
-        let entry = entry_of(&self.listed().await?.protocol);
+        let entry = entry_of(&self.listed_nodes().await?.protocol);
         if !entry.reconfigurable {
             return Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)));
         }
@@ -78,7 +78,7 @@ impl AnyCluster {
     /// The nodes in the configuration file that are not members: new ones, or ones that have left, if a command was
     /// interrupted before the change was complete.
     pub async fn leftovers(&self, now: &ConfigurationReport) -> Result<BTreeSet<u64>> {
-        let nodes = self.listed().await?.nodes;
+        let nodes = self.listed_nodes().await?.nodes;
         Ok(nodes.iter().map(|node| node.id).filter(|id| now.get(*id).is_none()).collect())
     }
 
@@ -108,7 +108,7 @@ impl AnyCluster {
             self.begin(&mut change, now.clone()).await?;
             self.await_members(&mut change, progress).await?;
         }
-        let nodes = self.listed().await?.nodes;
+        let nodes = self.listed_nodes().await?.nodes;
         let mut left: BTreeSet<u64> =
             nodes.iter().map(|node| node.id).filter(|id| !ids.contains(id)).collect();
         if matches!(self, Self::Unsupervised(_)) {
@@ -193,7 +193,7 @@ impl AnyCluster {
         mut change: MembershipRequest,
     ) -> std::result::Result<ConfigurationReport, ClientError> {
         let unreachable = |error: Error| ClientError::Unreachable { message: error.to_string() };
-        let roster = self.listed().await.map_err(unreachable)?;
+        let roster = self.listed_nodes().await.map_err(unreachable)?;
         for member in change.set.iter_mut().filter(|member| member.address.is_none()) {
             let node = roster.nodes.iter().find(|node| node.id == member.id.0);
             member.address = node.map(|node| node.address.clone());

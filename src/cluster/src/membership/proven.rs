@@ -20,7 +20,7 @@ pub(crate) async fn proven_members(
     status: &ClusterStatus,
 ) -> Result<CurrentMembers, String> {
     let claims = status.nodes.iter().filter_map(claim_of).collect();
-    let mut search = MemberSearch::new(config.trusted(), config.bootstrap(), status.nodes.len(), claims);
+    let mut search = MemberSearch::new(config.trusted(), config.bootstrap(), config.members.len(), claims);
     let ask = |address: String| async move {
         access.control_client(&address)?.with_timeout(ANSWER).member_proofs().await
     };

@@ -79,7 +79,7 @@ pub(crate) fn ca_file(dir: &Path) -> PathBuf {
 }
 
 /// The file with the operator's certificate.
-pub(crate) fn operator_file(dir: &Path) -> PathBuf {
+pub fn operator_file(dir: &Path) -> PathBuf {
     dir.join(KEYS).join("operator.pem")
 }
 

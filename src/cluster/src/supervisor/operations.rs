@@ -13,7 +13,7 @@ use crate::faults::{links, node_list};
 use crate::handle::unsupervised::hand_faults;
 use crate::{
     AttackSpec, DiskFault, Error, KillSignal, LinkFault, NodeInfo, NodeState, Partition, Request, Result,
-    Roster, Supervisor,
+    Supervisor,
 };
 
 /// How long a node may take to exit, including the time for a clean shutdown.
@@ -258,12 +258,14 @@ impl Supervisor {
     /// Sends the current faults to the running nodes in parallel, and waits until each has confirmed. Nodes that are
     /// down or paused get them when they start or resume.
     async fn hand_out_faults(&self, ids: &BTreeSet<u64>) -> Result<()> {
-        let (access, roster) = (&self.access(), &Roster::from(self.info()));
+        let (access, info) = (&self.access(), &self.info());
         let mut handed = Vec::new();
         for node in
-            roster.nodes.iter().filter(|node| ids.contains(&node.id) && node.state == NodeState::Running)
+            info.nodes.iter().filter(|node| ids.contains(&node.id) && node.state == NodeState::Running)
         {
-            handed.push(async move { (node.id, hand_faults(access, roster, node).await) });
+            handed.push(async move {
+                (node.id, hand_faults(access, Some(&info.partition), &info.links, node).await)
+            });
         }
         for (id, handed) in join_all(handed).await {
             // A node that has exited in the meantime needs no faults.

@@ -1,6 +1,7 @@
 //! The bootstrap state of a new cluster that takes over the data of another one.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use consensusctl_core::Index;
 
@@ -21,7 +22,7 @@ impl Store {
 
     /// Disables auth, for an operator who has lost root's password. Users and roles stay.
     pub fn disable_auth(&mut self) {
-        self.auth.enabled = false;
+        Arc::make_mut(&mut self.auth).enabled = false;
     }
 
     /// The same values, users and roles, as if the first command of a new store had written them. Leases and their keys

@@ -28,7 +28,7 @@ impl fmt::Display for Op {
             Self::ContinueCompaction => f.write_str("continue the compaction")?,
             Self::Lease(LeaseOp::Grant { id: 0, ttl }) => write!(f, "grant a lease for {ttl} s")?,
             Self::Lease(LeaseOp::Grant { id, ttl }) => {
-                write!(f, "grant lease {} for {ttl} s", lease_name(*id))?
+                write!(f, "grant lease {} for {ttl} s", lease_name(*id))?;
             }
             Self::Lease(LeaseOp::Revoke(id)) => write!(f, "revoke lease {}", lease_name(*id))?,
             Self::Lease(LeaseOp::KeepAlive(ids)) => write!(f, "keep {} alive", leases(ids.iter().copied()))?,

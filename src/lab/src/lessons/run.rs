@@ -153,6 +153,8 @@ impl LessonRun {
             .args(more)
             .arg("--state-dir")
             .arg(self.dir.state_dir().path())
+            .env_remove("CONSENSUSCTL_CACERT")
+            .env_remove("CONSENSUSCTL_CERT")
             .stdin(Stdio::null())
             .kill_on_drop(true)
             .output()

@@ -91,7 +91,12 @@ impl Disk for RealDisk {
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DiskLock>> {
-        let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path)?;
+        let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path);
+        // A failing disk is often mounted read-only, and its data is still wanted.
+        let file = file.or_else(|error| match error.kind() {
+            io::ErrorKind::ReadOnlyFilesystem => File::open(path).or(Err(error)),
+            _ => Err(error),
+        })?;
         // flock belongs to the open file, not to the process, so it also excludes other tasks of this process.
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => Ok(Box::new(lock)),

@@ -9,10 +9,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use consensusctl_core::{DataId, Lsn};
 
-use super::clean::in_use;
 use crate::directory::identity::Identity;
 use crate::directory::rollback_marker::RollbackMarker;
-use crate::directory::{LOG, SNAPSHOTS, lock, read_boots, read_identity, write_boots};
+use crate::directory::{LOCK, LOG, SNAPSHOTS, lock, read_boots, read_identity, write_boots};
 use crate::disk::{Disk, OpenMode, read_file, write_file};
 use crate::error::{WalError, cannot};
 use crate::log::scan::{LogEnd, SegmentScan, follow, segment_ids};
@@ -66,8 +65,12 @@ pub struct Cut {
 /// # Errors
 /// [`WalError::InUse`] if a running node has replaced files in the meantime, or was caught between two writes.
 pub fn read_as_far_as_possible(disk: &dyn Disk, dir: &Path) -> Result<Readable, WalError> {
-    if !in_use(disk, dir)? {
-        return read(disk, dir);
+    // Taking the lock would create its file.
+    let has_lock = disk.exists(&dir.join(LOCK)).map_err(cannot("access", dir))?;
+    match has_lock.then(|| lock(disk, dir)).transpose() {
+        Ok(_lock) => return read(disk, dir),
+        Err(WalError::InUse { .. }) => {}
+        Err(error) => return Err(error),
     }
     // A node only appends to a segment, and never uses the name of a file again.
     let files = || {

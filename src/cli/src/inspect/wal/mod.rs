@@ -269,6 +269,9 @@ fn describe(report: &Report) -> String {
 }
 
 fn clean_all(context: &mut Context<'_>, args: &CleanArgs) -> CliResult {
+    if args.dirs.dirs.is_empty() {
+        context.refuse_ambiguity()?;
+    }
     let dirs = directories(context, &args.dirs)?;
     let cluster = if args.dirs.dirs.is_empty() { context.local_dir()? } else { None };
     if let Some(cluster) = &cluster
