@@ -161,7 +161,7 @@ fn candidates(
     }
     // Clusters with the same name have the same default directories.
     found.retain(|_, path| read_identity(&RealDisk, path) != Ok(None));
-    owners(config, &Vec::from_iter(found.into_values()))
+    owners(config, &found.into_values().collect::<Vec<_>>())
 }
 
 /// Data directories by their nodes. Two copies of one must not count as two nodes of a quorum.

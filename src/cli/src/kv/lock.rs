@@ -28,7 +28,7 @@ use super::failure::KvFailure;
 use super::job::{Guard, Job, exit_by};
 use super::lease::{Lapse, grant, keep_alive_forever};
 use crate::shell::signals::Signals;
-use crate::{CliError, CliResult, Exit, Output};
+use crate::{CliError, Exit, Output};
 
 /// How long a job may take to end after SIGTERM, at most.
 const GRACE: Duration = Duration::from_secs(2);

@@ -32,16 +32,17 @@ const ROLE: Duration = Duration::from_secs(5);
 
 /// A running cluster, wherever its nodes are.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a command has only one")]
 pub enum AnyCluster {
     /// A cluster with a supervisor on this machine.
     Supervised(Cluster),
     /// A cluster without one. Only its nodes can be asked.
-    Unsupervised(Box<UnsupervisedCluster>),
+    Unsupervised(UnsupervisedCluster),
 }
 
 impl AnyCluster {
     fn unsupervised(roster: Roster, access: Access, file: Option<PathBuf>) -> Self {
-        Self::Unsupervised(Box::new(UnsupervisedCluster::new(roster, access, file)))
+        Self::Unsupervised(UnsupervisedCluster::new(roster, access, file))
     }
 
     /// The cluster of a configuration, which is in `file`.

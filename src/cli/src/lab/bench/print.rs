@@ -50,7 +50,7 @@ impl<'a> BenchResults<'a> {
     pub(super) fn of(settings: &'a Settings, measurements: &'a [Measurement], interrupted: bool) -> Self {
         let clusters = match &settings.target {
             Clusters::Temporary(clusters) => count_runs(&clusters.systems, &clusters.faults),
-            Clusters::Endpoints(..) | Clusters::Running => 1,
+            Clusters::Running => 1,
         };
         Self {
             load: &settings.load,
