@@ -108,8 +108,8 @@ fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
             format!("{shown} now has the id {id:016x}: before the first node starts, {files}")
         }
         Some(before) => format!(
-            "{shown} now has the id {id:016x} instead of {before:016x}: copy it to every host, and remove the nodes' \
-             data directories there, because nodes refuse data with a different id"
+            "{shown} now has the id {id:016x} instead of {before:016x}: copy it to every host, and move the nodes' \
+             data directories there aside, because nodes refuse data with a different id"
         ),
     };
     Ok(Written { id, protocol: config.protocol, members: config.members.len(), message })

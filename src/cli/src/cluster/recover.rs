@@ -69,7 +69,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
     if dir.is_none() && found.incomplete.is_none() {
         context
             .out
-            .note("this holds only if no directory is an older copy, or was copied while its node ran");
+            .note("this holds only if no directory is an older copy, and none was copied while its node ran");
     }
     let spinner = context.out.spinner("preparing the data");
     if let Some((new, out)) = new.zip(out) {
@@ -208,7 +208,7 @@ fn what_may_be_missing(config: &ClusterConfig, found: &Salvage<Store>) -> String
     let missing = match found.incomplete {
         None => ", which has everything that was acknowledged".to_owned(),
         Some(Incomplete::NoQuorum(Tally { agree, needed, voters })) => format!(
-            "; writes may be missing that only the others have acknowledged: undamaged data of {} was found, and it would \
+            "; writes may be missing that only the others have acknowledged: data that is known to be complete was found of {}, and it would \
              take {needed} of {voters} to be sure",
             counted(agree as u64, "node", "nodes")
         ),

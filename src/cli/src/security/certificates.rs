@@ -68,9 +68,13 @@ impl IssueArgs {
     }
 
     /// The same with the members that the nodes report. One that a rotation left out would be cut off.
-    async fn load_live(&self, context: &mut Context<'_>) -> CliResult<(ClusterConfig, PathBuf)> {
+    async fn load_live(
+        &self,
+        context: &mut Context<'_>,
+        needs_majority: bool,
+    ) -> CliResult<(ClusterConfig, PathBuf)> {
         let (mut config, file) = self.load(context)?;
-        for warning in cluster::follow_live_members(&mut config, &file).await? {
+        for warning in cluster::follow_live_members(&mut config, &file, needs_majority).await? {
             context.out.warn(&warning);
         }
         Ok((config, file))
@@ -117,7 +121,7 @@ pub(crate) fn certify(context: &mut Context<'_>, CertifyArgs { issue, client }: 
 }
 
 pub(crate) async fn renew(context: &mut Context<'_>, args: &IssueArgs) -> CliResult {
-    let (config, file) = args.load_live(context).await?;
+    let (config, file) = args.load_live(context, false).await?;
     let (dir, keys) = (dir_of(&file), dir_of(&file).join(KEYS));
     if !keys.join(CA_KEY).exists() {
         return Err(CliError::usage(format!("there is no {}", keys.join(CA_KEY).display()))
@@ -150,7 +154,7 @@ pub(crate) async fn rotate(
     context: &mut Context<'_>,
     RotateArgs { issue, offline }: &RotateArgs,
 ) -> CliResult {
-    let (config, file) = issue.load_live(context).await?;
+    let (config, file) = issue.load_live(context, !offline).await?;
     let (dir, terms) = (dir_of(&file), issue.terms(true));
     let hand_out = async |hint: &str| {
         all_handed_out(&hand_out_certificates(&config, dir).await?, &config, dir)

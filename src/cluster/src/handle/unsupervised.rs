@@ -42,6 +42,8 @@ pub struct UnsupervisedCluster {
     pub(super) collector: StatusCollector,
     /// The newest members that its nodes have reported.
     members: ConfigurationReport,
+    /// The members that did not answer at their listed address, and have another one.
+    moved: BTreeSet<u64>,
     /// The former members that did not answer last time.
     gone: BTreeSet<u64>,
     partition: Partition,
@@ -76,6 +78,7 @@ impl UnsupervisedCluster {
             collector: StatusCollector::remote(access),
             members,
             gone,
+            moved: BTreeSet::new(),
             partition,
             faults,
             silent,
@@ -91,7 +94,12 @@ impl UnsupervisedCluster {
     /// the members may use others among themselves.
     pub(super) fn roster(&self) -> Roster {
         let members = self.members.members.iter().map(|member| (member.id, &member.address));
-        let listed = self.listed.nodes.iter().map(|node| (node.id, &node.address));
+        let listed = self
+            .listed
+            .nodes
+            .iter()
+            .filter(|node| !self.moved.contains(&node.id))
+            .map(|node| (node.id, &node.address));
         let addresses: BTreeMap<u64, &String> =
             members.chain(listed).filter(|(id, _)| !self.gone.contains(id)).collect();
         let node = |(id, address): (u64, &String)| {
@@ -108,12 +116,21 @@ impl UnsupervisedCluster {
 
     pub(super) async fn status(&mut self, with_digest: bool) -> ClusterStatus {
         self.gone.clear();
+        self.moved.clear();
         let mut answers = BTreeMap::new();
         for _ in 0..HOPS {
             let mut new = self.roster();
             new.nodes.retain(|node| !answers.contains_key(&node.id));
             answers.extend(self.collector.ask_all(&new, with_digest).await);
             self.follow_members(&answers.values().flatten().collect::<Vec<_>>());
+            for node in &new.nodes {
+                let is_elsewhere =
+                    self.members.get(node.id).is_some_and(|member| member.address != node.address);
+                if is_elsewhere && answers.get(&node.id).is_some_and(std::result::Result::is_err) {
+                    answers.remove(&node.id);
+                    self.moved.insert(node.id);
+                }
+            }
         }
         self.gone = &self.members.removed - &answers.values().flatten().map(|report| report.id).collect();
         self.read_faults(&answers.values().flatten().collect::<Vec<_>>()).await;
@@ -122,7 +139,7 @@ impl UnsupervisedCluster {
             roster.partition = Partition::default();
         }
         let mut status = self.collector.conclude(&roster, answers, with_digest).await;
-        status.warnings.extend(self.outdated_file(&status));
+        status.warnings.extend(self.outdated_file());
         status
     }
 
@@ -176,26 +193,26 @@ impl UnsupervisedCluster {
     }
 
     /// A warning if the file disagrees with the members.
-    fn outdated_file(&mut self, status: &ClusterStatus) -> Option<String> {
-        let file = self.file.as_ref().filter(|_| !self.differences(status).is_empty())?;
+    fn outdated_file(&mut self) -> Option<String> {
+        let file = self.file.as_ref().filter(|_| !self.differences().is_empty())?;
         // Another command may have updated it.
         if let Ok(config) = ClusterConfig::load(file)
             && Some(config.cluster_id) == self.listed.cluster_id
         {
             self.listed = (&config).into();
         }
-        let differences = self.differences(status);
+        let differences = self.differences();
         (!differences.is_empty())
             .then(|| format!("{} disagrees with the cluster: {}", file.display(), differences.join("; ")))
     }
 
-    fn differences(&self, status: &ClusterStatus) -> Vec<String> {
+    fn differences(&self) -> Vec<String> {
         let mut differences = Vec::new();
         for member in &self.members.members {
             let (id, address) = (member.id, &member.address);
             match self.listed.nodes.iter().find(|node| node.id == id) {
                 None => differences.push(format!("it lacks node {id} at {address}")),
-                Some(node) if node.address != *address && status.node(id).is_some_and(|it| !it.reachable) => {
+                Some(node) if node.address != *address && self.moved.contains(&id) => {
                     differences.push(format!("node {id} is at {address}"));
                 }
                 Some(_) => {}

@@ -75,13 +75,28 @@ fn renew_if_due(dir: &ClusterDir) -> Result<()> {
 /// a majority of the nodes in the file can add a member to the list, or take one from it.
 ///
 /// # Errors
-/// If there is no such majority, and a node reports a member that the file lacks.
-pub async fn follow_live_members(config: &mut ClusterConfig, file: &Path) -> Result<Vec<String>> {
+/// If there is no such majority, and either it `is_required` or a node reports a member that the file lacks.
+pub async fn follow_live_members(
+    config: &mut ClusterConfig,
+    file: &Path,
+    is_required: bool,
+) -> Result<Vec<String>> {
     // Without usable certificates, no node can be asked, and new ones are needed all the more.
     let access = Access::of(config, file.parent().unwrap_or(Path::new(""))).unwrap_or_default();
     let answers = StatusCollector::remote(access).ask_all(&(&*config).into(), false).await;
     let reports: Vec<_> = answers.into_values().flatten().map(|report| report.configuration).collect();
+    if is_required && agreed_members(config, &reports).is_none() {
+        return Err(Error::failed("too few nodes confirm the members, and one that is left out would be cut off; nothing was changed")
+            .hint("start all nodes first, or see --offline"));
+    }
     follow_majority(config, &reports, &file.display().to_string())
+}
+
+fn agreed_members<'a>(
+    config: &ClusterConfig,
+    reports: &'a [ConfigurationReport],
+) -> Option<&'a ConfigurationReport> {
+    reports.iter().find(|one| 2 * reports.iter().filter(|other| other == one).count() > config.members.len())
 }
 
 fn follow_majority(
@@ -89,8 +104,7 @@ fn follow_majority(
     reports: &[ConfigurationReport],
     file: &str,
 ) -> Result<Vec<String>> {
-    let majority = config.members.len() / 2 + 1;
-    let agreed = reports.iter().find(|one| reports.iter().filter(|other| other == one).count() >= majority);
+    let agreed = agreed_members(config, reports);
     let reported = reports.iter().flat_map(|report| &report.members).map(|member| member.id);
     let lacking: BTreeSet<u64> = reported.filter(|id| config.member(*id).is_none()).collect();
     let Some(agreed) = agreed else {

@@ -76,6 +76,10 @@ const MAX_DETACHED: usize = 64;
 /// How many large results are handed to the thread that computes digests. It takes them in the order of their arrival.
 const MAX_DIGESTS: usize = 2;
 
+/// What to do if a snapshot is refused for lack of a quorum.
+pub(crate) const WITHOUT_QUORUM: &str =
+    "if the quorum is lost for good, save this node's data with `consensusctl cluster recover`";
+
 fn may_be_large(range: &RangeRequest) -> bool {
     !range.range_end.is_empty() && !range.count_only && range.limit != 1
 }
@@ -358,7 +362,7 @@ impl Backend {
         self.authenticator.read_points.catch_up(Freshness::SinceStart).await.map_err(|why| {
             let what =
                 "this node has reached no quorum since its start, so its store lacks what is only in its log";
-            Status::failed_precondition(format!("{}; {what}", why.message()))
+            Status::failed_precondition(format!("{}; {what}; {WITHOUT_QUORUM}", why.message()))
         })
     }
 

@@ -19,8 +19,8 @@ use super::errors::{malformed, mismatch, node_error, stopped, store_error, too_m
 use super::{membership, snapshot};
 use crate::Handle;
 use crate::admin::leadership::{TransferError, transfer};
-use crate::backend::Backend;
 use crate::backend::upstream::Upstream;
+use crate::backend::{Backend, WITHOUT_QUORUM};
 
 /// How many copies of the store the calls to a port may use at the same time. Each of them keeps an old state in
 /// memory.
@@ -181,7 +181,13 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        self.check(&request, Action::Snapshot).await?;
+        // etcdctl would repeat the call forever, just when the operator needs another way out.
+        self.check(&request, Action::Snapshot).await.map_err(|why| match why.code() {
+            tonic::Code::Unavailable => {
+                Status::failed_precondition(format!("{}; {WITHOUT_QUORUM}", why.message()))
+            }
+            _ => why,
+        })?;
         self.backend.await_own_data().await?;
         let permit = Arc::clone(&self.copies).try_acquire_owned();
         let permit = permit.map_err(|_| too_many_streams("snapshot", MAX_COPIES))?;

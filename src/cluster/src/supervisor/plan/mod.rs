@@ -262,7 +262,9 @@ pub fn wipe(dir: &ClusterDir) -> Result<()> {
     let paths = names.iter().filter(|name| is_ours(name)).map(|name| dir.path().join(name));
     let (mut nodes, mut files): (Vec<_>, Vec<_>) = paths.partition(|path| path.is_dir());
     // What only has the name of a node's directory is the user's.
-    nodes.retain(|node| holds_data(&RealDisk, node) || list_data_dir(&RealDisk, node).is_ok());
+    nodes.retain(|node| {
+        node.is_symlink() || holds_data(&RealDisk, node) || list_data_dir(&RealDisk, node).is_ok()
+    });
     files.retain(|file| {
         file.is_symlink() || !file.file_name().is_some_and(|name| is_node(&name.to_string_lossy()))
     });

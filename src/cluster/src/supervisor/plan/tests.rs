@@ -94,7 +94,8 @@ async fn nothing_is_wiped_if_a_node_directory_contains_other_files() {
     fs::create_dir_all(dir.node_dir(1).join("wal")).unwrap();
     fs::write(dir.served(), "").unwrap();
     let thesis = dir.node_dir(2).join("thesis.tex");
-    fs::create_dir(dir.node_dir(2)).unwrap();
+    fs::create_dir_all(dir.node_dir(2).join("wal")).unwrap();
+    fs::write(dir.node_dir(2).join("identity"), "").unwrap();
     fs::write(&thesis, "years").unwrap();
     let error = remove(&dir).await.unwrap_err();
     assert!(error.message.contains("node-2 is not a data directory: it holds thesis.tex"), "{error}");
