@@ -16,39 +16,39 @@ pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A member's place in the cluster, as far as it knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
-    /// Its term or view.
-    pub epoch: u64,
+    /// For how long it has been without a leader since its start.
+    pub leaderless: Duration,
     /// Whether it is the leader or primary.
     pub leads: bool,
 }
 
-/// Ends expired leases. Under crash faults, only the leader votes, and a new leader gives all leases their full time
-/// again. Under BFT, each replica casts its own votes.
+/// Ends expired leases. Under crash faults, only the leader votes. Under BFT, each replica casts its own votes.
+///
+/// Every member measures the time, so a new leader continues the countdown. Time without a leader does not count, because
+/// nobody can keep a lease alive then.
 #[derive(Clone, Debug)]
 pub struct LeaseKeeper {
     fault_model: FaultModel,
     expiry: Expiry,
-    /// The epoch at the last check.
-    epoch: u64,
+    /// As of the last check.
+    leaderless: Duration,
     is_proposing: bool,
 }
 
 impl LeaseKeeper {
     /// The keeper of a node that has just started: all leases have their full time.
     pub fn new(fault_model: FaultModel, expiry: Expiry) -> Self {
-        Self { fault_model, expiry, epoch: 0, is_proposing: false }
+        Self { fault_model, expiry, leaderless: Duration::ZERO, is_proposing: false }
     }
 
     /// The expiry votes to propose now, if there are any.
     pub fn check(&mut self, now: Time, leases: &Leases, leadership: Leadership) -> Option<Maintenance> {
+        self.leaderless = leadership.leaderless;
         if self.is_proposing {
             return None;
         }
         let follows_leader = self.fault_model == FaultModel::Crash;
-        if std::mem::replace(&mut self.epoch, leadership.epoch) != leadership.epoch && follows_leader {
-            self.expiry.restart();
-        }
-        let votes = self.expiry.check(now, leases);
+        let votes = self.expiry.check(self.lease_time(now), leases);
         self.is_proposing = !votes.is_empty() && (leadership.leads || !follows_leader);
         self.is_proposing.then_some(Maintenance::ExpireLeases(votes))
     }
@@ -67,7 +67,12 @@ impl LeaseKeeper {
 
     /// How much of a renewal's time is left.
     pub fn remaining(&self, renewal: Renewal, now: Time) -> Duration {
-        self.expiry.remaining(renewal, now)
+        self.expiry.remaining(renewal, self.lease_time(now))
+    }
+
+    /// The clock of leases. It never runs faster than the node's, and steps back when a leader turns out to have failed.
+    fn lease_time(&self, now: Time) -> Time {
+        Time::from_origin(now.since_origin().saturating_sub(self.leaderless))
     }
 }
 

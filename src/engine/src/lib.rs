@@ -82,6 +82,7 @@ mod attestation;
 mod backup;
 mod dedup;
 mod executor;
+mod leaderless;
 mod logger;
 mod recovery;
 mod salvage;

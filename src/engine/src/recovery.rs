@@ -202,7 +202,7 @@ pub fn open<P: Protocol, M: StateMachine>(
     }
     let (checker, applied) = (protocol.checker(), executor.state().applied);
     Ok(Opened {
-        sequencer: Sequencer::new(protocol, config.now, recovery.last_lsn, applied),
+        sequencer: Sequencer::new(config.id, protocol, config.now, recovery.last_lsn, applied),
         logger: Logger::new(wal, snapshot_size),
         executor,
         snapshot_store: SnapshotStore::new(snapshots, empty, P::FAULT_MODEL),

@@ -9,6 +9,7 @@ use consensusctl_core::{
 };
 
 use crate::executor::{ExecutorWork, Installed};
+use crate::leaderless::Leaderless;
 use crate::logger::LogWork;
 use crate::snapshot_store::SnapshotWork;
 
@@ -98,11 +99,12 @@ pub struct Sequencer<P: Protocol, M: StateMachine> {
     pressure: Pressure,
     /// The last snapshot of which pieces have arrived.
     receiving: Receiving,
+    leaderless: Leaderless,
 }
 
 impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
     /// Wraps a recovered protocol whose log is durable up to `durable` and whose state is at `applied`.
-    pub(crate) fn new(protocol: P, now: Time, durable: Lsn, applied: Index) -> Self {
+    pub(crate) fn new(me: NodeId, protocol: P, now: Time, durable: Lsn, applied: Index) -> Self {
         Self {
             protocol,
             out: Output::default(),
@@ -117,6 +119,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
             disk: Pressure::Ok,
             pressure: Pressure::Ok,
             receiving: Receiving::default(),
+            leaderless: Leaderless::new(me, now),
         }
     }
 
@@ -128,7 +131,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
     /// The replica's view of itself and the cluster.
     pub fn status(&self) -> Status {
         let receiving = Some(self.receiving).filter(|snapshot| snapshot.index > self.committed.0);
-        Status { receiving, ..self.protocol.status() }
+        Status { receiving, leaderless: self.leaderless.total, ..self.protocol.status() }
     }
 
     /// The state of the disk, as the protocol knows it.
@@ -219,7 +222,9 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
     }
 
     fn feed(&mut self, input: Input<P::Message>, effects: &mut Effects<P, M>) {
+        let sender = if let Input::Message { from, .. } = input { Some(from) } else { None };
         self.protocol.handle(self.now, input, &mut self.out);
+        self.leaderless.observe(self.now, self.protocol.working_leader(), sender);
         self.take_records(effects);
         self.take_messages(effects);
         self.take_committed(effects);

@@ -167,6 +167,10 @@ impl Protocol for Pbft {
         &self.replica.context().configuration
     }
 
+    fn working_leader(&self) -> Option<NodeId> {
+        self.replica.working_primary()
+    }
+
     fn status(&self) -> Status {
         self.replica.status()
     }

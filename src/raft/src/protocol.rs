@@ -148,6 +148,10 @@ impl Protocol for Raft {
         self.server.configurations.decided(self.server.commit_index)
     }
 
+    fn working_leader(&self) -> Option<NodeId> {
+        self.server.election.leader
+    }
+
     fn status(&self) -> Status {
         self.describe()
     }

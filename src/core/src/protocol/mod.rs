@@ -80,6 +80,14 @@ pub trait Protocol: Sized + Send + 'static {
     /// How the replica sees itself and the cluster, in neutral terms.
     fn status(&self) -> Status;
 
+    // Optional: health.
+
+    /// The leader, unless the replica knows that it cannot make progress. Called after every input, so it is worth
+    /// overriding.
+    fn working_leader(&self) -> Option<NodeId> {
+        self.status().leader.map(NodeId)
+    }
+
     // Optional: checks of settings and messages.
 
     /// Refuses settings that cannot work.

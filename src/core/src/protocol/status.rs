@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +43,9 @@ pub struct Status {
     /// Whether it has forgotten what it signed, and waits for a new key that the members accept.
     #[serde(default)]
     pub needs_key: bool,
+    /// For how long it has had no [working leader](crate::Protocol::working_leader) since its start. The engine fills this in.
+    #[serde(skip)]
+    pub leaderless: Duration,
     /// The snapshot that it is receiving.
     #[serde(default)]
     pub receiving: Option<Receiving>,

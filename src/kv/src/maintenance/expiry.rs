@@ -39,7 +39,7 @@ impl Expiry {
         Self { max_votes, seen: 0, timers: BTreeMap::new(), due: BTreeSet::new() }
     }
 
-    /// Gives all leases their full time again, for example because a new leader does not know how much has passed.
+    /// Gives all leases their full time again.
     pub fn restart(&mut self) {
         *self = Self::new(self.max_votes);
     }
@@ -75,7 +75,7 @@ impl Expiry {
     /// How much of a renewal's time is left.
     pub fn remaining(&self, renewal: Renewal, now: Time) -> Duration {
         match self.timers.get(&renewal.lease) {
-            Some((number, due)) if *number == renewal.number => due.since(now),
+            Some((number, due)) if *number == renewal.number => due.since(now).min(time_of(renewal)),
             _ => time_of(renewal),
         }
     }

@@ -178,7 +178,7 @@ impl Handle {
 
     async fn leadership(&self) -> Result<Leadership, NodeError> {
         let status = self.node.status(false).await?.replica;
-        Ok(Leadership { epoch: status.epoch, leads: status.leader == Some(self.id().0) })
+        Ok(Leadership { leaderless: status.leaderless, leads: status.leader == Some(self.id().0) })
     }
 
     /// Whether auth is enabled, as of the last slot that this node has executed.

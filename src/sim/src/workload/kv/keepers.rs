@@ -126,16 +126,14 @@ impl<P: Simulated> World<P, Kv> {
 
     fn leadership(&mut self, n: usize) -> Leadership {
         let status = self.replica(n).sequencer.status();
-        Leadership { epoch: status.epoch, leads: status.leader == Some(self.nodes[n].id.0) }
+        Leadership { leaderless: status.leaderless, leads: status.leader == Some(self.nodes[n].id.0) }
     }
 
     fn check_leases(&mut self, n: usize) -> CheckResult {
         let (now, leadership) = (self.nodes[n].clock.at(self.now), self.leadership(n));
         let leases = self.store(n).leases().clone();
         let keepers = &mut self.workload.programs[n].keepers;
-        if P::FAULT_MODEL == FaultModel::Crash {
-            keepers.times.follow(now, leadership);
-        }
+        keepers.times.follow(leadership.leaderless, P::FAULT_MODEL == FaultModel::Crash && !leadership.leads);
         let votes = keepers.leases.check(now, &leases, leadership);
         if !keepers.is_expiring {
             keepers.times.check_deadlines(now, votes.as_ref(), &leases, &keepers.leases)?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_check::{Call, Consistency};
-use consensusctl_coordination::{Leadership, LeaseKeeper};
+use consensusctl_coordination::LeaseKeeper;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
 use consensusctl_core::{NodeId, Time};
 use consensusctl_kv::{
@@ -104,8 +104,9 @@ impl<P: Simulated> World<P, Kv> {
 /// The simulator's own measure of a node's leases.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTimes {
-    /// The node's place at the last check, if only leaders vote.
-    leadership: Option<Leadership>,
+    /// As of the last check: the node's time without a leader, and whether it leaves the votes to its leader.
+    leaderless: Duration,
+    abstains: bool,
     /// When all leases last got their full time again.
     since: Time,
     /// All renewals up to this one have been noted.
@@ -136,10 +137,13 @@ impl LeaseTimes {
         self.deadlines.clear();
     }
 
-    /// Only leaders vote, and a new one does not know how much time has passed.
-    pub(crate) fn follow(&mut self, now: Time, leadership: Leadership) {
-        if self.leadership.replace(leadership).is_none_or(|before| before.epoch != leadership.epoch) {
-            self.start_over(now);
+    /// Time without a leader postpones the end of all leases that the keeper has seen.
+    pub(crate) fn follow(&mut self, leaderless: Duration, abstains: bool) {
+        let outage = leaderless.saturating_sub(self.leaderless);
+        (self.leaderless, self.abstains) = (leaderless, abstains);
+        for (vote, deadline) in &mut self.deadlines {
+            *deadline = *deadline + outage;
+            self.executed.entry(*vote).and_modify(|executed| *executed = self.since.max(*executed) + outage);
         }
     }
 
@@ -158,13 +162,16 @@ impl LeaseTimes {
         self.deadlines.retain(|vote, _| leases.renewed_after(0).any(|renewal| expiry_vote(renewal) == *vote));
         for renewal in leases.renewed_after(0) {
             let (vote, ttl) = (expiry_vote(renewal), Duration::from_secs(renewal.ttl.unsigned_abs()));
+            if !self.deadlines.contains_key(&vote) {
+                self.executed.entry(vote).and_modify(|executed| *executed = now.min(*executed));
+            }
             let deadline = self.deadlines.entry(vote).or_insert(now + ttl);
             let has_voted = matches!(votes, Some(Maintenance::ExpireLeases(votes)) if votes.contains(&vote));
-            if has_voted || self.leadership.is_some_and(|it| !it.leads) {
+            if has_voted || self.abstains {
                 *deadline = (*deadline).max(now + REPEAT);
             }
             let executed = self.executed.get(&vote).map_or(now, |executed| self.since.max(*executed));
-            let (left, minimum) = (keeper.remaining(renewal, now), (executed + ttl).since(now));
+            let (left, minimum) = (keeper.remaining(renewal, now), (executed + ttl).since(now).min(ttl));
             if (votes.is_none() && *deadline <= now) || !(minimum..=deadline.since(now)).contains(&left) {
                 let (lease, passed) = (renewal.lease, now.since(executed));
                 let detail = format!(
@@ -181,9 +188,7 @@ impl LeaseTimes {
 
     /// An honest node votes to expire a lease only after its TTL has passed since it first executed the last renewal.
     pub(crate) fn check(&self, now: Time, votes: &Maintenance, leases: &Leases) -> CheckResult {
-        let (Maintenance::ExpireLeases(expiry_votes), true) =
-            (votes, self.leadership.is_none_or(|it| it.leads))
-        else {
+        let (Maintenance::ExpireLeases(expiry_votes), true) = (votes, !self.abstains) else {
             return Err(Violation::new("leases-last", format!("a follower proposes {votes:?}")));
         };
         for renewal in leases.renewed_after(0) {

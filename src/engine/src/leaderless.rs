@@ -1,0 +1,59 @@
+//! [`Leaderless`]: measures for how long a replica has been without a leader.
+
+use std::time::Duration;
+
+use consensusctl_core::{NodeId, Time};
+
+/// The time without a leader. A follower notices a failure only after a timeout, so that time begins in retrospect, with
+/// the leader's last message.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Leaderless {
+    pub(crate) total: Duration,
+    leader: Option<NodeId>,
+    /// Up to when the time is accounted for.
+    settled: Time,
+    me: NodeId,
+}
+
+impl Leaderless {
+    pub(crate) fn new(me: NodeId, now: Time) -> Self {
+        Self { total: Duration::ZERO, leader: None, settled: now, me }
+    }
+
+    /// The replica has this leader after an input, which may be a message from `sender`.
+    pub(crate) fn observe(&mut self, now: Time, leader: Option<NodeId>, sender: Option<NodeId>) {
+        if std::mem::replace(&mut self.leader, leader) != leader || leader.is_none() {
+            self.total += now.since(self.settled);
+        } else if leader != sender && leader != Some(self.me) {
+            return;
+        }
+        self.settled = now;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_outage_lasts_from_the_last_message_of_one_leader_to_the_first_of_the_next() {
+        let mut time = Leaderless::new(NodeId(1), Time::ZERO);
+        for (ms, leader, sender, total) in [
+            (100, Some(2), Some(2), 100),
+            (1000, Some(2), Some(2), 100),
+            (1200, Some(2), Some(3), 100),
+            (1300, None, None, 400),
+            (1500, Some(3), Some(3), 600),
+            (1510, Some(1), Some(2), 610),
+            (9000, Some(1), None, 610),
+            (9005, Some(2), Some(2), 615),
+        ] {
+            time.observe(
+                Time::from_origin(Duration::from_millis(ms)),
+                leader.map(NodeId),
+                sender.map(NodeId),
+            );
+            assert_eq!(time.total.as_millis(), total, "at {ms} ms");
+        }
+    }
+}
