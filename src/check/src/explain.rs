@@ -176,7 +176,7 @@ fn op(op: &Op) -> String {
         Op::ContinueCompaction => "continue the compaction".to_owned(),
         Op::Lease(op) => format!("{op:?}"),
         Op::Alarm(op) => format!("{op:?}"),
-        op @ (Op::Auth(_) | Op::PinSnapshot) => format!("{op:?}"),
+        op @ (Op::Auth(_) | Op::Configure(_) | Op::PinSnapshot) => format!("{op:?}"),
     }
 }
 

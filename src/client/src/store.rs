@@ -9,7 +9,7 @@ use consensusctl_kv::{
     Action, Alarm, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, Command, CompactionRequest,
     CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyRange, KvError, LeaseOp, LeaseResponse,
     LeaseResult, MembershipResponse, Op, Payload, PinSnapshotResponse, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, Renewal, Reply, Response, Token, TxnRequest, TxnResponse,
+    RangeResponse, Renewal, Reply, Response, SettingChange, Token, TxnRequest, TxnResponse,
 };
 use futures_util::future::join_all;
 use tokio::sync::Notify;
@@ -244,6 +244,16 @@ impl Client {
             ClientKind::QuorumClient(quorum) => quorum.execute(Op::Auth(op)).await?,
         };
         Ok(response.result)
+    }
+
+    /// Changes a cluster-wide setting. While auth is enabled, this needs the role `root`.
+    pub async fn configure(&self, change: SettingChange) -> Result<(), Error> {
+        match &*self.0 {
+            ClientKind::AnyNode(nodes) => nodes.raw(Op::Configure(change), None).await.map(drop),
+            ClientKind::QuorumClient(quorum) => {
+                quorum.execute(Op::Configure(change)).await.map(drop::<AuthResponse>)
+            }
+        }
     }
 
     /// Raises, disarms or lists alarms, and returns the ones concerned.

@@ -12,7 +12,7 @@ use crate::auth::Auth;
 use crate::auth::authorize::authorize;
 use crate::auth::token::DelegationVerifier;
 use crate::maintenance::alarm::Alarms;
-use crate::maintenance::quota::Quota;
+use crate::maintenance::quota::{Quota, exceeds};
 use crate::maintenance::votes::{Vote, Votes};
 use crate::mvcc::hash::{Domain, Hasher, digest_of_sections};
 use crate::mvcc::{Mvcc, Sweep};
@@ -25,7 +25,7 @@ use crate::{
     Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, AuthStatus, Changes, Command,
     Compacted, Credential, KeyValue, KvError, Leases, Maintenance, MembershipResponse, Op,
     OpenSessionResponse, Payload, PinSnapshotResponse, RangeRequest, RangeResponse, Read, Reply, Response,
-    StoreConfig, Validity,
+    Setting, SettingChange, Settings, StoreConfig, Validity,
 };
 
 /// The alarm of a store that has reached its quota.
@@ -45,6 +45,7 @@ pub struct Store {
     pub(crate) validity: Validity,
     pub(crate) votes: Votes,
     pub(crate) quota: Quota,
+    pub(crate) settings: Settings,
     pub(crate) config: StoreConfig,
     pub(crate) verifier: DelegationVerifier,
     /// The snapshot of the last [`Op::PinSnapshot`]. Not part of the state itself.
@@ -133,9 +134,14 @@ impl Store {
         self.mvcc.tree.size().memory()
     }
 
-    /// The most [memory](Self::memory) that the store may need, in bytes. `None` until enough members have voted on it.
+    /// The most [memory](Self::memory) that the store may need, in bytes. `None` until it is set, or enough members have voted on it.
     pub fn quota(&self) -> Option<u64> {
-        self.quota.bytes
+        self.settings.get(&Setting::QuotaBytes).copied().or(self.quota.bytes)
+    }
+
+    /// The cluster-wide settings that the operator has set.
+    pub fn settings(&self) -> &Settings {
+        &self.settings
     }
 
     /// The quota that a member has voted for, in bytes.
@@ -316,7 +322,7 @@ impl Store {
     fn execute_admitted(&mut self, op: &Op, context: &mut Context<'_>) -> Reply {
         check(op, self.config.max_scans)?;
         self.alarms.check(op)?;
-        if self.quota.is_exceeded_by(op, &self.mvcc) {
+        if self.quota().is_some_and(|quota| exceeds(op, &self.mvcc, quota)) {
             probe!("a write would exceed the quota");
             self.alarms.0.insert(STORE_IS_FULL);
             return Err(KvError::NoSpace);
@@ -390,6 +396,13 @@ impl Store {
                 }
                 Ok(Response::Auth(AuthResponse { revision: self.mvcc.revision, result }))
             }
+            Op::Configure(SettingChange { setting, value }) => {
+                match value {
+                    Some(value) => self.settings.insert(*setting, *value),
+                    None => self.settings.remove(setting),
+                };
+                Ok(Response::Auth(AuthResponse { revision: self.mvcc.revision, result: AuthResult::Done }))
+            }
             Op::PinSnapshot => {
                 // Otherwise, each state would keep the one before it.
                 self.pinned = None;
@@ -459,6 +472,7 @@ impl Store {
             validity: self.validity,
             votes: self.votes.clone(),
             quota: self.quota.clone(),
+            settings: self.settings.clone(),
             sessions_opened: self.sessions.opened,
             session_uses: self.sessions.uses,
             lease_renewals: self.mvcc.leases.renewals,
@@ -491,6 +505,7 @@ pub(crate) struct StateSummary {
     pub(crate) validity: Validity,
     pub(crate) votes: Votes,
     pub(crate) quota: Quota,
+    pub(crate) settings: Settings,
     pub(crate) requests: BTreeMap<u32, Digest>,
     pub(crate) sessions: BTreeMap<u64, Digest>,
     pub(crate) leases: BTreeMap<u64, Digest>,
@@ -518,12 +533,13 @@ impl StateSummary {
             .digest(&digest_of_sections(Domain::Leases, &self.leases))
             .digest(tree);
         // States of earlier formats, which lack these, keep their digests: replicas have signed them in backups.
-        let has_quota = self.quota != Quota::default();
+        let has_quota = self.quota != Quota::default() || !self.settings.is_empty();
         if self.validity == Validity::default() && self.votes.0.is_empty() && !has_quota {
             return hasher.finish();
         }
         let votes = Hasher::new(Domain::Votes).bytes(&self.validity.to_bytes()).bytes(&self.votes.to_bytes());
         let votes = if has_quota { votes.bytes(&self.quota.to_bytes()) } else { votes };
+        let votes = if self.settings.is_empty() { votes } else { votes.bytes(&self.settings.to_bytes()) };
         hasher.digest(&votes.finish()).finish()
     }
 }

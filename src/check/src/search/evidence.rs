@@ -45,6 +45,7 @@ impl Footprint {
             | Op::Lease(_)
             | Op::Alarm(_)
             | Op::Auth(_)
+            | Op::Configure(_)
             | Op::PinSnapshot => {}
         }
         footprint

@@ -108,7 +108,7 @@ impl AnyNode {
             }),
             Op::Lease(op) => self.lease(op, tag).await.map(Response::Lease),
             Op::Alarm(op) => self.alarm(op, tag).await.map(Response::Alarm),
-            op @ Op::Auth(_) => self.raw(op, tag).await,
+            op @ (Op::Auth(_) | Op::Configure(_)) => self.raw(op, tag).await,
             // Nodes do this by themselves, or return a copy without it.
             Op::ContinueCompaction | Op::PinSnapshot => Err(Error::refused(THIS_CLIENT, KvError::Malformed)),
         };

@@ -56,6 +56,7 @@ pub(crate) fn authorize(auth: &Auth, leases: &Leases, user: Option<&str>, op: &O
         // Only the role `root`.
         Op::Compact(_)
         | Op::ContinueCompaction
+        | Op::Configure(_)
         | Op::PinSnapshot
         | Op::Alarm(AlarmOp::Raise(_) | AlarmOp::Disarm(_))
         | Op::Auth(

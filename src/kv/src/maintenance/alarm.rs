@@ -66,6 +66,7 @@ fn changes_data(op: &Op) -> bool {
         | Op::Lease(_)
         | Op::Alarm(_)
         | Op::Auth(_)
+        | Op::Configure(_)
         | Op::PinSnapshot => false,
     }
 }

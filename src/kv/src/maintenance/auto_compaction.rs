@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use consensusctl_core::Time;
 
+use crate::{Setting, Settings};
+
 /// How much of the history is kept. If there are several limits, the history is kept for as long as any of them asks
 /// for. But once the store has reached half of its quota, only the time counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -15,13 +17,26 @@ pub struct HistoryLimits {
     pub time: Option<Duration>,
 }
 
+impl HistoryLimits {
+    /// These limits of a member, unless the cluster's settings have others.
+    #[must_use]
+    pub fn overridden_by(self, settings: &Settings) -> Self {
+        let limit = |setting| settings.get(&setting).map(|limit| Some(*limit).filter(|limit| *limit > 0));
+        let time = |minutes: u64| Duration::from_secs(minutes.saturating_mul(60));
+        Self {
+            revisions: limit(Setting::KeepRevisions).unwrap_or(self.revisions),
+            time: limit(Setting::KeepMinutes).map_or(self.time, |minutes| minutes.map(time)),
+        }
+    }
+}
+
 /// A compaction waits until a tenth more than the limit has accumulated, so that each discards many revisions.
 const SLACK: u32 = 10;
 
 /// Knows when the latest revisions were reached.
 #[derive(Clone, Debug)]
 pub(crate) struct AutoCompaction {
-    limits: HistoryLimits,
+    pub(crate) limits: HistoryLimits,
     /// Times and the revisions that the store had reached by then, the oldest first.
     reached: VecDeque<(Time, i64)>,
 }

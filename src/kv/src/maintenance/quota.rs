@@ -30,17 +30,16 @@ impl Quota {
             self.agreed = self.bytes;
         }
     }
+}
 
-    /// Whether an operation has puts, and these could make the store larger than the quota.
-    pub(crate) fn is_exceeded_by(&self, op: &Op, mvcc: &Mvcc) -> bool {
-        let Some(quota) = self.bytes else { return false };
-        let cost = match op {
-            Op::Put(put) => cost_of_put(put, mvcc),
-            Op::Txn(txn) => cost_of_txn(txn, mvcc),
-            _ => 0,
-        };
-        cost > 0 && mvcc.tree.size().memory() + cost > quota
-    }
+/// Whether an operation has puts, and these could make the store larger than the quota.
+pub(crate) fn exceeds(op: &Op, mvcc: &Mvcc, quota: u64) -> bool {
+    let cost = match op {
+        Op::Put(put) => cost_of_put(put, mvcc),
+        Op::Txn(txn) => cost_of_txn(txn, mvcc),
+        _ => 0,
+    };
+    cost > 0 && mvcc.tree.size().memory() + cost > quota
 }
 
 fn cost_of_put(put: &PutRequest, mvcc: &Mvcc) -> u64 {

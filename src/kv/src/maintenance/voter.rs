@@ -38,6 +38,7 @@ impl WantedQuota {
 #[derive(Clone, Debug)]
 pub struct MaintenanceVoter {
     member: NodeId,
+    history: HistoryLimits,
     compaction: AutoCompaction,
     quota: WantedQuota,
 }
@@ -45,7 +46,7 @@ pub struct MaintenanceVoter {
 impl MaintenanceVoter {
     /// The voter of a member that keeps this much history, and wants this quota.
     pub fn new(member: NodeId, history: HistoryLimits, quota: WantedQuota) -> Self {
-        Self { member, compaction: AutoCompaction::new(history), quota }
+        Self { member, history, compaction: AutoCompaction::new(history), quota }
     }
 
     /// The quota to vote for, unless the member has done so or can wait. Without a setting, it keeps its vote: if it
@@ -62,6 +63,7 @@ impl MaintenanceVoter {
     /// What to ask for now. Must be called regularly. `continues` is whether this member drives compactions to their
     /// end.
     pub fn next(&mut self, store: &Store, now: Time, wall: WallTime, continues: bool) -> Option<Maintenance> {
+        self.compaction.limits = self.history.overridden_by(store.settings());
         let is_half_full = store.quota().is_some_and(|quota| store.memory() > quota / 2);
         let due = self.compaction.check(now, store.revision(), store.compacted(), is_half_full);
         let (vote, seconds) = (store.vote_of(self.member), wall.0 / 1000);

@@ -12,6 +12,7 @@ use crate::{
     CompareTarget, DeleteRangeRequest, KeyRange, LeaseOp, MAX_LEASE_TTL, Op, Password, Permission,
     PutRequest, ROOT, RangeRequest, SortOrder, SortTarget, TxnOp, TxnRequest,
 };
+use crate::{Setting, SettingChange};
 
 /// One key is a prefix of another, and one is the immediate successor of another.
 const KEYS: [&[u8]; 6] = [b"a", b"a\0", b"b", b"ba", b"c", b"\xff"];
@@ -262,14 +263,21 @@ impl Generator {
         }
     }
 
+    /// A change of a cluster-wide setting, which may be invalid.
+    pub fn setting_change(rng: &mut Rng) -> Op {
+        let value = *rng.pick(&[None, None, Some(0), Some(20), Some(1 << 20), Some(u64::MAX)]);
+        Op::Configure(SettingChange { setting: *rng.pick(&Setting::ALL), value })
+    }
+
     /// Any operation that does not concern users.
     pub fn op(&self, rng: &mut Rng) -> Op {
-        match rng.weighted(&[14, 3, 1, 1, 1, 1]) {
+        match rng.weighted(&[14, 3, 1, 1, 1, 1, 1]) {
             Some(0) => self.key_op(rng),
             Some(1) => Op::Lease(self.lease_op(rng)),
             Some(2) => self.compaction(rng),
             Some(3) => Op::Alarm(Self::alarm_op(rng)),
             Some(4) => Op::OpenSession,
+            Some(5) => Self::setting_change(rng),
             _ => Op::ContinueCompaction,
         }
     }

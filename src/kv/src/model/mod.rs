@@ -29,7 +29,7 @@ use crate::session::Owner;
 use crate::{
     Alarm, AlarmKind, AlarmOp, AlarmResponse, AuthResponse, AuthResult, Change, Command, CompactionResponse,
     Credential, Delegation, KvError, LeaseOp, Maintenance, MembershipResponse, Op, OpenSessionResponse,
-    Payload, PinSnapshotResponse, Read, Reply, Response, StoreConfig, Vote,
+    Payload, PinSnapshotResponse, Read, Reply, Response, Setting, StoreConfig, Vote,
 };
 
 /// By how many bytes a result may exceed its limit: a read does not count the fields around its keys.
@@ -55,6 +55,7 @@ pub struct Model {
     alarms: BTreeSet<Alarm>,
     votes: BTreeMap<NodeId, Vote>,
     quota: Option<u64>,
+    quota_setting: Option<u64>,
     quota_votes: BTreeMap<NodeId, u64>,
     /// The memory that compactions have freed since one was last seen to end. The store may still count it.
     unswept: u64,
@@ -84,6 +85,7 @@ impl Model {
             alarms: BTreeSet::new(),
             votes: BTreeMap::new(),
             quota: None,
+            quota_setting: None,
             quota_votes: BTreeMap::new(),
             unswept: 0,
         }
@@ -239,6 +241,12 @@ impl Model {
             (Op::Lease(op), _) => self.lease(op).and_then(fitting),
             (Op::Alarm(op), _) => self.alarm(*op).and_then(fitting),
             (Op::Auth(op), _) => fitting(Response::Auth(AuthResponse { revision, result: self.auth(op)? })),
+            (Op::Configure(change), _) => {
+                if change.setting == Setting::QuotaBytes {
+                    self.quota_setting = change.value;
+                }
+                Ok(Response::Auth(AuthResponse { revision, result: AuthResult::Done }))
+            }
             (Op::PinSnapshot, Ok(Response::PinSnapshot(pinned))) => {
                 Ok(Response::PinSnapshot(PinSnapshotResponse { revision, digest: pinned.digest }))
             }
@@ -333,7 +341,9 @@ impl Model {
     /// Refuses puts that could exceed the quota, and raises the alarm. While a compaction is in progress, that is the
     /// store's choice, within limits.
     fn check_quota(&mut self, op: &Op, actual: &Reply) -> Result<(), KvError> {
-        let (Some(quota), cost @ 1..) = (self.quota.filter(|quota| *quota < u64::MAX), self.cost(op)) else {
+        let (Some(quota), cost @ 1..) =
+            (self.quota_setting.or(self.quota).filter(|quota| *quota < u64::MAX), self.cost(op))
+        else {
             return Ok(());
         };
         let unswept = if *actual == Err(KvError::NoSpace) { self.unswept } else { 0 };

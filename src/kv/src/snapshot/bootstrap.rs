@@ -17,7 +17,14 @@ impl Store {
     pub fn for_new_cluster(mut self, cluster_id: u64, index: Index) -> Self {
         self.mvcc.leases.change_members(&[], &[]);
         let validity = self.validity.next_epoch(cluster_id);
-        Self { applied: index, mvcc: self.mvcc, auth: self.auth, validity, ..Self::new() }
+        Self {
+            applied: index,
+            mvcc: self.mvcc,
+            auth: self.auth,
+            validity,
+            settings: self.settings,
+            ..Self::new()
+        }
     }
 
     /// Disables auth, for an operator who has lost root's password. Users and roles stay.
@@ -39,7 +46,8 @@ impl Store {
             ..kv
         });
         let new = Self::with_keys(FIRST_WRITE, &mut keys, &BTreeMap::new()).expect("no key has a lease");
-        Self { auth: self.auth.clone(), ..new }.for_new_cluster(0, self.applied)
+        Self { auth: self.auth.clone(), settings: self.settings.clone(), ..new }
+            .for_new_cluster(0, self.applied)
     }
 
     /// A store at `revision` with these keys, and leases with these ids and times to live in seconds. Earlier revisions

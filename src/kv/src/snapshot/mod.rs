@@ -14,6 +14,7 @@
 //!            | u64 lease renewals | u64 epoch of tokens | u64 clock
 //!            | votes: list of (u64 member, i64 compact, u8 no space, u64 time)
 //!            | optional u64 quota | optional u64 agreed quota | votes on it: list of (u64 member, u64 bytes)
+//!            | settings: list of (u8 setting, u64 value)
 //!            | sections of requests: list of (u32 number, digest)
 //!            | sections of sessions: list of (u64 number, digest) | sections of leases: the same
 //!            | buckets: list of (u32 number, digest)
@@ -57,12 +58,13 @@ use crate::mvcc::Sweep;
 use crate::mvcc::hash::EMPTY;
 use crate::mvcc::merkle::{BUCKETS, digest_from_buckets};
 use crate::store::{StateSummary, Store};
-use crate::{Alarm, Validity};
+use crate::{Alarm, Settings, Validity};
 
 /// The version of the piece format.
-pub(crate) const FORMAT: u32 = 9;
+pub(crate) const FORMAT: u32 = 10;
 
-/// The versions that are read, because backups have them. Format 8 lacks the quota. Format 7 also lacks the validity of
+/// The versions that are read, because backups have them. Format 9 lacks the settings, and 8 also the quota.
+/// Format 7 also lacks the validity of
 /// tokens, the votes, and the owners of sessions. A state without these has the same digest in all.
 pub(crate) const READABLE_FORMATS: RangeInclusive<u32> = 7..=FORMAT;
 
@@ -190,6 +192,7 @@ impl Decode for Manifest {
             validity: if format >= 8 { Validity::decode(reader)? } else { Validity::default() },
             votes: if format >= 8 { Votes::decode(reader)? } else { Votes::default() },
             quota: if format >= 9 { Quota::decode(reader)? } else { Quota::default() },
+            settings: if format >= 10 { Settings::decode(reader)? } else { Settings::new() },
             requests: numbered(reader)?,
             sessions: numbered(reader)?,
             leases: numbered(reader)?,

@@ -149,6 +149,7 @@ impl Restore {
         store.validity = manifest.summary.validity;
         store.votes = manifest.summary.votes;
         store.quota = manifest.summary.quota;
+        store.settings = manifest.summary.settings;
         store.sessions.opened = manifest.summary.sessions_opened;
         store.sessions.uses = manifest.summary.session_uses;
         store.mvcc.leases.renewals = manifest.summary.lease_renewals;

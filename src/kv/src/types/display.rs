@@ -38,6 +38,10 @@ impl fmt::Display for Op {
             Self::Alarm(AlarmOp::Disarm(alarm)) => write!(f, "disarm the alarm {:?}", alarm.kind)?,
             Self::Alarm(AlarmOp::List) => f.write_str("list the alarms")?,
             Self::Auth(_) => f.write_str("a request about users or roles")?,
+            Self::Configure(change) => match change.value {
+                Some(value) => write!(f, "set {} to {value}", change.setting.name())?,
+                None => write!(f, "unset {}", change.setting.name())?,
+            },
             Self::PinSnapshot => f.write_str("keep this state for a download")?,
         }
         match self {

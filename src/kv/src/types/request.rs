@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::interval::KeyRange;
 use super::json::{is_default, text};
+use crate::SettingChange;
 use crate::auth::request::{Action, AuthOp};
 
 /// The command of a client. It is ordered as part of a [`Payload`](crate::Payload).
@@ -71,6 +72,9 @@ pub enum Op {
     #[codec(tag = 12)]
     #[serde(skip)]
     PinSnapshot,
+    /// Changes a cluster-wide setting. Answered with [`AuthResult::Done`](crate::AuthResult::Done).
+    #[serde(skip)]
+    Configure(SettingChange),
 }
 
 impl Op {
@@ -86,6 +90,7 @@ impl Op {
             | Self::DeleteRange(_)
             | Self::Compact(_)
             | Self::ContinueCompaction
+            | Self::Configure(_)
             | Self::PinSnapshot
             | Self::OpenSession => false,
         }

@@ -59,6 +59,10 @@ fn check_within(op: &Op, ops: usize, depth: usize, max_scans: usize) -> Result<(
         | Op::Alarm(_)
         | Op::Auth(_)
         | Op::PinSnapshot => Ok(()),
+        Op::Configure(change) => {
+            let is_valid = change.value.is_none_or(|value| change.setting.range().contains(&value));
+            is_valid.then_some(()).ok_or(KvError::Malformed)
+        }
     }
 }
 

@@ -70,7 +70,7 @@ struct PendingCall {
 
 /// The history has only the operations on keys and sessions.
 pub(super) fn is_recorded(op: &Op) -> bool {
-    !matches!(op, Op::Lease(_) | Op::Alarm(_) | Op::Auth(_) | Op::PinSnapshot)
+    !matches!(op, Op::Lease(_) | Op::Alarm(_) | Op::Auth(_) | Op::Configure(_) | Op::PinSnapshot)
 }
 
 fn time(micros: u64) -> Time {

@@ -6,7 +6,8 @@ use consensusctl_coordination::{CHECK_INTERVAL, Leadership, LeaseKeeper, Maintai
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
 use consensusctl_core::{Encode as _, FaultModel, NodeId, Time, WallTime};
 use consensusctl_kv::{
-    CompactionRequest, Expiry, KvError, Maintenance, MaintenanceVoter, Op, Payload, Reply, Store, WantedQuota,
+    CompactionRequest, Expiry, KvError, Maintenance, MaintenanceVoter, Op, Payload, Reply, Setting, Store,
+    WantedQuota,
 };
 
 use super::leases::{LeaseTimes, expiry_vote};
@@ -31,6 +32,8 @@ pub(super) struct Keepers {
     pub(super) times: LeaseTimes,
     /// The store's revision at each check of the maintainer.
     revisions: Vec<(Time, i64)>,
+    /// Whether the cluster's settings have ever replaced the time in `limits`.
+    had_other_time: bool,
     /// Whether the lease keeper and the maintainer wait for the outcome of a proposal.
     is_expiring: bool,
     is_maintaining: bool,
@@ -48,6 +51,7 @@ impl Keepers {
             limits,
             times: LeaseTimes::default(),
             revisions: Vec::new(),
+            had_other_time: false,
             is_expiring: false,
             is_maintaining: false,
         }
@@ -55,7 +59,7 @@ impl Keepers {
 
     /// Whether the member's settings and clock give it a reason for a vote.
     fn is_justified(&self, vote: &Maintenance, store: &Store, now: Time, wall: WallTime) -> bool {
-        let history = self.limits.history;
+        let history = self.limits.history.overridden_by(store.settings());
         match *vote {
             Maintenance::Compact(before) => {
                 let was_reached =
@@ -75,7 +79,8 @@ impl Keepers {
 
     /// What a member has failed to do, if its maintainer has nothing to propose.
     fn omission(&self, id: NodeId, store: &Store, now: Time, wall: WallTime) -> Option<&'static str> {
-        let (vote, seconds, history) = (store.vote_of(id), wall.0 / 1000, self.limits.history);
+        let (vote, seconds, history) =
+            (store.vote_of(id), wall.0 / 1000, self.limits.history.overridden_by(store.settings()));
         let before = |end: Time, by| self.revisions.iter().rposition(|(at, _)| *at + by <= end);
         // The maintainer notes the revision only now and then, and a repair may have lowered it in the meantime.
         let by_time = |kept| {
@@ -84,7 +89,8 @@ impl Keepers {
         };
         let by_number = history.revisions.map(|kept| store.revision() - (kept + kept / 10) as i64);
         let limits = by_number.into_iter().chain(history.time.map(|kept| by_time(kept).unwrap_or(0)));
-        let due = limits.min().unwrap_or(0);
+        // While there is another limit of the time, the maintainer notes the revision at other intervals.
+        let due = limits.min().filter(|_| history.time.is_none() || !self.had_other_time).unwrap_or(0);
         if !store.has_member(id) {
             None
         } else if vote.time > seconds + HOUR {
@@ -150,6 +156,7 @@ impl<P: Simulated> World<P, Kv> {
             (self.nodes[n].clock.at(self.now), self.wall_time(n), self.leadership(n));
         let (node, keepers) = (&self.nodes[n], &mut self.workload.programs[n].keepers);
         let store = node.replica.as_ref().expect("steps reach only running nodes").executor.state();
+        keepers.had_other_time |= store.settings().contains_key(&Setting::KeepMinutes);
         keepers.revisions.extend((!keepers.is_maintaining).then_some((now, store.revision())));
         let Some(vote) = keepers.maintainer.check(store, now, wall, leadership) else {
             let omission = keepers.omission(node.id, store, now, wall).filter(|_| !keepers.is_maintaining);
@@ -213,7 +220,7 @@ impl<P: Simulated> World<P, Kv> {
         let one_decides = store.config().votes() == 1 && settings.misconfigured.is_some();
         let what = if store.is_compacting() {
             "a compaction does not end"
-        } else if agree < store.config().votes() {
+        } else if agree < store.config().votes() || !store.settings().is_empty() {
             return None;
         } else if store.quota().unwrap_or(u64::MAX) > quota {
             "the quota is higher than the members want"

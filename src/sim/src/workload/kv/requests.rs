@@ -86,6 +86,7 @@ impl Requests {
                 Op::Auth(AuthOp::Status)
             }
             Some(8) => Op::Auth(generator.auth_op(rng)),
+            Some(9) if rng.chance(100) => Generator::setting_change(rng),
             Some(9) => Op::Alarm(Generator::alarm_op(rng)),
             Some(10) => {
                 let kind = *rng.pick(&[AlarmKind::NoSpace, AlarmKind::Corrupt]);

@@ -35,6 +35,7 @@ fn keys(op: &Op, store: &Store) -> u64 {
         | Op::Lease(_)
         | Op::Alarm(_)
         | Op::Auth(_)
+        | Op::Configure(_)
         | Op::PinSnapshot => 1,
     }
 }

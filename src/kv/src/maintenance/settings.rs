@@ -1,0 +1,54 @@
+//! [`Settings`]: what the operator has decided for the whole cluster.
+//!
+//! They are a part of the replicated state. For one that is not set, the members vote according to their own files.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use consensusctl_core::{Decode, Encode};
+
+/// The values of the settings that are set.
+pub type Settings = BTreeMap<Setting, u64>;
+
+/// A cluster-wide setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+pub enum Setting {
+    /// The most [memory](crate::Store::memory) that the store may need.
+    QuotaBytes,
+    /// See [`HistoryLimits::revisions`](crate::HistoryLimits::revisions); 0 for no such limit.
+    KeepRevisions,
+    /// See [`HistoryLimits::time`](crate::HistoryLimits::time); 0 for no such limit.
+    KeepMinutes,
+}
+
+impl Setting {
+    /// In the order in which they are shown.
+    pub const ALL: [Self; 3] = [Self::QuotaBytes, Self::KeepRevisions, Self::KeepMinutes];
+
+    /// Its name in the configuration file and on the command line.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::QuotaBytes => "quota_bytes",
+            Self::KeepRevisions => "keep_revisions",
+            Self::KeepMinutes => "keep_minutes",
+        }
+    }
+
+    /// The valid values. With a smaller quota, a cluster would refuse writes almost at once.
+    pub const fn range(self) -> RangeInclusive<u64> {
+        match self {
+            Self::QuotaBytes => 1 << 20..=1 << 50,
+            Self::KeepRevisions => 0..=1 << 50,
+            Self::KeepMinutes => 0..=10 * 365 * 24 * 60,
+        }
+    }
+}
+
+/// Sets a setting, or unsets it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
+pub struct SettingChange {
+    /// The one to change.
+    pub setting: Setting,
+    /// Within its [range](Setting::range); `None` to leave it to the members again.
+    pub value: Option<u64>,
+}
