@@ -87,7 +87,7 @@ pub use handle::temporary::{TemporaryCluster, wait_for_interrupt};
 pub use handle::unsupervised::{UnsupervisedCluster, needs_supervisor};
 pub use membership::ChangeProgress;
 pub use membership::desired::PendingChange;
-pub use membership::hosts::{host_folder, link_host_folders};
+pub use membership::hosts::{host_files, host_folder, link_host_folders};
 pub use node_server::{NodeServer, NodeStart, ServerConfig, SupervisedNode, node_config};
 pub use observe::events::{EventCollector, EventLimits};
 pub use observe::evidence::{HeldEvidence, collect_evidence};
@@ -102,8 +102,8 @@ use os::ports::check_free;
 pub use os::ports::{FreePorts, free_ports, holder, is_loopback, listen, tcp_sockets};
 pub use os::process::{ProcessId, this_program};
 pub use pki::certificates::{
-    CA_KEY, CertificateTerms, KEYS, Rotation, certificate_file, certify, certify_client, credentials,
-    is_rotating, operator_file, rotate,
+    CA_KEY, CertificateTerms, CredentialSource, KEYS, Rotation, certificate_file, certify, certify_client,
+    is_rotating, operator_file, refuse_foreign_ca, revoke_client, rotate,
 };
 pub use pki::keys;
 pub use pki::renewal::{follow_live_members, hand_out_certificates};

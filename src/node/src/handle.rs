@@ -34,6 +34,10 @@ const READ_GRACE: Duration = Duration::from_millis(250);
 /// How long a status waits for the digest: less than callers wait for the status.
 const DIGEST_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// How long before it expires a certificate is due, but at most for the last quarter of its validity: cert-manager renews
+/// before that.
+const RENEWAL_TIME: Duration = Duration::from_hours(180 * 24);
+
 type ReplyChannel<R> = (Responder<R>, ReplyReceiver<R>);
 
 /// A running node, with any protocol. Cheap to clone.
@@ -268,6 +272,7 @@ impl<M: StateMachine> Handle<M> {
         }
         why.extend(parts.counters.slow_sync(parts.clock.now()));
         why.extend(parts.counters.missing_space());
+        let (left, validity) = config.credentials.time_left();
         Ok(NodeStatus {
             id: config.id.0,
             cluster_id: config.cluster_id,
@@ -275,7 +280,8 @@ impl<M: StateMachine> Handle<M> {
             protocol: parts.protocol.to_owned(),
             incarnation: parts.proposer.incarnation,
             version: version::<M>(),
-            certificate_days: Some(config.credentials.time_left().as_secs() / (24 * 60 * 60)),
+            certificate_days: Some(left.as_secs() / (24 * 60 * 60)),
+            certificate_is_due: left < RENEWAL_TIME.min(validity / 4),
             pid: std::process::id(),
             laboratory: config.laboratory,
             digest: digest.map(|(_, digest)| digest.to_string()),

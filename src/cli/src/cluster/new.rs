@@ -8,13 +8,15 @@ use clap::Args;
 use consensusctl_cluster::config::{
     ClusterConfig, Draft, is_valid_name, new_cluster_id, rewrite, with_cluster_id, write_checkpoint,
 };
-use consensusctl_cluster::{CA_KEY, CertificateTerms, KEYS, certify, host_folder, link_host_folders};
+use consensusctl_cluster::{
+    CA_KEY, CertificateTerms, KEYS, certify, host_folder, link_host_folders, refuse_foreign_ca,
+};
 use consensusctl_core::text::{counted, shell_path};
 use consensusctl_server::registry;
 use serde_json::json;
 
 use crate::security::keys::{Addresses, KeyPairs, placeholder_addresses};
-use crate::shell::parse;
+use crate::shell::{files, parse};
 use crate::{CliError, CliResult, Context};
 
 #[derive(Debug, Args)]
@@ -40,6 +42,9 @@ pub(crate) struct NewArgs {
     /// The number of members, if you want to fill in their addresses afterwards [default: 5 for raft, 4 for pbft]
     #[arg(long, value_name = "N", conflicts_with = "member")]
     nodes: Option<u64>,
+    /// A file with a section `[pki]`, to use certificates from an external CA; see docs/pki.md
+    #[arg(long, value_name = "FILE")]
+    pki: Option<PathBuf>,
     /// Replace the cluster's id; nodes then refuse their old data
     #[arg(long, conflicts_with_all = ["protocol", "member", "nodes"])]
     replace_id: bool,
@@ -55,6 +60,9 @@ struct Written {
 }
 
 pub(crate) fn run(context: &mut Context<'_>, args: &NewArgs) -> CliResult {
+    if files::is_standard(&args.file) {
+        return Err(CliError::usage("the configuration must be a file, because its keys go next to it"));
+    }
     let exists = fs::symlink_metadata(&args.file).is_ok();
     let written = if exists { identify(context, args)? } else { create(context, args)? };
     if context.out.is_json() {
@@ -73,6 +81,7 @@ fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
     if args.protocol.is_some()
         || !args.member.is_empty()
         || args.nodes.is_some()
+        || args.pki.is_some()
         || context.select.cluster.is_some()
     {
         return Err(CliError::usage(format!("{shown} already exists; nothing was changed"))
@@ -152,9 +161,27 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
         members.iter().map(section).collect::<Vec<_>>().join("\n\n")
     };
     // Check the content before writing any file.
-    let draft = Draft::parse(&format!("{head}\n{}", unsigned(&members)), path, Some(entry))?;
+    let read = |file: &PathBuf| {
+        let text = files::open(file)
+            .and_then(std::io::read_to_string)
+            .map_err(|error| CliError::cannot("read", file, error))?;
+        match text.parse::<toml::Table>() {
+            Ok(table) if table.keys().eq(["pki"]) => Ok(format!("\n{text}")),
+            Ok(_) => Err(CliError::usage(format!(
+                "{} must have a section [pki], and nothing else",
+                file.display()
+            ))),
+            Err(error) => Err(CliError::usage(format!("{}: {error}", file.display()))),
+        }
+    };
+    let pki = args.pki.as_ref().map(read).transpose()?.unwrap_or_default();
+    let config =
+        Draft::parse(&format!("{head}\n{}\n{pki}", unsigned(&members)), path, Some(entry))?.into_new();
     check_directory(path)?;
     let dir = path.parent().unwrap_or(Path::new(""));
+    if config.pki.is_none() {
+        refuse_foreign_ca(dir)?;
+    }
     let sections = if entry.signs {
         KeyPairs::generate(&dir.join(KEYS), members, 1)?.sections(dir)
     } else {
@@ -165,9 +192,10 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
         .create_new(true)
         .open(path)
         .map_err(|error| CliError::cannot("write", path, error))?;
-    let written = file.write_all(format!("{head}\n{sections}\n").as_bytes()).and_then(|()| file.sync_all());
+    let written =
+        file.write_all(format!("{head}\n{sections}\n{pki}").as_bytes()).and_then(|()| file.sync_all());
     written.map_err(|error| CliError::cannot("write", path, error))?;
-    let files = certified(&draft.into_new(), path)?;
+    let files = certified(&config, path)?;
     let next = if known { "" } else { "fill in the addresses, run `keys certify`, then " };
     let nodes = counted(count as u64, "node", "nodes");
     let message =

@@ -17,7 +17,7 @@ use crate::shell::parse;
 use crate::{CliError, CliResult, Context, Exit};
 
 /// Arguments of all commands that issue certificates.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct IssueArgs {
     /// An older form of --config
     #[arg(hide = true)]
@@ -49,7 +49,7 @@ pub(crate) struct RotateArgs {
     offline: bool,
 }
 
-fn client_name(text: &str) -> Result<String, String> {
+pub(super) fn client_name(text: &str) -> Result<String, String> {
     if is_valid_name(text) {
         return Ok(text.to_owned());
     }
@@ -64,7 +64,16 @@ impl IssueArgs {
             .refuse(&["--cacert", "--cert"], "this command uses the keys next to the configuration")?;
         context.adopt_config(self.file.as_deref())?;
         let file = context.config_file()?;
-        Ok((Draft::load(&file, None)?.into_new(), file))
+        let config = Draft::load(&file, None)?.into_new();
+        if config.pki.is_some() {
+            return Err(CliError::usage(format!(
+                "{} has a section [pki], so its certificates come from an external CA",
+                file.display()
+            ))
+            .hint("issue or revoke them there, and replace the files on the hosts: see docs/pki.md"));
+        }
+        cluster::refuse_foreign_ca(dir_of(&file))?;
+        Ok((config, file))
     }
 
     /// The same with the members that the nodes report. One that a rotation left out would be cut off.
@@ -135,6 +144,17 @@ pub(crate) async fn renew(context: &mut Context<'_>, args: &IssueArgs) -> CliRes
     let text = format!("renewed the certificates of {} of {nodes}", renewed.len());
     context.out.result(&json!({ "renewed": renewed, "failed": failed }), &text)?;
     all_handed_out(&failed, &config, dir)
+}
+
+pub(crate) async fn revoke(context: &mut Context<'_>, name: &str) -> CliResult {
+    let args = IssueArgs::default();
+    let (config, file) = args.load_live(context, false).await?;
+    let dir = dir_of(&file);
+    let count = cluster::revoke_client(dir, name)?;
+    cluster::certify(&config, dir, &args.terms(true))?;
+    all_handed_out(&hand_out_certificates(&config, dir).await?, &config, dir)?;
+    let text = format!("revoked {} of {name}", counted(count as u64, "certificate", "certificates"));
+    context.out.result(&json!({ "client": name, "revoked": count }), &text)
 }
 
 fn all_handed_out(failed: &BTreeMap<u64, String>, config: &ClusterConfig, dir: &Path) -> CliResult {

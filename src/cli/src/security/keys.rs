@@ -88,8 +88,20 @@ Examples:
 The old key is revoked at the same point in the log on all replicas, without a restart. For the key of a replica, see \
 `member recover` and `member replace`.")]
     Replace(RekeyArgs),
-    /// Revoke the signing key of a client on a running PBFT cluster
-    Revoke(RekeyArgs),
+    /// Revoke the certificates of a client, or the signing key of a PBFT client
+    #[command(after_help = "\
+Examples:
+  consensusctl keys revoke --client alice   all certificates that alice has got so far; her connections end
+  consensusctl keys revoke 1002             a signing key")]
+    #[group(required = true, multiple = false)]
+    Revoke {
+        /// The id of a PBFT client
+        #[arg(value_parser = consensusctl_cluster::config::parse_key_owner)]
+        owner: Option<u64>,
+        /// The name in the certificates
+        #[arg(long, value_name = "NAME", value_parser = certificates::client_name)]
+        client: Option<String>,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -164,7 +176,10 @@ pub(crate) async fn run(context: &mut Context<'_>, command: &KeysCommand) -> Cli
         KeysCommand::Generate(args) => args,
         KeysCommand::Add(args) => return rekey::add(context, args).await,
         KeysCommand::Replace(args) => return rekey::replace(context, args).await,
-        KeysCommand::Revoke(args) => return rekey::revoke(context, args).await,
+        KeysCommand::Revoke { owner: Some(owner), .. } => return rekey::revoke(context, *owner).await,
+        KeysCommand::Revoke { client, .. } => {
+            return certificates::revoke(context, client.as_deref().unwrap_or_default()).await;
+        }
         KeysCommand::Certify(args) => return certificates::certify(context, args),
         KeysCommand::Renew(args) => return certificates::renew(context, args).await,
         KeysCommand::Rotate(args) => return certificates::rotate(context, args).await,

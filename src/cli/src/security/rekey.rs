@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::{CliResult, Context};
 
-/// Arguments of `keys add`, `keys replace` and `keys revoke`.
+/// Arguments of `keys add` and `keys replace`.
 #[derive(Debug, Args)]
 pub(crate) struct RekeyArgs {
     /// The key's owner: the id of a client, or `operator`
@@ -37,8 +37,8 @@ fn report(context: &mut Context<'_>, id: u64, file: &Path, key: &str) -> CliResu
     Ok(())
 }
 
-pub(crate) async fn revoke(context: &mut Context<'_>, args: &RekeyArgs) -> CliResult {
-    context.cluster().await?.revoke_key(args.owner).await?;
-    let owner = owner(args.owner);
+pub(crate) async fn revoke(context: &mut Context<'_>, id: u64) -> CliResult {
+    context.cluster().await?.revoke_key(id).await?;
+    let owner = owner(id);
     context.out.result(&json!({ "owner": owner, "revoked": true }), &format!("{owner}: the key is revoked"))
 }

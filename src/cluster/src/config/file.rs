@@ -20,7 +20,7 @@ use super::error::{ParseError, error_at, not_valid};
 use super::keys::{FileClient, KeyReader, check_members};
 use super::{
     ClusterConfig, MAX_KEEP_MINUTES, MAX_NODES, MIN_QUOTA_BYTES, MIN_REQUEST_TIMEOUT_MS, MIN_SEGMENT_BYTES,
-    MemberConfig,
+    MemberConfig, Pki,
 };
 
 /// How to convert the JSON files of the Python project.
@@ -75,6 +75,7 @@ struct ConfigFile {
     #[serde(default)]
     first_keys: BTreeMap<String, Spanned<String>>,
     checkpoint: Option<FileCheckpoint>,
+    pki: Option<Box<Pki>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -150,6 +151,10 @@ impl ClusterConfig {
         if let Some(checkpoint) = &self.checkpoint {
             let _ = write!(text, "\n[checkpoint]\n{}", super::checkpoint::lines(checkpoint));
         }
+        if let Some(pki) = &self.pki {
+            let _ =
+                write!(text, "\n{}", toml::to_string(&BTreeMap::from([("pki", pki)])).unwrap_or_default());
+        }
         if !self.options.is_empty() {
             let _ = writeln!(text, "\n[{}]\n{}", self.protocol, self.options);
         }
@@ -199,6 +204,11 @@ pub(super) fn parse(
     config.first_keys = KeyReader::new(entry).first_keys(&file.first_keys)?;
     config.checkpoint = file.checkpoint.as_ref().map(FileCheckpoint::parse).transpose()?;
     config.client_tls = client_policy(&file.client_tls, &config.members)?;
+    if let Some(pki) = &file.pki {
+        let invalid = |why| ParseError { at: None, message: format!("[pki]: {why}"), hint: None };
+        pki.check(config.members.iter().map(|member| member.id)).map_err(invalid)?;
+    }
+    config.pki = file.pki;
     let timeout = at_least("request_timeout_ms", file.request_timeout_ms, MIN_REQUEST_TIMEOUT_MS)?;
     config.request_timeout = timeout.map_or(config.request_timeout, Duration::from_millis);
     let segment_bytes = at_least("segment_bytes", file.segment_bytes, MIN_SEGMENT_BYTES)?;

@@ -22,7 +22,7 @@ use zeroize::Zeroizing;
 /// The start of the line with the key.
 const SCHEME: &str = "ed25519:";
 /// Longer than any key file or certificate.
-const MAX_BYTES: u64 = 16 << 10;
+const MAX_BYTES: u64 = 1 << 20;
 /// The permission bits of everyone but the owner.
 const OTHERS: u32 = 0o077;
 /// Of these, the one that a file of root may have: container platforms give secrets to a program through its group.
@@ -90,6 +90,9 @@ pub fn read_private(path: &Path) -> Result<Zeroizing<String>, KeyFileError> {
         let error =
             KeyFileError::new(path, format!("others can access it (its mode is {:03o})", mode & 0o777));
         return Err(KeyFileError { hint: Some(format!("run: chmod 600 {}", path.display())), ..error });
+    }
+    if metadata.len() > MAX_BYTES {
+        return Err(KeyFileError::new(path, "is too large for a key".to_owned()));
     }
     let mut text = Zeroizing::new(String::new());
     file.take(MAX_BYTES).read_to_string(&mut text).map_err(unreadable)?;

@@ -155,6 +155,7 @@ impl ClusterConfig {
         let members = self.members.iter_mut().filter_map(|member| member.key_file.as_mut());
         let clients = self.clients.iter_mut().filter_map(|client| client.key_file.as_mut());
         members.chain(clients).for_each(|file| *file = dir.join(&*file));
+        self.pki.iter_mut().for_each(|pki| pki.resolve(dir));
     }
 
     /// Replaces the members with `count` local ones, on ports from `base_port` on. Members whose id remains keep their

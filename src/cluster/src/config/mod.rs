@@ -22,6 +22,7 @@ mod error;
 mod file;
 pub mod key_file;
 mod keys;
+pub(crate) mod pki;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -39,6 +40,7 @@ pub use edit::{rewrite, write_checkpoint};
 pub use error::ConfigError;
 pub use file::check_address;
 pub use keys::{MAKE_KEYS, parse_key_owner};
+pub use pki::{Pki, for_node};
 
 use crate::usable_memory;
 
@@ -128,6 +130,8 @@ pub struct ClusterConfig {
     pub checkpoint: Option<TrustedCheckpoint>,
     /// Which clients the nodes accept.
     pub client_tls: ClientPolicy,
+    /// Where certificates come from, if not from the cluster's own CA.
+    pub pki: Option<Box<Pki>>,
     /// How long a request may take before it is rejected.
     pub request_timeout: Duration,
     /// The size of a log segment on disk, in bytes.
@@ -162,6 +166,7 @@ impl ClusterConfig {
             first_keys: BTreeMap::new(),
             checkpoint: None,
             client_tls: ClientPolicy::default(),
+            pki: None,
             request_timeout: REQUEST_TIMEOUT,
             segment_bytes: WalOptions::default().segment_bytes,
             quota_bytes: None,

@@ -7,6 +7,7 @@ use consensusctl_net::tls::{ClientPolicy, ClientTls, InvalidCredentials};
 
 use crate::config::ClusterConfig;
 use crate::config::key_file::read_private;
+use crate::config::pki::read_public;
 use crate::pki::certificates::{ca_file, operator_file};
 use crate::{Error, Result};
 
@@ -24,7 +25,16 @@ impl Access {
     /// operator's certificate is not there, nodes refuse what only the operator can do.
     pub fn of(config: &ClusterConfig, dir: &Path) -> Result<Self> {
         let (operator, ca) = (operator_file(dir), ca_file(dir));
-        let control = if operator.exists() {
+        let control = if let Some(pki) = &config.pki {
+            let (ca, own) = (pki.server_ca(), pki.read_operator()?);
+            let tls = ClientTls::new(&read_public(ca)?, own.as_ref().map(|text| text.as_str()));
+            Some(tls.map_err(|error| {
+                Error::usage(format!(
+                    "the files in [pki.operators] or {} cannot be used: {error}",
+                    ca.display()
+                ))
+            })?)
+        } else if operator.exists() {
             Some(ClientTls::issued(&read_private(&operator)?).map_err(|error| unusable(&operator, &error))?)
         } else if ca.exists() {
             Some(Self::checking(&ca, None)?)

@@ -26,9 +26,11 @@ pub fn host_folder(config: &Path, id: impl std::fmt::Display) -> PathBuf {
 pub fn link_host_folders(config: &ClusterConfig, file: &Path) -> Result<()> {
     for member in &config.members {
         let folder = host_folder(file, member.id);
-        create_private(&folder.join(KEYS))?;
-        for name in needed(file, member.id).iter().filter(|name| file.with_file_name(name).exists()) {
+        for name in
+            host_files(config, file, member.id).iter().filter(|name| file.with_file_name(name).exists())
+        {
             let (link, up) = (folder.join(name), "../".repeat(1 + name.iter().count()));
+            create_private(link.parent().unwrap_or(&folder))?;
             if link.symlink_metadata().is_err() {
                 symlink(Path::new(&up).join(name), &link)
                     .map_err(|error| Error::at("cannot create", &link, &error))?;
@@ -38,10 +40,19 @@ pub fn link_host_folders(config: &ClusterConfig, file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The files that the host of a node may need, relative to the directory of the configuration.
-fn needed(config: &Path, id: u64) -> [PathBuf; 3] {
-    let name = config.file_name().unwrap_or_default();
-    [name.into(), certificate_file(Path::new(""), id), Path::new(KEYS).join(keys::file_name(id))]
+/// The files that the host of a node may need, relative to the directory of the configuration `file`, which comes first.
+pub fn host_files(config: &ClusterConfig, file: &Path, id: u64) -> Vec<PathBuf> {
+    let mut names =
+        vec![file.file_name().unwrap_or_default().into(), Path::new(KEYS).join(keys::file_name(id))];
+    let dir = std::path::absolute(file).unwrap_or_default().with_file_name("");
+    let below = |path: PathBuf| {
+        Some(path.strip_prefix(&dir).ok().filter(|it| it.iter().all(|part| part != ".."))?.to_owned())
+    };
+    match &config.pki {
+        Some(pki) => names.extend(pki.files_of(id).into_iter().filter_map(below)),
+        None => names.push(certificate_file(Path::new(""), id)),
+    }
+    names
 }
 
 /// What an operator has to do to start a node that joins.
@@ -73,7 +84,7 @@ impl AnyCluster {
             }
             let mut member =
                 MemberConfig { address, ..known.clone().unwrap_or_else(|| MemberConfig::new(id.0, "")) };
-            if known.as_ref() != Some(&member) {
+            if known.as_ref() != Some(&member) && config.pki.is_none() {
                 let models = if known.is_some() { known.as_slice() } else { &before };
                 certify_node(&dir, &member, &CertificateTerms::like(models, &dir))?;
             }
@@ -95,11 +106,11 @@ impl AnyCluster {
     pub(crate) fn forget_hosts(&mut self, left: &BTreeSet<u64>) -> Result<()> {
         let ((mut config, dir), file) = (self.config()?, self.required_file()?);
         for id in left {
-            let (folder, names) = (host_folder(&file, id), needed(&file, *id));
+            let (folder, names) = (host_folder(&file, id), host_files(&config, &file, *id));
+            let issued = config.pki.is_none().then(|| certificate_file(&dir, *id));
+            let signing = config.entry().signs.then(|| dir.join(KEYS).join(keys::file_name(*id)));
             let links = names.iter().map(|name| folder.join(name)).filter(|link| link.is_symlink());
-            links
-                .chain(names[1..].iter().map(|name| dir.join(name)))
-                .try_for_each(|path| remove_if_there(&path))?;
+            links.chain(issued).chain(signing).try_for_each(|path| remove_if_there(&path))?;
             // The folder stays if someone has put other files into it.
             let _ = fs::remove_dir(folder.join(KEYS)).and_then(|()| fs::remove_dir(&folder));
         }

@@ -4,10 +4,11 @@
 //!
 //! | file | contents | needed by |
 //! |---|---|---|
-//! | `ca.key` | the private key of the cluster's CA | whoever issues certificates |
-//! | `ca.crt` | the CA's certificate, which is public | clients that use TLS |
+//! | `authority.key` | the private key of the cluster's CA | whoever issues certificates |
+//! | `authority.crt` | the CA's certificate, which is public | clients that use TLS |
 //! | `operator.pem` | the operator's private key and certificate, and the CA's | whoever injects faults |
 //! | `client-NAME.pem` | the same for a client | this client |
+//! | `clients.txt` | the serial number and name of each client's certificate, and which are revoked | whoever issues certificates |
 //! | `node-N.pem` | the private key and certificate of a node, and the CA's certificate | this node |
 //!
 //! While the CA is being [replaced](rotate), there is also a file for the other one.
@@ -22,11 +23,11 @@ use std::time::Duration;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::Subject;
-use consensusctl_net::tls::{CertificateAuthority, Credentials, Issued, VALIDITY};
+use consensusctl_net::tls::{CertificateAuthority, CredentialFiles, Credentials, Issued, REVOKED, VALIDITY};
 use consensusctl_wal::final_name;
 
 use crate::config::key_file::read_private;
-use crate::config::{ClusterConfig, MemberConfig};
+use crate::config::{ClusterConfig, MemberConfig, Pki};
 use crate::os::files::{create_private, remove_if_there, replace};
 use crate::{Error, Result};
 
@@ -41,6 +42,8 @@ const NEXT_KEY: &str = "next-authority.key";
 const PREVIOUS: &str = "previous-authority.crt";
 /// The beginning of the names of clients' certificates.
 const CLIENT_PREFIX: &str = "client-";
+/// Has a line `SERIAL NAME` for each certificate of a client, and a line with [`REVOKED`] for those that are.
+const CLIENTS: &str = "clients.txt";
 /// The command that issues certificates.
 const CERTIFY: &str = "consensusctl keys certify";
 
@@ -84,8 +87,12 @@ pub fn operator_file(dir: &Path) -> PathBuf {
 }
 
 /// Issues new certificates for all members and the operator, and writes them next to the configuration in `dir`. The
-/// CA is generated if there is none.
+/// CA is generated if there is none. Does nothing with an external PKI.
 pub fn certify(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> Result<()> {
+    if config.pki.is_some() {
+        return Ok(());
+    }
+    refuse_foreign_ca(dir)?;
     create_private(&dir.join(KEYS))?;
     if !dir.join(KEYS).join(CA_KEY).exists() {
         generate_ca(&dir.join(KEYS).join(CA_KEY))?;
@@ -102,13 +109,31 @@ pub fn certify(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> 
     config.members.iter().try_for_each(|member| certify_node(dir, member, &terms))
 }
 
+/// Fails if the file for the CA's certificate has one that this program has not made.
+pub fn refuse_foreign_ca(dir: &Path) -> Result<()> {
+    match std::fs::read(ca_file(dir)) {
+        Ok(file) if !CertificateAuthority::has_made(&file) => Err(Error::usage(format!(
+            "{} has the certificate of an external CA; nothing was changed",
+            ca_file(dir).display()
+        ))
+        .hint("to use that CA, name it in a section [pki]: see docs/pki.md; otherwise, move the file aside")),
+        _ => Ok(()),
+    }
+}
+
 /// Issues a new certificate for one member; see [`certify`].
 pub(crate) fn certify_node(dir: &Path, member: &MemberConfig, terms: &CertificateTerms) -> Result<()> {
     let last = issued(&certificate_file(dir, member.id)).filter(|_| terms.keeps_hosts);
     let further = last.iter().flat_map(|last| &last.hosts).chain(&terms.hosts);
     let hosts = std::iter::once(member.host()).chain(further.map(String::as_str));
     let certificate = load_ca(dir, terms)?.issue_to_node(NodeId(member.id), hosts);
-    replace(&certificate_file(dir, member.id), &certificate.map_err(|error| cannot_issue(&error))?)
+    // These lines come first, so that a file that is copied only in part cannot lack them.
+    let revoked: String =
+        clients(dir)?.split_inclusive('\n').filter(|line| line.starts_with(REVOKED)).collect();
+    replace(
+        &certificate_file(dir, member.id),
+        &(revoked + &certificate.map_err(|error| cannot_issue(&error))?),
+    )
 }
 
 /// A step of replacing the CA of a running cluster. After each, all nodes get their new certificates. Nodes with old
@@ -152,10 +177,47 @@ pub fn rotate(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> R
 /// Issues a certificate to a client of the cluster, and returns the file. Only a client that also serves others needs
 /// hosts.
 pub fn certify_client(dir: &Path, name: &str, terms: &CertificateTerms) -> Result<PathBuf> {
-    let issued = load_ca(dir, terms)?.issue_to_client(name, terms.hosts.clone());
+    let pem = load_ca(dir, terms)?
+        .issue_to_client(name, terms.hosts.clone())
+        .map_err(|error| cannot_issue(&error))?;
     let file = dir.join(KEYS).join(format!("{CLIENT_PREFIX}{name}.pem"));
-    replace(&file, &issued.map_err(|error| cannot_issue(&error))?)?;
+    let both = issued(&file).into_iter().chain(Issued::read(&pem));
+    record(dir, both.map(|certificate| format!("{} {name}", certificate.serial)))?;
+    replace(&file, &pem)?;
     Ok(file)
+}
+
+/// Revokes all certificates of a client so far, and returns their number. Nodes learn of it with their next certificate.
+pub fn revoke_client(dir: &Path, name: &str) -> Result<usize> {
+    load_ca(dir, &CertificateTerms::default())?;
+    let (known, suffix) = (clients(dir)?, format!(" {name}"));
+    let mut serials: BTreeSet<_> =
+        known.lines().filter_map(|line| line.strip_suffix(&suffix)).map(str::to_owned).collect();
+    serials.extend(issued(&dir.join(KEYS).join(format!("{CLIENT_PREFIX}{name}.pem"))).map(|it| it.serial));
+    if serials.is_empty() {
+        return Err(Error::usage(format!("no certificate was issued to a client named {name}")));
+    }
+    record(dir, serials.iter().map(|serial| format!("{REVOKED}{serial}"))).map(|()| serials.len())
+}
+
+fn clients(dir: &Path) -> Result<String> {
+    let file = dir.join(KEYS).join(CLIENTS);
+    match std::fs::read_to_string(&file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
+        text => text.map_err(|error| Error::at("cannot read", &file, &error)),
+    }
+}
+
+/// Adds lines to [`CLIENTS`].
+fn record(dir: &Path, new: impl Iterator<Item = String>) -> Result<()> {
+    // The directory is locked, because the file is replaced.
+    let keys = dir.join(KEYS);
+    let _lock = std::fs::File::open(&keys)
+        .and_then(|it| it.lock().map(|()| it))
+        .map_err(|error| Error::at("cannot lock", &keys, &error))?;
+    let lines: BTreeSet<_> =
+        clients(dir)?.lines().map(str::to_owned).chain(new).map(|line| line + "\n").collect();
+    replace(&keys.join(CLIENTS), &String::from_iter(lines))
 }
 
 fn generate_ca(key_file: &Path) -> Result<()> {
@@ -165,6 +227,7 @@ fn generate_ca(key_file: &Path) -> Result<()> {
 
 /// The CA of the cluster in `dir`. While it is being replaced, it also trusts the other one.
 fn load_ca(dir: &Path, terms: &CertificateTerms) -> Result<CertificateAuthority> {
+    refuse_foreign_ca(dir)?;
     let keys = dir.join(KEYS);
     let (key_file, next, previous) = (keys.join(CA_KEY), keys.join(NEXT_KEY), keys.join(PREVIOUS));
     if !key_file.exists() {
@@ -193,18 +256,47 @@ fn cannot_issue(error: &rcgen::Error) -> Error {
     Error::failed(format!("cannot issue certificates: {error}"))
 }
 
-/// Reads the certificate of a node.
-pub fn credentials(file: &Path, node: NodeId) -> Result<Credentials> {
-    if let Err(error) = file.metadata()
-        && error.kind() == io::ErrorKind::NotFound
-    {
-        return Err(Error::usage(format!("there is no certificate {}", file.display())).hint(format!(
-            "issue certificates with `{CERTIFY} --config FILE`, and copy each to the host of its node"
-        )));
+/// Where the credentials of a node are.
+#[derive(Clone, Debug)]
+pub struct CredentialSource {
+    id: u64,
+    /// The file with its certificate.
+    pub file: PathBuf,
+    pki: Option<Box<Pki>>,
+}
+
+impl CredentialSource {
+    /// The files in the configuration's `[pki]`, or else `issued`, a file from the cluster's own CA.
+    pub fn new(config: &ClusterConfig, id: u64, issued: &Path) -> Self {
+        let file = config.pki.as_ref().map_or_else(|| issued.to_owned(), |pki| pki.member_certificate(id));
+        Self { id, file, pki: config.pki.clone() }
     }
-    let invalid = |why| Error::failed(format!("{}: {why}", file.display()));
-    let credentials = Credentials::of(Subject::Node(node), &read_private(file)?);
-    Ok(credentials.map_err(|error| invalid(error.to_string()))?.stored_in(file))
+
+    /// Reads and checks them.
+    pub fn load(&self) -> Result<Credentials> {
+        let credentials = Credentials::new(Subject::Node(NodeId(self.id)), &self.read()?)
+            .map_err(|why| self.invalid(why))?;
+        Ok(if self.pki.is_some() { credentials } else { credentials.stored_in(&self.file) })
+    }
+
+    pub(super) fn read(&self) -> Result<CredentialFiles> {
+        match &self.pki {
+            Some(pki) => pki.read(self.id),
+            None if matches!(self.file.try_exists(), Ok(false)) => {
+                Err(Error::usage(format!("there is no certificate {}", self.file.display())).hint(format!(
+                    "issue certificates with `{CERTIFY} --config FILE`, and copy each to the host of its node"
+                )))
+            }
+            None => CredentialFiles::issued(&read_private(&self.file)?).map_err(|why| self.invalid(why)),
+        }
+    }
+
+    pub(super) fn invalid(&self, why: impl std::fmt::Display) -> Error {
+        let error = Error::failed(format!("{}: {why}", self.file.display()));
+        let hint = "it must be followed by its intermediates, chain to the `ca` in [pki.members], have the member's subject as a DNS \
+                    name, and allow client authentication; see docs/pki.md";
+        Error { hint: self.pki.is_some().then(|| hint.to_owned()), ..error }
+    }
 }
 
 /// What the certificate in a file says, if it can be read.
@@ -217,7 +309,7 @@ pub(crate) fn is_certificate(name: &str) -> bool {
     let name = final_name(name);
     let owner = name.strip_suffix(".pem").unwrap_or_default();
     let id = owner.strip_prefix("node-").map(str::parse::<u64>);
-    [CA_CERTIFICATE, CA_KEY, NEXT_KEY, PREVIOUS].contains(&name)
+    [CA_CERTIFICATE, CA_KEY, CLIENTS, NEXT_KEY, PREVIOUS].contains(&name)
         || owner == "operator"
         || owner.starts_with(CLIENT_PREFIX)
         || matches!(id, Some(Ok(_)))

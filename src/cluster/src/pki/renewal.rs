@@ -9,13 +9,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use consensusctl_client::Error as ClientError;
-use consensusctl_net::tls::{Credentials, VALIDITY};
+use consensusctl_net::tls::VALIDITY;
+use consensusctl_server::Handle;
 use consensusctl_telemetry::ConfigurationReport;
 use futures_util::future::join_all;
+use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::certificates::{CertificateTerms, certificate_file, certify, issued, operator_file};
+use super::certificates::{
+    CertificateTerms, CredentialSource, certificate_file, certify, issued, operator_file,
+};
 use crate::config::key_file::read_private;
 use crate::config::{ClusterConfig, MemberConfig};
 use crate::{Access, ClusterDir, Error, Result, StatusCollector, node_list};
@@ -27,22 +31,21 @@ const CHECK: Duration = Duration::from_secs(10);
 /// How long a node may take to store a certificate.
 const STORE: Duration = Duration::from_secs(10);
 
-/// Keeps a node's credentials equal to their file. While the file is not usable, the node keeps those that it has.
-pub(crate) async fn follow_file(credentials: Credentials) -> Infallible {
-    let Some(file) = credentials.file() else { return std::future::pending().await };
+/// Keeps a node's credentials equal to their files. While these are not usable, the node reports that.
+pub(crate) async fn follow_files(node: Handle, source: watch::Receiver<CredentialSource>) -> Infallible {
     let mut last = None;
     loop {
-        let path = file.to_owned();
-        if let Ok(text) = spawn_blocking(move || read_private(&path)).await
-            && last.as_ref() != Some(&text)
+        let source = source.borrow().clone();
+        if let Ok((files, source)) = spawn_blocking(move || (source.read(), source)).await
+            && (last.as_ref() != Some(&files) || node.has_unusable_files())
         {
-            match text.as_ref().map(|text| credentials.replace(text)) {
-                Ok(Ok(())) if last.is_none() => {}
-                Ok(Ok(())) => tracing::info!("uses the new certificate in {}", file.display()),
-                Ok(Err(error)) => tracing::warn!("keeps its certificate: {}: {error}", file.display()),
-                Err(error) => tracing::warn!("keeps its certificate: {error}"),
+            let replace = |files| node.credentials().replace(&files).map_err(|why| source.invalid(why));
+            let problem = files.clone().and_then(replace).err();
+            if problem.is_none() && last.is_some() {
+                tracing::info!("uses the new certificate in {}", source.file.display());
             }
-            last = Some(text);
+            node.set_unusable_files(problem.map(|error| error.message));
+            last = Some(files);
         }
         sleep(RELOAD).await;
     }
@@ -60,6 +63,9 @@ pub(crate) async fn keep_valid(dir: &ClusterDir) -> Infallible {
 
 fn renew_if_due(dir: &ClusterDir) -> Result<()> {
     let config = ClusterConfig::load(&dir.config())?;
+    if config.pki.is_some() {
+        return Ok(());
+    }
     let files = config.members.iter().map(|member| certificate_file(dir.path(), member.id));
     let mut all = files.chain([operator_file(dir.path())]).filter_map(|file| issued(&file));
     if all.any(|certificate| certificate.time_left() < VALIDITY / 2) {

@@ -53,7 +53,9 @@ impl Supervisor {
         check_free(&new).map_err(|error| error.hint("choose another address: member add ID=HOST:PORT"))?;
         if !new.is_empty() {
             let terms = CertificateTerms::like(&config.members, self.setup.dir.path());
-            new.iter().try_for_each(|member| certify_node(self.setup.dir.path(), member, &terms))?;
+            new.iter()
+                .filter(|_| self.setup.config.pki.is_none())
+                .try_for_each(|member| certify_node(self.setup.dir.path(), member, &terms))?;
             config.members.extend(new);
             config.members.sort_by_key(|member| member.id);
             if config.entry().signs {

@@ -39,6 +39,8 @@ pub struct NodeStatus {
     pub version: Version,
     /// Whole days until its certificate expires.
     pub certificate_days: Option<u64>,
+    /// Whether its certificate should have been renewed by now.
+    pub certificate_is_due: bool,
     /// The operating system's id of its process.
     pub pid: u32,
     /// Whether it runs in laboratory mode, in which faults can be injected.

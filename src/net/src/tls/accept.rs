@@ -6,19 +6,17 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use consensusctl_core::NodeId;
 use consensusctl_core::transport::Subject;
-use rustls::pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 use tonic::transport::server::{Connected, TcpConnectInfo};
-use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::ServerTls;
-use super::credentials::{TrustMonitor, certifies};
+use super::credentials::Admitted;
+use super::trust::Certified;
 
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, 5.1). HTTP never begins with it.
 const HANDSHAKE: u8 = 22;
@@ -29,7 +27,7 @@ pub struct ServerStream {
     stream: Either<TcpStream, Box<tokio_rustls::server::TlsStream<TcpStream>>>,
     caller: PeerIdentity,
     /// The caller's certificate, if it has one.
-    trusted: Option<(CertificateDer<'static>, TrustMonitor)>,
+    trusted: Option<Admitted>,
 }
 
 /// Who opened a connection: an extension of each request on it.
@@ -39,21 +37,12 @@ pub struct PeerIdentity {
     pub addresses: TcpConnectInfo,
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
-    /// The caller's certificate, which the cluster's CA has issued.
+    /// The caller's certificate, if it has a role.
     certificate: Option<Arc<Certified>>,
 }
 
-/// Who a certificate was issued to.
-#[derive(Debug)]
-struct Certified {
-    /// The member or operator that the certificate is for.
-    subject: Option<Subject>,
-    /// The common name.
-    name: Option<String>,
-}
-
 impl PeerIdentity {
-    /// Whether the caller has a certificate that the cluster's CA has issued, whatever its subject.
+    /// Whether the caller has a certificate that is accepted, in any role.
     pub fn has_certificate(&self) -> bool {
         self.certificate.is_some()
     }
@@ -74,30 +63,22 @@ impl PeerIdentity {
     }
 }
 
-impl Certified {
-    fn new(certificate: &CertificateDer<'_>) -> Self {
-        let name = X509Certificate::from_der(certificate).ok().and_then(|(_, parsed)| {
-            let mut names = parsed.subject().iter_common_name();
-            names.next()?.as_str().ok().map(str::to_owned)
-        });
-        let id = name.as_deref().and_then(|name| name.strip_prefix("node-")?.parse().ok());
-        let subject = id.map_or(Subject::Operator, |id| Subject::Node(NodeId(id)));
-        Self { subject: certifies(certificate, subject).then_some(subject), name }
-    }
-}
-
 /// Waits for the caller's first byte, and performs the handshake if it wants TLS.
 pub async fn accept(stream: TcpStream, tls: &ServerTls) -> io::Result<ServerStream> {
     let mut first = [0];
     if stream.peek(&mut first).await? == 0 || first != [HANDSHAKE] {
         return Ok(stream.into());
     }
-    let (addresses, trust_monitor) = (stream.connect_info(), tls.trust_monitor());
+    let addresses = stream.connect_info();
     let stream = TlsAcceptor::from(tls.config()).accept(stream).await?;
     let (_, connection) = stream.get_ref();
-    let certificate = connection.peer_certificates().and_then(<[_]>::first);
-    let trusted = certificate.map(|certificate| (certificate.clone(), trust_monitor));
-    let certificate = certificate.map(|certificate| Arc::new(Certified::new(certificate)));
+    // Also for a resumed session, whose certificate the library does not check again.
+    let trusted = connection
+        .peer_certificates()
+        .map(|chain| tls.admit(chain.to_vec()))
+        .transpose()
+        .map_err(io::Error::other)?;
+    let certificate = trusted.as_ref().and_then(|admitted| admitted.holder.clone()).map(Arc::new);
     let caller = PeerIdentity { addresses, is_encrypted: true, certificate };
     Ok(ServerStream { stream: Either::Right(Box::new(stream)), caller, trusted })
 }
@@ -108,13 +89,12 @@ impl ServerStream {
         &self.caller
     }
 
-    /// Completes when the port no longer accepts the caller's certificate. Otherwise, the holder of a stolen key could
-    /// simply stay connected while the CA is replaced.
+    /// Completes when the port no longer accepts the caller's certificate.
     pub fn distrusted(&self) -> impl Future<Output = ()> + use<> {
         let trusted = self.trusted.clone();
         async move {
             match trusted {
-                Some((certificate, trust_monitor)) => trust_monitor.of(certificate).await,
+                Some(admitted) => admitted.distrusted().await,
                 None => std::future::pending().await,
             }
         }

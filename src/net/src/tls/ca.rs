@@ -10,10 +10,17 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, Error, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use time::OffsetDateTime;
+
+use super::Issued;
 
 /// The default validity of certificates: five years. The CA's own certificate does not expire.
 pub const VALIDITY: Duration = Duration::from_hours(5 * 365 * 24);
+
+/// How the common name of a CA begins.
+const NAME: &str = "consensusctl authority";
 
 /// The names of this machine, for certificates of nodes that only it can reach.
 const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -50,7 +57,7 @@ impl CertificateAuthority {
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         // Different CAs need different names: tools choose the one to check a certificate with by its name.
         let id = params.key_identifier(&key).first_chunk().copied().map_or(0, u32::from_be_bytes);
-        params.distinguished_name.push(DnType::CommonName, format!("consensusctl authority {id:08x}"));
+        params.distinguished_name.push(DnType::CommonName, format!("{NAME} {id:08x}"));
         let certificate = params.self_signed(&key)?.pem();
         Ok(Self {
             issuer: Issuer::new(params, key),
@@ -58,6 +65,13 @@ impl CertificateAuthority {
             certificate,
             validity: VALIDITY,
         })
+    }
+
+    /// Whether all certificates in a PEM file look like those of such CAs. This prevents accidents, and proves nothing.
+    pub fn has_made(file: &[u8]) -> bool {
+        let name = |der| Issued::parse(&der)?.common_name;
+        CertificateDer::pem_slice_iter(file)
+            .all(|der| der.ok().and_then(name).is_some_and(|it| it.starts_with(NAME)))
     }
 
     /// The same CA, but whoever gets a certificate from it also trusts these other ones.

@@ -85,7 +85,7 @@ impl ClientPolicy {
             ),
             Self::Certificate if !caller.has_certificate() => Err(
                 "this port accepts only clients with a certificate from the cluster's CA: `consensusctl keys \
-                 certify --client` issues them",
+                 certify --client` issues them. With [pki], its issuer and subject must be in [pki.clients]",
             ),
             _ => Ok(()),
         }

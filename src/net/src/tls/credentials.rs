@@ -1,4 +1,4 @@
-//! [`Credentials`]: what a node or the operator uses for TLS.
+//! [`Credentials`]: what a node uses for TLS.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -6,19 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
-use consensusctl_core::transport::Subject;
-use rustls::client::verify_server_name;
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use consensusctl_core::transport::{SUBJECT_DOMAIN, Subject};
+use rustls::ServerConfig;
+use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, TrustAnchor, UnixTime};
-use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
-use rustls::version::TLS13;
-use rustls::{RootCertStore, ServerConfig};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
 use tokio::sync::watch;
-use tonic::transport::{Certificate, ClientTlsConfig, Identity};
+use tokio::time::timeout;
+use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
+use zeroize::Zeroizing;
 
-use super::Issued;
+use super::peer::PeerVerifier;
+use super::trust::{Certified, Trust};
+use super::{Issued, TrustPolicy};
 
 /// The protocols above TLS that a port serves, in order of preference.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
@@ -26,32 +28,62 @@ const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 /// How long the other end may take for a handshake. A busy machine needs a few milliseconds.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The longest time between two checks of an open connection's certificate. The wall clock can jump.
+const RECHECK: Duration = Duration::from_mins(10);
+
 /// The beginning of a certificate in a PEM file.
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 
-/// A private key with its certificate, and the CA of all nodes. All clones change together.
-#[derive(Clone)]
+/// The beginning of a line with a revoked serial number, in a file that the cluster's CA has issued.
+pub const REVOKED: &str = "revoked ";
+
+/// A node's private keys with their certificates, and whom it trusts. All clones change together.
+#[derive(Clone, Debug)]
 pub struct Credentials {
     subject: Subject,
     server: ServerTls,
-    client: watch::Sender<ClientSettings>,
     file: Option<PathBuf>,
 }
 
-struct ClientSettings {
-    config: ClientTlsConfig,
-    cas: Vec<TrustAnchor<'static>>,
-    certificate: Issued,
+/// The contents of the PEM files from which [`Credentials`] are made.
+#[derive(Clone, PartialEq, Eq)]
+pub struct CredentialFiles {
+    /// The member's private key, its certificate, and any intermediates.
+    pub member: Zeroizing<String>,
+    /// The same for clients, if they get another certificate.
+    pub server: Option<Zeroizing<String>>,
+    /// Whose certificates the node accepts.
+    pub policy: TrustPolicy,
+}
+
+impl CredentialFiles {
+    /// Reads a file that a [`CertificateAuthority`](super::CertificateAuthority) has issued.
+    pub fn issued(text: &str) -> Result<Self, InvalidCredentials> {
+        let (own, ca) = split(text)?;
+        let policy = TrustPolicy {
+            member_ca: ca.to_owned(),
+            operator_ca: ca.to_owned(),
+            client_ca: Some(ca.to_owned()),
+            revoked: text.lines().filter_map(|line| line.strip_prefix(REVOKED)).map(str::to_owned).collect(),
+            ..TrustPolicy::default()
+        };
+        Ok(Self { member: own.to_owned().into(), server: None, policy })
+    }
 }
 
 /// What a port uses for TLS.
 #[derive(Clone)]
-pub struct ServerTls(watch::Sender<ServerSettings>);
+pub struct ServerTls(watch::Sender<Settings>);
 
-#[derive(Debug)]
-struct ServerSettings {
+struct Settings {
     config: Arc<ServerConfig>,
-    verifier: Arc<dyn ClientCertVerifier>,
+    /// `None` if callers have no certificates.
+    trust: Option<Arc<Trust>>,
+    identity: Identity,
+    /// The PEM files with the keys for members and for clients.
+    keys: [Zeroizing<String>; 2],
+    /// All certificates that this end presents.
+    presented: Vec<Issued>,
 }
 
 /// Credentials that cannot be used.
@@ -63,6 +95,9 @@ pub enum InvalidCredentials {
     /// There is no certificate.
     #[error("it does not contain a certificate")]
     NoCertificate,
+    /// A file that should have revocation lists has none.
+    #[error("a file in `crls` does not contain a revocation list in the PEM format")]
+    NoCrl,
     /// The certificate is for someone else.
     #[error("it does not contain the certificate of {0}")]
     OtherSubject(Subject),
@@ -87,56 +122,66 @@ impl fmt::Debug for ServerTls {
 impl ServerTls {
     /// Reads a PEM file with a private key and its certificates. Callers need no certificate.
     pub fn new(text: &str) -> Result<Self, InvalidCredentials> {
-        let key = PrivateKeyDer::from_pem_slice(text.as_bytes())?;
-        let chain = certificates(text)?;
-        if chain.is_empty() {
-            return Err(InvalidCredentials::NoCertificate);
-        }
-        Ok(Self(watch::Sender::new(server(None, chain, key)?)))
+        Ok(Self(watch::Sender::new(Settings::new(text, text, None)?)))
     }
 
     pub(super) fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.0.borrow().config)
     }
 
-    pub(super) fn trust_monitor(&self) -> TrustMonitor {
-        TrustMonitor(self.0.subscribe())
+    /// See [`Trust::identify`].
+    pub(super) fn identify(&self, chain: &[CertificateDer<'_>]) -> Result<Option<Certified>, rustls::Error> {
+        let trust = self.0.borrow().trust.clone();
+        trust.map_or(Ok(None), |trust| trust.identify(chain))
+    }
+
+    /// Identifies the holder of a chain.
+    pub(super) fn admit(&self, chain: Vec<CertificateDer<'static>>) -> Result<Admitted, rustls::Error> {
+        let changes = self.0.subscribe();
+        Ok(Admitted { holder: self.identify(&chain)?, chain: chain.into(), tls: self.clone(), changes })
     }
 }
 
-/// Notices when a port no longer accepts a certificate that it once did.
-#[derive(Clone, Debug)]
-pub(super) struct TrustMonitor(watch::Receiver<ServerSettings>);
+/// The certificate at the other end of a connection.
+#[derive(Clone)]
+pub(super) struct Admitted {
+    pub(super) holder: Option<Certified>,
+    chain: Arc<[CertificateDer<'static>]>,
+    tls: ServerTls,
+    changes: watch::Receiver<Settings>,
+}
 
-impl TrustMonitor {
-    /// Completes when the credentials have been replaced by ones that do not accept this certificate.
-    pub(super) async fn of(mut self, certificate: CertificateDer<'static>) {
-        while self.0.changed().await.is_ok() {
-            if self.0.borrow().verifier.verify_client_cert(&certificate, &[], UnixTime::now()).is_err() {
+impl fmt::Debug for Admitted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.holder.fmt(f)
+    }
+}
+
+impl Admitted {
+    /// Completes when it has expired, was revoked, or has another role. Otherwise, the holder of a stolen key could simply
+    /// stay connected.
+    pub(super) async fn distrusted(mut self) {
+        let issued: Vec<_> = self.chain.iter().filter_map(Issued::parse).collect();
+        loop {
+            let next =
+                issued.iter().map(Issued::time_left).filter(|left| !left.is_zero()).fold(RECHECK, Ord::min);
+            let _ = timeout(next, self.changes.changed()).await;
+            if self.tls.identify(&self.chain).as_ref() != Ok(&self.holder) {
                 return;
             }
         }
-        std::future::pending::<()>().await;
-    }
-}
-
-impl fmt::Debug for Credentials {
-    /// Without the private key.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials").finish_non_exhaustive()
     }
 }
 
 impl Credentials {
     /// Reads a file that a [`CertificateAuthority`](super::CertificateAuthority) has issued to this subject.
     pub fn of(subject: Subject, text: &str) -> Result<Self, InvalidCredentials> {
-        let (server, client) = Self::parse(subject, text)?;
-        Ok(Self {
-            subject,
-            server: ServerTls(watch::Sender::new(server)),
-            client: watch::Sender::new(client),
-            file: None,
-        })
+        Self::new(subject, &CredentialFiles::issued(text)?)
+    }
+
+    /// Fails unless the policy itself takes the certificate for that of `subject`.
+    pub fn new(subject: Subject, files: &CredentialFiles) -> Result<Self, InvalidCredentials> {
+        Ok(Self { subject, server: ServerTls(watch::Sender::new(Settings::of(subject, files)?)), file: None })
     }
 
     /// Records the file that they were read from.
@@ -145,50 +190,34 @@ impl Credentials {
         Self { file: Some(file.to_owned()), ..self }
     }
 
-    /// The file from which they were read.
+    /// The file from which they were read, if the cluster's own CA has issued it.
     pub fn file(&self) -> Option<&Path> {
         self.file.as_deref()
     }
 
-    /// Uses the contents of another file from now on. Connections stay open, unless the other end is no longer trusted.
-    pub fn replace(&self, text: &str) -> Result<(), InvalidCredentials> {
-        let (server, client) = Self::parse(self.subject, text)?;
-        self.client.send_replace(client);
-        self.server.0.send_replace(server);
-        Ok(())
+    /// Uses other files from now on. Connections stay open, unless the other end is no longer trusted.
+    ///
+    /// If the keys cannot be used, the old ones stay. The policy of an external PKI applies nevertheless, even if it
+    /// cuts this node off.
+    pub fn replace(&self, files: &CredentialFiles) -> Result<(), InvalidCredentials> {
+        let replace = |settings| drop(self.server.0.send_replace(settings));
+        let Err(unusable) = Settings::of(self.subject, files).map(replace) else { return Ok(()) };
+        if files.policy.subjects.is_some() {
+            let [member, server] = self.server.0.borrow().keys.clone();
+            replace(Settings::new(&member, &server, Some(Trust::new(files.policy.clone())?))?);
+        }
+        Err(unusable)
     }
 
-    /// The time until the certificate expires.
-    pub fn time_left(&self) -> Duration {
-        self.client.borrow().certificate.time_left()
-    }
-
-    /// Completes when one of the CAs that are trusted now no longer is.
-    pub(crate) fn ca_dropped(&self) -> impl Future<Output = ()> + use<> {
-        let (client, before) = (self.client.clone(), self.client.borrow().cas.clone());
-        async move {
-            // The sender is still there, so this cannot fail.
-            let _ = client.subscribe().wait_for(|now| before.iter().any(|one| !now.cas.contains(one))).await;
-        }
-    }
-
-    fn parse(subject: Subject, text: &str) -> Result<(ServerSettings, ClientSettings), InvalidCredentials> {
-        let key = PrivateKeyDer::from_pem_slice(text.as_bytes())?;
-        let (own, ca) = split(text)?;
-        let (chain, mut roots) = (certificates(own)?, RootCertStore::empty());
-        if !chain.first().is_some_and(|certificate| certifies(certificate, subject)) {
-            return Err(InvalidCredentials::OtherSubject(subject));
-        }
-        for certificate in certificates(ca)? {
-            roots.add(certificate)?;
-        }
-        let config = ClientTlsConfig::new()
-            .ca_certificate(Certificate::from_pem(ca))
-            .identity(Identity::from_pem(own, own))
-            .timeout(HANDSHAKE_TIMEOUT);
-        let certificate = Issued::read(own).ok_or(InvalidCredentials::NoCertificate)?;
-        let client = ClientSettings { config, cas: roots.roots.clone(), certificate };
-        Ok((server(Some(roots), chain, key)?, client))
+    /// The time until the first of its certificates expires, and how long that one is valid in all.
+    pub fn time_left(&self) -> (Duration, Duration) {
+        let settings = self.server.0.borrow();
+        settings
+            .presented
+            .iter()
+            .map(|issued| (issued.time_left(), issued.validity()))
+            .min()
+            .unwrap_or_default()
     }
 
     /// The settings for accepting connections.
@@ -196,44 +225,79 @@ impl Credentials {
         self.server.clone()
     }
 
-    /// The settings for connecting to a node. Any other node is refused.
-    pub fn to_node(&self, id: NodeId) -> ClientTlsConfig {
-        self.client.borrow().config.clone().domain_name(Subject::Node(id).name())
+    /// Makes an endpoint with the scheme `https` connect to a node, and refuse any other. The future completes when the node
+    /// that it has reached is no longer trusted.
+    pub fn to_node(
+        &self,
+        id: NodeId,
+        endpoint: Endpoint,
+    ) -> Result<(Endpoint, impl Future<Output = ()> + use<>), tonic::transport::Error> {
+        let config = ClientTlsConfig::new()
+            .identity(self.server.0.borrow().identity.clone())
+            .domain_name(Subject::Node(id).name())
+            .timeout(HANDSHAKE_TIMEOUT);
+        let verifier = Arc::new(PeerVerifier::new(id, self.server()));
+        Ok((endpoint.tls_config_with_verifier(config, verifier.clone())?, verifier.distrusted()))
     }
+}
+
+impl Settings {
+    fn of(subject: Subject, files: &CredentialFiles) -> Result<Self, InvalidCredentials> {
+        let trust = Trust::new(files.policy.clone())?;
+        if trust.identify(&certified_key(&files.member)?.cert)?.and_then(|holder| holder.subject)
+            != Some(subject)
+        {
+            return Err(InvalidCredentials::OtherSubject(subject));
+        }
+        Self::new(&files.member, files.server.as_ref().unwrap_or(&files.member), Some(trust))
+    }
+
+    fn new(member: &str, server: &str, trust: Option<Trust>) -> Result<Self, InvalidCredentials> {
+        let keys = OwnKeys { member: certified_key(member)?, server: certified_key(server)? };
+        let presented = keys.member.cert.iter().chain(&keys.server.cert).filter_map(Issued::parse).collect();
+        let verifier =
+            trust.as_ref().map_or_else(WebPkiClientVerifier::no_client_auth, |it| Arc::clone(&it.any));
+        let mut config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(verifier)
+            .with_cert_resolver(Arc::new(keys));
+        config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+        let identity = Identity::from_pem(member, member);
+        Ok(Self {
+            config: Arc::new(config),
+            trust: trust.map(Arc::new),
+            identity,
+            keys: [member, server].map(|text| text.to_owned().into()),
+            presented,
+        })
+    }
+}
+
+/// What a port presents. Members ask for a name in [`SUBJECT_DOMAIN`], whatever names the certificates have.
+#[derive(Debug)]
+struct OwnKeys {
+    member: Arc<CertifiedKey>,
+    server: Arc<CertifiedKey>,
+}
+
+impl ResolvesServerCert for OwnKeys {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let is_member = hello.server_name().is_some_and(|name| name.ends_with(SUBJECT_DOMAIN));
+        Some(Arc::clone(if is_member { &self.member } else { &self.server }))
+    }
+}
+
+fn certified_key(text: &str) -> Result<Arc<CertifiedKey>, InvalidCredentials> {
+    let key = PrivateKeyDer::from_pem_slice(text.as_bytes())?;
+    let chain: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<_, _>>()?;
+    if chain.is_empty() {
+        return Err(InvalidCredentials::NoCertificate);
+    }
+    Ok(Arc::new(CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider())?))
 }
 
 /// Splits a file that a CA has issued: into the private key with its certificate, and the CA's certificate.
 pub(super) fn split(text: &str) -> Result<(&str, &str), InvalidCredentials> {
     let (ca, _) = text.match_indices(CERTIFICATE).nth(1).ok_or(InvalidCredentials::Incomplete)?;
     Ok(text.split_at(ca))
-}
-
-fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, pem::Error> {
-    CertificateDer::pem_slice_iter(text.as_bytes()).collect()
-}
-
-/// Accepts callers without a certificate, who are clients, and callers with one from a CA among the roots.
-fn server(
-    roots: Option<RootCertStore>,
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
-) -> Result<ServerSettings, rustls::Error> {
-    let provider: Arc<CryptoProvider> = Arc::new(aws_lc_rs::default_provider());
-    let verifier = match roots {
-        None => WebPkiClientVerifier::no_client_auth(),
-        Some(roots) => WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider))
-            .allow_unauthenticated()
-            .build()
-            .map_err(|error| rustls::Error::General(error.to_string()))?,
-    };
-    let builder = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?;
-    let mut config = builder.with_client_cert_verifier(Arc::clone(&verifier)).with_single_cert(chain, key)?;
-    config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-    Ok(ServerSettings { config: Arc::new(config), verifier })
-}
-
-/// Whether a certificate names this subject. It does not check who has issued the certificate.
-pub(super) fn certifies(certificate: &CertificateDer<'_>, subject: Subject) -> bool {
-    let Ok(certificate) = ParsedCertificate::try_from(certificate) else { return false };
-    ServerName::try_from(subject.name()).is_ok_and(|name| verify_server_name(&certificate, &name).is_ok())
 }

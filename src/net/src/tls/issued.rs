@@ -1,4 +1,4 @@
-//! [`Issued`]: the hosts and the expiry of a certificate.
+//! [`Issued`]: what a certificate says.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -8,22 +8,56 @@ use rustls::pki_types::pem::PemObject;
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-/// The hosts and the expiry of a certificate.
+/// What a certificate says, whoever has issued it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issued {
     /// The names and addresses for which it is valid.
     pub hosts: Vec<String>,
+    /// Its serial number, in lowercase hexadecimal without leading zeros.
+    pub serial: String,
+    /// In lowercase.
+    pub(super) dns_names: Vec<String>,
+    pub(super) uris: Vec<String>,
+    pub(super) issuer: String,
+    /// `None` unless it has exactly one.
+    pub(super) common_name: Option<String>,
+    begins: OffsetDateTime,
     expires: OffsetDateTime,
 }
 
 impl Issued {
     /// Reads the first certificate in a PEM file.
     pub fn read(text: &str) -> Option<Self> {
-        let der = CertificateDer::from_pem_slice(text.as_bytes()).ok()?;
-        let (_, certificate) = X509Certificate::from_der(&der).ok()?;
+        Self::parse(&CertificateDer::from_pem_slice(text.as_bytes()).ok()?)
+    }
+
+    pub(super) fn parse(der: &CertificateDer<'_>) -> Option<Self> {
+        let (_, certificate) = X509Certificate::from_der(der).ok()?;
         let names = certificate.subject_alternative_name().ok()?;
-        let hosts = names.iter().flat_map(|names| &names.value.general_names).filter_map(host).collect();
-        Some(Self { hosts, expires: certificate.validity().not_after.to_datetime() })
+        let names = names.iter().flat_map(|names| &names.value.general_names);
+        let dns_names = names.clone().filter(|name| matches!(name, GeneralName::DNSName(_))).filter_map(host);
+        let mut common_names = certificate.subject().iter_common_name();
+        let common_name = common_names.next().filter(|_| common_names.next().is_none());
+        Some(Self {
+            uris: names
+                .clone()
+                .filter_map(
+                    |name| if let GeneralName::URI(uri) = name { Some((*uri).to_owned()) } else { None },
+                )
+                .collect(),
+            issuer: certificate.issuer().to_string(),
+            hosts: names.filter_map(host).collect(),
+            serial: certificate.serial.to_str_radix(16),
+            dns_names: dns_names.map(|name| name.to_ascii_lowercase()).collect(),
+            common_name: common_name.and_then(|name| name.as_str().ok()).map(str::to_owned),
+            begins: certificate.validity().not_before.to_datetime(),
+            // It is valid throughout its last second.
+            expires: certificate.validity().not_after.to_datetime().saturating_add(time::Duration::SECOND),
+        })
+    }
+
+    pub(super) fn validity(&self) -> Duration {
+        (self.expires - self.begins).try_into().unwrap_or_default()
     }
 
     /// The time until it expires; zero afterwards.

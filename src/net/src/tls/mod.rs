@@ -10,6 +10,8 @@
 //!                               └────────▶ calling node: Credentials::to_node
 //! ```
 //!
+//! With an external PKI, a [`TrustPolicy`] names the issuers and the subjects of each role instead.
+//!
 //! A port also accepts connections without TLS, which the first byte distinguishes. Their callers have no certificate,
 //! and so are clients.
 //!
@@ -22,15 +24,18 @@ mod ca;
 mod client;
 mod credentials;
 mod issued;
+mod peer;
 mod problem;
+mod trust;
 
 pub use accept::{PeerIdentity, ServerStream, accept};
 pub use ca::{CertificateAuthority, VALIDITY};
 pub use client::{ClientPolicy, ClientTls};
 pub(crate) use credentials::HANDSHAKE_TIMEOUT;
-pub use credentials::{Credentials, InvalidCredentials, ServerTls};
+pub use credentials::{CredentialFiles, Credentials, InvalidCredentials, REVOKED, ServerTls};
 pub use issued::Issued;
 pub use problem::problem;
+pub use trust::{ID, Subjects, TrustPolicy};
 
 #[cfg(test)]
 mod tests;

@@ -49,6 +49,12 @@ fn describe(error: &rustls::Error) -> String {
         rustls::Error::AlertReceived(AlertDescription::CertificateExpired) => {
             format!("it says that the certificate of this end has expired: {RENEW}")
         }
+        rustls::Error::InvalidCertificate(CertificateError::Revoked) => {
+            "its certificate is revoked".to_owned()
+        }
+        rustls::Error::AlertReceived(AlertDescription::CertificateRevoked) => {
+            "it says that the certificate of this end is revoked".to_owned()
+        }
         rustls::Error::InvalidMessage(_) => "it does not use TLS".to_owned(),
         other => other.to_string(),
     }

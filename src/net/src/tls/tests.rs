@@ -11,14 +11,18 @@ fn credentials(ca: &CertificateAuthority, id: u64) -> Credentials {
     Credentials::of(Subject::Node(NodeId(id)), &ca.issue_to_node(NodeId(id), ["127.0.0.1"]).unwrap()).unwrap()
 }
 
+fn calling(caller: &Credentials, id: u64) -> impl FnOnce(Endpoint) -> Endpoint {
+    move |endpoint| caller.to_node(NodeId(id), endpoint).unwrap().0
+}
+
 /// Connects to a port that uses `server`. Returns what each end finds out.
 async fn connect(
     server: &Credentials,
-    client: ClientTlsConfig,
+    client: impl FnOnce(Endpoint) -> Endpoint,
 ) -> (Result<PeerIdentity, String>, Result<(), String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("https://{}", listener.local_addr().unwrap());
-    let endpoint = Endpoint::from_shared(address).unwrap().tls_config(client).unwrap();
+    let endpoint = client(Endpoint::from_shared(address).unwrap());
     let accepted = async {
         let (stream, _) = listener.accept().await.unwrap();
         let mut stream = accept(stream, &server.server()).await.map_err(|error| problem(&error).unwrap())?;
@@ -36,13 +40,13 @@ async fn nodes_of_one_ca_recognize_each_other() {
     // As after a restart.
     let ca = CertificateAuthority::from_pem(&ca.to_pem()).unwrap();
     let (one, two) = (credentials(&ca, 1), credentials(&ca, 12));
-    let (caller, connected) = connect(&one, two.to_node(NodeId(1))).await;
+    let (caller, connected) = connect(&one, calling(&two, 1)).await;
     assert_eq!(connected, Ok(()));
     let caller = caller.unwrap();
     assert!(caller.is(Subject::Node(NodeId(12))));
     assert!(![1, 2, 121].iter().any(|id| caller.is(Subject::Node(NodeId(*id)))));
 
-    let (caller, connected) = connect(&one, two.to_node(NodeId(2))).await;
+    let (caller, connected) = connect(&one, calling(&two, 2)).await;
     assert_eq!(caller.unwrap_err(), "it does not accept this node's certificate");
     assert_eq!(connected.unwrap_err(), "its certificate is that of node-1: check the members' addresses");
 }
@@ -61,7 +65,7 @@ async fn the_name_of_a_host_gives_its_node_no_rights() {
     ] {
         let issued = ca.issue_to_node(NodeId(2), [host]).unwrap();
         let two = Credentials::of(Subject::Node(NodeId(2)), &issued).unwrap();
-        let caller = connect(&one, two.to_node(NodeId(1))).await.0.unwrap();
+        let caller = connect(&one, calling(&two, 1)).await.0.unwrap();
         assert!(caller.is(Subject::Node(NodeId(2))));
         assert!(!caller.is(Subject::Node(NodeId(3))) && !caller.is(Subject::Operator), "{host}");
     }
@@ -71,7 +75,7 @@ async fn the_name_of_a_host_gives_its_node_no_rights() {
 async fn another_ca_is_refused_by_both_ends() {
     let [ours, theirs] = [(); 2].map(|()| CertificateAuthority::generate().unwrap());
     let (one, two) = (credentials(&ours, 1), credentials(&theirs, 2));
-    let (caller, connected) = connect(&one, two.to_node(NodeId(1))).await;
+    let (caller, connected) = connect(&one, calling(&two, 1)).await;
     assert_eq!(caller.unwrap_err(), "it does not accept this node's certificate");
     assert_eq!(connected.unwrap_err(), "its certificate is from another cluster's CA");
 
@@ -81,11 +85,11 @@ async fn another_ca_is_refused_by_both_ends() {
         .domain_name("node-1.consensusctl.internal");
     let forged = theirs.issue_to_node(NodeId(2), ["127.0.0.1"]).unwrap();
     let identity = tonic::transport::Identity::from_pem(&forged, &forged);
-    let (caller, _) = connect(&one, trusting.clone().identity(identity)).await;
+    let (caller, _) = connect(&one, |it| it.tls_config(trusting.clone().identity(identity)).unwrap()).await;
     assert_eq!(caller.unwrap_err(), "its certificate is from another cluster's CA");
 
     // Without a certificate, it is a client.
-    let (caller, connected) = connect(&one, trusting).await;
+    let (caller, connected) = connect(&one, |it| it.tls_config(trusting).unwrap()).await;
     assert_eq!(connected, Ok(()));
     assert!(!caller.unwrap().is(Subject::Node(NodeId(2))));
 }
@@ -125,4 +129,47 @@ fn incomplete_credentials_are_refused() {
         matches!(Credentials::of(Subject::Node(NodeId(1)), &mixed), Err(InvalidCredentials::Tls(_))),
         "another node's key"
     );
+}
+
+#[test]
+fn a_role_needs_both_its_issuer_and_its_subject() {
+    use rustls::pki_types::pem::PemObject as _;
+    let [peers, clients] = [(); 2].map(|()| CertificateAuthority::generate().unwrap());
+    let subjects = Subjects {
+        member_pattern: Some("db-{id}.example.com".to_owned()),
+        members: [(NodeId(3), "old.example.com".to_owned())].into(),
+        operators: ["admin".to_owned()].into(),
+        clients: ["alice", "*"].map(str::to_owned).into(),
+    };
+    let policy = TrustPolicy {
+        member_ca: peers.certificate().to_owned(),
+        operator_ca: peers.certificate().to_owned(),
+        client_ca: Some(clients.certificate().to_owned()),
+        subjects: Some(subjects),
+        ..TrustPolicy::default()
+    };
+    let trust = trust::Trust::new(policy).unwrap();
+    for (ca, name, hosts, role) in [
+        (&peers, "x", "DB-2.example.com", "node-2"),
+        (&peers, "x", "old.example.com", "node-3"),
+        (&peers, "x", "db-3.example.com", "none"),
+        (&peers, "x", "db-02.example.com", "none"),
+        (&peers, "x", "db-1001.example.com", "none"),
+        (&peers, "x", "*.example.com", "none"),
+        (&peers, "db-2.example.com", "", "none"),
+        (&peers, "admin", "db-1.example.com db-2.example.com", "none"),
+        (&peers, "admin", "", "operator"),
+        (&peers, "alice", "admin", "none"),
+        (&clients, "alice", "db-2.example.com", "alice"),
+        (&clients, "admin", "", "no user"),
+        (&clients, "root", "", "no user"),
+        (&clients, "*", "", "no user"),
+    ] {
+        let pem = ca.issue_to_client(name, hosts.split_whitespace().map(str::to_owned).collect()).unwrap();
+        let chain = [rustls::pki_types::CertificateDer::from_pem_slice(pem.as_bytes()).unwrap()];
+        let found = trust.identify(&chain).unwrap().map_or("none".to_owned(), |holder| {
+            holder.subject.map(|subject| subject.to_string()).or(holder.name).unwrap_or("no user".to_owned())
+        });
+        assert_eq!(found, role, "{name} with {hosts}");
+    }
 }

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use consensusctl_coordination::AddressBook;
-use consensusctl_core::transport::{Identity, Wire};
+use consensusctl_core::transport::{Identity, Subject, Wire};
 use consensusctl_core::{Configuration, Keys, NodeId};
 use consensusctl_telemetry::{Histogram, LinkCounters, Recorder};
 use tonic::service::Routes;
+use tonic::transport::ClientTlsConfig;
 
 use super::connection::acceptor::Acceptor;
 use super::connection::dial::{BadAddress, Dialer, Dialing};
@@ -121,11 +122,9 @@ impl<P: Wire> Links<P> {
 
     fn dial(&self, id: NodeId, addresses: &[String]) -> Result<Dialing, BadAddress> {
         let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
-        let tls = Some(self.credentials.to_node(id));
-        let dialer =
-            Dialer::new(&self.shared.peers.add(id), self.shared.identity.clone(), &addresses, |_| {
-                tls.clone()
-            })?;
+        // Each connection gets the credentials that the node has by then.
+        let tls = |_: &str| Some(ClientTlsConfig::new().domain_name(Subject::Node(id).name()));
+        let dialer = Dialer::new(&self.shared.peers.add(id), self.shared.identity.clone(), &addresses, tls)?;
         Ok(dialer.of_replica(Arc::clone(&self.shared.handshake), self.credentials.clone()).start())
     }
 

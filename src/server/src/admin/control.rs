@@ -11,7 +11,7 @@ use consensusctl_core::transport::Subject;
 use consensusctl_core::{
     Decode as _, DesiredMember, Digest, Encode as _, Index, MembershipRequest, NodeId, Proofs,
 };
-use consensusctl_net::tls::{Credentials, PeerIdentity};
+use consensusctl_net::tls::{CredentialFiles, Credentials, PeerIdentity, REVOKED};
 use consensusctl_net::transport::Rule;
 use consensusctl_telemetry::{ConfigurationReport, Position, Recorded};
 use consensusctl_wal::{RealDisk, replace_file};
@@ -130,10 +130,20 @@ impl ControlService for Control {
         let replace = move || {
             let invalid =
                 |_| Status::invalid_argument(format!("these are not the credentials of node {}", node.id()));
-            Credentials::of(Subject::Node(node.id()), &pem).map_err(invalid)?;
+            let file = node
+                .credentials()
+                .file()
+                .ok_or_else(|| Status::failed_precondition("this node uses an external PKI"))?;
+            // An old copy of the CA's directory must not undo a revocation.
+            let old = Zeroizing::new(std::fs::read_to_string(file).unwrap_or_default());
+            let kept =
+                old.split_inclusive('\n').filter(|line| line.starts_with(REVOKED) && !pem.contains(line));
+            let pem = Zeroizing::new(kept.collect::<String>() + &pem);
+            let files = CredentialFiles::issued(&pem).map_err(invalid)?;
+            Credentials::new(Subject::Node(node.id()), &files).map_err(invalid)?;
             // The file comes first, so that a restart cannot bring the old ones back.
-            node.credentials().file().map_or(Ok(()), |file| store(file, &pem))?;
-            node.credentials().replace(&pem).map_err(invalid)
+            store(file, &pem)?;
+            node.credentials().replace(&files).map_err(invalid)
         };
         tokio::task::spawn_blocking(replace).await.map_err(|panic| Status::internal(panic.to_string()))??;
         Ok(Response::new(pb::SetCertificateResponse {}))

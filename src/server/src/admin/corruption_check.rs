@@ -197,7 +197,7 @@ fn has_alarm(store: &Store, member: NodeId) -> bool {
 /// Asks a node until it responds.
 async fn hash(member: Member, credentials: Credentials, revision: i64) -> u32 {
     let endpoint = Endpoint::from_shared(format!("https://{}", member.address))
-        .and_then(|endpoint| endpoint.tls_config(credentials.to_node(member.id)));
+        .and_then(|endpoint| Ok(credentials.to_node(member.id, endpoint)?.0));
     loop {
         if let Ok(endpoint) = &endpoint {
             let mut client = MaintenanceClient::new(endpoint.connect_lazy());

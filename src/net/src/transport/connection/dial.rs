@@ -114,11 +114,8 @@ impl<P: Wire> Dialer<P> {
         let Some((handshake, credentials)) = &self.replica else {
             return Ok(self.run_lanes(&self.open(endpoint).await?).await);
         };
-        let distrusted = credentials.ca_dropped();
-        let endpoint = endpoint
-            .clone()
-            .tls_config(credentials.to_node(peer))
-            .map_err(|error| Status::internal(explain(&error)))?;
+        let (endpoint, distrusted) =
+            credentials.to_node(peer, endpoint.clone()).map_err(|error| Status::internal(explain(&error)))?;
         let (channel, host) = (self.open(&endpoint).await?, endpoint.uri().host().unwrap_or(address));
         let prober = Prober::greet(channel.clone(), host, self.identity.introduce(peer), handshake).await;
         // With TLS 1.3, a caller learns only now that its certificate was refused.

@@ -68,7 +68,7 @@ impl TestCluster {
         let address = self.address(1);
         match caller {
             Some(id) => Endpoint::from_shared(format!("https://{address}"))
-                .and_then(|endpoint| endpoint.tls_config(self.credentials(id).to_node(NodeId(1)))),
+                .and_then(|endpoint| Ok(self.credentials(id).to_node(NodeId(1), endpoint)?.0)),
             None => Endpoint::from_shared(format!("http://{address}")),
         }
         .unwrap()

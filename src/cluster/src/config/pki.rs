@@ -1,0 +1,176 @@
+//! The section `[pki]`: certificates from a CA that is not the cluster's own. See `docs/pki.md`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use consensusctl_core::NodeId;
+use consensusctl_net::tls::{CredentialFiles, ID, Subjects, TrustPolicy};
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::key_file::read_private;
+use crate::{Error, Result};
+
+/// The issuers, subjects and files of each role. Paths may contain `{id}`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Pki {
+    #[serde(default)]
+    crls: Vec<PathBuf>,
+    #[serde(default)]
+    revoked: Vec<String>,
+    members: Members,
+    operators: Operators,
+    clients: Option<Clients>,
+    server: Option<Server>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Members {
+    ca: PathBuf,
+    subject: Option<String>,
+    #[serde(default)]
+    subjects: BTreeMap<String, String>,
+    cert: PathBuf,
+    key: PathBuf,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Operators {
+    ca: PathBuf,
+    subjects: BTreeSet<String>,
+    cert: PathBuf,
+    key: PathBuf,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Clients {
+    ca: PathBuf,
+    subjects: BTreeSet<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Server {
+    ca: PathBuf,
+    cert: PathBuf,
+    key: PathBuf,
+}
+
+impl Pki {
+    /// Checks what the types cannot, for a cluster with these members.
+    pub(super) fn check(&self, mut ids: impl Iterator<Item = u64>) -> std::result::Result<(), String> {
+        let Members { subject, subjects, .. } = &self.members;
+        let clients = self.clients.iter().flat_map(|clients| &clients.subjects).filter(|name| *name != "*");
+        let mut names =
+            subject.iter().chain(subjects.values()).chain(&self.operators.subjects).chain(clients);
+        if let Some(name) = names.find(|name| name.is_empty() || name.contains('*')) {
+            Err(format!("the subject {name:?} is not a name: wildcards are not supported"))
+        } else if subject.as_ref().is_some_and(|pattern| pattern.matches(ID).count() != 1) {
+            Err(format!("the members' `subject` must contain {ID} once"))
+        } else if let Some(id) = subjects.keys().find(|id| id.parse::<u64>().is_err()) {
+            Err(format!("`{id}` in the members' `subjects` is not an id"))
+        } else if subjects.values().map(|name| name.to_ascii_lowercase()).collect::<BTreeSet<_>>().len()
+            < subjects.len()
+        {
+            Err("two members have the same subject".to_owned())
+        } else if let Some(id) = ids.find(|id| subject.is_none() && !subjects.contains_key(&id.to_string())) {
+            Err(format!("member {id} has no subject: add it to `subjects` in [pki.members]"))
+        } else if let Some(invalid) = self.revoked.iter().find(|text| serial(text).is_none()) {
+            Err(format!("{invalid:?} in `revoked` is not a hexadecimal serial number"))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The files that a node needs, also to check the others as a client would.
+    fn node_paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
+        let Self { crls, members: Members { ca, cert, key, .. }, operators, clients, server, .. } = self;
+        let server = server.iter_mut().flat_map(|Server { ca, cert, key }| [ca, cert, key]);
+        [ca, cert, key, &mut operators.ca]
+            .into_iter()
+            .chain(crls)
+            .chain(clients.iter_mut().map(|it| &mut it.ca))
+            .chain(server)
+    }
+
+    /// Makes all paths absolute, given the directory of the configuration.
+    pub(super) fn resolve(&mut self, dir: &Path) {
+        let resolve = |path: &mut PathBuf| *path = std::path::absolute(dir.join(&*path)).unwrap_or_default();
+        self.node_paths().for_each(resolve);
+        [&mut self.operators.cert, &mut self.operators.key].into_iter().for_each(resolve);
+    }
+
+    /// The files that the host of a node needs.
+    pub(crate) fn files_of(&self, id: u64) -> BTreeSet<PathBuf> {
+        self.clone().node_paths().map(|path| for_node(path, id)).collect()
+    }
+
+    pub(crate) fn member_certificate(&self, id: u64) -> PathBuf {
+        for_node(&self.members.cert, id)
+    }
+
+    /// Reads the files of a node.
+    pub(crate) fn read(&self, id: u64) -> Result<CredentialFiles> {
+        let Self { crls, revoked, members, operators, clients, server } = self;
+        let public = |path: &PathBuf| read_public(&for_node(path, id));
+        let pair = |cert, key| read_pair(&for_node(cert, id), &for_node(key, id));
+        let listed =
+            members.subjects.iter().filter_map(|(id, name)| Some((NodeId(id.parse().ok()?), name.clone())));
+        let subjects = Subjects {
+            member_pattern: members.subject.clone(),
+            members: listed.collect(),
+            operators: operators.subjects.clone(),
+            clients: clients.as_ref().map(|clients| clients.subjects.clone()).unwrap_or_default(),
+        };
+        let policy = TrustPolicy {
+            member_ca: public(&members.ca)?,
+            operator_ca: public(&operators.ca)?,
+            client_ca: clients.as_ref().map(|clients| public(&clients.ca)).transpose()?,
+            subjects: Some(subjects),
+            crls: crls.iter().map(public).collect::<Result<_>>()?,
+            revoked: revoked.iter().filter_map(|text| serial(text)).collect(),
+        };
+        let server = server.as_ref().map(|server| pair(&server.cert, &server.key)).transpose()?;
+        Ok(CredentialFiles { member: pair(&members.cert, &members.key)?, server, policy })
+    }
+
+    /// The CA with which clients check nodes.
+    pub(crate) fn server_ca(&self) -> &Path {
+        self.server.as_ref().map_or(&self.members.ca, |server| &server.ca)
+    }
+
+    /// The operator's certificate and private key, if the key is on this host.
+    pub(crate) fn read_operator(&self) -> Result<Option<Zeroizing<String>>> {
+        let Operators { cert, key, .. } = &self.operators;
+        key.exists().then(|| read_pair(cert, key)).transpose()
+    }
+}
+
+/// A path with the id of a node in place of `{id}`.
+pub fn for_node(path: &Path, id: u64) -> PathBuf {
+    path.to_str().map_or_else(|| path.to_owned(), |path| path.replace(ID, &id.to_string()).into())
+}
+
+/// A serial number as nodes compare it.
+fn serial(text: &str) -> Option<String> {
+    let digits = text.trim_start_matches("0x").replace(':', "").trim_start_matches('0').to_ascii_lowercase();
+    (!digits.is_empty() && digits.chars().all(|c| c.is_ascii_hexdigit())).then_some(digits)
+}
+
+pub(crate) fn read_public(path: &Path) -> Result<String> {
+    match std::fs::read_to_string(path) {
+        Ok(text) if text.contains("-----END") => Ok(text),
+        Err(error) if error.kind() != std::io::ErrorKind::InvalidData => {
+            Err(Error::at("cannot read", path, &error))
+        }
+        _ => Err(Error::failed(format!("{} is not a PEM file", path.display()))),
+    }
+}
+
+fn read_pair(cert: &Path, key: &Path) -> Result<Zeroizing<String>> {
+    Ok([&*read_public(cert)?, &read_private(key)?].join("\n").into())
+}
