@@ -36,6 +36,7 @@
 //! | [`QuorumCalls`], [`Incarnations`] | what a client with a key sends, in which incarnation, and which members it trusts |
 //! | [`ReadAgreement`], [`WatchAgreement`] | which ranges and changes such a client accepts |
 //! | [`AddressBook`], [`Removals`] | whom a node calls, whom it cuts off, and when it ends because it was removed |
+//! | [`LinkMonitor`] | how well a node hears a peer; it only reports, and the simulator does not run it |
 //! | [`Handshake`], [`Markers`], [`Commits`] | whom a node accepts, and whether its own data is an older copy |
 //! | [`DesiredMembers`], [`RequestedChange`] | under crash faults, which membership change the operator requests, and when it is complete |
 //! | [`MemberSearch`], [`CurrentMembers`] | under BFT, whom the operator takes for the members, and which change to sign |
@@ -55,6 +56,7 @@ pub use keepers::{CHECK_INTERVAL, Leadership, LeaseKeeper, Maintainer};
 pub use links::address_book::AddressBook;
 pub use links::handshake::{Greeting, Handshake, HandshakeSetup};
 pub use links::markers::{Commits, Markers};
+pub use links::monitor::{Heartbeat, LinkMonitor};
 pub use links::removals::Removals;
 pub use membership::desired::{DesiredMembers, InvalidEdit};
 pub use membership::requested_change::{RequestStep, RequestedChange};

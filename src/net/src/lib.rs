@@ -14,6 +14,7 @@
 
 mod codec;
 pub mod log_throttle;
+mod socket;
 pub mod spans;
 pub mod tls;
 pub mod transport;

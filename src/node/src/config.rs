@@ -12,7 +12,7 @@ use consensusctl_core::{
 };
 use consensusctl_net::tls::{CertificateAuthority, ClientPolicy, Credentials};
 use consensusctl_net::transport::Rule;
-use consensusctl_telemetry::{Version, WireVersions};
+use consensusctl_telemetry::{Advertised, Version, WireVersions};
 use consensusctl_wal::{DiskFault, WalOptions};
 
 use crate::runtime::clock::wall_time;
@@ -42,6 +42,8 @@ pub struct NodeConfig {
     pub members: Vec<Member>,
     /// The bootstrap members: the cluster's first configuration.
     pub bootstrap: Configuration,
+    /// The names of members and their addresses for clients, as far as known. Each member tells the others its own.
+    pub advertised: BTreeMap<NodeId, Advertised>,
     /// The node's credentials for TLS.
     pub credentials: Credentials,
     /// Which clients may connect.
@@ -109,6 +111,7 @@ impl NodeConfig {
                     members.iter().map(|member| (member.id, member.address.clone())),
                 ),
                 credentials: Credentials::of(Subject::Node(*id), &certificate).map_err(io::Error::other)?,
+                advertised: BTreeMap::new(),
                 clients: ClientPolicy::default(),
                 keys: secrets.get(id).map(keys).unwrap_or_default(),
                 data_dir: dir.join(format!("node-{id}")),

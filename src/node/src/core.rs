@@ -196,6 +196,10 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 Request::RoundTrips(reply) => {
                     let _ = reply.send(self.links.round_trips());
                 }
+                Request::Links(reply) => {
+                    let _ = reply
+                        .send(self.configuration.ids().filter_map(|id| self.links.measure(id)).collect());
+                }
                 Request::Evidence(reply) => {
                     let _ = reply.send(self.sequencer.protocol().evidence());
                 }

@@ -1,5 +1,6 @@
 //! [`Handle`]: the interface of a running node for requests, status and fault injection.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -14,7 +15,10 @@ use consensusctl_core::{
 use consensusctl_engine::{Attestation, ExecutorWork};
 use consensusctl_net::tls::Credentials;
 use consensusctl_net::transport::{LinkFaults, Rule};
-use consensusctl_telemetry::{EventKind, Histogram, NodeStatus, Position, RawEvent, Recorded, Recorder};
+use consensusctl_telemetry::{
+    Advertised, DiskReport, EventKind, Histogram, Measurements, NodeStatus, Position, RawEvent, Recorded,
+    Recorder,
+};
 use consensusctl_wal::{DiskFault, DiskFaults, bytes_on_disk};
 use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
 
@@ -62,6 +66,7 @@ struct Shared<M: StateMachine> {
 #[derive(Debug)]
 pub(crate) struct Parts<M: StateMachine> {
     pub(crate) protocol: &'static str,
+    pub(crate) leader_timeout: Duration,
     pub(crate) fault_model: FaultModel,
     pub(crate) reconfigurable: bool,
     pub(crate) proposer: Proposer,
@@ -282,6 +287,7 @@ impl<M: StateMachine> Handle<M> {
             version: version::<M>(),
             certificate_days: Some(left.as_secs() / (24 * 60 * 60)),
             certificate_is_due: left < RENEWAL_TIME.min(validity / 4),
+            advertised: config.advertised.get(&config.id).cloned().unwrap_or_default(),
             pid: std::process::id(),
             laboratory: config.laboratory,
             digest: digest.map(|(_, digest)| digest.to_string()),
@@ -290,6 +296,37 @@ impl<M: StateMachine> Handle<M> {
             blocked: blocked.iter().map(|id| id.0).collect(),
             ..status
         })
+    }
+
+    /// The measurements of its links and its disk, which [`status`](Self::status) leaves out.
+    pub async fn measurements(&self) -> Result<Measurements, NodeError> {
+        let (links, Shared { config, parts, .. }) = (self.ask(Request::Links).await?, &*self.shared);
+        let disk = parts.counters.disk(parts.clock.now());
+        let free_bytes = if parts.disk.get() == DiskFault::Full { Some(0) } else { disk.free_bytes };
+        let lacks_space = disk.lacks_space || free_bytes.is_some_and(|free| free < config.wal.segment_bytes);
+        Ok(Measurements {
+            uptime_ms: parts.clock.now().since_origin().as_millis() as u64,
+            timeout_ms: parts.leader_timeout.as_millis() as u64,
+            links,
+            disk: DiskReport { free_bytes, lacks_space, ..disk },
+        })
+    }
+
+    /// The names of the members and their addresses for clients: what each has said, or else what the settings say.
+    pub async fn advertised(&self) -> Result<BTreeMap<NodeId, Advertised>, NodeError> {
+        let heard = self
+            .ask(Request::Links)
+            .await?
+            .into_iter()
+            .filter(|link| link.advertised != Advertised::default());
+        Ok(self
+            .shared
+            .config
+            .advertised
+            .clone()
+            .into_iter()
+            .chain(heard.map(|link| (NodeId(link.peer), link.advertised)))
+            .collect())
     }
 
     /// The digest of the state, and its index; `None` if a long command keeps the apply thread busy.
@@ -339,6 +376,7 @@ impl<M: StateMachine> Handle<M> {
 
     /// Records that a fault was injected, or if there is no text for it, that it was removed.
     fn note_fault(&self, fault: Option<String>, healed: &str) {
+        tracing::info!("fault injection: {}", fault.as_deref().unwrap_or(healed));
         self.shared.parts.recorder.record(|| match fault {
             Some(text) => RawEvent::Noted(EventKind::Fault, text),
             None => RawEvent::Noted(EventKind::Heal, healed.to_owned()),

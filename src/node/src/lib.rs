@@ -83,7 +83,7 @@ pub use failure::NodeFailure;
 pub use handle::Handle;
 pub use reply::{NodeError, NodeReply};
 pub use runtime::clock::{Clock, unix_micros, wall_time};
-pub use runtime::counters::Timings;
+pub use runtime::counters::{Timings, free_bytes};
 pub use runtime::{CLIENT_THREADS, worker_threads};
 pub use shell::{Node, StartError};
 pub use tasks::membership::MembershipRequestError;

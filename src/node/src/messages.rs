@@ -9,7 +9,7 @@ use consensusctl_core::{
     StateMachine, Ticket,
 };
 use consensusctl_engine::{Executor, ExecutorWork, LogWork, Query, SnapshotWork};
-use consensusctl_telemetry::{Histogram, NodeStatus};
+use consensusctl_telemetry::{Histogram, LinkReport, NodeStatus};
 use consensusctl_wal::{Preparation, Prepared};
 use tokio::sync::oneshot;
 
@@ -30,6 +30,7 @@ pub(crate) enum Request<M: StateMachine> {
     /// Asks for the part of the status that the core knows.
     Status(oneshot::Sender<NodeStatus>),
     RoundTrips(oneshot::Sender<Vec<(NodeId, Arc<Histogram>)>>),
+    Links(oneshot::Sender<Vec<LinkReport>>),
     Evidence(oneshot::Sender<Proofs>),
     /// The alarm for lost writes is committed.
     LossReported,

@@ -9,7 +9,7 @@ use consensusctl_coordination::Removals;
 use consensusctl_core::machine::{Observer, PIECE_BYTES};
 use consensusctl_core::text::counted;
 use consensusctl_core::transport::Wire;
-use consensusctl_core::{FaultModel, NodeId, StateMachine};
+use consensusctl_core::{FaultModel, Index, NodeId, StateMachine};
 use consensusctl_engine::{self as engine, EngineConfig, OpenError, Opened};
 use consensusctl_net::transport::{
     self, Acceptor, BadAddress, Gate, InboxSender, LinkFaults, LinkSetup, Links, SharedHandshake,
@@ -94,6 +94,7 @@ impl<M: StateMachine> Node<M> {
         disk.set(config.disk_fault);
         let (options, mut markers) =
             (options::<P>(&config)?, MarkerFiles::read(&config).map_err(OpenError::from)?);
+        let leader_timeout = P::leader_timeout(&options);
         let opened = open::<P, M>(&config, options, &markers, &disk, &clock)?;
         let gate = Gate::default();
         let killed = Arc::new(AtomicBool::new(false));
@@ -110,6 +111,7 @@ impl<M: StateMachine> Node<M> {
             counters: counters.clone(),
             recorder: recorder.clone(),
             runtime: tokio::runtime::Handle::current(),
+            leader_timeout,
         });
         let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, recovery } = opened;
         recorder.record(|| RawEvent::Noted(EventKind::Lifecycle, "starts".to_owned()));
@@ -130,6 +132,7 @@ impl<M: StateMachine> Node<M> {
         let mut links =
             start_links(&config, (checker, handshake.clone()), &faults, (&gate, &recorder), &inbox);
         let configuration = Arc::clone(sequencer.protocol().configuration());
+        links.advertise(config.advertised.get(&config.id).cloned().unwrap_or_default());
         links.follow(&configuration)?;
         let decided = sequencer.protocol().decided_configuration();
         links.cut_off(decided.removed());
@@ -138,6 +141,7 @@ impl<M: StateMachine> Node<M> {
         let (routes, acceptor) = (links.routes(), links.acceptor());
         let address = config.member().map(|member| member.address.clone());
         let (failed, failure) = watch::channel(None);
+        observer.on_recovered(Index(sequencer.status().last));
         observer.on_idle(executor.state());
         let (publish_progress, progress) = watch::channel(Progress::of(&executor));
         let stages = Stages { logger, executor, observer, snapshot_store, data_dir };
@@ -175,6 +179,7 @@ impl<M: StateMachine> Node<M> {
 
         let parts = Parts {
             protocol: P::NAME,
+            leader_timeout,
             fault_model: P::FAULT_MODEL,
             // Under BFT, only the operator makes membership changes.
             reconfigurable: P::RECONFIGURABLE && P::FAULT_MODEL == FaultModel::Crash,

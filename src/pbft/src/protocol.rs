@@ -2,6 +2,7 @@
 //! to attack, the adversary around it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::{
@@ -165,6 +166,10 @@ impl Protocol for Pbft {
 
     fn configuration(&self) -> &Arc<Configuration> {
         &self.replica.context().configuration
+    }
+
+    fn leader_timeout(options: &Options) -> Duration {
+        options.request_timer()
     }
 
     fn working_leader(&self) -> Option<NodeId> {

@@ -1,6 +1,7 @@
 //! [`Raft`] as a [`Protocol`]: the dispatch of inputs to handlers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::{
@@ -146,6 +147,10 @@ impl Protocol for Raft {
 
     fn decided_configuration(&self) -> &Arc<Configuration> {
         self.server.configurations.decided(self.server.commit_index)
+    }
+
+    fn leader_timeout(options: &Options) -> Duration {
+        options.election_timeout_min()
     }
 
     fn working_leader(&self) -> Option<NodeId> {

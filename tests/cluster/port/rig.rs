@@ -89,6 +89,7 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         ),
         credentials: Credentials::of(Subject::Node(NodeId(1)), &issued).unwrap(),
         clients,
+        advertised: std::collections::BTreeMap::new(),
         keys: Keys::default(),
         data_dir: data.path().join("node"),
         create: Some(DataId::BOOTSTRAP),

@@ -3,6 +3,7 @@
 pub(crate) mod address_book;
 pub(crate) mod handshake;
 pub(crate) mod markers;
+pub(crate) mod monitor;
 pub(crate) mod removals;
 #[cfg(test)]
 mod tests;

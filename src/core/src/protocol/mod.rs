@@ -82,6 +82,11 @@ pub trait Protocol: Sized + Send + 'static {
 
     // Optional: health.
 
+    /// After how long a replica suspects its leader. Round trips and syncs that take more than a tenth of it count as slow.
+    fn leader_timeout(_options: &Self::Options) -> Duration {
+        Duration::from_secs(1)
+    }
+
     /// The leader, unless the replica knows that it cannot make progress. Called after every input, so it is worth
     /// overriding.
     fn working_leader(&self) -> Option<NodeId> {

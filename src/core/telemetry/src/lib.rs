@@ -26,6 +26,7 @@
 mod clocks;
 mod event;
 mod export;
+mod health;
 mod histogram;
 mod raw_event;
 mod recorder;
@@ -35,6 +36,10 @@ mod version;
 pub use clocks::Clocks;
 pub use event::{Event, EventKind, MessageId};
 pub use export::{jsonl, mermaid, perfetto, read_jsonl, svg};
+pub use health::{
+    ActivityReport, Advertised, AlarmReport, DiskReport, Latency, LinkReport, Measurements, Problem,
+    ProblemKind, SILENCE,
+};
 pub use histogram::Histogram;
 pub use raw_event::{MessageRecord, RawEvent, Terms};
 pub use recorder::{Position, Recorded, Recorder};

@@ -10,6 +10,7 @@ use consensusctl_core::{
 };
 use serde::{Deserialize, Serialize};
 
+use super::health::{ActivityReport, Advertised, AlarmReport, Measurements};
 use super::version::Version;
 
 /// The prefix of a reason that only repeats an alarm of the cluster.
@@ -24,6 +25,7 @@ pub fn is_alarm(why: &str) -> bool {
 /// How a node sees itself and the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub struct NodeStatus {
     /// The id of the reporting node.
     pub id: u64,
@@ -60,6 +62,25 @@ pub struct NodeStatus {
     pub quota_bytes: u64,
     /// Whether its disk is full, so that it refuses writes.
     pub disk_full: bool,
+    /// Its name, and its address for clients.
+    #[serde(flatten)]
+    pub advertised: Advertised,
+    /// Its links and its disk.
+    pub measurements: Measurements,
+    /// Why it cannot use the files with its certificates as they are now.
+    pub unusable_files: Option<String>,
+    /// The alarms in its store.
+    pub alarms: Vec<AlarmReport>,
+    /// Whether clients must log in.
+    pub auth_enabled: bool,
+    /// The oldest revision that can be read; -1 before the first compaction.
+    pub compacted: i64,
+    /// The settings that it has taken from its file, in TOML's syntax.
+    pub settings: BTreeMap<String, String>,
+    /// The replicated settings, which override those.
+    pub cluster_settings: BTreeMap<String, u64>,
+    /// What its clients do. This names keys and users.
+    pub activity: ActivityReport,
     /// The members, as of the last slot that it has executed.
     pub configuration: ConfigurationReport,
     /// What it has done since it started.

@@ -1,7 +1,7 @@
 //! [`accept`]: the called node's side of a connection, with or without TLS.
 
 use std::io;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -17,6 +17,7 @@ use tonic::transport::server::{Connected, TcpConnectInfo};
 use super::ServerTls;
 use super::credentials::Admitted;
 use super::trust::Certified;
+use crate::socket::SocketStatistics;
 
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, 5.1). HTTP never begins with it.
 const HANDSHAKE: u8 = 22;
@@ -28,6 +29,7 @@ pub struct ServerStream {
     caller: PeerIdentity,
     /// The caller's certificate, if it has one.
     trusted: Option<Admitted>,
+    _statistics: Option<Arc<OwnedFd>>,
 }
 
 /// Who opened a connection: an extension of each request on it.
@@ -39,6 +41,8 @@ pub struct PeerIdentity {
     pub is_encrypted: bool,
     /// The caller's certificate, if it has a role.
     certificate: Option<Arc<Certified>>,
+    /// Only for members.
+    pub(crate) socket: SocketStatistics,
 }
 
 impl PeerIdentity {
@@ -71,7 +75,7 @@ pub async fn accept(stream: TcpStream, tls: &ServerTls) -> io::Result<ServerStre
     }
     let addresses = stream.connect_info();
     let stream = TlsAcceptor::from(tls.config()).accept(stream).await?;
-    let (_, connection) = stream.get_ref();
+    let (socket, connection) = stream.get_ref();
     // Also for a resumed session, whose certificate the library does not check again.
     let trusted = connection
         .peer_certificates()
@@ -79,8 +83,10 @@ pub async fn accept(stream: TcpStream, tls: &ServerTls) -> io::Result<ServerStre
         .transpose()
         .map_err(io::Error::other)?;
     let certificate = trusted.as_ref().and_then(|admitted| admitted.holder.clone()).map(Arc::new);
-    let caller = PeerIdentity { addresses, is_encrypted: true, certificate };
-    Ok(ServerStream { stream: Either::Right(Box::new(stream)), caller, trusted })
+    let is_member = certificate.as_ref().is_some_and(|it| matches!(it.subject, Some(Subject::Node(_))));
+    let (socket, guard) = if is_member { SocketStatistics::of(socket) } else { Default::default() };
+    let caller = PeerIdentity { addresses, is_encrypted: true, certificate, socket };
+    Ok(ServerStream { stream: Either::Right(Box::new(stream)), caller, trusted, _statistics: guard })
 }
 
 impl ServerStream {
@@ -125,9 +131,13 @@ impl ServerStream {
 impl From<TcpStream> for ServerStream {
     /// A connection without TLS.
     fn from(stream: TcpStream) -> Self {
-        let caller =
-            PeerIdentity { addresses: stream.connect_info(), is_encrypted: false, certificate: None };
-        Self { stream: Either::Left(stream), caller, trusted: None }
+        let caller = PeerIdentity {
+            addresses: stream.connect_info(),
+            is_encrypted: false,
+            certificate: None,
+            socket: SocketStatistics::default(),
+        };
+        Self { stream: Either::Left(stream), caller, trusted: None, _statistics: None }
     }
 }
 

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use consensusctl_coordination::AddressBook;
 use consensusctl_core::transport::{Identity, Subject, Wire};
 use consensusctl_core::{Configuration, Keys, NodeId};
-use consensusctl_telemetry::{Histogram, LinkCounters, Recorder};
+use consensusctl_telemetry::{Advertised, Histogram, LinkCounters, LinkReport, Recorder};
+use tokio::sync::watch;
 use tonic::service::Routes;
 use tonic::transport::ClientTlsConfig;
 
@@ -17,6 +18,7 @@ use super::faults::LinkFaults;
 use super::faults::filter::LinkContext;
 use super::faults::gate::Gate;
 use super::handshake::SharedHandshake;
+use super::handshake::heartbeats::Sender;
 use super::handshake::probe::ProbeService;
 use super::streams::clients::Clients;
 use super::streams::inbox::InboxSender;
@@ -59,6 +61,7 @@ pub struct Links<P: Wire> {
     acceptor: Acceptor,
     credentials: Credentials,
     addresses: AddressBook,
+    sender: watch::Sender<Sender>,
     /// For each peer: its addresses, and the task that connects to it.
     dialers: BTreeMap<NodeId, (Vec<String>, Dialing)>,
 }
@@ -79,6 +82,7 @@ impl<P: Wire> Links<P> {
             acceptor,
             credentials,
             addresses: AddressBook::new(me, hints),
+            sender: watch::Sender::default(),
             dialers: BTreeMap::new(),
         }
     }
@@ -88,6 +92,7 @@ impl<P: Wire> Links<P> {
     pub fn follow(&mut self, configuration: &Configuration) -> Result<(), BadAddress> {
         self.shared.clients.set_key_changes(&configuration.keys);
         self.addresses.follow(configuration);
+        self.sender.send_modify(|sender| sender.members = configuration.ids().count() as u32);
         self.update_dialers()
     }
 
@@ -125,7 +130,9 @@ impl<P: Wire> Links<P> {
         // Each connection gets the credentials that the node has by then.
         let tls = |_: &str| Some(ClientTlsConfig::new().domain_name(Subject::Node(id).name()));
         let dialer = Dialer::new(&self.shared.peers.add(id), self.shared.identity.clone(), &addresses, tls)?;
-        Ok(dialer.of_replica(Arc::clone(&self.shared.handshake), self.credentials.clone()).start())
+        Ok(dialer
+            .of_replica(Arc::clone(&self.shared.handshake), self.credentials.clone(), self.sender.subscribe())
+            .start())
     }
 
     /// See [`AddressBook::call_back`]. Must be called within a tokio runtime.
@@ -163,8 +170,18 @@ impl<P: Wire> Links<P> {
 
     /// How long round trips to each peer took. Former members are left out, so the list does not grow.
     pub fn round_trips(&self) -> Vec<(NodeId, Arc<Histogram>)> {
-        let of = |id: &NodeId| Some((*id, Arc::clone(&self.shared.peers.get(*id)?.round_trips)));
+        let of = |id: &NodeId| Some((*id, Arc::clone(&self.shared.peers.get(*id)?.heartbeats.round_trips)));
         self.dialers.keys().filter_map(of).collect()
+    }
+
+    /// The measurements of the link from a peer.
+    pub fn measure(&self, peer: NodeId) -> Option<LinkReport> {
+        Some(self.shared.peers.get(peer)?.heartbeats.report(peer.0))
+    }
+
+    /// Tells the peers this replica's name, and its address for clients.
+    pub fn advertise(&self, advertised: Advertised) {
+        self.sender.send_modify(|sender| sender.advertised = advertised);
     }
 
     /// The links that are currently refused, by a peer or by this replica, and why: one sentence each.

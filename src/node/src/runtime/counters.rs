@@ -1,10 +1,13 @@
 //! Counters of what a node has done since it started.
 
+use std::collections::VecDeque;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use consensusctl_core::{Keys, Time};
-use consensusctl_telemetry::{Histogram, LinkCounters, Totals};
+use consensusctl_telemetry::{DiskReport, Histogram, Latency, LinkCounters, Totals};
 use consensusctl_wal as wal;
 
 /// Shared by the node's tasks and threads. Each counter has only one writer, and nothing depends on their values.
@@ -31,6 +34,20 @@ pub(crate) struct Counters {
     pub(crate) fsync_began_us: AtomicU64,
     /// Whether there was no space for the last snapshot.
     pub(crate) snapshot_lacks_space: AtomicBool,
+    samples: Mutex<DiskSamples>,
+}
+
+#[derive(Debug, Default)]
+struct DiskSamples {
+    syncs: VecDeque<Duration>,
+    free_bytes: Option<u64>,
+}
+
+/// The space that a user without privileges may still use on the file system of `dir`, in bytes.
+pub fn free_bytes(dir: &Path) -> Option<u64> {
+    let system = nix::sys::statvfs::statvfs(dir).ok()?;
+    // The types differ between systems.
+    (u128::from(system.blocks_available()) * u128::from(system.fragment_size())).try_into().ok()
 }
 
 /// Latency histograms of a node's stages.
@@ -66,6 +83,28 @@ impl Counters {
         self.wal_batches.store(wal.batches, Ordering::Relaxed);
         self.wal_records.store(wal.records, Ordering::Relaxed);
         self.wal_bytes.store(wal.bytes, Ordering::Relaxed);
+    }
+
+    fn samples(&self) -> MutexGuard<'_, DiskSamples> {
+        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Keeps the duration of a sync, in place of the oldest one, and the free space.
+    pub(crate) fn sample_disk(&self, took: Duration, free_bytes: Option<u64>) {
+        let mut samples = self.samples();
+        samples.syncs.push_front(took);
+        samples.syncs.truncate(Latency::SAMPLES);
+        samples.free_bytes = free_bytes;
+    }
+
+    pub(crate) fn disk(&self, now: Time) -> DiskReport {
+        let (samples, began) = (self.samples(), self.fsync_began_us.load(Ordering::Relaxed));
+        DiskReport {
+            fsync: Latency::of(samples.syncs.iter().copied()),
+            busy_ms: if began == 0 { 0 } else { micros(now.since_origin()).saturating_sub(began) / 1000 },
+            free_bytes: samples.free_bytes,
+            lacks_space: self.snapshot_lacks_space.load(Ordering::Relaxed),
+        }
     }
 
     /// Describes a slow sync that is running at `now` or ended recently.

@@ -46,9 +46,9 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     let log_thread = spawn(format!("log-{id}"), failed.clone(), {
         let (context, work) = (context.clone(), work.clone());
         move || {
-            // Holds the directory's lock for as long as the log may be written.
-            let _lock = data_dir;
-            threads::run_log(&context, logger, &for_log, &work.segments).map_err(NodeFailure::Broken)
+            // The closure holds the directory's lock for as long as the log may be written.
+            threads::run_log(&context, logger, data_dir.path(), &for_log, &work.segments)
+                .map_err(NodeFailure::Broken)
         }
     })?;
     let apply_thread = spawn(format!("apply-{id}"), failed.clone(), {

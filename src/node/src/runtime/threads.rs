@@ -5,6 +5,7 @@
 //! pieces and reads of records by the protocol's windows.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvError, RecvTimeoutError, Sender};
@@ -16,21 +17,28 @@ use consensusctl_core::{
     FaultModel, Input, Pressure, Protocol, RejectReason, Rejection, SnapshotMeta, StateMachine, Ticket, Time,
 };
 use consensusctl_engine::{
-    Event, Executed, Executor, ExecutorWork, Logger, RecordReader, SnapshotResult, SnapshotStore,
+    Event, Executed, Executor, ExecutorWork, LogWork, Logger, RecordReader, SnapshotResult, SnapshotStore,
 };
+use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::transport::Gate;
 use consensusctl_telemetry::{RawEvent, Recorder};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
 use super::clock::Clock;
-use super::counters::Counters;
+use super::counters::{Counters, free_bytes};
 use crate::batches::answer_all;
 use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToQueries, ToSegments, ToSnapshotStore};
 use crate::reply::{NodeReply, Responder};
 
 /// How long to wait before trying a full disk again. Only background work waits for this, not clients' writes.
 const FULL_DISK_RETRY: Duration = Duration::from_millis(500);
+
+/// How often an idle node tests its disk.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The time between two samples of the disk, and between two tests of one that seems slow.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How many times as long as a step of a snapshot has taken the snapshot thread rests after it. So a snapshot takes at
 /// most a quarter of the disk's time and of a core, and few syncs of the log meet one of its own.
@@ -59,6 +67,7 @@ pub(crate) struct ThreadContext<P: Protocol> {
     pub(crate) counters: Arc<Counters>,
     pub(crate) recorder: Recorder,
     pub(crate) runtime: tokio::runtime::Handle,
+    pub(crate) leader_timeout: Duration,
 }
 
 impl<P: Protocol> ThreadContext<P> {
@@ -80,15 +89,16 @@ impl<P: Protocol> ThreadContext<P> {
 pub(crate) fn run_log<P: Protocol>(
     context: &ThreadContext<P>,
     mut logger: Logger,
+    dir: &Path,
     work: &Receiver<ToLog>,
     segments: &Sender<ToSegments>,
 ) -> Result<(), String> {
     let mut pressure = Pressure::Ok;
-    // The first segment must be prepared before the first write.
-    let mut first = Some(ToLog::Retry);
-    while let Some(item) = first.take().or_else(|| work.recv().ok()) {
+    let (mut sample_at, mut probe_at, mut warning) = (Time::ZERO, Time::ZERO, RepeatedWarning::default());
+    // The first round begins at once, because the first segment must be prepared before the first write.
+    while let Ok(item) = receive(work, Some(probe_at), context.clock.now()) {
         let mut last = false;
-        for item in std::iter::once(item).chain(work.try_iter()) {
+        for item in item.into_iter().chain(work.try_iter()) {
             match item {
                 ToLog::Work(work) => logger.push(work),
                 ToLog::Prepared(prepared) => {
@@ -102,19 +112,36 @@ pub(crate) fn run_log<P: Protocol>(
         if !context.may_continue() {
             return Ok(());
         }
+        // The protocol does not learn of a test that it has not asked for.
+        let (is_idle, began) = (logger.is_idle(), context.clock.now());
+        logger.push(LogWork { probe: probe_at <= began, ..LogWork::default() });
+        context.counters.sync_begins(began);
         if logger.write().map_err(|error| error.to_string())? {
-            context.counters.sync_begins(context.clock.now());
             let (took, result) = context.clock.time(|| logger.sync());
-            let synced = result.map_err(|error| error.to_string())?;
-            context.counters.sync_ended(context.clock.now(), took, &logger.counters());
+            let (synced, now) = (result.map_err(|error| error.to_string())?, context.clock.now());
+            context.counters.sync_ended(now, took, &logger.counters());
             if !context.may_continue() {
                 return Ok(());
             }
-            context.counters.durable.store(synced.durable.0, Ordering::Relaxed);
-            context.recorder.record(|| RawEvent::Durable { up_to: synced.durable, took });
-            context.report(Input::Durable(synced.durable));
+            if !is_idle {
+                context.counters.durable.store(synced.durable.0, Ordering::Relaxed);
+                context.recorder.record(|| RawEvent::Durable { up_to: synced.durable, took });
+                context.report(Input::Durable(synced.durable));
+            }
             pressure = report_pressure(context, pressure, synced.pressure);
+            if sample_at <= now {
+                context.counters.sample_disk(took, free_bytes(dir));
+                sample_at = now + SAMPLE_INTERVAL;
+            }
+            if took > context.leader_timeout
+                && let Some(times) = warning.record(context.clock.instant(now).into())
+            {
+                tracing::warn!(target: crate::STORAGE, times, "slow fsync: it took {} ms", took.as_millis());
+            }
+            probe_at = began
+                + if took * 10 > context.leader_timeout { SAMPLE_INTERVAL + took } else { PROBE_INTERVAL };
         }
+        context.counters.fsync_began_us.store(0, Ordering::Relaxed);
         if last {
             return Ok(());
         }

@@ -6,7 +6,9 @@
 //! done to send them. So writes are coalesced in a buffer, and leaves it only after the other tasks have had a turn.
 
 use std::io::{self, IoSlice};
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -14,8 +16,11 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
+
+use crate::socket::SocketStatistics;
 
 /// How much may be buffered before it is sent: about two of the largest frames that the HTTP/2 library sends.
 const BUFFER_BYTES: usize = 32 << 10;
@@ -28,13 +33,15 @@ pub struct CoalescingWriter<S: AsyncWrite + Unpin> {
     before: usize,
     /// Whether to send what is still in the buffer when the connection is dropped, unless that would take time.
     flushes_on_drop: bool,
+    /// The guard of its [`SocketStatistics`].
+    statistics: Option<Arc<OwnedFd>>,
 }
 
 impl<S: AsyncWrite + Unpin> CoalescingWriter<S> {
     /// Coalesces what is written to `stream`. What has not been flushed when this is dropped is lost.
     pub fn new(stream: S) -> Self {
         let stream = BufWriter::with_capacity(BUFFER_BYTES, stream);
-        Self { stream, before: 0, flushes_on_drop: false }
+        Self { stream, before: 0, flushes_on_drop: false, statistics: None }
     }
 
     /// The same for a connection that this side has opened. A client that rejects a server's certificate says so, and
@@ -115,7 +122,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<S> {
 
 /// Opens such connections, for a channel to a server.
 #[derive(Clone, Debug)]
-pub struct Connector(HttpConnector);
+pub struct Connector(HttpConnector, watch::Sender<SocketStatistics>);
 
 impl Connector {
     /// A connector that gives up after `timeout`. The time for a TLS handshake comes on top of it.
@@ -124,7 +131,12 @@ impl Connector {
         connector.enforce_http(false);
         connector.set_nodelay(true);
         connector.set_connect_timeout(Some(timeout));
-        Self(connector)
+        Self(connector, watch::Sender::default())
+    }
+
+    /// The statistics of its latest connection.
+    pub(crate) fn statistics(&self) -> watch::Receiver<SocketStatistics> {
+        self.1.subscribe()
     }
 }
 
@@ -138,8 +150,16 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let connecting = self.0.call(uri);
-        Box::pin(async move { Ok(TokioIo::new(CoalescingWriter::dialed(connecting.await?.into_inner()))) })
+        let (connecting, watched) = (self.0.call(uri), self.1.clone());
+        Box::pin(async move {
+            let mut stream = CoalescingWriter::dialed(connecting.await?.into_inner());
+            if !watched.is_closed() {
+                let statistics;
+                (statistics, stream.statistics) = SocketStatistics::of(stream.get_ref());
+                watched.send_replace(statistics);
+            }
+            Ok(TokioIo::new(stream))
+        })
     }
 }
 

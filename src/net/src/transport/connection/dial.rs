@@ -9,6 +9,7 @@ use consensusctl_core::transport::{Identity, Lane, Wire};
 use consensusctl_core::{Backoff, NodeId};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_stream::StreamExt;
@@ -20,6 +21,7 @@ use super::coalescing::Connector;
 use super::endpoint::{self, CONNECT_TIMEOUT, MAX_MESSAGE_BYTES};
 use crate::tls::{self, Credentials};
 use crate::transport::codec::LaneCodec;
+use crate::transport::handshake::heartbeats::Sender;
 use crate::transport::handshake::metadata::{is_removal, write_stream_number};
 use crate::transport::handshake::probe::Prober;
 use crate::transport::handshake::{SharedHandshake, introduce};
@@ -57,7 +59,7 @@ pub(crate) struct Dialer<P: Wire> {
     failures: u32,
     rng: ChaCha8Rng,
     /// What only replicas have.
-    replica: Option<(Arc<SharedHandshake>, Credentials)>,
+    replica: Option<(Arc<SharedHandshake>, Credentials, watch::Receiver<Sender>)>,
 }
 
 impl<P: Wire> Dialer<P> {
@@ -79,9 +81,14 @@ impl<P: Wire> Dialer<P> {
         Ok(Self { peer: Arc::clone(peer), identity, addresses, failures: 0, rng, replica: None })
     }
 
-    /// Connects as a replica: with its newest credentials, a handshake, and probes.
-    pub(crate) fn of_replica(self, handshake: Arc<SharedHandshake>, credentials: Credentials) -> Self {
-        Self { replica: Some((handshake, credentials)), ..self }
+    /// Connects as a replica: with its newest credentials, a handshake, probes and heartbeats.
+    pub(crate) fn of_replica(
+        self,
+        handshake: Arc<SharedHandshake>,
+        credentials: Credentials,
+        sender: watch::Receiver<Sender>,
+    ) -> Self {
+        Self { replica: Some((handshake, credentials, sender)), ..self }
     }
 
     /// Runs it as a task. Must be called within a tokio runtime.
@@ -101,6 +108,7 @@ impl<P: Wire> Dialer<P> {
                 self.failures = 0;
             }
             self.peer.reports_removal.fetch_or(is_removal(&why), Ordering::Relaxed);
+            self.peer.heartbeats.set_dial_error(Some(why.message()));
             self.report(&why);
             self.addresses.rotate_left(1);
             self.wait().await;
@@ -111,27 +119,35 @@ impl<P: Wire> Dialer<P> {
     /// all of them are closed: a partly connected peer is harder to understand than a disconnected one.
     async fn connect(&self) -> Result<Status, Status> {
         let (peer, (address, endpoint)) = (self.peer.context().peer, &self.addresses[0]);
-        let Some((handshake, credentials)) = &self.replica else {
-            return Ok(self.run_lanes(&self.open(endpoint).await?).await);
+        let connector = Connector::new(CONNECT_TIMEOUT);
+        let Some((handshake, credentials, sender)) = &self.replica else {
+            return Ok(self.run_lanes(&self.open(endpoint, connector).await?).await);
         };
         let (endpoint, distrusted) =
             credentials.to_node(peer, endpoint.clone()).map_err(|error| Status::internal(explain(&error)))?;
-        let (channel, host) = (self.open(&endpoint).await?, endpoint.uri().host().unwrap_or(address));
+        let socket = connector.statistics();
+        let (channel, host) =
+            (self.open(&endpoint, connector).await?, endpoint.uri().host().unwrap_or(address));
         let prober = Prober::greet(channel.clone(), host, self.identity.introduce(peer), handshake).await;
         // With TLS 1.3, a caller learns only now that its certificate was refused.
         let prober = prober.map_err(|why| tls::problem(&why).map_or(why, Status::unauthenticated))?;
         // Otherwise, false reports of different peers at different times would add up.
         self.peer.reports_removal.store(false, Ordering::Relaxed);
+        self.peer.heartbeats.set_dial_error(None);
+        let (link, socket) = (self.peer.context(), socket.borrow().clone());
+        let beating =
+            prober.beat(Arc::clone(&self.peer.heartbeats).outgoing(link.clone(), sender.clone(), socket));
         Ok(tokio::select! {
             biased;
             () = distrusted => Status::unavailable("the peer's certificate must be checked again"),
             why = self.run_lanes(&channel) => why,
-            why = prober.measure(self.peer.context(), &self.peer.round_trips) => why,
+            why = prober.probe(link) => why,
+            why = beating => why,
         })
     }
 
-    async fn open(&self, endpoint: &Endpoint) -> Result<Channel, Status> {
-        let channel = endpoint.connect_with_connector(Connector::new(CONNECT_TIMEOUT)).await;
+    async fn open(&self, endpoint: &Endpoint, connector: Connector) -> Result<Channel, Status> {
+        let channel = endpoint.connect_with_connector(connector).await;
         let channel = channel.map_err(|error| {
             tls::problem(&error).map_or_else(|| Status::unavailable(explain(&error)), Status::unauthenticated)
         })?;

@@ -1,5 +1,6 @@
 //! The [`Handshake`] on real links: its messages, and the calls that carry them.
 
+pub(crate) mod heartbeats;
 pub(crate) mod metadata;
 mod pb;
 pub(crate) mod probe;

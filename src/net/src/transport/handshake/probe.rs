@@ -1,35 +1,34 @@
-//! Exchanges handshake messages between peers, and measures their round trips.
+//! Exchanges handshake messages between peers: when they connect, and then as probes.
 //!
-//! A probe is a small call on the connection that carries the protocol's messages. The answers of the protocol itself
-//! would not do: they wait for the disk, and followers do not talk to each other. Faults for all kinds of messages also
-//! delay and lose probes, so that an injected delay looks like a real one. Probes are neither counted nor recorded as
-//! messages.
+//! A probe is a small call on the connection that carries the protocol's messages. Faults for all kinds of messages also
+//! delay and lose probes. They are neither counted nor recorded as messages.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::{Introduction, Wire};
-use consensusctl_telemetry::Histogram;
+use futures_util::{Stream, StreamExt as _};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::metadata::refusal;
-use super::pb::Greeting;
 use super::pb::link_service_client::LinkServiceClient;
 use super::pb::link_service_server::{LinkService, LinkServiceServer};
+use super::pb::{BeatResponse, Greeting, Heartbeat};
 use super::{SharedHandshake, UNVERSIONED, introduce, pack, unpack};
+use crate::tls::PeerIdentity;
 use crate::transport::connection::server::{Shared, host_of};
 use crate::transport::faults::filter::LinkContext;
 use crate::transport::faults::{Direction, FaultState, MessageInfo};
 
-/// The pause before each probe: a minute has enough of them for a percentile.
+/// The pause before each probe.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// After this time, a probe counts as lost. It is above the last bucket of the histogram.
+/// After this time, a probe counts as lost.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The size limit for probes, which leaves room for fields of later versions.
@@ -66,12 +65,29 @@ impl<'a> Prober<'a> {
         Ok(prober)
     }
 
+    /// Sends heartbeats until the call ends, and returns the reason. They stop when the future is dropped.
+    pub(crate) fn beat<S>(&self, heartbeats: S) -> impl Future<Output = Status> + use<S>
+    where
+        S: Stream<Item = Heartbeat> + Send + 'static,
+    {
+        let (guard, dropped) = tokio::sync::oneshot::channel::<()>();
+        let (mut client, mut request) = (self.client.clone(), Request::new(heartbeats.take_until(dropped)));
+        introduce(&self.introduction, request.metadata_mut());
+        async move {
+            let _guard = guard;
+            client
+                .beat(request)
+                .await
+                .err()
+                .unwrap_or_else(|| Status::unavailable("the peer ended the stream"))
+        }
+    }
+
     /// Probes the link until one end no longer accepts the other, and returns the reason. Ignores failed probes.
-    pub(crate) async fn measure(mut self, link: &LinkContext, round_trips: &Histogram) -> Status {
+    pub(crate) async fn probe(mut self, link: &LinkContext) -> Status {
         loop {
             sleep(INTERVAL).await;
             link.run_state.wait_until_running().await;
-            let began = Instant::now();
             let probe = async {
                 apply_faults(link, Direction::Out).await?;
                 let answer = self.client.probe(self.request(false)).await?;
@@ -82,7 +98,6 @@ impl<'a> Prober<'a> {
                 Ok(Err(refusal)) if refusal.code() == Code::FailedPrecondition => return refusal,
                 _ => continue,
             };
-            round_trips.add(began.elapsed());
             if let Err(refusal) = self.verify(answer) {
                 return refusal;
             }
@@ -105,7 +120,10 @@ impl<'a> Prober<'a> {
 }
 
 /// Waits as long as injected faults delay a probe, and fails if they lose it.
-async fn apply_faults(link: &LinkContext, direction: Direction) -> Result<(), Status> {
+pub(super) async fn apply_faults(link: &LinkContext, direction: Direction) -> Result<(), Status> {
+    if link.faults.are_clear() {
+        return Ok(());
+    }
     let (info, now) = (MessageInfo { peer: link.peer, direction, kind: "Probe", size: 0 }, Instant::now());
     let mut state = FaultState { rng: ChaCha8Rng::seed_from_u64(rand::random()), free_at: None };
     let delivery = link.faults.delivery(info, now, &mut state);
@@ -142,6 +160,17 @@ impl<P: Wire> LinkService for ProbeService<P> {
         self.answer(peer, &request)
             .inspect_err(|why| self.0.report_refusal(&request, peer, why))
             .map_err(refusal)
+    }
+
+    async fn beat(&self, request: Request<Streaming<Heartbeat>>) -> Result<Response<BeatResponse>, Status> {
+        let peer = self.0.peer(&request)?;
+        let socket = request
+            .extensions()
+            .get::<PeerIdentity>()
+            .map(|caller| caller.socket.clone())
+            .unwrap_or_default();
+        peer.heartbeats.receive(peer.context(), request.into_inner(), socket).await?;
+        Ok(Response::new(BeatResponse {}))
     }
 
     async fn probe(&self, request: Request<Greeting>) -> Result<Response<Greeting>, Status> {

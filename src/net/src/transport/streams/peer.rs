@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use consensusctl_core::transport::{Lane, Wire};
-use consensusctl_telemetry::Histogram;
 use tokio::sync::Notify;
 
 use super::inbox::InboxSender;
@@ -12,6 +11,7 @@ use super::queue::{Drain, PEER_QUEUE, Queue, StreamGuard};
 use super::receiver::MessageReceiver;
 use crate::transport::faults::Direction;
 use crate::transport::faults::filter::{Filtered, LinkContext};
+use crate::transport::handshake::heartbeats::Heartbeats;
 use crate::transport::handshake::refusals::Refusals;
 
 /// One peer: its queues, and what its streams share.
@@ -32,8 +32,7 @@ pub(crate) struct Peer<P: Wire> {
     pub(crate) reports_removal: AtomicBool,
     /// The address in its last handshake message, until that is used.
     address: Mutex<Option<String>>,
-    /// How long probes took to the peer and back.
-    pub(crate) round_trips: Arc<Histogram>,
+    pub(crate) heartbeats: Arc<Heartbeats>,
 }
 
 /// The outgoing messages of one stream.
@@ -57,7 +56,7 @@ impl<P: Wire> Peer<P> {
             refusals,
             reports_removal: AtomicBool::new(false),
             address: Mutex::default(),
-            round_trips: Arc::default(),
+            heartbeats: Arc::new(Heartbeats::new()),
             lanes,
             receiver: MessageReceiver::new(context, checker, inbox),
         }

@@ -141,12 +141,9 @@ async fn round_trips_include_the_delays_of_both_ends_and_only_current_peers() {
     }
     let (peer, round_trips) = one.links.round_trips().remove(0);
     assert_eq!(peer, NodeId(2));
-    // The first probe may have begun before the faults.
-    let before = round_trips.total().0;
-    until("a probe has returned", || round_trips.total().0 > before).await;
-    let (count, sum_us) = round_trips.total();
-    until("another probe has returned", || round_trips.total().0 > count).await;
-    assert!(round_trips.total().1 - sum_us >= 200_000, "{round_trips:?}");
+    let median = || Some(one.links.measure(peer)?.round_trip?.median_us);
+    until("most heartbeats are delayed in both directions", || median() >= Some(200_000)).await;
+    assert!(round_trips.total().1 >= 200_000, "{round_trips:?}");
     assert_eq!(one.links.counters().messages_sent, 0, "probes are not messages");
 
     one.links.follow(&consensusctl_core::Configuration::default()).unwrap();

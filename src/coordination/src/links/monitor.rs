@@ -1,0 +1,190 @@
+//! [`LinkMonitor`]: measures the link from one peer by its heartbeats.
+//!
+//! The protocol's own messages would not do: their answers wait for the disk, and followers do not talk to each other. So
+//! each node sends [`Heartbeat`]s to each peer, on the connection that it has opened, and waits for no answer. A cut in one
+//! direction therefore looks different from one in both. Round trips are measured as in RTCP (RFC 3550, §6.4.1): a heartbeat
+//! echoes the time in the last one from the other side.
+//!
+//! A Byzantine peer can make only its own links look better or worse.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use consensusctl_core::{Time, WallTime};
+use consensusctl_telemetry::{Latency, LinkReport, SILENCE};
+
+/// How long samples count towards the loss, and how many are kept however fast a peer sends.
+const WINDOW: Duration = Duration::from_secs(10);
+const MAX_SAMPLES: usize = 128;
+/// How long they count towards the round-trip time. The loss is over if there was none for this long.
+const RECENT: Duration = Duration::from_secs(4);
+/// Fewer separate losses than this are no sign of a lossy link.
+const MIN_LOSSES: usize = 3;
+/// How long the backlog of an outage may take to arrive.
+const BACKLOG: Duration = Duration::from_millis(500);
+/// After this silence, a peer that gets no acknowledgements has begun to retransmit.
+const RETRANSMISSION: Duration = Duration::from_millis(600);
+
+/// What a node sends to each peer several times a second.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Heartbeat {
+    /// Counts the heartbeats of a connection.
+    pub number: u64,
+    /// The sender's monotonic clock.
+    pub sent: Time,
+    /// The sender's wall clock.
+    pub wall: WallTime,
+    /// `sent` of the last heartbeat from the receiver, plus the time since that arrived.
+    pub echo: Option<Time>,
+    /// How many TCP segments the sender has sent on the connection, if its system says so.
+    pub segments: u64,
+    /// How many of them were lost.
+    pub lost_segments: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    arrived: Time,
+    heartbeat: Heartbeat,
+    /// The sender's wall clock less the receiver's.
+    ahead_ms: i64,
+}
+
+impl Sample {
+    fn round_trip(&self) -> Option<Duration> {
+        self.heartbeat.echo.filter(|echo| *echo <= self.arrived).map(|echo| self.arrived.since(echo))
+    }
+}
+
+/// The recent heartbeats of one peer. Its clock begins when the peer becomes known.
+#[derive(Debug, Default)]
+pub struct LinkMonitor {
+    samples: VecDeque<Sample>,
+    heard: Time,
+    /// When heartbeats began to arrive again.
+    returned: Time,
+    /// The packets and bytes from the peer so far, at the last look during the current silence.
+    packets: Option<(u64, u64)>,
+    packets_arrive: bool,
+}
+
+impl LinkMonitor {
+    /// The peer has connected anew, so its counters begin again.
+    pub fn on_connected(&mut self) {
+        self.samples.clear();
+    }
+
+    /// Returns the round-trip time, if the heartbeat shows it.
+    pub fn on_heartbeat(&mut self, now: Time, wall: WallTime, heartbeat: Heartbeat) -> Option<Duration> {
+        if now.since(std::mem::replace(&mut self.heard, now)) >= SILENCE {
+            self.returned = now;
+        }
+        if now.since(self.returned) < BACKLOG {
+            self.samples.clear();
+        }
+        (self.packets, self.packets_arrive) = (None, false);
+        while self.samples.front().is_some_and(|it| now.since(it.arrived) > WINDOW)
+            || self.samples.len() >= MAX_SAMPLES
+        {
+            self.samples.pop_front();
+        }
+        let sample =
+            Sample { arrived: now, heartbeat, ahead_ms: heartbeat.wall.0.wrapping_sub(wall.0) as i64 };
+        self.samples.push_back(sample);
+        sample.round_trip()
+    }
+
+    /// The [echo](Heartbeat::echo) for a heartbeat to the peer.
+    pub fn echo(&self, now: Time) -> Option<Time> {
+        let last = self.samples.back().filter(|last| now.since(last.arrived) < SILENCE)?;
+        Some(Time::from_origin(last.heartbeat.sent.since_origin().saturating_add(now.since(last.arrived))))
+    }
+
+    /// Must be called regularly. `count` returns how many packets have arrived on the peer's connection, and how many bytes
+    /// in them were new.
+    pub fn watch_packets(&mut self, now: Time, count: impl FnOnce() -> Option<(u64, u64)>) {
+        if now.since(self.heard) >= RETRANSMISSION
+            && let Some((packets, bytes)) = count()
+            && let Some(before) = self.packets.replace((packets, bytes))
+        {
+            self.packets_arrive = bytes == before.1 && (self.packets_arrive || packets > before.0);
+        }
+    }
+
+    /// The measurements, without what the caller knows about the peer.
+    pub fn report(&self, now: Time) -> LinkReport {
+        let recent = self.samples.iter().filter(|sample| now.since(sample.arrived) < RECENT);
+        let fastest =
+            recent.clone().filter_map(|it| Some((it.round_trip()?.as_millis() as i64, it.ahead_ms))).min();
+        let of_segments = self.loss(now, |it, _| (it.segments, it.lost_segments));
+        LinkReport {
+            silent_ms: now.since(self.heard).as_millis() as u64,
+            packets_arrive: self.packets_arrive,
+            round_trip: Latency::of(recent.filter_map(Sample::round_trip)),
+            loss_per_mille: self
+                .loss(now, |it, arrived| (it.number, it.number.saturating_sub(arrived)))
+                .max(of_segments),
+            // The heartbeat has taken an unknown part of the round trip.
+            clock_offset_ms: fastest.map_or(0, |(trip, ahead)| ahead.saturating_add(trip).min(0).max(ahead)),
+            ..LinkReport::default()
+        }
+    }
+
+    /// The loss per mille. `totals` returns what was sent and lost so far, given a heartbeat and the number of samples before it.
+    fn loss(&self, now: Time, totals: fn(&Heartbeat, u64) -> (u64, u64)) -> u64 {
+        let totals: Vec<_> =
+            self.samples.iter().zip(0..).map(|(it, n)| (totals(&it.heartbeat, n), it.arrived)).collect();
+        let [((first_sent, first_lost), _), .., ((sent, lost), _)] = totals[..] else { return 0 };
+        let (sent, lost) = (sent.saturating_sub(first_sent), lost.saturating_sub(first_lost));
+        let mut losses = totals.windows(2).filter(|pair| pair[1].0.1 > pair[0].0.1).map(|pair| pair[1].1);
+        let is_lossy = losses.clone().count().min(lost as usize) >= MIN_LOSSES
+            && losses.any(|at| now.since(at) < RECENT);
+        if is_lossy { lost.saturating_mul(1000) / sent.max(lost) } else { 0 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> Time {
+        Time::from_origin(Duration::from_millis(ms))
+    }
+
+    /// Ten seconds of heartbeats from a peer whose clock is 5 s ahead. `trip` is the round trip of each, unless it is lost.
+    fn measure(trip: fn(u64) -> Option<u64>) -> LinkMonitor {
+        let mut monitor = LinkMonitor::default();
+        for (number, trip) in (10..110).filter_map(|number| Some((number, trip(number)?))) {
+            let (now, wall) = (100 * number, WallTime(100 * number + 5000));
+            let heartbeat = Heartbeat { number, wall, echo: Some(at(now - trip)), ..Heartbeat::default() };
+            monitor.on_heartbeat(at(now), WallTime(now), heartbeat);
+        }
+        monitor
+    }
+
+    #[test]
+    fn only_repeated_and_recent_losses_count() {
+        let loss = |trip| measure(trip).report(at(11_000)).loss_per_mille;
+        assert_eq!(loss(|n| (n % 5 != 2).then_some(1)), 202);
+        assert_eq!(loss(|n| (n % 5 != 2 || n > 60).then_some(1)), 0, "it is over");
+        assert_eq!(loss(|n| (!(80..95).contains(&n)).then_some(1)), 0, "a short cut");
+    }
+
+    #[test]
+    fn a_busy_machine_does_not_raise_the_fastest_round_trip() {
+        let report = measure(|n| Some(if n % 10 == 0 { 1 } else { 200 })).report(at(11_000));
+        assert_eq!(report.round_trip, Some(Latency { min_us: 1000, median_us: 200_000 }));
+        assert_eq!(report.clock_offset_ms, 5000);
+    }
+
+    #[test]
+    fn retransmissions_of_a_silent_peer_show_the_direction_of_a_cut() {
+        let mut monitor = measure(|_| Some(1));
+        for (ms, packets, arrive) in
+            [(11_000, 5, false), (12_000, 8, false), (13_000, 8, false), (14_000, 9, true)]
+        {
+            monitor.watch_packets(at(ms), || Some((packets, 70)));
+            assert_eq!(monitor.report(at(ms)).packets_arrive, arrive);
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! What a node measures, and the [problems](NodeStatus::problems) that follow from its status.
+//!
+//! The logs, the probes, the metrics, systemd, `status` and `doctor` all use this one judgement. A busy machine delays some
+//! heartbeats and syncs, but not all of them. So a link or a disk counts as slow only if its *fastest* recent sample is.
+
+use std::time::Duration;
+
+use consensusctl_core::text::{counted, joined};
+use serde::{Deserialize, Serialize};
+
+use crate::NodeStatus;
+
+/// A peer that is not heard for this long is lost, and a disk that does not answer for this long has stalled. TCP
+/// retransmits three times within it.
+pub const SILENCE: Duration = Duration::from_secs(2);
+
+/// The protocol's timeout should be at least this many times as long as a round trip or a sync (Raft paper, §5.6).
+const TIMEOUT_FACTOR: u64 = 10;
+
+/// Clocks that differ by more than this many milliseconds are reported, as in etcd.
+const MAX_SKEW_MS: u64 = 1000;
+
+/// The recent measurements of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Measurements {
+    /// The time since its start.
+    pub uptime_ms: u64,
+    /// After how long its protocol suspects a leader.
+    pub timeout_ms: u64,
+    /// The link from each peer, in ascending order.
+    pub links: Vec<LinkReport>,
+    /// The disk with its log.
+    pub disk: DiskReport,
+}
+
+/// The lowest and the median of recent samples, in microseconds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Latency {
+    /// 0 while there are too few samples.
+    pub min_us: u64,
+    /// The upper one, for an even number.
+    pub median_us: u64,
+}
+
+impl Latency {
+    /// How many samples it takes to call something slow.
+    pub const SAMPLES: usize = 5;
+
+    /// `None` without samples.
+    pub fn of(samples: impl IntoIterator<Item = Duration>) -> Option<Self> {
+        let mut samples: Vec<u64> = samples.into_iter().map(|sample| sample.as_micros() as u64).collect();
+        samples.sort_unstable();
+        let median_us = *samples.get(samples.len() / 2)?;
+        Some(Self { min_us: if samples.len() < Self::SAMPLES { 0 } else { samples[0] }, median_us })
+    }
+}
+
+/// Shows the median.
+impl std::fmt::Display for Latency {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{:.*} ms", usize::from(self.median_us < 10_000), self.median_us as f64 / 1e3)
+    }
+}
+
+/// What a node knows from the heartbeats of one peer.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LinkReport {
+    /// The sender of the heartbeats.
+    pub peer: u64,
+    /// The time since the last one, or since the peer became known.
+    pub silent_ms: u64,
+    /// Whether packets of the peer went on arriving after its heartbeats had stopped. Then TCP is waiting for this node's
+    /// acknowledgements, and the fault is in the other direction.
+    pub packets_arrive: bool,
+    /// Why this node has no connection to the peer.
+    pub dial_error: Option<String>,
+    /// `None` unless both hear each other.
+    pub round_trip: Option<Latency>,
+    /// How many of a thousand of its packets or heartbeats are lost; 0 if that has happened only now and then.
+    pub loss_per_mille: u64,
+    /// How far its clock is at least ahead of this node's, or behind if negative.
+    pub clock_offset_ms: i64,
+    /// What it says about itself.
+    pub advertised: Advertised,
+}
+
+/// What a member tells others about itself, from its own file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Advertised {
+    /// Its name, for people.
+    pub name: Option<String>,
+    /// Where clients reach it, as `host:port`, if its address is only for peers.
+    pub client_address: Option<String>,
+}
+
+impl LinkReport {
+    /// Whether heartbeats arrive.
+    pub fn is_heard(&self) -> bool {
+        Duration::from_millis(self.silent_ms) < SILENCE
+    }
+
+    /// Whether the two clocks differ too much.
+    pub fn is_skewed(&self) -> bool {
+        self.clock_offset_ms.unsigned_abs() > MAX_SKEW_MS
+    }
+}
+
+/// The disk of a node, which tests it while it has nothing to write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DiskReport {
+    /// How long syncs of the log take.
+    pub fsync: Option<Latency>,
+    /// For how long the current write or sync has been running.
+    pub busy_ms: u64,
+    /// The space that the node may still use.
+    pub free_bytes: Option<u64>,
+    /// Whether that is too little for another segment, or for a snapshot.
+    pub lacks_space: bool,
+}
+
+/// Something that a node finds wrong.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem {
+    /// What it is about. A node has at most one problem of each.
+    pub kind: ProblemKind,
+    /// A sentence about the node, without its name.
+    pub text: String,
+}
+
+/// The kinds of problems. Numbers are the ids of peers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(missing_docs, reason = "`NodeStatus::problems` has the condition and the text of each")]
+pub enum ProblemKind {
+    PeerLost(u64),
+    SlowLink(u64),
+    LossyLink(u64),
+    ClockSkew(u64),
+    SlowDisk,
+    StalledDisk,
+    FullDisk,
+    QuotaReached,
+    Corrupt,
+    CertificateDue,
+    UnusableFiles,
+    OutdatedFile,
+}
+
+impl NodeStatus {
+    /// What is wrong according to this status, apart from the protocol's own [reasons](consensusctl_core::Status::why).
+    pub fn problems(&self) -> Vec<Problem> {
+        let Measurements { timeout_ms, links, disk, .. } = &self.measurements;
+        let mut problems = Vec::new();
+        let mut report =
+            |kind, text: Option<String>| problems.extend(text.map(|text| Problem { kind, text }));
+        let slow = |latency: Option<Latency>| {
+            let latency =
+                latency.filter(|it| it.min_us > timeout_ms.saturating_mul(1000 / TIMEOUT_FACTOR))?;
+            Some(format!("{latency}, too long for a timeout of {timeout_ms} ms"))
+        };
+        for link @ LinkReport { peer, .. } in links {
+            if !link.is_heard() {
+                let why = if link.packets_arrive {
+                    Some("its packets arrive, so those to it are lost")
+                } else {
+                    link.dial_error.as_deref()
+                };
+                let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+                report(ProblemKind::PeerLost(*peer), Some(format!("does not hear node {peer}{why}")));
+                continue;
+            }
+            let (percent, seconds) = (link.loss_per_mille / 10, link.clock_offset_ms as f64 / 1e3);
+            report(
+                ProblemKind::SlowLink(*peer),
+                slow(link.round_trip).map(|it| format!("round trips to node {peer} take {it}")),
+            );
+            report(
+                ProblemKind::LossyLink(*peer),
+                (percent > 0).then(|| format!("the link from node {peer} loses {percent} %")),
+            );
+            report(
+                ProblemKind::ClockSkew(*peer),
+                link.is_skewed().then(|| format!("the clock of node {peer} differs by {seconds:+.1} s")),
+            );
+        }
+        if Duration::from_millis(disk.busy_ms) >= SILENCE {
+            report(
+                ProblemKind::StalledDisk,
+                Some(format!("its disk has stalled for {} s", disk.busy_ms / 1000)),
+            );
+        } else {
+            report(
+                ProblemKind::SlowDisk,
+                slow(disk.fsync).map(|it| format!("its disk is slow: fsync takes {it}")),
+            );
+        }
+        let (free, quota) = (disk.free_bytes.unwrap_or_default() >> 20, self.quota_bytes >> 20);
+        report(
+            ProblemKind::FullDisk,
+            (self.disk_full || disk.lacks_space).then(|| format!("its disk is full: {free} MiB are left")),
+        );
+        let alarm = |name: &str| {
+            self.alarms.iter().find(|it| it.name == name && it.member.is_none_or(|id| id == self.id))
+        };
+        report(
+            ProblemKind::QuotaReached,
+            alarm(AlarmReport::NO_SPACE)
+                .filter(|it| it.member.is_none())
+                .map(|_| format!("the store has reached its quota of {quota} MiB, so writes are refused")),
+        );
+        report(
+            ProblemKind::Corrupt,
+            alarm(AlarmReport::CORRUPT).map(|alarm| match alarm.member {
+                Some(_) => "its data is corrupt, so it refuses clients".to_owned(),
+                None => "the nodes' data differs, so writes are refused".to_owned(),
+            }),
+        );
+        let days = self
+            .certificate_days
+            .filter(|_| self.certificate_is_due)
+            .map(|days| counted(days.saturating_add(1), "day", "days"));
+        report(
+            ProblemKind::CertificateDue,
+            days.map(|days| format!("its certificate expires within {days}")),
+        );
+        report(
+            ProblemKind::UnusableFiles,
+            self.unusable_files.as_ref().map(|why| format!("keeps its certificate: {why}")),
+        );
+        let overridden = joined(self.cluster_settings.iter().filter_map(|(name, value)| {
+            let own = self.settings.get(name).filter(|own| **own != value.to_string())?;
+            Some(format!("{name} is {value}, not {own}"))
+        }));
+        report(
+            ProblemKind::OutdatedFile,
+            (!overridden.is_empty()).then(|| format!("its file disagrees with the cluster: {overridden}")),
+        );
+        problems
+    }
+}
+
+/// An alarm that is raised.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AlarmReport {
+    /// etcd's name for it.
+    pub name: String,
+    /// `None` if it concerns the whole cluster, and so refuses writes.
+    pub member: Option<u64>,
+}
+
+impl AlarmReport {
+    /// The store has reached its quota.
+    pub const NO_SPACE: &str = "NOSPACE";
+    /// Data differs from that of other nodes.
+    pub const CORRUPT: &str = "CORRUPT";
+}
+
+/// The recent requests at a node. Each list has the highest numbers first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ActivityReport {
+    /// Prefixes of keys, with their requests per minute.
+    pub prefixes: Vec<(String, u64)>,
+    /// Clients, likewise.
+    pub clients: Vec<(String, u64)>,
+    /// Requests, with the microseconds that they took.
+    pub slowest: Vec<(String, u64)>,
+}

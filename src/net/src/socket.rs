@@ -1,0 +1,67 @@
+//! [`SocketStatistics`]: what the kernel has counted on a TCP connection. TCP hides the loss of packets from its users.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Weak};
+
+/// Reads the counters of a socket for as long as the guard that came with it exists. Only on Linux.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SocketStatistics(Weak<OwnedFd>);
+
+/// The segments of a connection so far.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Segments {
+    pub(crate) sent: u64,
+    /// Retransmitted, and not reported as duplicates by the receiver (RFC 2883).
+    pub(crate) lost: u64,
+    /// With data, including duplicates.
+    pub(crate) received: u64,
+    /// The data in them, without duplicates.
+    pub(crate) received_bytes: u64,
+}
+
+impl SocketStatistics {
+    /// The guard keeps the socket open, so it must be dropped with it.
+    pub(crate) fn of(socket: &impl AsFd) -> (Self, Option<Arc<OwnedFd>>) {
+        let guard = socket.as_fd().try_clone_to_owned().ok().map(Arc::new);
+        (Self(guard.as_ref().map(Arc::downgrade).unwrap_or_default()), guard)
+    }
+
+    pub(crate) fn read(&self) -> Option<Segments> {
+        tcp_info(&*self.0.upgrade()?)
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "neither nix nor socket2 has this option")]
+fn tcp_info(socket: &OwnedFd) -> Option<Segments> {
+    use std::os::fd::AsRawFd as _;
+
+    use nix::libc;
+
+    let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
+    // SAFETY: the structure consists of integers, and the kernel writes at most `length` bytes to it.
+    let (result, info) = unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
+        (
+            libc::getsockopt(
+                socket.as_raw_fd(),
+                libc::IPPROTO_TCP,
+                libc::TCP_INFO,
+                (&raw mut info).cast(),
+                &raw mut length,
+            ),
+            info,
+        )
+    };
+    (result == 0).then(|| Segments {
+        sent: info.tcpi_data_segs_out.into(),
+        lost: info.tcpi_total_retrans.saturating_sub(info.tcpi_dsack_dups).into(),
+        received: info.tcpi_data_segs_in.into(),
+        received_bytes: info.tcpi_bytes_received,
+    })
+}
+
+#[cfg(not(target_os = "linux"))]
+fn tcp_info(_: &OwnedFd) -> Option<Segments> {
+    None
+}

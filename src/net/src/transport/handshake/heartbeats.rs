@@ -1,0 +1,199 @@
+//! Sends and receives the heartbeats of a [`LinkMonitor`].
+//!
+//! Faults for all kinds of messages also delay and lose heartbeats, so that an injected fault looks like a real one. Heartbeats
+//! are neither counted nor recorded as messages.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use consensusctl_coordination::{Heartbeat, LinkMonitor};
+use consensusctl_core::text::one_line;
+use consensusctl_core::{Time, WallTime};
+use consensusctl_telemetry::{Advertised, Histogram, LinkReport};
+use futures_util::{Stream, StreamExt as _, stream};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tonic::{Status, Streaming};
+
+use super::pb;
+use super::probe::apply_faults;
+use crate::socket::SocketStatistics;
+use crate::transport::faults::filter::LinkContext;
+use crate::transport::{Direction, is_valid_address};
+
+/// The time between two heartbeats: a loss of 10 % shows within a few seconds.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// In a large cluster, it is this long for each member, but leaves enough heartbeats to tell a silent peer.
+const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
+const MAX_INTERVAL: Duration = Duration::from_millis(500);
+/// How many heartbeats an injected delay can hold back.
+const MAX_DELAYED: usize = 128;
+/// How many heartbeats of a peer are read before a pause, which limits what a flood costs.
+const BURST: u64 = 64;
+
+/// What a node puts into all its heartbeats, and how many members there are.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Sender {
+    pub(crate) advertised: Advertised,
+    pub(crate) members: u32,
+}
+
+/// The heartbeats between this node and one peer.
+#[derive(Debug)]
+pub(crate) struct Heartbeats {
+    origin: Instant,
+    state: Mutex<State>,
+    /// Replaced by each new stream of the peer, which ends the old one.
+    incoming: watch::Sender<SocketStatistics>,
+    pub(crate) round_trips: Arc<Histogram>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    monitor: LinkMonitor,
+    dial_error: Option<String>,
+    advertised: Advertised,
+}
+
+impl Heartbeats {
+    pub(crate) fn new() -> Self {
+        let (state, incoming, round_trips) = Default::default();
+        Self { origin: Instant::now(), state, incoming, round_trips }
+    }
+
+    fn lock(&self) -> (MutexGuard<'_, State>, Time) {
+        (self.state.lock().unwrap_or_else(PoisonError::into_inner), Time::from_origin(self.origin.elapsed()))
+    }
+
+    pub(crate) fn set_dial_error(&self, error: Option<&str>) {
+        // The last part has the cause. A peer chooses some of these texts.
+        let cause = |error: &str| {
+            one_line(&error.rsplit(": ").next().unwrap_or(error).chars().take(120).collect::<String>())
+        };
+        self.lock().0.dial_error = error.map(cause);
+    }
+
+    pub(crate) fn report(&self, peer: u64) -> LinkReport {
+        let (state, now) = self.lock();
+        LinkReport {
+            peer,
+            dial_error: state.dial_error.clone(),
+            advertised: state.advertised.clone(),
+            ..state.monitor.report(now)
+        }
+    }
+
+    /// The heartbeats for a new connection, whose socket is `socket`.
+    pub(crate) fn outgoing(
+        self: Arc<Self>,
+        link: LinkContext,
+        sender: watch::Receiver<Sender>,
+        socket: SocketStatistics,
+    ) -> impl Stream<Item = pb::Heartbeat> + Send + 'static {
+        let run_state = link.run_state.clone();
+        let heartbeats = stream::unfold((self, 0), move |(this, number)| {
+            let (Sender { advertised, members }, run_state, socket) =
+                (sender.borrow().clone(), run_state.clone(), socket.clone());
+            async move {
+                if number > 0 {
+                    sleep((INTERVAL_PER_MEMBER * members).clamp(INTERVAL, MAX_INTERVAL)).await;
+                }
+                run_state
+                    .wait_until_running()
+                    .await
+                    .then(|| (this.next(number, advertised, &socket), (this, number + 1)))
+            }
+        });
+        let deliver = move |heartbeat| {
+            let link = link.clone();
+            async move { apply_faults(&link, Direction::Out).await.ok().map(|()| heartbeat) }
+        };
+        heartbeats.map(deliver).buffered(MAX_DELAYED).filter_map(std::future::ready)
+    }
+
+    fn next(
+        &self,
+        number: u64,
+        Advertised { name, client_address }: Advertised,
+        socket: &SocketStatistics,
+    ) -> pb::Heartbeat {
+        let segments = socket.read().unwrap_or_default();
+        let (mut state, now) = self.lock();
+        state
+            .monitor
+            .watch_packets(now, || self.incoming.borrow().read().map(|it| (it.received, it.received_bytes)));
+        let micros = |time: Time| time.since_origin().as_micros() as u64;
+        pb::Heartbeat {
+            number,
+            sent_us: micros(now),
+            wall_ms: wall_time().0,
+            echo_us: state.monitor.echo(now).map(micros),
+            segments: segments.sent,
+            lost_segments: segments.lost,
+            name,
+            client_address,
+        }
+    }
+
+    /// Reads the heartbeats of the peer until they end, or it opens another stream.
+    pub(crate) async fn receive(
+        &self,
+        link: &LinkContext,
+        mut stream: Streaming<pb::Heartbeat>,
+        socket: SocketStatistics,
+    ) -> Result<(), Status> {
+        self.incoming.send_replace(socket);
+        let mut replaced = self.incoming.subscribe();
+        self.lock().0.monitor.on_connected();
+        for count in 1.. {
+            let heartbeat = tokio::select! {
+                heartbeat = stream.message() => heartbeat?,
+                _ = replaced.changed() => None,
+            };
+            let (Some(heartbeat), true) = (heartbeat, link.run_state.wait_until_running().await) else {
+                break;
+            };
+            if apply_faults(link, Direction::In).await.is_ok() {
+                self.note(heartbeat);
+            }
+            if count % BURST == 0 {
+                sleep(INTERVAL / 4).await;
+            }
+        }
+        Ok(())
+    }
+
+    fn note(&self, heartbeat: pb::Heartbeat) {
+        let pb::Heartbeat {
+            number,
+            sent_us,
+            wall_ms,
+            echo_us,
+            segments,
+            lost_segments,
+            name,
+            client_address,
+        } = heartbeat;
+        let time = |micros| Time::from_origin(Duration::from_micros(micros));
+        let heartbeat = Heartbeat {
+            number,
+            sent: time(sent_us),
+            wall: WallTime(wall_ms),
+            echo: echo_us.map(time),
+            segments,
+            lost_segments,
+        };
+        let (mut state, now) = self.lock();
+        if let Some(round_trip) = state.monitor.on_heartbeat(now, wall_time(), heartbeat) {
+            self.round_trips.add(round_trip);
+        }
+        state.advertised = Advertised {
+            name: name.as_deref().map(one_line),
+            client_address: client_address.filter(|it| is_valid_address(it)),
+        };
+    }
+}
+
+fn wall_time() -> WallTime {
+    WallTime(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64)
+}
