@@ -60,6 +60,7 @@ pub fn apply_slot<M: StateMachine>(
         let encoded = context.clients.record(proposal.id, || reply.to_bytes());
         context.reply_bytes += encoded.as_ref().map_or(0, Bytes::len);
         observer.on_applied(machine);
+        observer.on_reply(slot.index, proposal, &reply);
         results.push((proposal.id, ApplyResult::Now { reply, encoded }));
     }
     // Only now, because the slot that replaces a key can still contain requests with the old one.

@@ -1,5 +1,6 @@
 //! [`RepeatedWarning`]: keeps a problem that recurs all the time from filling the log.
 
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -25,6 +26,24 @@ impl RepeatedWarning {
         }
         self.last = Some(now);
         Some(std::mem::take(&mut self.occurrences))
+    }
+}
+
+/// Limits a kind of log lines that differ from each other, and that callers can cause, to [`Self::LINES`] in ten seconds.
+#[derive(Debug, Default)]
+pub struct LogBudget(Mutex<(RepeatedWarning, u64)>);
+
+impl LogBudget {
+    /// How many lines may follow each other.
+    pub const LINES: u64 = 10;
+
+    /// Whether to log a line; if so, how many were left out before it.
+    pub fn admit(&self) -> Option<u64> {
+        let (period, lines) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let left_out =
+            period.record(Instant::now()).map_or(0, |_| std::mem::take(lines).saturating_sub(Self::LINES));
+        *lines += 1;
+        (*lines <= Self::LINES).then_some(left_out)
     }
 }
 

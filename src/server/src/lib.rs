@@ -82,6 +82,7 @@ mod etcd;
 pub mod fuzzing;
 mod listener;
 mod node;
+mod observe;
 pub mod registry;
 #[cfg(test)]
 mod tests;
@@ -90,5 +91,7 @@ pub use admin::exposition::Metrics;
 pub use admission::connection_slots::{DEFAULT_CALL_MEMORY, MIN_CALL_MEMORY, limit_call_memory};
 pub use backend::gateway::GatewayConfig;
 pub use etcd::lock::HeldLock;
-pub use listener::{ServeError, serve, serve_gateway};
-pub use node::{Handle, Node, StoreLimits, version};
+pub use listener::{Listeners, ServeError, serve, serve_gateway};
+pub use node::{Handle, LocalSettings, Node, StoreLimits, version};
+pub use observe::activity::DEFAULT_SLOW_REQUEST;
+pub use observe::{AUDIT, REQUESTS};

@@ -181,7 +181,13 @@ impl<M> DerefMut for State<M> {
 
 /// Follows the state machine of one replica, for example to feed watches. It is not replicated, and runs on the thread
 /// that applies commands, so it must not block.
-pub trait Observer<M> {
+pub trait Observer<M: StateMachine> {
+    /// The replica has started. Its log ends at `_last`, and an earlier incarnation may have applied the slots up to there.
+    fn on_recovered(&mut self, _last: Index) {}
+
+    /// A command in the slot `_index` has got this reply.
+    fn on_reply(&mut self, _index: Index, _proposal: &Proposal, _reply: &M::Reply) {}
+
     /// A command was applied.
     fn on_applied(&mut self, _machine: &M) {}
 
@@ -192,4 +198,4 @@ pub trait Observer<M> {
     fn on_idle(&mut self, _machine: &M) {}
 }
 
-impl<M> Observer<M> for () {}
+impl<M: StateMachine> Observer<M> for () {}

@@ -40,6 +40,9 @@ pub struct Status {
     /// The replicas that it suspects, in ascending order of ids: because of its own observations, which it cannot prove
     /// to others.
     pub suspicions: Vec<Suspicion>,
+    /// Whether it does not count towards a quorum: it is a learner, or no member, or has not recovered yet.
+    #[serde(default)]
+    pub abstains: bool,
     /// Whether it has forgotten what it signed, and waits for a new key that the members accept.
     #[serde(default)]
     pub needs_key: bool,

@@ -72,6 +72,11 @@ pub struct Token {
 }
 
 impl Token {
+    /// The user that it claims to be for.
+    pub fn user(&self) -> &str {
+        &self.certificate.user
+    }
+
     /// Certifies the key with this random `seed`. `now` is the time in seconds since 1970.
     pub fn new(user: String, user_key: &SecretKey, validity: Validity, now: u64, seed: [u8; 32]) -> Self {
         let mut certificate = Certificate {

@@ -2,10 +2,12 @@
 
 use std::fmt;
 
+use bytes::Bytes;
 use consensusctl_core::text::{counted, joined, lease_name};
 
 use super::payload::Maintenance;
 use super::request::{AlarmOp, LeaseOp, Op};
+use crate::{AuthOp, TxnOp};
 
 /// How many characters of a key or value are shown.
 const SHOWN: usize = 40;
@@ -48,6 +50,75 @@ impl fmt::Display for Op {
             Self::Range(range) if range.revision > 0 => write!(f, " at revision {}", range.revision),
             _ => Ok(()),
         }
+    }
+}
+
+impl Op {
+    /// The key that it is mainly about, if any.
+    pub fn first_key(&self) -> Option<&Bytes> {
+        match self {
+            Self::Range(range) => Some(&range.key),
+            Self::Put(put) => Some(&put.key),
+            Self::DeleteRange(delete) => Some(&delete.key),
+            Self::Txn(txn) => {
+                txn.compare.first().map(|compare| &compare.key).or_else(|| match txn.success.first()? {
+                    TxnOp::Range(range) => Some(&range.key),
+                    TxnOp::Put(put) => Some(&put.key),
+                    TxnOp::DeleteRange(delete) => Some(&delete.key),
+                    TxnOp::Txn(_) => None,
+                })
+            }
+            _ => None,
+        }
+    }
+
+    /// Describes it for the audit log, if it is administrative. Names users, but says nothing about passwords.
+    pub fn administration(&self) -> Option<String> {
+        let op = match self {
+            Self::Auth(op) => op,
+            Self::Compact(_)
+            | Self::Alarm(AlarmOp::Raise(_) | AlarmOp::Disarm(_))
+            | Self::PinSnapshot
+            | Self::Configure(_) => return Some(self.to_string()),
+            Self::Range(_)
+            | Self::Put(_)
+            | Self::DeleteRange(_)
+            | Self::Txn(_)
+            | Self::ContinueCompaction
+            | Self::OpenSession
+            | Self::Lease(_)
+            | Self::Alarm(AlarmOp::List) => return None,
+        };
+        let short = |name: &String| Short(name.as_bytes()).to_string();
+        Some(match op {
+            AuthOp::Enable => "enable auth".to_owned(),
+            AuthOp::Disable => "disable auth".to_owned(),
+            AuthOp::AddUser { name, .. } => format!("add the user {}", short(name)),
+            AuthOp::DeleteUser(name) => format!("delete the user {}", short(name)),
+            AuthOp::SetPassword { name, .. } => format!("change the password of {}", short(name)),
+            AuthOp::GrantRole { user, role } => format!("grant the role {} to {}", short(role), short(user)),
+            AuthOp::RevokeRole { user, role } => {
+                format!("revoke the role {} from {}", short(role), short(user))
+            }
+            AuthOp::AddRole(role) => format!("add the role {}", short(role)),
+            AuthOp::DeleteRole(role) => format!("delete the role {}", short(role)),
+            AuthOp::GrantPermission { role, permission } => format!(
+                "grant {:?} on {} to the role {}",
+                permission.access,
+                Short(&permission.keys.key),
+                short(role)
+            ),
+            AuthOp::RevokePermission { role, keys } => {
+                format!("revoke the permission on {} from the role {}", Short(&keys.key), short(role))
+            }
+            AuthOp::Status
+            | AuthOp::ShowUser(_)
+            | AuthOp::ListUsers
+            | AuthOp::ShowRole(_)
+            | AuthOp::ListRoles
+            | AuthOp::Challenge(_)
+            | AuthOp::Check(_) => return None,
+        })
     }
 }
 

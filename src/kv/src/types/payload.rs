@@ -46,6 +46,17 @@ pub enum Credential {
     Certificate(String),
 }
 
+impl Credential {
+    /// The user that it claims to be.
+    pub fn user(&self) -> Option<&str> {
+        match self {
+            Self::Anonymous => None,
+            Self::Delegation(delegation) => Some(delegation.user()),
+            Self::Certificate(name) => Some(name),
+        }
+    }
+}
+
 /// A read that a node answers from its own state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Read {

@@ -75,7 +75,7 @@ pub use client_links::{ClientLinkSetup, ClientLinks};
 pub use connection::acceptor::{Acceptor, serve_peers};
 pub use connection::coalescing::{CoalescingWriter, Connector};
 pub use connection::dial::BadAddress;
-pub use connection::endpoint::{MAX_MESSAGE_BYTES, is_valid_address};
+pub use connection::endpoint::{MAX_MESSAGE_BYTES, is_valid_address, is_wildcard};
 pub use faults::gate::Gate;
 pub use faults::{Direction, Effect, LinkFaults, Rule};
 pub use handshake::SharedHandshake;

@@ -33,6 +33,7 @@ impl Replica {
             } else {
                 Vec::new()
             },
+            abstains: self.ctx.is_recovering() || !self.ctx.configuration.is_voter(self.ctx.id),
             needs_key: self.ctx.is_recovering(),
             ..Status::default()
         }

@@ -27,6 +27,7 @@ impl Raft {
             snapshot: server.snapshot_index().0,
             peers,
             why: self.why(),
+            abstains: !server.may_campaign() || server.why_not_counted().is_some(),
             lost: server.lost,
             ..Status::default()
         }

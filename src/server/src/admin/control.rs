@@ -22,6 +22,7 @@ use super::leadership::{TRANSFER_TIMEOUT, TransferError, transfer};
 use crate::Handle;
 use crate::etcd::errors::node_error;
 use crate::etcd::membership::change_members;
+use crate::observe::audit;
 
 /// How many events one response contains at most. They fit into a message of the default size.
 const MAX_EVENTS: usize = 4096;
@@ -117,7 +118,7 @@ impl ControlService for Control {
         request: Request<pb::GetStatusRequest>,
     ) -> Result<Response<pb::GetStatusResponse>, Status> {
         admit_operator(&request)?;
-        let status = self.node.status(!request.into_inner().brief).await.map_err(node_error)?;
+        let status = self.node.full_status(!request.into_inner().brief).await.map_err(node_error)?;
         Ok(Response::new((&status).into()))
     }
 
@@ -125,7 +126,7 @@ impl ControlService for Control {
         &self,
         request: Request<pb::SetCertificateRequest>,
     ) -> Result<Response<pb::SetCertificateResponse>, Status> {
-        admit_operator(&request)?;
+        admit_change(&request, "replace the certificate")?;
         let (node, pem) = (self.node.clone(), Zeroizing::new(request.into_inner().pem));
         let replace = move || {
             let invalid =
@@ -250,7 +251,7 @@ impl ControlService for Control {
         &self,
         request: Request<pb::ChangeMembersRequest>,
     ) -> Result<Response<pb::ChangeMembersResponse>, Status> {
-        admit_operator(&request)?;
+        admit_change(&request, &format!("{:?}", request.get_ref()))?;
         let pb::ChangeMembersRequest { set, remove, if_configuration } = request.into_inner();
         let desired = |member: pb::DesiredMember| DesiredMember {
             id: NodeId(member.id),
@@ -272,7 +273,7 @@ impl ControlService for Control {
         &self,
         request: Request<pb::TransferLeadershipRequest>,
     ) -> Result<Response<pb::TransferLeadershipResponse>, Status> {
-        admit_operator(&request)?;
+        admit_change(&request, &format!("{:?}", request.get_ref()))?;
         // This is not a fault: operators use it before a restart, in any cluster.
         let to = match request.into_inner().to {
             0 => None,
@@ -281,6 +282,17 @@ impl ControlService for Control {
         let leader = transfer(&self.node, to).await.map_err(|error| self.transfer_error(error))?;
         Ok(Response::new(pb::TransferLeadershipResponse { leader }))
     }
+}
+
+/// Refuses everyone but the operator, and logs what they do.
+fn admit_change<T>(request: &Request<T>, what: &str) -> Result<(), Status> {
+    admit_operator(request)?;
+    let name = request.extensions().get().and_then(PeerIdentity::name).unwrap_or_default();
+    audit::allowed(
+        what,
+        &request.remote_addr().map_or_else(|| name.to_owned(), |from| format!("{name}@{}", from.ip())),
+    );
+    Ok(())
 }
 
 /// Refuses everyone but the operator of the cluster.

@@ -1,15 +1,18 @@
-//! Health checks for load balancers and supervisors: `/health` and `/version` over plain HTTP, in etcd's format, and
-//! gRPC's standard health service.
+//! Health checks for load balancers and supervisors: `/health`, `/livez` and `/readyz` in the formats of etcd 3.6, and gRPC's
+//! standard health service.
 //!
-//! A node or gateway is healthy if a linearizable read through it succeeds. This means that it is running, and that a
-//! quorum responds.
+//! A node is *live* if it can read its own state. It is *ready* if it can also read linearizably, and counts towards a quorum,
+//! so that a rollout may stop the next one. It is *healthy* if there is no alarm, either.
 
+use std::fmt::Write as _;
 use std::time::Duration;
 
 use axum::Router;
+use axum::extract::RawQuery;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use consensusctl_telemetry::{NodeStatus, ProblemKind};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -19,12 +22,10 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-use super::corruption_check::CorruptionFlag;
 use super::exposition::Metrics;
 use super::metrics::{add_gateway, add_node};
 use crate::backend::Backend;
 use crate::backend::upstream::Upstream;
-use crate::etcd::errors::wrong_data;
 use crate::etcd::json_gateway::document;
 use crate::etcd::version::VERSION;
 
@@ -33,16 +34,57 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to check whether the response to a `Watch` has changed.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A condition for being live or ready. The first four are etcd's.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    SerializableRead,
+    LinearizableRead,
+    DataCorruption,
+    NonLearner,
+    Disk,
+    Shutdown,
+}
+
+const READY: &[(&str, Check)] = &[
+    ("serializable_read", Check::SerializableRead),
+    ("data_corruption", Check::DataCorruption),
+    ("non_learner", Check::NonLearner),
+    ("disk", Check::Disk),
+    ("shutdown", Check::Shutdown),
+    ("linearizable_read", Check::LinearizableRead),
+];
+const LIVE: &[(&str, Check)] = READY.split_at(1).0;
+
+/// The values of a parameter in a query.
+fn values<'a>(query: &'a str, name: &'a str) -> impl Iterator<Item = &'a str> {
+    query
+        .split('&')
+        .map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+        .filter(move |(key, _)| *key == name)
+        .map(|(_, value)| value)
+}
+
+fn is_excluded(query: &str, name: &str) -> bool {
+    values(query, "exclude").any(|excluded| excluded == name)
+}
+
+/// Runs a step of a check, which has [`READ_TIMEOUT`].
+async fn timely<T, E: ToString>(step: impl Future<Output = Result<T, E>>) -> Result<T, String> {
+    let result = tokio::time::timeout(READ_TIMEOUT, step).await;
+    result
+        .map_err(|_| format!("no successful read within {READ_TIMEOUT:?}"))?
+        .map_err(|error| error.to_string())
+}
+
 /// Checks whether a port serves requests.
 #[derive(Clone)]
 pub(crate) struct HealthService {
     backend: Backend,
-    data: CorruptionFlag,
 }
 
 impl HealthService {
-    pub(crate) fn new(backend: Backend, data: CorruptionFlag) -> Self {
-        Self { backend, data }
+    pub(crate) fn new(backend: Backend) -> Self {
+        Self { backend }
     }
 
     /// gRPC's standard health service.
@@ -52,38 +94,120 @@ impl HealthService {
     }
 
     /// Adds the endpoints for plain HTTP.
-    pub(crate) fn with_http(self, router: Router) -> Router {
+    pub(crate) fn with_http(self, mut router: Router) -> Router {
+        for (path, all) in [("/livez", LIVE), ("/readyz", READY)] {
+            let singles = all.chunks(1).map(|one| (format!("{path}/{}", one[0].0), one));
+            for (path, checks) in singles.chain([(path.to_owned(), all)]) {
+                let this = self.clone();
+                let probe = async move |RawQuery(query): RawQuery| {
+                    this.probe(checks, &query.unwrap_or_default()).await
+                };
+                router = router.route(&path, get(probe));
+            }
+        }
         let backend = self.backend.clone();
         router
-            .route("/health", get(async move || self.health().await))
+            .route(
+                "/health",
+                get(async move |RawQuery(query): RawQuery| self.health(&query.unwrap_or_default()).await),
+            )
             .route("/version", get(async || document(StatusCode::OK, version().to_string())))
             .route("/metrics", get(async move |headers: HeaderMap| metrics_of(&backend, &headers).await))
     }
 
-    async fn health(&self) -> Response {
-        match self.check_read().await {
-            Ok(()) => document(StatusCode::OK, json!({"health": "true"}).to_string()),
-            Err(reason) => {
-                let body = json!({"health": "false", "reason": reason});
-                document(StatusCode::SERVICE_UNAVAILABLE, body.to_string())
+    /// The status of the node; `None` for a gateway.
+    async fn status(&self) -> Result<Option<NodeStatus>, String> {
+        let Upstream::Node(node) = self.backend.upstream() else { return Ok(None) };
+        let status = timely(node.status(false)).await?;
+        Ok(Some(NodeStatus { measurements: timely(node.measurements()).await?, ..status }))
+    }
+
+    async fn probe(&self, checks: &[(&str, Check)], query: &str) -> (StatusCode, String) {
+        let status = match self.status().await {
+            Ok(status) => status,
+            Err(why) => {
+                return (StatusCode::SERVICE_UNAVAILABLE, format!("[-]{} failed: {why}\n", checks[0].0));
             }
+        };
+        let (mut lines, mut is_ok) = (String::new(), true);
+        for (name, check) in checks {
+            if !is_excluded(query, name) {
+                let _ = match self.run(*check, status.as_ref()).await.inspect_err(|_| is_ok = false) {
+                    Ok(()) => writeln!(lines, "[+]{name} ok"),
+                    Err(why) => writeln!(lines, "[-]{name} failed: {why}"),
+                };
+            }
+        }
+        match (is_ok, values(query, "verbose").next()) {
+            (false, _) => (StatusCode::SERVICE_UNAVAILABLE, lines),
+            (true, Some(_)) => (StatusCode::OK, lines + "ok\n"),
+            (true, None) => (StatusCode::OK, "ok\n".to_owned()),
         }
     }
 
-    /// Tries a linearizable read. The error says why it failed.
-    async fn check_read(&self) -> Result<(), String> {
-        if self.data.is_wrong() {
-            return Err(wrong_data().message().to_owned());
+    async fn health(&self, query: &str) -> Response {
+        let result = self.check_health(query).await;
+        let code = if result.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        document(
+            code,
+            json!({"health": result.is_ok().to_string(), "reason": result.err().unwrap_or_default()})
+                .to_string(),
+        )
+    }
+
+    /// With `serializable`, `/health` is used as a liveness probe, so it leaves out what a restart would not cure.
+    async fn check_health(&self, query: &str) -> Result<(), String> {
+        let is_local = values(query, "serializable").next() == Some("true");
+        let status = self.status().await?;
+        if let Some(NodeStatus { id, alarms, replica, .. }) = &status {
+            // Unlike in etcd, the alarm of another member does not affect this one.
+            if let Some(alarm) = alarms
+                .iter()
+                .find(|it| it.member.is_none_or(|member| member == *id) && !is_excluded(query, &it.name))
+            {
+                return Err(format!("ALARM {}", alarm.name));
+            }
+            if !is_local && replica.leader.is_none() {
+                return Err("RAFT NO LEADER".to_owned());
+            }
         }
-        match tokio::time::timeout(READ_TIMEOUT, self.backend.read_point()).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(status)) => Err(status.message().to_owned()),
-            Err(_) => Err(format!("no successful read within {READ_TIMEOUT:?}")),
+        for (name, check) in if is_local { LIVE } else { READY } {
+            if *check != Check::DataCorruption && !is_excluded(query, name) {
+                let prefix = if name.ends_with("_read") { "RANGE ERROR:" } else { "" };
+                self.run(*check, status.as_ref()).await.map_err(|why| format!("{prefix}{why}"))?;
+            }
         }
+        Ok(())
+    }
+
+    async fn run(&self, check: Check, status: Option<&NodeStatus>) -> Result<(), String> {
+        if check == Check::LinearizableRead {
+            return timely(async { self.backend.read_point().await.map_err(|why| why.message().to_owned()) })
+                .await
+                .map(drop);
+        }
+        let (Upstream::Node(node), Some(status)) = (self.backend.upstream(), status) else { return Ok(()) };
+        let problem = |kinds: &[ProblemKind]| {
+            status.problems().into_iter().find(|it| kinds.contains(&it.kind)).map(|it| it.text)
+        };
+        let failure = match check {
+            Check::SerializableRead | Check::LinearizableRead => timely(node.inspect(|_| ())).await.err(),
+            Check::DataCorruption => {
+                problem(&[ProblemKind::Corrupt]).map(|_| "alarm activated: CORRUPT".to_owned())
+            }
+            Check::NonLearner => status.replica.abstains.then(|| "this node does not vote".to_owned()),
+            Check::Disk => problem(&[ProblemKind::StalledDisk, ProblemKind::FullDisk]),
+            Check::Shutdown => node.is_stopping().then(|| "this node is stopping".to_owned()),
+        };
+        failure.map_or(Ok(()), Err)
     }
 
     async fn serving(&self) -> ServingStatus {
-        if self.check_read().await.is_ok() { ServingStatus::Serving } else { ServingStatus::NotServing }
+        if self.probe(READY, "").await.0.is_success() {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
+        }
     }
 }
 

@@ -10,6 +10,9 @@ use crate::Handle;
 /// How long a transfer may take. If the successor can be reached, it catches up and is elected well within a second.
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a node that is stopping waits for a successor. After that, the others elect one as after a crash.
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1500);
+
 /// How often to check whether the transfer is done, since the replica does not announce a new leader.
 const TRANSFER_POLL: Duration = Duration::from_millis(5);
 
@@ -51,4 +54,19 @@ pub(crate) async fn transfer(node: &Handle, to: Option<NodeId>) -> Result<u64, T
         }
     };
     tokio::time::timeout(TRANSFER_TIMEOUT, transferred).await.unwrap_or(Err(TransferError::NoSuccessor))
+}
+
+/// Transfers the leadership of a node that is stopping, if it leads and the other voters that it hears are a quorum.
+pub(crate) async fn hand_over(node: &Handle) {
+    let Ok(status) = node.status(false).await else { return };
+    let voters: Vec<u64> = status.configuration.voters().collect();
+    let others = status.replica.peers.iter().filter(|peer| peer.active && voters.contains(&peer.id));
+    if status.replica.role != Role::Leader || others.count() < node.fault_model().quorum(voters.len()) {
+        return;
+    }
+    match tokio::time::timeout(HANDOVER_TIMEOUT, transfer(node, None)).await {
+        Ok(Ok(leader)) => tracing::info!("transferred its leadership to node {leader}"),
+        Ok(Err(_)) => {}
+        Err(_) => tracing::warn!("no other node has taken over its leadership within {HANDOVER_TIMEOUT:?}"),
+    }
 }

@@ -3,18 +3,35 @@
 
 use consensusctl_core::Role;
 use consensusctl_node::{NodeError, Timings};
-use consensusctl_telemetry::{Histogram, NodeStatus};
+use consensusctl_telemetry::{Histogram, LinkReport, NodeStatus};
 
 use super::exposition::Metrics;
 use crate::Handle;
 
 /// Adds the metrics of a node.
 pub(crate) async fn add_node(metrics: &mut Metrics, node: &Handle) -> Result<(), NodeError> {
-    let (status, bytes_on_disk) = (node.status(false).await?, node.bytes_on_disk().await);
+    let (status, bytes_on_disk) = (node.full_status(false).await?, node.bytes_on_disk().await);
     let round_trips = node.round_trips().await?;
     add_etcd(metrics, &status, node.pending());
     metrics.gauge("consensusctl_disk_bytes", "The size of the log and snapshots on disk", bytes_on_disk);
     add_own(metrics, &status);
+    let links = &status.measurements.links;
+    let peers: Vec<String> = links.iter().map(|link| link.peer.to_string()).collect();
+    let by_peer = |value: fn(&LinkReport) -> u64| {
+        peers.iter().map(String::as_str).zip(links.iter().map(value)).collect::<Vec<_>>()
+    };
+    metrics.gauges(
+        "consensusctl_peer_heard",
+        "Whether heartbeats of a peer arrive",
+        "peer",
+        &by_peer(|it| it.is_heard().into()),
+    );
+    metrics.gauges(
+        "consensusctl_peer_loss_per_mille",
+        "The loss on the link from a peer",
+        "peer",
+        &by_peer(|it| it.loss_per_mille),
+    );
     add_timings(metrics, node.timings());
     metrics.histograms(
         "etcd_network_peer_round_trip_time_seconds",
@@ -84,7 +101,7 @@ fn add_own(metrics: &mut Metrics, node: &NodeStatus) {
     metrics.gauge(
         "consensusctl_problems",
         "The number of reasons why the node is unhealthy",
-        status.why.len() as u64,
+        (status.why.len() + node.problems().len()) as u64,
     );
     metrics.gauge("consensusctl_convicted_nodes", "Nodes that provably lied", status.convicted.len() as u64);
     metrics.gauge(

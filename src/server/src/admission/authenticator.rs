@@ -154,6 +154,15 @@ impl Authenticator {
         Ok(UserIdentity::default())
     }
 
+    /// The user that a claim is known to prove.
+    pub(crate) fn user_of(&self, claim: &UserClaim) -> Option<String> {
+        match claim {
+            UserClaim::Certificate(name) => Some(name.clone()),
+            UserClaim::Token(text) => self.tokens().valid.get(text.as_bytes())?.0.user().map(str::to_owned),
+            UserClaim::Local | UserClaim::Anonymous => None,
+        }
+    }
+
     /// The cached status of a token. If that is old, checks the token again in the background.
     fn known(self: &Arc<Self>, text: &[u8]) -> Option<TokenStatus> {
         let mut tokens = self.tokens();

@@ -1,11 +1,14 @@
 //! What calls of all services for clients have in common: checks, sessions, deadlines and spans.
 
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 
+use bytes::Bytes;
 use consensusctl_client::proto::{LARGE_RESULT, ONLY_SMALL, session_of};
 use consensusctl_kv::{self as kv, Command, KvError, Limits, Op, Response, validate};
 use consensusctl_net::spans::RequestSpan;
 use opentelemetry::KeyValue;
+use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
 use super::Backend;
@@ -40,6 +43,7 @@ impl Backend {
             validate(&command.op, &Limits::default()).map_err(store_error)?;
             return Err(too_large());
         }
+        let _call = CallInProgress::begin(self, &command.op);
         let span = self.span(&command.op, metadata);
         let answer = pin!(self.execute(command, bytes));
         within(span, pin!(Deadline::of(metadata).enforce(self, true, answer))).await
@@ -53,6 +57,7 @@ impl Backend {
         serializable: bool,
         metadata: &MetadataMap,
     ) -> ExecuteResult {
+        let _call = CallInProgress::begin(self, &op);
         let span = self.span(&op, metadata);
         let answer = pin!(async {
             if serializable { self.read_serializable(op, bytes).await } else { self.read(op, bytes).await }
@@ -80,6 +85,29 @@ impl Backend {
     }
 }
 
+/// Counts a call, even if its caller gives up.
+struct CallInProgress<'a> {
+    backend: &'a Backend,
+    began: Instant,
+    kind: &'static str,
+    key: Option<Bytes>,
+}
+
+impl<'a> CallInProgress<'a> {
+    fn begin(backend: &'a Backend, op: &Op) -> Self {
+        backend.activity.in_progress.fetch_add(1, Ordering::Relaxed);
+        Self { backend, began: Instant::now(), kind: span_name(op), key: op.first_key().cloned() }
+    }
+}
+
+impl Drop for CallInProgress<'_> {
+    fn drop(&mut self) {
+        let Self { backend, began, kind, key } = self;
+        backend.activity.record(began.elapsed(), || Some((*kind, key.take(), backend.client())));
+        backend.activity.in_progress.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 /// Waits for an answer, within the span if there is one.
 async fn within(
     span: Option<Box<RequestSpan>>,
@@ -92,7 +120,7 @@ async fn within(
     }
 }
 
-fn span_name(op: &Op) -> &'static str {
+pub(crate) fn span_name(op: &Op) -> &'static str {
     match op {
         Op::Range(_) => "range",
         Op::Put(_) => "put",

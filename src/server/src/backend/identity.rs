@@ -57,11 +57,7 @@ pub(crate) struct UserIdentity {
 impl UserIdentity {
     /// The name of the user.
     pub(crate) fn user(&self) -> Option<&str> {
-        match &self.credential {
-            Credential::Anonymous => None,
-            Credential::Delegation(delegation) => Some(delegation.user()),
-            Credential::Certificate(name) => Some(name),
-        }
+        self.credential.user()
     }
 
     /// When the token expires, if there is one, in seconds since 1970.

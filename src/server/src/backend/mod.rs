@@ -17,12 +17,12 @@ pub(crate) mod session;
 pub(crate) mod subscription;
 pub(crate) mod upstream;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_client::proto::{Bearer, Header};
 use consensusctl_client::{User, hash_password};
 use consensusctl_coordination::Freshness;
 use consensusctl_core::FaultModel;
@@ -50,6 +50,8 @@ use crate::etcd::errors::{ExecuteResult, deadline_exceeded, node_error, store_er
 use crate::etcd::membership;
 use crate::etcd::version::VERSION;
 use crate::listener::connection::ConnectionInfo;
+use crate::observe::activity::Activity;
+use crate::observe::{audit, printable};
 
 /// How long a gateway waits for the cluster before its status reports that it does not respond: less than etcd's tools
 /// wait for a status.
@@ -99,6 +101,9 @@ pub(crate) struct Backend {
     claim: UserClaim,
     /// The member or operator whose certificate the caller has.
     subject: Option<Subject>,
+    /// The caller's address.
+    host: Option<IpAddr>,
+    pub(crate) activity: Arc<Activity>,
     /// One queue for requests that need the cluster, and may have to wait for it, and one for local requests.
     queue: FairQueue,
     local_queue: FairQueue,
@@ -122,11 +127,15 @@ impl Backend {
         };
         let (queue, local_queue) = (FairQueue::new(most), FairQueue::new(MAX_EXECUTING));
         let authenticator = Arc::new(Authenticator::new(upstream.clone()));
+        let activity =
+            if let Upstream::Node(node) = &upstream { Arc::clone(node.activity()) } else { Arc::default() };
         Self {
             upstream,
             authenticator,
             claim: UserClaim::Local,
             subject: None,
+            host: None,
+            activity,
             queue,
             local_queue,
             large: FairQueue::new(MAX_UNITS),
@@ -155,6 +164,7 @@ impl Backend {
         Self {
             claim: UserClaim::of(metadata, connection.map(|connection| &connection.caller), vouches),
             subject: connection.and_then(|connection| connection.caller.subject()),
+            host: connection.and_then(|connection| Some(connection.caller.addresses.remote_addr()?.ip())),
             memory: connection.map(|connection| connection.memory.clone()),
             flow: connection.and_then(ConnectionInfo::client_flow),
             ..self.clone()
@@ -171,7 +181,30 @@ impl Backend {
 
     /// The caller's identity. Refuses one without a login while auth is known to be enabled.
     pub(crate) async fn identify(&self) -> Result<UserIdentity, Status> {
-        self.authenticator.identify(&self.claim, self.flow.as_ref()).await
+        self.authenticator.identify(&self.claim, self.flow.as_ref()).await.inspect_err(|refusal| {
+            if store_error_of(refusal) == Some(KvError::InvalidAuthToken) {
+                audit::failed_login(self.claimed_user().as_deref(), &self.client());
+            }
+        })
+    }
+
+    /// The user in the caller's token, which may be forged.
+    fn claimed_user(&self) -> Option<String> {
+        let UserClaim::Token(text) = &self.claim else { return None };
+        Some(match Bearer::from_text(text.as_bytes())? {
+            Bearer::Token(token) => token.user().to_owned(),
+            Bearer::ReadOnly(delegation) => delegation.user().to_owned(),
+        })
+    }
+
+    /// The caller, for logs: its address, after its name if it has proved one.
+    pub(crate) fn client(&self) -> String {
+        let host = self.host.map_or_else(|| "this process".to_owned(), |host| host.to_string());
+        let name = self
+            .authenticator
+            .user_of(&self.claim)
+            .or_else(|| self.subject.map(|subject| subject.to_string()));
+        name.map_or_else(|| host.clone(), |name| format!("{}@{host}", printable(name.as_bytes())))
     }
 
     pub(crate) fn claim(&self) -> &UserClaim {
@@ -243,6 +276,9 @@ impl Backend {
         let (identity, mut permit) = self.admit(&command.op, bytes, &self.queue).await?;
         if identity.is_read_only {
             return Err(store_error(KvError::PermissionDenied));
+        }
+        if let Some(what) = command.op.administration() {
+            audit::requested(&what, &self.client());
         }
         self.upstream.holding(&mut permit).execute(identity, command, bytes).await
     }
@@ -380,7 +416,12 @@ impl Backend {
 
     /// Checks a user's password, and returns the text of a token with the header for the response.
     pub(crate) async fn log_in(&self, user: User) -> Result<(String, pb::ResponseHeader), Status> {
-        self.authenticator.log_in(user, self.flow.as_ref()).await
+        let name = user.name.clone();
+        self.authenticator.log_in(user, self.flow.as_ref()).await.inspect_err(|refusal| {
+            if store_error_of(refusal) == Some(KvError::AuthFailed) {
+                audit::failed_login(Some(&name), &self.client());
+            }
+        })
     }
 
     /// What the store keeps of a new password. Refuses callers who may not set one, because this is a lot of work.
@@ -464,7 +505,8 @@ impl Backend {
         match &self.upstream {
             Upstream::Node(node) => {
                 let status = node.status(false).await.map_err(node_error)?;
-                let members = membership::members(&node.configuration());
+                let members =
+                    membership::members(&node.configuration(), node.advertised().await.map_err(node_error)?);
                 Ok(pb::MemberListResponse { header: Some(header_at(node, &status)), members })
             }
             Upstream::Gateway(gateway) => Ok(gateway.members(local_addr)),

@@ -21,6 +21,7 @@ use crate::Handle;
 use crate::admin::leadership::{TransferError, transfer};
 use crate::backend::upstream::Upstream;
 use crate::backend::{Backend, WITHOUT_QUORUM};
+use crate::observe::audit;
 
 /// How many copies of the store the calls to a port may use at the same time. Each of them keeps an old state in
 /// memory.
@@ -71,9 +72,14 @@ impl MaintenanceService {
         Ok((list.header, list.members))
     }
 
-    /// Refuses a caller who may not do this.
-    async fn check<T>(&self, request: &Request<T>, action: Action) -> Result<(), Status> {
-        self.backend.on_behalf_of(request).check(Freshness::Current, action).await
+    /// Refuses a caller who may not do this. Logs all that is allowed, except hashes, which members ask for regularly.
+    async fn check<T: std::fmt::Debug>(&self, request: &Request<T>, action: Action) -> Result<(), Status> {
+        let (backend, is_audited) = (self.backend.on_behalf_of(request), action != Action::Hash);
+        backend.check(Freshness::Current, action).await?;
+        if is_audited {
+            audit::allowed(format_args!("{:?}", request.get_ref()), &backend.client());
+        }
+        Ok(())
     }
 
     /// The node that is asked. A gateway has no data and no role, and which node to believe is up to the caller.

@@ -1,5 +1,6 @@
 //! Membership changes, for operators and for etcd's `Cluster` service.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use consensusctl_client::proto::pb::etcdserverpb as pb;
@@ -9,6 +10,7 @@ use consensusctl_core::{
 };
 use consensusctl_net::transport::is_valid_address;
 use consensusctl_node::{Member, MembershipRequestError};
+use consensusctl_telemetry::Advertised;
 use tonic::{Code, Status};
 
 use super::errors::node_error;
@@ -98,15 +100,21 @@ fn address_of(urls: &[String]) -> Result<String, Status> {
 }
 
 /// The members in etcd's form.
-pub(crate) fn members(configuration: &Configuration) -> Vec<pb::Member> {
-    let member = |(id, member): (NodeId, &consensus::Member)| pb::Member {
-        id: id.0,
-        // An empty name tells etcd's clients that a member was never started.
-        name: member.data.map_or_else(String::new, |_| format!("node-{id}")),
-        // One port serves peers and clients. Clients may use TLS; peers always do.
-        peer_ur_ls: vec![format!("https://{}", member.address)],
-        client_ur_ls: vec![format!("http://{}", member.address)],
-        is_learner: !member.votes(),
+pub(crate) fn members(
+    configuration: &Configuration,
+    mut advertised: BTreeMap<NodeId, Advertised>,
+) -> Vec<pb::Member> {
+    let member = |(id, member): (NodeId, &consensus::Member)| {
+        let Advertised { name, client_address } = advertised.remove(&id).unwrap_or_default();
+        pb::Member {
+            id: id.0,
+            // An empty name tells etcd's clients that a member was never started.
+            name: member.data.map_or_else(String::new, |_| name.unwrap_or_else(|| format!("node-{id}"))),
+            // Clients may use TLS; peers always do.
+            peer_ur_ls: vec![format!("https://{}", member.address)],
+            client_ur_ls: vec![format!("http://{}", client_address.as_ref().unwrap_or(&member.address))],
+            is_learner: !member.votes(),
+        }
     };
     configuration.members().map(member).collect()
 }

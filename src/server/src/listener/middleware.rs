@@ -27,7 +27,19 @@ const ENCODING: &str = "grpc-encoding";
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 
 /// The health checks, which need no client certificate.
-const OPEN_TO_ALL: [&str; 3] = ["/health", "/version", "/grpc.health.v1.Health/"];
+const OPEN_TO_ALL: [&str; 5] = ["/health", "/livez", "/readyz", "/version", "/grpc.health.v1.Health/"];
+
+/// What a port is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Offers {
+    All,
+    /// Everything, but only to members and the operator.
+    Peers,
+    /// Everything but the links of the protocol.
+    Clients,
+    /// The metrics and the health checks, to anyone.
+    Metrics,
+}
 
 /// Whose requests a port accepts.
 #[derive(Clone, Copy)]
@@ -35,12 +47,13 @@ pub(crate) struct PortPolicy {
     /// The cluster that the port belongs to; 0 if that is unknown.
     pub(crate) cluster_id: u64,
     pub(crate) clients: ClientPolicy,
+    pub(crate) offers: Offers,
 }
 
 impl PortPolicy {
     /// Checks who sends a request and to whom. Returns the response if the request is refused.
     pub(crate) fn refusal<B>(self, request: &Request<B>) -> Option<Response> {
-        let Self { cluster_id, clients } = self;
+        let Self { cluster_id, clients, offers } = self;
         if !is_from_here(request.headers()) {
             let text = "requests from web pages are accepted only if the page was loaded from this port, at an IP address \
                          or at localhost\n";
@@ -53,7 +66,17 @@ impl PortPolicy {
             return Some(other_cluster(cluster_id, meant).into_http());
         }
         let ConnectionInfo { caller, .. } = request.extensions().get()?;
-        let why = clients.check(caller).err()?;
+        let why = match (offers, request.uri().path()) {
+            (Offers::Metrics, "/metrics") => return None,
+            (Offers::Metrics, _) => "this port serves only /metrics, /health, /livez, /readyz and /version",
+            (Offers::Peers, _) if caller.subject().is_none() => {
+                "this port is for peers: connect to the member's client_address"
+            }
+            (Offers::Clients, path) if is_for_peers(path) => {
+                "this port is for clients: connect to the member's address"
+            }
+            _ => clients.check(caller).err()?,
+        };
         let is_open = OPEN_TO_ALL.iter().any(|path| request.uri().path().starts_with(path));
         (!is_open).then(|| refuse(why, request.headers()))
     }
@@ -191,7 +214,7 @@ fn refuse(why: &str, headers: &HeaderMap) -> Response {
 pub(crate) async fn not_served(request: Request) -> Response {
     if !is_grpc(request.headers()) {
         let text = "this port serves etcd's API over gRPC and as JSON over HTTP, for example POST /v3/kv/range; \
-                     there is also GET /health, /version and /metrics\n";
+                     there is also GET /health, /livez, /readyz, /version and /metrics\n";
         return (StatusCode::NOT_FOUND, text).into_response();
     }
     unimplemented(request.uri())

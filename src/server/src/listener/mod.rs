@@ -9,6 +9,8 @@ mod router;
 use std::convert::Infallible;
 use std::io;
 use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use connection::Connection;
@@ -22,12 +24,13 @@ use consensusctl_client::proto::pb::etcdserverpb::watch_server::WatchServer;
 use consensusctl_client::proto::pb::session::session_service_server::SessionServiceServer;
 use consensusctl_client::proto::pb::v3electionpb::election_server::ElectionServer;
 use consensusctl_client::proto::pb::v3lockpb::lock_server::LockServer;
+use consensusctl_core::FaultModel;
 use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::tls::{ClientPolicy, ServerStream, ServerTls};
 use consensusctl_net::transport::{Acceptor, Gate};
 use consensusctl_node::CLIENT_THREADS;
-use futures_util::future::BoxFuture;
-use middleware::PortPolicy;
+use futures_util::future::{BoxFuture, select_all};
+use middleware::{Offers, PortPolicy};
 use router::PortRouter;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
@@ -59,9 +62,12 @@ use crate::etcd::lock::LockService;
 use crate::etcd::maintenance::MaintenanceService;
 use crate::etcd::watch::WatchService;
 
-/// How long calls in progress may continue when a node stops. Peers' streams never end by themselves, so an orderly
-/// stop takes this long whenever a peer is connected.
-const GRACE: Duration = Duration::from_millis(250);
+/// How long calls in progress may continue when a node stops.
+const GRACE: Duration = Duration::from_millis(2500);
+
+/// A port that is closing is drained once no call has been in progress for this long. That is time for clients to learn of it,
+/// and for responses to leave. Streams are not waited for, because most never end by themselves.
+const QUIET: Duration = Duration::from_millis(250);
 
 /// How many calls one connection may have in progress. Clients put all their writers on one connection. HTTP/2's usual
 /// limit of 100 or 200 would queue their calls at the client, where they cannot be batched.
@@ -101,23 +107,49 @@ const BACKLOG: i32 = 4096;
 #[error("cannot serve: {0}")]
 pub struct ServeError(#[from] tonic::transport::Error);
 
-/// Serves peers, clients and control on one port until `shutdown`. Calls in progress then have a moment to finish. If
+/// The ports of a node.
+#[derive(Debug)]
+pub struct Listeners {
+    /// At the member's address. If there is a port for clients, this one refuses them, except under BFT, where clients take
+    /// part in the protocol.
+    pub member: TcpListener,
+    /// Only for clients and the operator.
+    pub clients: Option<TcpListener>,
+    /// For the metrics and the health checks, without TLS.
+    pub metrics: Option<TcpListener>,
+}
+
+impl From<TcpListener> for Listeners {
+    fn from(member: TcpListener) -> Self {
+        Self { member, clients: None, metrics: None }
+    }
+}
+
+/// Serves peers, clients and control until `shutdown`. Calls in progress then have a moment to finish. If
 /// the future is dropped instead, all connections break immediately. The future does not borrow the node, which may be
 /// stopped or killed in the meantime.
 pub fn serve(
     node: &Node,
     clients: ClientPolicy,
-    listener: TcpListener,
+    listeners: impl Into<Listeners>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
     let handle = node.handle.clone();
-    let port = Port { listener, acceptor: Some(node.replica.acceptor()), clients, gate: node.replica.gate() };
+    let listeners = listeners.into();
+    let is_shared = listeners.clients.is_none() || handle.fault_model() == FaultModel::Byzantine;
+    let port = |listener, offers| {
+        let acceptor = (offers != Offers::Metrics).then(|| node.replica.acceptor());
+        Port { listener, acceptor, offers, clients, gate: node.replica.gate() }
+    };
+    let mut ports = vec![port(listeners.member, if is_shared { Offers::All } else { Offers::Peers })];
+    ports.extend(listeners.clients.map(|listener| port(listener, Offers::Clients)));
+    ports.extend(listeners.metrics.map(|listener| port(listener, Offers::Metrics)));
     let backend = Backend::new(upstream::Upstream::Node(handle.clone()));
     let corruption_check = CorruptionCheck::start(&handle);
     let stop = watch::Sender::new(false);
-    let routes = with_clients(node.replica.peer_routes(), &backend, &corruption_check, &stop)
+    let routes = with_clients(node.replica.peer_routes(), &backend, &stop)
         .add_service(ControlServiceServer::new(Control { node: handle }));
-    serve_routes(routes, backend, corruption_check, port, stop, Box::pin(shutdown), GRACE)
+    serve_routes(routes, backend, corruption_check, ports, stop, Box::pin(shutdown), GRACE)
 }
 
 /// Serves the clients of a gateway until `shutdown`. Calls in progress then have `grace` to finish. Clients can use TLS
@@ -132,10 +164,10 @@ pub async fn serve_gateway(
     let backend = Backend::new(upstream::Upstream::Gateway(Gateway::new(config)));
     let stop = watch::Sender::new(false);
     let corruption_check = CorruptionCheck::default();
-    let routes = with_clients(Routes::default(), &backend, &corruption_check, &stop);
+    let routes = with_clients(Routes::default(), &backend, &stop);
     let (acceptor, clients) = (tls.map(Acceptor::new), ClientPolicy::default());
-    let port = Port { listener, acceptor, clients, gate: Gate::default() };
-    serve_routes(routes, backend, corruption_check, port, stop, Box::pin(shutdown), grace).await
+    let ports = vec![Port { listener, acceptor, offers: Offers::All, clients, gate: Gate::default() }];
+    serve_routes(routes, backend, corruption_check, ports, stop, Box::pin(shutdown), grace).await
 }
 
 /// Adds services with etcd's limit for requests, and with gzip for clients that use it.
@@ -151,12 +183,7 @@ macro_rules! with_services {
 }
 
 /// Adds the services for clients. Streams of watches end when `stop` turns true.
-fn with_clients(
-    routes: Routes,
-    backend: &Backend,
-    corruption_check: &CorruptionCheck,
-    stop: &watch::Sender<bool>,
-) -> Routes {
+fn with_clients(routes: Routes, backend: &Backend, stop: &watch::Sender<bool>) -> Routes {
     let maintenance = MaintenanceService::new(backend.clone());
     let routes = with_services!(
         routes,
@@ -170,9 +197,7 @@ fn with_clients(
         MaintenanceServer(maintenance.clone()),
         ClusterServer(maintenance),
     );
-    with_reflection(
-        routes.add_service(HealthService::new(backend.clone(), corruption_check.verdict()).service()),
-    )
+    with_reflection(routes.add_service(HealthService::new(backend.clone()).service()))
 }
 
 /// Neither generic nor `async`, so that the HTTP/2 server is compiled once, and with this crate's optimisation level.
@@ -180,31 +205,41 @@ fn serve_routes(
     routes: Routes,
     backend: Backend,
     corruption_check: CorruptionCheck,
-    port: Port,
+    ports: Vec<Port>,
     stop: watch::Sender<bool>,
     shutdown: BoxFuture<'static, ()>,
     grace: Duration,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
     Box::pin(async move {
-        let policy = PortPolicy { cluster_id: backend.cluster_id(), clients: port.clients };
+        let policy =
+            PortPolicy { cluster_id: backend.cluster_id(), clients: ports[0].clients, offers: Offers::All };
+        let activity = Arc::clone(&backend.activity);
         let port_router = PortRouter::new(policy, corruption_check.verdict(), routes, backend);
         // Dropped at the end of this function, or with its future, which closes all connections.
         let (disconnect, disconnected) = watch::channel(false);
-        let (members, from_members) = mpsc::channel(ACCEPT_QUEUE);
-        let (clients, from_clients) = mpsc::channel(ACCEPT_QUEUE);
-        let accepted = AcceptQueues { members, clients };
-        let serve_each = |connections: mpsc::Receiver<(ServerStream, ConnectionSlot)>, windows| {
+        let serve_each = |port: &Port,
+                          connections: mpsc::Receiver<(ServerStream, ConnectionSlot)>,
+                          windows| {
             let (gate, disconnected) = (port.gate.clone(), disconnected.clone());
             let incoming = ReceiverStream::new(connections)
                 .map(move |(stream, slot)| Connection::new(stream, slot, gate.clone(), disconnected.clone()))
                 .map(Ok::<_, Infallible>);
             let mut stop = stop.subscribe();
             let stopped = async move { drop(stop.wait_for(|stop| *stop).await) };
-            builder(windows).serve_with_incoming_shutdown(port_router.clone(), incoming, stopped)
+            builder(windows).serve_with_incoming_shutdown(
+                port_router.offering(port.offers),
+                incoming,
+                stopped,
+            )
         };
-        let mut servers = JoinSet::new();
-        servers.spawn(serve_each(from_members, FOR_MEMBERS));
-        servers.spawn_on(serve_each(from_clients, FOR_CLIENTS), CLIENT_THREADS.handle());
+        let (mut servers, mut acceptors) = (JoinSet::new(), Vec::new());
+        for port in ports {
+            let (members, from_members) = mpsc::channel(ACCEPT_QUEUE);
+            let (clients, from_clients) = mpsc::channel(ACCEPT_QUEUE);
+            servers.spawn(serve_each(&port, from_members, FOR_MEMBERS));
+            servers.spawn_on(serve_each(&port, from_clients, FOR_CLIENTS), CLIENT_THREADS.handle());
+            acceptors.push(Box::pin(port.accept(AcceptQueues { members, clients })));
+        }
         let served = async {
             while let Some(end) = servers.join_next().await {
                 match end.map_err(JoinError::try_into_panic) {
@@ -219,10 +254,16 @@ fn serve_routes(
         let accepting = async move {
             tokio::select! {
                 () = shutdown => {}
-                () = port.accept(accepted) => {}
+                _ = select_all(acceptors) => {}
             }
             stop.send_replace(true);
-            tokio::time::sleep(grace).await;
+            let (deadline, mut busy) = (Instant::now() + grace, Instant::now());
+            while Instant::now() < deadline.min(busy + QUIET) {
+                tokio::time::sleep(QUIET / 10).await;
+                if activity.in_progress.load(Ordering::Relaxed) > 0 {
+                    busy = Instant::now();
+                }
+            }
         };
         let end = tokio::select! {
             end = served => end,
@@ -255,6 +296,7 @@ struct Port {
     listener: TcpListener,
     /// Without one, connections cannot use TLS.
     acceptor: Option<Acceptor>,
+    offers: Offers,
     clients: ClientPolicy,
     gate: Gate,
 }

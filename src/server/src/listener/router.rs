@@ -21,7 +21,9 @@ use tonic::service::Routes;
 
 use super::connection::ConnectionInfo;
 use super::fast_path::{RequestBody, read_message, respond, respond_in_parts};
-use super::middleware::{PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted};
+use super::middleware::{
+    Offers, PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted,
+};
 use crate::admin::corruption_check::CorruptionFlag;
 use crate::admin::health::HealthService;
 use crate::admission::memory::hold_for_call;
@@ -37,6 +39,7 @@ type Responding = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Se
 #[derive(Clone)]
 pub(crate) struct PortRouter(Arc<Services>);
 
+#[derive(Clone)]
 struct Services {
     policy: PortPolicy,
     data: CorruptionFlag,
@@ -51,10 +54,16 @@ impl PortRouter {
         let answer =
             move |request, next: Next| as_in_etcd(verdict.clone(), request, |request| next.run(request));
         let services = services.into_axum_router().layer(from_fn(answer));
-        let router = HealthService::new(backend.clone(), data.clone())
-            .with_http(with_json(&services))
-            .fallback(not_served);
+        let router = HealthService::new(backend.clone()).with_http(with_json(&services)).fallback(not_served);
         Self(Arc::new(Services { policy, data, backend, router }))
+    }
+
+    /// The same services on a port that offers these.
+    pub(crate) fn offering(&self, offers: Offers) -> Self {
+        Self(Arc::new(Services {
+            policy: PortPolicy { offers, ..self.0.policy },
+            ..Services::clone(&self.0)
+        }))
     }
 
     /// The general path, through the middleware and the gRPC library.

@@ -1,26 +1,36 @@
 //! The task of a node's [`Maintainer`].
 
 use consensusctl_coordination::{CHECK_INTERVAL, Maintainer};
-use consensusctl_kv::{KvError, MaintenanceVoter, Store};
+use consensusctl_kv::{MaintenanceVoter, Store};
 use consensusctl_node::{NodeError, wall_time};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{Handle, StoreLimits};
 
 /// Runs maintenance until the node has stopped.
-pub(crate) async fn run_maintenance(node: Handle, limits: StoreLimits) -> Result<(), NodeError> {
-    let voter = MaintenanceVoter::new(node.id(), limits.history, limits.wanted_quota());
-    let mut maintainer = Maintainer::new(node.fault_model(), voter);
+pub(crate) async fn run_maintenance(node: Handle) -> Result<(), NodeError> {
+    let start = |limits: StoreLimits| {
+        (
+            limits,
+            Maintainer::new(
+                node.fault_model(),
+                MaintenanceVoter::new(node.id(), limits.history, limits.wanted_quota()),
+            ),
+        )
+    };
+    let (mut limits, mut maintainer) = start(node.limits());
     let mut interval = interval(CHECK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut warned = None;
     loop {
         interval.tick().await;
+        if node.limits() != limits {
+            (limits, maintainer) = start(node.limits());
+        }
         let leadership = node.leadership().await?;
         let store = node.store().await?.machine;
         let mut next = maintainer.check(&store, node.now(), wall_time(), leadership);
-        let news = (store.quota(), store.refusal());
-        if warned.replace(news) != Some(news) {
+        if warned.replace(store.quota()) != Some(store.quota()) {
             warn_of_quota(&store, &limits);
         }
         // The copy would keep old versions in memory.
@@ -38,9 +48,7 @@ pub(crate) async fn run_maintenance(node: Handle, limits: StoreLimits) -> Result
 fn warn_of_quota(store: &Store, limits: &StoreLimits) {
     let quota = store.quota().unwrap_or_else(|| limits.wanted_quota().bytes(None));
     let [quota_mib, memory_mib] = [quota, limits.memory].map(|bytes| bytes >> 20);
-    if store.refusal() == Some(KvError::NoSpace) {
-        tracing::warn!("the store has reached its quota of {quota_mib} MiB, so writes are refused");
-    } else if quota > limits.memory / 2 {
+    if quota > limits.memory / 2 {
         tracing::warn!(
             "the store's quota is {quota_mib} MiB, but this node may use only {memory_mib} MiB of memory: give it twice \
              the quota, or lower quota_bytes"

@@ -9,23 +9,30 @@ mod changes;
 mod leases;
 mod maintenance;
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use changes::{Publisher, ToHub};
 use consensusctl_coordination::Leadership;
 use consensusctl_core::machine::Observer;
 use consensusctl_core::transport::Wire;
-use consensusctl_core::{Digest, State};
+use consensusctl_core::{Decode as _, Digest, Index, NodeId, Proposal, Role, State};
 use consensusctl_engine::Attestation;
 use consensusctl_kv::{
-    ChangeFeed, HistoryLimits, KvError, Maintenance, Payload, Renewal, Reply, Store, WantedQuota,
+    Alarm, AlarmKind, ChangeFeed, HistoryLimits, KvError, Maintenance, Payload, Renewal, Reply, Settings,
+    Store, WantedQuota,
 };
 use consensusctl_node::{self as node, CLIENT_THREADS, NodeConfig, NodeError, NodeReply, StartError};
-use consensusctl_telemetry::{ALARM, NodeStatus, Version};
+use consensusctl_telemetry::{ALARM, AlarmReport, NodeStatus, Version};
 use leases::RemainingTime;
 use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::backend::calls::span_name;
+use crate::observe::activity::{Activity, DEFAULT_SLOW_REQUEST};
+use crate::observe::{audit, problem_log};
 
 /// How large the store may become, and how much of its history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +64,17 @@ impl StoreLimits {
     }
 }
 
+/// The settings of a node that can [change](Handle::reload) while it runs.
+#[derive(Clone, Debug)]
+pub struct LocalSettings {
+    /// What it votes for, unless the cluster has settings of its own.
+    pub limits: StoreLimits,
+    /// Requests that take this long are logged.
+    pub slow_request: Duration,
+    /// All its settings by name, for its status.
+    pub reported: BTreeMap<String, String>,
+}
+
 /// The version of this program, and of its formats.
 pub fn version() -> Version {
     node::version::<Store>()
@@ -77,31 +95,53 @@ impl Node {
         let (hub, updates) = mpsc::unbounded_channel();
         let publisher = Publisher::new(hub.downgrade());
         let (status, store_status) = watch::channel(StoreStatus::default());
+        let (activity, leads): (Arc<Activity>, Arc<AtomicBool>) = Default::default();
         let observer = StoreObserver {
             feed: ChangeFeed::default(),
             publisher: publisher.clone(),
             hub,
             status,
-            quota: limits.wanted_quota(),
+            recovered: Index::ZERO,
+            activity: Arc::clone(&activity),
+            leads: Arc::clone(&leads),
         };
         let replica = node::Node::start_observed::<P>(config, Box::new(observer))?;
         let (leases, questions) = mpsc::unbounded_channel();
-        let shared = Arc::new(Shared { store_status, publisher: publisher.clone(), leases });
+        let settings = watch::Sender::new(LocalSettings {
+            limits,
+            slow_request: DEFAULT_SLOW_REQUEST,
+            reported: BTreeMap::new(),
+        });
+        let (unusable_files, is_stopping) = Default::default();
+        let shared = Arc::new(Shared {
+            store_status,
+            publisher: publisher.clone(),
+            leases,
+            settings,
+            unusable_files,
+            activity,
+            leads,
+            is_stopping,
+        });
         let handle = Handle { node: replica.handle(), shared };
         // Next to the streams that it wakes.
         CLIENT_THREADS.spawn(changes::run_hub(updates, publisher));
         tokio::spawn(leases::run_leases(handle.clone(), questions));
-        tokio::spawn(maintenance::run_maintenance(handle.clone(), limits));
+        tokio::spawn(maintenance::run_maintenance(handle.clone()));
+        tokio::spawn(problem_log::log_problems(handle.clone()));
         Ok(Self { replica, handle })
     }
 }
 
 /// What callers need to know about the store without waiting for a long command.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct StoreStatus {
+    compacted: i64,
+    alarms: Vec<Alarm>,
+    settings: Settings,
     revision: i64,
     bytes: u64,
-    quota: u64,
+    quota: Option<u64>,
     refusal: Option<KvError>,
     needs_login: bool,
 }
@@ -112,10 +152,35 @@ struct StoreObserver {
     publisher: Publisher,
     hub: mpsc::UnboundedSender<ToHub>,
     status: watch::Sender<StoreStatus>,
-    quota: WantedQuota,
+    /// The slots up to this one were in the log at the start.
+    recovered: Index,
+    activity: Arc<Activity>,
+    leads: Arc<AtomicBool>,
 }
 
 impl Observer<Store> for StoreObserver {
+    fn on_recovered(&mut self, last: Index) {
+        self.recovered = last;
+    }
+
+    fn on_reply(&mut self, index: Index, proposal: &Proposal, reply: &Reply) {
+        if index <= self.recovered {
+            return;
+        }
+        audit::executed(index, proposal, reply);
+        // Clients with a key send their commands to no port, so the leader counts them.
+        if proposal.id.origin >= NodeId::FIRST_CLIENT && self.leads.load(Ordering::Relaxed) {
+            self.activity.record(Duration::ZERO, || match Payload::from_bytes(proposal.command.clone()) {
+                Ok(Payload::Client(_, command)) => Some((
+                    span_name(&command.op),
+                    command.op.first_key().cloned(),
+                    audit::name_of(proposal.id.origin),
+                )),
+                _ => None,
+            });
+        }
+    }
+
     fn on_applied(&mut self, store: &Store) {
         self.feed.on_applied(store);
     }
@@ -130,7 +195,10 @@ impl Observer<Store> for StoreObserver {
         self.status.send_replace(StoreStatus {
             revision: store.revision(),
             bytes: store.memory(),
-            quota: store.quota().unwrap_or_else(|| self.quota.bytes(None)),
+            quota: store.quota(),
+            compacted: store.compacted(),
+            alarms: store.alarms().collect(),
+            settings: store.settings().clone(),
             refusal: store.refusal(),
             needs_login: store.auth_status().enabled,
         });
@@ -155,6 +223,12 @@ struct Shared {
     store_status: watch::Receiver<StoreStatus>,
     publisher: Publisher,
     leases: mpsc::UnboundedSender<RemainingTime>,
+    settings: watch::Sender<LocalSettings>,
+    unusable_files: watch::Sender<Option<String>>,
+    activity: Arc<Activity>,
+    /// Whether it was the leader at its last status.
+    leads: Arc<AtomicBool>,
+    is_stopping: AtomicBool,
 }
 
 impl Deref for Handle {
@@ -207,15 +281,72 @@ impl Handle {
     /// The [status](node::Handle::status) of the node, with that of its store.
     pub async fn status(&self, digest: bool) -> Result<NodeStatus, NodeError> {
         let mut status = self.node.status(digest).await?;
-        let store = *self.shared.store_status.borrow();
+        self.shared.leads.store(status.replica.role == Role::Leader, Ordering::Relaxed);
+        let store = self.shared.store_status.borrow().clone();
         status.replica.why.extend(store.refusal.map(alarm_text));
+        let diverged = status
+            .replica
+            .lost
+            .filter(|lost| lost.is_executed)
+            .map(|_| Alarm { kind: AlarmKind::Corrupt, member: self.id() });
         Ok(NodeStatus {
             revision: store.revision,
             store_bytes: store.bytes,
-            quota_bytes: store.quota,
+            quota_bytes: store.quota.unwrap_or_else(|| self.limits().wanted_quota().bytes(None)),
+            compacted: store.compacted,
+            alarms: store.alarms.into_iter().chain(diverged).map(alarm_report).collect(),
+            auth_enabled: store.needs_login,
+            cluster_settings: store
+                .settings
+                .iter()
+                .map(|(setting, value)| (setting.name().to_owned(), *value))
+                .collect(),
             ..status
         }
         .reported())
+    }
+
+    /// The same with its measurements, settings and activity, which take longer to collect.
+    pub async fn full_status(&self, digest: bool) -> Result<NodeStatus, NodeError> {
+        let (status, measurements) = (self.status(digest).await?, self.measurements().await?);
+        let Shared { settings, unusable_files, activity, .. } = &*self.shared;
+        let (settings, unusable_files) =
+            (settings.borrow().reported.clone(), unusable_files.borrow().clone());
+        Ok(NodeStatus { measurements, unusable_files, settings, activity: activity.report(), ..status })
+    }
+
+    /// Uses these settings from now on.
+    pub fn reload(&self, settings: LocalSettings) {
+        self.activity().slow_us.store(settings.slow_request.as_micros() as u64, Ordering::Relaxed);
+        self.shared.settings.send_replace(settings);
+    }
+
+    fn limits(&self) -> StoreLimits {
+        self.shared.settings.borrow().limits
+    }
+
+    /// Reports why the files with its certificates cannot be used, or that they can.
+    pub fn set_unusable_files(&self, why: Option<String>) {
+        self.shared.unusable_files.send_replace(why);
+    }
+
+    /// Whether that was last reported.
+    pub fn has_unusable_files(&self) -> bool {
+        self.shared.unusable_files.borrow().is_some()
+    }
+
+    pub(crate) fn activity(&self) -> &Arc<Activity> {
+        &self.shared.activity
+    }
+
+    /// Prepares a stop: the node is no longer ready, and hands its leadership over if another voter can take it.
+    pub async fn retire(&self) {
+        self.shared.is_stopping.store(true, Ordering::Relaxed);
+        crate::admin::leadership::hand_over(self).await;
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.shared.is_stopping.load(Ordering::Relaxed)
     }
 
     /// Attests that this node has a state. `None` unless it is the pinned snapshot, and the node has a key.
@@ -232,4 +363,12 @@ fn alarm_text(refusal: KvError) -> String {
         _ => "the nodes' states differ",
     };
     format!("{ALARM}: {why} (see `kv alarm list`)")
+}
+
+fn alarm_report(Alarm { kind, member }: Alarm) -> AlarmReport {
+    let name = match kind {
+        AlarmKind::NoSpace => AlarmReport::NO_SPACE,
+        AlarmKind::Corrupt => AlarmReport::CORRUPT,
+    };
+    AlarmReport { name: name.to_owned(), member: Some(member.0).filter(|id| *id > 0) }
 }

@@ -151,6 +151,11 @@ impl DataDir {
         Wal::create(&self.disk, &self.path.join(LOG), &self.identity, self.options)
     }
 
+    /// Where it is on its disk.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// The disk that it is on.
     pub fn disk(&self) -> &dyn Disk {
         &*self.disk

@@ -20,9 +20,19 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Whether a host stands for all interfaces, as `0.0.0.0` and `[::]` do.
+pub fn is_wildcard(host: &str) -> bool {
+    host.trim_matches(['[', ']'])
+        .parse::<std::net::IpAddr>()
+        .is_ok_and(|ip| ip.to_canonical().is_unspecified())
+}
+
 /// Whether this is a host and port to which a node could connect.
 pub fn is_valid_address(address: &str) -> bool {
-    let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
+    let port = address
+        .rsplit_once(':')
+        .filter(|(host, _)| !host.is_empty() && !is_wildcard(host))
+        .map(|(_, port)| port);
     port.is_some_and(|port| port.parse::<u16>().is_ok_and(|port| port > 0)) && dialing(address, None).is_ok()
 }
 

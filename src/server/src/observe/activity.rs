@@ -1,0 +1,175 @@
+//! [`Activity`]: the busiest prefixes and clients, and the slowest requests.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use consensusctl_net::log_throttle::LogBudget;
+use consensusctl_telemetry::ActivityReport;
+use tokio::time::Instant;
+
+use super::{REQUESTS, printable};
+
+/// From when on a request is logged, unless the configuration says otherwise.
+pub const DEFAULT_SLOW_REQUEST: Duration = Duration::from_millis(500);
+
+/// A report covers the current period and the one before it.
+const PERIOD: Duration = Duration::from_secs(5);
+/// This many requests of a period are counted exactly, and after that a random one in [`SAMPLING`].
+const EXACT: u64 = 256;
+const SAMPLING: u32 = 64;
+/// How many entries a list has in a period, and in a report.
+const KEPT: usize = 64;
+const REPORTED: usize = 8;
+
+/// The requests at a port.
+#[derive(Debug)]
+pub(crate) struct Activity {
+    /// Requests that have begun and not ended.
+    pub(crate) in_progress: AtomicUsize,
+    pub(crate) slow_us: AtomicU64,
+    /// The requests in the current period, and how long one must take to be among its slowest.
+    requests: AtomicU64,
+    notable_us: AtomicU64,
+    /// The previous period and the current one.
+    periods: Mutex<[Period; 2]>,
+    log: LogBudget,
+}
+
+#[derive(Debug)]
+struct Period {
+    began: Instant,
+    prefixes: BTreeMap<String, u64>,
+    clients: BTreeMap<String, u64>,
+    slowest: Vec<(String, u64)>,
+}
+
+impl Period {
+    fn new() -> Self {
+        Self {
+            began: Instant::now(),
+            prefixes: BTreeMap::new(),
+            clients: BTreeMap::new(),
+            slowest: Vec::new(),
+        }
+    }
+}
+
+impl Default for Activity {
+    fn default() -> Self {
+        let (in_progress, requests, notable_us, log) = Default::default();
+        let (slow_us, periods) =
+            ((DEFAULT_SLOW_REQUEST.as_micros() as u64).into(), Mutex::new([Period::new(), Period::new()]));
+        Self { in_progress, slow_us, requests, notable_us, periods, log }
+    }
+}
+
+impl Activity {
+    /// Notes a request. `describe` returns its kind, key and client, and is not called for most requests of a busy port.
+    pub(crate) fn record<K: AsRef<[u8]>>(
+        &self,
+        took: Duration,
+        describe: impl FnOnce() -> Option<(&'static str, Option<K>, String)>,
+    ) {
+        let is_exact = self.requests.fetch_add(1, Relaxed) < EXACT;
+        let weight =
+            if is_exact { 1 } else { u64::from(SAMPLING) * u64::from(rand::random_ratio(1, SAMPLING)) };
+        let micros = took.as_micros() as u64;
+        let left_out = (micros >= self.slow_us.load(Relaxed)).then(|| self.log.admit()).flatten();
+        let is_notable = micros > self.notable_us.load(Relaxed);
+        let Some((kind, key, client)) =
+            (weight > 0 || is_notable || left_out.is_some()).then(describe).flatten()
+        else {
+            return;
+        };
+        let key = key.map(|key| printable(key.as_ref()));
+        if let Some(left_out) = left_out {
+            let left_out = Some(left_out).filter(|count| *count > 0);
+            tracing::warn!(target: REQUESTS, key, client, left_out, "slow request: {kind} took {} ms", took.as_millis());
+        }
+        let [_, period] = &mut *self.periods();
+        if is_notable {
+            let request = format!("{kind} {} by {client}", key.as_deref().unwrap_or("request"));
+            period.slowest = highest(period.slowest.drain(..).chain([(request, micros)]));
+            self.notable_us.store(period.slowest.get(REPORTED - 1).map_or(0, |(_, micros)| *micros), Relaxed);
+        }
+        if weight > 0 {
+            key.inspect(|key| count(&mut period.prefixes, prefix(key), weight));
+            count(&mut period.clients, &client, weight);
+        }
+    }
+
+    fn periods(&self) -> MutexGuard<'_, [Period; 2]> {
+        let mut periods = self.periods.lock().unwrap_or_else(PoisonError::into_inner);
+        if periods[1].began.elapsed() >= PERIOD {
+            periods[0] = std::mem::replace(&mut periods[1], Period::new());
+            self.requests.store(0, Relaxed);
+            self.notable_us.store(0, Relaxed);
+        }
+        periods
+    }
+
+    /// Must be called regularly, because it also ends periods.
+    pub(crate) fn report(&self) -> ActivityReport {
+        let [previous, current] = &*self.periods();
+        let millis = previous.began.elapsed().as_millis().max(1000) as u64;
+        let rates = |of: fn(&Period) -> &BTreeMap<String, u64>| {
+            let mut both = of(previous).clone();
+            for (name, count) in of(current) {
+                *both.entry(name.clone()).or_default() += count;
+            }
+            highest(both.into_iter().map(|(name, count)| (name, count * 60_000 / millis)))
+        };
+        let slowest = highest(previous.slowest.iter().chain(&current.slowest).cloned());
+        ActivityReport { prefixes: rates(|it| &it.prefixes), clients: rates(|it| &it.clients), slowest }
+    }
+}
+
+/// The first two directories of a key, such as `/registry/pods/`; without any, the key up to its first digit.
+fn prefix(key: &str) -> &str {
+    let directory = key.match_indices('/').map(|(at, _)| at + 1).filter(|end| *end > 1).take(2).last();
+    &key[..directory
+        .or_else(|| key.find(|c: char| c.is_ascii_digit()).filter(|at| *at > 0))
+        .unwrap_or(key.len())]
+}
+
+/// Keeps the frequent names in bounded memory, with counts that are never too high (Misra and Gries, 1982).
+fn count(counts: &mut BTreeMap<String, u64>, name: &str, weight: u64) {
+    *counts.entry(name.to_owned()).or_default() += weight;
+    if counts.len() > KEPT {
+        let least = counts.values().copied().min().unwrap_or_default();
+        counts.retain(|_, count| {
+            *count -= least;
+            *count > 0
+        });
+    }
+}
+
+fn highest(entries: impl Iterator<Item = (String, u64)>) -> Vec<(String, u64)> {
+    let mut entries: Vec<_> = entries.collect();
+    entries.sort_by_key(|(_, number)| Reverse(*number));
+    entries.truncate(REPORTED);
+    entries
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_prefix_and_a_slow_request_stand_out_among_many() {
+        let activity = Activity::default();
+        for n in 0..50_000 {
+            let key = if n % 4 == 0 { format!("/registry/pods/shop/{n}") } else { format!("/{n}/a") };
+            let took = Duration::from_millis(if n == 49_999 { 90 } else { 1 });
+            activity.record(took, || Some(("put", Some(key), "alice".to_owned())));
+        }
+        let report = activity.report();
+        assert_eq!(report.prefixes[0].0, "/registry/pods/");
+        assert_eq!(report.slowest[0], ("put /49999/a by alice".to_owned(), 90_000));
+        assert!(activity.periods()[1].prefixes.len() <= KEPT);
+    }
+}

@@ -1,0 +1,22 @@
+//! What a server logs and counts: the requests of its clients, administrative changes, and the problems of its node.
+//!
+//! Only the targets [`REQUESTS`] and [`AUDIT`] name keys or users, and none has values or secrets. Whatever a caller can cause
+//! without changing anything is rate-limited.
+
+pub(crate) mod activity;
+pub(crate) mod audit;
+pub(crate) mod problem_log;
+
+use consensusctl_core::text::one_line;
+
+/// The log target for slow requests.
+pub const REQUESTS: &str = "consensusctl::requests";
+/// The log target for failed logins and administrative changes.
+pub const AUDIT: &str = "consensusctl::audit";
+/// The log target for problems that begin and end.
+const HEALTH: &str = "consensusctl::health";
+
+/// A key or name from outside, fit for a log line.
+pub(crate) fn printable(text: &[u8]) -> String {
+    one_line(&String::from_utf8_lossy(&text[..text.len().min(200)]))
+}

@@ -1,0 +1,122 @@
+//! Logs when the [problems](NodeStatus::problems) of a node begin and end.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use consensusctl_core::Time;
+use consensusctl_core::text::joined;
+use consensusctl_node::NodeError;
+use consensusctl_telemetry::{NodeStatus, Problem, ProblemKind, SILENCE};
+
+use super::HEALTH;
+use crate::Handle;
+
+const INTERVAL: Duration = Duration::from_millis(250);
+/// A problem has ended once it has been absent for this long. Each time that it returns within [`FORGET`], this doubles, so
+/// one that comes and goes takes few lines.
+const CALM: Duration = Duration::from_millis(500);
+const FORGET: Duration = Duration::from_mins(1);
+
+/// Runs until the node has stopped.
+pub(crate) async fn log_problems(node: Handle) -> Result<(), NodeError> {
+    let (mut episodes, mut last) = (Episodes::default(), None::<(Time, NodeStatus)>);
+    loop {
+        let (status, now) = (node.full_status(false).await?, node.now());
+        let (gap, before) = last.map(|(then, before)| (now.since(then), before)).unzip();
+        if let Some(gap) = gap.filter(|gap| *gap >= SILENCE) {
+            // All peers seem lost until their heartbeats have been read.
+            tracing::warn!(target: HEALTH, "this node was frozen for {:.1} s: its process was paused or got no processor time", gap.as_secs_f64());
+        } else {
+            let (begun, ended) = episodes.update(now, status.problems());
+            for text in begun {
+                tracing::warn!(target: HEALTH, node = status.id, "{text}");
+            }
+            for text in ended {
+                tracing::info!(target: HEALTH, node = status.id, "{text}");
+            }
+        }
+        before.inspect(|before| log_changes(before, &status));
+        last = Some((now, status));
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+fn log_changes(before: &NodeStatus, now: &NodeStatus) {
+    if before.configuration.members != now.configuration.members {
+        let members = now
+            .configuration
+            .members
+            .iter()
+            .map(|it| format!("{} at {} ({})", it.id, it.address, it.member_role));
+        tracing::info!(target: HEALTH, "the members are {}", joined(members));
+    }
+    // Suspicions last for a while, so they need no rate limit.
+    for new in now.replica.suspicions.iter().filter(|it| it.what != consensusctl_core::Suspicion::SILENT) {
+        if !before.replica.suspicions.iter().any(|old| (old.id, &old.what) == (new.id, &new.what)) {
+            tracing::warn!(target: HEALTH, "suspects node {}: {}", new.id, new.why);
+        }
+    }
+}
+
+#[derive(Default)]
+struct Episodes(BTreeMap<ProblemKind, Episode>);
+
+struct Episode {
+    /// `None` once it has ended.
+    began: Option<Time>,
+    seen: Time,
+    calm: Duration,
+    text: String,
+}
+
+impl Episodes {
+    /// Returns the lines for the problems that have begun, and for those that have ended.
+    fn update(&mut self, now: Time, problems: Vec<Problem>) -> (Vec<String>, Vec<String>) {
+        let (mut begun, mut ended) = (Vec::new(), Vec::new());
+        for Problem { kind, text } in problems {
+            let episode = self.0.entry(kind).or_insert(Episode {
+                began: None,
+                seen: now,
+                calm: CALM / 2,
+                text: String::new(),
+            });
+            if episode.began.is_none() {
+                (episode.began, episode.calm) = (Some(now), (episode.calm * 2).min(FORGET));
+                begun.push(text.clone());
+            }
+            (episode.seen, episode.text) = (now, text);
+        }
+        for (kind, Episode { began, seen, calm, text }) in &mut self.0 {
+            if let Some(began) = began.take_if(|_| now.since(*seen) >= *calm) {
+                let lasted = seen.since(began);
+                ended.push(match kind {
+                    ProblemKind::PeerLost(peer) => {
+                        format!("node {peer} is back after {:.0?}", lasted + SILENCE)
+                    }
+                    _ => format!("over after {lasted:.0?}: {text}"),
+                });
+            }
+        }
+        self.0.retain(|_, episode| now.since(episode.seen) < FORGET);
+        (begun, ended)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_problem_that_comes_and_goes_takes_few_lines_and_ends_once() {
+        let (mut episodes, mut lines) = (Episodes::default(), (Vec::new(), Vec::new()));
+        for second in 0..1000 {
+            let problem = (second < 900 && second % 5 == 0)
+                .then(|| Problem { kind: ProblemKind::SlowDisk, text: "slow".to_owned() });
+            lines.extend([
+                episodes.update(Time::from_origin(Duration::from_secs(second)), Vec::from_iter(problem))
+            ]);
+        }
+        assert_eq!((lines.0.concat().len(), lines.1.concat().len()), (5, 5));
+        assert_eq!(lines.1.concat()[4], "over after 875s: slow");
+    }
+}
