@@ -60,7 +60,7 @@ fn latency(writes: &[Write], during: &Range<Instant>) -> Option<Duration> {
 
 /// How long the cluster takes to recover from one pause; [`Duration::MAX`] if it does not while it is observed.
 async fn run_round(lab: &mut Lab, client: &Client) -> Result<Duration, Failure> {
-    lab.cluster.wait(&[Condition::Healthy], TIMEOUT).await?;
+    lab.cluster.wait(&[Condition::Ready], TIMEOUT).await?;
     let (primary, is_over) = (lab.cluster.resolve(&[Target::Leader]).await?, Cell::new(false));
     let writing = try_join_all((0..CALLERS).map(|_| write(client, &is_over)));
     let pausing = async {

@@ -43,7 +43,7 @@ impl Lab {
         let down =
             self.cluster.info().await?.nodes.into_iter().filter(|node| node.state != NodeState::Running);
         self.cluster.restart(down.map(|node| node.id).collect(), false, |_| {}).await?;
-        self.cluster.wait(&[Condition::Healthy], TIMEOUT).await?;
+        self.cluster.wait(&[Condition::Ready], TIMEOUT).await?;
         Ok(())
     }
 }

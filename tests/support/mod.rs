@@ -306,7 +306,7 @@ impl Lab {
     }
 
     pub(crate) fn status(&self) -> Value {
-        self.run(&["status", "--output", "json"]).ok().json()
+        self.run(&["status", "--output", "json"]).json()
     }
 
     #[track_caller]

@@ -292,7 +292,7 @@ fn note_faults(context: &mut Context<'_>, status: &ClusterStatus) {
         context.out.warn(warning);
     }
     // Failed nodes are reported by `incomplete`, with more detail.
-    if !status.healthy && status.nodes.iter().all(|node| node.state != NodeState::Failed) {
+    if !status.why.is_empty() && status.nodes.iter().all(|node| node.state != NodeState::Failed) {
         context.out.warn(&format!("the cluster is not healthy: {}", status.why.join("; ")));
     }
 }

@@ -204,8 +204,8 @@ impl AnyCluster {
 
     /// Waits until all of `conditions` hold at the same time. The error says what is missing.
     pub async fn wait(&mut self, conditions: &[Condition], limit: Duration) -> Result<ClusterStatus> {
-        let look = self.command("status");
-        until(conditions, limit, &look, async |with_digest| self.status(with_digest).await).await
+        let doctor = self.command("doctor");
+        until(conditions, limit, &doctor, async |with_digest| self.status(with_digest).await).await
     }
 
     /// The ids of the nodes that `targets` name. Waits a few seconds for a leader if a target needs one.

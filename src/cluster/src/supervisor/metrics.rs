@@ -43,15 +43,21 @@ pub(crate) async fn serve(listener: TcpListener, supervisor: Arc<Supervisor>) {
 }
 
 fn add_cluster(metrics: &mut Metrics, info: &Info, status: &ClusterStatus) {
-    metrics.gauge(
-        "consensusctl_cluster_healthy",
-        "Whether there is a leader, and all nodes that should run keep up",
-        status.healthy,
-    );
+    metrics.gauge("consensusctl_cluster_healthy", "Whether the cluster has no fault", status.healthy);
     metrics.gauge(
         "consensusctl_cluster_leader",
         "The leader that a quorum follows, or 0",
         status.leader.unwrap_or(0),
+    );
+    metrics.gauge(
+        "consensusctl_cluster_available",
+        "Whether it is healthy or degraded",
+        status.tolerates_more.is_some(),
+    );
+    metrics.gauge(
+        "consensusctl_cluster_tolerates_more",
+        "How many more faults it tolerates",
+        status.tolerates_more.unwrap_or(0),
     );
     let nodes = |is: &dyn Fn(&NodeInfo) -> bool| info.nodes.iter().filter(|node| is(node)).count() as u64;
     let by_state = [NodeState::Running, NodeState::Paused, NodeState::Stopped, NodeState::Failed]

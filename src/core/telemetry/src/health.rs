@@ -34,6 +34,13 @@ pub struct Measurements {
     pub disk: DiskReport,
 }
 
+impl Measurements {
+    /// Whether the node has been running for long enough that its peers should hear it.
+    pub fn is_settled(&self) -> bool {
+        Duration::from_millis(self.uptime_ms) >= SILENCE
+    }
+}
+
 /// The lowest and the median of recent samples, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Latency {
@@ -143,6 +150,7 @@ pub enum ProblemKind {
     StalledDisk,
     FullDisk,
     QuotaReached,
+    DataDiffers,
     Corrupt,
     CertificateDue,
     UnusableFiles,
@@ -202,21 +210,22 @@ impl NodeStatus {
             ProblemKind::FullDisk,
             (self.disk_full || disk.lacks_space).then(|| format!("its disk is full: {free} MiB are left")),
         );
-        let alarm = |name: &str| {
-            self.alarms.iter().find(|it| it.name == name && it.member.is_none_or(|id| id == self.id))
-        };
+        let has_alarm =
+            |name: &str, member| self.alarms.iter().any(|it| it.name == name && it.member == member);
         report(
             ProblemKind::QuotaReached,
-            alarm(AlarmReport::NO_SPACE)
-                .filter(|it| it.member.is_none())
-                .map(|_| format!("the store has reached its quota of {quota} MiB, so writes are refused")),
+            has_alarm(AlarmReport::NO_SPACE, None)
+                .then(|| format!("the store has reached its quota of {quota} MiB, so writes are refused")),
+        );
+        report(
+            ProblemKind::DataDiffers,
+            has_alarm(AlarmReport::CORRUPT, None)
+                .then(|| "the nodes' data differs, so writes are refused".to_owned()),
         );
         report(
             ProblemKind::Corrupt,
-            alarm(AlarmReport::CORRUPT).map(|alarm| match alarm.member {
-                Some(_) => "its data is corrupt, so it refuses clients".to_owned(),
-                None => "the nodes' data differs, so writes are refused".to_owned(),
-            }),
+            has_alarm(AlarmReport::CORRUPT, Some(self.id))
+                .then(|| "its data is corrupt, so it refuses clients".to_owned()),
         );
         let days = self
             .certificate_days

@@ -61,7 +61,7 @@ impl fmt::Display for Diagnostics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(status) = &self.status {
             let leader = status.leader.map_or("no leader".to_owned(), |id| format!("node {id} leads"));
-            let health = if status.healthy { "healthy".to_owned() } else { status.why.join("; ") };
+            let health = if status.why.is_empty() { status.headline.clone() } else { status.why.join("; ") };
             writeln!(f, "status:   {leader}; {health}")?;
             for node in &status.nodes {
                 let figure = |figure: Option<u64>| figure.map_or("-".to_owned(), |figure| figure.to_string());

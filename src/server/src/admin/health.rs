@@ -192,9 +192,8 @@ impl HealthService {
         };
         let failure = match check {
             Check::SerializableRead | Check::LinearizableRead => timely(node.inspect(|_| ())).await.err(),
-            Check::DataCorruption => {
-                problem(&[ProblemKind::Corrupt]).map(|_| "alarm activated: CORRUPT".to_owned())
-            }
+            Check::DataCorruption => problem(&[ProblemKind::Corrupt, ProblemKind::DataDiffers])
+                .map(|_| "alarm activated: CORRUPT".to_owned()),
             Check::NonLearner => status.replica.abstains.then(|| "this node does not vote".to_owned()),
             Check::Disk => problem(&[ProblemKind::StalledDisk, ProblemKind::FullDisk]),
             Check::Shutdown => node.is_stopping().then(|| "this node is stopping".to_owned()),

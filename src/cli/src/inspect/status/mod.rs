@@ -3,10 +3,12 @@
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
+use consensusctl_cluster::status::Health;
 use consensusctl_cluster::{ClusterStatus, Condition, NodeState, ObservedNode, node_list};
+use consensusctl_core::text::joined;
 
 use crate::shell::parse;
-use crate::{CliResult, Context, Output, Page, Span, Tone, interrupted};
+use crate::{CliError, CliResult, Context, Exit, Output, Page, Span, Tone, interrupted};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -16,7 +18,9 @@ Examples:
   consensusctl status --wide                      all columns, even if they do not fit the terminal
   consensusctl status --config cluster.toml       the cluster in this file, on any hosts
   consensusctl status --endpoints 10.0.0.1:5001   the cluster of the node at this address
-  consensusctl status --output json | jq .leader")]
+  consensusctl status --output json | jq .leader
+
+The exit code is 0 if the cluster is healthy or degraded, 1 if it is unavailable, and 4 if that is unknown.")]
 pub(crate) struct StatusArgs {
     /// Keep showing the current status until Ctrl-C
     #[arg(long)]
@@ -33,7 +37,8 @@ pub(crate) struct StatusArgs {
 #[command(after_help = "\
 Conditions:
   leader       a node leads and a quorum follows it; `primary` means the same
-  healthy      there is a leader, and all nodes answer and keep up
+  ready        there is a leader, and all nodes answer and keep up
+  healthy      it is ready, and no link or disk is slow or faulty
   converged    all nodes have executed the same commands, with equal digests
   applied>=N   all nodes have executed everything up to index N
 
@@ -56,7 +61,14 @@ pub(crate) async fn run(context: &mut Context<'_>, args: StatusArgs) -> CliResul
     let mut cluster = context.cluster().await?;
     if !args.watch {
         let status = cluster.status(true).await?;
-        return show_in(context, &status, args.wide);
+        show_in(context, &status, |out| detailed(&status, &Widths::of(out, args.wide)))?;
+        let exit = match status.health {
+            Health::Healthy | Health::Degraded => return Ok(()),
+            Health::Unavailable => Exit::Failed,
+            Health::Unknown => Exit::Unknown,
+        };
+        context.out.note(&format!("find the cause and its fix with: {}", cluster.command("doctor")));
+        return Err(CliError::new(exit, ""));
     }
     let every = humantime::format_duration(args.interval);
     let watch = async {
@@ -69,7 +81,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: StatusArgs) -> CliResul
                 #[expect(clippy::disallowed_methods, reason = "people compare it with their own clock")]
                 let now = humantime::format_rfc3339_seconds(SystemTime::now());
                 page.line(Span::new(&format!("{now}, every {every}"), Tone::Faint));
-                page.append(render(&status, &Widths::of(context.out, args.wide)));
+                page.append(detailed(&status, &Widths::of(context.out, args.wide)));
                 context.out.refresh(page)?;
             }
             tokio::time::sleep(args.interval).await;
@@ -91,14 +103,18 @@ pub(crate) async fn wait(context: &mut Context<'_>, args: WaitArgs) -> CliResult
 
 /// Shows the state of a cluster.
 pub(crate) fn show(context: &mut Context<'_>, status: &ClusterStatus) -> CliResult {
-    show_in(context, status, false)
+    show_in(context, status, |out| render(status, &Widths::of(out, false)))
 }
 
-fn show_in(context: &mut Context<'_>, status: &ClusterStatus, wide: bool) -> CliResult {
+fn show_in(
+    context: &mut Context<'_>,
+    status: &ClusterStatus,
+    render: impl FnOnce(&Output) -> Page,
+) -> CliResult {
     if context.out.is_json() {
         return context.out.document(status);
     }
-    let page = render(status, &Widths::of(context.out, wide));
+    let page = render(context.out);
     context.out.page(&page)
 }
 
@@ -120,10 +136,42 @@ impl Widths {
     }
 }
 
+/// Adds the line with the name and the health of a cluster.
+pub(crate) fn headline(page: &mut Page, status: &ClusterStatus, width: Option<usize>) {
+    let tone = match status.health {
+        Health::Healthy => Tone::Good,
+        Health::Degraded => Tone::Warning,
+        Health::Unavailable | Health::Unknown => Tone::Bad,
+    };
+    page.wrapped(&format!("{} ({}): {}", status.name, status.protocol, status.headline), tone, width);
+}
+
+/// The status with what each node measures: the worst of its links, and its disk.
+fn detailed(status: &ClusterStatus, widths: &Widths) -> Page {
+    let row = |node: &ObservedNode| {
+        let measured = &node.report.as_ref()?.measurements;
+        let heard = || measured.links.iter().filter(|link| link.is_heard());
+        let cells = [
+            format!("node {}", node.id),
+            or_dash(Some(joined(heard().map(|link| link.peer))).filter(|ids| !ids.is_empty()).as_ref()),
+            or_dash(heard().filter_map(|link| link.round_trip).max_by_key(|it| it.median_us).as_ref()),
+            or_dash(heard().map(|link| link.loss_per_mille / 10).max().map(|it| format!("{it} %")).as_ref()),
+            or_dash(measured.disk.fsync.as_ref()),
+            or_dash(measured.disk.free_bytes.map(indicatif::BinaryBytes).as_ref()),
+        ];
+        Some(cells.iter().map(|cell| Span::plain(cell)).collect())
+    };
+    let (mut page, rows) = (render(status, widths), status.nodes.iter().filter_map(row).collect::<Vec<_>>());
+    if !rows.is_empty() {
+        page.gap();
+        page.table(&["at", "hears", "round trip", "loss", "fsync", "free disk"], rows, None);
+    }
+    page
+}
+
 fn render(status: &ClusterStatus, widths: &Widths) -> Page {
     let mut page = Page::default();
-    let headline = format!("{} ({}): {}", status.name, status.protocol, status.headline);
-    page.wrapped(&headline, if status.healthy { Tone::Good } else { Tone::Bad }, widths.text);
+    headline(&mut page, status, widths.text);
     for warning in &status.warnings {
         page.wrapped(warning, Tone::Warning, widths.text);
     }
@@ -173,7 +221,7 @@ struct Column {
     cell: Box<dyn Fn(&ObservedNode) -> Span>,
 }
 
-/// The columns for this cluster, from left to right. Some appear only if a node has a value for them.
+/// The columns for this cluster, from left to right. They depend on its configuration, and not on its state.
 fn columns(status: &ClusterStatus) -> Vec<Column> {
     fn column(title: &'static str, rank: u8, cell: impl Fn(&ObservedNode) -> String + 'static) -> Column {
         Column { title, rank, cell: Box::new(move |node| Span::plain(&cell(node))) }
@@ -184,7 +232,10 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
         column("address", 5, |node| node.address.clone()),
         column("pid", 12, |node| or_dash(node.pid.as_ref())),
         Column { title: "state", rank: 1, cell: Box::new(|node| Span::new(state(node), tone(node))) },
-        column("role", 2, move |node| or_dash(node.role().map(|role| vocabulary.role(role.name())).as_ref())),
+        column("role", 2, move |node| match node.member_role.as_deref() {
+            None | Some("voter") => or_dash(node.role().map(|role| vocabulary.role(role.name())).as_ref()),
+            Some(other) => other.to_owned(),
+        }),
         column(vocabulary.epoch, 3, move |node| or_dash(node.epoch().map(show_epoch).as_ref())),
         column(vocabulary.leader, 8, |node| or_dash(node.leader().as_ref())),
         column("last", 11, |node| or_dash(node.last().as_ref())),
@@ -200,17 +251,16 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
             or_dash(node.replica().and_then(|replica| replica.details.get(name)))
         }));
     }
-    if status
-        .nodes
-        .iter()
-        .any(|node| node.member_role.as_ref().is_some_and(|member_role| member_role != "voter"))
-    {
-        columns.push(column("member", 5, |node| or_dash(node.member_role.as_ref())));
+    if status.nodes.iter().any(|node| node.name.is_some()) {
+        columns.insert(1, column("name", 5, |node| or_dash(node.name.as_ref())));
     }
-    if status.nodes.iter().any(|node| !node.is_honest()) {
+    let is_supervised = status.nodes.iter().any(|node| node.log.is_some());
+    if !status.entry().attacks.is_empty()
+        && (is_supervised || status.reports().any(|report| report.laboratory))
+    {
         columns.push(column("malicious", 6, |node| or_dash(node.attack.as_ref())));
     }
-    if status.nodes.iter().all(|node| node.pid.is_none()) {
+    if !is_supervised {
         columns.retain(|column| column.title != "pid");
     }
     columns
@@ -220,8 +270,17 @@ fn columns(status: &ClusterStatus) -> Vec<Column> {
 fn fitting(columns: Vec<Column>, status: &ClusterStatus, room: Option<usize>) -> Vec<Column> {
     let Some(room) = room else { return columns };
     let width = |column: &Column| {
-        let cells = status.nodes.iter().map(|node| (column.cell)(node).width());
-        cells.chain([column.title.len()]).max().unwrap_or_default() + 2
+        // Most cells change, so their usual width decides.
+        let cells = match column.title {
+            "id" | "name" | "address" => {
+                status.nodes.iter().map(|node| (column.cell)(node).width()).max().unwrap_or_default()
+            }
+            "state" | "pid" | "last" => 7,
+            "role" | "digest" => 8,
+            "malicious" => 10,
+            _ => 0,
+        };
+        cells.max(column.title.len()) + 2
     };
     let mut widths: Vec<(u8, usize)> = columns.iter().map(|column| (column.rank, width(column))).collect();
     widths.sort_unstable();

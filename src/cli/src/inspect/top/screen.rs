@@ -1,10 +1,11 @@
 //! What `top` shows.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
+use consensusctl_cluster::status::Health;
 use consensusctl_cluster::{ClusterStatus, NodeState, ObservedNode};
 use consensusctl_core::text::one_line;
-use consensusctl_telemetry::{Event, EventKind};
+use consensusctl_telemetry::{ActivityReport, Event, EventKind};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
@@ -126,7 +127,11 @@ impl Screen {
             Constraint::Length(2),
         ])
         .areas(frame.area());
-        let colour = if self.status.healthy { Color::Green } else { Color::Red };
+        let colour = match self.status.health {
+            Health::Healthy => Color::Green,
+            Health::Degraded => Color::Yellow,
+            Health::Unavailable | Health::Unknown => Color::Red,
+        };
         let headline = format!("{} ({}): {}", self.status.name, self.status.protocol, self.status.headline);
         frame.render_widget(
             Line::styled(headline, Style::new().fg(colour).add_modifier(Modifier::BOLD)),
@@ -137,6 +142,12 @@ impl Screen {
         let [left, right] = Layout::horizontal([Constraint::Percentage(50); 2]).areas(charts);
         draw_chart(frame, left, "commands per second", &self.rates);
         draw_chart(frame, right, "latest fsync, µs", &self.syncs);
+        // Requests take up to two thirds of the rest, while there are any.
+        let is_busy = self.status.reports().any(|report| !report.activity.clients.is_empty());
+        let rows = if is_busy { (events.height * 2 / 3).min(10) } else { 0 };
+        let [requests, events] =
+            Layout::vertical([Constraint::Length(rows), Constraint::Min(0)]).areas(events);
+        self.draw_requests(frame, requests);
         self.draw_events(frame, events);
         let keys = Line::styled(KEYS, Style::new().fg(Color::DarkGray));
         frame.render_widget(Paragraph::new(vec![Line::raw(&*self.message), keys]), foot);
@@ -181,6 +192,29 @@ impl Screen {
             .header(Row::new(head).style(Style::new().add_modifier(Modifier::BOLD)))
             .block(Block::bordered().title("nodes"));
         frame.render_widget(table, area);
+    }
+
+    fn draw_requests(&self, frame: &mut Frame<'_>, area: Rect) {
+        type List = fn(&ActivityReport) -> &[(String, u64)];
+        let mut draw = |area, title: &str, list: List, merge: fn(u64, u64) -> u64, unit: f64| {
+            let mut merged: BTreeMap<&str, u64> = BTreeMap::new();
+            for (name, number) in self.status.reports().flat_map(|report| list(&report.activity)) {
+                merged.entry(name).and_modify(|known| *known = merge(*known, *number)).or_insert(*number);
+            }
+            let mut rows: Vec<_> = merged.into_iter().collect();
+            rows.sort_by_key(|(_, number)| std::cmp::Reverse(*number));
+            let lines = rows.iter().map(|(name, number)| {
+                Line::raw(format!("{:>7.1} {}", *number as f64 / unit, one_line(name)))
+            });
+            frame.render_widget(
+                Paragraph::new(lines.collect::<Vec<_>>()).block(Block::bordered().title(title)),
+                area,
+            );
+        };
+        let [prefixes, clients, slowest] = Layout::horizontal([3, 3, 4].map(Constraint::Fill)).areas(area);
+        draw(prefixes, "busiest prefixes, /s", |it| &it.prefixes, u64::saturating_add, 60.0);
+        draw(clients, "busiest clients, /s", |it| &it.clients, u64::saturating_add, 60.0);
+        draw(slowest, "slowest requests, ms", |it| &it.slowest, u64::max, 1000.0);
     }
 
     fn draw_events(&self, frame: &mut Frame<'_>, area: Rect) {
@@ -250,6 +284,22 @@ mod tests {
 
     fn status_of(nodes: Vec<Known>) -> ClusterStatus {
         assessed(consensusctl_protocols::raft(), nodes, consensusctl_cluster::Partition::default())
+    }
+
+    #[test]
+    fn the_requests_of_all_nodes_are_added_up() {
+        let mut nodes: Vec<_> = (1..=3).map(|id| node(id, Some(2))).collect();
+        for node in &mut nodes {
+            let [prefixes, clients, slowest] =
+                ["/pods/", "alice", "put a"].map(|name| vec![(name.to_owned(), 6000)]);
+            consensusctl_cluster::status::samples::report(node).activity =
+                ActivityReport { prefixes, clients, slowest };
+        }
+        let text = drawn(&Screen::new(status_of(nodes)), 80, 24);
+        assert!(
+            ["300.0 /pods/", "300.0 alice", "6.0 put a"].iter().all(|part| text.contains(part)),
+            "{text}"
+        );
     }
 
     #[test]

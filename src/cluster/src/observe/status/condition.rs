@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::FindingKind;
 use super::types::{ClusterStatus, ObservedNode};
 use crate::{Error, Result};
 
@@ -14,6 +15,8 @@ pub enum Condition {
     /// There is a leader that a quorum follows.
     Leader,
     /// See the [module](super).
+    Ready,
+    /// It is ready, and has no faults but nodes that were stopped on purpose, and Byzantine ones.
     Healthy,
     /// See the [module](super).
     Converged,
@@ -27,6 +30,7 @@ impl std::str::FromStr for Condition {
     fn from_str(text: &str) -> std::result::Result<Self, String> {
         match text {
             "leader" | "primary" => Ok(Self::Leader),
+            "ready" => Ok(Self::Ready),
             "healthy" => Ok(Self::Healthy),
             "converged" => Ok(Self::Converged),
             _ => text
@@ -34,7 +38,7 @@ impl std::str::FromStr for Condition {
                 .and_then(|index| index.trim().parse().ok())
                 .map(Self::Applied)
                 .ok_or_else(|| {
-                    format!("unknown condition `{text}`; use leader, healthy, converged or applied>=N")
+                    format!("unknown condition `{text}`; use leader, ready, healthy, converged or applied>=N")
                 }),
         }
     }
@@ -52,7 +56,13 @@ impl Condition {
             Self::Leader if status.leader.is_none() => {
                 because(&format!("no {}", status.entry().vocabulary.leader))
             }
-            Self::Healthy if !status.healthy => because("not healthy"),
+            Self::Ready if !status.why.is_empty() => because("not ready"),
+            Self::Healthy if !status.why.is_empty() => because("not healthy"),
+            Self::Healthy => status
+                .findings
+                .iter()
+                .find(|it| it.kind.is_measured())
+                .map(|it| format!("not healthy: {}", it.what)),
             Self::Converged => missing_convergence(status),
             Self::Applied(index) => {
                 let short = |node: &&ObservedNode| node.counts() && node.applied() < Some(index);
@@ -60,7 +70,7 @@ impl Condition {
                 (!nodes.is_empty())
                     .then(|| format!("not all nodes have applied {index}: {}", nodes.join(", ")))
             }
-            Self::Leader | Self::Healthy => None,
+            Self::Leader | Self::Ready => None,
         }
     }
 }
@@ -93,18 +103,27 @@ fn missing_convergence(status: &ClusterStatus) -> Option<String> {
 }
 
 /// Polls until all of `conditions` hold. If they do not within `limit`, the error says what is missing, and
-/// its hint names the command `look`.
+/// its hint names the command `doctor`.
 pub(crate) async fn until(
     conditions: &[Condition],
     limit: Duration,
-    look: &str,
+    doctor: &str,
     mut ask: impl AsyncFnMut(bool) -> Result<ClusterStatus>,
 ) -> Result<ClusterStatus> {
-    let with_digest = conditions.iter().any(|c| matches!(c, Condition::Converged | Condition::Healthy));
+    let with_digest =
+        conditions.iter().any(|c| matches!(c, Condition::Converged | Condition::Ready | Condition::Healthy));
     let mut missing = "its nodes have not answered".to_owned();
+    let mut may_pass = true;
     let held = async {
         loop {
             let status = ask(with_digest).await?;
+            // Nodes elect a leader and catch up by themselves, but time cures no other fault.
+            let is_passing = |kind| {
+                kind >= FindingKind::SlowDisk && !conditions.contains(&Condition::Healthy)
+                    || kind >= FindingKind::NodeUnwell
+                    || kind == FindingKind::NoQuorum
+            };
+            may_pass = status.partition.is_healed() && status.findings.iter().all(|it| is_passing(it.kind));
             let lacking = conditions.iter().find_map(|condition| condition.missing(&status));
             match lacking {
                 None => return Ok(status),
@@ -117,6 +136,8 @@ pub(crate) async fn until(
         return held;
     }
     let limit = humantime::format_duration(limit);
-    Err(Error::failed(format!("timed out after {limit}: {missing}"))
-        .hint(format!("wait longer with --timeout, or show details with: {look}")))
+    Err(Error::failed(format!("timed out after {limit}: {missing}")).hint(format!(
+        "{}find the cause and its fix with: {doctor}",
+        if may_pass { "wait longer with --timeout, or " } else { "" }
+    )))
 }

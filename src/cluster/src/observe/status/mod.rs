@@ -1,32 +1,37 @@
 //! The status of a cluster, with reasons. It combines what the supervisor knows with what the nodes report.
 //!
-//! A cluster is **healthy** if it has a leader that a quorum follows, and every node that should be running is
+//! Its [`Health`] follows from its [`Finding`]s. Commands wait for less.
+//!
+//! A cluster is **ready** if it has a leader that a quorum follows, and every node that should be running is
 //! reachable and, within two heartbeats, has executed everything that the leader had committed when it was asked. Nodes
 //! at the same index must have the same digest. It is **converged** if it has a leader with nothing left to commit or
 //! execute, and all nodes are at its index with its digest. Nodes that were stopped on purpose are ignored. Paused,
-//! cut-off and failed nodes should be running, so they keep the cluster from being healthy or converged.
+//! cut-off and failed nodes should be running, so they keep the cluster from being ready or converged.
 //!
-//! Injected adversaries count neither for nor against the cluster. Quorums are determined among the other nodes,
-//! and if the leader is an adversary, the most advanced honest node replaces it in comparisons. So a cluster is healthy
-//! if its honest nodes are, which is all that the protocol promises. It is not healthy while its leader is a node that
+//! Injected adversaries do not affect that. Quorums are determined among the other nodes,
+//! and if the leader is an adversary, the most advanced honest node replaces it in comparisons. So a cluster is ready
+//! if its honest nodes are, which is all that the protocol promises. It is not ready while its leader is a node that
 //! provably lied.
 //!
 //! Outside laboratory mode, the adversaries are unknown. So under BFT, a claim that would make *other* nodes look bad,
 //! such as a higher index, a later view or other members, counts only as far as f + 1 nodes make it: see `vouched`.
 //!
 //! The [headline](ClusterStatus::headline) summarizes this in one line, with the same words for the same situation: the
-//! leader, whether the cluster is healthy, the main causes if it is not, and nodes that are stopped or convicted.
+//! leader, the health, and its main causes.
 //! Details are in the status of each node.
 
 mod accusations;
 mod condition;
+mod findings;
+mod health;
+mod network;
 mod reasons;
 #[doc(hidden)]
 pub mod samples;
 mod types;
 mod warnings;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 pub use condition::Condition;
@@ -36,10 +41,14 @@ use consensusctl_coordination::vouched;
 use consensusctl_core::text::counted;
 use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::{ConfigurationReport, NodeStatus};
+pub use findings::{Finding, FindingKind, Severity};
+use futures_util::FutureExt as _;
+pub use health::Health;
+use tokio::net::TcpStream;
 use tokio::time::Instant;
 pub(crate) use types::ConvictedNode;
-use types::NOT_A_MEMBER;
 pub use types::{ClusterStatus, ObservedNode, SuspectedNode};
+use types::{NOT_A_MEMBER, Silence};
 
 use crate::faults::assignment::outside_fault_model;
 use crate::supervisor::rpc::entry_of;
@@ -63,13 +72,13 @@ pub struct StatusCollector {
     timeout: Duration,
     /// The addresses that did not answer last time. They get only [`ANSWER_TIMEOUT`], so that they do not hold up
     /// every status.
-    silent: BTreeSet<String>,
+    silent: BTreeMap<String, Silence>,
 }
 
 impl StatusCollector {
     /// A collector for nodes on this machine, which connects like this.
     pub fn new(access: Access) -> Self {
-        Self { access, clients: BTreeMap::new(), timeout: ANSWER_TIMEOUT, silent: BTreeSet::new() }
+        Self { access, clients: BTreeMap::new(), timeout: ANSWER_TIMEOUT, silent: BTreeMap::new() }
     }
 
     /// The same for nodes anywhere.
@@ -113,27 +122,27 @@ impl StatusCollector {
             answers.extend(again.filter(|(_, answer)| answer.is_ok()));
             late = lagging(info, &answers, goal);
         }
-        assess(entry_of(&info.protocol), info, &answers, goal)
+        assess(entry_of(&info.protocol), info, &answers, &self.silent, goal)
     }
 
     async fn ask(&mut self, nodes: impl Iterator<Item = &NodeInfo>, with_digest: bool) -> StatusReplies {
         let mut asked = Vec::new();
         for node in nodes {
             if let Some(client) = self.client(&node.address) {
-                let asking =
-                    async move { client.status(!with_digest).await.map_err(ClientError::of_one_node) };
-                asked.push((node, tokio::spawn(asking)));
+                asked.push((
+                    node,
+                    tokio::spawn(ask_node(client, self.timeout_for(&node.address), with_digest)),
+                ));
             }
         }
         let mut answers = StatusReplies::new();
         for (node, answer) in asked {
-            let answer = answer.await.unwrap_or_else(|error| Err(error.to_string()));
-            if answer.is_ok() {
-                self.silent.remove(&node.address);
-            } else {
-                self.silent.insert(node.address.clone());
-            }
-            answers.insert(node.id, answer);
+            let answer = answer.await.unwrap_or_else(|error| Err((error.to_string(), Silence::Denied)));
+            match answer {
+                Ok(_) => self.silent.remove(&node.address),
+                Err((_, silence)) => self.silent.insert(node.address.clone(), silence),
+            };
+            answers.insert(node.id, answer.map_err(|(why, _)| why));
         }
         answers
     }
@@ -142,9 +151,42 @@ impl StatusCollector {
         if !self.clients.contains_key(address) {
             self.clients.insert(address.to_owned(), self.access.control_client(address).ok()?);
         }
-        let timeout = if self.silent.contains(address) { ANSWER_TIMEOUT } else { self.timeout };
-        Some(self.clients.get(address)?.clone().with_timeout(timeout))
+        Some(self.clients.get(address)?.clone().with_timeout(self.timeout_for(address)))
     }
+
+    fn timeout_for(&self, address: &str) -> Duration {
+        if self.silent.contains_key(address) { ANSWER_TIMEOUT } else { self.timeout }
+    }
+}
+
+/// Asks a node for its status. If that fails or takes long, a plain TCP connection shows whether the cause is the process or
+/// the host.
+async fn ask_node(
+    client: ControlClient,
+    limit: Duration,
+    with_digest: bool,
+) -> Result<NodeStatus, (String, Silence)> {
+    let began = Instant::now();
+    let mut status = std::pin::pin!(client.status(!with_digest));
+    let mut connected = std::pin::pin!(futures_util::future::maybe_done(async {
+        tokio::time::timeout(limit * 3 / 4, TcpStream::connect(client.address())).await
+    }));
+    let answer = tokio::select! {
+        answer = &mut status => answer,
+        () = tokio::time::sleep(limit / 4).then(|()| &mut connected) => status.await,
+    };
+    let (why, timed_out) = match answer {
+        Ok(report) => return Ok(report),
+        Err(error) => (ClientError::of_one_node(error), began.elapsed() >= limit / 2),
+    };
+    connected.as_mut().await;
+    let silence = match connected.take_output() {
+        Some(Ok(Ok(_))) if timed_out => Silence::Frozen,
+        Some(Ok(Ok(_))) => Silence::Denied,
+        Some(Ok(Err(error))) if error.kind() == std::io::ErrorKind::ConnectionRefused => Silence::Closed,
+        _ => Silence::Unreachable,
+    };
+    Err((why, silence))
 }
 
 /// A node's report, or why there is none.
@@ -197,7 +239,13 @@ fn lagging(info: &Roster, answers: &StatusReplies, goal: u64) -> Vec<u64> {
 }
 
 /// Combines what is known into a status. A node that has not applied everything up to `goal` is behind.
-fn assess(entry: &Entry, info: &Roster, answers: &StatusReplies, goal: u64) -> ClusterStatus {
+fn assess(
+    entry: &Entry,
+    info: &Roster,
+    answers: &StatusReplies,
+    silent: &BTreeMap<String, Silence>,
+    goal: u64,
+) -> ClusterStatus {
     let node = |node: &NodeInfo| of_node(node.clone(), answers.get(&node.id).cloned(), &info.partition);
     let mut nodes: Vec<ObservedNode> = info.nodes.iter().map(node).collect();
     let applied = nodes.iter().filter(|node| node.is_honest()).filter_map(ObservedNode::applied);
@@ -210,6 +258,15 @@ fn assess(entry: &Entry, info: &Roster, answers: &StatusReplies, goal: u64) -> C
         }
     }
     for node in &mut nodes {
+        if let Some(Err(_)) = answers.get(&node.id) {
+            node.silence = Some(silent.get(&node.address).copied().unwrap_or(Silence::Denied));
+        }
+        let mut heard =
+            answers.values().flatten().flat_map(|it| &it.measurements.links).filter(|it| it.peer == node.id);
+        node.name = node
+            .report
+            .as_ref()
+            .map_or_else(|| heard.find_map(|it| it.advertised.name.clone()), |it| it.advertised.name.clone());
         node.behind = node.applied().and_then(|applied| Some(highest?.saturating_sub(applied)));
         if node.is_member() && node.applied().is_some_and(|applied| applied < goal) {
             let behind = counted(node.behind.unwrap_or_default(), "index", "indices");
@@ -223,6 +280,9 @@ fn assess(entry: &Entry, info: &Roster, answers: &StatusReplies, goal: u64) -> C
         tolerates: entry.max_faults(nodes.iter().filter(|node| node.votes()).count() as u64),
         leader: reasons::leader_of(entry, &nodes),
         healthy: false,
+        health: Health::Unknown,
+        tolerates_more: None,
+        findings: Vec::new(),
         headline: String::new(),
         why: Vec::new(),
         partition: info.partition.clone(),
@@ -247,13 +307,16 @@ fn assess(entry: &Entry, info: &Roster, answers: &StatusReplies, goal: u64) -> C
     reasons::compare_nodes(entry, &mut status);
     let causes = reasons::causes(entry, &status);
     status.why = reasons::all(&status, &causes);
-    status.healthy = status.why.is_empty();
     name_convicted(&mut status);
+    let no_leader = causes.first().filter(|_| status.leader.is_none());
+    health::judge(&mut status, no_leader, unknown_adversaries(info));
+    let is_warning = |it: &&Finding| it.severity == Severity::Warning && it.kind != FindingKind::Suspected;
+    status.warnings.extend(status.findings.iter().filter(is_warning).map(|it| it.what.clone()));
     status.headline = reasons::headline(entry, &status, causes);
     status
 }
 
-/// Adds convictions to the problems of the convicted nodes. This comes last, as they do not make the cluster unhealthy
+/// Adds convictions to the problems of the convicted nodes. This comes last, as the cluster can be ready
 /// unless the leader is convicted.
 fn name_convicted(status: &mut ClusterStatus) {
     for ConvictedNode { id, newest, .. } in &status.convicted {
@@ -272,6 +335,8 @@ fn of_node(node: NodeInfo, answer: Option<StatusReply>, partition: &Partition) -
         pid: node.pid,
         state: node.state,
         reachable: false,
+        silence: None,
+        name: None,
         report: None,
         behind: None,
         cut_off_from: partition.blocked(node.id).into_iter().collect(),

@@ -1,11 +1,12 @@
 //! Determines the leader, the reasons why a cluster or node is not healthy, and the headline.
 
 use consensusctl_core::Role;
-use consensusctl_core::text::joined;
+use consensusctl_core::text::{counted, joined};
 use consensusctl_server::registry::Entry;
 use consensusctl_telemetry::NodeStatus;
 
 use super::types::{ClusterStatus, ObservedNode};
+use super::{FindingKind, Health, Severity};
 use crate::NodeState;
 
 /// The number of honest voters that must agree: a quorum, or all of them if fewer are honest.
@@ -27,6 +28,7 @@ pub(super) fn leader_of(entry: &Entry, nodes: &[ObservedNode]) -> Option<u64> {
                 && node.leader() == Some(leader.id)
                 && node.epoch() == leader.epoch()
                 && !node.cut_off_from.contains(&leader.id)
+                && !node.has_lost(leader)
         };
         nodes.iter().filter(follows).count() >= needed
     };
@@ -119,6 +121,15 @@ pub(super) fn all(status: &ClusterStatus, causes: &[String]) -> Vec<String> {
 /// The status of the cluster in one line.
 pub(super) fn headline(entry: &Entry, status: &ClusterStatus, causes: Vec<String>) -> String {
     let word = entry.vocabulary.leader;
+    let health = match (status.health, status.tolerates_more.unwrap_or(0)) {
+        (Health::Unknown, _) => return format!("unknown: {}", status.findings[0].what),
+        (Health::Healthy, _) => "healthy".to_owned(),
+        (Health::Degraded, 0) => "degraded (tolerates no more faults)".to_owned(),
+        (Health::Degraded, more) => {
+            format!("degraded (tolerates {})", counted(more, "more fault", "more faults"))
+        }
+        (Health::Unavailable, _) => "unavailable".to_owned(),
+    };
     let leads = status.leader.map_or(format!("no {word}"), |id| format!("{word} {id}"));
     let which = |which: &dyn Fn(&ObservedNode) -> bool| -> Vec<u64> {
         status.nodes.iter().filter(|node| which(node)).map(|node| node.id).collect()
@@ -126,11 +137,18 @@ pub(super) fn headline(entry: &Entry, status: &ClusterStatus, causes: Vec<String
     let silent = |node: &ObservedNode| {
         node.counts() && !node.reachable && !matches!(node.state, NodeState::Failed | NodeState::Paused)
     };
-    // Without a leader or when cut off, the problems of a node are already explained by the causes.
-    let explained = |node: &ObservedNode| status.leader.is_none() || !node.cut_off_from.is_empty();
-    let unwell =
-        |node: &ObservedNode| node.counts() && node.reachable && !status.keeps_up(node) && !explained(node);
-    let mut parts = causes;
+    let has =
+        |node: &ObservedNode, kind| status.findings.iter().any(|it| it.kind == kind && it.nodes == [node.id]);
+    let unwell = |node: &ObservedNode| has(node, FindingKind::NodeUnwell) && node.cut_off_from.is_empty();
+    // Of a node that is cut off on purpose, or does not answer, the other parts say enough.
+    let is_news =
+        |id: &u64| status.node(*id).is_some_and(|node| node.reachable && node.cut_off_from.is_empty());
+    let news = status.findings.iter().filter(|it| {
+        it.severity == Severity::Critical || it.kind.is_measured() && it.nodes.iter().all(is_news)
+    });
+    let mut parts: Vec<String> =
+        news.map(|it| it.what.clone()).filter(|what| !causes.contains(what)).collect();
+    parts.splice(..0, causes);
     let mut group = |ids: Vec<u64>, one: &str, many: &str| {
         if !ids.is_empty() {
             parts.push(of_nodes(&ids, one, many));
@@ -139,14 +157,16 @@ pub(super) fn headline(entry: &Entry, status: &ClusterStatus, causes: Vec<String
     group(which(&|node| node.state == NodeState::Failed), "has failed", "have failed");
     group(which(&|node| node.state == NodeState::Paused), "is paused", "are paused");
     group(which(&silent), "does not answer", "do not answer");
-    if !status.healthy {
-        group(which(&unwell), "has problems", "have problems");
-    }
-    let health = if status.healthy { "healthy".to_owned() } else { "not healthy".to_owned() };
-    // These do not make the cluster unhealthy: it works without them.
-    let led = |id: u64| status.leader == Some(id);
-    let convicted = status.convicted.iter().map(|one| one.id).filter(|id| !led(*id)).collect();
-    group(convicted, "is convicted", "are convicted");
+    group(which(&unwell), "has problems", "have problems");
+    let is_convicted = |node: &ObservedNode| {
+        has(node, FindingKind::Byzantine) && status.convicted.iter().any(|it| it.id == node.id)
+    };
+    group(
+        which(&|node| is_convicted(node) && status.leader != Some(node.id)),
+        "is convicted",
+        "are convicted",
+    );
+    group(which(&|node| !node.is_honest() && !is_convicted(node)), "is Byzantine", "are Byzantine");
     group(which(&|node| node.state == NodeState::Stopped), "is stopped", "are stopped");
     let colon = if status.healthy { "; " } else { ": " };
     let parts = parts.join("; ");

@@ -1,5 +1,6 @@
 //! What a status contains.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use consensusctl_core::{Attack, MemberRole, Role, Status};
@@ -9,6 +10,7 @@ use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
+use super::{Finding, Health};
 use crate::supervisor::rpc;
 use crate::{NodeState, Partition};
 
@@ -23,11 +25,17 @@ pub struct ClusterStatus {
     pub tolerates: u64,
     /// The leader: the node that claims to lead and that a quorum follows.
     pub leader: Option<u64>,
-    /// Whether it is healthy.
+    /// The verdict.
+    pub health: Health,
+    /// Whether that is [`Health::Healthy`].
     pub healthy: bool,
-    /// Its status in one line, without its name: for example `leader 1, healthy; node 2 is stopped`.
+    /// How many more faults it tolerates; `None` unless it serves.
+    pub tolerates_more: Option<u64>,
+    /// What is wrong, the most urgent first.
+    pub findings: Vec<Finding>,
+    /// Its status in one line, without its name: for example `leader 1, healthy`.
     pub headline: String,
-    /// The reasons why it is not healthy.
+    /// The reasons why it is not [ready](super::Condition::Ready).
     pub why: Vec<String>,
     /// The injected partition.
     pub partition: Partition,
@@ -51,6 +59,8 @@ pub struct ObservedNode {
     pub id: u64,
     /// Where it listens.
     pub address: String,
+    /// Its name, if it has one, and it or a peer says so.
+    pub name: Option<String>,
     /// Its member role: `voter`, or another name of a [`MemberRole`]; `none` if it is not a member. `None` if no node
     /// has reported a configuration.
     #[serde(rename = "standing")]
@@ -61,6 +71,9 @@ pub struct ObservedNode {
     pub state: NodeState,
     /// Whether it answers.
     pub reachable: bool,
+    /// How it has failed to answer, if it was asked.
+    #[serde(skip)]
+    pub(crate) silence: Option<Silence>,
     /// What it says about itself, if it answers.
     #[serde(flatten, serialize_with = "serialize_report")]
     pub report: Option<NodeStatus>,
@@ -79,8 +92,22 @@ pub struct ObservedNode {
     pub log: Option<PathBuf>,
 }
 
+/// How a node has failed to answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Silence {
+    /// Its host refuses connections to the port.
+    Closed,
+    /// Its host does not respond.
+    Unreachable,
+    /// Its host accepts connections, but nothing answers on them.
+    Frozen,
+    /// Something answers, but not with the status, for example because the asker has no certificate.
+    Denied,
+}
+
 /// The fields of a report for which the observed node or its cluster has a field of its own.
-const SUPERSEDED: [&str; 9] = [
+const SUPERSEDED: [&str; 10] = [
+    "name",
     "id",
     "pid",
     "why",
@@ -145,6 +172,29 @@ impl ClusterStatus {
         self.nodes.iter().find(|node| node.id == id)
     }
 
+    /// The reports of the members that have answered, except for injected adversaries.
+    pub fn reports(&self) -> impl Iterator<Item = &NodeStatus> {
+        self.nodes
+            .iter()
+            .filter(|node| node.is_member() && node.is_honest())
+            .filter_map(|node| node.report.as_ref())
+    }
+
+    /// Whether any of them hears this node.
+    pub(super) fn is_heard(&self, id: u64) -> bool {
+        let mut links = self.reports().flat_map(|report| &report.measurements.links);
+        links.any(|link| link.peer == id && link.is_heard())
+    }
+
+    /// The values of a setting in the nodes' files, each with the nodes that have it.
+    pub fn values_of(&self, setting: &str) -> BTreeMap<Option<&str>, Vec<u64>> {
+        let mut values: BTreeMap<_, Vec<u64>> = BTreeMap::new();
+        for report in self.reports().filter(|report| !report.settings.is_empty()) {
+            values.entry(report.settings.get(setting).map(String::as_str)).or_default().push(report.id);
+        }
+        values
+    }
+
     /// Whether a quorum of the voters can decide without this node. Under BFT, that does not depend on the leader,
     /// which could deny that it leads.
     pub fn has_quorum_without(&self, id: u64) -> bool {
@@ -172,12 +222,6 @@ impl ClusterStatus {
     pub(crate) fn is_ready(&self, node: &ObservedNode) -> bool {
         let convicted = self.convicted.iter().any(|one| one.id == node.id);
         node.why.iter().filter(|why| !is_alarm(why)).count() == usize::from(convicted)
-    }
-
-    /// Whether no problem of this node is reported, apart from a conviction.
-    pub(crate) fn keeps_up(&self, node: &ObservedNode) -> bool {
-        let convicted = self.convicted.iter().any(|one| one.id == node.id);
-        node.why.len() == usize::from(convicted)
     }
 
     /// The node with which the others are compared: the leader or, if it is an adversary, the most advanced honest
@@ -245,6 +289,13 @@ impl ObservedNode {
     pub fn votes(&self) -> bool {
         let voters = [MemberRole::Voter, MemberRole::Leaving].map(MemberRole::name);
         self.member_role.as_ref().is_none_or(|member_role| voters.contains(&&**member_role))
+    }
+
+    /// Whether it does not hear another node, which has been running for long enough to connect.
+    pub(super) fn has_lost(&self, other: &Self) -> bool {
+        let (Some(own), Some(other)) = (&self.report, &other.report) else { return false };
+        other.measurements.is_settled()
+            && own.measurements.links.iter().any(|link| link.peer == other.id && !link.is_heard())
     }
 
     /// Whether it says that it has forgotten what it signed.

@@ -2,29 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consensusctl_core::text::{counted, joined};
+use consensusctl_core::text::joined;
 
 use super::types::ObservedNode;
 use crate::config::MemberConfig;
 use crate::faults::node_list;
 
-/// How many days before a certificate expires there is a warning.
-const EXPIRY_DAYS: u64 = 180;
-
 /// The warnings that follow from what the nodes report.
 pub(super) fn of_nodes(nodes: &[ObservedNode]) -> impl Iterator<Item = String> {
-    mixed_versions(nodes).into_iter().chain(exposed_laboratory(nodes)).chain(expiring_certificate(nodes))
-}
-
-fn expiring_certificate(nodes: &[ObservedNode]) -> Option<String> {
-    let (days, id) =
-        nodes.iter().filter_map(|node| Some((node.report.as_ref()?.certificate_days?, node.id))).min()?;
-    (days < EXPIRY_DAYS).then(|| {
-        format!(
-            "the certificate of node {id} expires within {}: run `consensusctl keys renew`",
-            counted(days + 1, "day", "days")
-        )
-    })
+    mixed_versions(nodes).into_iter().chain(exposed_laboratory(nodes))
 }
 
 fn mixed_versions(nodes: &[ObservedNode]) -> Option<String> {

@@ -187,7 +187,7 @@ impl TestCluster {
 
     /// Waits until all nodes are healthy.
     pub async fn wait_until_healthy(&mut self) -> StepResult {
-        self.wait_until("the cluster is healthy", |status| Condition::Healthy.missing(status).is_none())
+        self.wait_until("the cluster is healthy", |status| Condition::Ready.missing(status).is_none())
             .await
             .map(drop)
     }

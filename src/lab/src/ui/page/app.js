@@ -160,20 +160,20 @@ function correctTimeline({ leader, nodes }) {
 // The last known state stays, but looks old.
 function isDown(text) {
   document.body.classList.add("stale");
-  headline(text, false);
+  headline(text, "unknown");
 }
 
-function headline(text, isGood) {
+function headline(text, health) {
   const element = byId("headline");
   if (element.textContent !== text) element.textContent = text;
-  element.className = isGood ? "good" : "bad";
+  element.className = { healthy: "good", degraded: "degraded" }[health] ?? "bad";
 }
 
 function refresh() {
   if (!state.latest) return;
   const { status } = state.latest;
   document.body.classList.remove("stale");
-  headline(status.headline, status.healthy);
+  headline(status.headline, status.health);
   ring.update(state.latest, words());
   diagram.roleOf = (place) => (place === `n${status.leader}` ? "leader" : null);
   showInspector(byId("inspector"), state.latest, state.node, words());
@@ -366,4 +366,4 @@ document.addEventListener("keydown", (event) => {
 });
 diagram.show(0, 2e6);
 show(byId("event"), eventDetails(null, follow));
-start().catch((error) => headline(`the web UI could not be loaded: ${error.message}`, false));
+start().catch((error) => headline(`the web UI could not be loaded: ${error.message}`, "unknown"));

@@ -1,0 +1,258 @@
+//! [`Finding`]: something that is wrong with a cluster, and where.
+//!
+//! Findings follow from what the nodes [measure](NodeStatus::problems), so a real fault looks like an injected one. Under BFT,
+//! one node's word counts only against itself and its own links; all else takes f + 1.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_core::Suspicion;
+use consensusctl_core::text::joined;
+use consensusctl_telemetry::{NodeStatus, Problem, ProblemKind};
+use serde::Serialize;
+
+use super::types::{ClusterStatus, ObservedNode, Silence};
+use crate::{NodeState, node_list};
+
+/// Something that is wrong with a cluster. Findings sort by urgency.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Finding {
+    /// It follows from the kind.
+    pub severity: Severity,
+    /// For scripts; `what` is for people.
+    pub kind: FindingKind,
+    /// The place: the nodes concerned, or the two ends of a link, the sender first. Empty for the whole cluster.
+    pub nodes: Vec<u64>,
+    /// A sentence, with the measurements.
+    pub what: String,
+}
+
+/// How urgent a finding is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Severity {
+    /// Writes fail, or may.
+    Critical,
+    /// The cluster is degraded.
+    Fault,
+    /// It may become a fault.
+    Warning,
+    /// A setting could be better.
+    Advice,
+}
+
+/// The kinds of findings, in order of urgency. `docs/health.md` defines them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "kebab-case")]
+#[expect(missing_docs, reason = "the documentation has a table")]
+pub enum FindingKind {
+    Unknown,
+    NoQuorum,
+    DataDiffers,
+    QuotaReached,
+
+    Corrupt,
+    Byzantine,
+    NodeDown,
+    NodeFrozen,
+    NodeIsolated,
+    NodeUnobserved,
+    FullDisk,
+    StalledDisk,
+    Partition,
+    LinkCut,
+    OneWayCut,
+    LossyLink,
+    SlowDisk,
+    SlowLink,
+    NodeUnwell,
+
+    Suspected,
+    Certificate,
+    QuotaNear,
+    LowSpace,
+    ClockSkew,
+    SettingsDiffer,
+
+    NoCompaction,
+    AuthOff,
+}
+
+impl FindingKind {
+    /// Whether the nodes of such a finding cannot count towards a quorum.
+    pub(super) fn disables_nodes(self) -> bool {
+        (Self::Corrupt..=Self::Partition).contains(&self)
+    }
+
+    /// Whether only measurements show it, so that the reasons of the nodes may not.
+    pub fn is_measured(self) -> bool {
+        (Self::FullDisk..=Self::SlowLink).contains(&self)
+            || matches!(self, Self::NodeIsolated | Self::Corrupt)
+    }
+}
+
+impl Finding {
+    /// A finding with the severity of its kind.
+    pub fn new(kind: FindingKind, nodes: impl IntoIterator<Item = u64>, what: impl Into<String>) -> Self {
+        let severity = match kind {
+            _ if kind < FindingKind::Corrupt => Severity::Critical,
+            _ if kind < FindingKind::Suspected => Severity::Fault,
+            _ if kind < FindingKind::NoCompaction => Severity::Warning,
+            _ => Severity::Advice,
+        };
+        Self { severity, kind, nodes: nodes.into_iter().collect(), what: what.into() }
+    }
+}
+
+/// The findings about nodes, the store and the settings. Up to `adversaries` nodes may lie unnoticed.
+pub(super) fn of(status: &ClusterStatus, adversaries: usize) -> Vec<Finding> {
+    let silent = status.nodes.iter().filter(|node| !node.reachable && node.is_member());
+    let mut findings: Vec<_> = silent.map(|node| of_silent(node, status)).collect();
+    let mut shared: BTreeMap<FindingKind, Vec<Finding>> = BTreeMap::new();
+    for finding in status.reports().flat_map(of_report) {
+        if finding.nodes.is_empty() { shared.entry(finding.kind).or_default() } else { &mut findings }
+            .push(finding);
+    }
+    findings.extend(shared.into_values().filter_map(|all| all.into_iter().nth(adversaries)));
+    findings.extend(
+        status
+            .nodes
+            .iter()
+            .filter(|node| node.is_member())
+            .filter_map(|node| of_accused(node, status, adversaries)),
+    );
+    findings.extend(differing_settings(status));
+    findings
+}
+
+fn of_silent(node: &ObservedNode, status: &ClusterStatus) -> Finding {
+    let ObservedNode { id, address, .. } = node;
+    let mut links =
+        status.reports().flat_map(|report| &report.measurements.links).filter(|link| link.peer == *id);
+    let why = node.why.first().map_or("", |why| why.trim_start_matches("does not answer: "));
+    let (kind, what) = match (node.state, node.silence) {
+        (NodeState::Stopped | NodeState::Failed, _) => (FindingKind::NodeDown, format!("is down: {why}")),
+        (NodeState::Paused, _) => (FindingKind::NodeFrozen, "is paused".to_owned()),
+        (_, Some(Silence::Closed)) => {
+            (FindingKind::NodeDown, format!("is down: nothing listens on {address}"))
+        }
+        (_, Some(Silence::Denied)) => {
+            (FindingKind::NodeUnobserved, format!("does not tell its status: {why}"))
+        }
+        _ if status.is_heard(*id) => {
+            (FindingKind::NodeUnobserved, format!("does not answer at {address}, although its peers hear it"))
+        }
+        (_, Some(Silence::Frozen)) => (
+            FindingKind::NodeFrozen,
+            "is frozen, or still starting: its host accepts connections, but the process does not answer"
+                .to_owned(),
+        ),
+        _ if links.any(|link| link.packets_arrive) => (
+            FindingKind::NodeIsolated,
+            "is cut off in one direction: its packets arrive, but it receives none".to_owned(),
+        ),
+        _ => (
+            FindingKind::NodeIsolated,
+            format!("is cut off, or its host is down: {address} does not respond"),
+        ),
+    };
+    Finding::new(kind, [*id], format!("node {id} {what}"))
+}
+
+/// What a node says about itself, and about the whole cluster.
+fn of_report(report: &NodeStatus) -> Vec<Finding> {
+    let own = |kind, text: &str| Finding::new(kind, [report.id], format!("node {}: {text}", report.id));
+    let of_problem = |Problem { kind, text }| {
+        Some(match kind {
+            ProblemKind::QuotaReached => Finding::new(FindingKind::QuotaReached, [], text),
+            ProblemKind::DataDiffers => Finding::new(FindingKind::DataDiffers, [], text),
+            ProblemKind::Corrupt => own(FindingKind::Corrupt, &text),
+            ProblemKind::SlowDisk => own(FindingKind::SlowDisk, &text),
+            ProblemKind::StalledDisk => own(FindingKind::StalledDisk, &text),
+            ProblemKind::FullDisk => own(FindingKind::FullDisk, &text),
+            ProblemKind::CertificateDue | ProblemKind::UnusableFiles => own(FindingKind::Certificate, &text),
+            ProblemKind::OutdatedFile => own(FindingKind::SettingsDiffer, &text),
+            // These take the views of both ends.
+            ProblemKind::PeerLost(_)
+            | ProblemKind::SlowLink(_)
+            | ProblemKind::LossyLink(_)
+            | ProblemKind::ClockSkew(_) => return None,
+        })
+    };
+    let mut findings: Vec<_> = report.problems().into_iter().filter_map(of_problem).collect();
+    let (used, quota, disk) = (report.store_bytes, report.quota_bytes, report.measurements.disk);
+    if used / 4 > quota / 5 && report.alarms.is_empty() {
+        findings.push(Finding::new(
+            FindingKind::QuotaNear,
+            [],
+            format!("the store takes {} % of its quota of {} MiB", used / (quota / 100).max(1), quota >> 20),
+        ));
+    }
+    if let Some(free) = disk.free_bytes.filter(|free| free / 2 < used && !disk.lacks_space) {
+        findings.push(own(
+            FindingKind::LowSpace,
+            &format!("its disk has {} MiB left, less than twice the store", free >> 20),
+        ));
+    }
+    let is_limited = |name: &str| {
+        report.cluster_settings.get(name).map_or(report.settings.contains_key(name), |it| *it > 0)
+    };
+    if report.compacted < 0 && !is_limited("keep_revisions") && !is_limited("keep_minutes") {
+        findings.push(Finding::new(
+            FindingKind::NoCompaction,
+            [],
+            "the history is never compacted, so the store will reach its quota",
+        ));
+    }
+    if !report.auth_enabled && report.replica.leader.is_some() {
+        findings.push(Finding::new(
+            FindingKind::AuthOff,
+            [],
+            "auth is off: whoever can connect can read and write all keys",
+        ));
+    }
+    findings
+}
+
+fn of_accused(node: &ObservedNode, status: &ClusterStatus, adversaries: usize) -> Option<Finding> {
+    let convicted = status.convicted.iter().find(|it| it.id == node.id);
+    // The links show silence better.
+    let suspicions = status
+        .suspicions
+        .iter()
+        .filter(|it| it.id == node.id && (it.what != Suspicion::SILENT || status.is_heard(node.id)));
+    let suspected = suspicions.max_by_key(|it| it.by.len()).map(ToString::to_string);
+    let observed = convicted.map(ToString::to_string).or(suspected);
+    let is_certain = !node.is_honest() || convicted.is_some_and(|it| it.held_by.len() > adversaries);
+    let what =
+        observed.or_else(|| is_certain.then(|| format!("node {} runs an injected attack", node.id)))?;
+    Some(Finding::new(
+        if is_certain { FindingKind::Byzantine } else { FindingKind::Suspected },
+        [node.id],
+        what,
+    ))
+}
+
+/// The settings that should be the same in all files, and are not. The place is the nodes with the rarer values.
+fn differing_settings(status: &ClusterStatus) -> Vec<Finding> {
+    let is_local =
+        |name: &str| ["log", "member.", "data_dir", "slow_", "record_"].iter().any(|it| name.starts_with(it));
+    let names = status.reports().flat_map(|report| {
+        report.settings.keys().filter(|name| !report.cluster_settings.contains_key(*name)).take(200)
+    });
+    let differs = |name: &String| {
+        let mut values: Vec<_> = status.values_of(name).into_iter().collect();
+        values.sort_by_key(|(_, ids)| ids.len());
+        let what = joined(
+            values.iter().map(|(value, ids)| format!("{} on {}", value.unwrap_or("not set"), node_list(ids))),
+        );
+        values.pop();
+        (!values.is_empty()).then(|| {
+            Finding::new(
+                FindingKind::SettingsDiffer,
+                values.into_iter().flat_map(|(_, ids)| ids),
+                format!("{name} is {what}"),
+            )
+        })
+    };
+    names.filter(|name| !is_local(name)).collect::<BTreeSet<_>>().into_iter().filter_map(differs).collect()
+}

@@ -1,0 +1,91 @@
+//! [`Health`]: the verdict on a cluster, from its findings.
+
+use std::collections::BTreeSet;
+
+use serde::Serialize;
+
+use super::findings::{self, Finding, FindingKind, Severity};
+use super::network::Network;
+use super::types::{ClusterStatus, ObservedNode, Silence};
+
+/// The state of a cluster in one word.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Health {
+    /// It has no fault.
+    Healthy,
+    /// It serves in spite of faults.
+    Degraded,
+    /// It accepts no writes.
+    Unavailable,
+    /// Too few nodes tell this asker their status, and the others may be well.
+    Unknown,
+}
+
+/// Fills in the findings and the verdict. `no_leader` says why there is none.
+pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>, adversaries: usize) {
+    let network = Network::of(status);
+    let mut found = [findings::of(status, adversaries), network.findings()].concat();
+    let voters = || status.nodes.iter().filter(|node| node.votes());
+    let quorum = status.entry().quorum(voters().count() as u64) as usize;
+    let has = |node: &ObservedNode, is: fn(FindingKind) -> bool| {
+        found.iter().any(|it| is(it.kind) && it.nodes.contains(&node.id))
+    };
+    let takes_part = |node: &&ObservedNode| node.replica().is_some_and(|replica| !replica.abstains);
+    // A partition that was injected a moment ago is not measured yet.
+    let is_with_leader =
+        |node: &&ObservedNode| status.leader.is_none_or(|id| !node.cut_off_from.contains(&id));
+    let sound = voters()
+        .filter(takes_part)
+        .filter(is_with_leader)
+        .filter(|node| !has(node, FindingKind::disables_nodes));
+    let mut sound: BTreeSet<u64> = sound.map(|node| node.id).collect();
+    network.retain_connected(&mut sound);
+
+    let is_full = |node: &ObservedNode| node.report.as_ref().is_some_and(|report| report.disk_full);
+    let writing = voters()
+        .filter(takes_part)
+        .filter(|node| !is_full(node) && !has(node, |it| it == FindingKind::StalledDisk))
+        .count();
+    let has_reports = status.reports().next().is_some();
+    let may_be_well = |node: &&ObservedNode| {
+        node.silence.is_some_and(|it| it != Silence::Closed) && (!has_reports || status.is_heard(node.id))
+    };
+    let unobserved: Vec<_> = voters().filter(may_be_well).collect();
+    if writing < quorum && writing + unobserved.len() >= quorum {
+        let why = unobserved[0].why.first().map_or("", |why| why.trim_start_matches("does not answer: "));
+        let what =
+            format!("{} of {} nodes do not tell their status: {why}", unobserved.len(), voters().count());
+        found.retain(|it| !unobserved.iter().any(|node| it.nodes == [node.id]));
+        found.push(Finding::new(FindingKind::Unknown, [], what));
+    } else if let Some(why) = no_leader {
+        found.push(Finding::new(FindingKind::NoQuorum, [], why));
+    } else if writing < quorum {
+        let what =
+            format!("no quorum: {writing} of {} nodes can vote and write, {quorum} needed", voters().count());
+        found.push(Finding::new(FindingKind::NoQuorum, [], what));
+    }
+    // What the protocol says, unless it only follows from another finding.
+    for node in status.nodes.iter().filter(|node| node.reachable && node.counts() && !status.is_ready(node)) {
+        if !found.iter().any(|it| {
+            it.kind <= FindingKind::NoQuorum || it.severity == Severity::Fault && it.nodes.contains(&node.id)
+        }) {
+            found.push(Finding::new(
+                FindingKind::NodeUnwell,
+                [node.id],
+                format!("node {}: {}", node.id, node.why.join("; ")),
+            ));
+        }
+    }
+    found.sort();
+    status.health = match found.first() {
+        Some(Finding { kind: FindingKind::Unknown, .. }) => Health::Unknown,
+        Some(Finding { severity: Severity::Critical, .. }) => Health::Unavailable,
+        Some(Finding { severity: Severity::Fault, .. }) => Health::Degraded,
+        _ if status.why.is_empty() => Health::Healthy,
+        _ => Health::Degraded,
+    };
+    let serves = matches!(status.health, Health::Healthy | Health::Degraded);
+    status.tolerates_more = serves.then(|| status.tolerates.min(sound.len().saturating_sub(quorum) as u64));
+    (status.healthy, status.findings) = (status.health == Health::Healthy, found);
+}

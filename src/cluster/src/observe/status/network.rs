@@ -1,0 +1,151 @@
+//! [`Network`]: the links between the nodes that have answered, as both of their ends measure them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consensusctl_core::text::joined;
+use consensusctl_telemetry::{LinkReport, ProblemKind};
+
+use super::ClusterStatus;
+use super::findings::{Finding, FindingKind};
+use crate::node_list;
+
+/// A sender and a receiver.
+type Link = (u64, u64);
+
+pub(super) struct Network<'a> {
+    ids: BTreeSet<u64>,
+    links: BTreeMap<Link, &'a LinkReport>,
+    problems: BTreeSet<(u64, ProblemKind)>,
+}
+
+impl<'a> Network<'a> {
+    /// Leaves out nodes that have only just started, and so may not have connected yet.
+    pub(super) fn of(status: &'a ClusterStatus) -> Self {
+        let reports = || status.reports().filter(|it| it.measurements.is_settled());
+        let ids: BTreeSet<u64> = reports().map(|report| report.id).collect();
+        let links =
+            reports().flat_map(|to| to.measurements.links.iter().map(|link| ((link.peer, to.id), link)));
+        let problems =
+            reports().flat_map(|it| it.problems().into_iter().map(|problem| (it.id, problem.kind))).collect();
+        Self {
+            links: links.filter(|((from, to), _)| from != to && ids.contains(from)).collect(),
+            ids,
+            problems,
+        }
+    }
+
+    /// Whether packets are lost in this direction. TCP then stalls in the other one, too.
+    fn is_cut(&self, (from, to): Link) -> bool {
+        let silent = |link| self.links.get(&link).filter(|it| !it.is_heard());
+        silent((from, to))
+            .is_some_and(|it| !it.packets_arrive || silent((to, from)).is_none_or(|back| back.packets_arrive))
+    }
+
+    /// The groups of nodes between which nothing arrives, the largest last.
+    fn groups(&self) -> Vec<BTreeSet<u64>> {
+        let mut groups: Vec<BTreeSet<u64>> = Vec::new();
+        for &id in &self.ids {
+            let reaches = |other: &u64| !self.is_cut((id, *other)) || !self.is_cut((*other, id));
+            let merged =
+                groups.extract_if(.., |group| group.iter().any(reaches)).flatten().chain([id]).collect();
+            groups.push(merged);
+        }
+        groups.sort_by_key(BTreeSet::len);
+        groups
+    }
+
+    /// Removes nodes from `ids`, those with the most cuts first, until all hear each other.
+    pub(super) fn retain_connected(&self, ids: &mut BTreeSet<u64>) {
+        loop {
+            let cuts = |id: u64| {
+                ids.iter().filter(|other| self.is_cut((id, **other)) || self.is_cut((**other, id))).count()
+            };
+            let Some((1.., worst)) = ids.iter().map(|id| (cuts(*id), *id)).max() else { return };
+            ids.remove(&worst);
+        }
+    }
+
+    pub(super) fn findings(&self) -> Vec<Finding> {
+        let groups = self.groups();
+        let mut findings = Vec::new();
+        if let Some((_, rest @ [_, ..])) = groups.split_last() {
+            let cut_off: Vec<u64> = rest.iter().flatten().copied().collect();
+            findings.push(if let [id] = cut_off[..] {
+                Finding::new(
+                    FindingKind::NodeIsolated,
+                    [id],
+                    format!("node {id} is cut off from all other nodes"),
+                )
+            } else {
+                let groups: Vec<String> = groups.iter().map(joined).collect();
+                Finding::new(
+                    FindingKind::Partition,
+                    cut_off,
+                    format!("the network is split: {}", groups.join(" | ")),
+                )
+            });
+        }
+        let mut faulty: BTreeMap<FindingKind, Vec<(Link, String)>> = BTreeMap::new();
+        for (&(from, to), link) in &self.links {
+            let has = |at, problem| self.problems.contains(&(at, problem));
+            let (kind, what) = match (self.is_cut((from, to)), self.is_cut((to, from))) {
+                (true, true)
+                    if from < to && groups.iter().any(|it| it.contains(&from) && it.contains(&to)) =>
+                {
+                    (FindingKind::LinkCut, format!("nodes {from} and {to} do not hear each other"))
+                }
+                (true, false) => (
+                    FindingKind::OneWayCut,
+                    format!("the link from node {from} to node {to} is cut in that direction only"),
+                ),
+                (false, false) if has(to, ProblemKind::LossyLink(from)) => (
+                    FindingKind::LossyLink,
+                    format!("the link from node {from} to node {to} loses {} %", link.loss_per_mille / 10),
+                ),
+                (false, false)
+                    if from < to
+                        && has(to, ProblemKind::SlowLink(from))
+                        && has(from, ProblemKind::SlowLink(to)) =>
+                {
+                    let time = link.round_trip.unwrap_or_default();
+                    (
+                        FindingKind::SlowLink,
+                        format!("the link between nodes {from} and {to} is slow: a round trip takes {time}"),
+                    )
+                }
+                _ => continue,
+            };
+            faulty.entry(kind).or_default().push(((from, to), what));
+        }
+        findings.extend(faulty.into_iter().map(|(kind, links)| self.locate(kind, &links)));
+        findings.extend(self.ids.iter().filter_map(|id| self.clock_of(*id)));
+        findings
+    }
+
+    /// One finding for all links with the same kind of fault. Its place is what they have in common, if anything.
+    fn locate(&self, kind: FindingKind, links: &[(Link, String)]) -> Finding {
+        const SHOWN: usize = 4;
+        let count = |id: u64| links.iter().filter(|((from, to), _)| [*from, *to].contains(&id)).count();
+        let mut place = Vec::from(<[u64; 2]>::from(links[0].0));
+        place.retain(|id| count(*id) == links.len());
+        if place.is_empty() {
+            place.extend(self.ids.iter().filter(|id| count(**id) > 0));
+        }
+        let more = (links.len() > SHOWN).then(|| format!("and {} more", links.len() - SHOWN));
+        let all: Vec<_> = links.iter().take(SHOWN).map(|(_, what)| what.clone()).chain(more).collect();
+        Finding::new(kind, place, all.join("; "))
+    }
+
+    /// A clock is wrong if it differs from those of most peers.
+    fn clock_of(&self, id: u64) -> Option<Finding> {
+        let views = self.links.iter().filter(|((from, _), link)| *from == id && link.round_trip.is_some());
+        let (by, offsets): (Vec<u64>, Vec<i64>) = views
+            .clone()
+            .filter(|(_, it)| it.is_skewed())
+            .map(|((_, to), it)| (*to, it.clock_offset_ms))
+            .unzip();
+        let seconds = offsets.into_iter().min_by_key(|offset| offset.unsigned_abs())? as f64 / 1e3;
+        let what = format!("the clock of node {id} differs by {seconds:+.1} s from {}", node_list(&by));
+        (2 * by.len() > views.count()).then(|| Finding::new(FindingKind::ClockSkew, [id], what))
+    }
+}
