@@ -43,7 +43,7 @@ use consensusctl_server::registry;
 use consensusctl_server::registry::Entry;
 use consensusctl_sim::Simulator;
 use fault::{byzantine, link};
-use inspect::{evidence, logs, status, top, trace, ui, wal};
+use inspect::{doctor, evidence, logs, status, top, trace, ui, wal};
 use lab::{bench, check, learn, sim, test};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
@@ -174,6 +174,7 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
         }
         Command::Gateway(args) => gateway::run(&mut context, args).await,
         Command::Status(args) => status::run(&mut context, args).await,
+        Command::Doctor(args) => doctor::run(&mut context, args).await,
         Command::Top => top::run(&mut context).await,
         Command::Completions(args) => complete::run(&mut context, &args),
         Command::Man { dir } => man::run(&dir, Cli::command()),

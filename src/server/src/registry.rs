@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_client::{self as client, Client, EquivocatingClient, QuorumConfig};
@@ -68,6 +69,8 @@ pub struct Entry {
     pub check_options: fn(&toml::Table) -> Result<(), InvalidOption>,
     /// The protocol's section of the configuration, with all defaults.
     pub default_options: fn() -> toml::Table,
+    /// See [`Protocol::leader_timeout`], for the protocol's section of the configuration.
+    pub leader_timeout: fn(&toml::Table) -> Duration,
     /// Formats a log record for people.
     pub render_record: fn(&[u8]) -> String,
     /// Checks a piece of evidence and explains it.
@@ -128,6 +131,7 @@ impl Entry {
             start: Node::start::<P>,
             check_options: check_options::<P>,
             default_options: default_options::<P>,
+            leader_timeout: |section| P::leader_timeout(&section.clone().try_into().unwrap_or_default()),
             render_record: render_record::<P>,
             judge_evidence: P::judge_evidence,
             proven_members: P::proven_members,

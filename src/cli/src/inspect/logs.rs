@@ -123,7 +123,7 @@ async fn logs_of(context: &mut Context<'_>, target: &str) -> CliResult<Vec<LogFi
 }
 
 /// The log in a file, which must exist.
-fn of_file(name: &Path, path: &Path) -> CliResult<LogFile> {
+pub(super) fn of_file(name: &Path, path: &Path) -> CliResult<LogFile> {
     if !path.is_file() {
         return Err(CliError::usage(format!("{} is not a file", path.display()))
             .hint("nodes that were started with `node` log to standard error: redirect it to a file"));
@@ -153,7 +153,7 @@ fn merge(
 
 /// The timestamp of a line.
 fn time_of(line: &str) -> Option<SystemTime> {
-    humantime::parse_rfc3339(line.split_whitespace().next()?).ok()
+    humantime::parse_rfc3339(line.trim_start_matches("{\"timestamp\":\"").split([' ', '"']).next()?).ok()
 }
 
 fn show(context: &mut Context<'_>, name: &str, line: &str, several: bool) -> CliResult {
@@ -164,7 +164,7 @@ fn show(context: &mut Context<'_>, name: &str, line: &str, several: bool) -> Cli
 }
 
 /// A log file, and the position up to which it was read.
-struct LogFile {
+pub(super) struct LogFile {
     name: String,
     path: PathBuf,
     at: u64,
@@ -176,7 +176,7 @@ impl LogFile {
     }
 
     /// The last `count` lines.
-    fn tail(&mut self, count: usize) -> CliResult<Vec<String>> {
+    pub(super) fn tail(&mut self, count: usize) -> CliResult<Vec<String>> {
         let length = std::fs::metadata(&self.path).map_or(0, |meta| meta.len());
         self.at = length.saturating_sub(TAIL_BYTES);
         let mut lines = self.read_new()?;

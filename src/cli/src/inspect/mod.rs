@@ -1,5 +1,6 @@
 //! Commands that inspect a cluster: its status, logs, traces, evidence and data on disk.
 
+pub(crate) mod doctor;
 pub(crate) mod evidence;
 pub(crate) mod logs;
 pub(crate) mod status;

@@ -9,7 +9,7 @@ use super::context::GlobalArgs;
 use super::{complete, parse};
 use crate::cluster::{backup, gateway, import, member, node};
 use crate::fault::{byzantine, link};
-use crate::inspect::{evidence, logs, status, top, trace, ui, wal};
+use crate::inspect::{doctor, evidence, logs, status, top, trace, ui, wal};
 use crate::lab::{bench, check, learn, sim, test};
 use crate::security::{keys, users};
 use crate::{cluster, fault, kv};
@@ -82,6 +82,8 @@ pub(crate) enum Command {
     Gateway(gateway::GatewayArgs),
     /// Show the state of a cluster, and why nodes are unhealthy
     Status(status::StatusArgs),
+    /// Find what is wrong with a cluster or a data directory, and how to fix it
+    Doctor(doctor::DoctorArgs),
     /// Open the web UI, a live view of nodes, messages and logs
     Ui(ui::UiArgs),
     /// Show a cluster in the terminal, live, and inject faults with single keys

@@ -60,9 +60,8 @@ impl NewFile {
     pub(crate) fn begin(path: &Path, out: &mut Output) -> CliResult<Self> {
         let part = if is_standard(path) {
             if io::stdout().is_terminal() {
-                return Err(
-                    CliError::usage("a backup is not written to a terminal").hint("redirect standard output")
-                );
+                return Err(CliError::usage("binary data is not written to a terminal")
+                    .hint("redirect standard output"));
             }
             out.yield_to([path])?;
             NamedTempFile::new()

@@ -10,7 +10,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Run clusters", &["cluster", "node", "gateway", "member", "backup", "import"]),
     ("Use the store", &["kv"]),
     ("Control access", &["user", "role", "auth", "keys"]),
-    ("See what happens", &["status", "wait", "ui", "top", "logs", "trace", "evidence", "wal"]),
+    ("See what happens", &["status", "doctor", "wait", "ui", "top", "logs", "trace", "evidence", "wal"]),
     ("Inject faults", &["kill", "pause", "resume", "partition", "link", "disk", "byzantine", "heal"]),
     ("Learn, test and measure", &["learn", "test", "sim", "check", "bench"]),
     ("This program", &["version", "completions"]),

@@ -249,7 +249,7 @@ fn verify_all(context: &mut Context<'_>, args: &DirArgs) -> CliResult {
         .hint(format!("inspect it with: consensusctl wal inspect {}", quoted.join(" "))))
 }
 
-fn describe(report: &Report) -> String {
+pub(super) fn describe(report: &Report) -> String {
     let sound = if report.problems.is_empty() { "sound" } else { "DAMAGED" };
     let torn =
         if report.torn.is_some() { ", a torn write at the end (removed when the node starts)" } else { "" };

@@ -1,0 +1,48 @@
+//! The archive of `doctor --bundle`. It has what nodes report and log, and no file of the configuration or the data.
+
+use std::path::PathBuf;
+
+use consensusctl_server::{AUDIT, REQUESTS, version};
+use flate2::write::GzEncoder;
+use serde_json::{Value, json};
+
+use crate::inspect::logs;
+use crate::shell::files::{self, NewFile};
+use crate::{CliError, CliResult};
+
+pub(super) fn write(archive: NewFile, findings: &Value, details: &Value, logs: &[PathBuf]) -> CliResult {
+    let documents = [("version", &json!(version())), ("findings", findings), ("details", details)];
+    let mut entries =
+        Vec::from(documents.map(|(name, value)| (format!("{name}.json"), format!("{value:#}\n"))));
+    for (number, log) in (1..).zip(logs) {
+        let lines = logs::of_file(log, (*files::stored(log)?).as_ref())?.tail(usize::MAX)?;
+        let text = lines.into_iter().filter(|line| is_shareable(line)).map(|line| line + "\n").collect();
+        entries.push((format!("logs/{number}-{}", log.file_name().unwrap_or_default().display()), text));
+    }
+    let pack = || {
+        let mut tar = tar::Builder::new(GzEncoder::new(archive.part.as_file(), flate2::Compression::fast()));
+        for (name, text) in &entries {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(text.len() as u64);
+            header.set_mode(0o644);
+            header.set_mtime(consensusctl_node::wall_time().0 / 1000);
+            tar.append_data(&mut header, format!("consensusctl-report/{name}"), text.as_bytes())?;
+        }
+        tar.into_inner()?.finish().map(drop)
+    };
+    pack().map_err(|error| CliError::cannot("write", archive.part.path(), error))?;
+    archive.finish()
+}
+
+/// Whether a line is known to name no key, value or user. Libraries, debug lines and the messages of panics may.
+fn is_shareable(line: &str) -> bool {
+    let has = |parts: &[&str]| parts.iter().any(|part| line.contains(part));
+    let is_ours = has(&[
+        "INFO consensusctl",
+        "WARN consensusctl",
+        "ERROR consensusctl",
+        "\"target\":\"consensusctl",
+        " panicked at ",
+    ]);
+    is_ours && !has(&[AUDIT, REQUESTS, "DEBUG", "TRACE", " panicked: "])
+}

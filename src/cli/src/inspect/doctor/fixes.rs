@@ -1,0 +1,114 @@
+//! What to do about each kind of finding. A fix ends with a command, which can be pasted.
+
+use consensusctl_cluster::status::{Finding, FindingKind as Kind};
+use consensusctl_cluster::{AnyCluster, ClusterStatus, DiskFault, NodeState, ObservedNode, Roster};
+
+pub(super) fn of(finding: &Finding, status: &ClusterStatus, roster: &Roster, cluster: &AnyCluster) -> String {
+    let run = |words: &str| cluster.command(words);
+    let is_local = matches!(cluster, AnyCluster::Supervised(_));
+    let id = finding.nodes.first().copied().unwrap_or_default();
+    let (node, info) = (status.node(id), roster.nodes.iter().find(|node| node.id == id));
+    let restart = if is_local {
+        run(&format!("cluster restart {id}"))
+    } else {
+        format!("on the host of node {id}: systemctl restart consensusctl@{id}")
+    };
+    let address = finding.nodes.last().and_then(|id| status.node(*id)).map_or("", |node| &node.address);
+    let (host, port) = address.rsplit_once(':').unwrap_or_default();
+    let trace = format!(
+        "trace the path from the other end: mtr --tcp --port {port} {}",
+        host.trim_matches(['[', ']'])
+    );
+    let timeouts = format!("raise the timeouts in [{}] to ten times as long", status.protocol);
+    let quota = status.reports().map(|it| it.quota_bytes.max(it.store_bytes)).min().unwrap_or_default();
+    let raise = format!(
+        "delete keys and compact, or if the nodes have the memory: {}",
+        run(&format!("config set quota_bytes {}MiB", (quota >> 20).max(1) * 2))
+    );
+    let is_of_links = matches!(
+        finding.kind,
+        Kind::NoQuorum
+            | Kind::NodeIsolated
+            | Kind::Partition
+            | Kind::LinkCut
+            | Kind::OneWayCut
+            | Kind::LossyLink
+            | Kind::SlowLink
+            | Kind::NodeUnwell
+    );
+    match finding.kind {
+        Kind::SlowDisk | Kind::StalledDisk | Kind::FullDisk | Kind::NodeUnwell
+            if info.is_some_and(|it| it.disk != DiskFault::Ok) =>
+        {
+            run(&format!("disk {id} --heal"))
+        }
+        _ if is_of_links && !roster.partition.is_healed() => run("partition heal"),
+        _ if is_of_links && !roster.links.is_empty() => run("link heal"),
+        Kind::NoQuorum if !roster.healing().is_empty() => run("heal"),
+        Kind::NodeDown if info.is_some_and(|it| it.disk != DiskFault::Ok) => {
+            format!("{} && {restart}", run(&format!("disk {id} --heal")))
+        }
+        Kind::NodeFrozen if node.is_some_and(|it| it.state == NodeState::Paused) => {
+            run(&format!("resume {id}"))
+        }
+        Kind::Byzantine if node.is_some_and(|it| !it.is_honest()) => run(&format!("byzantine clear {id}")),
+
+        Kind::Unknown | Kind::NodeUnobserved => format!(
+            "check the network from here to the nodes, and use the operator's certificate: {}",
+            run("status --cert keys/operator.pem")
+        ),
+        Kind::NoQuorum => format!(
+            "fix the other findings; if too many disks are lost for good: {}",
+            run(if is_local { "cluster recover" } else { "cluster recover --data-dir DIR" })
+        ),
+        Kind::DataDiffers => format!(
+            "compare the nodes' data, run `member recover` for those that are wrong, and then: {}",
+            run("kv alarm disarm")
+        ),
+        Kind::QuotaReached => format!("{raise} && {}", run("kv alarm disarm")),
+        Kind::QuotaNear => raise,
+        Kind::Corrupt => format!("{} && {}", run(&format!("member recover {id}")), run("kv alarm disarm")),
+        Kind::Byzantine => format!(
+            "check the proof with `evidence list`, and then: {}",
+            run(&format!("member replace {id}{}", if is_local { "" } else { " HOST:PORT" }))
+        ),
+        Kind::Suspected => format!(
+            "a slow node can look the same; if it persists, replace the node. Look for proof with: {}",
+            run("evidence list")
+        ),
+        Kind::NodeDown | Kind::NodeFrozen => restart,
+        Kind::NodeIsolated | Kind::Partition | Kind::LinkCut | Kind::OneWayCut => {
+            format!("check the firewalls, routes and any refused links in `status`; {trace}")
+        }
+        Kind::LossyLink => trace,
+        Kind::SlowLink => format!("if the distance explains it, {timeouts}; otherwise, {trace}"),
+        Kind::FullDisk | Kind::LowSpace => {
+            format!("free some space on the host of node {id}, which then continues by itself; see: df -h")
+        }
+        Kind::StalledDisk => {
+            format!("repair or replace the disk on the host of node {id}; see: dmesg --level=err,warn")
+        }
+        Kind::SlowDisk => format!(
+            "give node {id} a faster disk of its own, or {timeouts}; see what else uses it: iostat -x 1"
+        ),
+        Kind::NodeUnwell if node.is_some_and(ObservedNode::needs_key) => run(&format!("member recover {id}")),
+        Kind::NodeUnwell if is_local => {
+            format!("if it does not catch up by itself, read its log: {}", run(&format!("logs {id}")))
+        }
+        Kind::NodeUnwell => {
+            format!("if it does not catch up by itself, read its log: journalctl -u consensusctl@{id}")
+        }
+        Kind::Certificate if status.reports().any(|it| it.settings.contains_key("pki.members.ca")) => {
+            format!("replace the files in [pki] on the host of node {id}, which reads them by itself")
+        }
+        Kind::Certificate => run("keys renew"),
+        Kind::ClockSkew => format!("on the host of node {id}: timedatectl set-ntp true"),
+        Kind::SettingsDiffer => format!(
+            "correct the setting in the file of node {id}, or remove it if the cluster has it; then {restart}"
+        ),
+        Kind::NoCompaction => {
+            format!("unless a client compacts, as Kubernetes does: {}", run("config set keep_minutes 5"))
+        }
+        Kind::AuthOff => format!("{} && {}", run("user add root"), run("auth enable")),
+    }
+}

@@ -1,0 +1,120 @@
+//! `doctor`: the findings about a cluster or a data directory, each with its fix.
+
+mod bundle;
+mod directory;
+mod fixes;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use consensusctl_cluster::status::{Finding, FindingKind, Severity};
+use consensusctl_cluster::{AnyCluster, ClusterStatus};
+use serde::Serialize;
+use serde_json::json;
+
+use super::status::headline;
+use crate::shell::files::NewFile;
+use crate::{CliError, CliResult, Context, Exit, Page, Span, Tone};
+
+/// How often, and after what pause, to look again at what may be over in a moment, such as an election.
+const LOOKS: usize = 5;
+const PAUSE: Duration = Duration::from_millis(400);
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Examples:
+  consensusctl doctor
+  consensusctl doctor --data-dir /var/lib/consensusctl/node-1
+  consensusctl doctor --bundle report.tar.gz
+  journalctl -u consensusctl@1 -o cat | consensusctl doctor --bundle report.tar.gz --log-file -
+
+The exit code is 0 if there are only warnings and advice, 1 if there is a fault, and 4 if too few nodes tell their status.")]
+pub(crate) struct DoctorArgs {
+    /// Examine the data directory of a stopped node instead of a cluster
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Also write an archive for a bug report, without the store's keys and values, users or secrets
+    #[arg(long, value_name = "FILE")]
+    bundle: Option<PathBuf>,
+    /// A node's log to add to the archive; can be repeated [default: those of a supervised cluster]
+    #[arg(long, value_name = "FILE", requires = "bundle")]
+    log_file: Vec<PathBuf>,
+}
+
+/// A finding, and what to do about it.
+#[derive(Serialize)]
+struct Diagnosis {
+    #[serde(flatten)]
+    finding: Finding,
+    fix: String,
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResult {
+    let archive = args.bundle.as_deref().map(|file| NewFile::begin(file, context.out)).transpose()?;
+    let (mut page, width, mut logs) =
+        (Page::default(), context.out.screen().map(|(columns, _)| columns), args.log_file);
+    let (health, found, details) = if let Some(dir) = &args.data_dir {
+        context.select.refuse(&["--endpoints", "--cacert", "--cert"], "no node is asked")?;
+        let (found, report) = directory::examine(dir, context.select.config.as_deref())?;
+        page.line(Span::plain(super::wal::describe(&report).lines().next().unwrap_or_default()));
+        (None, found, json!(report))
+    } else {
+        let mut cluster = context.cluster().await?;
+        let mut status = settled_status(&mut cluster).await?;
+        let roster = cluster.roster().await?;
+        headline(&mut page, &status, width);
+        let diagnose = |finding: &Finding| Diagnosis {
+            fix: fixes::of(finding, &status, &roster, &cluster),
+            finding: finding.clone(),
+        };
+        let found = status.findings.iter().map(diagnose).collect();
+        for node in &mut status.nodes {
+            logs.extend(node.log.clone().filter(|log| log.exists() && !logs.contains(log)));
+            node.report
+                .iter_mut()
+                .for_each(|report| report.activity = consensusctl_telemetry::ActivityReport::default());
+        }
+        (Some(status.health), found, json!(status))
+    };
+    let result = json!({ "health": health, "findings": found });
+    if let Some(archive) = archive {
+        bundle::write(archive, &result, &details, &logs)?;
+    }
+    let worst = found.first().map(|it: &Diagnosis| &it.finding).filter(|it| it.severity <= Severity::Fault);
+    if worst.is_none() {
+        page.line(Span::new("no faults found", Tone::Good));
+    }
+    for Diagnosis { finding, fix } in &found {
+        let (label, tone) = match finding.severity {
+            Severity::Critical => ("critical", Tone::Bad),
+            Severity::Fault => ("fault", Tone::Bad),
+            Severity::Warning => ("warning", Tone::Warning),
+            Severity::Advice => ("advice", Tone::Faint),
+        };
+        page.gap();
+        page.wrapped(&format!("{label}: {}", finding.what), tone, width);
+        // Not wrapped, so that commands can be pasted.
+        page.line(Span::plain(&format!("  fix: {fix}")));
+    }
+    if context.out.is_json() { context.out.document(&result) } else { context.out.page(&page) }?;
+    worst.map_or(Ok(()), |it| {
+        Err(CliError::new(if it.kind == FindingKind::Unknown { Exit::Unknown } else { Exit::Failed }, ""))
+    })
+}
+
+/// The first status that is either without faults, or has more than the symptoms of a busy machine; or else the last one.
+async fn settled_status(cluster: &mut AnyCluster) -> CliResult<ClusterStatus> {
+    use FindingKind::{NoQuorum, NodeUnobserved, NodeUnwell, Unknown};
+    for _ in 1..LOOKS {
+        let status = cluster.status(true).await?;
+        let mut faults = status.findings.iter().filter(|it| it.severity <= Severity::Fault);
+        if status.healthy
+            || faults.any(|it| !matches!(it.kind, Unknown | NoQuorum | NodeUnobserved | NodeUnwell))
+        {
+            return Ok(status);
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    Ok(cluster.status(true).await?)
+}
