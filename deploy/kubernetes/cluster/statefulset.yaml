@@ -60,6 +60,8 @@ spec:
             - --certificate=/run/consensusctl/node.pem
             - --data-dir=/var/lib/consensusctl/node
             - --listen=0.0.0.0:5001
+            - --marker=/var/lib/consensusctl-markers/node
+            - --rejoin
           env:
             - name: NODE_ID
               valueFrom:
@@ -68,11 +70,11 @@ spec:
           ports:
             - name: etcd
               containerPort: 5001
-          # /version only needs a running server. Use it where a failure restarts the node: /health also fails if there is
+          # /livez needs only the node itself. Use it where a failure restarts the node: /readyz also fails if there is
           # no quorum, and restarts would not bring it back.
           startupProbe:
             httpGet:
-              path: /version
+              path: /livez
               port: etcd
               scheme: HTTPS
             # A node reads its log before it answers. It has ten minutes.
@@ -80,14 +82,14 @@ spec:
             failureThreshold: 120
           livenessProbe:
             httpGet:
-              path: /version
+              path: /livez
               port: etcd
               scheme: HTTPS
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
             httpGet:
-              path: /health
+              path: /readyz
               port: etcd
               scheme: HTTPS
             periodSeconds: 5
@@ -118,6 +120,8 @@ spec:
               readOnly: true
             - name: data
               mountPath: /var/lib/consensusctl
+            - name: marker
+              mountPath: /var/lib/consensusctl-markers
       volumes:
         - name: configuration
           configMap:
@@ -138,3 +142,14 @@ spec:
         resources:
           requests:
             storage: 10Gi
+    # The rollback marker shows the node that `data` was restored from a snapshot. Never restore this volume with it.
+    - metadata:
+        name: marker
+        labels:
+          velero.io/exclude-from-backup: "true"
+      spec:
+        accessModes:
+          - ReadWriteOncePod
+        resources:
+          requests:
+            storage: 1Gi

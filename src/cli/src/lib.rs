@@ -156,6 +156,7 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
     match cli.command {
         Command::Cluster(command) => cluster::run(&mut context, command).await,
         Command::Member(args) => member::run(&mut context, args).await,
+        Command::Config(args) => cluster::config::run(&mut context, args).await,
         Command::Backup(command) => backup::run(&mut context, command).await,
         Command::Import(args) => import::run(&mut context, &args).await,
         Command::Node(args) => node::run(&mut context, args).await,

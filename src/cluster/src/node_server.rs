@@ -9,18 +9,19 @@ use consensusctl_engine::OpenError;
 use consensusctl_node::{Member, NodeConfig, NodeFailure, StartError};
 use consensusctl_server as api;
 use consensusctl_server::registry::Entry;
-use consensusctl_server::{Handle, Node, StoreLimits};
+use consensusctl_server::{Handle, Listeners, LocalSettings, Node};
+use consensusctl_telemetry::Advertised;
 use consensusctl_wal::{WalError, WalOptions};
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 
-use crate::config::ClusterConfig;
+use crate::config::{ClusterConfig, Endpoints};
 use crate::faults::links::rules_of;
-use crate::pki::certificates::credentials;
+use crate::pki::certificates::CredentialSource;
 use crate::pki::keys;
-use crate::pki::renewal::follow_file;
+use crate::pki::renewal::follow_files;
 use crate::{DiskFault, Error, ErrorKind, LinkFault, Result};
 
 /// The part of a node's configuration that is specific to the node.
@@ -58,6 +59,9 @@ pub struct SupervisedNode {
     pub config: PathBuf,
     /// The log filter, if it overrides the configuration's.
     pub log: Option<String>,
+    /// The file that is its standard error.
+    #[serde(default)]
+    pub log_file: Option<PathBuf>,
     /// The settings that are specific to this node.
     pub start: NodeStart,
 }
@@ -66,8 +70,18 @@ pub struct SupervisedNode {
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
     node: NodeConfig,
-    store: StoreLimits,
+    local: LocalSettings,
+    source: CredentialSource,
+    endpoints: Endpoints,
     call_memory: u64,
+}
+
+fn local_settings(config: &ClusterConfig, id: u64) -> LocalSettings {
+    LocalSettings {
+        limits: config.store_limits(),
+        slow_request: config.slow_request,
+        reported: config.settings_of(id),
+    }
 }
 
 /// The configuration of one node of a cluster. Fails if the node's private key or certificate cannot be
@@ -83,13 +97,19 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         Some(file) => keys::ring(config, start.id, file)?,
         None => Keys::default(),
     };
+    let advertised = config.members.iter().map(|member| {
+        let Endpoints { name, client_address, .. } = member.endpoints.clone();
+        (NodeId(member.id), Advertised { name, client_address })
+    });
+    let source = CredentialSource::new(config, start.id, &start.certificate);
     let node = NodeConfig {
         id: NodeId(start.id),
         cluster_name: config.name.clone(),
         cluster_id: config.cluster_id,
         members: config.members.iter().map(member).collect(),
         bootstrap: config.bootstrap(),
-        credentials: credentials(&start.certificate, NodeId(start.id))?,
+        advertised: advertised.collect(),
+        credentials: source.load()?,
         clients: config.client_tls,
         keys,
         data_dir: start.data_dir,
@@ -105,7 +125,19 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         disk_fault: start.disk.into(),
         attack,
     };
-    Ok(ServerConfig { node, store: config.store_limits(), call_memory: config.call_memory_bytes })
+    let endpoints = config.member(start.id).map(|member| member.endpoints.clone()).unwrap_or_default();
+    Ok(ServerConfig {
+        node,
+        local: local_settings(config, start.id),
+        source,
+        endpoints,
+        call_memory: config.call_memory_bytes,
+    })
+}
+
+async fn bind(address: Option<&String>) -> Result<Option<TcpListener>> {
+    let Some(address) = address else { return Ok(None) };
+    TcpListener::bind(address).await.map(Some).map_err(|error| cannot_listen(address, &error))
 }
 
 fn cannot_listen(address: &str, error: &io::Error) -> Error {
@@ -115,7 +147,7 @@ fn cannot_listen(address: &str, error: &io::Error) -> Error {
     }
     failed.hint(
         "if others reach the node at this address through another host, such as a router, name an address of this host \
-         with `node --listen`",
+         with `node --listen`, or with `listen` or `client_listen` in the member's section",
     )
 }
 
@@ -135,42 +167,57 @@ pub struct NodeServer {
     node: Node,
     server: JoinHandle<std::result::Result<(), String>>,
     shutdown: oneshot::Sender<()>,
-    /// How it was started, and where it listens.
-    started: Box<(&'static Entry, ServerConfig, String)>,
+    source: watch::Sender<CredentialSource>,
+    /// How to start it again.
+    started: Box<(&'static Entry, ServerConfig)>,
 }
 
 impl NodeServer {
-    /// Starts the node and serves it on `listen`, or else on its own address. Returns once it listens.
-    pub async fn start(entry: &'static Entry, config: ServerConfig, listen: Option<&str>) -> Result<Self> {
-        let id = config.node.id;
-        let member = config.node.member().map(|member| member.address.clone());
-        let address = listen.map(str::to_owned).or(member);
-        let address =
-            address.ok_or_else(|| Error::usage(format!("node {id} is not a member of the cluster")))?;
+    /// Starts the node and serves its ports. Returns once it listens.
+    pub async fn start(entry: &'static Entry, config: ServerConfig) -> Result<Self> {
+        let (id, endpoints) = (config.node.id, &config.endpoints);
+        let address = endpoints.listen.as_ref().or(config.node.member().map(|member| &member.address));
         let clients = config.node.clients;
         api::limit_call_memory(config.call_memory);
         // Bind the port first: a node counts its starts, and a start that fails because the port is taken must not
         // count.
-        let listener = TcpListener::bind(&address).await.map_err(|error| cannot_listen(&address, &error))?;
-        let how = Box::new((entry, config.clone(), address));
+        let listeners = Listeners {
+            member: bind(address)
+                .await?
+                .ok_or_else(|| Error::usage(format!("node {id} is not a member of the cluster")))?,
+            clients: bind(endpoints.client_listen.as_ref().or(endpoints.client_address.as_ref())).await?,
+            metrics: bind(endpoints.metrics_listen.as_ref()).await?,
+        };
+        let (how, limits) = (Box::new((entry, config.clone())), config.local.limits);
         // Not on the runtime's own threads, as reading a long log takes time.
-        let started = tokio::task::spawn_blocking(move || (entry.start)(config.node, config.store)).await;
+        let started = tokio::task::spawn_blocking(move || (entry.start)(config.node, limits)).await;
         let started = started.map_err(|panic| Error::failed(format!("a panic while starting: {panic}")))?;
         let node = started.map_err(|error| cannot_start(&error))?;
+        node.handle.reload(config.local);
         crate::os::memory::stop_using_huge_pages();
         let (shutdown, stopped) = oneshot::channel();
         let stop = async {
             let _ = stopped.await;
         };
-        let serving = api::serve(&node, clients, listener, stop);
-        let reloading = follow_file(node.handle.credentials().clone());
+        let serving = api::serve(&node, clients, listeners, stop);
+        let source = watch::Sender::new(config.source);
+        let reloading = follow_files(node.handle.clone(), source.subscribe());
         let server = tokio::spawn(async {
             tokio::select! {
                 ended = serving => ended.map_err(|error| error.to_string()),
                 never = reloading => match never {},
             }
         });
-        Ok(Self { node, server, shutdown, started: how })
+        Ok(Self { node, server, shutdown, source, started: how })
+    }
+
+    /// Applies the settings that can [change](ClusterConfig::reload) while the node runs.
+    pub fn reload(&mut self, config: &ClusterConfig) {
+        let ServerConfig { node, local, source, .. } = &mut self.started.1;
+        (*local, *source) =
+            (local_settings(config, node.id.0), CredentialSource::new(config, node.id.0, &source.file));
+        self.node.handle.reload(local.clone());
+        self.source.send_replace(source.clone());
     }
 
     /// Waits until the node fails, and returns the reason.
@@ -188,7 +235,7 @@ impl NodeServer {
     /// Ends a node that has stopped by itself. If it has only found out that its data or its incarnation is old, it
     /// starts again.
     pub async fn recover(self, failure: NodeFailure) -> Result<Self> {
-        let (entry, config, address) = *self.started.clone();
+        let (entry, config) = *self.started.clone();
         let config = ServerConfig { node: self.handle().with_current_faults(config.node), ..config };
         match failure {
             NodeFailure::Broken(why) => {
@@ -197,7 +244,7 @@ impl NodeServer {
             }
             NodeFailure::OldCopy(_) | NodeFailure::Superseded => {
                 self.kill().await;
-                Self::start(entry, config, Some(&address)).await
+                Self::start(entry, config).await
             }
             NodeFailure::Removed => {
                 // Clients are told that their streams end, and turn to other nodes.
@@ -208,7 +255,7 @@ impl NodeServer {
         }
     }
 
-    /// The settings that are specific to this node.
+    /// A handle for requests, and for the status.
     pub fn handle(&self) -> Handle {
         self.node.handle.clone()
     }
@@ -223,7 +270,7 @@ impl NodeServer {
         self.node.replica.resume();
     }
 
-    /// Shuts the node down cleanly.
+    /// Drains its calls, and shuts the node down cleanly. See also [`Handle::retire`].
     pub async fn stop(self) {
         let Self { node, server, shutdown, .. } = self;
         // An error means that the server has already stopped.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use consensusctl_client::Options;
 use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::config::LogConfig;
 use consensusctl_cluster::config::key_file::read_private;
 use consensusctl_cluster::keys::Claim;
 use consensusctl_cluster::{Connector, gateway_connector, keys, listen, serve_gateway};
@@ -76,7 +77,10 @@ struct Upstream {
 
 pub(crate) async fn run(context: &mut Context<'_>, args: GatewayArgs) -> CliResult {
     let interrupted = interrupted()?;
-    let _log = logging::start(context.log.as_deref(), LOG, None)?;
+    let _log = logging::start(
+        context.log.as_deref(),
+        &LogConfig { filter: LOG.to_owned(), ..LogConfig::default() },
+    )?;
     let upstream = args.upstream(context).await?;
     let tls = args.certificate.as_deref().map(server_tls).transpose()?;
     let listener = listen("the gateway", &args.listen, "--listen ADDRESS")?;

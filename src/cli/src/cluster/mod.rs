@@ -1,6 +1,7 @@
 //! Commands that start, stop and change clusters. This file has `cluster up`, `down`, `restart` and `list`.
 
 pub(crate) mod backup;
+pub(crate) mod config;
 pub(crate) mod gateway;
 pub(crate) mod import;
 mod launch;
@@ -16,7 +17,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use consensusctl_cluster as cluster;
-use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::config::{ClusterConfig, LogConfig};
 use consensusctl_cluster::{
     Adversaries, AdversaryChoice, Boot, Cluster, ClusterDir, ClusterStatus, Info, LaunchOptions, Lock,
     NodeState, ObservedNode, Request, Target, UpOutcome, remove,
@@ -302,8 +303,8 @@ async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
     let boot = args.launch.to_boot(context)?;
     let interrupted = interrupted()?;
     boot.create_dir()?;
-    let log = cluster::open_log(&boot.dir.supervisor_log())?;
-    let _log = logging::start(context.log.as_deref(), "info", Some(log))?;
+    let log = LogConfig { file: Some(boot.dir.supervisor_log()), ..LogConfig::default() };
+    let _log = logging::start(context.log.as_deref(), &log)?;
     let dir = boot.dir.clone();
     let (serves, serving) = tokio::sync::oneshot::channel();
     let notes = std::sync::Mutex::new(Vec::new());

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use consensusctl_cluster::config::{
-    ClusterConfig, Draft, is_valid_name, new_cluster_id, rewrite, with_cluster_id, write_checkpoint,
+    ClusterConfig, Draft, Endpoints, is_valid_name, new_cluster_id, rewrite, with_cluster_id,
+    write_checkpoint,
 };
 use consensusctl_cluster::{
     CA_KEY, CertificateTerms, KEYS, certify, host_folder, link_host_folders, refuse_foreign_ca,
@@ -36,9 +37,15 @@ pub(crate) struct NewArgs {
     /// The protocol: raft, which tolerates crashes, or pbft, which also tolerates Byzantine faults [default: raft]
     #[arg(long)]
     protocol: Option<String>,
-    /// The addresses of members 1, 2, and so on, as host:port, separated by commas
-    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = parse::address)]
-    member: Vec<String>,
+    /// The addresses of members 1, 2, and so on, as host:port or name=host:port, separated by commas
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',', value_parser = named_address)]
+    member: Vec<(Option<String>, String)>,
+    /// Serve clients on this port of each host, and only peers at the members' addresses
+    #[arg(long, value_name = "PORT", requires = "member", value_parser = parse::port)]
+    client_port: Option<u16>,
+    /// Serve metrics and health checks on this port of each host, without TLS
+    #[arg(long, value_name = "PORT", requires = "member", value_parser = parse::port)]
+    metrics_port: Option<u16>,
     /// The number of members, if you want to fill in their addresses afterwards [default: 5 for raft, 4 for pbft]
     #[arg(long, value_name = "N", conflicts_with = "member")]
     nodes: Option<u64>,
@@ -48,6 +55,33 @@ pub(crate) struct NewArgs {
     /// Replace the cluster's id; nodes then refuse their old data
     #[arg(long, conflicts_with_all = ["protocol", "member", "nodes"])]
     replace_id: bool,
+}
+
+fn named_address(text: &str) -> Result<(Option<String>, String), String> {
+    let (name, address) =
+        text.split_once('=').map_or((None, text), |(name, address)| (Some(name.to_owned()), address));
+    Ok((name, parse::address(address)?))
+}
+
+impl NewArgs {
+    /// Adds the names and further ports to the sections of the members.
+    fn with_endpoints(&self, sections: String) -> String {
+        self.member.iter().fold(sections, |sections, (name, address)| {
+            let at = |port: Option<u16>| Some(format!("{}:{}", address.rsplit_once(':')?.0, port?));
+            let endpoints = Endpoints {
+                name: name.clone(),
+                client_address: at(self.client_port),
+                metrics_listen: at(self.metrics_port),
+                ..Endpoints::default()
+            };
+            let line = format!("\naddress = \"{address}\"");
+            sections.replacen(
+                &line,
+                format!("{line}\n{}", toml::to_string(&endpoints).unwrap_or_default()).trim_end(),
+                1,
+            )
+        })
+    }
 }
 
 /// What the file now describes.
@@ -142,7 +176,7 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
     }
     let known = !args.member.is_empty();
     let members: Addresses = if known {
-        (1..).zip(args.member.iter().cloned()).collect()
+        (1..).zip(args.member.iter().map(|(_, address)| address.clone())).collect()
     } else {
         placeholder_addresses(args.nodes.unwrap_or(entry.default_nodes), entry)?
     };
@@ -175,8 +209,12 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
         }
     };
     let pki = args.pki.as_ref().map(read).transpose()?.unwrap_or_default();
-    let config =
-        Draft::parse(&format!("{head}\n{}\n{pki}", unsigned(&members)), path, Some(entry))?.into_new();
+    let config = Draft::parse(
+        &format!("{head}\n{}\n{pki}", args.with_endpoints(unsigned(&members))),
+        path,
+        Some(entry),
+    )?
+    .into_new();
     check_directory(path)?;
     let dir = path.parent().unwrap_or(Path::new(""));
     if config.pki.is_none() {
@@ -187,6 +225,7 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
     } else {
         unsigned(&members)
     };
+    let sections = args.with_endpoints(sections);
     let mut file = OpenOptions::new()
         .write(true)
         .create_new(true)

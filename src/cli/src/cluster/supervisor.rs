@@ -5,13 +5,14 @@ use std::io::{Read, Write};
 use std::thread;
 
 use consensusctl_cluster as cluster;
-use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::config::{ClusterConfig, LogConfig};
 use consensusctl_cluster::{Boot, Reply, SupervisedNode};
 use tokio::sync::oneshot;
 
 use super::node;
 use crate::inspect::ui;
 use crate::shell::logging;
+use crate::shell::signals::Signals;
 use crate::{CliResult, Context, interrupted};
 
 /// Runs a supervisor until it is asked to stop. Until the cluster serves, it reports progress on standard output, as
@@ -23,7 +24,10 @@ pub(crate) async fn run(boot: Boot) -> CliResult {
     // Do not keep the caller's directory in use. All paths are absolute.
     let _ = std::env::set_current_dir("/");
     let interrupted = interrupted()?;
-    let _log = logging::start(boot.log.as_deref(), "info", None)?;
+    let _log = logging::start(
+        boot.log.as_deref(),
+        &LogConfig { file: Some(boot.dir.supervisor_log()), ..LogConfig::default() },
+    )?;
     let report = |reply: &Reply| {
         let text = serde_json::to_string(reply).unwrap_or_default();
         // The caller may be gone; the cluster starts anyway.
@@ -41,19 +45,15 @@ pub(crate) async fn run(boot: Boot) -> CliResult {
 
 /// Runs a node until it is stopped, or until its supervisor is gone.
 pub(crate) async fn run_node(context: &mut Context<'_>, node: SupervisedNode) -> CliResult {
-    let interrupted = interrupted()?;
-    let abandoned = abandoned();
-    let SupervisedNode { config, log, start } = node;
-    let config = ClusterConfig::load(&config)?;
-    let _log = logging::start(log.as_deref(), &config.log, None)?;
-    let id = start.id;
-    let stopped = async {
-        tokio::select! {
-            () = interrupted => {}
-            () = abandoned => tracing::warn!(node = id, "the supervisor is gone; stopping"),
-        }
+    let signals = Signals::of_node()?;
+    let SupervisedNode { config: file, log, log_file, start } = node;
+    let load = || -> CliResult<ClusterConfig> {
+        let mut config = ClusterConfig::load(&file)?;
+        config.log.file.clone_from(&log_file);
+        Ok(config)
     };
-    node::serve(context, &config, start, None, stopped).await
+    let log = logging::start(log.as_deref(), &load()?.log)?;
+    node::serve(context, &load, start, (signals, &log), abandoned()).await
 }
 
 /// Completes when the supervisor that started this node is gone, for whatever reason: its end of our standard input is
@@ -66,4 +66,5 @@ async fn abandoned() {
         drop(gone);
     });
     let _ = is_gone.await;
+    tracing::warn!("the supervisor is gone; stopping");
 }

@@ -21,12 +21,12 @@ use crate::{CliResult, Context, Output};
 #[derive(Args, Clone, Debug)]
 pub(crate) struct AuthArgs<C: Subcommand> {
     #[command(flatten)]
-    connect: ConnectArgs,
+    pub(crate) connect: ConnectArgs,
     /// How long to try before giving up
     #[arg(long, global = true, value_name = "TIME", default_value = "5s", value_parser = positive_duration)]
-    timeout: Duration,
+    pub(crate) timeout: Duration,
     #[command(subcommand)]
-    command: C,
+    pub(crate) command: C,
 }
 
 #[derive(Subcommand, Clone, Debug)]
@@ -211,7 +211,14 @@ async fn execute(
 ) -> CliResult {
     let connector = connect.connector(context).await?;
     let result = call(&connector, timeout, &op).await;
-    print(context.out, explained(result.map_err(KvFailure::from), &connector).await?)
+    print(
+        context.out,
+        explained(
+            result.map_err(KvFailure::from).map_err(|it| if op.is_read_only() { it.of_read() } else { it }),
+            &connector,
+        )
+        .await?,
+    )
 }
 
 async fn call(connector: &Connector, timeout: Duration, op: &AuthOp) -> Result<AuthResult, Error> {

@@ -48,12 +48,14 @@ pub(crate) enum Command {
     Cluster(cluster::ClusterCommand),
     /// Change the membership of a running cluster: add, remove, replace and recover nodes
     Member(member::MemberArgs),
+    /// Show the settings of a cluster, and change the cluster-wide ones
+    Config(users::AuthArgs<cluster::config::ConfigCommand>),
     /// Save the whole store to a file, and start a cluster from it
     #[command(subcommand)]
     Backup(backup::BackupCommand),
     /// Start a new cluster with the data of an etcd cluster
     Import(import::ImportArgs),
-    /// Run one node in the foreground, for a cluster that spans several hosts
+    /// Run one node, or install it as a service, for a cluster that spans several hosts
     Node(node::NodeArgs),
     /// Run a cluster's supervisor; `cluster up` starts it
     #[command(hide = true)]

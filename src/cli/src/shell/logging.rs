@@ -5,13 +5,16 @@
 
 use std::fmt::Display;
 use std::fs::File;
+use std::path::PathBuf;
 use std::{env, io};
 
+use consensusctl_cluster::config::{LogConfig, LogFormat};
+use consensusctl_cluster::open_log;
 use consensusctl_net::spans::SpanExport;
 use tracing_appender::non_blocking::{NonBlocking, WorkerGuard};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
-use tracing_subscriber::{fmt, registry};
+use tracing_subscriber::{Registry, fmt, registry, reload};
 
 use crate::{CliError, CliResult};
 
@@ -57,24 +60,62 @@ fn parse(filter: &str) -> CliResult<Targets> {
     directives.join(",").parse().map_err(|error| invalid(&error))
 }
 
-/// Starts logging to `file`, or to standard error if there is none. The filter is `flag`, else `RUST_LOG`, else
-/// `default`.
+/// The log of a server. Dropping it writes the remaining lines.
+pub(crate) struct Log {
+    flag: Option<String>,
+    filter: reload::Handle<Targets, Registry>,
+    _guards: (Option<SpanExport>, WorkerGuard),
+}
+
+impl Log {
+    /// Replaces the filter of the configuration.
+    pub(crate) fn set_filter(&self, default: &str) -> CliResult {
+        self.filter.reload(filter(self.flag.as_deref(), default)?).map_err(cannot_start)
+    }
+}
+
+/// Starts logging. The filter is `flag`, else `RUST_LOG`, else that of `config`.
 ///
-/// A separate thread writes the lines, so that a stalled disk under the log file does not stall the protocol. Dropping
-/// the returned guards writes the remaining lines. Also starts to export spans, if the environment names a collector.
-pub(crate) fn start(
-    flag: Option<&str>,
-    default: &str,
-    file: Option<File>,
-) -> CliResult<(Option<SpanExport>, WorkerGuard)> {
-    let filter = filter(flag, default)?;
-    let (writer, guard) = match file {
-        Some(file) => NonBlocking::new(file),
+/// A separate thread writes the lines, so that a stalled disk under the log file does not stall the protocol. Also starts to
+/// export spans, if the environment names a collector.
+pub(crate) fn start(flag: Option<&str>, config: &LogConfig) -> CliResult<Log> {
+    let (layer, filter) = reload::Layer::new(filter(flag, &config.filter)?);
+    let (writer, guard) = match config.file.clone() {
+        Some(path) => {
+            NonBlocking::new(RotatingFile { file: open_log(&path)?, path, max_bytes: config.max_bytes })
+        }
         None => NonBlocking::new(io::stderr()),
     };
-    let lines = fmt::layer().compact().with_ansi(false).with_writer(writer);
-    registry().with(lines).with(filter).try_init().map_err(cannot_start)?;
-    Ok((SpanExport::from_environment(), guard))
+    let lines = fmt::layer().with_ansi(false).with_writer(writer);
+    let lines = match config.format {
+        LogFormat::Text => lines.compact().boxed(),
+        LogFormat::Json => lines.json().flatten_event(true).boxed(),
+    };
+    registry().with(layer).with(lines).try_init().map_err(cannot_start)?;
+    Ok(Log { flag: flag.map(str::to_owned), filter, _guards: (SpanExport::from_environment(), guard) })
+}
+
+/// A log file that is moved to `NAME.1` when it is full. The library rotates only by time. The file is copied and emptied,
+/// because it may also be the process's standard error.
+struct RotatingFile {
+    file: File,
+    path: PathBuf,
+    max_bytes: u64,
+}
+
+impl io::Write for RotatingFile {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if self.file.metadata()?.len() + line.len() as u64 > self.max_bytes {
+            // Without room for the copy, the new lines matter more.
+            let _ = std::fs::copy(&self.path, self.path.with_added_extension("1"));
+            self.file.set_len(0)?;
+        }
+        self.file.write(line)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
 }
 
 /// Starts logging for a user who is watching: to standard error, without timestamps and targets.

@@ -3,7 +3,7 @@
 use std::num::NonZeroU16;
 use std::time::Duration;
 
-use consensusctl_cluster::config::{FIRST_CLIENT, check_address};
+use consensusctl_cluster::config::{FIRST_CLIENT, check_address, check_listen_address};
 use serde::de::DeserializeOwned;
 
 /// Parses a duration with a unit, such as `50ms`.
@@ -17,6 +17,11 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 /// Parses `host:port`.
 pub(crate) fn address(text: &str) -> Result<String, String> {
     check_address(text).map(|()| text.to_owned())
+}
+
+/// The same, but the host may stand for all interfaces.
+pub(crate) fn listen_address(text: &str) -> Result<String, String> {
+    check_listen_address(text).map(|()| text.to_owned())
 }
 
 pub(crate) fn port(text: &str) -> Result<u16, String> {

@@ -20,12 +20,20 @@ impl Signals {
         // Under `nohup`, it stays ignored, also for child processes. A second look would remove the handler.
         static HANGUP: LazyLock<Option<Signal>> =
             LazyLock::new(|| (!ignore(Signal::SIGHUP)).then_some(Signal::SIGHUP));
+        Self::of(HANGUP.iter().chain(more))
+    }
+
+    /// A node always listens for SIGHUP, on which it reloads its settings.
+    pub(crate) fn of_node() -> CliResult<Self> {
+        Self::of([Signal::SIGHUP].iter())
+    }
+
+    fn of<'a>(more: impl Iterator<Item = &'a Signal>) -> CliResult<Self> {
         let listen = |&signal: &Signal| match unix::signal(SignalKind::from_raw(signal as i32)) {
             Ok(stream) => Ok((signal, stream)),
             Err(error) => Err(CliError::failed(format!("cannot listen for signals: {error}"))),
         };
-        let signals = HANGUP.iter().chain(&[Signal::SIGINT, Signal::SIGTERM]).chain(more);
-        signals.map(listen).collect::<CliResult<_>>().map(Self)
+        more.chain(&[Signal::SIGINT, Signal::SIGTERM]).map(listen).collect::<CliResult<_>>().map(Self)
     }
 
     pub(crate) async fn next(&mut self) -> Signal {

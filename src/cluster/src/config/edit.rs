@@ -26,9 +26,17 @@ impl ClusterConfig {
 
     fn update(&self, document: &mut DocumentMut, dir: &Path) {
         let relative = |file: &Path| file.strip_prefix(dir).unwrap_or(file).to_string_lossy().into_owned();
-        let member = |MemberConfig { id, address, public_key, key_file }: &MemberConfig| {
+        let member = |MemberConfig { id, address, endpoints, public_key, key_file }: &MemberConfig| {
             let (key, file) = (public_key.map(|key| key.to_string()), key_file.as_deref().map(relative));
-            (*id, vec![("address", Some(address.clone())), ("public_key", key), ("key_file", file)])
+            (
+                *id,
+                vec![
+                    ("address", Some(address.clone())),
+                    ("name", endpoints.name.clone()),
+                    ("public_key", key),
+                    ("key_file", file),
+                ],
+            )
         };
         let clients = self.clients.iter().map(|client| {
             let file = client.key_file.as_deref().map(relative);

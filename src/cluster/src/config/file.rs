@@ -9,6 +9,7 @@ use std::time::Duration;
 use consensusctl_core::InvalidOption;
 use consensusctl_core::text::counted;
 use consensusctl_net::tls::ClientPolicy;
+use consensusctl_net::transport::is_wildcard;
 use consensusctl_server::MIN_CALL_MEMORY;
 use consensusctl_server::registry::{self, Entry, protocols};
 use serde::Deserialize;
@@ -19,8 +20,8 @@ use super::checkpoint::FileCheckpoint;
 use super::error::{ParseError, error_at, not_valid};
 use super::keys::{FileClient, KeyReader, check_members};
 use super::{
-    ClusterConfig, MAX_KEEP_MINUTES, MAX_NODES, MIN_QUOTA_BYTES, MIN_REQUEST_TIMEOUT_MS, MIN_SEGMENT_BYTES,
-    MemberConfig, Pki,
+    ClusterConfig, Endpoints, LogConfig, LogFormat, MAX_KEEP_MINUTES, MAX_NODES, MIN_QUOTA_BYTES,
+    MIN_REQUEST_TIMEOUT_MS, MIN_SEGMENT_BYTES, MemberConfig, Pki, host_of,
 };
 
 /// How to convert the JSON files of the Python project.
@@ -29,7 +30,7 @@ const JSON_HINT: &str = "write it as TOML: `protocol = \"raft\"` and, for each n
                          all settings";
 
 /// The settings outside the protocols' sections that are numbers.
-const NUMBERS: [&str; 9] = [
+const NUMBERS: [&str; 11] = [
     "cluster_id",
     "nodes",
     "base_port",
@@ -39,6 +40,8 @@ const NUMBERS: [&str; 9] = [
     "quota_bytes",
     "keep_revisions",
     "keep_minutes",
+    "log_max_bytes",
+    "slow_request_ms",
 ];
 
 /// The settings outside the protocols' sections.
@@ -59,6 +62,10 @@ struct ConfigFile {
     keep_minutes: Option<Spanned<u64>>,
     data_dir: Option<PathBuf>,
     log: Option<String>,
+    log_format: Option<LogFormat>,
+    log_file: Option<PathBuf>,
+    log_max_bytes: Option<Spanned<u64>>,
+    slow_request_ms: Option<Spanned<u64>>,
     record_events: Option<bool>,
     #[serde(default)]
     client_tls: FileClientTls,
@@ -86,13 +93,18 @@ struct FileClientTls {
     insecure: bool,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct FileMember {
     id: Spanned<u64>,
     address: Spanned<String>,
     public_key: Option<Spanned<String>>,
     key_file: Option<Spanned<PathBuf>>,
+    name: Option<String>,
+    listen: Option<String>,
+    client_address: Option<String>,
+    client_listen: Option<String>,
+    metrics_listen: Option<String>,
 }
 
 impl ClusterConfig {
@@ -121,7 +133,8 @@ impl ClusterConfig {
         if let Some(dir) = &self.data_dir {
             let _ = writeln!(text, "data_dir = {}", quoted(&dir.to_string_lossy()));
         }
-        let _ = writeln!(text, "log = {}", quoted(&self.log));
+        text.push_str(&toml::to_string(&self.log).unwrap_or_default());
+        let _ = writeln!(text, "slow_request_ms = {}", self.slow_request.as_millis());
         let _ = writeln!(text, "record_events = {}", self.record_events);
         if let Some(key) = &self.operator_key {
             let _ = writeln!(text, "operator_key = \"{key}\"");
@@ -136,6 +149,7 @@ impl ClusterConfig {
         {
             let address = quoted(&member.address);
             let _ = writeln!(text, "\n[[{section}]]\nid = {}\naddress = {address}", member.id);
+            text.push_str(&toml::to_string(&member.endpoints).unwrap_or_default());
             text.push_str(&super::keys::lines(member.public_key.as_ref(), member.key_file.as_deref()));
         }
         for client in &self.clients {
@@ -225,7 +239,14 @@ pub(super) fn parse(
     }
     config.history.revisions = at_least("keep_revisions", file.keep_revisions, 1)?;
     config.data_dir = file.data_dir;
-    config.log = file.log.unwrap_or(config.log);
+    config.log = LogConfig {
+        filter: file.log.unwrap_or(config.log.filter),
+        format: file.log_format.unwrap_or(config.log.format),
+        file: file.log_file,
+        max_bytes: at_least("log_max_bytes", file.log_max_bytes, 4096)?.unwrap_or(config.log.max_bytes),
+    };
+    config.slow_request = at_least("slow_request_ms", file.slow_request_ms, 1)?
+        .map_or(config.slow_request, Duration::from_millis);
     config.record_events = file.record_events.unwrap_or(config.record_events);
     config.options.extend(sections.remove(entry.name).unwrap_or_default());
     let Some(id) = file.cluster_id else { return Ok((config, None)) };
@@ -338,7 +359,7 @@ fn members(file: &ConfigFile, entry: &Entry, keys: &mut KeyReader) -> Result<Vec
 fn listed(sections: &[FileMember], keys: &mut KeyReader) -> Result<Vec<MemberConfig>, ParseError> {
     let (mut ids, mut addresses) = (BTreeSet::new(), BTreeSet::new());
     let mut members = Vec::new();
-    for FileMember { id, address, public_key, key_file } in sections {
+    for section @ FileMember { id, address, public_key, key_file, .. } in sections {
         if *id.get_ref() == 0 {
             return Err(error_at(id, "ids start at 1"));
         }
@@ -349,9 +370,19 @@ fn listed(sections: &[FileMember], keys: &mut KeyReader) -> Result<Vec<MemberCon
         if !addresses.insert(address.get_ref()) {
             return Err(error_at(address, format!("duplicate address {}", address.get_ref())));
         }
+        let FileMember { name, listen, client_address, client_listen, metrics_listen, .. } = section.clone();
+        let endpoints = Endpoints { name, listen, client_address, client_listen, metrics_listen };
+        endpoints.check().map_err(|why| error_at(id, format!("member {}: {why}", id.get_ref())))?;
+        // No name looks like an address.
+        if let Some(taken) =
+            section.name.iter().chain(&section.client_address).find(|it| !addresses.insert(it))
+        {
+            return Err(error_at(id, format!("member {}: {taken} is used twice", id.get_ref())));
+        }
         let owner = format!("member {}", id.get_ref());
         let (public_key, key_file) = keys.key(&owner, public_key.as_ref(), key_file.as_ref())?;
         members.push(MemberConfig {
+            endpoints,
             public_key,
             key_file,
             ..MemberConfig::new(*id.get_ref(), address.get_ref())
@@ -393,8 +424,18 @@ fn local_members(file: &ConfigFile, entry: &Entry) -> Result<Vec<MemberConfig>, 
     Ok(members)
 }
 
-/// Checks that `address` is `host:port`, where the host is a name, an IPv4 address or an IPv6 address in brackets.
+/// Checks an address at which others are to reach a node.
 pub fn check_address(address: &str) -> Result<(), String> {
+    if is_wildcard(host_of(address)) {
+        return Err(format!(
+            "invalid address `{address}`: others cannot connect to it; name the host, and put this into the member's `listen`"
+        ));
+    }
+    check_listen_address(address)
+}
+
+/// Checks that `address` is `host:port`, where the host is a name, an IPv4 address or an IPv6 address in brackets.
+pub fn check_listen_address(address: &str) -> Result<(), String> {
     let refuse = |why: &str| Err(format!("invalid address `{address}`: {why}"));
     let Some((host, port)) = address.rsplit_once(':') else {
         return refuse("the port is missing; write it as in 127.0.0.1:5001");

@@ -156,6 +156,7 @@ impl ClusterConfig {
         let clients = self.clients.iter_mut().filter_map(|client| client.key_file.as_mut());
         members.chain(clients).for_each(|file| *file = dir.join(&*file));
         self.pki.iter_mut().for_each(|pki| pki.resolve(dir));
+        self.log.file.iter_mut().for_each(|file| *file = dir.join(&*file));
     }
 
     /// Replaces the members with `count` local ones, on ports from `base_port` on. Members whose id remains keep their

@@ -22,6 +22,7 @@ mod error;
 mod file;
 pub mod key_file;
 mod keys;
+mod local;
 pub(crate) mod pki;
 
 use std::collections::BTreeMap;
@@ -30,16 +31,17 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use consensusctl_core::{Configuration, NodeId, PublicKey, TrustedCheckpoint};
-use consensusctl_kv::HistoryLimits;
+use consensusctl_kv::{HistoryLimits, Setting};
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_server::registry::{self, Entry};
-use consensusctl_server::{DEFAULT_CALL_MEMORY, StoreLimits};
+use consensusctl_server::{DEFAULT_CALL_MEMORY, DEFAULT_SLOW_REQUEST, StoreLimits};
 use consensusctl_wal::WalOptions;
 pub use draft::{Draft, with_cluster_id};
 pub use edit::{rewrite, write_checkpoint};
 pub use error::ConfigError;
-pub use file::check_address;
+pub use file::{check_address, check_listen_address};
 pub use keys::{MAKE_KEYS, parse_key_owner};
+pub use local::{Endpoints, LogConfig, LogFormat};
 pub use pki::{Pki, for_node};
 
 use crate::usable_memory;
@@ -51,10 +53,8 @@ const MIN_REQUEST_TIMEOUT_MS: u64 = 100;
 /// The smallest segment. A record never spans segments, so this must hold the largest request (1.5 MiB) and its
 /// encoding overhead: a node that cannot write a record has to stop.
 pub const MIN_SEGMENT_BYTES: u64 = 2 << 20;
-/// The smallest quota. Below this, a cluster would refuse writes almost at once.
-const MIN_QUOTA_BYTES: u64 = 1 << 20;
-/// The longest time for which history is kept by a limit: about ten years.
-const MAX_KEEP_MINUTES: u64 = 10 * 365 * 24 * 60;
+const MIN_QUOTA_BYTES: u64 = *Setting::QuotaBytes.range().start();
+const MAX_KEEP_MINUTES: u64 = *Setting::KeepMinutes.range().end();
 /// The default request timeout.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -66,8 +66,10 @@ pub const FIRST_CLIENT: u64 = NodeId::FIRST_CLIENT.0;
 pub struct MemberConfig {
     /// Its id, starting at 1.
     pub id: u64,
-    /// Where it listens, as `host:port`.
+    /// Where others reach it, as `host:port`.
     pub address: String,
+    /// Its name and further addresses.
+    pub endpoints: Endpoints,
     /// The key that verifies its signatures, if the protocol signs.
     pub public_key: Option<PublicKey>,
     /// The file with its private key, if configured.
@@ -77,20 +79,38 @@ pub struct MemberConfig {
 impl MemberConfig {
     /// A member without a key.
     pub fn new(id: u64, address: impl Into<String>) -> Self {
-        Self { id, address: address.into(), public_key: None, key_file: None }
+        Self {
+            id,
+            address: address.into(),
+            endpoints: Endpoints::default(),
+            public_key: None,
+            key_file: None,
+        }
     }
 
-    /// Whether its address is one of this machine, which other hosts cannot reach. A name other than `localhost` may be
-    /// that of any host.
+    /// Whether it serves the store only at addresses of this machine, which other hosts cannot reach. A name other than
+    /// `localhost` may be that of any host.
     pub fn is_local(&self) -> bool {
-        let host = self.host().trim_matches(['[', ']']);
-        host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+        let Endpoints { listen, client_address, client_listen, .. } = &self.endpoints;
+        let addresses = [listen, client_address, client_listen].into_iter().flatten().chain([&self.address]);
+        addresses
+            .map(|address| host_of(address).trim_matches(['[', ']']))
+            .all(|host| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()))
+    }
+
+    /// Where clients reach it.
+    pub fn client_address(&self) -> &str {
+        self.endpoints.client_address.as_ref().unwrap_or(&self.address)
     }
 
     /// The host in its address.
     pub fn host(&self) -> &str {
-        self.address.rsplit_once(':').map_or(&self.address, |(host, _)| host)
+        host_of(&self.address)
     }
+}
+
+pub(crate) fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
 /// A client that signs its requests.
@@ -144,8 +164,10 @@ pub struct ClusterConfig {
     pub history: HistoryLimits,
     /// Where `consensusctl node` stores its data. A supervised cluster stores everything in its state directory.
     pub data_dir: Option<PathBuf>,
-    /// The log filter: levels and `TARGET=LEVEL` pairs.
-    pub log: String,
+    /// How nodes log.
+    pub log: LogConfig,
+    /// Requests that take this long are logged.
+    pub slow_request: Duration,
     /// Whether nodes record what happens, for `ui`, `top` and `trace`.
     pub record_events: bool,
     /// The protocol's own section of the file.
@@ -173,7 +195,8 @@ impl ClusterConfig {
             call_memory_bytes: DEFAULT_CALL_MEMORY,
             history: HistoryLimits::default(),
             data_dir: None,
-            log: "info".to_owned(),
+            log: LogConfig::default(),
+            slow_request: DEFAULT_SLOW_REQUEST,
             record_events: true,
             options: (protocol.default_options)(),
         }
@@ -218,8 +241,15 @@ impl ClusterConfig {
     /// Records the bootstrap members. Call this before a membership change.
     pub fn keep_bootstrap_members(&mut self) {
         if self.bootstrap_members.is_empty() {
-            self.bootstrap_members =
-                self.members.iter().map(|member| MemberConfig { key_file: None, ..member.clone() }).collect();
+            self.bootstrap_members = self
+                .members
+                .iter()
+                .map(|member| MemberConfig {
+                    key_file: None,
+                    endpoints: Endpoints::default(),
+                    ..member.clone()
+                })
+                .collect();
         }
     }
 

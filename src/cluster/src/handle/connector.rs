@@ -64,7 +64,7 @@ impl Connector {
     /// A connector to the cluster of `config` for the client `id`, whose private key is in `file`. If the protocol does
     /// not sign, `id` and `file` are ignored.
     pub fn open(config: &ClusterConfig, id: u64, file: &Path, access: Access) -> Result<Self> {
-        let addresses = config.members.iter().map(|member| member.address.clone()).collect();
+        let addresses = config.members.iter().map(|member| member.client_address().to_owned()).collect();
         let members = config
             .members
             .iter()

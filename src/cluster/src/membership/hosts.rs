@@ -58,7 +58,7 @@ pub fn host_files(config: &ClusterConfig, file: &Path, id: u64) -> Vec<PathBuf> 
 /// What an operator has to do to start a node that joins.
 pub(crate) fn how_to_join(config: &Path, id: u64) -> String {
     format!(
-        "copy {} to the host of node {id} with `scp -r`, and run in it: consensusctl node --id {id} --config {} --join",
+        "copy {} to the host of node {id} with `scp -r`, and run in it `node install --join`, or: consensusctl node --id {id} --config {} --join",
         host_folder(config, id).display(),
         shell_path(Path::new(config.file_name().unwrap_or_default()))
     )

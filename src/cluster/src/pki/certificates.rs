@@ -27,7 +27,7 @@ use consensusctl_net::tls::{CertificateAuthority, CredentialFiles, Credentials, 
 use consensusctl_wal::final_name;
 
 use crate::config::key_file::read_private;
-use crate::config::{ClusterConfig, MemberConfig, Pki};
+use crate::config::{ClusterConfig, MemberConfig, Pki, host_of};
 use crate::os::files::{create_private, remove_if_there, replace};
 use crate::{Error, Result};
 
@@ -125,7 +125,8 @@ pub fn refuse_foreign_ca(dir: &Path) -> Result<()> {
 pub(crate) fn certify_node(dir: &Path, member: &MemberConfig, terms: &CertificateTerms) -> Result<()> {
     let last = issued(&certificate_file(dir, member.id)).filter(|_| terms.keeps_hosts);
     let further = last.iter().flat_map(|last| &last.hosts).chain(&terms.hosts);
-    let hosts = std::iter::once(member.host()).chain(further.map(String::as_str));
+    let hosts =
+        [member.host(), host_of(member.client_address())].into_iter().chain(further.map(String::as_str));
     let certificate = load_ca(dir, terms)?.issue_to_node(NodeId(member.id), hosts);
     // These lines come first, so that a file that is copied only in part cannot lack them.
     let revoked: String =

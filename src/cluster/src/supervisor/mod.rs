@@ -293,7 +293,12 @@ impl Supervisor {
             return Ok(node_handle::spawn_task(config.entry(), node_config(config, start)?));
         }
         let log_file = self.log_of(start.id);
-        let node = SupervisedNode { config: dir.config(), log: log.clone(), start };
+        let node = SupervisedNode {
+            config: dir.config(),
+            log: log.clone(),
+            log_file: Some(log_file.clone()),
+            start,
+        };
         let node = serde_json::to_string(&node)
             .map_err(|error| Error::failed(format!("cannot pass its options to the node: {error}")))?;
         node_handle::spawn_process(program, &["supervised-node".to_owned(), node], &log_file)

@@ -66,8 +66,10 @@ impl Supervisor {
 
     /// Stops nodes in parallel, and waits until they have exited.
     pub(crate) async fn end(&self, ids: &BTreeSet<u64>, signal: KillSignal, by: &str) -> Result<()> {
+        let order =
+            if signal == KillSignal::Term && *ids == self.ids() { Order::Quit } else { Order::End(signal) };
         let watches: Vec<_> =
-            ids.iter().filter_map(|id| Some((*id, self.order(*id, Order::End(signal), Some(by))?))).collect();
+            ids.iter().filter_map(|id| Some((*id, self.order(*id, order, Some(by))?))).collect();
         for (id, watch) in watches {
             let gone = async {
                 node_handle::wait(watch, |_| false).await;

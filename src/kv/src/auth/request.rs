@@ -128,7 +128,7 @@ impl Action {
 
 impl AuthOp {
     /// Whether the operation cannot change anything.
-    pub(crate) fn is_read_only(&self) -> bool {
+    pub fn is_read_only(&self) -> bool {
         matches!(
             self,
             Self::Status

@@ -234,8 +234,10 @@ fn of_accused(node: &ObservedNode, status: &ClusterStatus, adversaries: usize) -
 
 /// The settings that should be the same in all files, and are not. The place is the nodes with the rarer values.
 fn differing_settings(status: &ClusterStatus) -> Vec<Finding> {
-    let is_local =
-        |name: &str| ["log", "member.", "data_dir", "slow_", "record_"].iter().any(|it| name.starts_with(it));
+    let is_local = |name: &str| {
+        ["log", "member.", "data_dir", "slow_", "record_"].iter().any(|it| name.starts_with(it))
+            || [".ca", ".cert", ".key", ".crls"].iter().any(|it| name.ends_with(it))
+    };
     let names = status.reports().flat_map(|report| {
         report.settings.keys().filter(|name| !report.cluster_settings.contains_key(*name)).take(200)
     });

@@ -19,6 +19,8 @@ pub(crate) enum Order {
     /// Continue after a pause.
     Resume,
     End(KillSignal),
+    /// Stop cleanly together with all other nodes, so without handing the leadership over.
+    Quit,
 }
 
 /// The state of a member.

@@ -22,18 +22,12 @@ use crate::{Error, KillSignal, ProcessId, Result};
 const GRACE: Duration = Duration::from_secs(5);
 /// How long a signal may take to have a visible effect in the process table.
 const SIGNAL_EFFECT: Duration = Duration::from_secs(5);
-/// A log longer than this is rotated when its node starts. One old log is kept.
-const MAX_LOG_BYTES: u64 = 16 << 20;
 /// How much of the end of a log is searched for the last error.
 const LOG_TAIL_BYTES: u64 = 64 << 10;
 
 /// Starts a node: `program` with `args`, with its standard error appended to `log`. The node counts as running once it
 /// has printed a line to standard output. Its standard input stays open as long as this supervisor runs.
 pub(crate) fn spawn(program: &Path, args: &[String], log: &Path) -> Result<NodeHandle> {
-    if fs::metadata(log).is_ok_and(|meta| meta.len() > MAX_LOG_BYTES) {
-        fs::rename(log, log.with_extension("log.1"))
-            .map_err(|error| Error::io(format!("cannot rotate {}", log.display()), &error))?;
-    }
     let file = open_log(log)?;
     let log_start = file.metadata().map_or(0, |meta| meta.len());
 
@@ -103,8 +97,8 @@ impl ProcessMonitor {
                 order = inbox.recv() => match order {
                     Some(Order::Pause) => self.pause().await,
                     Some(Order::Resume) => self.resume().await,
-                    Some(Order::End(KillSignal::Term)) => {
-                        let _ = self.process.signal(Signal::SIGTERM);
+                    Some(order @ (Order::End(KillSignal::Term) | Order::Quit)) => {
+                        let _ = self.process.signal(if order == Order::Quit { Signal::SIGINT } else { Signal::SIGTERM });
                         let _ = self.process.signal(Signal::SIGCONT);
                         grace.set(tokio::time::sleep(GRACE));
                     }
@@ -159,6 +153,8 @@ impl ProcessMonitor {
 pub(crate) fn last_error(log: &Path, from: u64) -> Option<String> {
     let mut file = fs::File::open(log).ok()?;
     let length = file.metadata().ok()?.len();
+    // The log may have been rotated.
+    let from = if from > length { 0 } else { from };
     file.seek(SeekFrom::Start(from.max(length.saturating_sub(LOG_TAIL_BYTES)))).ok()?;
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes).ok()?;

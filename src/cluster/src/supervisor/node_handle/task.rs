@@ -11,7 +11,7 @@ pub(crate) fn spawn(entry: &'static Entry, config: ServerConfig) -> NodeHandle {
     let (orders, inbox) = mpsc::unbounded_channel();
     let (report, state) = watch::channel(RunState::Starting);
     tokio::spawn(async move {
-        let why = match NodeServer::start(entry, config, None).await {
+        let why = match NodeServer::start(entry, config).await {
             Ok(server) => watch_over(server, inbox, &report).await,
             Err(error) => error.message,
         };
@@ -42,8 +42,11 @@ async fn watch_over(
                     server.resume();
                     report.send_replace(RunState::Running);
                 }
-                Some(Order::End(KillSignal::Term)) => {
+                Some(order @ (Order::End(KillSignal::Term) | Order::Quit)) => {
                     server.resume();
+                    if order != Order::Quit {
+                        server.handle().retire().await;
+                    }
                     server.stop().await;
                     return "stopped".to_owned();
                 }

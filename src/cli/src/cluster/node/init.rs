@@ -1,0 +1,115 @@
+//! `node init`, and the other ways in which a node gets a data directory.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::Args;
+use consensusctl_cluster::config::{ClusterConfig, key_file};
+use consensusctl_cluster::{CredentialSource, RestoreTarget, restore};
+use consensusctl_core::{DataId, NodeId};
+use consensusctl_node::{new_data_id, wall_time};
+use consensusctl_wal::{DataDir, Identity, RealDisk, WalOptions, mark_spent, read_identity};
+use serde_json::json;
+
+use super::NodeFiles;
+use crate::shell::files;
+use crate::{CliError, CliResult, Context};
+
+/// Where the data of a node comes from, unless its cluster is new and empty.
+#[derive(Debug, Args)]
+pub(super) struct Origin {
+    /// Create the data directory of a node that joins a running cluster, or that has lost its data: the others bring it
+    /// up to date before it votes
+    #[arg(long)]
+    pub(super) join: bool,
+    /// Create the data directory from a backup, on the first start of a new cluster; give every member the same backup
+    #[arg(long, value_name = "FILE", conflicts_with = "join")]
+    pub(super) restore: Option<PathBuf>,
+}
+
+impl Origin {
+    /// Restores the backup, or returns the id with which the data directory may be created.
+    pub(super) fn prepare(
+        &self,
+        create: bool,
+        config: &ClusterConfig,
+        target: &RestoreTarget,
+    ) -> CliResult<Option<DataId>> {
+        let (id, data_dir) = (target.id, &target.data_dir);
+        if let Some(backup) = &self.restore {
+            restore((*files::stored(backup)?).as_ref(), config, std::slice::from_ref(target))?;
+            return Ok(None);
+        }
+        // Nodes that were added later could otherwise bootstrap the cluster a second time.
+        if create && !config.bootstrap_members.is_empty() && !has_data(data_dir) {
+            return Err(CliError::usage(
+                "--create is only for a new cluster, but this one has been reconfigured",
+            )
+            .hint("start a new member, or one that has lost its data, with --join"));
+        }
+        let key = config.member(id).and_then(|member| member.public_key);
+        if self.join && key.is_some() && config.bootstrap_keys().get(&id) == key.as_ref() {
+            return Err(CliError::usage(format!(
+            "node {id} cannot join with its old key, because it has forgotten what it signed with it"
+        ))
+        .hint(format!(
+            "give it a new one, where the operator's key is: consensusctl member recover {id} --config FILE"
+        )));
+        }
+        Ok(self.join.then(new_data_id).or(create.then_some(DataId::BOOTSTRAP)))
+    }
+}
+
+/// Whether a directory belongs to a node. One that cannot be read may.
+pub(super) fn has_data(dir: &Path) -> bool {
+    !matches!(read_identity(&RealDisk, dir), Ok(None))
+}
+
+/// The id of a directory that replaces a lost one, if there is no data. The node has forgotten what it signed, so its key is
+/// marked as spent before the directory becomes usable.
+pub(super) fn prepare_rejoin(
+    RestoreTarget { data_dir, key_file, .. }: &RestoreTarget,
+) -> CliResult<Option<DataId>> {
+    if has_data(data_dir) {
+        return Ok(None);
+    }
+    tracing::warn!("{} holds no data, so this node does not vote until it has recovered", data_dir.display());
+    if let Some(file) = key_file {
+        let key = key_file::read(file).map_err(consensusctl_cluster::Error::from)?;
+        std::fs::create_dir_all(data_dir).map_err(|error| CliError::cannot("create", data_dir, error))?;
+        mark_spent(&RealDisk, data_dir, &key.public())?;
+    }
+    Ok(Some(new_data_id()))
+}
+
+pub(super) fn run(
+    context: &mut Context<'_>,
+    config: &ClusterConfig,
+    file: &Path,
+    files: &NodeFiles,
+    origin: &Origin,
+) -> CliResult {
+    let target = files.locate(context, config, file)?;
+    let (id, dir) = (target.id, &target.data_dir);
+    CredentialSource::new(config, id, &files.certificate_of(file, id)).load()?;
+    if origin.restore.is_none() && has_data(dir) {
+        read_identity(&RealDisk, dir)?;
+        return Err(CliError::failed(format!("{} holds data already; nothing was changed", dir.display()))
+            .hint("start the node without `init`"));
+    }
+    if let Some(data_id) = origin.prepare(!origin.join, config, &target)? {
+        let identity = Identity {
+            cluster_id: config.cluster_id,
+            node: NodeId(id),
+            protocol: config.protocol.to_owned(),
+        };
+        let options =
+            WalOptions { salt: rand::random(), ..WalOptions::with_segment_bytes(config.segment_bytes) };
+        // This counts as a start, so that an image of the directory as it is now is later recognized as an older copy.
+        DataDir::open(Arc::new(RealDisk), dir, identity, options, Some(data_id), wall_time())?;
+    }
+    context.out.result(
+        &json!({ "id": id, "data_dir": dir }),
+        &format!("created the data of node {id} in {}", dir.display()),
+    )
+}

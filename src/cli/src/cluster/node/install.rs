@@ -1,0 +1,196 @@
+//! `node install`: sets a node up as a systemd service, with the files that the Debian package has.
+//!
+//! Every step can be repeated. A data directory is created for a new cluster only once, and by the service's user, who owns
+//! the directory above it.
+
+use std::fs::{self, DirBuilder, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, fchown};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{CredentialSource, certificate_file, host_files};
+use consensusctl_wal::{RealDisk, read_identity};
+use nix::sys::stat::{Mode, umask};
+use nix::unistd::{User, geteuid};
+use serde_json::json;
+
+use super::init::Origin;
+use crate::shell::files;
+use crate::{CliError, CliResult, Context};
+
+pub(super) const HELP: &str = "\
+Run it as root, in the host's folder from `cluster new` or `member add`. It creates the user `consensusctl`, and copies this \
+program to /usr/local/bin unless a package has installed it. The configuration and keys go to /etc/consensusctl, and the data \
+to /var/lib/consensusctl.
+
+Run it again to install a new program, configuration or key. That restarts the node, and keeps its data.";
+
+const UNIT: &str = include_str!("../../../../../deploy/systemd/consensusctl@.service");
+const SYSUSERS: &str = include_str!("../../../../../deploy/systemd/consensusctl.sysusers");
+const TMPFILES: &str = include_str!("../../../../../deploy/systemd/consensusctl.tmpfiles");
+
+const PACKAGED: &str = "/usr/bin/consensusctl";
+const PROGRAM: &str = "/usr/local/bin/consensusctl";
+const CONFIG: &str = "/etc/consensusctl/cluster.toml";
+const DATA: &str = "/var/lib/consensusctl";
+const MARKERS: &str = "/var/lib/consensusctl-markers";
+
+pub(super) fn run(
+    context: &mut Context<'_>,
+    config: &ClusterConfig,
+    file: &Path,
+    id: u64,
+    origin: &Origin,
+) -> CliResult {
+    let (installed, data_dir) = (Path::new(CONFIG), Path::new(DATA).join(format!("node-{id}")));
+    check(config, file, id)?;
+    let backup = origin
+        .restore
+        .as_deref()
+        .map(|it| files::open(it).map_err(|error| CliError::cannot("read", it, error)))
+        .transpose()?;
+    umask(Mode::from_bits_truncate(0o022));
+    let program = install_program()?;
+    let user = User::from_name("consensusctl")
+        .ok()
+        .flatten()
+        .ok_or_else(|| CliError::failed("the user consensusctl was not created"))?;
+    let (uid, gid) = (user.uid.as_raw(), user.gid.as_raw());
+    for name in host_files(config, file, id).iter().skip(1).filter(|name| file.with_file_name(name).exists())
+    {
+        // The node replaces only the certificate that the cluster's own CA has issued.
+        let access = if config.pki.is_none() && *name == certificate_file(Path::new(""), id) {
+            (uid, gid, 0o600)
+        } else {
+            (0, gid, 0o640)
+        };
+        copy(&file.with_file_name(name), &installed.with_file_name(name), access)?;
+    }
+    copy(file, installed, PUBLIC)?;
+
+    // Without this record, a host that has lost its volume would bootstrap the cluster a second time.
+    let record = installed.with_file_name(format!("node-{id}-of-{:016x}.initialised", config.cluster_id));
+    if backup.is_some() || !super::init::has_data(&data_dir) && (origin.join || !record.exists()) {
+        let mut init = Command::new(program);
+        init.args(["node", "init", "--id", &id.to_string(), "--config", CONFIG, "--data-dir"]).arg(&data_dir);
+        init.args(origin.join.then_some("--join")).uid(uid).gid(gid).current_dir("/").env("TMPDIR", DATA);
+        if let Some(backup) = backup {
+            init.args(["--restore", "-"]).stdin(backup);
+        }
+        execute(&mut init)?;
+        // A marker of an earlier cluster on this host would make the new directory look like an older copy.
+        for dir in [MARKERS, "/run/consensusctl"] {
+            let _ = fs::remove_file(format!("{dir}/node-{id}"));
+        }
+    }
+    write(&record, b"", PUBLIC)?;
+
+    let unit = format!("consensusctl@{id}");
+    let device = |dir: &Path| dir.metadata().or_else(|_| fs::metadata(DATA)).map(|it| it.dev()).ok();
+    if device(&data_dir) != device(Path::new(MARKERS)) {
+        let text = format!("# The data has a volume of its own.\n[Service]\nEnvironment=MARKERS={MARKERS}\n");
+        write(
+            format!("/etc/systemd/system/{unit}.service.d/markers.conf").as_ref(),
+            text.as_bytes(),
+            PUBLIC,
+        )?;
+    }
+    execute(Command::new("systemctl").arg("daemon-reload"))?;
+    execute(Command::new("systemctl").args(["enable", &unit]))?;
+    // This fails if the unit is not loaded. Otherwise, one that has failed too often would not start.
+    let _ = execute(Command::new("systemctl").args(["reset-failed", &unit]));
+    execute(Command::new("systemctl").args(["restart", &unit]))
+        .map_err(|error| error.hint(format!("see why with: journalctl -u {unit}")))?;
+    let text = format!("node {id} runs as the service {unit}; its data is in {}", data_dir.display());
+    context.out.result(&json!({ "id": id, "unit": unit, "data_dir": data_dir }), &text)
+}
+
+/// Refuses what is known to fail, before anything is changed.
+fn check(config: &ClusterConfig, file: &Path, id: u64) -> CliResult {
+    if !Path::new("/run/systemd/system").exists() {
+        return Err(CliError::failed("this host does not run systemd").hint("run `consensusctl node init` once, and let your service manager run `consensusctl node --rejoin`"));
+    }
+    if !geteuid().is_root() {
+        return Err(CliError::usage("only root can install a service").hint("repeat the command with sudo"));
+    }
+    if config.data_dir.as_ref().is_some_and(|dir| dir != Path::new(DATA)) {
+        return Err(CliError::usage(format!(
+            "the service keeps its data in {DATA}, but {} has another `data_dir`",
+            file.display()
+        ))
+        .hint(format!("remove the setting, and mount the volume at {DATA}")));
+    }
+    CredentialSource::new(config, id, &certificate_file(file.parent().unwrap_or(Path::new("")), id))
+        .load()?;
+    // All nodes on a host share the configuration.
+    for entry in fs::read_dir(DATA).into_iter().flatten().flatten() {
+        if let Ok(Some(owner)) = read_identity(&RealDisk, &entry.path())
+            && owner.cluster_id != config.cluster_id
+            && entry.file_name() == *format!("node-{}", owner.node)
+        {
+            return Err(CliError::failed(format!(
+                "{} holds the data of another cluster; nothing was changed",
+                entry.path().display()
+            ))
+            .hint("if that cluster has ended, stop its service, and move the directory aside"));
+        }
+    }
+    Ok(())
+}
+
+/// Installs what the package would, unless this program is from the package. Returns the program's path.
+fn install_program() -> CliResult<&'static str> {
+    let this = std::env::current_exe()
+        .map_err(|error| CliError::failed(format!("cannot find this program: {error}")))?;
+    if this == Path::new(PACKAGED) && Path::new("/usr/lib/systemd/system/consensusctl@.service").exists() {
+        return Ok(PACKAGED);
+    }
+    copy(&this, PROGRAM.as_ref(), (0, 0, 0o755))?;
+    write(
+        "/etc/systemd/system/consensusctl@.service".as_ref(),
+        UNIT.replace(PACKAGED, PROGRAM).as_bytes(),
+        PUBLIC,
+    )?;
+    write("/etc/sysusers.d/consensusctl.conf".as_ref(), SYSUSERS.as_bytes(), PUBLIC)?;
+    write("/etc/tmpfiles.d/consensusctl.conf".as_ref(), TMPFILES.as_bytes(), PUBLIC)?;
+    execute(Command::new("systemd-sysusers").arg("consensusctl.conf"))?;
+    execute(Command::new("systemd-tmpfiles").args(["--create", "consensusctl.conf"]))?;
+    Ok(PROGRAM)
+}
+
+/// The user, the group and the mode of a file.
+type Access = (u32, u32, u32);
+const PUBLIC: Access = (0, 0, 0o644);
+
+fn copy(from: &Path, to: &Path, access: Access) -> CliResult {
+    write(to, &fs::read(from).map_err(|error| CliError::cannot("read", from, error))?, access)
+}
+
+/// Replaces a file in one step, and follows no link that has its name.
+fn write(path: &Path, contents: &[u8], (user, group, mode): Access) -> CliResult {
+    let dir = path.parent().unwrap_or(Path::new("/"));
+    let replace = || -> io::Result<()> {
+        DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
+        let mut new = tempfile::NamedTempFile::new_in(dir)?;
+        new.write_all(contents)?;
+        fchown(&new, Some(user), Some(group))?;
+        new.as_file().set_permissions(Permissions::from_mode(mode))?;
+        new.as_file().sync_all()?;
+        new.persist(path)?;
+        fs::File::open(dir)?.sync_all()
+    };
+    replace().map_err(|error| CliError::cannot("write", path, error))
+}
+
+fn execute(command: &mut Command) -> CliResult {
+    let program = Path::new(command.get_program()).to_owned();
+    let output = command.output().map_err(|error| CliError::cannot("run", &program, error))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let messages = String::from_utf8_lossy(&output.stderr);
+    Err(CliError::failed(format!("{}: {}", program.display(), messages.trim().trim_start_matches("error: "))))
+}

@@ -1,0 +1,253 @@
+//! `node`: runs one node in the foreground, creates its data directory, or installs it as a service.
+
+mod init;
+mod install;
+mod serve;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use clap::{Args, Subcommand};
+use consensusctl_cluster::config::{ClusterConfig, MAKE_KEYS, for_node};
+use consensusctl_cluster::{
+    AttackSpec, CredentialSource, DiskFault, NodeStart, RestoreTarget, certificate_file, is_loopback,
+};
+use consensusctl_core::Attack;
+use consensusctl_core::text::joined;
+use init::Origin;
+pub(crate) use serve::serve;
+
+use crate::shell::signals::Signals;
+use crate::shell::{logging, parse};
+use crate::{CliError, CliResult, Context};
+
+#[derive(Debug, Args)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "\
+Examples, in the folder of a host:
+  sudo consensusctl node install   install, initialise and start it as a service
+  consensusctl node init           or create its data directory, once,
+  consensusctl node                and run it in the foreground
+
+The node authenticates to its peers with a certificate. If the protocol signs messages, as PBFT does, it also \
+needs a private key. `consensusctl cluster new` makes both for each node.
+
+SIGTERM hands its leadership over, lets calls finish, and stops the node; Ctrl-C does without the handover. SIGHUP reloads \
+its settings. A node that was removed from the cluster exits with 7. Logs go to standard \
+error."
+)]
+pub(crate) struct NodeArgs {
+    #[command(subcommand)]
+    command: Option<NodeCommand>,
+    #[command(flatten)]
+    files: NodeFiles,
+    /// The address to listen on, as host:port, if it differs from the member's address in the configuration
+    #[arg(long, value_name = "ADDRESS", value_parser = parse::listen_address)]
+    listen: Option<String>,
+    /// Also serve metrics and health checks on this address, without TLS
+    #[arg(long, value_name = "ADDRESS", value_parser = parse::listen_address)]
+    metrics_listen: Option<String>,
+    /// The rollback marker: a file outside the data directory in which the node records its durable position. If the
+    /// directory is replaced with an older copy, the node detects this and catches up before it votes again
+    #[arg(long, alias = "anchor", value_name = "FILE")]
+    marker: Option<PathBuf>,
+    /// Allow faults to be injected into the node
+    #[arg(long)]
+    laboratory: bool,
+    /// Make the node Byzantine, with this attack; requires --laboratory
+    #[arg(long, value_name = "ATTACK")]
+    malicious: Option<String>,
+    /// Create the data directory, on the first start of a new cluster only: a node that has lost its data has forgotten
+    /// what it promised to the others, and needs --join instead
+    #[arg(long, conflicts_with_all = ["join", "restore"])]
+    create: bool,
+    /// If the data directory is empty, assume that it was lost: the node does not vote until it has caught up, and on PBFT
+    /// until it has a new key. This is safe in services, unlike --create and --join
+    #[arg(long, conflicts_with_all = ["join", "restore"])]
+    rejoin: bool,
+    #[command(flatten)]
+    origin: Origin,
+}
+
+#[derive(Debug, Subcommand)]
+enum NodeCommand {
+    /// Create the data directory of a node, and exit; without options, for a new cluster
+    Init {
+        #[command(flatten)]
+        files: NodeFiles,
+        #[command(flatten)]
+        origin: Origin,
+    },
+    /// Install a node as a systemd service, create its data directory, and start it
+    #[command(after_help = install::HELP)]
+    Install {
+        /// The id of the member [default: the one whose certificate is here]
+        #[arg(long)]
+        id: Option<u64>,
+        #[command(flatten)]
+        origin: Origin,
+    },
+}
+
+/// A node on this host, and where its files are.
+#[derive(Debug, Default, PartialEq, Eq, Args)]
+pub(crate) struct NodeFiles {
+    /// The id of the member [default: the one whose certificate is here]
+    #[arg(long)]
+    id: Option<u64>,
+    /// The node's data directory [default: node-ID in the configuration's `data_dir`, or in the state directory]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// The file with the node's certificate [default: keys/node-ID.pem next to the configuration]
+    #[arg(long, value_name = "FILE")]
+    certificate: Option<PathBuf>,
+    /// The file with the node's private key [default: the member's `key_file` in the configuration]
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+}
+
+impl NodeFiles {
+    /// Fills in the defaults, by the configuration in `file`.
+    pub(crate) fn locate(
+        &self,
+        context: &Context<'_>,
+        config: &ClusterConfig,
+        file: &Path,
+    ) -> CliResult<RestoreTarget> {
+        let id = self.id(config, file)?;
+        let data_dir = self.data_dir.clone().map_or_else(|| default_data_dir(context, config, id), Ok)?;
+        // Absolute, because the log is read from other directories.
+        let data_dir = std::path::absolute(&data_dir)
+            .map_err(|error| CliError::usage(format!("{}: {error}", data_dir.display())))?;
+        Ok(RestoreTarget { id, data_dir, key_file: key_file(self, config, id)? })
+    }
+
+    /// The member that is named, or else the only one whose certificate is here.
+    fn id(&self, config: &ClusterConfig, file: &Path) -> CliResult<u64> {
+        let members = || config.members.iter().map(|member| member.id);
+        if config.pki.is_some() && self.certificate.is_some() {
+            return Err(CliError::usage("--certificate has no effect: the section [pki] names the files"));
+        }
+        if let Some(id) = self.id {
+            let unknown = || {
+                CliError::usage(format!("{} has no member {id}", file.display()))
+                    .hint(format!("its members are {}", joined(members())))
+            };
+            return config.member(id).map(|_| id).ok_or_else(unknown);
+        }
+        let source = |id: &u64| CredentialSource::new(config, *id, &self.certificate_of(file, *id));
+        let mut here: Vec<u64> = members().filter(|id| source(id).file.exists()).collect();
+        // The same file may be named for all.
+        if here.len() > 1 {
+            here.retain(|id| source(id).load().is_ok());
+        }
+        let problem = match here[..] {
+            [id] => return Ok(id),
+            [] => "there is no usable certificate of a member here",
+            _ => "the certificates of several members are here",
+        };
+        Err(CliError::usage(problem).hint("name the member with --id"))
+    }
+
+    fn certificate_of(&self, config: &Path, id: u64) -> PathBuf {
+        self.certificate
+            .clone()
+            .unwrap_or_else(|| certificate_file(config.parent().unwrap_or(Path::new("")), id))
+    }
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult {
+    let file = context.select.node_file();
+    let config = ClusterConfig::load(&file)?;
+    match &args.command {
+        Some(NodeCommand::Init { files, origin }) => {
+            return init::run(context, &config, &file, files, origin);
+        }
+        Some(NodeCommand::Install { id, origin }) => {
+            let id = NodeFiles { id: *id, ..NodeFiles::default() }.id(&config, &file)?;
+            return install::run(context, &config, &file, id, origin);
+        }
+        None => {}
+    }
+    let target = args.files.locate(context, &config, &file)?;
+    let malicious = attack(&args, &config, target.id)?;
+    let load = || -> CliResult<ClusterConfig> {
+        let mut config = ClusterConfig::load(&file)?;
+        config.log.file = config.log.file.map(|file| for_node(&file, target.id));
+        if let Some(member) = config.members.iter_mut().find(|member| member.id == target.id) {
+            let own = &mut member.endpoints;
+            own.listen = args.listen.clone().or(own.listen.take());
+            own.metrics_listen = args.metrics_listen.clone().or(own.metrics_listen.take());
+        }
+        Ok(config)
+    };
+    let log = logging::start(context.log.as_deref(), &load()?.log)?;
+    let create = match args.origin.prepare(args.create, &config, &target)? {
+        None if args.rejoin => init::prepare_rejoin(&target)?,
+        create => create,
+    };
+    let signals = Signals::of_node()?;
+    let RestoreTarget { id, data_dir, key_file } = target;
+    let certificate = args.files.certificate_of(&file, id);
+    let start = NodeStart {
+        id,
+        create: create.map(|id| id.0),
+        data_dir,
+        marker: args.marker.clone(),
+        laboratory: args.laboratory,
+        blocked: BTreeSet::new(),
+        links: Vec::new(),
+        disk: DiskFault::default(),
+        certificate,
+        key_file,
+        malicious,
+    };
+    serve(context, &load, start, (signals, &log), std::future::pending()).await
+}
+
+/// The file with the node's private key, if the protocol signs.
+fn key_file(args: &NodeFiles, config: &ClusterConfig, id: u64) -> CliResult<Option<PathBuf>> {
+    let (protocol, signs) = (config.protocol, config.entry().signs);
+    if !signs {
+        return match &args.key {
+            Some(_) => Err(CliError::usage(format!("{protocol} does not use keys: remove --key"))),
+            None => Ok(None),
+        };
+    }
+    let named = config.member(id).and_then(|member| member.key_file.as_ref());
+    let file = args.key.as_ref().or(named).ok_or_else(|| {
+        CliError::usage(format!("{protocol} nodes sign their messages, but node {id} has no private key"))
+            .hint(format!("name its file with --key FILE or `key_file` in the configuration; {MAKE_KEYS}"))
+    })?;
+    Ok(Some(file.clone()))
+}
+
+/// The node's attack, if any. Refuses unknown attacks, and any attack on a node that does not allow
+/// faults.
+fn attack(args: &NodeArgs, config: &ClusterConfig, id: u64) -> CliResult<Option<Attack>> {
+    let Some(name) = &args.malicious else { return Ok(None) };
+    let attack = AttackSpec::always(Some(name.clone())).for_node(config.entry(), config.cluster_id, id)?;
+    if args.laboratory {
+        return Ok(Some(attack));
+    }
+    Err(CliError::usage("--malicious requires --laboratory, which allows faults on a node"))
+}
+
+/// The default data directory of a node of this configuration.
+pub(crate) fn default_data_dir(context: &Context<'_>, config: &ClusterConfig, id: u64) -> CliResult<PathBuf> {
+    let name = context.select.cluster.as_deref().unwrap_or(&config.name);
+    Ok(match &config.data_dir {
+        Some(dir) => dir.join(format!("node-{id}")),
+        None => context.state()?.cluster(name)?.node_dir(id),
+    })
+}
+
+/// Warns if other hosts can reach `address`; `what` says what that means.
+pub(crate) fn warn_beyond_loopback(context: &mut Context<'_>, address: &str, what: &str) {
+    if !is_loopback(address) {
+        context
+            .out
+            .warn(&format!("{address} is not a loopback address, and {what}: use a network that you trust"));
+    }
+}

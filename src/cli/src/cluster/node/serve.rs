@@ -1,0 +1,117 @@
+//! A running node's dealings with its operating system: signals, and systemd.
+
+use std::convert::Infallible;
+use std::io::{self, IsTerminal as _};
+use std::path::Path;
+use std::time::Duration;
+
+use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::{NodeServer, NodeStart, node_config};
+use consensusctl_core::text::{joined, one_line};
+use consensusctl_net::tls::ClientPolicy;
+use consensusctl_server::Handle;
+use nix::sys::signal::Signal;
+use sd_notify::NotifyState;
+
+use super::warn_beyond_loopback;
+use crate::shell::logging::Log;
+use crate::shell::signals::Signals;
+use crate::{CliError, CliResult, Context};
+
+/// How often systemd gets the node's status.
+const NOTIFY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Runs a node until it fails, is signalled, or is `abandoned`. `load` reads its configuration.
+pub(crate) async fn serve(
+    context: &mut Context<'_>,
+    load: &dyn Fn() -> CliResult<ClusterConfig>,
+    start: NodeStart,
+    (mut signals, log): (Signals, &Log),
+    abandoned: impl Future<Output = ()>,
+) -> CliResult {
+    let (id, data_dir, mut config, had_terminal) =
+        (start.id, start.data_dir.clone(), load()?, has_terminal());
+    let node = node_config(&config, start)?;
+    let address = config
+        .member(id)
+        .map(|it| it.endpoints.listen.as_ref().unwrap_or(&it.address).clone())
+        .unwrap_or_default();
+    if config.client_tls != ClientPolicy::Certificate {
+        warn_beyond_loopback(context, &address, "anyone who can reach it can read and write the store");
+    }
+    let mut host = NodeServer::start(config.entry(), node).await?;
+    tracing::info!(node = id, %address, "listening");
+    announce(context, &config.name, id, &address, &data_dir)?;
+    let mut abandoned = std::pin::pin!(abandoned);
+    loop {
+        tokio::select! {
+            never = inform_systemd(host.handle()) => match never {},
+            failure = host.failed() => host = host.recover(failure).await?,
+            () = &mut abandoned => break,
+            signal = signals.next() => match signal {
+                // A terminal that was closed sends the same signal, and is none afterwards.
+                Signal::SIGHUP if has_terminal() == had_terminal => match load().and_then(|new| reload(&mut config, &new, id, log)) {
+                    Ok(()) => host.reload(&config),
+                    Err(error) => tracing::warn!("keeps its settings: {}", one_line(&error.message)),
+                },
+                Signal::SIGINT => break,
+                _ => {
+                    tracing::info!(node = id, "stops because of {signal}");
+                    break host.handle().retire().await;
+                }
+            },
+        }
+    }
+    host.stop().await;
+    tracing::info!(node = id, "stopped");
+    Ok(())
+}
+
+fn has_terminal() -> bool {
+    io::stdin().is_terminal() || io::stdout().is_terminal() || io::stderr().is_terminal()
+}
+
+fn reload(config: &mut ClusterConfig, new: &ClusterConfig, id: u64, log: &Log) -> CliResult {
+    if new.cluster_id != config.cluster_id {
+        return Err(CliError::usage("its file now has the id of another cluster"));
+    }
+    log.set_filter(&new.log.filter)?;
+    let before = config.settings_of(id);
+    let fixed = config.reload(new, id);
+    let changed = config.settings_of(id).into_iter().filter(|(name, value)| before.get(name) != Some(value));
+    tracing::info!(changed = joined(changed.map(|(name, _)| name)), "reloaded its settings");
+    if !fixed.is_empty() {
+        tracing::warn!("these settings change only with a restart: {}", joined(fixed));
+    }
+    Ok(())
+}
+
+/// Notifies systemd that the node has started. While the node responds, reports its problems, and pings the watchdog.
+async fn inform_systemd(node: Handle) -> Infallible {
+    // This fails only if there is no systemd to notify.
+    let _ = sd_notify::notify(&[NotifyState::Ready]);
+    let interval =
+        sd_notify::watchdog_enabled().map_or(NOTIFY_INTERVAL, |limit| NOTIFY_INTERVAL.min(limit / 3));
+    loop {
+        tokio::time::sleep(interval).await;
+        let Ok(status) = node.full_status(false).await else { continue };
+        let problems: Vec<_> =
+            status.problems().into_iter().map(|it| it.text).chain(status.replica.why).collect();
+        let problems =
+            if problems.is_empty() { "no problems".to_owned() } else { one_line(&problems.join("; ")) };
+        let text = format!("{}: {problems}", status.replica.role.name());
+        let _ = sd_notify::notify(&[NotifyState::Watchdog, NotifyState::Status(&text)]);
+    }
+}
+
+/// Prints the only line on standard output; it tells a supervisor that the node serves.
+fn announce(context: &mut Context<'_>, cluster: &str, id: u64, address: &str, data_dir: &Path) -> CliResult {
+    if context.out.is_json() {
+        let pid = std::process::id();
+        return context.out.object(&serde_json::json!({
+            "cluster": cluster, "id": id, "address": address, "pid": pid, "data_dir": data_dir,
+        }));
+    }
+    let data = data_dir.display();
+    context.out.line(&format!("node {id} of {cluster} listens on {address}; its data is in {data}"))
+}

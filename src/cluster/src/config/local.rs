@@ -1,0 +1,113 @@
+//! The settings that concern only one node: its further addresses, and its log.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterConfig, check_address, check_listen_address, is_valid_name};
+
+/// What a member has besides its replicated address. Addresses are `host:port`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Endpoints {
+    /// Its name, for people.
+    pub name: Option<String>,
+    /// Where it listens, instead of its address.
+    pub listen: Option<String>,
+    /// Where clients reach it, if its address is only for peers.
+    pub client_address: Option<String>,
+    /// Where it listens for clients, instead of that.
+    pub client_listen: Option<String>,
+    /// Where it serves metrics and health checks without TLS.
+    pub metrics_listen: Option<String>,
+}
+
+impl Endpoints {
+    pub(super) fn check(&self) -> Result<(), String> {
+        if let Some(name) = self.name.as_ref().filter(|name| !is_valid_name(name)) {
+            return Err(format!("invalid name {name:?}: use 1 to 64 letters, digits, `-`, `_` or `.`"));
+        }
+        if self.client_listen.is_some() && self.client_address.is_none() {
+            return Err("`client_listen` needs a `client_address`".to_owned());
+        }
+        self.client_address.iter().try_for_each(|address| check_address(address))?;
+        [&self.listen, &self.client_listen, &self.metrics_listen]
+            .into_iter()
+            .flatten()
+            .try_for_each(|it| check_listen_address(it))
+    }
+}
+
+/// How a process logs.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct LogConfig {
+    /// Levels and `TARGET=LEVEL` pairs.
+    #[serde(rename = "log")]
+    pub filter: String,
+    /// The form of each line.
+    #[serde(rename = "log_format")]
+    pub format: LogFormat,
+    /// Instead of standard error. It may contain `{id}`.
+    #[serde(rename = "log_file")]
+    pub file: Option<PathBuf>,
+    /// The size at which the file is rotated.
+    #[serde(rename = "log_max_bytes")]
+    pub max_bytes: u64,
+}
+
+impl Default for LogConfig {
+    fn default() -> Self {
+        Self { filter: "info".to_owned(), format: LogFormat::Text, file: None, max_bytes: 16 << 20 }
+    }
+}
+
+/// The form of log lines.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// The time, the level, the target, the message and its fields.
+    Text,
+    /// The same as one object.
+    Json,
+}
+
+impl ClusterConfig {
+    /// The settings of a node by name, such as `raft.heartbeat_interval_ms`, in TOML's syntax. Members and keys are left out.
+    pub fn settings_of(&self, id: u64) -> BTreeMap<String, String> {
+        // The id may be too large for a table.
+        let mut table: toml::Table =
+            Self { cluster_id: 1, ..self.clone() }.to_toml().parse().unwrap_or_default();
+        table.retain(|name, _| {
+            !["cluster_id", "operator_key", "member", "founder", "client", "first_keys", "checkpoint"]
+                .contains(&name)
+        });
+        table.extend(
+            self.member(id)
+                .and_then(|it| toml::Value::try_from(&it.endpoints).ok())
+                .map(|it| ("member".to_owned(), it)),
+        );
+        let (mut open, mut settings) = (Vec::from_iter(table), BTreeMap::new());
+        while let Some((name, value)) = open.pop() {
+            match value {
+                toml::Value::Table(table) => {
+                    open.extend(table.into_iter().map(|(key, it)| (format!("{name}.{key}"), it)));
+                }
+                value => drop(settings.insert(name, value.to_string())),
+            }
+        }
+        settings
+    }
+
+    /// Takes those settings from `new` that can change while a node runs. Returns the names of the others that differ.
+    pub fn reload(&mut self, new: &Self, id: u64) -> Vec<String> {
+        (self.quota_bytes, self.history, self.slow_request) =
+            (new.quota_bytes, new.history, new.slow_request);
+        self.log.filter.clone_from(&new.log.filter);
+        if self.pki.is_some() && new.pki.is_some() {
+            self.pki.clone_from(&new.pki);
+        }
+        let (old, new) = (self.settings_of(id), new.settings_of(id));
+        let removed = old.keys().filter(|name| !new.contains_key(*name));
+        new.keys().filter(|name| old.get(*name) != new.get(*name)).chain(removed).cloned().collect()
+    }
+}
