@@ -6,7 +6,8 @@
 //!
 //! A client writes continuously, one write at a time. Each round kills the leader with SIGKILL and measures the longest
 //! gap between two acknowledged writes. With the default timeouts, the median must be under 1.0 s and the worst case
-//! under 2.5 s. At the end all nodes are killed together and every acknowledged write is read back. The command fails
+//! under 2.5 s. As many rounds use SIGTERM, whose median must be under a quarter of the election timeout.
+//! At the end all nodes are killed together and every acknowledged write is read back. The command fails
 //! if a limit is missed or a write is lost.
 
 #![expect(clippy::print_stdout, reason = "the output of a benchmark is its result")]
@@ -21,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use consensusctl_client::{Client, Consistency};
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{Condition, Target};
+use consensusctl_cluster::{Condition, KillSignal, Target};
 use consensusctl_kv::{PutRequest, RangeRequest};
 use consensusctl_protocols::raft;
 
@@ -32,24 +33,33 @@ const MEDIAN_LIMIT: Duration = Duration::from_secs(1);
 const WORST_LIMIT: Duration = Duration::from_millis(2500);
 
 /// Writes until `stop` is set. Returns the time at which each write was acknowledged.
-async fn write(client: Client, stop: Arc<AtomicBool>) -> Result<Vec<Instant>, consensusctl_client::Error> {
+async fn write(
+    client: Client,
+    signal: KillSignal,
+    stop: Arc<AtomicBool>,
+) -> Result<Vec<Instant>, consensusctl_client::Error> {
     let mut acknowledged = Vec::new();
     while !stop.load(Ordering::Relaxed) {
-        let key = format!("key-{:08}", acknowledged.len());
+        let key = format!("key-{signal:?}-{:08}", acknowledged.len());
         client.put(PutRequest { key: key.into(), value: "v".into(), ..PutRequest::default() }).await?;
         acknowledged.push(Instant::now());
     }
     Ok(acknowledged)
 }
 
-async fn run_rounds(lab: &mut Lab, count: usize) -> Result<(Vec<Duration>, usize), Failure> {
+async fn run_rounds(
+    lab: &mut Lab,
+    count: usize,
+    signal: KillSignal,
+) -> Result<(Vec<Duration>, usize), Failure> {
     let stop = Arc::new(AtomicBool::new(false));
-    let writer = tokio::spawn(write(lab.client().await?, stop.clone()));
+    let writer = tokio::spawn(write(lab.client().await?, signal, stop.clone()));
     let mut kills = Vec::new();
     for _ in 0..count {
         lab.cluster.wait(&[Condition::Leader], TIMEOUT).await?;
         kills.push(Instant::now());
-        lab.kill(Target::Leader).await?;
+        let leader = lab.cluster.resolve(&[Target::Leader]).await?;
+        lab.cluster.kill(leader, signal).await?;
         lab.cluster.wait(&[Condition::Leader], TIMEOUT).await?;
         lab.restart().await?;
     }
@@ -74,7 +84,11 @@ async fn count_lost(lab: &mut Lab, written: usize) -> Result<usize, Failure> {
 
 async fn run(count: usize) -> Result<bool, Failure> {
     let mut lab = Lab::start(ClusterConfig::defaults(raft()), NODES).await?;
-    let (mut gaps, written) = run_rounds(&mut lab, count).await?;
+    let (mut handovers, before) = run_rounds(&mut lab, count, KillSignal::Term).await?;
+    let (mut gaps, after) = run_rounds(&mut lab, count, KillSignal::Kill).await?;
+    handovers.sort();
+    let (handover, written) = (handovers[handovers.len() / 2], before + after);
+    let limit = (raft().leader_timeout)(&(raft().default_options)()) / 4;
     gaps.sort();
     let (median, worst) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
     let lost = count_lost(&mut lab, written).await?;
@@ -82,8 +96,9 @@ async fn run(count: usize) -> Result<bool, Failure> {
     println!("{NODES} nodes, leader killed {count} times during {written} acknowledged writes");
     println!("longest gap between two acknowledged writes in each round, sorted: {gaps:.2?}");
     println!("median {median:.2?} (limit {MEDIAN_LIMIT:.1?}), worst {worst:.2?} (limit {WORST_LIMIT:.1?})");
+    println!("with SIGTERM: {handovers:.2?}; median {handover:.2?} (limit {limit:.1?})");
     println!("all nodes killed together: {lost} of {written} acknowledged writes lost");
-    Ok(median < MEDIAN_LIMIT && worst < WORST_LIMIT && lost == 0)
+    Ok(median < MEDIAN_LIMIT && worst < WORST_LIMIT && handover < limit && lost == 0)
 }
 
 #[tokio::main]

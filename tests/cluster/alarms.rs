@@ -4,7 +4,7 @@ use crate::support::{Gateway, Lab, Mode, eventually, files};
 
 /// Why `kv put` fails while the store is full.
 const FULL: &str = "error: … refused: etcdserver: mvcc: database space exceeded\n\
-                    hint: delete keys or set a higher quota_bytes, then run `kv compact` and `kv alarm disarm`";
+                    hint: delete keys and run `kv compact`, or raise the quota with `config set quota_bytes`; then run `kv alarm disarm`";
 
 /// Clusters with a quota of 1 MiB, and more settings.
 fn labs(settings: &str) -> [Lab; 2] {
@@ -57,7 +57,7 @@ fn old_revisions_are_compacted_automatically() {
                 old.fails(
                     1,
                     "error: … refused: etcdserver: mvcc: required revision has been compacted\n\
-                     hint: revisions before the last compaction are gone; to read the newest, omit --revision",
+                     hint: revisions before the last compaction are gone: name a newer one, or none",
                 )
             })
         });
@@ -67,7 +67,11 @@ fn old_revisions_are_compacted_automatically() {
 
 #[test]
 fn a_node_lists_an_alarm_while_its_disk_is_full() {
-    let lab = Lab::up(3, Mode::InProcess);
+    let lab = Lab::new(3, Mode::InProcess);
+    // With larger segments, a busy machine needs too long to fill them.
+    let config = std::fs::read_to_string(lab.config()).unwrap();
+    std::fs::write(lab.config(), format!("segment_bytes = 2097152\n{config}")).unwrap();
+    lab.start().ok();
     let address = lab.address(2);
     let alarms = || lab.run(&["kv", "alarm", "list", "--endpoints", &address]).ok().stdout;
     lab.run(&["disk", "2", "--full"]).ok();

@@ -35,7 +35,9 @@ impl Site {
             members.join(",")
         ));
         for id in 1..=4 {
-            site.start(id, &[&["--create"], more].concat());
+            fs::create_dir_all(site.lab.node_dir(id).join("lost+found")).unwrap();
+            site.ok(&format!("node init --id {id} --data-dir {}", site.lab.node_dir(id).display()));
+            site.start(id, more);
         }
         site.ok(HEALTHY);
         site
@@ -81,12 +83,17 @@ impl Site {
     #[track_caller]
     fn ok(&self, line: &str) -> String {
         let output = match line.split_once(' ') {
-            Some((group @ ("kv" | "user" | "role" | "auth"), rest)) => {
+            Some((group @ ("kv" | "user" | "role" | "auth" | "config"), rest)) => {
                 self.run(&format!("{group} --timeout 60s {rest}"))
             }
             // No call may end in so short a time.
             Some(("bench", _)) => eventually(line, || {
                 Some(self.run(line)).filter(|it| !it.stderr.contains("no command was answered"))
+            }),
+            // A busy machine can look faulty for a moment.
+            _ if line.starts_with("doctor") || line == "status" => eventually(line, || {
+                let _ = fs::remove_file(self.path("report.tar.gz"));
+                Some(self.run(line)).filter(|it| it.code == 0)
             }),
             Some(("member", _)) => self.run(&format!("{line} --timeout 2m")),
             _ => self.run(line),
@@ -140,6 +147,10 @@ auth disable --user root:secret
 auth status
 user delete root
 status => running
+config set keep_minutes 7
+config show => keep_minutes
+config unset keep_minutes
+doctor --bundle report.tar.gz => auth is off
 member list => voter
 evidence list
 trace record - --time 2s => at_us
@@ -164,6 +175,7 @@ heal => disk 3 --heal
 heal => there was nothing to heal
 wait --until healthy --timeout 60s
 keys certify --client alice => alice
+keys revoke --client alice => 1 certificate
 keys renew => 4 of 4
 keys rotate => step 1";
 
@@ -200,10 +212,11 @@ cluster recover --out b.backup => revision
 wal clean => removed";
 
 /// Those that take more than a line, and have code of their own below.
-const IN_CODE: &str = "gateway, ui, member add, member replace, node, backup restore";
+const IN_CODE: &str = "gateway, ui, member add, member replace, node init, backup restore";
 
-/// Those that need a terminal, an etcd, evidence or a lost node, and are tested in other files.
-const ELSEWHERE: &str = "top, import, evidence show, evidence verify, member move, member recover";
+/// Those that need a terminal, root, an etcd, evidence or a lost node, and are tested in other files.
+const ELSEWHERE: &str =
+    "top, import, evidence show, evidence verify, member move, member recover, node install";
 
 const WITHOUT_A_CLUSTER: &str = "cluster up, cluster new, cluster list, keys generate, trace export, byzantine list, learn, \
                                  check, test, sim, bench growth, bench kubernetes, version, completions";

@@ -8,6 +8,7 @@ mod bft;
 mod crowd;
 mod everywhere;
 mod faults;
+mod health;
 mod hosts;
 mod interrupted;
 mod large_reads;

@@ -177,3 +177,34 @@ fn an_interrupted_ca_rotation_is_repeated() {
     assert_ne!(fs::read(keys.join("authority.key")).unwrap(), old);
     rotate(3);
 }
+
+#[test]
+fn a_connection_ends_when_its_certificate_is_revoked_or_expires() {
+    let (lab, runtime) = (Lab::up(1, Mode::Processes), tokio::runtime::Runtime::new().unwrap());
+    let connect = |name: &str, validity| {
+        eventually("the client connects", || {
+            lab.run(&["keys", "certify", "--client", name, "--valid-for", validity]).ok();
+            let pem =
+                fs::read_to_string(lab.operator().with_file_name(format!("client-{name}.pem"))).unwrap();
+            let _entered = runtime.enter();
+            let client =
+                ControlClient::new(&lab.address(1), Some(&ClientTls::issued(&pem).unwrap())).unwrap();
+            Some(client.with_timeout(crate::support::TIMEOUT))
+                .filter(|client| runtime.block_on(client.ping()).is_ok())
+        })
+    };
+    let (ending, other) =
+        ([connect("alice", "1h"), connect("alice", "1h"), connect("bob", "3s")], connect("carol", "1h"));
+    assert_eq!(
+        lab.run(&["keys", "revoke", "--client", "alice"]).ok().stdout,
+        "revoked 2 certificates of alice\n"
+    );
+    for client in &ending {
+        eventually("it is refused", || runtime.block_on(client.ping()).err());
+    }
+    runtime.block_on(other.ping()).unwrap();
+    lab.run(&["cluster", "down"]).ok();
+    lab.start().ok();
+    connect("alice", "1h");
+    assert!(runtime.block_on(ending[0].ping()).is_err(), "a revocation lasts");
+}

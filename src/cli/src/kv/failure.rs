@@ -144,7 +144,7 @@ fn hint_for(reason: Reason, local: Option<&ClusterDir>) -> Option<String> {
             "list the leases with `kv lease list`; their ids are hexadecimal numbers"
         }
         Reason::Store(KvError::NoSpace) => {
-            "delete keys or set a higher quota_bytes, then run `kv compact` and `kv alarm disarm`"
+            "delete keys and run `kv compact`, or raise the quota with `config set quota_bytes`; then run `kv alarm disarm`"
         }
         Reason::Store(KvError::ResultTooLarge) => {
             "`kv get --prefix` reads page by page; --limit and --keys-only read less"
@@ -157,7 +157,9 @@ fn hint_for(reason: Reason, local: Option<&ClusterDir>) -> Option<String> {
 fn quorum_hint(local: Option<&ClusterDir>) -> String {
     match local {
         Some(dir) => format!("{QUORUM}; see: {}", dir.command("status")),
-        None => QUORUM.to_owned(),
+        None => format!(
+            "{QUORUM}; `consensusctl doctor` finds the cause, and the way out if nodes are lost for good"
+        ),
     }
 }
 

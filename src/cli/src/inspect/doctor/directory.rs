@@ -32,7 +32,7 @@ pub(super) fn examine(dir: &Path, file: Option<&Path>) -> CliResult<(Vec<Diagnos
     let id = identity.map(|it| it.node.0);
     let mut found = Vec::new();
     let mut find = |kind, what: String, fix: String| {
-        found.push(Diagnosis { finding: Finding::new(kind, id, what), fix })
+        found.push(Diagnosis { finding: Finding::new(kind, id, what), fix });
     };
     for problem in &report.problems {
         let (id, file) =

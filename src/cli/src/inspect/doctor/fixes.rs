@@ -4,10 +4,43 @@ use consensusctl_cluster::status::{Finding, FindingKind as Kind};
 use consensusctl_cluster::{AnyCluster, ClusterStatus, DiskFault, NodeState, ObservedNode, Roster};
 
 pub(super) fn of(finding: &Finding, status: &ClusterStatus, roster: &Roster, cluster: &AnyCluster) -> String {
+    undo(finding, roster).map_or_else(|| repair(finding, status, cluster), |words| cluster.command(words))
+}
+
+/// The subcommand that ends an injected fault which can explain the finding.
+fn undo(finding: &Finding, roster: &Roster) -> Option<String> {
+    let Some(node) = roster.nodes.iter().find(|node| finding.nodes.contains(&node.id)) else {
+        return (finding.kind == Kind::NoQuorum && !roster.healing().is_empty()).then(|| "heal".to_owned());
+    };
+    let (id, has_disk_fault) = (node.id, node.disk != DiskFault::Ok);
+    let is_of_links = matches!(
+        finding.kind,
+        Kind::NodeIsolated
+            | Kind::Partition
+            | Kind::LinkCut
+            | Kind::OneWayCut
+            | Kind::LossyLink
+            | Kind::SlowLink
+            | Kind::NodeUnwell
+    );
+    Some(match finding.kind {
+        Kind::SlowDisk | Kind::StalledDisk | Kind::FullDisk | Kind::NodeUnwell if has_disk_fault => {
+            format!("disk {id} --heal")
+        }
+        Kind::NodeDown if has_disk_fault => "heal".to_owned(),
+        Kind::NodeFrozen if node.state == NodeState::Paused => format!("resume {id}"),
+        Kind::Byzantine if node.attack.is_some() => format!("byzantine clear {id}"),
+        _ if is_of_links && !roster.partition.is_healed() => "partition heal".to_owned(),
+        _ if is_of_links && !roster.links.is_empty() => "link heal".to_owned(),
+        _ => return None,
+    })
+}
+
+fn repair(finding: &Finding, status: &ClusterStatus, cluster: &AnyCluster) -> String {
     let run = |words: &str| cluster.command(words);
     let is_local = matches!(cluster, AnyCluster::Supervised(_));
     let id = finding.nodes.first().copied().unwrap_or_default();
-    let (node, info) = (status.node(id), roster.nodes.iter().find(|node| node.id == id));
+    let node = status.node(id);
     let restart = if is_local {
         run(&format!("cluster restart {id}"))
     } else {
@@ -25,34 +58,7 @@ pub(super) fn of(finding: &Finding, status: &ClusterStatus, roster: &Roster, clu
         "delete keys and compact, or if the nodes have the memory: {}",
         run(&format!("config set quota_bytes {}MiB", (quota >> 20).max(1) * 2))
     );
-    let is_of_links = matches!(
-        finding.kind,
-        Kind::NoQuorum
-            | Kind::NodeIsolated
-            | Kind::Partition
-            | Kind::LinkCut
-            | Kind::OneWayCut
-            | Kind::LossyLink
-            | Kind::SlowLink
-            | Kind::NodeUnwell
-    );
     match finding.kind {
-        Kind::SlowDisk | Kind::StalledDisk | Kind::FullDisk | Kind::NodeUnwell
-            if info.is_some_and(|it| it.disk != DiskFault::Ok) =>
-        {
-            run(&format!("disk {id} --heal"))
-        }
-        _ if is_of_links && !roster.partition.is_healed() => run("partition heal"),
-        _ if is_of_links && !roster.links.is_empty() => run("link heal"),
-        Kind::NoQuorum if !roster.healing().is_empty() => run("heal"),
-        Kind::NodeDown if info.is_some_and(|it| it.disk != DiskFault::Ok) => {
-            format!("{} && {restart}", run(&format!("disk {id} --heal")))
-        }
-        Kind::NodeFrozen if node.is_some_and(|it| it.state == NodeState::Paused) => {
-            run(&format!("resume {id}"))
-        }
-        Kind::Byzantine if node.is_some_and(|it| !it.is_honest()) => run(&format!("byzantine clear {id}")),
-
         Kind::Unknown | Kind::NodeUnobserved => format!(
             "check the network from here to the nodes, and use the operator's certificate: {}",
             run("status --cert keys/operator.pem")

@@ -358,7 +358,7 @@ fn a_convicted_node_is_never_healthy_and_neither_is_a_cluster_that_it_leads() {
         });
         let node = status.node(1).unwrap();
         assert_eq!(node.why[0], "convicted: two PREPAREs");
-        assert_eq!(status.keeps_up(node), node.why.len() == 1);
+        assert_eq!(status.is_ready(node), node.why.len() == 1);
         assert_eq!(status.healthy, healthy, "{:?}", status.why);
         assert_eq!(status.why.iter().any(|why| why.contains("1 is convicted")), !healthy);
     }
