@@ -23,6 +23,11 @@ class Failure(Exception):
     """The test has failed, for this reason."""
 
 
+def require(condition, what):
+    if not condition:
+        raise Failure(f"this does not hold: {what}")
+
+
 def wait_until(condition, what):
     """Waits until `condition` returns something true, and returns that."""
     deadline = time.monotonic() + LIMIT
@@ -36,10 +41,10 @@ def wait_until(condition, what):
 class Cluster:
     """The nodes, and their operator, who shares a host with the clients."""
 
-    def __init__(self, binary, protocol, directory):
+    def __init__(self, binary, protocol, directory, hosts=None):
         self.binary, self.protocol, self.directory = binary, protocol, directory
         size, self.tolerated = SIZES[protocol]
-        self.ids = range(1, size + 1)
+        self.ids = range(1, (hosts or size) + 1)
         self.network = Network([*(f"node-{id}" for id in self.ids), "client"])
         self.client = self.network.hosts["client"]
         self.addresses = {id: f"{self.host(id).address}:{PORT}" for id in self.ids}
@@ -71,12 +76,20 @@ class Cluster:
         shutil.copy(self.operator / "cluster.toml", home)
         for file in self.operator.glob(f"keys/node-{id}.*"):
             shutil.copy(file, home / "keys")
-        command = [self.binary, "node", "--id", str(id), "--config", "cluster.toml", "--create"]
-        with open(self.log(id), "w") as log:
+        run(self.binary, "node", "init", cwd=home, env=environment(home) | self.variables(id))
+        self.run_node(id)
+
+    def variables(self, id):
+        """What a node has in its environment."""
+        return clock(id)
+
+    def run_node(self, id):
+        home, command = self.home(id), [self.binary, "node"]
+        with open(self.log(id), "a") as log:
             self.processes[id] = subprocess.Popen(
                 self.host(id).command(*command),
                 cwd=home,
-                env=environment(home) | clock(id),
+                env=environment(home) | self.variables(id),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -84,16 +97,16 @@ class Cluster:
                 start_new_session=True,
             )
 
-    def consensusctl(self, *arguments):
+    def consensusctl(self, *arguments, check=True):
         """Runs a command as the operator, and returns its output."""
         command = self.client.command(self.binary, *arguments)
-        return run(*command, cwd=self.operator, env=environment(self.operator), timeout=2 * LIMIT)
+        return run(*command, check=check, cwd=self.operator, env=environment(self.operator), timeout=2 * LIMIT)
 
     def wait(self, condition):
         self.consensusctl("wait", "--until", condition, "--config", "cluster.toml", "--timeout", f"{LIMIT}s")
 
     def status(self):
-        return json.loads(self.consensusctl("status", "--config", "cluster.toml", "--output", "json"))
+        return json.loads(self.consensusctl("status", "--config", "cluster.toml", "--output", "json", check=False))
 
     def leader(self):
         return wait_until(lambda: self.status()["leader"], "there is a leader")
@@ -121,6 +134,12 @@ class Cluster:
                 raise Failure(f"node {id} ended with status {process.returncode} after SIGTERM")
             verify = [self.binary, "wal", "verify", "--config", "cluster.toml"]
             run(*self.host(id).command(*verify), cwd=self.home(id), env=environment(self.home(id)))
+
+    def explain(self):
+        """Prints what is known about a failure."""
+        for id in self.processes:
+            print(f"\nthe end of {self.log(id)}:")
+            print("".join(self.log(id).read_text().splitlines(keepends=True)[-20:]))
 
     def remove(self):
         """Removes the hosts and everything that runs on them, whatever has failed before."""

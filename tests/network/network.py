@@ -14,10 +14,10 @@ import sys
 CLONE_NEWNET = 0x40000000
 
 
-def run(*command, **options):
+def run(*command, check=True, **options):
     """Runs a command of the system. If it fails, the error contains its messages."""
     result = subprocess.run(command, text=True, capture_output=True, **options)
-    if result.returncode != 0:
+    if check and result.returncode != 0:
         raise RuntimeError(f"{' '.join(command)}: {result.stderr.strip() or result.stdout.strip()}")
     return result.stdout
 
