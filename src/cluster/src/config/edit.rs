@@ -28,15 +28,8 @@ impl ClusterConfig {
         let relative = |file: &Path| file.strip_prefix(dir).unwrap_or(file).to_string_lossy().into_owned();
         let member = |MemberConfig { id, address, endpoints, public_key, key_file }: &MemberConfig| {
             let (key, file) = (public_key.map(|key| key.to_string()), key_file.as_deref().map(relative));
-            (
-                *id,
-                vec![
-                    ("address", Some(address.clone())),
-                    ("name", endpoints.name.clone()),
-                    ("public_key", key),
-                    ("key_file", file),
-                ],
-            )
+            let own = [("address", Some(address.clone())), ("public_key", key), ("key_file", file)];
+            (*id, own.into_iter().chain(endpoints.clone().settings()).collect())
         };
         let clients = self.clients.iter().map(|client| {
             let file = client.key_file.as_deref().map(relative);

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterConfig, check_address, check_listen_address, is_valid_name};
+use super::{ClusterConfig, MemberConfig, check_address, check_listen_address, host_of, is_valid_name};
 
 /// What a member has besides its replicated address. Addresses are `host:port`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +23,41 @@ pub struct Endpoints {
 }
 
 impl Endpoints {
+    /// The endpoints for a member at `address`, with those that all `models` have: at their own hosts, or on the same
+    /// interfaces.
+    pub(crate) fn like(models: &[MemberConfig], address: &str) -> Self {
+        let common = |field: fn(&Self) -> &Option<String>| {
+            let mut all = models.iter().map(|model| {
+                let (host, port) = field(&model.endpoints).as_ref()?.rsplit_once(':')?;
+                // On the same host, the model may still use its port.
+                let is_usable = model.host() != host_of(address);
+                is_usable
+                    .then(|| format!("{}:{port}", if host == model.host() { host_of(address) } else { host }))
+            });
+            all.next()?.filter(|first| all.all(|other| other.as_ref() == Some(first)))
+        };
+        let port = |address: &str| address[host_of(address).len()..].to_owned();
+        let client_address = common(|it| &it.client_address).filter(|it| host_of(it) == host_of(address));
+        Self {
+            name: None,
+            listen: common(|it| &it.listen).filter(|it| port(it) == port(address)),
+            client_listen: common(|it| &it.client_listen).filter(|_| client_address.is_some()),
+            client_address,
+            metrics_listen: common(|it| &it.metrics_listen),
+        }
+    }
+
+    /// The keys in a member's section, with their values.
+    pub(super) fn settings(self) -> [(&'static str, Option<String>); 5] {
+        [
+            ("name", self.name),
+            ("listen", self.listen),
+            ("client_address", self.client_address),
+            ("client_listen", self.client_listen),
+            ("metrics_listen", self.metrics_listen),
+        ]
+    }
+
     pub(super) fn check(&self) -> Result<(), String> {
         if let Some(name) = self.name.as_ref().filter(|name| !is_valid_name(name)) {
             return Err(format!("invalid name {name:?}: use 1 to 64 letters, digits, `-`, `_` or `.`"));

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{DesiredMember, InvalidMembershipRequest, MembershipRequest};
 
-use crate::config::{ClusterConfig, MemberConfig};
+use crate::config::{ClusterConfig, Endpoints, MemberConfig};
 use crate::os::files::{create_private, remove_if_there};
 use crate::pki::certificates::{CertificateTerms, KEYS, certificate_file, certify_node};
 use crate::pki::keys;
@@ -84,8 +84,14 @@ impl AnyCluster {
             }
             let mut member =
                 MemberConfig { address, ..known.clone().unwrap_or_else(|| MemberConfig::new(id.0, "")) };
+            let models = if known.is_some() { known.as_slice() } else { &before };
+            if known.as_ref().is_none_or(|known| known.host() != member.host()) {
+                member.endpoints = Endpoints {
+                    name: member.endpoints.name.take(),
+                    ..Endpoints::like(models, &member.address)
+                };
+            }
             if known.as_ref() != Some(&member) && config.pki.is_none() {
-                let models = if known.is_some() { known.as_slice() } else { &before };
                 certify_node(&dir, &member, &CertificateTerms::like(models, &dir))?;
             }
             if config.entry().signs && member.public_key.is_none() {
