@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use consensusctl_core::{NodeId, Time};
 
+/// A replica that misses a deadline by this much was frozen.
+const FROZEN: Duration = Duration::from_millis(500);
+
 /// The time without a leader. A follower notices a failure only after a timeout, so that time begins in retrospect, with
 /// the leader's last message.
 #[derive(Clone, Copy, Debug)]
@@ -20,6 +23,13 @@ impl Leaderless {
         Self { total: Duration::ZERO, leader: None, settled: now, me }
     }
 
+    /// Must be called before each input. A replica that was frozen has had no leader, even if it is the leader.
+    pub(crate) fn wake(&mut self, now: Time, deadline: impl FnOnce() -> Option<Time>) {
+        if now.since(self.settled) > FROZEN && deadline().is_some_and(|due| now.since(due) > FROZEN) {
+            self.leader = None;
+        }
+    }
+
     /// The replica has this leader after an input, which may be a message from `sender`.
     pub(crate) fn observe(&mut self, now: Time, leader: Option<NodeId>, sender: Option<NodeId>) {
         if std::mem::replace(&mut self.leader, leader) != leader || leader.is_none() {
@@ -34,6 +44,17 @@ impl Leaderless {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_frozen_leader_is_none_but_an_idle_one_is() {
+        let (me, at) = (NodeId(1), |seconds| Time::from_origin(Duration::from_secs(seconds)));
+        let mut time = Leaderless::new(me, Time::ZERO);
+        for (now, due, total) in [(0, 0, 0), (5, 5, 0), (12, 6, 7)] {
+            time.wake(at(now), || Some(at(due)));
+            time.observe(at(now), Some(me), None);
+            assert_eq!(time.total.as_secs(), total);
+        }
+    }
 
     #[test]
     fn an_outage_lasts_from_the_last_message_of_one_leader_to_the_first_of_the_next() {

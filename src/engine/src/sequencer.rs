@@ -223,6 +223,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
 
     fn feed(&mut self, input: Input<P::Message>, effects: &mut Effects<P, M>) {
         let sender = if let Input::Message { from, .. } = input { Some(from) } else { None };
+        self.leaderless.wake(self.now, || self.protocol.deadline());
         self.protocol.handle(self.now, input, &mut self.out);
         self.leaderless.observe(self.now, self.protocol.working_leader(), sender);
         self.take_records(effects);
