@@ -93,6 +93,10 @@ impl Counters {
     pub(crate) fn sample_disk(&self, took: Duration, free_bytes: Option<u64>) {
         let mut samples = self.samples();
         samples.syncs.push_front(took);
+        // Otherwise, the slowest disks would take the longest to be noticed.
+        if took >= Duration::from_secs(1) {
+            samples.syncs.push_front(took);
+        }
         samples.syncs.truncate(Latency::SAMPLES);
         samples.free_bytes = free_bytes;
     }

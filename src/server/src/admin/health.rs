@@ -172,7 +172,7 @@ impl HealthService {
             }
         }
         for (name, check) in if is_local { LIVE } else { READY } {
-            if *check != Check::DataCorruption && !is_excluded(query, name) {
+            if !matches!(check, Check::DataCorruption | Check::NonLearner) && !is_excluded(query, name) {
                 let prefix = if name.ends_with("_read") { "RANGE ERROR:" } else { "" };
                 self.run(*check, status.as_ref()).await.map_err(|why| format!("{prefix}{why}"))?;
             }

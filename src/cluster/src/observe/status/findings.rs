@@ -103,8 +103,8 @@ impl Finding {
     }
 }
 
-/// The findings about nodes, the store and the settings. Up to `adversaries` nodes may lie unnoticed.
-pub(super) fn of(status: &ClusterStatus, adversaries: usize) -> Vec<Finding> {
+/// The findings about nodes, the store and the settings.
+pub(super) fn of(status: &ClusterStatus) -> Vec<Finding> {
     let silent = status.nodes.iter().filter(|node| !node.reachable && node.is_member());
     let mut findings: Vec<_> = silent.map(|node| of_silent(node, status)).collect();
     let mut shared: BTreeMap<FindingKind, Vec<Finding>> = BTreeMap::new();
@@ -112,13 +112,9 @@ pub(super) fn of(status: &ClusterStatus, adversaries: usize) -> Vec<Finding> {
         if finding.nodes.is_empty() { shared.entry(finding.kind).or_default() } else { &mut findings }
             .push(finding);
     }
-    findings.extend(shared.into_values().filter_map(|all| all.into_iter().nth(adversaries)));
+    findings.extend(shared.into_values().filter_map(|all| all.into_iter().nth(status.adversaries())));
     findings.extend(
-        status
-            .nodes
-            .iter()
-            .filter(|node| node.is_member())
-            .filter_map(|node| of_accused(node, status, adversaries)),
+        status.nodes.iter().filter(|node| node.is_member()).filter_map(|node| of_accused(node, status)),
     );
     findings.extend(differing_settings(status));
     findings
@@ -213,7 +209,7 @@ fn of_report(report: &NodeStatus) -> Vec<Finding> {
     findings
 }
 
-fn of_accused(node: &ObservedNode, status: &ClusterStatus, adversaries: usize) -> Option<Finding> {
+fn of_accused(node: &ObservedNode, status: &ClusterStatus) -> Option<Finding> {
     let convicted = status.convicted.iter().find(|it| it.id == node.id);
     // The links show silence better.
     let suspicions = status
@@ -222,7 +218,7 @@ fn of_accused(node: &ObservedNode, status: &ClusterStatus, adversaries: usize) -
         .filter(|it| it.id == node.id && (it.what != Suspicion::SILENT || status.is_heard(node.id)));
     let suspected = suspicions.max_by_key(|it| it.by.len()).map(ToString::to_string);
     let observed = convicted.map(ToString::to_string).or(suspected);
-    let is_certain = !node.is_honest() || convicted.is_some_and(|it| it.held_by.len() > adversaries);
+    let is_certain = !node.is_honest() || status.is_convicted(node.id);
     let what =
         observed.or_else(|| is_certain.then(|| format!("node {} runs an injected attack", node.id)))?;
     Some(Finding::new(

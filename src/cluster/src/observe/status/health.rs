@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use consensusctl_core::Role;
 use serde::Serialize;
 
 use super::findings::{self, Finding, FindingKind, Severity};
@@ -22,10 +23,32 @@ pub enum Health {
     Unknown,
 }
 
+/// The leader that a quorum follows although it does not confirm that. It may be out of the asker's reach only. A faulty
+/// primary also keeps its role until a request waits for it, which then succeeds.
+pub(super) fn absent_leader(status: &ClusterStatus) -> Option<u64> {
+    let (entry, voters) = (status.entry(), || status.nodes.iter().filter(|node| node.votes()));
+    let quorum = entry.quorum(voters().count() as u64) as usize;
+    let is_followed = |leader: &&ObservedNode| {
+        let follows = |node: &&ObservedNode| {
+            node.is_honest()
+                && node.role() == Some(Role::Follower)
+                && node.leader() == Some(leader.id)
+                && voters().all(|other| {
+                    other.id == leader.id
+                        || !other.reachable
+                        || !node.has_lost(other) && !node.cut_off_from.contains(&other.id)
+                })
+        };
+        let runs = leader.silence.is_some_and(|it| it != Silence::Closed) && status.is_heard(leader.id);
+        (runs || entry.signs) && voters().filter(follows).count() >= quorum
+    };
+    voters().find(is_followed).map(|leader| leader.id).filter(|_| status.leader.is_none())
+}
+
 /// Fills in the findings and the verdict. `no_leader` says why there is none.
-pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>, adversaries: usize) {
+pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
     let network = Network::of(status);
-    let mut found = [findings::of(status, adversaries), network.findings()].concat();
+    let mut found = [findings::of(status), network.findings()].concat();
     let voters = || status.nodes.iter().filter(|node| node.votes());
     let quorum = status.entry().quorum(voters().count() as u64) as usize;
     let has = |node: &ObservedNode, is: fn(FindingKind) -> bool| {
@@ -33,8 +56,10 @@ pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>, adve
     };
     let takes_part = |node: &&ObservedNode| node.replica().is_some_and(|replica| !replica.abstains);
     // A partition that was injected a moment ago is not measured yet.
-    let is_with_leader =
-        |node: &&ObservedNode| status.leader.is_none_or(|id| !node.cut_off_from.contains(&id));
+    let absent = absent_leader(status);
+    let is_with_leader = |node: &&ObservedNode| {
+        Some(node.id) != absent && status.leader.is_none_or(|id| !node.cut_off_from.contains(&id))
+    };
     let sound = voters()
         .filter(takes_part)
         .filter(is_with_leader)

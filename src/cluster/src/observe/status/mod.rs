@@ -305,14 +305,16 @@ fn assess(
         }
     }
     reasons::compare_nodes(entry, &mut status);
-    let causes = reasons::causes(entry, &status);
+    reasons::add_unconnected(&mut status);
+    let mut causes = reasons::causes(entry, &status);
     status.why = reasons::all(&status, &causes);
     name_convicted(&mut status);
-    let no_leader = causes.first().filter(|_| status.leader.is_none());
-    health::judge(&mut status, no_leader, unknown_adversaries(info));
+    // Without a leader, the first cause says so.
+    let leader = status.leader.or(health::absent_leader(&status).inspect(|_| drop(causes.remove(0))));
+    health::judge(&mut status, causes.first().filter(|_| leader.is_none()));
     let is_warning = |it: &&Finding| it.severity == Severity::Warning && it.kind != FindingKind::Suspected;
     status.warnings.extend(status.findings.iter().filter(is_warning).map(|it| it.what.clone()));
-    status.headline = reasons::headline(entry, &status, causes);
+    status.headline = reasons::headline(entry, &status, leader, causes);
     status
 }
 

@@ -54,11 +54,22 @@ pub(super) fn add_leader_reports(status: &mut ClusterStatus, leader: &NodeStatus
 /// Compares the nodes with the leader, or with the [reference](ClusterStatus::reference) if the leader is an adversary.
 pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
     let Some(leader) = status.leader else { return };
-    let Some(reference) = status.reference().cloned() else { return };
+    let Some(first) = status.reference() else { return };
+    // Under BFT, the state that most nodes have outweighs the leader's.
+    let at_index = || {
+        status
+            .nodes
+            .iter()
+            .filter(|node| entry.signs && node.is_honest() && node.digest_at() == first.digest_at())
+    };
+    let votes = |node: &&ObservedNode| at_index().filter(|other| other.digest() == node.digest()).count();
+    let reference = at_index().chain([first]).max_by_key(votes).unwrap_or(first).clone();
     let word = entry.vocabulary.leader;
     let whose =
         if reference.id == leader { format!("the {word}'s") } else { format!("node {}'s", reference.id) };
-    let others = |node: &&mut ObservedNode| node.reachable && node.is_member() && node.id != leader;
+    let others = |node: &&mut ObservedNode| {
+        node.reachable && node.is_member() && (node.id != leader || node.is_honest())
+    };
     for node in status.nodes.iter_mut().filter(others) {
         if node.leader() != Some(leader) && !node.needs_key() {
             let follows = node.leader().map_or(format!("no {word}"), |id| format!("node {id}"));
@@ -69,6 +80,20 @@ pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
             let at = node.digest_at().unwrap_or_default();
             node.why.push(format!("its state differs from {whose} at {} {at}", entry.vocabulary.index));
         }
+    }
+}
+
+/// The links of a node that has just started are not judged. An adversary could claim that for ever.
+pub(super) fn add_unconnected(status: &mut ClusterStatus) {
+    let is_new = |report: &&NodeStatus| status.adversaries() > 0 && !report.measurements.is_settled();
+    let is_missed = |id: &u64| {
+        let misses =
+            |by: &&NodeStatus| by.measurements.links.iter().any(|link| link.peer == *id && !link.is_heard());
+        status.reports().filter(misses).count() > status.adversaries()
+    };
+    let ids: Vec<u64> = status.reports().filter(is_new).map(|report| report.id).filter(is_missed).collect();
+    for node in status.nodes.iter_mut().filter(|node| ids.contains(&node.id) && node.why.is_empty()) {
+        node.why.push("its peers do not hear it yet".to_owned());
     }
 }
 
@@ -93,8 +118,8 @@ pub(super) fn causes(entry: &Entry, status: &ClusterStatus) -> Vec<String> {
     } else if status.leader.is_none() {
         causes.push(format!("no {word} has a quorum"));
     }
-    if let Some(adversary) = status.convicted.iter().find(|adversary| status.leader == Some(adversary.id)) {
-        causes.push(format!("{word} {} is convicted", adversary.id));
+    if let Some(id) = status.leader.filter(|id| status.is_convicted(*id)) {
+        causes.push(format!("{word} {id} is convicted"));
     }
     let cut_off: Vec<u64> =
         status.nodes.iter().filter(|node| !node.cut_off_from.is_empty()).map(|node| node.id).collect();
@@ -119,7 +144,12 @@ pub(super) fn all(status: &ClusterStatus, causes: &[String]) -> Vec<String> {
 }
 
 /// The status of the cluster in one line.
-pub(super) fn headline(entry: &Entry, status: &ClusterStatus, causes: Vec<String>) -> String {
+pub(super) fn headline(
+    entry: &Entry,
+    status: &ClusterStatus,
+    leader: Option<u64>,
+    causes: Vec<String>,
+) -> String {
     let word = entry.vocabulary.leader;
     let health = match (status.health, status.tolerates_more.unwrap_or(0)) {
         (Health::Unknown, _) => return format!("unknown: {}", status.findings[0].what),
@@ -130,7 +160,7 @@ pub(super) fn headline(entry: &Entry, status: &ClusterStatus, causes: Vec<String
         }
         (Health::Unavailable, _) => "unavailable".to_owned(),
     };
-    let leads = status.leader.map_or(format!("no {word}"), |id| format!("{word} {id}"));
+    let leads = leader.map_or(format!("no {word}"), |id| format!("{word} {id}"));
     let which = |which: &dyn Fn(&ObservedNode) -> bool| -> Vec<u64> {
         status.nodes.iter().filter(|node| which(node)).map(|node| node.id).collect()
     };
@@ -158,9 +188,7 @@ pub(super) fn headline(entry: &Entry, status: &ClusterStatus, causes: Vec<String
     group(which(&|node| node.state == NodeState::Paused), "is paused", "are paused");
     group(which(&silent), "does not answer", "do not answer");
     group(which(&unwell), "has problems", "have problems");
-    let is_convicted = |node: &ObservedNode| {
-        has(node, FindingKind::Byzantine) && status.convicted.iter().any(|it| it.id == node.id)
-    };
+    let is_convicted = |node: &ObservedNode| node.is_member() && status.is_convicted(node.id);
     group(
         which(&|node| is_convicted(node) && status.leader != Some(node.id)),
         "is convicted",

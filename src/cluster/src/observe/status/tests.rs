@@ -1,5 +1,6 @@
 use consensusctl_core::{Attack, Conviction, PeerStatus, Role, Suspicion};
 use consensusctl_protocols::{pbft, raft};
+use consensusctl_telemetry::LinkReport;
 
 use super::samples::*;
 use super::*;
@@ -32,7 +33,7 @@ fn a_node_that_was_stopped_on_purpose_is_reported_but_not_required() {
     let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(2))).collect();
     nodes.push(in_state(5, NodeState::Stopped, Some("stopped by `kill`")));
     let status = status_of(nodes);
-    assert!(status.healthy && holds("converged", &status));
+    assert!(holds("healthy", &status) && holds("converged", &status));
     assert_eq!(status.nodes[4].why, ["stopped by `kill`"]);
 }
 
@@ -57,11 +58,14 @@ fn the_status_does_not_change_when_the_leader_notices_that_a_node_was_stopped() 
     let mut later = status_of(nodes.clone());
     later.nodes[0].report.as_mut().unwrap().replica.peers.clear();
     assert_eq!(first, later, "the node was stopped on purpose");
-    assert_eq!((&*later.headline, later.healthy), ("leader 1, healthy; node 2 is stopped", true));
+    assert_eq!(
+        (&*later.headline, later.healthy),
+        ("leader 1, degraded (tolerates 1 more fault): node 2 is stopped", false)
+    );
     nodes[1] = node(2, Some(1));
     let running = status_of(nodes);
     assert_eq!(running.nodes[1].why, ["has not answered the leader for 2.0 s"]);
-    assert_eq!(running.headline, "leader 1, not healthy: node 2 has problems");
+    assert_eq!(running.headline, "leader 1, degraded (tolerates 2 more faults): node 2 has problems");
 }
 
 #[test]
@@ -71,7 +75,7 @@ fn cuts_reported_by_nodes_count_even_if_the_supervisor_knows_of_none() {
         report(&mut nodes[id - 1]).blocked = if id <= 2 { vec![3, 4] } else { vec![1, 2] };
     }
     let status = assessed(pbft(), nodes, Partition::default());
-    let headline = "no primary, not healthy: no quorum: no 3 nodes can reach each other; nodes 1, 2, 3, 4 are cut off from other nodes";
+    let headline = "no primary, unavailable: no quorum: no 3 nodes can reach each other; nodes 1, 2, 3, 4 are cut off from other nodes";
     assert_eq!((status.leader, &*status.headline), (None, headline));
 }
 
@@ -199,10 +203,14 @@ fn with_adversaries(leader: u64, adversaries: &[u64], change: impl Fn(&mut [Know
 }
 
 #[test]
-fn an_adversary_counts_neither_for_nor_against_the_cluster() {
+fn an_adversary_uses_up_a_tolerated_fault_but_is_not_waited_for() {
     for (leader, adversary) in [(1, 4), (1, 1)] {
         let status = with_adversaries(leader, &[adversary], |_| {});
-        assert_eq!((status.leader, status.healthy, status.tolerates), (Some(leader), true, 1), "{status:#?}");
+        assert_eq!(
+            (status.leader, status.health, status.tolerates_more),
+            (Some(leader), Health::Degraded, Some(0)),
+            "{status:#?}"
+        );
         for condition in ["leader", "healthy", "converged", "applied>=10"] {
             assert!(holds(condition, &status), "{condition} with liar {adversary}");
         }
@@ -242,6 +250,7 @@ fn an_unknown_adversary_cannot_make_the_others_look_bad() {
                 adversary as u64,
             )]);
             report.configuration = ConfigurationReport { index: 99, ..(&alone).into() };
+            report.replica.convicted.push(Conviction { id: 1, pieces: 1, newest: "slander".into() });
             report.replica.peers.push(PeerStatus {
                 id: 2,
                 why: Some("slander".into()),
@@ -269,7 +278,7 @@ fn honest_nodes_are_compared_with_each_other_when_the_leader_lies() {
 fn too_many_adversaries_cause_a_warning_and_the_other_nodes_are_still_judged() {
     let status = with_adversaries(1, &[3, 4], |_| {});
     assert_eq!(status.warnings, ["2 of 4 replicas lie: outside the fault model, which tolerates 1"]);
-    assert_eq!((status.leader, status.healthy), (Some(1), true));
+    assert_eq!((status.leader, status.health), (Some(1), Health::Degraded));
 }
 
 #[test]
@@ -359,7 +368,28 @@ fn a_convicted_node_is_never_healthy_and_neither_is_a_cluster_that_it_leads() {
         let node = status.node(1).unwrap();
         assert_eq!(node.why[0], "convicted: two PREPAREs");
         assert_eq!(status.is_ready(node), node.why.len() == 1);
-        assert_eq!(status.healthy, healthy, "{:?}", status.why);
+        assert_eq!(status.health, Health::Degraded);
+        assert_eq!(holds("ready", &status), healthy, "{:?}", status.why);
         assert_eq!(status.why.iter().any(|why| why.contains("1 is convicted")), !healthy);
+    }
+}
+
+#[test]
+fn a_primary_with_a_false_digest_is_the_one_that_differs() {
+    let status = with_adversaries(1, &[], |nodes| report(&mut nodes[0]).digest = Some("ef".to_owned()));
+    assert_eq!(status.why, ["node 1: its state differs from node 4's at sequence number 10"]);
+}
+
+#[test]
+fn a_cluster_serves_if_its_leader_is_only_out_of_reach_or_is_replaced_on_demand() {
+    for (entry, silent_ms, health) in
+        [(raft(), 0, Health::Degraded), (raft(), 9000, Health::Unavailable), (pbft(), 9000, Health::Degraded)]
+    {
+        let mut nodes: Vec<_> = (1..=4).map(|id| node(id, Some(1))).collect();
+        for node in &mut nodes {
+            report(node).measurements.links.push(LinkReport { peer: 1, silent_ms, ..LinkReport::default() });
+        }
+        nodes[0].1 = Some(Err("no answer".to_owned()));
+        assert_eq!(assessed(entry, nodes, Partition::default()).health, health);
     }
 }

@@ -180,10 +180,25 @@ impl ClusterStatus {
             .filter_map(|node| node.report.as_ref())
     }
 
-    /// Whether any of them hears this node.
+    /// Whether an honest one of them hears this node, or all of them if they are too few to tell.
     pub(super) fn is_heard(&self, id: u64) -> bool {
-        let mut links = self.reports().flat_map(|report| &report.measurements.links);
-        links.any(|link| link.peer == id && link.is_heard())
+        let hears = |report: &&NodeStatus| {
+            report.measurements.links.iter().any(|link| link.peer == id && link.is_heard())
+        };
+        let others = self.reports().filter(|report| report.id != id).count();
+        self.reports().filter(hears).count() > self.adversaries().min(others.saturating_sub(1))
+    }
+
+    /// How many of the [reports](Self::reports) may be lies.
+    pub fn adversaries(&self) -> usize {
+        let known = self.nodes.iter().filter(|node| !node.is_honest()).count();
+        self.entry().adversaries(self.nodes.len()).saturating_sub(known)
+    }
+
+    /// Whether an honest node holds evidence against this one.
+    pub(super) fn is_convicted(&self, id: u64) -> bool {
+        let is_injected = self.node(id).is_some_and(|node| !node.is_honest());
+        self.convicted.iter().any(|it| it.id == id && (is_injected || it.held_by.len() > self.adversaries()))
     }
 
     /// The values of a setting in the nodes' files, each with the nodes that have it.
