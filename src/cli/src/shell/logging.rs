@@ -81,9 +81,12 @@ impl Log {
 pub(crate) fn start(flag: Option<&str>, config: &LogConfig) -> CliResult<Log> {
     let (layer, filter) = reload::Layer::new(filter(flag, &config.filter)?);
     let (writer, guard) = match config.file.clone() {
-        Some(path) => {
-            NonBlocking::new(RotatingFile { file: open_log(&path)?, path, max_bytes: config.max_bytes })
-        }
+        Some(path) => NonBlocking::new(RotatingFile {
+            file: open_log(&path)?,
+            path,
+            max_bytes: config.max_bytes,
+            is_postponed: false,
+        }),
         None => NonBlocking::new(io::stderr()),
     };
     let lines = fmt::layer().with_ansi(false).with_writer(writer);
@@ -101,14 +104,19 @@ struct RotatingFile {
     file: File,
     path: PathBuf,
     max_bytes: u64,
+    is_postponed: bool,
 }
 
 impl io::Write for RotatingFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if self.file.metadata()?.len() + line.len() as u64 > self.max_bytes {
-            // Without room for the copy, the new lines matter more.
-            let _ = std::fs::copy(&self.path, self.path.with_added_extension("1"));
-            self.file.set_len(0)?;
+        let bytes = self.file.metadata()?.len() + line.len() as u64;
+        if bytes > self.max_bytes.saturating_mul(1 + u64::from(self.is_postponed)) {
+            // Without room for the copy, the file may take its share, too.
+            let copied = std::fs::copy(&self.path, self.path.with_added_extension("1"));
+            self.is_postponed = copied.is_err() && !self.is_postponed;
+            if !self.is_postponed {
+                self.file.set_len(0)?;
+            }
         }
         self.file.write(line)
     }

@@ -77,7 +77,7 @@ impl MaintenanceService {
         let (backend, is_audited) = (self.backend.on_behalf_of(request), action != Action::Hash);
         backend.check(Freshness::Current, action).await?;
         if is_audited {
-            audit::allowed(format_args!("{:?}", request.get_ref()), &backend.client());
+            audit::maintenance(format_args!("{:?}", request.get_ref()), &backend.client());
         }
         Ok(())
     }

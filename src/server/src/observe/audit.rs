@@ -7,13 +7,15 @@ use std::fmt::Display;
 use std::sync::LazyLock;
 
 use consensusctl_core::{Decode as _, Index, NodeId, Proposal};
-use consensusctl_kv::{AuthResult, KvError, Payload, Reply, Response};
+use consensusctl_kv::{AuthResult, KvError, Op, Payload, Reply, Response};
 use consensusctl_net::log_throttle::LogBudget;
 
 use super::{AUDIT, printable};
 
 static LOGINS: LazyLock<LogBudget> = LazyLock::new(LogBudget::default);
 static REQUESTS: LazyLock<LogBudget> = LazyLock::new(LogBudget::default);
+/// What any client may repeat at will has its own budget, so that it cannot push changes of rights out of the log.
+static ROUTINE: LazyLock<LogBudget> = LazyLock::new(LogBudget::default);
 
 /// A caller has asked for a command, which the store may refuse.
 pub(crate) fn requested(what: &str, client: &str) {
@@ -25,6 +27,13 @@ pub(crate) fn requested(what: &str, client: &str) {
 /// A caller was allowed a call that is no command of the store.
 pub(crate) fn allowed(what: impl Display, client: &str) {
     tracing::info!(target: AUDIT, client, "allowed: {}", printable(what.to_string().as_bytes()));
+}
+
+/// The same for a call of etcd's maintenance service.
+pub(crate) fn maintenance(what: impl Display, client: &str) {
+    if let Some(left_out) = ROUTINE.admit() {
+        tracing::info!(target: AUDIT, client, left_out = (left_out > 0).then_some(left_out), "allowed: {what}");
+    }
 }
 
 pub(crate) fn failed_login(user: Option<&str>, client: &str) {
@@ -48,18 +57,24 @@ pub(crate) fn executed(index: Index, proposal: &Proposal, reply: &Reply) {
         Ok(_) => false,
         Err(error) => *error == KvError::InvalidAuthToken && origin >= NodeId::FIRST_CLIENT,
     };
-    let (what, user) = match is_of_interest.then(|| Payload::from_bytes(proposal.command.clone())) {
+    let (what, user, is_routine) = match is_of_interest.then(|| Payload::from_bytes(proposal.command.clone()))
+    {
         Some(Ok(Payload::Client(credential, _))) if reply.is_err() => {
             return failed_login(credential.user(), &name_of(origin));
         }
-        Some(Ok(Payload::Client(credential, command))) => {
-            (command.op.administration(), credential.user().map(|it| printable(it.as_bytes())))
-        }
-        Some(Ok(change @ Payload::MembershipChange(_))) => (Some(change.to_string()), None),
+        Some(Ok(Payload::Client(credential, command))) => (
+            command.op.administration(),
+            credential.user().map(|it| printable(it.as_bytes())),
+            !matches!(command.op, Op::Auth(_) | Op::Configure(_)),
+        ),
+        Some(Ok(change @ Payload::MembershipChange(_))) => (Some(change.to_string()), None, false),
         _ => return,
     };
-    if let Some(what) = what {
-        tracing::info!(target: AUDIT, user, origin = name_of(origin), index = index.0, "executed: {what}");
+    if let Some(what) = what
+        && let Some(left_out) = if is_routine { ROUTINE.admit() } else { Some(0) }
+    {
+        let left_out = (left_out > 0).then_some(left_out);
+        tracing::info!(target: AUDIT, user, origin = name_of(origin), index = index.0, left_out, "executed: {what}");
     }
 }
 

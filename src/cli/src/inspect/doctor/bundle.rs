@@ -12,8 +12,9 @@ use crate::{CliError, CliResult};
 
 pub(super) fn write(archive: NewFile, findings: &Value, details: &Value, logs: &[PathBuf]) -> CliResult {
     let documents = [("version", &json!(version())), ("findings", findings), ("details", details)];
-    let mut entries =
-        Vec::from(documents.map(|(name, value)| (format!("{name}.json"), format!("{value:#}\n"))));
+    let mut entries = Vec::from(documents.map(|(name, value)| {
+        (format!("{name}.json"), format!("{value:#}").lines().map(without_panic).collect::<String>())
+    }));
     for (number, log) in (1..).zip(logs) {
         let lines = logs::of_file(log, (*files::stored(log)?).as_ref())?.tail(usize::MAX)?;
         let text = lines.into_iter().filter(|line| is_shareable(line)).map(|line| line + "\n").collect();
@@ -32,6 +33,14 @@ pub(super) fn write(archive: NewFile, findings: &Value, details: &Value, logs: &
     };
     pack().map_err(|error| CliError::cannot("write", archive.part.path(), error))?;
     archive.finish()
+}
+
+/// Cuts the message of a panic from a line of JSON: it is why a node has failed, and may quote data.
+fn without_panic(line: &str) -> String {
+    match line.split_once("panicked") {
+        Some((before, _)) => format!("{before}panicked\"{}\n", if line.ends_with(',') { "," } else { "" }),
+        None => format!("{line}\n"),
+    }
 }
 
 /// Whether a line is known to name no key, value or user. Libraries, debug lines and the messages of panics may.
