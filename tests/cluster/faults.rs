@@ -21,7 +21,7 @@ fn partition_without_quorum(mode: Mode) {
     let (code, refused) = if put.code == 4 {
         let unknown = format!(
             "error: the outcome is unknown: …\n  {}\n\
-             hint: it may have been executed, or may still be: read the keys before you try again",
+             hint: it may have been executed, or may still be: check that before you try again",
             why.join("\n  ")
         );
         (4, unknown)

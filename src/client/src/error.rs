@@ -38,6 +38,15 @@ pub enum Error {
 }
 
 impl Error {
+    /// The same for a read: one without an answer has changed nothing, so its outcome is not unknown.
+    #[must_use]
+    pub fn of_read(self) -> Self {
+        match self {
+            Self::Unknown { message } => Self::Unreachable { message },
+            other => other,
+        }
+    }
+
     /// A refusal for a reason that has a text of its own.
     pub fn refused(endpoint: &str, reason: impl Into<Reason> + fmt::Display) -> Self {
         let message = reason.to_string();

@@ -74,8 +74,11 @@ impl Error {
         match foreign(path).filter(|_| error.kind() == io::ErrorKind::PermissionDenied) {
             None => failed,
             Some((place, user)) => {
-                Self::failed(format!("{}: {} belongs to user {user}", failed.message, place.display()))
-                    .hint(format!("run this as {user}, or choose another directory with --state-dir DIR"))
+                Self::failed(format!("{}: {} belongs to user {user}", failed.message, place.display())).hint(
+                    format!(
+                        "run this as {user}, or choose another place, for local clusters with --state-dir DIR"
+                    ),
+                )
             }
         }
     }

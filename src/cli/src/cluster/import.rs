@@ -178,7 +178,7 @@ async fn check(context: &mut Context<'_>, dir: &ClusterDir, imported: &Contents)
     let lease = |id| imported.leases.get(id).map(|ttl| (*ttl).max(MIN_LEASE_TTL));
     if !equal || found.leases.iter().any(|(id, ttl)| lease(id) != Some(*ttl)) {
         return Err(CliError::failed("the new cluster does not have the same data as etcd")
-            .hint("delete it with `cluster down --wipe`, and please report this"));
+            .hint("do not use the new cluster, and please report this"));
     }
     let (keys, leases) = (expected.len() as u64, found.leases.len() as u64);
     let ended = match ended.len() as u64 {

@@ -118,8 +118,9 @@ fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
         || args.pki.is_some()
         || context.select.cluster.is_some()
     {
-        return Err(CliError::usage(format!("{shown} already exists; nothing was changed"))
-            .hint(format!("`{new}` without other options adds an id if there is none")));
+        return Err(CliError::usage(format!("{shown} already exists; nothing was changed")).hint(format!(
+            "choose another directory; `{new}` without other options adds an id if there is none"
+        )));
     }
     let draft = Draft::load(path, None)?;
     let before = draft.named_id();

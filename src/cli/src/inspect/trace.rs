@@ -153,7 +153,7 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
     events.sort_by_key(|event: &Event| event.at_us);
     if events.is_empty() {
         return Err(CliError::failed("nothing was recorded").hint(
-            "nodes record events unless their configuration has `record_events = false`; the operator's certificate is needed",
+            "record for longer, or under load; it takes the operator's certificate, and no `record_events = false`",
         ));
     }
     if let Some(leader) = leader.map(NodeId) {
@@ -174,8 +174,7 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
     let kept =
         if files::is_standard(&args.file) { "trace.jsonl".into() } else { args.file.with_extension("jsonl") };
     write(context, &kept, TraceFormat::Jsonl, &caption, &events, kinds)?;
-    let command =
-        format!("trace export {} {} --from 1s --to 1.1s", shell_path(&kept), shell_path(&args.file));
+    let command = format!("trace export {} {} --to 100ms", shell_path(&kept), shell_path(&args.file));
     Err(error.hint(format!("draw a part of the recorded run: {}", context.state()?.command(command))))
 }
 

@@ -13,20 +13,24 @@ use crate::{CliResult, Output};
 pub(super) enum AlarmCommand {
     /// Print all alarms
     List,
-    /// Disarm all alarms, and print them
-    Disarm,
+    /// Disarm alarms, and print them
+    Disarm {
+        /// Only those about this node; 0 for those about the whole cluster
+        #[arg(long, value_name = "ID")]
+        node: Option<u64>,
+    },
 }
 
 pub(super) async fn run(command: AlarmCommand, client: &Client, out: &mut Output) -> Result<(), KvFailure> {
-    let alarms = client.alarm(AlarmOp::List).await?;
+    let alarms = client.alarm(AlarmOp::List).await.map_err(|error| KvFailure::from(error).of_read())?;
     match command {
         AlarmCommand::List => {
             print(out, &alarms, |alarm| format!("{}: {}", name(alarm.kind), meaning(*alarm)))?;
         }
-        AlarmCommand::Disarm => {
+        AlarmCommand::Disarm { node } => {
             let mut disarmed = Vec::new();
             // The alarm of a full disk cannot be disarmed. It clears when there is space again.
-            for alarm in alarms {
+            for alarm in alarms.into_iter().filter(|alarm| node.is_none_or(|id| id == alarm.member.0)) {
                 disarmed.extend(client.alarm(AlarmOp::Disarm(alarm)).await?);
             }
             print(out, &disarmed, |alarm| format!("disarmed {}", name(alarm.kind)))?;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use consensusctl_cluster::config::{ClusterConfig, FIRST_CLIENT, MAKE_KEYS, key_file};
+use consensusctl_cluster::config::{ClusterConfig, FIRST_CLIENT, key_file};
 use consensusctl_cluster::{Access, Connector, keys};
 use consensusctl_server::registry;
 use tokio::task::JoinSet;
@@ -117,7 +117,10 @@ fn with_named_key(config: &ClusterConfig, access: Access) -> CliResult<Connector
             "{} clients sign their requests, but there is no private key",
             config.protocol
         ))
-        .hint(format!("name its file with --key FILE or `key_file` in a [[client]] section; {MAKE_KEYS}"))
+        .hint(format!(
+            "name its file with --key FILE or `key_file` in a [[client]] section{}",
+            config.how_to_make_keys()
+        ))
     })?;
     Ok(Connector::open(config, id, file, access)?)
 }

@@ -33,11 +33,11 @@ pub(crate) enum KvFailure {
 }
 
 impl KvFailure {
-    /// The same for a read: one without an answer has changed nothing, so its outcome is not unknown.
+    /// See [`Error::of_read`].
     pub(crate) fn of_read(self) -> Self {
         match self {
-            Self::Call(Error::Unknown { message }) => Self::Call(Error::Unreachable { message }),
-            other => other,
+            Self::Call(error) => Self::Call(error.of_read()),
+            Self::Explained(_) => self,
         }
     }
 }
@@ -85,7 +85,7 @@ fn explain(error: &Error, reports: &[NodeStatus], local: Option<&ClusterDir>) ->
             }
         }
         Error::Unknown { .. } => {
-            let hint = "it may have been executed, or may still be: read the keys before you try again";
+            let hint = "it may have been executed, or may still be: check that before you try again";
             let hint = if is_full { format!("{ROOM}; {hint}") } else { hint.to_owned() };
             CliError::unknown(with_reports(error.to_string(), reports)).hint(hint)
         }
@@ -137,7 +137,7 @@ fn hint_for(reason: Reason, local: Option<&ClusterDir>) -> Option<String> {
         Reason::Rejected(RejectReason::StorageFull) => ROOM,
         Reason::Rejected(RejectReason::TooLarge) => "the request is too large: the limit is 1.5 MiB",
         Reason::Store(KvError::Compacted) => {
-            "revisions before the last compaction are gone; to read the newest, omit --revision"
+            "revisions before the last compaction are gone: name a newer one, or none"
         }
         Reason::Store(KvError::FutureRevision) => "the store has not reached this revision yet",
         Reason::Store(KvError::LeaseNotFound) => {
@@ -157,9 +157,7 @@ fn hint_for(reason: Reason, local: Option<&ClusterDir>) -> Option<String> {
 fn quorum_hint(local: Option<&ClusterDir>) -> String {
     match local {
         Some(dir) => format!("{QUORUM}; see: {}", dir.command("status")),
-        None => format!(
-            "{QUORUM}; `consensusctl doctor` finds the cause, and the way out if nodes are lost for good"
-        ),
+        None => format!("{QUORUM}; `doctor` finds the cause, and the way out if nodes are lost for good"),
     }
 }
 
@@ -191,7 +189,7 @@ mod tests {
         let no_leader = explain(&refused(RejectReason::NoLeader, "etcdserver: no leader"), &[], None);
         assert_eq!(no_leader.exit, Exit::Failed);
         assert_eq!(no_leader.message, "h:1 refused: etcdserver: no leader");
-        assert_eq!(no_leader.hint.as_deref(), Some(QUORUM));
+        assert_eq!(no_leader.hint, Some(quorum_hint(None)));
         let exit = |error: Error| explain(&error, &[], None).exit;
         assert_eq!(exit(Error::Unknown { message: String::new() }), Exit::Unknown);
         assert_eq!(exit(Error::Unreachable { message: String::new() }), Exit::Unreachable);
@@ -201,9 +199,9 @@ mod tests {
     fn a_refusal_has_a_hint_if_something_can_be_done_about_it() {
         let hint = |reason: Reason| explain(&refused(reason, "text"), &[], None).hint;
         assert!(hint(KvError::ResultTooLarge.into()).unwrap().contains("page by page"));
-        assert!(hint(KvError::Compacted.into()).unwrap().contains("omit --revision"));
+        assert!(hint(KvError::Compacted.into()).unwrap().contains("name a newer one"));
         assert!(hint(RejectReason::TooLarge.into()).unwrap().contains("1.5 MiB"));
-        assert_eq!(hint(Reason::Unreachable).as_deref(), Some(QUORUM));
+        assert_eq!(hint(Reason::Unreachable), Some(quorum_hint(None)));
         assert_eq!(hint(KvError::EmptyKey.into()), None);
     }
 
@@ -221,6 +219,6 @@ mod tests {
         }
         let unreachable = Error::Unreachable { message: String::new() };
         let paused = explain(&unreachable, &[report(1, &["paused"], false)], None);
-        assert_eq!(paused.hint.as_deref(), Some(QUORUM));
+        assert_eq!(paused.hint, Some(quorum_hint(None)));
     }
 }

@@ -270,7 +270,10 @@ impl KvArgs {
             }
             KvCommand::Lease(command) => {
                 let client = connect(connector, self.timeout).await?;
-                lease::run(command, &client, out).await?;
+                let reads = matches!(command, lease::LeaseCommand::List | lease::LeaseCommand::Show { .. });
+                lease::run(command, &client, out)
+                    .await
+                    .map_err(|it| if reads { it.of_read() } else { it })?;
                 client.close().await;
             }
             KvCommand::Compact { revision } => {

@@ -191,8 +191,7 @@ pub(crate) async fn rotate(
         Rotation::Completed => (3, "the nodes no longer trust the old CA"),
     };
     if !offline {
-        hand_out(&format!("once all nodes run, complete step {number} of 3 with `consensusctl keys renew`"))
-            .await?;
+        hand_out(&format!("once all nodes run, complete step {number} of 3 with `keys renew`")).await?;
     }
     let once = if *offline { " once you have copied each node-N.pem to the host of node N" } else { "" };
     let next = if number < 3 { "; repeat this command for the next step" } else { "" };

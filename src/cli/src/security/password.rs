@@ -16,7 +16,11 @@ pub(crate) fn log_in_as(text: &str) -> CliResult<User> {
         Some((name, password)) => (name, password.to_owned()),
         None => match std::env::var(PASSWORD) {
             Ok(password) => (text, password),
-            Err(_) => (text, ask_password(text)?),
+            Err(_) => (
+                text,
+                ask_password(text)
+                    .map_err(|error| error.hint(format!("write --user NAME:PASSWORD, or set {PASSWORD}")))?,
+            ),
         },
     };
     Ok(User { name: name.to_owned(), password })
@@ -29,10 +33,7 @@ fn ask_password(name: &str) -> CliResult<String> {
     } else {
         std::io::stdin().lines().next().unwrap_or_else(|| Ok(String::new()))
     };
-    read.map_err(|error| {
-        CliError::usage(format!("cannot read a password: {error}"))
-            .hint(format!("write --user NAME:PASSWORD, or set {PASSWORD}"))
-    })
+    read.map_err(|error| CliError::usage(format!("cannot read a password: {error}")))
 }
 
 /// Asks for a new password, on a terminal twice.

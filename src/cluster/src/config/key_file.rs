@@ -16,6 +16,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use consensusctl_core::text::shell_path;
 use consensusctl_core::{Digest, Scheme, SecretKey, unhex};
 use zeroize::Zeroizing;
 
@@ -89,7 +90,7 @@ pub fn read_private(path: &Path) -> Result<Zeroizing<String>, KeyFileError> {
     if mode & OTHERS & !allowed != 0 {
         let error =
             KeyFileError::new(path, format!("others can access it (its mode is {:03o})", mode & 0o777));
-        return Err(KeyFileError { hint: Some(format!("run: chmod 600 {}", path.display())), ..error });
+        return Err(KeyFileError { hint: Some(format!("run: chmod 600 {}", shell_path(path))), ..error });
     }
     if metadata.len() > MAX_BYTES {
         return Err(KeyFileError::new(path, "is too large for a key".to_owned()));

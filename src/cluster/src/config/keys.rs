@@ -13,7 +13,7 @@ use super::error::{ParseError, error_at};
 use super::{ClientConfig, ClusterConfig, FIRST_CLIENT, MemberConfig};
 
 /// The hint for missing keys.
-pub const MAKE_KEYS: &str = "generate keys with: consensusctl keys generate --config FILE --out DIR";
+pub(crate) const MAKE_KEYS: &str = "generate keys with: consensusctl keys generate --config FILE --out DIR";
 
 /// The name that replaces the operator's id in files and on the command line.
 const OPERATOR: &str = "operator";

@@ -40,7 +40,8 @@ pub use draft::{Draft, with_cluster_id};
 pub use edit::{rewrite, write_checkpoint};
 pub use error::ConfigError;
 pub use file::{check_address, check_listen_address};
-pub use keys::{MAKE_KEYS, parse_key_owner};
+pub(crate) use keys::MAKE_KEYS;
+pub use keys::parse_key_owner;
 pub use local::{Endpoints, LogConfig, LogFormat};
 pub use pki::{Pki, for_node};
 
@@ -175,6 +176,15 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
+    /// The end of a hint about a missing private key. It is empty if the cluster has keys, which new ones would not match.
+    pub fn how_to_make_keys(&self) -> String {
+        if self.members.iter().any(|member| member.public_key.is_some()) {
+            String::new()
+        } else {
+            format!("; {MAKE_KEYS}")
+        }
+    }
+
     /// A new cluster with the protocol's defaults.
     pub fn defaults(protocol: &'static Entry) -> Self {
         Self {

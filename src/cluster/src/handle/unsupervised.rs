@@ -63,8 +63,8 @@ struct NodeFaults {
 /// The error for a command that starts, stops or signals processes, in a cluster without a supervisor.
 pub fn needs_supervisor() -> Error {
     Error::usage("this needs a supervisor, and the chosen cluster has none on this machine").hint(
-        "start, stop and signal its nodes on their hosts, for example with `systemctl`; choose a cluster of `cluster up` \
-         with --cluster NAME",
+        "start, stop and signal its nodes on their hosts, for example with `systemctl`, and add or remove them with \
+         `member`; choose a cluster of `cluster up` with --cluster NAME",
     )
 }
 

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use consensusctl_core::text::shell_path;
 use consensusctl_wal::{RealDisk, WalError, replace_file};
 
 use crate::{Error, Result};
@@ -61,7 +62,7 @@ fn create_ours(path: &Path) -> Result<()> {
             "cannot use {}: it is not a directory that only this user can write to",
             path.display()
         ))
-        .hint(format!("inspect it with `ls -ld {}`, then remove it", path.display())));
+        .hint(format!("inspect it with `ls -ld {}`, then remove it", shell_path(path))));
     }
     Ok(())
 }

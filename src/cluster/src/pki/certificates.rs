@@ -248,7 +248,7 @@ fn load_ca(dir: &Path, terms: &CertificateTerms) -> Result<CertificateAuthority>
 
 fn open_ca(key_file: &Path) -> Result<CertificateAuthority> {
     CertificateAuthority::from_pem(&read_private(key_file)?).map_err(|error| {
-        let hint = "without it, all nodes need new certificates: move it aside and repeat the command";
+        let hint = "restore it; or move it and all certificates aside, and give all nodes new ones from `keys certify`";
         Error::failed(format!("{} is not a CA key: {error}", key_file.display())).hint(hint)
     })
 }

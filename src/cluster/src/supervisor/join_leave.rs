@@ -50,7 +50,7 @@ impl Supervisor {
             return Err(Error::usage(format!("a cluster can have at most {MAX_NODES} nodes")));
         }
         let started: BTreeSet<u64> = new.iter().map(|member| member.id).collect();
-        check_free(&new).map_err(|error| error.hint("choose another address: member add ID=HOST:PORT"))?;
+        check_free(&new).map_err(|error| error.hint("choose another address for the new node"))?;
         if !new.is_empty() {
             let terms = CertificateTerms::like(&config.members, self.setup.dir.path());
             new.iter()

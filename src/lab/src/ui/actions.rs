@@ -100,7 +100,8 @@ async fn act_alone(cluster: &mut AnyCluster, request: DirectAction) -> Result<Do
             let command = ("kv get", vec![key.clone()]);
             let range = RangeRequest { key: key.into(), ..RangeRequest::default() };
             let (client, began) = (client(cluster, node).await?, Instant::now());
-            let range = explained(cluster, client.get(range, Consistency::Linearizable).await).await?;
+            let range = client.get(range, Consistency::Linearizable).await;
+            let range = explained(cluster, range.map_err(consensusctl_client::Error::of_read)).await?;
             let text = match range.kvs.first() {
                 Some(kv) => String::from_utf8_lossy(&kv.value).into_owned(),
                 None => "no such key".to_owned(),

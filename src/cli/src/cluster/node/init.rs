@@ -95,7 +95,7 @@ pub(super) fn run(
     if origin.restore.is_none() && has_data(dir) {
         read_identity(&RealDisk, dir)?;
         return Err(CliError::failed(format!("{} holds data already; nothing was changed", dir.display()))
-            .hint("start the node without `init`"));
+            .hint("start the node without `init`; to start over, move the directory aside"));
     }
     if let Some(data_id) = origin.prepare(!origin.join, config, &target)? {
         let identity = Identity {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use consensusctl_cluster::config::{ClusterConfig, MAKE_KEYS, for_node};
+use consensusctl_cluster::config::{ClusterConfig, for_node};
 use consensusctl_cluster::{
     AttackSpec, CredentialSource, DiskFault, NodeStart, RestoreTarget, certificate_file, is_loopback,
 };
@@ -218,7 +218,10 @@ fn key_file(args: &NodeFiles, config: &ClusterConfig, id: u64) -> CliResult<Opti
     let named = config.member(id).and_then(|member| member.key_file.as_ref());
     let file = args.key.as_ref().or(named).ok_or_else(|| {
         CliError::usage(format!("{protocol} nodes sign their messages, but node {id} has no private key"))
-            .hint(format!("name its file with --key FILE or `key_file` in the configuration; {MAKE_KEYS}"))
+            .hint(format!(
+                "name its file with --key FILE or `key_file` in the configuration{}",
+                config.how_to_make_keys()
+            ))
     })?;
     Ok(Some(file.clone()))
 }

@@ -53,7 +53,10 @@ fn repair(finding: &Finding, status: &ClusterStatus, cluster: &AnyCluster) -> St
         host.trim_matches(['[', ']'])
     );
     let timeouts = format!("raise the timeouts in [{}] to ten times as long", status.protocol);
-    let quota = status.reports().map(|it| it.quota_bytes.max(it.store_bytes)).min().unwrap_or_default();
+    let mut quotas: Vec<u64> = status.reports().map(|it| it.quota_bytes.max(it.store_bytes)).collect();
+    quotas.sort_unstable();
+    let quota = quotas.get(quotas.len() / 2).copied().unwrap_or_default();
+    let is_empty = |node: &ObservedNode| node.replica().is_some_and(|it| it.abstains && it.last == 0);
     let raise = format!(
         "delete keys and compact, or if the nodes have the memory: {}",
         run(&format!("config set quota_bytes {}MiB", (quota >> 20).max(1) * 2))
@@ -63,17 +66,19 @@ fn repair(finding: &Finding, status: &ClusterStatus, cluster: &AnyCluster) -> St
             "check the network from here to the nodes, and use the operator's certificate: {}",
             run("status --cert keys/operator.pem")
         ),
+        Kind::NoQuorum if status.nodes.iter().all(is_empty) => "no node has data: stop them and empty their directories; then restore a backup, or for a new cluster, \
+            run on each host: consensusctl node init".to_owned(),
         Kind::NoQuorum => format!(
-            "fix the other findings; if too many disks are lost for good: {}",
+            "fix the other findings; if too many disks are lost for good, and not just out of reach: {}",
             run(if is_local { "cluster recover" } else { "cluster recover --data-dir DIR" })
         ),
         Kind::DataDiffers => format!(
             "compare the nodes' data, run `member recover` for those that are wrong, and then: {}",
             run("kv alarm disarm")
         ),
-        Kind::QuotaReached => format!("{raise} && {}", run("kv alarm disarm")),
+        Kind::QuotaReached => format!("{raise} && {}", run("kv alarm disarm --node 0")),
         Kind::QuotaNear => raise,
-        Kind::Corrupt => format!("{} && {}", run(&format!("member recover {id}")), run("kv alarm disarm")),
+        Kind::Corrupt => format!("{} && {}", run(&format!("member recover {id}")), run(&format!("kv alarm disarm --node {id}"))),
         Kind::Byzantine => format!(
             "check the proof with `evidence list`, and then: {}",
             run(&format!("member replace {id}{}", if is_local { "" } else { " HOST:PORT" }))

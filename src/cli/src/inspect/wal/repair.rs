@@ -6,7 +6,7 @@ use clap::Args;
 use consensusctl_cluster::AnyCluster;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_core::PublicKey;
-use consensusctl_core::text::{counted, shell_path};
+use consensusctl_core::text::counted;
 use consensusctl_node::new_data_id;
 use consensusctl_wal::{
     Damage, Identity, Readable, RealDisk, WalError, cut_off, in_use, mark_spent, read_as_far_as_possible,
@@ -123,11 +123,7 @@ fn start_empty(context: &mut Context<'_>, args: &RepairArgs) -> CliResult<String
             args.id
         ));
     }
-    Ok(format!(
-        "move its data aside and start it empty: consensusctl node --id {} --config {} --join",
-        args.id,
-        shell_path(file)
-    ))
+    Ok("move its data aside, and start it with --join; a service needs only a restart".to_owned())
 }
 
 /// The quorum of another cluster would say nothing about this data.

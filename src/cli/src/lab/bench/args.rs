@@ -182,7 +182,7 @@ impl Settings {
     pub(super) fn with_batch(mut self, commands: usize) -> CliResult<Self> {
         if commands > 1 && self.load.api != Api::Client {
             return Err(CliError::usage(format!("--batch {commands}: etcd's API has no batches"))
-                .hint("add --api client"));
+                .hint("leave out --batch, or add --api client unless you compare with another system"));
         }
         if commands * self.load.concurrency > MAX_CONCURRENCY {
             let message = format!(

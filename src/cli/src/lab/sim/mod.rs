@@ -321,7 +321,7 @@ fn verdict(summary: SweepSummary<'_>, outcome: &SweepReport, require_probes: boo
         let (unknown, all) = (outcome.unknown.len(), counted(outcome.runs, "history", "histories"));
         let message = format!("no verdict on {unknown} of {all}; the first is from seed {seed}: {why}");
         return Err(CliError::unknown(message).hint(format!(
-            "search longer: consensusctl sim --seed {seed} --history FILE; consensusctl check --time 10m FILE"
+            "search longer: repeat this with --seed {seed} --history FILE and without --seeds, then run: consensusctl check --time 10m FILE"
         )));
     }
     match summary.unreached.iter().find(|unreached| require_probes && !unreached.rare) {
