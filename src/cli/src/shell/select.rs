@@ -140,7 +140,9 @@ impl SelectArgs {
             return Ok(access);
         }
         let dir = file.parent().unwrap_or(Path::new(""));
-        if self.tls_files() == [None, None] || operator_file(dir).exists() {
+        if self.tls_files() == [None, None]
+            || config.pki.as_ref().map_or_else(|| operator_file(dir).exists(), |pki| pki.has_operator())
+        {
             Ok(Access::of(config, dir)?)
         } else {
             self.access()

@@ -143,10 +143,15 @@ impl Pki {
         self.server.as_ref().map_or(&self.members.ca, |server| &server.ca)
     }
 
+    /// Whether the operator's key is on this host.
+    pub fn has_operator(&self) -> bool {
+        self.operators.key.exists()
+    }
+
     /// The operator's certificate and private key, if the key is on this host.
     pub(crate) fn read_operator(&self) -> Result<Option<Zeroizing<String>>> {
         let Operators { cert, key, .. } = &self.operators;
-        key.exists().then(|| read_pair(cert, key)).transpose()
+        self.has_operator().then(|| read_pair(cert, key)).transpose()
     }
 }
 

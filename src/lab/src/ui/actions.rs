@@ -132,10 +132,9 @@ fn done(cluster: &AnyCluster, (command, words): (&str, Vec<String>), began: Inst
 
 /// A client that asks only this node, so that one can see what it does.
 async fn client(cluster: &mut AnyCluster, node: u64) -> Result<consensusctl_client::Client> {
-    let info = cluster.current_roster().await?;
-    let node = info.nodes.iter().find(|info| info.id == node);
-    let node = node.ok_or_else(|| Error::usage("there is no such node"))?;
-    let connector = Connector::to_any_node(vec![node.address.clone()], cluster.access().clone());
+    let status = cluster.status(false).await?;
+    let node = status.node(node).ok_or_else(|| Error::usage("there is no such node"))?;
+    let connector = Connector::to_any_node(vec![node.client_address().to_owned()], cluster.access().clone());
     connector.connect(Options { timeout: TIMEOUT, ..Options::default() }).await.map_err(failed)
 }
 

@@ -10,6 +10,7 @@ use args::{Clusters, LoadArgs, Settings, TemporaryClusters, check_connections};
 use clap::Subcommand;
 use consensusctl_client::Error as ClientError;
 use consensusctl_client::proto::MAX_BATCH_COMMANDS;
+use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Connector, NodeState, this_program};
 use consensusctl_core::text::counted;
 use consensusctl_lab::bench::{
@@ -268,15 +269,15 @@ async fn target(context: &mut Context<'_>, settings: &Settings) -> CliResult<(Be
             (endpoints.clone(), Connector::to_any_node(endpoints, context.select.access()?))
         }
         Selection::File(_) => {
-            let mut nodes = context.cluster().await?.status(false).await?.nodes;
+            let nodes = context.cluster().await?.status(false).await?.nodes;
+            let running: Vec<_> = nodes
+                .iter()
+                .filter(|node| node.reachable)
+                .map(|node| node.client_address().to_owned())
+                .collect();
+            let connector = ConnectArgs::default().connector(context).await?;
             // Only the operator learns which nodes run.
-            if nodes.iter().any(|node| node.reachable) {
-                nodes.retain(|node| node.reachable);
-            }
-            (
-                nodes.into_iter().map(|node| node.address).collect(),
-                ConnectArgs::default().connector(context).await?,
-            )
+            (if running.is_empty() { connector.addresses().to_vec() } else { running }, connector)
         }
     };
     let nodes = endpoints.len().max(connector.addresses().len());
@@ -298,7 +299,9 @@ async fn local_target(context: &mut Context<'_>) -> CliResult<(BenchTarget, usiz
     let nodes = info.nodes.len();
     let running = info.nodes.iter().filter(|node| node.state == NodeState::Running);
     let processes = running.clone().filter_map(|node| node.pid).collect();
-    let endpoints: Vec<String> = running.map(|node| node.address.clone()).collect();
+    let config = ClusterConfig::load(&cluster.dir().config())?;
+    let endpoints: Vec<String> =
+        running.filter_map(|node| Some(config.member(node.id)?.client_address().to_owned())).collect();
     if endpoints.is_empty() {
         return Err(CliError::unreachable(format!(
             "no node of the cluster {} is running",

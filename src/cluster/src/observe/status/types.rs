@@ -255,6 +255,14 @@ impl ClusterStatus {
 pub(super) const NOT_A_MEMBER: &str = "none";
 
 impl ObservedNode {
+    /// Where clients reach it, as far as it says.
+    pub fn client_address(&self) -> &str {
+        self.report
+            .as_ref()
+            .and_then(|report| report.advertised.client_address.as_ref())
+            .unwrap_or(&self.address)
+    }
+
     /// Its part in the protocol. Like the methods below, returns `None` if the node does not answer.
     pub fn replica(&self) -> Option<&Status> {
         Some(&self.report.as_ref()?.replica)
