@@ -151,7 +151,7 @@ pub(crate) async fn revoke(context: &mut Context<'_>, name: &str) -> CliResult {
     let (config, file) = args.load_live(context, false).await?;
     let dir = dir_of(&file);
     let count = cluster::revoke_client(dir, name)?;
-    cluster::certify(&config, dir, &args.terms(true))?;
+    cluster::certify(&config, dir, &CertificateTerms::unchanged(&config, dir))?;
     all_handed_out(&hand_out_certificates(&config, dir).await?, &config, dir)?;
     let text = format!("revoked {} of {name}", counted(count as u64, "certificate", "certificates"));
     context.out.result(&json!({ "client": name, "revoked": count }), &text)

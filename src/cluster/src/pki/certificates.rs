@@ -59,6 +59,16 @@ pub struct CertificateTerms {
 }
 
 impl CertificateTerms {
+    /// The terms of the nodes' last certificates.
+    pub fn unchanged(config: &ClusterConfig, dir: &Path) -> Self {
+        let last = config.members.iter().filter_map(|member| issued(&certificate_file(dir, member.id)));
+        Self {
+            hosts: Vec::new(),
+            keeps_hosts: true,
+            validity: last.map(|it| it.time_left()).filter(|it| !it.is_zero()).max(),
+        }
+    }
+
     /// Terms with the further hosts that the certificates of these members have in common, such as a load balancer.
     pub(crate) fn like<'a>(members: impl IntoIterator<Item = &'a MemberConfig>, dir: &Path) -> Self {
         let further = |member: &MemberConfig| {
