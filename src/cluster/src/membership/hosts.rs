@@ -42,12 +42,16 @@ pub fn link_host_folders(config: &ClusterConfig, file: &Path) -> Result<()> {
 
 /// The files that the host of a node may need, relative to the directory of the configuration `file`, which comes first.
 pub fn host_files(config: &ClusterConfig, file: &Path, id: u64) -> Vec<PathBuf> {
-    let mut names =
-        vec![file.file_name().unwrap_or_default().into(), Path::new(KEYS).join(keys::file_name(id))];
     let dir = std::path::absolute(file).unwrap_or_default().with_file_name("");
     let below = |path: PathBuf| {
         Some(path.strip_prefix(&dir).ok().filter(|it| it.iter().all(|part| part != ".."))?.to_owned())
     };
+    let key =
+        config.member(id).and_then(|member| below(std::path::absolute(member.key_file.as_ref()?).ok()?));
+    let mut names = vec![
+        file.file_name().unwrap_or_default().into(),
+        key.unwrap_or_else(|| Path::new(KEYS).join(keys::file_name(id))),
+    ];
     match &config.pki {
         Some(pki) => names.extend(pki.files_of(id).into_iter().filter_map(below)),
         None => names.push(certificate_file(Path::new(""), id)),

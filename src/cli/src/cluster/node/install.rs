@@ -1,17 +1,19 @@
 //! `node install`: sets a node up as a systemd service, with the files that the Debian package has.
 //!
 //! Every step can be repeated. A data directory is created for a new cluster only once, and by the service's user, who owns
-//! the directory above it.
+//! the directory above it. A *record* next to the configuration says that this has happened, and has the digests of the files
+//! that were installed last.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, fchown};
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{CredentialSource, certificate_file, host_files};
+use consensusctl_core::machine::Hasher;
 use consensusctl_wal::{RealDisk, read_identity};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{User, geteuid};
@@ -26,7 +28,8 @@ Run it as root, in the host's folder from `cluster new` or `member add`. It crea
 program to /usr/local/bin unless a package has installed it. The configuration and keys go to /etc/consensusctl, and the data \
 to /var/lib/consensusctl.
 
-Run it again to install a new program, configuration or key. That restarts the node, and keeps its data.";
+Run it again to install a new program, configuration or key. That restarts the node, and keeps its data, and \
+the files that have changed only in /etc/consensusctl.";
 
 const UNIT: &str = include_str!("../../../../../deploy/systemd/consensusctl@.service");
 const SYSUSERS: &str = include_str!("../../../../../deploy/systemd/consensusctl.sysusers");
@@ -36,7 +39,9 @@ const PACKAGED: &str = "/usr/bin/consensusctl";
 const PROGRAM: &str = "/usr/local/bin/consensusctl";
 const CONFIG: &str = "/etc/consensusctl/cluster.toml";
 const DATA: &str = "/var/lib/consensusctl";
+const LOGS: &str = "/var/log/consensusctl";
 const MARKERS: &str = "/var/lib/consensusctl-markers";
+const VOLATILE_MARKERS: &str = "/run/consensusctl";
 
 pub(super) fn run(
     context: &mut Context<'_>,
@@ -45,8 +50,16 @@ pub(super) fn run(
     id: u64,
     origin: &Origin,
 ) -> CliResult {
-    let (installed, data_dir) = (Path::new(CONFIG), Path::new(DATA).join(format!("node-{id}")));
+    let data_dir = Path::new(DATA).join(format!("node-{id}"));
     check(config, file, id)?;
+    let record =
+        Path::new(CONFIG).with_file_name(format!("node-{id}-of-{:016x}.initialised", config.cluster_id));
+    let markers = [MARKERS, VOLATILE_MARKERS].map(|dir| Path::new(dir).join(format!("node-{id}")));
+    let creates =
+        origin.restore.is_some() || !super::init::has_data(&data_dir) && (origin.join || !record.exists());
+    if creates && !origin.join {
+        check_first_start(id, &record, &markers)?;
+    }
     let backup = origin
         .restore
         .as_deref()
@@ -59,21 +72,8 @@ pub(super) fn run(
         .flatten()
         .ok_or_else(|| CliError::failed("the user consensusctl was not created"))?;
     let (uid, gid) = (user.uid.as_raw(), user.gid.as_raw());
-    for name in host_files(config, file, id).iter().skip(1).filter(|name| file.with_file_name(name).exists())
-    {
-        // The node replaces only the certificate that the cluster's own CA has issued.
-        let access = if config.pki.is_none() && *name == certificate_file(Path::new(""), id) {
-            (uid, gid, 0o600)
-        } else {
-            (0, gid, 0o640)
-        };
-        copy(&file.with_file_name(name), &installed.with_file_name(name), access)?;
-    }
-    copy(file, installed, PUBLIC)?;
-
-    // Without this record, a host that has lost its volume would bootstrap the cluster a second time.
-    let record = installed.with_file_name(format!("node-{id}-of-{:016x}.initialised", config.cluster_id));
-    if backup.is_some() || !super::init::has_data(&data_dir) && (origin.join || !record.exists()) {
+    let digests = install_files(context, config, file, id, (uid, gid), &record)?;
+    if creates {
         let mut init = Command::new(program);
         init.args(["node", "init", "--id", &id.to_string(), "--config", CONFIG, "--data-dir"]).arg(&data_dir);
         init.args(origin.join.then_some("--join")).uid(uid).gid(gid).current_dir("/").env("TMPDIR", DATA);
@@ -82,11 +82,11 @@ pub(super) fn run(
         }
         execute(&mut init)?;
         // A marker of an earlier cluster on this host would make the new directory look like an older copy.
-        for dir in [MARKERS, "/run/consensusctl"] {
-            let _ = fs::remove_file(format!("{dir}/node-{id}"));
+        for marker in markers {
+            let _ = fs::remove_file(marker);
         }
     }
-    write(&record, b"", PUBLIC)?;
+    write(&record, digests.as_bytes(), (0, 0, 0o600))?;
 
     let unit = format!("consensusctl@{id}");
     let device = |dir: &Path| dir.metadata().or_else(|_| fs::metadata(DATA)).map(|it| it.dev()).ok();
@@ -108,6 +108,66 @@ pub(super) fn run(
     context.out.result(&json!({ "id": id, "unit": unit, "data_dir": data_dir }), &text)
 }
 
+/// Copies the configuration and the keys, and returns their digests. A file that was installed last time is not copied again,
+/// because that would undo renewals, revocations and edits.
+fn install_files(
+    context: &mut Context<'_>,
+    config: &ClusterConfig,
+    file: &Path,
+    id: u64,
+    (uid, gid): (u32, u32),
+    record: &Path,
+) -> CliResult<String> {
+    let (last, mut digests) = (fs::read_to_string(record).unwrap_or_default(), Vec::new());
+    let keys = host_files(config, file, id).into_iter().skip(1).map(|name| {
+        // The node replaces only the certificate that the cluster's own CA has issued.
+        let is_own = config.pki.is_none() && name == certificate_file(Path::new(""), id);
+        (
+            file.with_file_name(&name),
+            Path::new(CONFIG).with_file_name(name),
+            if is_own { (uid, gid, 0o600) } else { (0, gid, 0o640) },
+        )
+    });
+    for (from, to, access) in
+        keys.filter(|(from, ..)| from.exists()).chain([(file.into(), CONFIG.into(), PUBLIC)])
+    {
+        let contents = read(&from)?;
+        let line = format!("{} {}\n", Hasher::new(0).bytes(&contents).finish(), to.display());
+        if last.contains(&line) && fs::read(&to).is_ok_and(|there| there != contents) {
+            context.out.note(&format!("keeping {}, which has changed since it was installed", to.display()));
+        } else {
+            write(&to, &contents, access)?;
+        }
+        digests.push(line);
+    }
+    Ok(digests.concat())
+}
+
+/// Fails if the node may have run in this cluster: with new data, it would break the promises that it has forgotten.
+fn check_first_start(id: u64, record: &Path, markers: &[PathBuf]) -> CliResult {
+    if record.exists() {
+        return Err(CliError::usage(format!(
+            "node {id} of this cluster was installed before; nothing was changed"
+        ))
+        .hint(
+            "leave out --restore; or restore all nodes, as a new cluster: see `cluster new --replace-id`",
+        ));
+    }
+    let mut files = fs::read_dir(record.with_file_name("")).into_iter().flatten().flatten();
+    let had_other_cluster =
+        files.any(|it| it.file_name().to_string_lossy().starts_with(&format!("node-{id}-of-")));
+    match markers.iter().find(|marker| !had_other_cluster && marker.exists()) {
+        Some(marker) => {
+            Err(CliError::usage(format!("a node {id} has run on this host before; nothing was changed"))
+                .hint(format!(
+                    "if it has lost its data, use --join; if this is a new cluster, remove {}",
+                    marker.display()
+                )))
+        }
+        None => Ok(()),
+    }
+}
+
 /// Refuses what is known to fail, before anything is changed.
 fn check(config: &ClusterConfig, file: &Path, id: u64) -> CliResult {
     if !Path::new("/run/systemd/system").exists() {
@@ -122,6 +182,9 @@ fn check(config: &ClusterConfig, file: &Path, id: u64) -> CliResult {
             file.display()
         ))
         .hint(format!("remove the setting, and mount the volume at {DATA}")));
+    }
+    if config.log.file.as_ref().is_some_and(|file| !file.starts_with(LOGS)) {
+        return Err(CliError::usage(format!("the service can write a `log_file` only in {LOGS}")));
     }
     CredentialSource::new(config, id, &certificate_file(file.parent().unwrap_or(Path::new("")), id))
         .load()?;
@@ -148,7 +211,7 @@ fn install_program() -> CliResult<&'static str> {
     if this == Path::new(PACKAGED) && Path::new("/usr/lib/systemd/system/consensusctl@.service").exists() {
         return Ok(PACKAGED);
     }
-    copy(&this, PROGRAM.as_ref(), (0, 0, 0o755))?;
+    write(PROGRAM.as_ref(), &read(&this)?, (0, 0, 0o755))?;
     write(
         "/etc/systemd/system/consensusctl@.service".as_ref(),
         UNIT.replace(PACKAGED, PROGRAM).as_bytes(),
@@ -165,8 +228,8 @@ fn install_program() -> CliResult<&'static str> {
 type Access = (u32, u32, u32);
 const PUBLIC: Access = (0, 0, 0o644);
 
-fn copy(from: &Path, to: &Path, access: Access) -> CliResult {
-    write(to, &fs::read(from).map_err(|error| CliError::cannot("read", from, error))?, access)
+fn read(file: &Path) -> CliResult<Vec<u8>> {
+    fs::read(file).map_err(|error| CliError::cannot("read", file, error))
 }
 
 /// Replaces a file in one step, and follows no link that has its name.
