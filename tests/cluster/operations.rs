@@ -476,19 +476,28 @@ fn a_stolen_client_key_is_revoked() {
 
 #[test]
 fn certificates_are_renewed_over_the_network_and_expired_ones_are_refused() {
-    let mut hosts = Hosts::new("raft", 3);
+    let hosts = Hosts::new("raft", 3);
     let (issued, installed) =
         (hosts.config.with_file_name("keys/node-3.pem"), hosts.path(3, "keys/node-3.pem"));
-    hosts.issue(&["certify", "--valid-for", "1ms"]).ok();
-    let expired = fs::read(&issued).unwrap();
+    let operator = hosts.config.with_file_name("keys/operator.pem");
     hosts.issue(&["renew", "--valid-for", "36h"]).ok();
     assert_eq!(fs::read(&installed).unwrap(), fs::read(&issued).unwrap());
     hosts.reports("expires within 2 days");
 
-    fs::write(&installed, expired).unwrap();
-    hosts.reports("its certificate has expired");
-    hosts.start(3, &[]);
-    hosts.reports("is not trusted: its certificate has expired");
+    let valid = fs::read(&operator).unwrap();
+    let mut is_refused = true;
+    eventually("the certificate expires while it is in use", || {
+        if is_refused {
+            hosts.issue(&["certify", "--valid-for", "3s"]).ok();
+            fs::write(&operator, &valid).unwrap();
+            fs::copy(&issued, &installed).unwrap();
+        }
+        let status = hosts.run(&["status", "--output", "json"]).stdout;
+        is_refused = status.contains("keeps its certificate");
+        status.contains("is not trusted: its certificate has expired").then_some(())
+    });
+    let started = hosts.run(&["node", "init", "--id", "3"]);
+    assert!(started.stderr.contains("node-3.pem: a certificate in it has expired"), "{started:#?}");
     hosts.logs(1, "its certificate has expired");
     hosts.logs(3, "the certificate of this end has expired");
     hosts

@@ -101,9 +101,23 @@ pub enum InvalidCredentials {
     /// The certificate is for someone else.
     #[error("it does not contain the certificate of {0}")]
     OtherSubject(Subject),
+    /// Peers would refuse it.
+    #[error("a certificate in it has expired")]
+    Expired,
     /// The parts do not fit together.
     #[error(transparent)]
-    Tls(#[from] rustls::Error),
+    Tls(rustls::Error),
+}
+
+impl From<rustls::Error> for InvalidCredentials {
+    fn from(error: rustls::Error) -> Self {
+        match error {
+            rustls::Error::InvalidCertificate(rustls::CertificateError::ExpiredContext { .. }) => {
+                Self::Expired
+            }
+            other => Self::Tls(other),
+        }
+    }
 }
 
 impl From<pem::Error> for InvalidCredentials {
