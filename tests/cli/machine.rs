@@ -310,7 +310,9 @@ fn up_refuses_another_protocol_than_the_running_cluster_has() {
 fn a_warning_says_that_other_hosts_can_reach_the_cluster() {
     let lab = Lab::new(3, Mode::InProcess);
     let port = lab.ports[0];
-    let file = format!("name = \"lab\"\nnodes = 3\nhost = \"0.0.0.0\"\nbase_port = {port}\n");
+    let file = format!(
+        "name = \"lab\"\n[[member]]\nid = 1\naddress = \"127.0.0.1:{port}\"\nlisten = \"0.0.0.0:{port}\"\n"
+    );
     std::fs::write(lab.config(), &file).unwrap();
     let up = lab.start().ok();
     let warning = format!(

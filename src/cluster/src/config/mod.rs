@@ -92,11 +92,16 @@ impl MemberConfig {
     /// Whether it serves the store only at addresses of this machine, which other hosts cannot reach. A name other than
     /// `localhost` may be that of any host.
     pub fn is_local(&self) -> bool {
+        self.exposed_address().is_none()
+    }
+
+    /// The first address for which that does not hold.
+    pub fn exposed_address(&self) -> Option<&String> {
         let Endpoints { listen, client_address, client_listen, .. } = &self.endpoints;
-        let addresses = [listen, client_address, client_listen].into_iter().flatten().chain([&self.address]);
-        addresses
-            .map(|address| host_of(address).trim_matches(['[', ']']))
-            .all(|host| host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback()))
+        [client_listen, client_address, listen].into_iter().flatten().chain([&self.address]).find(|address| {
+            let host = host_of(address).trim_matches(['[', ']']);
+            host != "localhost" && !host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+        })
     }
 
     /// Where clients reach it.

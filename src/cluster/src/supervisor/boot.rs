@@ -21,7 +21,7 @@ use crate::pki::keys;
 use crate::pki::renewal::keep_valid;
 use crate::{
     Adversaries, Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, Result, ServeWebUi, Supervisor,
-    SupervisorSetup, check_free, is_loopback, outside_fault_model, reap, wipe,
+    SupervisorSetup, check_free, outside_fault_model, reap, wipe,
 };
 
 /// How long the supervisor waits before it exits, so that clients can read its last reply.
@@ -199,11 +199,11 @@ fn exposure(config: &ClusterConfig) -> Option<String> {
     if config.client_tls == ClientPolicy::Certificate {
         return None;
     }
-    let member = config.members.iter().find(|member| !is_loopback(&member.address))?;
+    let (id, address) =
+        config.members.iter().find_map(|member| Some((member.id, member.exposed_address()?)))?;
     Some(format!(
-        "other hosts can reach node {} at {}, and anyone who can reach it can read and write the store: use a network \
-         that you trust",
-        member.id, member.address
+        "other hosts can reach node {id} at {address}, and anyone who can reach it can read and write the store: use a network \
+         that you trust"
     ))
 }
 

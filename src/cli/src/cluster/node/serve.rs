@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _};
 use std::path::Path;
 use std::time::Duration;
 
-use consensusctl_cluster::config::ClusterConfig;
+use consensusctl_cluster::config::{ClusterConfig, MemberConfig};
 use consensusctl_cluster::{NodeServer, NodeStart, node_config};
 use consensusctl_core::text::{joined, one_line};
 use consensusctl_net::tls::ClientPolicy;
@@ -36,8 +36,10 @@ pub(crate) async fn serve(
         .member(id)
         .map(|it| it.endpoints.listen.as_ref().unwrap_or(&it.address).clone())
         .unwrap_or_default();
-    if config.client_tls != ClientPolicy::Certificate {
-        warn_beyond_loopback(context, &address, "anyone who can reach it can read and write the store");
+    if config.client_tls != ClientPolicy::Certificate
+        && let Some(address) = config.member(id).and_then(MemberConfig::exposed_address)
+    {
+        warn_beyond_loopback(context, address, "anyone who can reach it can read and write the store");
     }
     let mut host = NodeServer::start(config.entry(), node).await?;
     tracing::info!(node = id, %address, "listening");
