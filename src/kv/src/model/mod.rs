@@ -242,6 +242,10 @@ impl Model {
             (Op::Alarm(op), _) => self.alarm(*op).and_then(fitting),
             (Op::Auth(op), _) => fitting(Response::Auth(AuthResponse { revision, result: self.auth(op)? })),
             (Op::Configure(change), _) => {
+                require(
+                    change.value.is_none_or(|it| change.setting.range().contains(&it)),
+                    KvError::Malformed,
+                )?;
                 if change.setting == Setting::QuotaBytes {
                     self.quota_setting = change.value;
                 }

@@ -72,8 +72,8 @@ proptest! {
                 (Op::Compact(_) | Op::OpenSession | Op::Lease(LeaseOp::Grant { .. } | LeaseOp::Revoke(_)), _) => true,
                 _ => often.revision() != revision,
             };
-            // An alarm may already be there, which no answer shows.
-            if asked && !matches!(op, Op::Alarm(_)) {
+            // An alarm or a setting may already be there, which no answer shows.
+            if asked && !matches!(op, Op::Alarm(_) | Op::Configure(_)) {
                 prop_assert_eq!(often.digest() != before, changes, "{:?}", op);
             }
         }
