@@ -31,7 +31,7 @@ fn a_full_store_refuses_new_data_until_there_is_space_and_the_alarm_is_disarmed(
             let listed = lab.run(&[&["kv", "alarm", "list"], more].concat()).ok().stdout;
             assert_eq!(listed, "NOSPACE: the store has reached its quota, and refuses new data\n");
         }
-        let status = lab.run(&["status"]).ok().stdout;
+        let status = lab.run(&["status"]).stdout;
         assert!(status.contains("the store has reached its quota"), "{status}");
         // Repairs do not wait for the end of the alarm.
         lab.run(&["member", "replace", "3", "--timeout", "60s"]).ok();

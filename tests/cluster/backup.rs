@@ -41,12 +41,11 @@ fn a_new_cluster_starts_with_everything_in_a_backup() {
     );
     restore("copy").ok();
     let copy = ["--cluster", "copy"];
-    let status = lab.run(&[&["status", "--output", "json"][..], &copy].concat()).ok().json();
-    assert_eq!(
-        (status["nodes"].as_array().map(Vec::len), &status["healthy"]),
-        (Some(3), &true.into()),
-        "{status}"
-    );
+    let status = crate::support::eventually("it is healthy", || {
+        Some(lab.run(&[&["status", "--output", "json"][..], &copy].concat()).json())
+            .filter(|it| it["healthy"] == true)
+    });
+    assert_eq!(status["nodes"].as_array().map(Vec::len), Some(3));
     assert_eq!(status["configuration"]["index"], 2, "the first leader's entry has all members");
     for (cluster, newest) in [(here, "newest\n"), (copy, "new\n")] {
         let run = |args: &[&str]| lab.run(&[args, &cluster].concat()).ok().stdout;

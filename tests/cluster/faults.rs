@@ -254,7 +254,7 @@ fn a_node_killed_from_outside_is_detected_and_can_be_restarted() {
     });
     let killed = format!(
         "error: timed out after 300ms: …node 1: killed by SIGKILL…\n\
-         hint: wait longer with --timeout, or show details with: consensusctl status {}",
+         hint: find the cause and its fix with: consensusctl doctor {}",
         lab.choice()
     );
     let waited = eventually("a status is collected within the timeout", || {

@@ -91,7 +91,15 @@ fn status_tells_an_outage_from_an_asker_who_cannot_know() {
     verdict(&[], json!([0, "healthy", 1]));
     let without_keys = lab.dir.path().join("copy.toml");
     fs::copy(lab.node_dir(1).with_file_name("cluster.toml"), &without_keys).unwrap();
-    verdict(&["--config", without_keys.to_str().unwrap()], json!([4, "unknown", null]));
+    verdict(
+        &[
+            "--config",
+            without_keys.to_str().unwrap(),
+            "--state-dir",
+            lab.dir.path().join("elsewhere").to_str().unwrap(),
+        ],
+        json!([4, "unknown", null]),
+    );
     ok(&lab, "disk 4 --stall");
     verdict(&[], json!([0, "degraded", 0]));
     probe(&lab, 4, "/readyz", 503, "[-]disk failed: its disk has stalled");

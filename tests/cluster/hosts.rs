@@ -66,8 +66,10 @@ fn a_cluster_without_a_supervisor_is_found_by_its_configuration_or_any_of_its_no
     );
     let (second, operator) = (hosts.address(2), hosts.key("operator.pem"));
     for choice in [&["--config", &config][..], &["--endpoints", &second, "--cert", &operator]] {
-        let status = hosts.lab.run(&[&["status", "--output", "json"][..], choice].concat()).ok().json();
-        assert_eq!(status["healthy"], true, "{status}");
+        let status = eventually("it is healthy", || {
+            Some(hosts.lab.run(&[&["status", "--output", "json"][..], choice].concat()).json())
+                .filter(|it| it["healthy"] == true)
+        });
         for node in status["nodes"].as_array().unwrap() {
             assert_eq!((&node["state"], &node["reachable"]), (&"running".into(), &true.into()), "{node}");
             assert!(node["pid"].is_null() && node["log"].is_null(), "only a supervisor knows: {node}");
@@ -85,13 +87,13 @@ fn a_cluster_without_a_supervisor_is_found_by_its_configuration_or_any_of_its_no
     // A node that does not answer is reported, and the others are still found.
     drop(hosts.nodes.remove(0));
     let status = eventually("node 1 is silent", || {
-        let status = hosts.lab.run(&["status", "--config", &config, "--output", "json"]).ok().json();
-        (status["leader"].is_u64() && status["healthy"] == false).then_some(status)
+        let status = hosts.lab.run(&["status", "--config", &config, "--output", "json"]).json();
+        (status["leader"].is_u64() && status["health"] == "degraded").then_some(status)
     });
     assert_eq!(status["nodes"][0]["state"], "unknown");
-    assert!(status["headline"].as_str().unwrap().contains("not healthy: node 1 does not answer"), "{status}");
+    assert!(status["headline"].as_str().unwrap().contains("node 1 does not answer"), "{status}");
     let both = format!("{},{second}", hosts.address(1));
-    let output = hosts.lab.run(&["status", "--endpoints", &both, "--cert", &operator]).ok();
+    let output = hosts.lab.run(&["status", "--endpoints", &both, "--cert", &operator]);
     let warning = format!("warning: no answer from {}: Connection refused ", hosts.address(1));
     assert!(output.stderr.starts_with(&warning), "{output:#?}");
     assert!(output.stdout.contains("node 1 does not answer"), "{output:#?}");
@@ -152,12 +154,12 @@ fn invalid_ways_to_choose_a_cluster_are_refused() {
     let wrong = hosts.lab.dir.path().join("wrong.toml");
     std::fs::write(&wrong, text).unwrap();
     let wrong = wrong.to_str().unwrap();
-    let output = run(&["status", "--config", wrong]).ok();
+    let output = run(&["status", "--config", wrong]).fails(4, "");
     assert!(output.stdout.contains("its address is used by another cluster"), "{output:#?}");
     let timed_out = format!(
         "error: timed out after 300ms: no leader: no quorum: 0 of 1 nodes reachable, 1 needed; node 1: does not answer: \
          its address is used by another cluster: lab (id {their_id:016x})\n\
-         hint: wait longer with --timeout, or show details with: consensusctl status --config {wrong}"
+         hint: find the cause and its fix with: consensusctl doctor --config {wrong}"
     );
     run(&["wait", "--until", "leader", "--config", wrong, "--timeout", "300ms"]).fails(1, &timed_out);
     std::fs::remove_dir_all(others.data(1)).unwrap();

@@ -183,7 +183,7 @@ fn a_member_moves_to_a_new_host() {
             .fails(2, "error: node 5 is new, so its address is needed\nhint: write it as 5=HOST:PORT");
         let added = hosts.run(&["member", "add", "--learner", &format!("5={}", hosts.lab.address(5))]).ok();
         assert!(
-            added.stderr.contains("run in it: consensusctl node --id 5 --config cluster.toml --join"),
+            added.stderr.contains("or: consensusctl node --id 5 --config cluster.toml --join"),
             "{added:#?}"
         );
         hosts

@@ -38,7 +38,7 @@ class LocalCluster:
         """The output of a command, or None if it has none."""
         command = [str(self.binary), *arguments, "--cluster", "strangers", "--output", "json"]
         done = subprocess.run(command, env=self.environment, capture_output=True, text=True)
-        if done.returncode:
+        if done.returncode and not (arguments == ("status",) and done.stdout):
             raise CommandFailed(f"{' '.join(command)} failed: {done.stderr or done.stdout}")
         return json.loads(done.stdout) if done.stdout.startswith("{") else None
 

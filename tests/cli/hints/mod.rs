@@ -81,7 +81,7 @@ fn commands_in_hints_can_be_pasted() {
     lab.run(&["cluster", "up", "--in-process", "--config", config.to_str().unwrap()]).ok();
     lab.run(&["cluster", "down"]).ok();
     lab.paste(&lab.hint(5, &["status"]), "cluster up");
-    lab.paste(&lab.hint(1, &["wait", "--until", "applied>=1000000", "--timeout", "1ms"]), "status");
+    lab.paste(&lab.hint(1, &["wait", "--until", "applied>=1000000", "--timeout", "1ms"]), "doctor");
     lab.paste(&lab.hint(1, &["evidence", "show", "nothing"]), "evidence list");
 
     lab.run(&["pause", "2"]).ok();

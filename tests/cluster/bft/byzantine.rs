@@ -54,7 +54,7 @@ fn an_attack_survives_restarts_until_it_is_cleared() {
         assert!(set.stdout.starts_with(&format!("node 4 lies: {first}, 50 % of the time")), "{set:#?}");
         let lie = serde_json::json!({"behaviour": first, "per_mille": 500, "from_epoch": 0, "seed": 7});
         assert_eq!((&lies(&lab)[..3], &lies(&lab)[3]), (&HONEST[..3], &lie));
-        let table = lab.run(&["status"]).ok().stdout;
+        let table = lab.run(&["status"]).stdout;
         assert!(table.contains(&format!("{first}, 50 % of the time")), "{table}");
         lab.put("a", "1");
 
@@ -172,7 +172,7 @@ fn attacks_of_a_primary_that_leave_no_proof_show_as_symptoms() {
             let seen = symptoms(&lab);
             seen.iter().any(|(id, what)| *id == 1 && expected.contains(&&**what)).then_some(())
         });
-        let shown = lab.run(&["status"]).ok().stdout;
+        let shown = lab.run(&["status"]).stdout;
         assert!(shown.contains("node 1 is suspected: "), "{shown}");
     }
 }

@@ -88,7 +88,7 @@ fn a_cluster_proves_which_replica_lies_and_the_proof_can_be_verified_elsewhere()
     });
     let convicted = status["convicted"].as_array().unwrap();
     assert_eq!((convicted.len(), &convicted[0]["id"]), (1, &Value::from(4)), "{status:#}");
-    let shown = lab.run(&["status"]).ok().stdout;
+    let shown = lab.run(&["status"]).stdout;
     assert!(shown.contains("\nnode 4 is convicted: a COMMIT for view 0"), "{shown}");
 
     let proofs = lab.dir.path().join("proofs");

@@ -57,7 +57,10 @@ async fn health_and_version_are_served_over_http_and_grpc() {
     use tonic_health::pb::health_client::HealthClient;
 
     let served = start(false).await;
-    assert_eq!(http(&served.address, "GET /health", "").await, (200, "{\"health\":\"true\"}".to_owned()));
+    assert_eq!(
+        http(&served.address, "GET /health", "").await,
+        (200, r#"{"health":"true","reason":""}"#.to_owned())
+    );
     let (status, version) = http(&served.address, "GET /version", "").await;
     let version: serde_json::Value = serde_json::from_str(&version).unwrap();
     let expected =

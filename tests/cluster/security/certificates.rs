@@ -170,7 +170,7 @@ fn an_interrupted_ca_rotation_is_repeated() {
     let old = fs::read(keys.join("authority.key")).unwrap();
     rotate(1);
     lab.run(&["keys", "rotate", config.to_str().unwrap()])
-        .fails(1, "error: node 1 has not received its certificate: …\nhint: the next step was not taken: …");
+        .fails(1, "error: too few nodes confirm the members, …\nhint: start all nodes first, …");
     // The second step writes this file first.
     fs::copy(keys.join("authority.crt"), keys.join("previous-authority.crt")).unwrap();
     rotate(2);

@@ -256,7 +256,7 @@ fn adversaries_are_shown_and_kept_until_they_are_changed() {
         // With an adversary, the status at that moment may be unhealthy. That it becomes healthy is checked below.
         assert_eq!(up.stderr.split("warning: the cluster is not healthy").next(), Some(&*summary));
         assert_eq!(lies(), [honest.clone(), honest.clone(), honest.clone(), first.into()]);
-        let table = lab.run(&["status"]).ok().stdout;
+        let table = lab.run(&["status"]).stdout;
         assert!(table.contains("MALICIOUS") && table.contains(first), "{table}");
         lab.wait_until("healthy");
         let list = lab.run(&["cluster", "list", "--output", "json"]).ok().json();
@@ -290,7 +290,7 @@ fn unknown_adversaries_are_refused_and_too_many_cause_a_warning() {
     // With two liars, a warning about the cluster's health may follow.
     assert!(up.stderr.contains(&format!("\nwarning: {warning}\n")), "{up:#?}");
     assert_eq!(lab.status()["warnings"][0], warning);
-    assert!(lab.run(&["status"]).ok().stdout.contains(warning));
+    assert!(lab.run(&["status"]).stdout.contains(warning));
 }
 
 #[test]

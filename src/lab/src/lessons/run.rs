@@ -164,7 +164,9 @@ impl LessonRun {
         Ok(Ran {
             command: format!("consensusctl {}", words.join(" ")),
             output: text(&output.stdout) + &text(&output.stderr),
-            succeeded: output.status.success(),
+            // The exit code of `status` is a verdict on the cluster, which a lesson breaks on purpose.
+            succeeded: output.status.success()
+                || words.first() == Some(&"status") && !output.stdout.is_empty(),
         })
     }
 }
