@@ -108,6 +108,7 @@ fn status_tells_an_outage_from_an_asker_who_cannot_know() {
     ok(&lab, "kill 3");
     verdict(&[], json!([1, "unavailable", null]));
     assert!(!lab.run(&["wait", "--until", "healthy", "--timeout", "3s"]).stderr.contains("wait longer"));
+    ok(&lab, "kill 2");
     probe(&lab, 1, "/health?serializable=true", 200, "true");
     probe(&lab, 1, "/readyz?exclude=linearizable_read", 200, "ok");
     probe(&lab, 1, "/readyz/linearizable_read", 503, "failed");

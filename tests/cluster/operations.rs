@@ -476,7 +476,7 @@ fn a_stolen_client_key_is_revoked() {
 
 #[test]
 fn certificates_are_renewed_over_the_network_and_expired_ones_are_refused() {
-    let hosts = Hosts::new("raft", 3);
+    let mut hosts = Hosts::new("raft", 3);
     let (issued, installed) =
         (hosts.config.with_file_name("keys/node-3.pem"), hosts.path(3, "keys/node-3.pem"));
     let operator = hosts.config.with_file_name("keys/operator.pem");
@@ -494,8 +494,11 @@ fn certificates_are_renewed_over_the_network_and_expired_ones_are_refused() {
         }
         let status = hosts.run(&["status", "--output", "json"]).stdout;
         is_refused = status.contains("keeps its certificate");
-        status.contains("is not trusted: its certificate has expired").then_some(())
+        status.contains("its certificate has expired").then_some(())
     });
+    // Their links still rest on the certificate before.
+    (1..=2).for_each(|id| hosts.start(id, &[]));
+    hosts.reports("node-untrusted");
     let started = hosts.run(&["node", "init", "--id", "3"]);
     assert!(started.stderr.contains("node-3.pem: a certificate in it has expired"), "{started:#?}");
     hosts.logs(1, "its certificate has expired");

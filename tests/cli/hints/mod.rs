@@ -92,9 +92,9 @@ fn commands_in_hints_can_be_pasted() {
     let wait = lab.hint(1, &["kill", "primary"]);
     let helps = lab.hints(5, &["kv", "get", "a", "--timeout", "100ms"]);
     assert_eq!(helps.len(), 2, "{helps:?}");
-    lab.paste(&helps[0], "status");
     lab.paste(&helps[1], "cluster restart");
     lab.paste(&wait, "wait --until primary");
+    lab.paste(&helps[0], "status");
 
     lab.paste(&lab.hint(1, &["wal", "clean"]), "cluster down");
     // The hint repeats the command, with the option that makes it work.

@@ -42,13 +42,14 @@ impl Shell {
         self.command(line).output().unwrap().into()
     }
 
+    #[expect(clippy::print_stdout, reason = "a failed test shows how far it has come")]
     fn follow(mut self, script: &str) {
         let mut hint = String::new();
         for line in script.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
             println!("{line}");
             match line.split_at(2) {
                 ("& ", command) => {
-                    self.jobs.push(self.command(command).stdout(Stdio::null()).spawn().unwrap())
+                    self.jobs.push(self.command(command).stdout(Stdio::null()).spawn().unwrap());
                 }
                 ("! ", case) => {
                     let (command, expected) = case.split_once(" => ").unwrap();
@@ -86,4 +87,23 @@ macro_rules! scripts {
     )*};
 }
 
-scripts!(tools, bench, store, faults_and_members, pbft, hosts, operations);
+scripts!(
+    tools,
+    bench,
+    store,
+    faults_and_members,
+    pbft,
+    hosts,
+    operations,
+    configurations,
+    limits,
+    supervisor,
+    damage,
+    quorum,
+    joining,
+    signing,
+    grown,
+    members_under_bft,
+    external_ca,
+    lessons
+);

@@ -78,6 +78,10 @@ pub(crate) fn command_seeds() -> Vec<Vec<u8>> {
         for _ in 0..24 {
             let op =
                 if rng.chance(250) { Op::Auth(generator.auth_op(&mut rng)) } else { generator.op(&mut rng) };
+            if matches!(op, Op::Configure(it) if it.value.is_some_and(|value| !it.setting.range().contains(&value)))
+            {
+                continue;
+            }
             let tag =
                 rng.chance(200).then(|| SessionTag { session: opened.session, sequence: rng.between(1, 4) });
             payloads.push(of(if rng.chance(800) { ROOT } else { Generator::USERS[0] }, tag, op));

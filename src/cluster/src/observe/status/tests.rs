@@ -377,7 +377,7 @@ fn a_convicted_node_is_never_healthy_and_neither_is_a_cluster_that_it_leads() {
 #[test]
 fn a_primary_with_a_false_digest_is_the_one_that_differs() {
     let status = with_adversaries(1, &[], |nodes| report(&mut nodes[0]).digest = Some("ef".to_owned()));
-    assert_eq!(status.why, ["node 1: its state differs from node 4's at sequence number 10"]);
+    assert_eq!(status.why, ["node 1: its state differs from node 4's at sequence 10"]);
 }
 
 #[test]
