@@ -61,7 +61,13 @@ fn repair(finding: &Finding, status: &ClusterStatus, cluster: &AnyCluster) -> St
         "delete keys and compact, or if the nodes have the memory: {}",
         run(&format!("config set quota_bytes {}MiB", (quota >> 20).max(1) * 2))
     );
+    let certify = format!(
+        "check the clocks; or issue new certificates, and copy them to the hosts. With the cluster's own CA: {}",
+        run("keys certify")
+    );
     match finding.kind {
+Kind::NodeUntrusted => certify,
+Kind::Unknown if finding.what.contains("expired") => certify,
         Kind::Unknown | Kind::NodeUnobserved => format!(
             "check the network from here to the nodes, and use the operator's certificate: {}",
             run("status --cert keys/operator.pem")

@@ -55,6 +55,7 @@ pub enum FindingKind {
     NodeDown,
     NodeFrozen,
     NodeIsolated,
+    NodeUntrusted,
     NodeUnobserved,
     FullDisk,
     StalledDisk,
@@ -130,6 +131,9 @@ fn of_silent(node: &ObservedNode, status: &ClusterStatus) -> Finding {
         (NodeState::Paused, _) => (FindingKind::NodeFrozen, "is paused".to_owned()),
         (_, Some(Silence::Closed)) => {
             (FindingKind::NodeDown, format!("is down: nothing listens on {address}"))
+        }
+        (_, Some(Silence::Denied)) if why.contains("certificate") && !status.is_heard(*id) => {
+            (FindingKind::NodeUntrusted, format!("is not trusted: {why}"))
         }
         (_, Some(Silence::Denied)) => {
             (FindingKind::NodeUnobserved, format!("does not tell its status: {why}"))

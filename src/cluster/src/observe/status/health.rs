@@ -92,8 +92,13 @@ pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
     }
     // What the protocol says, unless it only follows from another finding.
     for node in status.nodes.iter().filter(|node| node.reachable && node.counts() && !status.is_ready(node)) {
+        let is_cause = |id: &u64| {
+            *id == node.id
+                || status.node(*id).is_some_and(|peer| node.why.iter().all(|why| why.contains(&peer.address)))
+        };
         if !found.iter().any(|it| {
-            it.kind <= FindingKind::NoQuorum || it.severity == Severity::Fault && it.nodes.contains(&node.id)
+            it.kind <= FindingKind::NoQuorum
+                || it.severity == Severity::Fault && it.nodes.iter().any(is_cause)
         }) {
             found.push(Finding::new(
                 FindingKind::NodeUnwell,
