@@ -83,7 +83,7 @@ pub enum WalError {
     /// A file other than the log is damaged.
     #[error(
         "{path} is damaged: {why}; nothing was changed. Check the directory with `consensusctl wal verify`, then \
-         restore the file, or {FROM_SCRATCH}"
+         restore the file, use `member recover`, or {FROM_SCRATCH}"
     )]
     Damaged { path: PathBuf, why: String },
     /// A snapshot is older than the one on disk.

@@ -21,7 +21,7 @@ fn with_input(lab: &Lab, password: &str, args: &[&str]) -> CommandOutput {
 
 /// Creates the users `root`, who must exist, and `alice`, who may use the keys that begin with `shop/`.
 fn protect(lab: &Lab) {
-    lab.run(&["user", "add", "root"]).fails(2, "error: the password is empty");
+    lab.run(&["user", "add", "root"]).fails(2, "error: cannot read a password: unexpected end of file");
     with_input(lab, "secret", &["user", "add", "root"]).ok();
     assert_eq!(lab.run(&["auth", "status"]).ok().stdout, "disabled: everyone may do everything\n");
     lab.run(&["auth", "enable"]).ok();

@@ -7,7 +7,7 @@ use consensusctl_client::proto::Reason;
 use consensusctl_cluster::{ClusterDir, Connector};
 use consensusctl_core::RejectReason;
 use consensusctl_kv::KvError;
-use consensusctl_telemetry::NodeStatus;
+use consensusctl_telemetry::{NodeStatus, ProblemKind};
 
 use crate::{CliError, CliResult};
 
@@ -107,6 +107,12 @@ fn explain(error: &Error, reports: &[NodeStatus], local: Option<&ClusterDir>) ->
             let message = "nothing was done: the nodes respond, but cannot serve requests".to_owned();
             CliError::failed(with_reports(message, reports)).hint(if is_full {
                 ROOM.to_owned()
+            } else if reports
+                .iter()
+                .flat_map(NodeStatus::problems)
+                .any(|it| it.kind == ProblemKind::StalledDisk)
+            {
+                "a disk has stalled; `doctor` says which, and what to do".to_owned()
             } else {
                 quorum_hint(local)
             })

@@ -31,7 +31,7 @@ fn ask_password(name: &str) -> CliResult<String> {
     let read = if std::io::stdin().is_terminal() {
         rpassword::prompt_password(format!("password of {}: ", one_line(name)))
     } else {
-        std::io::stdin().lines().next().unwrap_or_else(|| Ok(String::new()))
+        std::io::stdin().lines().next().unwrap_or_else(|| Err(std::io::ErrorKind::UnexpectedEof.into()))
     };
     read.map_err(|error| CliError::usage(format!("cannot read a password: {error}")))
 }

@@ -274,7 +274,7 @@ impl AnyCluster {
         let (status, file) = (self.status(false).await?, self.required_file()?);
         if !status.has_quorum_without(id) {
             let why = format!("node {id} cannot be recovered: the remaining nodes cannot form a quorum");
-            return Err(Error::failed(why).hint("start the other nodes first"));
+            return Err(Error::failed(why).hint(status.how_to_do_without(id)));
         }
         if status.entry().signs {
             self.issue_key(id).await?;

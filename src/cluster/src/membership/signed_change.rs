@@ -176,7 +176,7 @@ impl AnyCluster {
         let ((config, dir), id) = (self.config()?, NodeId::OPERATOR.0);
         if config.operator_key.is_none() {
             return Err(Error::failed("the configuration has no operator_key, so nobody can sign a change")
-                .hint("move the data to a new cluster with `backup save` and `backup restore`"));
+                .hint("use the newest copy of the file, or move the data to a new cluster with `backup save` and `backup restore`"));
         }
         let file = keys::file_of(&config, &dir, id);
         let secret = keys::secret_of(&config, id, &file)?;

@@ -196,7 +196,7 @@ impl Supervisor {
             "node {id} cannot be recovered: the remaining nodes cannot form a quorum, so its data may be the only copy of some \
              writes"
         ))
-        .hint(format!("start the other nodes first: {}", self.setup.dir.command("cluster restart"))))
+        .hint(status.how_to_do_without(id)))
     }
 }
 

@@ -233,6 +233,18 @@ impl ClusterStatus {
         voters.iter().filter(follows).count() as u64 >= entry.quorum(voters.len() as u64)
     }
 
+    /// What to do if that does not hold.
+    pub(crate) fn how_to_do_without(&self, id: u64) -> String {
+        let down: Vec<u64> =
+            self.nodes.iter().filter(|node| node.id != id && !node.reachable).map(|node| node.id).collect();
+        if down.is_empty() {
+            "see `doctor`; a cluster that is too small to do without this node needs `cluster recover`"
+                .to_owned()
+        } else {
+            format!("start {} first", crate::node_list(&down))
+        }
+    }
+
     /// Whether a repair of this node is complete: it has no problem apart from a conviction and the cluster's alarms.
     pub(crate) fn is_ready(&self, node: &ObservedNode) -> bool {
         let convicted = self.convicted.iter().any(|one| one.id == node.id);

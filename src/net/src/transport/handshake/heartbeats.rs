@@ -66,9 +66,18 @@ impl Heartbeats {
     }
 
     pub(crate) fn set_dial_error(&self, error: Option<&str>) {
-        // The last part has the cause. A peer chooses some of these texts.
+        // The last part has the cause, unless it is advice on a certificate. A peer chooses some of these texts.
         let cause = |error: &str| {
-            one_line(&error.rsplit(": ").next().unwrap_or(error).chars().take(120).collect::<String>())
+            one_line(
+                &error
+                    .split(": ")
+                    .find(|part| part.contains("certificate"))
+                    .or_else(|| error.rsplit(": ").next())
+                    .unwrap_or(error)
+                    .chars()
+                    .take(120)
+                    .collect::<String>(),
+            )
         };
         self.lock().0.dial_error = error.map(cause);
     }
