@@ -298,6 +298,11 @@ impl<M: StateMachine> Handle<M> {
         })
     }
 
+    /// After how long its protocol suspects a leader.
+    pub fn leader_timeout(&self) -> Duration {
+        self.shared.parts.leader_timeout
+    }
+
     /// The measurements of its links and its disk, which [`status`](Self::status) leaves out.
     pub async fn measurements(&self) -> Result<Measurements, NodeError> {
         let (links, Shared { config, parts, .. }) = (self.ask(Request::Links).await?, &*self.shared);

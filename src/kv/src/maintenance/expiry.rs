@@ -19,6 +19,8 @@ const REPEAT: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct Expiry {
     max_votes: usize,
+    /// The least time that any lease gets.
+    minimum: Duration,
     /// All renewals up to this one have been seen.
     seen: u64,
     /// The latest renewal seen of each lease, and when it expires.
@@ -36,12 +38,19 @@ impl Default for Expiry {
 impl Expiry {
     /// Returns at most `max_votes` expiry votes at once, so that no command takes long.
     pub fn new(max_votes: usize) -> Self {
-        Self { max_votes, seen: 0, timers: BTreeMap::new(), due: BTreeSet::new() }
+        Self { max_votes, minimum: Duration::ZERO, seen: 0, timers: BTreeMap::new(), due: BTreeSet::new() }
+    }
+
+    /// Lets every lease outlast the time that it takes to notice a failed leader, given the protocol's timeout. Until then,
+    /// the time counts although no renewal succeeds. etcd raises short TTLs for the same reason.
+    #[must_use]
+    pub fn outlasting(self, timeout: Duration) -> Self {
+        Self { minimum: 4 * timeout, ..self }
     }
 
     /// Gives all leases their full time again.
     pub fn restart(&mut self) {
-        *self = Self::new(self.max_votes);
+        *self = Self { minimum: self.minimum, ..Self::new(self.max_votes) };
     }
 
     /// Takes new renewals into account, and returns the leases that have expired.
@@ -81,7 +90,7 @@ impl Expiry {
     }
 
     fn start(&mut self, renewal: Renewal, now: Time) {
-        let due = now + time_of(renewal);
+        let due = now + time_of(renewal).max(self.minimum);
         if let Some((_, before)) = self.timers.insert(renewal.lease, (renewal.number, due)) {
             self.due.remove(&(before, renewal.lease));
         }
@@ -127,6 +136,14 @@ mod tests {
 
     fn over(expiry: &mut Expiry, seconds: u64, store: &Store) -> Vec<i64> {
         expiry.check(at(seconds), store.leases()).into_iter().map(|vote| vote.lease).collect()
+    }
+
+    #[test]
+    fn a_short_lease_outlasts_a_long_timeout() {
+        let (mut store, mut expiry) = (Store::new(), Expiry::default().outlasting(Duration::from_secs(3)));
+        lease(&mut store, LeaseOp::Grant { id: 1, ttl: 2 });
+        expiry.restart();
+        assert_eq!([0, 11, 12].map(|seconds| over(&mut expiry, seconds, &store).len()), [0, 0, 1]);
     }
 
     #[test]

@@ -23,8 +23,10 @@ pub(crate) async fn run_leases(
     node: Handle,
     mut questions: mpsc::UnboundedReceiver<RemainingTime>,
 ) -> Result<(), NodeError> {
-    let (mut keeper, mut proposal) =
-        (LeaseKeeper::new(node.fault_model(), Expiry::default()), JoinSet::new());
+    let (mut keeper, mut proposal) = (
+        LeaseKeeper::new(node.fault_model(), Expiry::default().outlasting(node.leader_timeout())),
+        JoinSet::new(),
+    );
     let mut interval = interval(CHECK_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
