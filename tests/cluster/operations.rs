@@ -539,3 +539,19 @@ fn a_copy_from_when_a_node_was_alone_ends_up_with_the_data_of_the_others() {
     eventually("node 1 has caught up", || (get("a").stdout == "2\n").then_some(()));
     get("meanwhile").fails(1, "error: key not found: \"meanwhile\"");
 }
+
+#[test]
+fn a_revocation_outlasts_a_node_that_was_down_and_an_old_copy_of_the_keys() {
+    let mut hosts = Hosts::new("raft", 3);
+    hosts.run(&["keys", "certify", "--client", "eve"]).ok();
+    let (installed, before) =
+        (hosts.path(3, "keys/node-3.pem"), fs::read(hosts.path(3, "keys/node-3.pem")).unwrap());
+    hosts.run(&["keys", "revoke", "--client", "eve"]).ok();
+    fs::write(&installed, before).unwrap();
+    hosts.start(3, &[]);
+    hosts.reports("revoked certificates are still accepted by node 3");
+
+    fs::remove_file(hosts.config.with_file_name("keys/clients.txt")).unwrap();
+    hosts.run(&["keys", "renew"]).ok();
+    assert!(fs::read_to_string(installed).unwrap().starts_with(consensusctl_net::tls::REVOKED));
+}

@@ -14,6 +14,7 @@ use consensusctl_core::{
 };
 use consensusctl_engine::{Attestation, ExecutorWork};
 use consensusctl_net::tls::Credentials;
+use consensusctl_net::tls::is_due;
 use consensusctl_net::transport::{LinkFaults, Rule};
 use consensusctl_telemetry::{
     Advertised, DiskReport, EventKind, Histogram, Measurements, NodeStatus, Position, RawEvent, Recorded,
@@ -37,10 +38,6 @@ const READ_GRACE: Duration = Duration::from_millis(250);
 
 /// How long a status waits for the digest: less than callers wait for the status.
 const DIGEST_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// How long before it expires a certificate is due, but at most for the last quarter of its validity: cert-manager renews
-/// before that.
-const RENEWAL_TIME: Duration = Duration::from_hours(180 * 24);
 
 type ReplyChannel<R> = (Responder<R>, ReplyReceiver<R>);
 
@@ -278,6 +275,7 @@ impl<M: StateMachine> Handle<M> {
         why.extend(parts.counters.slow_sync(parts.clock.now()));
         why.extend(parts.counters.missing_space());
         let (left, validity) = config.credentials.time_left();
+        let (revoked, revoked_in_lists) = config.credentials.revoked();
         Ok(NodeStatus {
             id: config.id.0,
             cluster_id: config.cluster_id,
@@ -286,7 +284,9 @@ impl<M: StateMachine> Handle<M> {
             incarnation: parts.proposer.incarnation,
             version: version::<M>(),
             certificate_days: Some(left.as_secs() / (24 * 60 * 60)),
-            certificate_is_due: left < RENEWAL_TIME.min(validity / 4),
+            certificate_is_due: is_due((left, validity)),
+            revoked,
+            revoked_in_lists,
             advertised: config.advertised.get(&config.id).cloned().unwrap_or_default(),
             pid: std::process::id(),
             laboratory: config.laboratory,

@@ -13,7 +13,7 @@ use consensusctl_core::{DesiredMember, InvalidMembershipRequest, MembershipReque
 
 use crate::config::{ClusterConfig, Endpoints, MemberConfig};
 use crate::os::files::{create_private, remove_if_there};
-use crate::pki::certificates::{CertificateTerms, KEYS, certificate_file, certify_node};
+use crate::pki::certificates::{CertificateTerms, KEYS, adopt_revocations, certificate_file, certify_node};
 use crate::pki::keys;
 use crate::{AnyCluster, Error, Result};
 
@@ -70,8 +70,9 @@ pub(crate) fn how_to_join(config: &Path, id: u64) -> String {
 
 impl AnyCluster {
     /// Adds the new members of a change to the configuration file, and creates their certificates and keys.
-    pub(crate) fn prepare_hosts(&mut self, change: &MembershipRequest) -> Result<()> {
+    pub(crate) async fn prepare_hosts(&mut self, change: &MembershipRequest) -> Result<()> {
         let (mut config, dir) = self.config()?;
+        adopt_revocations(&dir, self.status(false).await?.reports())?;
         let before = config.members.clone();
         config.keep_bootstrap_members();
         for DesiredMember { id, address, .. } in &change.set {

@@ -135,7 +135,7 @@ impl AnyCluster {
         }
         let file = self.file();
         if file.is_some() && !change.set.is_empty() {
-            self.prepare_hosts(change)?;
+            self.prepare_hosts(change).await?;
         }
         for id in change.set.iter().map(|member| member.id.0).filter(|id| now.get(*id).is_none()) {
             progress(ChangeProgress::Instruction(match &file {

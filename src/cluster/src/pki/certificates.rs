@@ -24,6 +24,7 @@ use std::time::Duration;
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::Subject;
 use consensusctl_net::tls::{CertificateAuthority, CredentialFiles, Credentials, Issued, REVOKED, VALIDITY};
+use consensusctl_telemetry::NodeStatus;
 use consensusctl_wal::final_name;
 
 use crate::config::key_file::read_private;
@@ -209,6 +210,18 @@ pub fn revoke_client(dir: &Path, name: &str) -> Result<usize> {
         return Err(Error::usage(format!("no certificate was issued to a client named {name}")));
     }
     record(dir, serials.iter().map(|serial| format!("{REVOKED}{serial}"))).map(|()| serials.len())
+}
+
+/// Records the revocations that most of these nodes know, because this may be an old copy of the directory.
+pub(crate) fn adopt_revocations<'a>(dir: &Path, reports: impl Iterator<Item = &'a NodeStatus>) -> Result<()> {
+    let known: Vec<BTreeSet<&String>> = reports.map(|report| report.revoked.iter().collect()).collect();
+    let is_agreed = |serial: &&&String| {
+        serial.chars().all(|c| c.is_ascii_hexdigit())
+            && 2 * known.iter().filter(|it| it.contains(*serial)).count() > known.len()
+    };
+    let mut lines =
+        known.iter().flatten().filter(is_agreed).map(|serial| format!("{REVOKED}{serial}")).peekable();
+    if lines.peek().is_some() && dir.join(KEYS).join(CA_KEY).exists() { record(dir, lines) } else { Ok(()) }
 }
 
 fn clients(dir: &Path) -> Result<String> {

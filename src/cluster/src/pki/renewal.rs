@@ -90,6 +90,10 @@ pub async fn follow_live_members(
     // Without usable certificates, no node can be asked, and new ones are needed all the more.
     let access = Access::of(config, file.parent().unwrap_or(Path::new(""))).unwrap_or_default();
     let answers = StatusCollector::remote(access).ask_all(&(&*config).into(), false).await;
+    super::certificates::adopt_revocations(
+        file.parent().unwrap_or(Path::new("")),
+        answers.values().flatten(),
+    )?;
     let reports: Vec<_> = answers.into_values().flatten().map(|report| report.configuration).collect();
     if is_required && agreed_members(config, &reports).is_none() {
         return Err(Error::failed("too few nodes confirm the members, and one that is left out would be cut off; nothing was changed")

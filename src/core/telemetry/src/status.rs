@@ -69,6 +69,10 @@ pub struct NodeStatus {
     pub measurements: Measurements,
     /// Why it cannot use the files with its certificates as they are now.
     pub unusable_files: Option<String>,
+    /// The serial numbers of the certificates that its files revoke, apart from revocation lists.
+    pub revoked: Vec<String>,
+    /// How many its revocation lists have.
+    pub revoked_in_lists: usize,
     /// The alarms in its store.
     pub alarms: Vec<AlarmReport>,
     /// Whether clients must log in.

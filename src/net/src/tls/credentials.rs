@@ -234,6 +234,11 @@ impl Credentials {
             .unwrap_or_default()
     }
 
+    /// The serial numbers that are revoked by name, and the number of those in revocation lists.
+    pub fn revoked(&self) -> (Vec<String>, usize) {
+        self.server.0.borrow().trust.as_ref().map(|trust| trust.revoked()).unwrap_or_default()
+    }
+
     /// The settings for accepting connections.
     pub fn server(&self) -> ServerTls {
         self.server.clone()
@@ -308,6 +313,12 @@ fn certified_key(text: &str) -> Result<Arc<CertifiedKey>, InvalidCredentials> {
         return Err(InvalidCredentials::NoCertificate);
     }
     Ok(Arc::new(CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider())?))
+}
+
+/// The `new` file of a node, with the revocations of its `old` one. An old copy of the CA's directory must not undo them.
+pub fn keeping_revocations(new: &str, old: &str) -> Zeroizing<String> {
+    let kept = old.split_inclusive('\n').filter(|line| line.starts_with(REVOKED) && !new.contains(line));
+    Zeroizing::new(kept.collect::<String>() + new)
 }
 
 /// Splits a file that a CA has issued: into the private key with its certificate, and the CA's certificate.

@@ -8,6 +8,15 @@ use rustls::pki_types::pem::PemObject;
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
+/// How long before it expires a certificate is due, but at most for the last quarter of its validity: cert-manager renews
+/// before that.
+const RENEWAL_TIME: Duration = Duration::from_hours(180 * 24);
+
+/// Whether a certificate should have been renewed, given the time that it has left, and its whole validity.
+pub fn is_due((left, validity): (Duration, Duration)) -> bool {
+    left < RENEWAL_TIME.min(validity / 4)
+}
+
 /// What a certificate says, whoever has issued it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issued {

@@ -32,8 +32,10 @@ pub use accept::{PeerIdentity, ServerStream, accept};
 pub use ca::{CertificateAuthority, VALIDITY};
 pub use client::{ClientPolicy, ClientTls};
 pub(crate) use credentials::HANDSHAKE_TIMEOUT;
-pub use credentials::{CredentialFiles, Credentials, InvalidCredentials, REVOKED, ServerTls};
-pub use issued::Issued;
+pub use credentials::{
+    CredentialFiles, Credentials, InvalidCredentials, REVOKED, ServerTls, keeping_revocations,
+};
+pub use issued::{Issued, is_due};
 pub use problem::problem;
 pub use trust::{ID, Subjects, TrustPolicy};
 

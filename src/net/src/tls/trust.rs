@@ -76,6 +76,11 @@ pub(super) struct Trust {
 type Verifier = Arc<dyn ClientCertVerifier>;
 
 impl Trust {
+    /// See [`Credentials::revoked`](super::Credentials::revoked).
+    pub(super) fn revoked(&self) -> (Vec<String>, usize) {
+        (self.policy.revoked.iter().cloned().collect(), self.listed.len())
+    }
+
     pub(super) fn new(policy: TrustPolicy) -> Result<Self, InvalidCredentials> {
         let lists: Option<Vec<_>> = policy.crls.iter().map(|text| read_crls(text)).collect();
         let listed = lists.ok_or(InvalidCredentials::NoCrl)?.into_iter().flatten().collect();

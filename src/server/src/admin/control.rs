@@ -11,7 +11,7 @@ use consensusctl_core::transport::Subject;
 use consensusctl_core::{
     Decode as _, DesiredMember, Digest, Encode as _, Index, MembershipRequest, NodeId, Proofs,
 };
-use consensusctl_net::tls::{CredentialFiles, Credentials, PeerIdentity, REVOKED};
+use consensusctl_net::tls::{CredentialFiles, Credentials, PeerIdentity, keeping_revocations};
 use consensusctl_net::transport::Rule;
 use consensusctl_telemetry::{ConfigurationReport, Position, Recorded};
 use consensusctl_wal::{RealDisk, replace_file};
@@ -135,11 +135,8 @@ impl ControlService for Control {
                 .credentials()
                 .file()
                 .ok_or_else(|| Status::failed_precondition("this node uses an external PKI"))?;
-            // An old copy of the CA's directory must not undo a revocation.
             let old = Zeroizing::new(std::fs::read_to_string(file).unwrap_or_default());
-            let kept =
-                old.split_inclusive('\n').filter(|line| line.starts_with(REVOKED) && !pem.contains(line));
-            let pem = Zeroizing::new(kept.collect::<String>() + &pem);
+            let pem = keeping_revocations(&pem, &old);
             let files = CredentialFiles::issued(&pem).map_err(invalid)?;
             Credentials::new(Subject::Node(node.id()), &files).map_err(invalid)?;
             // The file comes first, so that a restart cannot bring the old ones back.

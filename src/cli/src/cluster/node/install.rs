@@ -14,6 +14,7 @@ use std::process::Command;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{CredentialSource, certificate_file, host_files};
 use consensusctl_core::machine::Hasher;
+use consensusctl_net::tls::keeping_revocations;
 use consensusctl_wal::{RealDisk, read_identity};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{User, geteuid};
@@ -86,7 +87,7 @@ pub(super) fn run(
             let _ = fs::remove_file(marker);
         }
     }
-    write(&record, digests.as_bytes(), (0, 0, 0o600))?;
+    write(&record, digests.as_bytes(), PRIVATE)?;
 
     let unit = format!("consensusctl@{id}");
     let device = |dir: &Path| dir.metadata().or_else(|_| fs::metadata(DATA)).map(|it| it.dev()).ok();
@@ -131,14 +132,26 @@ fn install_files(
     for (from, to, access) in
         keys.filter(|(from, ..)| from.exists()).chain([(file.into(), CONFIG.into(), PUBLIC)])
     {
-        let contents = read(&from)?;
-        let line = format!("{} {}\n", Hasher::new(0).bytes(&contents).finish(), to.display());
-        if last.contains(&line) && fs::read(&to).is_ok_and(|there| there != contents) {
-            context.out.note(&format!("keeping {}, which has changed since it was installed", to.display()));
-        } else {
-            write(&to, &contents, access)?;
+        let (new, old) = (String::from_utf8_lossy(&read(&from)?).into_owned(), read_regular(&to));
+        let line =
+            |text: &str| format!("{} {}\n", Hasher::new(0).bytes(text.as_bytes()).finish(), to.display());
+        digests.push(line(&new));
+        if let Some(old) = old.as_ref().filter(|old| **old != new) {
+            if last.contains(&line(&new)) {
+                context
+                    .out
+                    .note(&format!("keeping {}, which has changed since it was installed", to.display()));
+                continue;
+            } else if !last.contains(&line(old)) {
+                write(&to.with_added_extension("old"), old.as_bytes(), PRIVATE)?;
+                context.out.warn(&format!(
+                    "replacing {0}; any changes that were made here are in {0}.old",
+                    to.display()
+                ));
+            }
         }
-        digests.push(line);
+        let old = old.filter(|_| access.0 == uid).unwrap_or_default();
+        write(&to, keeping_revocations(&new, &old).as_bytes(), access)?;
     }
     Ok(digests.concat())
 }
@@ -227,6 +240,12 @@ fn install_program() -> CliResult<&'static str> {
 /// The user, the group and the mode of a file.
 type Access = (u32, u32, u32);
 const PUBLIC: Access = (0, 0, 0o644);
+const PRIVATE: Access = (0, 0, 0o600);
+
+/// The service's user could have put a link or a pipe in the place of a file.
+fn read_regular(file: &Path) -> Option<String> {
+    file.symlink_metadata().ok().filter(fs::Metadata::is_file).and_then(|_| fs::read_to_string(file).ok())
+}
 
 fn read(file: &Path) -> CliResult<Vec<u8>> {
     fs::read(file).map_err(|error| CliError::cannot("read", file, error))

@@ -115,10 +115,12 @@ Kind::Unknown if finding.what.contains("expired") => certify,
         Kind::NodeUnwell => {
             format!("if it does not catch up by itself, read its log: journalctl -u consensusctl@{id}")
         }
-        Kind::Certificate if status.reports().any(|it| it.settings.contains_key("pki.members.ca")) => {
+        Kind::ClientPort => "unless this host is not meant to reach it, check the firewalls, and `client_listen` in: ".to_owned() + &run("config show"),
+        Kind::Certificate if node.is_none() => format!("get a new one from your CA; with the cluster's own: {}", run("keys renew")),
+        Kind::Certificate | Kind::MissedRevocation if status.reports().any(|it| it.settings.contains_key("pki.members.ca")) => {
             format!("replace the files in [pki] on the host of node {id}, which reads them by itself")
         }
-        Kind::Certificate => run("keys renew"),
+        Kind::Certificate | Kind::MissedRevocation => run("keys renew"),
         Kind::ClockSkew => format!("on the host of node {id}: timedatectl set-ntp true"),
         Kind::SettingsDiffer => format!(
             "correct the setting in the file of node {id}, or remove it if the cluster has it; then {restart}"

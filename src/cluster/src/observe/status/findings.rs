@@ -68,6 +68,8 @@ pub enum FindingKind {
     NodeUnwell,
 
     Suspected,
+    MissedRevocation,
+    ClientPort,
     Certificate,
     QuotaNear,
     LowSpace,
@@ -117,6 +119,7 @@ pub(super) fn of(status: &ClusterStatus) -> Vec<Finding> {
     findings.extend(
         status.nodes.iter().filter(|node| node.is_member()).filter_map(|node| of_accused(node, status)),
     );
+    findings.extend(missed_revocations(status));
     findings.extend(differing_settings(status));
     findings
 }
@@ -230,6 +233,21 @@ fn of_accused(node: &ObservedNode, status: &ClusterStatus) -> Option<Finding> {
         [node.id],
         what,
     ))
+}
+
+fn missed_revocations(status: &ClusterStatus) -> Option<Finding> {
+    let misses = |report: &&NodeStatus| {
+        let own: BTreeSet<_> = report.revoked.iter().collect();
+        let knows_more = |other: &&NodeStatus| {
+            other.revoked_in_lists > report.revoked_in_lists
+                || other.revoked.iter().any(|it| !own.contains(it))
+        };
+        status.reports().filter(knows_more).count() > status.adversaries()
+    };
+    let ids: Vec<u64> = status.reports().filter(misses).map(|report| report.id).collect();
+    let what = (!ids.is_empty())
+        .then(|| format!("revoked certificates are still accepted by {}", node_list(&ids)))?;
+    Some(Finding::new(FindingKind::MissedRevocation, ids, what))
 }
 
 /// The settings that should be the same in all files, and are not. The place is the nodes with the rarer values.
