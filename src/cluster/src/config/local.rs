@@ -122,6 +122,7 @@ impl ClusterConfig {
                 .map(|it| ("member".to_owned(), it)),
         );
         let (mut open, mut settings) = (Vec::from_iter(table), BTreeMap::new());
+        open.extend(self.member(id).map(|it| ("member.address".to_owned(), it.address.as_str().into())));
         while let Some((name, value)) = open.pop() {
             match value {
                 toml::Value::Table(table) => {

@@ -158,6 +158,11 @@ pub enum ProblemKind {
 }
 
 impl NodeStatus {
+    /// Whether the store has more than 80 % of its quota.
+    pub fn is_near_quota(&self) -> bool {
+        self.store_bytes / 4 > self.quota_bytes / 5
+    }
+
     /// What is wrong according to this status, apart from the protocol's own [reasons](consensusctl_core::Status::why).
     pub fn problems(&self) -> Vec<Problem> {
         let Measurements { timeout_ms, links, disk, .. } = &self.measurements;
@@ -214,8 +219,13 @@ impl NodeStatus {
             |name: &str, member| self.alarms.iter().any(|it| it.name == name && it.member == member);
         report(
             ProblemKind::QuotaReached,
-            has_alarm(AlarmReport::NO_SPACE, None)
-                .then(|| format!("the store has reached its quota of {quota} MiB, so writes are refused")),
+            has_alarm(AlarmReport::NO_SPACE, None).then(|| {
+                if self.is_near_quota() {
+                    format!("the store has reached its quota of {quota} MiB, so writes are refused")
+                } else {
+                    "the alarm NOSPACE refuses writes, although the store is below its quota".to_owned()
+                }
+            }),
         );
         report(
             ProblemKind::DataDiffers,
@@ -239,15 +249,30 @@ impl NodeStatus {
             ProblemKind::UnusableFiles,
             self.unusable_files.as_ref().map(|why| format!("keeps its certificate: {why}")),
         );
-        let overridden = joined(self.cluster_settings.iter().filter_map(|(name, value)| {
-            let own = self.settings.get(name).filter(|own| **own != value.to_string())?;
-            Some(format!("{name} is {value}, not {own}"))
-        }));
+        let overridden = self.overridden();
         report(
             ProblemKind::OutdatedFile,
             (!overridden.is_empty()).then(|| format!("its file disagrees with the cluster: {overridden}")),
         );
         problems
+    }
+
+    /// The settings in its file that the cluster has other values for.
+    fn overridden(&self) -> String {
+        let moved =
+            self.configuration.get(self.id).zip(self.settings.get("member.address")).filter(
+                |(member, own)| !member.address.is_empty() && member.address != own.trim_matches('"'),
+            );
+        let moved = moved.map(|(member, own)| format!("its address is {:?}, not {own}", member.address));
+        joined(
+            self.cluster_settings
+                .iter()
+                .filter_map(|(name, value)| {
+                    let own = self.settings.get(name).filter(|own| **own != value.to_string())?;
+                    Some(format!("{name} is {value}, not {own}"))
+                })
+                .chain(moved),
+        )
     }
 }
 

@@ -1,18 +1,23 @@
 //! [`ClientTls`]: what a client uses for TLS. [`ClientPolicy`]: which clients a port accepts.
 
 use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
-use super::PeerIdentity;
 use super::credentials::{HANDSHAKE_TIMEOUT, InvalidCredentials, split};
+use super::{Issued, PeerIdentity, is_due};
 
 /// The CA whose nodes a client accepts, and the client's own certificate if it has one.
 #[derive(Clone)]
-pub struct ClientTls(ClientTlsConfig);
+pub struct ClientTls {
+    config: ClientTlsConfig,
+    certificates: Arc<[Issued]>,
+}
 
 impl fmt::Debug for ClientTls {
     /// Without the private key.
@@ -33,10 +38,15 @@ impl ClientTls {
         }
         let config =
             ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)).timeout(HANDSHAKE_TIMEOUT);
-        let Some(own) = own else { return Ok(Self(config)) };
+        let all = [ca]
+            .into_iter()
+            .chain(own)
+            .flat_map(|text| CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
+        let certificates = all.filter_map(|der| Issued::parse(&der)).collect();
+        let Some(own) = own else { return Ok(Self { config, certificates }) };
         PrivateKeyDer::from_pem_slice(own.as_bytes())?;
         CertificateDer::from_pem_slice(own.as_bytes())?;
-        Ok(Self(config.identity(Identity::from_pem(own, own))))
+        Ok(Self { config: config.identity(Identity::from_pem(own, own)), certificates })
     }
 
     /// Reads a file that a [CA](super::CertificateAuthority) has issued. It includes the CA's certificate.
@@ -45,9 +55,18 @@ impl ClientTls {
         Self::new(ca, Some(own))
     }
 
+    /// The time left of the first of its certificates, including the CA's, that should have been renewed.
+    pub fn due_in(&self) -> Option<Duration> {
+        self.certificates
+            .iter()
+            .filter(|it| is_due((it.time_left(), it.validity())))
+            .map(Issued::time_left)
+            .min()
+    }
+
     /// The settings for connecting to a host. Its certificate must name the host, which can be an address.
     pub fn to_host(&self, host: &str) -> ClientTlsConfig {
-        self.0.clone().domain_name(host.trim_matches(['[', ']']))
+        self.config.clone().domain_name(host.trim_matches(['[', ']']))
     }
 }
 

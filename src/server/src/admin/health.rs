@@ -42,6 +42,7 @@ enum Check {
     DataCorruption,
     NonLearner,
     Disk,
+    Certificate,
     Shutdown,
 }
 
@@ -50,6 +51,7 @@ const READY: &[(&str, Check)] = &[
     ("data_corruption", Check::DataCorruption),
     ("non_learner", Check::NonLearner),
     ("disk", Check::Disk),
+    ("certificate", Check::Certificate),
     ("shutdown", Check::Shutdown),
     ("linearizable_read", Check::LinearizableRead),
 ];
@@ -196,6 +198,9 @@ impl HealthService {
                 .map(|_| "alarm activated: CORRUPT".to_owned()),
             Check::NonLearner => status.replica.abstains.then(|| "this node does not vote".to_owned()),
             Check::Disk => problem(&[ProblemKind::StalledDisk, ProblemKind::FullDisk]),
+            Check::Certificate => {
+                node.credentials().time_left().0.is_zero().then(|| "its certificate has expired".to_owned())
+            }
             Check::Shutdown => node.is_stopping().then(|| "this node is stopping".to_owned()),
         };
         failure.map_or(Ok(()), Err)

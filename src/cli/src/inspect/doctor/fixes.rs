@@ -2,6 +2,7 @@
 
 use consensusctl_cluster::status::{Finding, FindingKind as Kind};
 use consensusctl_cluster::{AnyCluster, ClusterStatus, DiskFault, NodeState, ObservedNode, Roster};
+use consensusctl_telemetry::NodeStatus;
 
 pub(super) fn of(finding: &Finding, status: &ClusterStatus, roster: &Roster, cluster: &AnyCluster) -> String {
     undo(finding, roster).map_or_else(|| repair(finding, status, cluster), |words| cluster.command(words))
@@ -63,11 +64,11 @@ fn repair(finding: &Finding, status: &ClusterStatus, cluster: &AnyCluster) -> St
     );
     let certify = format!(
         "check the clocks; or issue new certificates, and copy them to the hosts. With the cluster's own CA: {}",
-        run("keys certify")
+        run("keys renew")
     );
     match finding.kind {
 Kind::NodeUntrusted => certify,
-Kind::Unknown if finding.what.contains("expired") => certify,
+Kind::Unknown if finding.what.to_lowercase().contains("expired") => certify,
         Kind::Unknown | Kind::NodeUnobserved => format!(
             "check the network from here to the nodes, and use the operator's certificate: {}",
             run("status --cert keys/operator.pem")
@@ -82,6 +83,7 @@ Kind::Unknown if finding.what.contains("expired") => certify,
             "compare the nodes' data, run `member recover` for those that are wrong, and then: {}",
             run("kv alarm disarm")
         ),
+Kind::QuotaReached if !status.reports().any(NodeStatus::is_near_quota) => format!("unless writes are as large as the room that is left: {}", run("kv alarm disarm --node 0")),
         Kind::QuotaReached => format!("{raise} && {}", run("kv alarm disarm --node 0")),
         Kind::QuotaNear => raise,
         Kind::Corrupt => format!("{} && {}", run(&format!("member recover {id}")), run(&format!("kv alarm disarm --node {id}"))),
@@ -122,6 +124,7 @@ Kind::Unknown if finding.what.contains("expired") => certify,
         }
         Kind::Certificate | Kind::MissedRevocation => run("keys renew"),
         Kind::ClockSkew => format!("on the host of node {id}: timedatectl set-ntp true"),
+Kind::SettingsDiffer if finding.what.contains("its address is") => format!("correct the file, or if the node has moved: {}", run(&format!("member move {id} {address}"))),
         Kind::SettingsDiffer => format!(
             "correct the setting in the file of node {id}, or remove it if the cluster has it; then {restart}"
         ),

@@ -89,7 +89,7 @@ impl FindingKind {
     /// Whether only measurements show it, so that the reasons of the nodes may not.
     pub fn is_measured(self) -> bool {
         (Self::FullDisk..=Self::SlowLink).contains(&self)
-            || matches!(self, Self::NodeIsolated | Self::Corrupt)
+            || matches!(self, Self::NodeIsolated | Self::NodeUntrusted | Self::Corrupt)
     }
 }
 
@@ -111,9 +111,17 @@ pub(super) fn of(status: &ClusterStatus) -> Vec<Finding> {
     let silent = status.nodes.iter().filter(|node| !node.reachable && node.is_member());
     let mut findings: Vec<_> = silent.map(|node| of_silent(node, status)).collect();
     let mut shared: BTreeMap<FindingKind, Vec<Finding>> = BTreeMap::new();
-    for finding in status.reports().flat_map(of_report) {
-        if finding.nodes.is_empty() { shared.entry(finding.kind).or_default() } else { &mut findings }
-            .push(finding);
+    for report in status.reports() {
+        // A node that is behind, or has not replayed its log yet, may have an alarm that is over.
+        let is_current = status.node(report.id).is_some_and(|node| node.behind == Some(0))
+            && (status.leader.is_some() || report.replica.applied >= report.replica.last);
+        for finding in of_report(report) {
+            if !finding.nodes.is_empty() {
+                findings.push(finding);
+            } else if is_current {
+                shared.entry(finding.kind).or_default().push(finding);
+            }
+        }
     }
     findings.extend(shared.into_values().filter_map(|all| all.into_iter().nth(status.adversaries())));
     findings.extend(
@@ -135,7 +143,10 @@ fn of_silent(node: &ObservedNode, status: &ClusterStatus) -> Finding {
         (_, Some(Silence::Closed)) => {
             (FindingKind::NodeDown, format!("is down: nothing listens on {address}"))
         }
-        (_, Some(Silence::Denied)) if why.contains("certificate") && !status.is_heard(*id) => {
+        (_, Some(Silence::Denied))
+            if why.contains("its certificate has expired")
+                || why.contains("certificate") && !status.is_heard(*id) =>
+        {
             (FindingKind::NodeUntrusted, format!("is not trusted: {why}"))
         }
         (_, Some(Silence::Denied)) => {
@@ -183,7 +194,7 @@ fn of_report(report: &NodeStatus) -> Vec<Finding> {
     };
     let mut findings: Vec<_> = report.problems().into_iter().filter_map(of_problem).collect();
     let (used, quota, disk) = (report.store_bytes, report.quota_bytes, report.measurements.disk);
-    if used / 4 > quota / 5 && report.alarms.is_empty() {
+    if report.is_near_quota() && report.alarms.is_empty() {
         findings.push(Finding::new(
             FindingKind::QuotaNear,
             [],

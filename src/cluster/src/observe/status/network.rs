@@ -71,11 +71,7 @@ impl<'a> Network<'a> {
         if let Some((_, rest @ [_, ..])) = groups.split_last() {
             let cut_off: Vec<u64> = rest.iter().flatten().copied().collect();
             findings.push(if let [id] = cut_off[..] {
-                Finding::new(
-                    FindingKind::NodeIsolated,
-                    [id],
-                    format!("node {id} is cut off from all other nodes"),
-                )
+                self.isolation_of(id)
             } else {
                 let groups: Vec<String> = groups.iter().map(joined).collect();
                 Finding::new(
@@ -120,6 +116,24 @@ impl<'a> Network<'a> {
         findings.extend(faulty.into_iter().map(|(kind, links)| self.locate(kind, &links)));
         findings.extend(self.ids.iter().filter_map(|id| self.clock_of(*id)));
         findings
+    }
+
+    fn isolation_of(&self, id: u64) -> Finding {
+        let mut errors = self
+            .links
+            .iter()
+            .filter(|((from, _), _)| *from == id)
+            .filter_map(|(_, link)| link.dial_error.as_ref());
+        match errors.find(|why| why.contains("certificate")) {
+            Some(why) => {
+                Finding::new(FindingKind::NodeUntrusted, [id], format!("node {id} is not trusted: {why}"))
+            }
+            None => Finding::new(
+                FindingKind::NodeIsolated,
+                [id],
+                format!("node {id} is cut off from all other nodes"),
+            ),
+        }
     }
 
     /// One finding for all links with the same kind of fault. Its place is what they have in common, if anything.
