@@ -77,7 +77,7 @@ impl MaintenanceService {
         let (backend, is_audited) = (self.backend.on_behalf_of(request), action != Action::Hash);
         backend.check(Freshness::Current, action).await?;
         if is_audited {
-            audit::maintenance(format_args!("{:?}", request.get_ref()), &backend.client());
+            audit::allowed(format_args!("{:?}", request.get_ref()), &backend.client());
         }
         Ok(())
     }
@@ -160,7 +160,8 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        self.check(&request, Action::Administer).await?;
+        // This changes no data, so it is not logged.
+        self.backend.on_behalf_of(&request).check(Freshness::Current, Action::Administer).await?;
         let header = self.backend.header().await?;
         Ok(Response::new(pb::DefragmentResponse { header: Some(header) }))
     }

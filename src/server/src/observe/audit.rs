@@ -29,13 +29,6 @@ pub(crate) fn allowed(what: impl Display, client: &str) {
     tracing::info!(target: AUDIT, client, "allowed: {}", printable(what.to_string().as_bytes()));
 }
 
-/// The same for a call of etcd's maintenance service.
-pub(crate) fn maintenance(what: impl Display, client: &str) {
-    if let Some(left_out) = ROUTINE.admit() {
-        tracing::info!(target: AUDIT, client, left_out = (left_out > 0).then_some(left_out), "allowed: {what}");
-    }
-}
-
 pub(crate) fn failed_login(user: Option<&str>, client: &str) {
     if let Some(left_out) = LOGINS.admit() {
         let user = user.map(|user| printable(user.as_bytes()));
