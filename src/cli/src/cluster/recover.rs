@@ -100,7 +100,8 @@ fn next_steps(config: &Path, backup: &Path, names_dirs: bool) -> String {
          1. stop all nodes for good, and move their data directories and rollback markers aside\n  \
          2. once, on your own copy of the file: consensusctl cluster new --replace-id {config}\n  \
          3. copy both files to each host, and run there: consensusctl backup restore {backup} --config {config}{dir}\n  \
-         4. start the nodes with the new configuration"
+         4. start the nodes with the new configuration\n\
+         for services, instead of 3 and 4, in a new copy of each host's folder: consensusctl node install --restore {backup}"
     )
 }
 
@@ -126,7 +127,8 @@ fn search(
             Err(error) => context.out.warn(&format!("the data of node {id} cannot be used: {error}")),
         });
     });
-    best.ok_or_else(|| {
+    // A node that has lost its disk starts with an empty directory.
+    best.filter(|data| data.last.1.0 > 0).ok_or_else(|| {
         let backup = "if there is a backup, start a new cluster from it with `backup restore`";
         CliError::failed(format!("no data of the cluster {} can be used", config.name)).hint(match dir {
             Some(_) => backup.to_owned(),
