@@ -301,6 +301,7 @@ impl Views {
         self.view = new_view.body.view;
         self.active = true;
         self.changes.installed(self.view, ctx.now);
+        self.lone_view_changes.installed(self.view);
         self.new_view = Some((new_view, lsn));
         let (role, epoch) = (self.role(ctx), self.view.into());
         out.trace.push(TraceEvent::Became { role, epoch, why: "the view is installed" });

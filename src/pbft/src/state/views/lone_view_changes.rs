@@ -31,6 +31,8 @@ pub(super) struct LoneViewChanges {
 struct LoneViewChange {
     /// `None` if it is in this replica's view.
     since: Option<Time>,
+    /// The view that it waits for.
+    wanted: Option<View>,
     /// How often it has been followed.
     followed: u32,
 }
@@ -48,7 +50,13 @@ impl LoneViewChanges {
     pub(super) fn note(&mut self, status: &Status, view: View, now: Time) {
         let lone = self.of.entry(status.replica).or_default();
         let waits = !status.active && status.view > view;
+        lone.wanted = Some(status.view);
         lone.since = waits.then(|| lone.since.unwrap_or(now));
+    }
+
+    /// Replicas that have waited for this view wait no longer, although their next STATUS has yet to say so.
+    pub(super) fn installed(&mut self, view: View) {
+        self.of.values_mut().filter(|lone| lone.wanted <= Some(view)).for_each(|lone| lone.since = None);
     }
 
     /// Whether one of the replicas has waited for long enough to be followed. It then has to wait longer next time.
@@ -63,5 +71,23 @@ impl LoneViewChanges {
         let Some((_, lone)) = self.of.iter_mut().find(waited) else { return false };
         (lone.since, lone.followed) = (None, lone.followed.saturating_add(1));
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::Epoch;
+
+    use super::*;
+
+    #[test]
+    fn a_replica_is_not_followed_beyond_the_view_that_it_wants() {
+        for (installed, follows) in [(1, true), (2, false)] {
+            let waiting =
+                LoneViewChange { since: Some(Time::ZERO), wanted: Some(Epoch(2).into()), followed: 0 };
+            let mut lone = LoneViewChanges { of: [(NodeId(2), waiting)].into() };
+            lone.installed(Epoch(installed).into());
+            assert_eq!(lone.follow(Time::ZERO + LONGEST_WAIT, &Options::default(), |_| true), follows);
+        }
     }
 }
