@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use consensusctl_core::{NodeId, Role};
 use consensusctl_node::NodeError;
+use consensusctl_telemetry::SILENCE;
 
 use crate::Handle;
 
@@ -56,7 +57,7 @@ pub(crate) async fn transfer(node: &Handle, to: Option<NodeId>) -> Result<u64, T
     tokio::time::timeout(TRANSFER_TIMEOUT, transferred).await.unwrap_or(Err(TransferError::NoSuccessor))
 }
 
-/// Transfers the leadership of a node that is stopping, if it leads and the other voters that it hears are a quorum.
+/// Transfers the leadership of a node, if it leads and the other voters that it hears are a quorum.
 pub(crate) async fn hand_over(node: &Handle) {
     let Ok(status) = node.status(false).await else { return };
     let voters: Vec<u64> = status.configuration.voters().collect();
@@ -68,5 +69,21 @@ pub(crate) async fn hand_over(node: &Handle) {
         Ok(Ok(leader)) => tracing::info!("transferred its leadership to node {leader}"),
         Ok(Err(_)) => {}
         Err(_) => tracing::warn!("no other node has taken over its leadership within {HANDOVER_TIMEOUT:?}"),
+    }
+}
+
+/// Hands over whenever the node's port is closed to a quorum. Their responses still arrive on the node's own connections, so the
+/// protocol sees no fault, but they can forward no request. Runs until the node has stopped.
+pub(crate) async fn hand_over_if_unreachable(node: Handle) -> Result<(), NodeError> {
+    let mut was_unreachable = false;
+    loop {
+        tokio::time::sleep(SILENCE / 2).await;
+        let (links, members) = (node.measurements().await?.links, node.configuration());
+        let heard = members.tally(|id| links.iter().all(|link| link.peer != id.0 || link.is_heard()));
+        let is_unreachable = heard.agree < heard.needed;
+        // After a freeze, all peers seem lost for a moment.
+        if std::mem::replace(&mut was_unreachable, is_unreachable) && is_unreachable {
+            hand_over(&node).await;
+        }
     }
 }

@@ -128,6 +128,7 @@ impl Node {
         CLIENT_THREADS.spawn(changes::run_hub(updates, publisher));
         tokio::spawn(leases::run_leases(handle.clone(), questions));
         tokio::spawn(maintenance::run_maintenance(handle.clone()));
+        tokio::spawn(crate::admin::leadership::hand_over_if_unreachable(handle.clone()));
         tokio::spawn(problem_log::log_problems(handle.clone()));
         Ok(Self { replica, handle })
     }
