@@ -109,7 +109,11 @@ pub(crate) fn members(
         pb::Member {
             id: id.0,
             // An empty name tells etcd's clients that a member was never started.
-            name: member.data.map_or_else(String::new, |_| name.unwrap_or_else(|| format!("node-{id}"))),
+            name: if member.votes() || member.data.is_some() {
+                name.unwrap_or_else(|| format!("node-{id}"))
+            } else {
+                String::new()
+            },
             // Clients may use TLS; peers always do.
             peer_ur_ls: vec![format!("https://{}", member.address)],
             client_ur_ls: vec![format!("http://{}", client_address.as_ref().unwrap_or(&member.address))],
