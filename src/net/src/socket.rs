@@ -11,7 +11,7 @@ pub(crate) struct SocketStatistics(Weak<OwnedFd>);
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Segments {
     pub(crate) sent: u64,
-    /// Retransmitted, and not reported as duplicates by the receiver (RFC 2883).
+    /// Retransmitted, and not reported as duplicates by the receiver (RFC 2883); or dropped by this host.
     pub(crate) lost: u64,
     /// With data, including duplicates.
     pub(crate) received: u64,
@@ -53,9 +53,13 @@ fn tcp_info(socket: &OwnedFd) -> Option<Segments> {
             info,
         )
     };
+    // What the host's own firewall or queue drops is sent again as if for the first time. Old kernels count no deliveries.
+    let accounted = [info.tcpi_total_retrans, info.tcpi_delivered, info.tcpi_unacked];
+    let dropped = accounted.into_iter().fold(info.tcpi_data_segs_out, u32::wrapping_sub).cast_signed();
+    let dropped = if info.tcpi_delivered == 0 { 0 } else { dropped.try_into().unwrap_or(0) };
     (result == 0).then(|| Segments {
         sent: info.tcpi_data_segs_out.into(),
-        lost: info.tcpi_total_retrans.saturating_sub(info.tcpi_dsack_dups).into(),
+        lost: u64::from(info.tcpi_total_retrans.saturating_sub(info.tcpi_dsack_dups)) + dropped,
         received: info.tcpi_data_segs_in.into(),
         received_bytes: info.tcpi_bytes_received,
     })

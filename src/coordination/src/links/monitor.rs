@@ -120,6 +120,8 @@ impl LinkMonitor {
         LinkReport {
             silent_ms: now.since(self.heard).as_millis() as u64,
             packets_arrive: self.packets_arrive,
+            is_deaf: self.samples.len() >= Latency::SAMPLES
+                && self.samples.back().is_some_and(|last| last.heartbeat.echo.is_none()),
             round_trip: Latency::of(recent.filter_map(Sample::round_trip)),
             loss_per_mille: self
                 .loss(now, |it, arrived| (it.number, it.number.saturating_sub(arrived)))

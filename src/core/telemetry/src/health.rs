@@ -81,6 +81,8 @@ pub struct LinkReport {
     /// Whether packets of the peer went on arriving after its heartbeats had stopped. Then TCP is waiting for this node's
     /// acknowledgements, and the fault is in the other direction.
     pub packets_arrive: bool,
+    /// Whether the peer's last heartbeat says that it does not hear this node.
+    pub is_deaf: bool,
     /// Why this node has no connection to the peer.
     pub dial_error: Option<String>,
     /// `None` unless both hear each other.

@@ -65,6 +65,9 @@ pub struct NodeStatus {
     /// Its name, and its address for clients.
     #[serde(flatten)]
     pub advertised: Advertised,
+    /// Whether whoever has asked for this status cannot connect to that address.
+    #[serde(skip)]
+    pub client_port_is_closed: bool,
     /// Its links and its disk.
     pub measurements: Measurements,
     /// Why it cannot use the files with its certificates as they are now.

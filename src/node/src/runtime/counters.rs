@@ -43,9 +43,12 @@ struct DiskSamples {
     free_bytes: Option<u64>,
 }
 
-/// The space that a user without privileges may still use on the file system of `dir`, in bytes.
+/// The space that a user without privileges may still use on the file system of `dir`, in bytes; 0 without a free inode.
 pub fn free_bytes(dir: &Path) -> Option<u64> {
     let system = nix::sys::statvfs::statvfs(dir).ok()?;
+    if system.files() > 0 && system.files_available() == 0 {
+        return Some(0);
+    }
     // The types differ between systems.
     (u128::from(system.blocks_available()) * u128::from(system.fragment_size())).try_into().ok()
 }

@@ -54,13 +54,16 @@ fn repair(finding: &Finding, status: &ClusterStatus, cluster: &AnyCluster) -> St
         host.trim_matches(['[', ']'])
     );
     let timeouts = format!("raise the timeouts in [{}] to ten times as long", status.protocol);
-    let mut quotas: Vec<u64> = status.reports().map(|it| it.quota_bytes.max(it.store_bytes)).collect();
-    quotas.sort_unstable();
-    let quota = quotas.get(quotas.len() / 2).copied().unwrap_or_default();
+    let has_pki = status.reports().any(|it| it.settings.contains_key("pki.members.ca"));
+    let best = status
+        .reports()
+        .max_by_key(|it| it.replica.last)
+        .map(|it| format!(" (of those that answer, node {} has the most data)", it.id))
+        .unwrap_or_default();
     let is_empty = |node: &ObservedNode| node.replica().is_some_and(|it| it.abstains && it.last == 0);
     let raise = format!(
         "delete keys and compact, or if the nodes have the memory: {}",
-        run(&format!("config set quota_bytes {}MiB", (quota >> 20).max(1) * 2))
+        run(&format!("config set quota_bytes {}MiB", (median_quota(status) >> 20).max(1) * 2))
     );
     let certify = format!(
         "check the clocks; or issue new certificates, and copy them to the hosts. With the cluster's own CA: {}",
@@ -71,12 +74,12 @@ Kind::NodeUntrusted => certify,
 Kind::Unknown if finding.what.to_lowercase().contains("expired") => certify,
         Kind::Unknown | Kind::NodeUnobserved => format!(
             "check the network from here to the nodes, and use the operator's certificate: {}",
-            run("status --cert keys/operator.pem")
+            run(if has_pki { "status" } else { "status --cert keys/operator.pem" })
         ),
         Kind::NoQuorum if status.nodes.iter().all(is_empty) => "no node has data: stop them and empty their directories; then restore a backup, or for a new cluster, \
             run on each host: consensusctl node init".to_owned(),
         Kind::NoQuorum => format!(
-            "fix the other findings; if too many disks are lost for good, and not just out of reach: {}",
+            "fix the other findings; if too many disks are lost for good, and not just out of reach{best}: {}",
             run(if is_local { "cluster recover" } else { "cluster recover --data-dir DIR" })
         ),
         Kind::DataDiffers => format!(
@@ -102,7 +105,7 @@ Kind::QuotaReached if !status.reports().any(NodeStatus::is_near_quota) => format
         Kind::LossyLink => trace,
         Kind::SlowLink => format!("if the distance explains it, {timeouts}; otherwise, {trace}"),
         Kind::FullDisk | Kind::LowSpace => {
-            format!("free some space on the host of node {id}, which then continues by itself; see: df -h")
+            format!("free some space on the host of node {id}, which then continues by itself; see: df -h; df -i")
         }
         Kind::StalledDisk => {
             format!("repair or replace the disk on the host of node {id}; see: dmesg --level=err,warn")
@@ -119,7 +122,7 @@ Kind::QuotaReached if !status.reports().any(NodeStatus::is_near_quota) => format
         }
         Kind::ClientPort => "unless this host is not meant to reach it, check the firewalls, and `client_listen` in: ".to_owned() + &run("config show"),
         Kind::Certificate if node.is_none() => format!("get a new one from your CA; with the cluster's own: {}", run("keys renew")),
-        Kind::Certificate | Kind::MissedRevocation if status.reports().any(|it| it.settings.contains_key("pki.members.ca")) => {
+        Kind::Certificate | Kind::MissedRevocation if has_pki => {
             format!("replace the files in [pki] on the host of node {id}, which reads them by itself")
         }
         Kind::Certificate | Kind::MissedRevocation => run("keys renew"),
@@ -133,4 +136,11 @@ Kind::SettingsDiffer if finding.what.contains("its address is") => format!("corr
         }
         Kind::AuthOff => format!("{} && {}", run("user add root"), run("auth enable")),
     }
+}
+
+/// The quota, or the size of the store if that is larger. A few replicas may lie.
+fn median_quota(status: &ClusterStatus) -> u64 {
+    let mut quotas: Vec<u64> = status.reports().map(|it| it.quota_bytes.max(it.store_bytes)).collect();
+    quotas.sort_unstable();
+    quotas.get(quotas.len() / 2).copied().unwrap_or_default()
 }

@@ -9,15 +9,10 @@ use std::time::Duration;
 
 use clap::Args;
 use consensusctl_cluster::status::{Finding, FindingKind, Severity};
-use consensusctl_cluster::{Access, AnyCluster, ClusterStatus, ObservedNode};
+use consensusctl_cluster::{Access, AnyCluster, ClusterStatus};
 use consensusctl_core::text::counted;
-use consensusctl_net::tls::ClientTls;
-use consensusctl_telemetry::SILENCE;
-use futures_util::future::join_all;
 use serde::Serialize;
 use serde_json::json;
-use tokio::net::TcpStream;
-use tokio::time::timeout;
 
 use super::status::headline;
 use crate::shell::files::NewFile;
@@ -68,8 +63,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResul
     } else {
         let mut cluster = context.cluster().await?;
         let mut status = settled_status(&mut cluster).await?;
-        let own = of_this_host(&status, cluster.access()).await;
-        status.findings.extend(own);
+        status.findings.extend(own_certificate(cluster.access()));
         status.findings.sort();
         let roster = cluster.roster().await?;
         headline(&mut page, &status, width);
@@ -112,24 +106,13 @@ pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResul
     })
 }
 
-/// What only a client can find out.
-async fn of_this_host(status: &ClusterStatus, access: &Access) -> Vec<Finding> {
-    let connect = async |node: &ObservedNode| {
-        let (id, address) = (node.id, node.client_address());
-        let is_open = address == node.address
-            || matches!(timeout(SILENCE, TcpStream::connect(address)).await, Ok(Ok(_)));
-        let what = format!("the client port of node {id} cannot be reached from here: {address}");
-        (!is_open).then(|| Finding::new(FindingKind::ClientPort, [id], what))
-    };
-    let due = access.control.as_ref().and_then(ClientTls::due_in).map(|left| {
-        let days = counted(left.as_secs() / (24 * 60 * 60) + 1, "day", "days");
-        Finding::new(
-            FindingKind::Certificate,
-            [],
-            format!("your own certificate, or the CA's, has less than {days} left"),
-        )
-    });
-    join_all(status.nodes.iter().map(connect)).await.into_iter().flatten().chain(due).collect()
+fn own_certificate(access: &Access) -> Option<Finding> {
+    let days = counted(access.control.as_ref()?.due_in()?.as_secs() / (24 * 60 * 60) + 1, "day", "days");
+    Some(Finding::new(
+        FindingKind::Certificate,
+        [],
+        format!("your own certificate, or the CA's, has less than {days} left"),
+    ))
 }
 
 /// The first status that is either without faults, or has more than the symptoms of a busy machine; or else the last one.

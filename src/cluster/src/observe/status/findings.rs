@@ -62,6 +62,7 @@ pub enum FindingKind {
     Partition,
     LinkCut,
     OneWayCut,
+    ClientPort,
     LossyLink,
     SlowDisk,
     SlowLink,
@@ -69,7 +70,6 @@ pub enum FindingKind {
 
     Suspected,
     MissedRevocation,
-    ClientPort,
     Certificate,
     QuotaNear,
     LowSpace,
@@ -140,7 +140,15 @@ fn of_silent(node: &ObservedNode, status: &ClusterStatus) -> Finding {
     let (kind, what) = match (node.state, node.silence) {
         (NodeState::Stopped | NodeState::Failed, _) => (FindingKind::NodeDown, format!("is down: {why}")),
         (NodeState::Paused, _) => (FindingKind::NodeFrozen, "is paused".to_owned()),
-        (_, Some(Silence::Closed)) => {
+        (_, Some(Silence::Closed | Silence::Unreachable))
+            if status.links_show(*id, |link| link.is_heard() && link.is_deaf) =>
+        {
+            (
+                FindingKind::NodeIsolated,
+                format!("is cut off in one direction: its peers hear it, but nothing reaches {address}"),
+            )
+        }
+        (_, Some(Silence::Closed)) if !status.is_only_unobserved(node) => {
             (FindingKind::NodeDown, format!("is down: nothing listens on {address}"))
         }
         (_, Some(Silence::Denied))
@@ -193,6 +201,13 @@ fn of_report(report: &NodeStatus) -> Vec<Finding> {
         })
     };
     let mut findings: Vec<_> = report.problems().into_iter().filter_map(of_problem).collect();
+    if let Some(address) = report.advertised.client_address.as_ref().filter(|_| report.client_port_is_closed)
+    {
+        findings.push(own(
+            FindingKind::ClientPort,
+            &format!("its client port cannot be reached from here: {address}"),
+        ));
+    }
     let (used, quota, disk) = (report.store_bytes, report.quota_bytes, report.measurements.disk);
     if report.is_near_quota() && report.alarms.is_empty() {
         findings.push(Finding::new(
@@ -229,11 +244,12 @@ fn of_report(report: &NodeStatus) -> Vec<Finding> {
 
 fn of_accused(node: &ObservedNode, status: &ClusterStatus) -> Option<Finding> {
     let convicted = status.convicted.iter().find(|it| it.id == node.id);
-    // The links show silence better.
-    let suspicions = status
-        .suspicions
-        .iter()
-        .filter(|it| it.id == node.id && (it.what != Suspicion::SILENT || status.is_heard(node.id)));
+    // The links show silence better. A node with a fault of its own suspects everyone.
+    let suspicions = status.suspicions.iter().filter(|it| {
+        it.id == node.id
+            && it.by.len() > status.adversaries()
+            && (it.what != Suspicion::SILENT || status.is_heard(node.id))
+    });
     let suspected = suspicions.max_by_key(|it| it.by.len()).map(ToString::to_string);
     let observed = convicted.map(ToString::to_string).or(suspected);
     let is_certain = !node.is_honest() || status.is_convicted(node.id);
@@ -265,7 +281,7 @@ fn missed_revocations(status: &ClusterStatus) -> Option<Finding> {
 fn differing_settings(status: &ClusterStatus) -> Vec<Finding> {
     let is_local = |name: &str| {
         ["log", "member.", "data_dir", "slow_", "record_"].iter().any(|it| name.starts_with(it))
-            || [".ca", ".cert", ".key", ".crls"].iter().any(|it| name.ends_with(it))
+            || [".ca", ".cert", ".key", ".crls", ".revoked"].iter().any(|it| name.ends_with(it))
     };
     let names = status.reports().flat_map(|report| {
         report.settings.keys().filter(|name| !report.cluster_settings.contains_key(*name)).take(200)

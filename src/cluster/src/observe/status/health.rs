@@ -39,7 +39,7 @@ pub(super) fn absent_leader(status: &ClusterStatus) -> Option<u64> {
                         || !node.has_lost(other) && !node.cut_off_from.contains(&other.id)
                 })
         };
-        let runs = leader.silence.is_some_and(|it| it != Silence::Closed) && status.is_heard(leader.id);
+        let runs = status.is_only_unobserved(leader);
         (runs || entry.signs) && voters().filter(follows).count() >= quorum
     };
     voters().find(is_followed).map(|leader| leader.id).filter(|_| status.leader.is_none())
@@ -74,7 +74,8 @@ pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
         .count();
     let has_reports = status.reports().next().is_some();
     let may_be_well = |node: &&ObservedNode| {
-        node.silence.is_some_and(|it| it != Silence::Closed) && (!has_reports || status.is_heard(node.id))
+        node.silence.is_some_and(|it| it != Silence::Closed) && !has_reports
+            || status.is_only_unobserved(node)
     };
     let unobserved: Vec<_> = voters().filter(may_be_well).collect();
     if writing < quorum && writing + unobserved.len() >= quorum {

@@ -176,7 +176,15 @@ async fn ask_node(
         () = tokio::time::sleep(limit / 4).then(|()| &mut connected) => status.await,
     };
     let (why, timed_out) = match answer {
-        Ok(report) => return Ok(report),
+        Ok(mut report) => {
+            if let Some(address) = report.advertised.client_address.as_ref().filter(|_| with_digest) {
+                report.client_port_is_closed = !matches!(
+                    tokio::time::timeout(limit * 3 / 4, TcpStream::connect(address)).await,
+                    Ok(Ok(_))
+                );
+            }
+            return Ok(report);
+        }
         Err(error) => (ClientError::of_one_node(error), began.elapsed() >= limit / 2),
     };
     connected.as_mut().await;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use consensusctl_core::{Attack, MemberRole, Role, Status};
 use consensusctl_server::registry::Entry;
-use consensusctl_telemetry::{ConfigurationReport, NodeStatus, is_alarm};
+use consensusctl_telemetry::{ConfigurationReport, LinkReport, NodeStatus, is_alarm};
 use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
@@ -180,10 +180,22 @@ impl ClusterStatus {
             .filter_map(|node| node.report.as_ref())
     }
 
-    /// Whether an honest one of them hears this node, or all of them if they are too few to tell.
+    /// Whether they hear this node.
     pub(super) fn is_heard(&self, id: u64) -> bool {
+        self.links_show(id, LinkReport::is_heard)
+    }
+
+    /// Whether it has failed to answer, but runs and is connected to them.
+    pub(super) fn is_only_unobserved(&self, node: &ObservedNode) -> bool {
+        // A process that has just ended was heard a moment ago, but its connections are closed.
+        node.silence.is_some()
+            && self.links_show(node.id, |link| link.is_heard() && !link.is_deaf && link.dial_error.is_none())
+    }
+
+    /// Whether this holds for the link from a node to an honest one of them, or to all if they are too few to tell.
+    pub(super) fn links_show(&self, id: u64, holds: fn(&LinkReport) -> bool) -> bool {
         let hears = |report: &&NodeStatus| {
-            report.measurements.links.iter().any(|link| link.peer == id && link.is_heard())
+            report.measurements.links.iter().any(|link| link.peer == id && holds(link))
         };
         let others = self.reports().filter(|report| report.id != id).count();
         self.reports().filter(hears).count() > self.adversaries().min(others.saturating_sub(1))
