@@ -26,9 +26,12 @@ pub fn host_folder(config: &Path, id: impl std::fmt::Display) -> PathBuf {
 pub fn link_host_folders(config: &ClusterConfig, file: &Path) -> Result<()> {
     for member in &config.members {
         let folder = host_folder(file, member.id);
-        for name in
-            host_files(config, file, member.id).iter().filter(|name| file.with_file_name(name).exists())
-        {
+        // A certificate from an external CA may be issued later. Until then, its link makes a copy of the folder fail.
+        let external = config.pki.as_ref().map(|pki| pki.files_of(member.id)).unwrap_or_default();
+        let is_needed = |name: &&PathBuf| {
+            file.with_file_name(name).exists() || external.iter().any(|it| it.ends_with(name))
+        };
+        for name in host_files(config, file, member.id).iter().filter(is_needed) {
             let (link, up) = (folder.join(name), "../".repeat(1 + name.iter().count()));
             create_private(link.parent().unwrap_or(&folder))?;
             if link.symlink_metadata().is_err() {

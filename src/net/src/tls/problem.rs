@@ -32,8 +32,12 @@ fn describe(error: &rustls::Error) -> String {
             // The names are quoted, with their types.
             let mut names =
                 presented.iter().filter_map(|name| name.split('"').nth(1)?.strip_suffix(SUBJECT_DOMAIN));
-            let subject = names.next_back().unwrap_or("someone else");
-            format!("its certificate is that of {subject}: check the members' addresses")
+            match names.next_back() {
+                Some(subject) => {
+                    format!("its certificate is that of {subject}: check the members' addresses")
+                }
+                None => "its certificate lacks the name or address under which it is called".to_owned(),
+            }
         }
         rustls::Error::AlertReceived(
             AlertDescription::UnknownCA

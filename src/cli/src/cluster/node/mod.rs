@@ -147,7 +147,11 @@ impl NodeFiles {
             [] => "there is no usable certificate of a member here",
             _ => "the certificates of several members are here",
         };
-        Err(CliError::usage(problem).hint("name the member with --id"))
+        Err(CliError::usage(problem).hint(if here.is_empty() {
+            "copy the host's whole folder; to see what is missing, name the member with --id"
+        } else {
+            "name the member with --id"
+        }))
     }
 
     fn certificate_of(&self, config: &Path, id: u64) -> PathBuf {
