@@ -45,6 +45,13 @@ class Host:
         """The command line that runs a command on this host."""
         return ["ip", "netns", "exec", self.namespace, *command]
 
+    @contextlib.contextmanager
+    def firewall(self, hook, rule):
+        """Applies a rule of `nft` to this host's `input` or `output`."""
+        run(*self.command("nft", f"table ip faults {{ chain rules {{ type filter hook {hook} priority 0; {rule}; }}; }}"))
+        yield
+        run(*self.command("nft", "delete table ip faults"))
+
     def enter(self):
         """Moves the current thread, but no other, to this host."""
         enter(self.namespace)
