@@ -211,7 +211,10 @@ fn invalid_options_are_refused() {
             "invalid value '1000000' for '--concurrency <LIST>': must be at most 8192: a node accepts no more \
              concurrent calls",
         ),
-        ("--batch 2", "--batch 2: etcd's API has no batches\nhint: add --api client"),
+        (
+            "--batch 2",
+            "--batch 2: etcd's API has no batches\nhint: leave out --batch, or add --api client unless you compare with another system",
+        ),
         ("--seconds 0", "invalid value '0' for '--seconds <S>': must be greater than 0"),
         ("--seconds soon", "invalid value 'soon' for '--seconds <S>': must be a number of seconds"),
         (

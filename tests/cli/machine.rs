@@ -266,7 +266,7 @@ fn errors_say_that_a_directory_belongs_to_another_user() {
         format!("cannot {what}: Permission denied (os error 13): {dir} belongs to user root")
     };
     let refused = |args: &[&str], code: i32, why: &str| {
-        let hint = "hint: run this as root, or choose another directory with --state-dir DIR";
+        let hint = "hint: run this as root, or choose another place, for local clusters with --state-dir DIR";
         run(args).fails(code, &format!("error: {why}\n{hint}"));
     };
     // At first, other users have no access to the state directory; later, only to this cluster's directory.

@@ -56,8 +56,7 @@ fn kv_acts_as_the_client_whose_key_it_has() {
     lab.run(&["kv", "get", "a", "--config", &config]).fails(
         2,
         "error: pbft clients sign their requests, but there is no private key\n\
-         hint: name its file with --key FILE or `key_file` in a [[client]] section; generate keys with: consensusctl \
-         keys generate --config FILE --out DIR",
+         hint: name its file with --key FILE or `key_file` in a [[client]] section",
     );
 
     // Without a key, each node is trusted, and `kv` prints a note about it.

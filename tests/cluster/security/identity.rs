@@ -85,7 +85,7 @@ fn a_node_refuses_a_configuration_without_an_id_and_names_the_command_that_adds_
 
     let exists = format!(
         "error: {config} already exists; nothing was changed\n\
-         hint: `consensusctl cluster new {config}` without other options adds an id if there is none"
+         hint: choose another directory; `consensusctl cluster new {config}` without other options adds an id if there is none"
     );
     lab.run(&["cluster", "new", config, "--nodes", "3"]).fails(2, &exists);
     let nothing_to_replace = format!(
