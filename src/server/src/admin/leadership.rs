@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use consensusctl_core::{NodeId, Role};
+use consensusctl_kv::{AuthOp, Credential, Op, Read};
 use consensusctl_node::NodeError;
 use consensusctl_telemetry::SILENCE;
 
@@ -65,6 +66,10 @@ pub(crate) async fn hand_over(node: &Handle) {
     if status.replica.role != Role::Leader || others.count() < node.fault_model().quorum(voters.len()) {
         return;
     }
+    resign(node).await;
+}
+
+async fn resign(node: &Handle) {
     match tokio::time::timeout(HANDOVER_TIMEOUT, transfer(node, None)).await {
         Ok(Ok(leader)) => tracing::info!("transferred its leadership to node {leader}"),
         Ok(Err(_)) => {}
@@ -81,9 +86,16 @@ pub(crate) async fn hand_over_if_unreachable(node: Handle) -> Result<(), NodeErr
         let (links, members) = (node.measurements().await?.links, node.configuration());
         let heard = members.tally(|id| links.iter().all(|link| link.peer != id.0 || link.is_heard()));
         let is_unreachable = heard.agree < heard.needed;
-        // After a freeze, all peers seem lost for a moment.
-        if std::mem::replace(&mut was_unreachable, is_unreachable) && is_unreachable {
-            hand_over(&node).await;
+        if was_unreachable && is_unreachable {
+            tracing::warn!("its followers respond, but too few of them can connect to it");
+            resign(&node).await;
         }
+        // Followers that are merely back from an outage are heard by the next round.
+        was_unreachable = is_unreachable && leads_a_quorum(&node).await?;
     }
+}
+
+async fn leads_a_quorum(node: &Handle) -> Result<bool, NodeError> {
+    let read = Read { credential: Credential::default(), op: Op::Auth(AuthOp::Status) };
+    Ok(node.status(false).await?.replica.role == Role::Leader && node.read(read).await.is_ok())
 }
