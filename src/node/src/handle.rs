@@ -64,6 +64,7 @@ struct Shared<M: StateMachine> {
 pub(crate) struct Parts<M: StateMachine> {
     pub(crate) protocol: &'static str,
     pub(crate) leader_timeout: Duration,
+    pub(crate) grace_period: Duration,
     pub(crate) fault_model: FaultModel,
     pub(crate) reconfigurable: bool,
     pub(crate) proposer: Proposer,
@@ -298,9 +299,9 @@ impl<M: StateMachine> Handle<M> {
         })
     }
 
-    /// After how long its protocol suspects a leader.
-    pub fn leader_timeout(&self) -> Duration {
-        self.shared.parts.leader_timeout
+    /// See [`Protocol::grace_period`](consensusctl_core::Protocol::grace_period).
+    pub fn grace_period(&self) -> Duration {
+        self.shared.parts.grace_period
     }
 
     /// The measurements of its links and its disk, which [`status`](Self::status) leaves out.

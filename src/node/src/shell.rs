@@ -94,7 +94,7 @@ impl<M: StateMachine> Node<M> {
         disk.set(config.disk_fault);
         let (options, mut markers) =
             (options::<P>(&config)?, MarkerFiles::read(&config).map_err(OpenError::from)?);
-        let leader_timeout = P::leader_timeout(&options);
+        let (leader_timeout, grace_period) = (P::leader_timeout(&options), P::grace_period(&options));
         let opened = open::<P, M>(&config, options, &markers, &disk, &clock)?;
         let gate = Gate::default();
         let killed = Arc::new(AtomicBool::new(false));
@@ -179,6 +179,7 @@ impl<M: StateMachine> Node<M> {
 
         let parts = Parts {
             protocol: P::NAME,
+            grace_period,
             leader_timeout,
             fault_model: P::FAULT_MODEL,
             // Under BFT, only the operator makes membership changes.

@@ -153,6 +153,11 @@ impl Protocol for Raft {
         options.election_timeout_min()
     }
 
+    /// The leader checks its quorum once in each timeout, so it may take two.
+    fn grace_period(options: &Options) -> Duration {
+        3 * options.election_timeout_max()
+    }
+
     fn working_leader(&self) -> Option<NodeId> {
         self.server.election.leader
     }

@@ -87,6 +87,11 @@ pub trait Protocol: Sized + Send + 'static {
         Duration::from_secs(1)
     }
 
+    /// How long a replica can take to notice that the quorum is lost, plus half of that. No lease is shorter.
+    fn grace_period(options: &Self::Options) -> Duration {
+        4 * Self::leader_timeout(options)
+    }
+
     /// The leader, unless the replica knows that it cannot make progress. Called after every input, so it is worth
     /// overriding.
     fn working_leader(&self) -> Option<NodeId> {

@@ -41,11 +41,11 @@ impl Expiry {
         Self { max_votes, minimum: Duration::ZERO, seen: 0, timers: BTreeMap::new(), due: BTreeSet::new() }
     }
 
-    /// Lets every lease outlast the time that it takes to notice a failed leader, given the protocol's timeout. Until then,
+    /// Lets every lease outlast the time that it takes to notice a failed leader. Until then,
     /// the time counts although no renewal succeeds. etcd raises short TTLs for the same reason.
     #[must_use]
-    pub fn outlasting(self, timeout: Duration) -> Self {
-        Self { minimum: 4 * timeout, ..self }
+    pub fn outlasting(self, minimum: Duration) -> Self {
+        Self { minimum, ..self }
     }
 
     /// Gives all leases their full time again.
@@ -83,9 +83,10 @@ impl Expiry {
 
     /// How much of a renewal's time is left.
     pub fn remaining(&self, renewal: Renewal, now: Time) -> Duration {
+        let full = time_of(renewal).max(self.minimum);
         match self.timers.get(&renewal.lease) {
-            Some((number, due)) if *number == renewal.number => due.since(now).min(time_of(renewal)),
-            _ => time_of(renewal),
+            Some((number, due)) if *number == renewal.number => due.since(now).min(full),
+            _ => full,
         }
     }
 
@@ -140,9 +141,10 @@ mod tests {
 
     #[test]
     fn a_short_lease_outlasts_a_long_timeout() {
-        let (mut store, mut expiry) = (Store::new(), Expiry::default().outlasting(Duration::from_secs(3)));
+        let (mut store, mut expiry) = (Store::new(), Expiry::default().outlasting(Duration::from_secs(12)));
         lease(&mut store, LeaseOp::Grant { id: 1, ttl: 2 });
         expiry.restart();
+        assert_eq!(expiry.remaining(store.leases().renewed_after(0).next().unwrap(), at(0)).as_secs(), 12);
         assert_eq!([0, 11, 12].map(|seconds| over(&mut expiry, seconds, &store).len()), [0, 0, 1]);
     }
 

@@ -24,7 +24,7 @@ pub(crate) async fn run_leases(
     mut questions: mpsc::UnboundedReceiver<RemainingTime>,
 ) -> Result<(), NodeError> {
     let (mut keeper, mut proposal) = (
-        LeaseKeeper::new(node.fault_model(), Expiry::default().outlasting(node.leader_timeout())),
+        LeaseKeeper::new(node.fault_model(), Expiry::default().outlasting(node.grace_period())),
         JoinSet::new(),
     );
     let mut interval = interval(CHECK_INTERVAL);
