@@ -74,8 +74,8 @@ pub struct NodeStatus {
     pub unusable_files: Option<String>,
     /// The serial numbers of the certificates that its files revoke, apart from revocation lists.
     pub revoked: Vec<String>,
-    /// How many its revocation lists have.
-    pub revoked_in_lists: usize,
+    /// The Unix time of the latest entry in its revocation lists, and the number of entries.
+    pub revoked_in_lists: (i64, usize),
     /// The alarms in its store.
     pub alarms: Vec<AlarmReport>,
     /// Whether clients must log in.

@@ -38,11 +38,15 @@ impl ClientTls {
         }
         let config =
             ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)).timeout(HANDSHAKE_TIMEOUT);
-        let all = [ca]
-            .into_iter()
-            .chain(own)
-            .flat_map(|text| CertificateDer::pem_slice_iter(text.as_bytes()).flatten());
-        let certificates = all.filter_map(|der| Issued::parse(&der)).collect();
+        let read = |text: &str| -> Vec<_> {
+            CertificateDer::pem_slice_iter(text.as_bytes())
+                .flatten()
+                .filter_map(|der| Issued::parse(&der))
+                .collect()
+        };
+        // A bundle may still have CAs that were replaced.
+        let newest_ca = read(ca).into_iter().max_by_key(Issued::time_left);
+        let certificates = own.into_iter().flat_map(read).chain(newest_ca).collect();
         let Some(own) = own else { return Ok(Self { config, certificates }) };
         PrivateKeyDer::from_pem_slice(own.as_bytes())?;
         CertificateDer::from_pem_slice(own.as_bytes())?;

@@ -234,8 +234,8 @@ impl Credentials {
             .unwrap_or_default()
     }
 
-    /// The serial numbers that are revoked by name, and the number of those in revocation lists.
-    pub fn revoked(&self) -> (Vec<String>, usize) {
+    /// The serial numbers that are revoked by name; and of those in revocation lists, the latest Unix time and the number.
+    pub fn revoked(&self) -> (Vec<String>, (i64, usize)) {
         self.server.0.borrow().trust.as_ref().map(|trust| trust.revoked()).unwrap_or_default()
     }
 

@@ -63,8 +63,8 @@ pub(super) struct Certified {
 #[derive(Debug)]
 pub(super) struct Trust {
     policy: TrustPolicy,
-    /// The issuers and serial numbers in all lists. The library would consult only the first list of an issuer.
-    listed: BTreeSet<(String, String)>,
+    /// From all lists. The library would consult only the first list of an issuer.
+    listed: Listed,
     /// `None` if a role has no issuer that is not revoked.
     members: Option<Verifier>,
     operators: Option<Verifier>,
@@ -73,12 +73,15 @@ pub(super) struct Trust {
     pub(super) any: Verifier,
 }
 
+/// The Unix times of revocations, by issuer and serial number.
+type Listed = BTreeMap<(String, String), i64>;
 type Verifier = Arc<dyn ClientCertVerifier>;
 
 impl Trust {
     /// See [`Credentials::revoked`](super::Credentials::revoked).
-    pub(super) fn revoked(&self) -> (Vec<String>, usize) {
-        (self.policy.revoked.iter().cloned().collect(), self.listed.len())
+    pub(super) fn revoked(&self) -> (Vec<String>, (i64, usize)) {
+        let latest = self.listed.values().max().copied().unwrap_or_default();
+        (self.policy.revoked.iter().cloned().collect(), (latest, self.listed.len()))
     }
 
     pub(super) fn new(policy: TrustPolicy) -> Result<Self, InvalidCredentials> {
@@ -150,19 +153,20 @@ fn name_among(subjects: &BTreeSet<String>, issued: &Issued) -> Option<String> {
     subjects.iter().find_map(name).cloned()
 }
 
-fn is_revoked(issued: &Issued, policy: &TrustPolicy, listed: &BTreeSet<(String, String)>) -> bool {
+fn is_revoked(issued: &Issued, policy: &TrustPolicy, listed: &Listed) -> bool {
     policy.revoked.contains(&issued.serial)
-        || listed.contains(&(issued.issuer.clone(), issued.serial.clone()))
+        || listed.contains_key(&(issued.issuer.clone(), issued.serial.clone()))
 }
 
 /// The issuers and serial numbers in a PEM file. Its signatures are not checked: it is as trusted as the configuration.
-fn read_crls(text: &str) -> Option<Vec<(String, String)>> {
-    let mut revoked = None::<Vec<_>>;
+fn read_crls(text: &str) -> Option<Listed> {
+    let mut revoked = None::<Listed>;
     for der in CertificateRevocationListDer::pem_slice_iter(text.as_bytes()) {
         let der = der.ok()?;
         let (_, list) = parse_x509_crl(&der).ok()?;
-        let serials = list.iter_revoked_certificates().map(|entry| entry.serial().to_str_radix(16));
-        revoked.get_or_insert_default().extend(serials.map(|serial| (list.issuer().to_string(), serial)));
+        revoked.get_or_insert_default().extend(list.iter_revoked_certificates().map(|entry| {
+            ((list.issuer().to_string(), entry.serial().to_str_radix(16)), entry.revocation_date.timestamp())
+        }));
     }
     revoked
 }

@@ -37,6 +37,7 @@ fn undo(finding: &Finding, roster: &Roster) -> Option<String> {
     })
 }
 
+#[expect(clippy::too_many_lines, reason = "one arm for each kind")]
 fn repair(finding: &Finding, status: &ClusterStatus, cluster: &AnyCluster) -> String {
     let run = |words: &str| cluster.command(words);
     let is_local = matches!(cluster, AnyCluster::Supervised(_));
@@ -70,14 +71,17 @@ fn repair(finding: &Finding, status: &ClusterStatus, cluster: &AnyCluster) -> St
         run("keys renew")
     );
     match finding.kind {
-Kind::NodeUntrusted => certify,
-Kind::Unknown if finding.what.to_lowercase().contains("expired") => certify,
+        Kind::NodeUntrusted => certify,
+        Kind::Unknown if finding.what.to_lowercase().contains("expired") => certify,
         Kind::Unknown | Kind::NodeUnobserved => format!(
             "check the network from here to the nodes, and use the operator's certificate: {}",
             run(if has_pki { "status" } else { "status --cert keys/operator.pem" })
         ),
-        Kind::NoQuorum if status.nodes.iter().all(is_empty) => "no node has data: stop them and empty their directories; then restore a backup, or for a new cluster, \
-            run on each host: consensusctl node init".to_owned(),
+        Kind::NoQuorum if status.nodes.iter().all(is_empty) => {
+            "no node has data: stop them and empty their directories; then restore a backup, \
+             or for a new cluster, run on each host: consensusctl node init"
+                .to_owned()
+        }
         Kind::NoQuorum => format!(
             "fix the other findings; if too many disks are lost for good, and not just out of reach{best}: {}",
             run(if is_local { "cluster recover" } else { "cluster recover --data-dir DIR" })
@@ -86,10 +90,17 @@ Kind::Unknown if finding.what.to_lowercase().contains("expired") => certify,
             "compare the nodes' data, run `member recover` for those that are wrong, and then: {}",
             run("kv alarm disarm")
         ),
-Kind::QuotaReached if !status.reports().any(NodeStatus::is_near_quota) => format!("unless writes are as large as the room that is left: {}", run("kv alarm disarm --node 0")),
+        Kind::QuotaReached if !status.reports().any(NodeStatus::is_near_quota) => format!(
+            "unless writes are as large as the room that is left: {}",
+            run("kv alarm disarm --node 0")
+        ),
         Kind::QuotaReached => format!("{raise} && {}", run("kv alarm disarm --node 0")),
         Kind::QuotaNear => raise,
-        Kind::Corrupt => format!("{} && {}", run(&format!("member recover {id}")), run(&format!("kv alarm disarm --node {id}"))),
+        Kind::Corrupt => format!(
+            "{} && {}",
+            run(&format!("member recover {id}")),
+            run(&format!("kv alarm disarm --node {id}"))
+        ),
         Kind::Byzantine => format!(
             "check the proof with `evidence list`, and then: {}",
             run(&format!("member replace {id}{}", if is_local { "" } else { " HOST:PORT" }))
@@ -105,7 +116,9 @@ Kind::QuotaReached if !status.reports().any(NodeStatus::is_near_quota) => format
         Kind::LossyLink => trace,
         Kind::SlowLink => format!("if the distance explains it, {timeouts}; otherwise, {trace}"),
         Kind::FullDisk | Kind::LowSpace => {
-            format!("free some space on the host of node {id}, which then continues by itself; see: df -h; df -i")
+            format!(
+                "free some space on the host of node {id}, which then continues by itself; see: df -h; df -i"
+            )
         }
         Kind::StalledDisk => {
             format!("repair or replace the disk on the host of node {id}; see: dmesg --level=err,warn")
@@ -120,14 +133,22 @@ Kind::QuotaReached if !status.reports().any(NodeStatus::is_near_quota) => format
         Kind::NodeUnwell => {
             format!("if it does not catch up by itself, read its log: journalctl -u consensusctl@{id}")
         }
-        Kind::ClientPort => "unless this host is not meant to reach it, check the firewalls, and `client_listen` in: ".to_owned() + &run("config show"),
-        Kind::Certificate if node.is_none() => format!("get a new one from your CA; with the cluster's own: {}", run("keys renew")),
+        Kind::ClientPort => format!(
+            "unless this host is not meant to reach it, check the firewalls, and `client_listen` in: {}",
+            run("config show")
+        ),
+        Kind::Certificate if node.is_none() => {
+            format!("get a new one from your CA; with the cluster's own: {}", run("keys renew"))
+        }
         Kind::Certificate | Kind::MissedRevocation if has_pki => {
             format!("replace the files in [pki] on the host of node {id}, which reads them by itself")
         }
         Kind::Certificate | Kind::MissedRevocation => run("keys renew"),
         Kind::ClockSkew => format!("on the host of node {id}: timedatectl set-ntp true"),
-Kind::SettingsDiffer if finding.what.contains("its address is") => format!("correct the file, or if the node has moved: {}", run(&format!("member move {id} {address}"))),
+        Kind::SettingsDiffer if finding.what.contains("its address is") => format!(
+            "correct the file, or if the node has moved: {}",
+            run(&format!("member move {id} {address}"))
+        ),
         Kind::SettingsDiffer => format!(
             "correct the setting in the file of node {id}, or remove it if the cluster has it; then {restart}"
         ),

@@ -61,7 +61,7 @@ impl Condition {
             Self::Healthy => status
                 .findings
                 .iter()
-                .find(|it| it.kind.is_measured())
+                .find(|it| it.kind.is_measured() && it.kind != FindingKind::ClientPort)
                 .map(|it| format!("not healthy: {}", it.what)),
             Self::Converged => missing_convergence(status),
             Self::Applied(index) => {
