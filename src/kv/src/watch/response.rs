@@ -67,6 +67,9 @@ pub enum WatchError {
     /// The range ends before it begins.
     #[error("mvcc: watcher range is empty")]
     EmptyRange,
+    /// The first revision is negative.
+    #[error("{}", KvError::Compacted)]
+    NegativeRevision,
     /// There is already a watch with this id.
     #[error("mvcc: duplicate watch ID provided on the WatchStream")]
     DuplicateId,

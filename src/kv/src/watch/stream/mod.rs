@@ -10,6 +10,7 @@
 //! 1. A watch is sent each change of its keys from its first revision on, once, in order of revision.
 //! 2. The changes of a revision are in one response, or in consecutive fragments if the client asked for these.
 //! 3. The revision of a response never exceeds what the watch has been sent.
+//! 4. A watch is told of no progress before it has begun: its client would resume there.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -90,6 +91,11 @@ struct WatchState {
 }
 
 impl WatchState {
+    /// Whether the stream has reached its first revision.
+    fn has_begun(&self, position: i64) -> bool {
+        self.next <= position + 1
+    }
+
     fn wants(&self, change: &Change) -> bool {
         let filtered = if change.is_deletion { self.request.no_delete } else { self.request.no_put };
         change.revision() >= self.next && !filtered
@@ -148,6 +154,9 @@ impl Watches {
     fn admit(&mut self, request: &WatchRequest) -> Result<i64, WatchError> {
         if request.keys.is_empty() {
             return Err(WatchError::EmptyRange);
+        }
+        if request.start_revision < 0 {
+            return Err(WatchError::NegativeRevision);
         }
         if self.by_id.len() >= self.limits.max_watches {
             return Err(WatchError::TooMany);
@@ -211,7 +220,7 @@ impl Watches {
     pub fn notify_progress(&mut self) {
         for (id, watch) in &mut self.by_id {
             let is_quiet = std::mem::replace(&mut watch.is_quiet, true);
-            let has_begun = !watch.is_behind && watch.next <= self.position + 1;
+            let has_begun = !watch.is_behind && watch.has_begun(self.position);
             if watch.request.progress_notify && is_quiet && has_begun {
                 probe!("a quiet watch is notified of progress");
                 let (id, revision) = (*id, self.position);
@@ -255,10 +264,22 @@ impl Watches {
         let is_done = buffer.through() <= self.position;
         if is_done && self.progress_requested && self.is_caught_up() {
             self.progress_requested = false;
-            let (id, revision) = (ALL_WATCHES, self.position);
-            self.responses.push_back(WatchResponse { id, revision, what: WatchResponseKind::Progress });
+            self.report_progress();
         }
         !is_done
+    }
+
+    /// One response for all watches, unless some have not begun.
+    fn report_progress(&mut self) {
+        let revision = self.position;
+        let progress = |id| WatchResponse { id, revision, what: WatchResponseKind::Progress };
+        let begun = self.by_id.iter().filter(|(_, watch)| watch.has_begun(revision));
+        if begun.clone().count() == self.by_id.len() {
+            self.responses.push_back(progress(ALL_WATCHES));
+        } else {
+            probe!("progress is requested before a watch has begun");
+            self.responses.extend(begun.map(|(id, _)| progress(*id)));
+        }
     }
 
     fn is_caught_up(&self) -> bool {

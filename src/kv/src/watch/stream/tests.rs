@@ -305,3 +305,20 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_watch_of_a_future_revision_is_told_of_no_earlier_progress() {
+    let (mut node, mut watches) = (Node::default(), Watches::default());
+    node.put("a", "1");
+    let ids = [0, 4, -1].map(|from| watches.create(watch(KeyRange::ALL, from), &node.buffer));
+    assert_eq!(ids, [Some(0), Some(1), None]);
+    for (id, revision) in [(0, 2), (ALL_WATCHES, 3)] {
+        node.serve(&mut watches);
+        watches.request_progress();
+        assert_eq!(
+            node.serve(&mut watches),
+            [WatchResponse { id, revision, what: WatchResponseKind::Progress }]
+        );
+        node.put("a", "2");
+    }
+}

@@ -180,7 +180,13 @@ impl Watcher {
             for (position, watch) in self.watches.iter_mut().enumerate() {
                 if watch.is_created && (id == -1 || id == position as i64 + 1) {
                     let part = watch.current();
-                    part.next = part.next.max(revision + 1);
+                    if revision + 1 < part.next {
+                        return Err(format!(
+                            "a watch that expects revision {} would resume after {revision}",
+                            part.next
+                        ));
+                    }
+                    part.next = revision + 1;
                 }
             }
             return Ok(None);
