@@ -184,7 +184,7 @@ fn a_request_that_is_too_large_is_refused() {
     output.fails(
         1,
         "error: 127.0.0.1:… refused: grpc: received message larger than max (… vs. 2097152)\n\
-         hint: the request is too large: the limit is 1.5 MiB",
+         hint: the request is too large: the limit is 1.5 MiB, unless [api] sets another max_request_bytes",
     );
     assert_eq!(lab.get("fits"), value);
 }

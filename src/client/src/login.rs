@@ -57,13 +57,25 @@ impl fmt::Debug for Login {
     }
 }
 
-/// Makes a token, which is valid if the password is right. The password stays in this process.
+/// Makes a token, which is valid for `lifetime` seconds if the password is right. The password stays in this process.
 ///
 /// # Panics
 /// If the runtime is shutting down.
-pub async fn sign_token(User { name, password }: User, Challenge { salt, validity }: Challenge) -> Token {
-    let sign =
-        move || Token::new(name, &key_of_password(password, &salt), validity, unix_seconds(), rand::random());
+pub async fn sign_token(
+    User { name, password }: User,
+    Challenge { salt, validity }: Challenge,
+    lifetime: u64,
+) -> Token {
+    let sign = move || {
+        Token::lasting(
+            lifetime,
+            name,
+            &key_of_password(password, &salt),
+            validity,
+            unix_seconds(),
+            rand::random(),
+        )
+    };
     tokio::task::spawn_blocking(sign).await.expect("the runtime is running")
 }
 

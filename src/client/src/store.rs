@@ -9,7 +9,7 @@ use consensusctl_kv::{
     Action, Alarm, AlarmOp, AlarmResponse, AuthOp, AuthResponse, AuthResult, Command, CompactionRequest,
     CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyRange, KvError, LeaseOp, LeaseResponse,
     LeaseResult, MembershipResponse, Op, Payload, PinSnapshotResponse, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, Renewal, Reply, Response, SettingChange, Token, TxnRequest, TxnResponse,
+    RangeResponse, Renewal, Reply, Response, SettingChange, TOKEN_LIFETIME, Token, TxnRequest, TxnResponse,
 };
 use futures_util::future::join_all;
 use tokio::sync::Notify;
@@ -110,7 +110,7 @@ impl Client {
             Err(Error::Refused { reason: Some(Reason::Store(KvError::AuthNotEnabled)), .. }) => return Ok(()),
             Err(error) => return Err(error),
         };
-        let token = sign_token(user.clone(), challenge).await;
+        let token = sign_token(user.clone(), challenge, TOKEN_LIFETIME).await;
         match self.acting_for(Some(&token)).auth(AuthOp::Check(Action::LogIn)).await {
             Err(Error::Refused {
                 reason: Some(Reason::Store(KvError::InvalidAuthToken)), endpoint, ..

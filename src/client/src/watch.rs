@@ -28,7 +28,7 @@ const WAITING: usize = 1;
 
 /// The size limit for responses, in bytes. A part of a large revision takes more than 1.5 MiB only if it is a single
 /// change with its previous value.
-const MAX_RESPONSE_BYTES: usize = 8 << 20;
+const MAX_RESPONSE_BYTES: usize = 24 << 20;
 
 /// The limit for the changes of one revision, in bytes.
 const MAX_REVISION_BYTES: usize = 256 << 20;

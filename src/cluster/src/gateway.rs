@@ -85,6 +85,7 @@ pub async fn serve_gateway(
     let config = GatewayConfig {
         client,
         watcher,
+        settings: connector.api,
         cluster_id: known.as_ref().map_or(0, |known| known.cluster_id),
         id: NodeId(connector.client().unwrap_or(0)),
         members: known.map(|known| known.members).unwrap_or_default(),

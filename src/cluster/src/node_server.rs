@@ -80,6 +80,7 @@ fn local_settings(config: &ClusterConfig, id: u64) -> LocalSettings {
     LocalSettings {
         limits: config.store_limits(),
         slow_request: config.slow_request,
+        api: config.api,
         reported: config.settings_of(id),
     }
 }
@@ -119,7 +120,7 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         record_events: config.record_events,
         request_timeout: config.request_timeout,
         wal: WalOptions::with_segment_bytes(config.segment_bytes),
-        options: config.options.clone(),
+        options: config.protocol_options(),
         blocked: start.blocked.into_iter().map(NodeId).collect(),
         link_rules: rules_of(&start.links, start.id),
         disk_fault: start.disk.into(),

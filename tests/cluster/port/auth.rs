@@ -143,7 +143,7 @@ async fn guesses_by_token_are_slow_however_many_come_at_once() {
 async fn old_tokens_and_delegations_from_the_log_are_refused() {
     let (node, _) = protected().await;
     let challenge = challenge(&node).await;
-    let token = sign_token(root("secret"), challenge).await;
+    let token = sign_token(root("secret"), challenge, 600).await;
     assert_eq!(put_with(&node, &Bearer::Token(token.clone()).to_text()).await, Ok(()));
     let key = key_of_password("secret".to_owned(), &challenge.salt);
     let old = Token::new(
@@ -192,7 +192,7 @@ async fn nobody_gets_the_empty_password() {
     let empty = pb::AuthUserChangePasswordRequest { name: "root".to_owned(), ..Default::default() };
     auth.user_change_password(with_token(&token, empty)).await.unwrap();
     assert_eq!(log_in(auth, root("")).await, Err(KvError::AuthFailed.to_string()));
-    let own = sign_token(root(""), challenge(&node).await).await;
+    let own = sign_token(root(""), challenge(&node).await, 600).await;
     assert_eq!(
         put_with(&node, &Bearer::Token(own).to_text()).await,
         Err(KvError::InvalidAuthToken.to_string())

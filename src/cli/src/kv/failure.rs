@@ -141,7 +141,9 @@ fn hint_for(reason: Reason, local: Option<&ClusterDir>) -> Option<String> {
             return Some(quorum_hint(local));
         }
         Reason::Rejected(RejectReason::StorageFull) => ROOM,
-        Reason::Rejected(RejectReason::TooLarge) => "the request is too large: the limit is 1.5 MiB",
+        Reason::Rejected(RejectReason::TooLarge) => {
+            "the request is too large: the limit is 1.5 MiB, unless [api] sets another max_request_bytes"
+        }
         Reason::Store(KvError::Compacted) => {
             "revisions before the last compaction are gone: name a newer one, or none"
         }

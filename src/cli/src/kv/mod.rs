@@ -41,7 +41,7 @@ use crate::shell::parse::positive_duration;
 use crate::{CliError, CliResult, Output};
 
 /// The maximum size of a file or standard input: more than the largest request, even with every byte escaped.
-const MAX_INPUT: u64 = 8 << 20;
+const MAX_INPUT: u64 = 10 << 20;
 
 /// Printed for an answer from a single node, under BFT.
 const SERIALIZABLE_READ_NOTE: &str =
@@ -372,9 +372,7 @@ fn read_all(source: impl Display, what: &str, reader: impl Read) -> CliResult<By
     let read = reader.take(MAX_INPUT + 1).read_to_end(&mut content);
     read.map_err(|error| unreadable(what, &source, &error))?;
     if content.len() as u64 > MAX_INPUT {
-        return Err(CliError::usage(format!(
-            "{source} is larger than 8 MiB, but a request is limited to 1.5 MiB"
-        )));
+        return Err(CliError::usage(format!("{source} is larger than 10 MiB, which no cluster accepts")));
     }
     Ok(content.into())
 }

@@ -75,7 +75,7 @@ fn a_value_comes_from_the_argument_a_file_or_standard_input() {
     );
     assert_eq!(error.exit, Exit::Usage);
     let endless = value_of(None, io::repeat(b'x')).unwrap_err();
-    assert_eq!(endless.message, "standard input is larger than 8 MiB, but a request is limited to 1.5 MiB");
+    assert_eq!(endless.message, "standard input is larger than 10 MiB, which no cluster accepts");
 }
 
 #[test]

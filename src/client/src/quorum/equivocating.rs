@@ -143,6 +143,7 @@ mod tests {
     fn each_half_gets_a_different_request_with_the_same_id_and_the_caller_gets_one_answer() {
         let id = RequestId { origin: NodeId(9), incarnation: 5, counter: 1 };
         let mut client = EquivocatingClient::<ScriptedClient>::new(ClientSetup {
+            max_command_bytes: 1 << 20,
             id: id.origin,
             incarnation: id.incarnation,
             cluster_id: 7,

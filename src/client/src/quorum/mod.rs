@@ -60,9 +60,6 @@ use crate::options::Options;
 use crate::proto::ResultLimit;
 use crate::watch::Watch;
 
-/// The size limit for commands, the same as in a node's API.
-const MAX_COMMAND_BYTES: usize = 3 << 19;
-
 /// How many messages of each replica can wait for the driver. While there are more, its connection is not read.
 const INBOX: usize = 1024;
 
@@ -90,6 +87,10 @@ pub struct QuorumConfig {
     pub votes: usize,
     /// After how long a request without enough replies is sent again, to all replicas.
     pub retry: Duration,
+    /// The largest command that it sends. The replicas must accept this size.
+    pub max_command_bytes: usize,
+    /// The other limits for its requests.
+    pub limits: Limits,
 }
 
 impl QuorumConfig {
@@ -104,6 +105,7 @@ impl QuorumConfig {
             keys: self.keys.clone(),
             retry: self.retry,
             request_timeout: timeout_of(options),
+            max_command_bytes: self.max_command_bytes,
         };
         let quorum = QuorumCalls::new(Time::ZERO, setup, self.votes, |setup| Box::new(C::new(setup)));
         Calls::new(quorum, self.checkpoints.clone())
@@ -132,6 +134,8 @@ pub(crate) struct QuorumClient {
     /// `None` if the driver belongs to another client.
     driver: Option<JoinHandle<()>>,
     timeout: Duration,
+    max_command_bytes: usize,
+    limits: Limits,
     /// For calls that do not go through the protocol's client, such as serializable reads.
     members: Arc<MemberEndpoints>,
     pub(crate) id: NodeId,
@@ -172,7 +176,17 @@ impl QuorumClient {
         let members = Arc::new(MemberEndpoints::new(config, options)?);
         let (queue, queued) = mpsc::channel(MAX_CALLS);
         let driver = tokio::spawn(drive(calls, replicas, queued, replies, Arc::clone(&members)));
-        Ok(Self { queue, driver: Some(driver), timeout, members, id: config.id, login: Login::default() })
+        let QuorumConfig { id, max_command_bytes, limits, .. } = *config;
+        Ok(Self {
+            queue,
+            driver: Some(driver),
+            timeout,
+            max_command_bytes,
+            limits,
+            members,
+            id,
+            login: Login::default(),
+        })
     }
 
     /// A client with the same key and connections, and this proof of who makes its calls.
@@ -211,7 +225,7 @@ impl QuorumClient {
 
     /// Executes an operation, and returns the answer on which enough replicas agree.
     pub(crate) async fn execute<A: FromResponse>(&self, op: Op) -> Result<A, Error> {
-        validate(&op, &Limits::default()).map_err(|error| Error::refused(THIS_CLIENT, error))?;
+        validate(&op, &self.limits).map_err(|error| Error::refused(THIS_CLIENT, error))?;
         answer_in(self.reply_to(Command { session: None, op }).await?)
     }
 
@@ -260,7 +274,7 @@ impl QuorumClient {
     async fn send(&self, payload: &Payload, deadline: Instant) -> Result<Reply, Error> {
         let reads = matches!(payload, Payload::Client(_, command) if command.op.is_read_only());
         let command = payload.to_bytes();
-        if command.len() > MAX_COMMAND_BYTES {
+        if command.len() > self.max_command_bytes {
             return Err(Error::refused(THIS_CLIENT, RejectReason::TooLarge));
         }
         let (caller, result) = oneshot::channel();

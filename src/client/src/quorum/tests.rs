@@ -22,6 +22,8 @@ const ME: NodeId = NodeId(1001);
 fn config() -> QuorumConfig {
     let key = |id: u64| SecretKey::from_seed(Scheme::Tag, [id as u8; 32]);
     QuorumConfig {
+        max_command_bytes: 3 << 19,
+        limits: Limits::default(),
         cluster_id: 7,
         members: (1..=4).map(|id| (NodeId(id), "127.0.0.1:1".to_owned())).collect(),
         bootstrap: Configuration::without_addresses((1..=4).map(NodeId)),
@@ -329,7 +331,7 @@ async fn invalid_requests_are_not_sent() {
     let mut harness = harness(LONG);
     let empty = harness.client.execute::<PutResponse>(Op::Put(PutRequest::default())).await.unwrap_err();
     assert!(empty.to_string().contains("key is not provided"), "{empty}");
-    let value = Bytes::from(vec![0; MAX_COMMAND_BYTES]);
+    let value = Bytes::from(vec![0; config().max_command_bytes]);
     let large = Op::Put(PutRequest { key: Bytes::from_static(b"k"), value, ..PutRequest::default() });
     let large = harness.client.execute::<PutResponse>(large).await.unwrap_err();
     assert!(large.never_executed() && large.to_string().contains("too large"), "{large}");

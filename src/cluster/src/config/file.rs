@@ -10,8 +10,8 @@ use consensusctl_core::InvalidOption;
 use consensusctl_core::text::counted;
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_net::transport::is_wildcard;
-use consensusctl_server::MIN_CALL_MEMORY;
 use consensusctl_server::registry::{self, Entry, protocols};
+use consensusctl_server::{ApiSettings, MIN_CALL_MEMORY};
 use serde::Deserialize;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, ValueDeserializer};
@@ -83,6 +83,7 @@ struct ConfigFile {
     first_keys: BTreeMap<String, Spanned<String>>,
     checkpoint: Option<FileCheckpoint>,
     pki: Option<Box<Pki>>,
+    api: Option<Spanned<ApiSettings>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -139,6 +140,7 @@ impl ClusterConfig {
         if let Some(key) = &self.operator_key {
             let _ = writeln!(text, "operator_key = \"{key}\"");
         }
+        let _ = write!(text, "\n[api]\n{}", toml::to_string(&self.api).unwrap_or_default());
         let _ = writeln!(text, "\n[client_tls]\nmode = {}", quoted(self.client_tls.name()));
         if self.client_tls == ClientPolicy::Optional && !self.members.iter().all(MemberConfig::is_local) {
             text.push_str("insecure = true\n");
@@ -223,6 +225,10 @@ pub(super) fn parse(
         pki.check(config.members.iter().map(|member| member.id)).map_err(invalid)?;
     }
     config.pki = file.pki;
+    if let Some(api) = file.api {
+        api.get_ref().check().map_err(|why| error_at(&api, format!("[api]: {why}")))?;
+        config.api = api.into_inner();
+    }
     let timeout = at_least("request_timeout_ms", file.request_timeout_ms, MIN_REQUEST_TIMEOUT_MS)?;
     config.request_timeout = timeout.map_or(config.request_timeout, Duration::from_millis);
     let segment_bytes = at_least("segment_bytes", file.segment_bytes, MIN_SEGMENT_BYTES)?;

@@ -34,7 +34,7 @@ use consensusctl_core::{Configuration, NodeId, PublicKey, TrustedCheckpoint};
 use consensusctl_kv::{HistoryLimits, Setting};
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_server::registry::{self, Entry};
-use consensusctl_server::{DEFAULT_CALL_MEMORY, DEFAULT_SLOW_REQUEST, StoreLimits};
+use consensusctl_server::{ApiSettings, DEFAULT_CALL_MEMORY, DEFAULT_SLOW_REQUEST, StoreLimits};
 use consensusctl_wal::WalOptions;
 pub use draft::{Draft, with_cluster_id};
 pub use edit::{rewrite, write_checkpoint};
@@ -158,6 +158,8 @@ pub struct ClusterConfig {
     pub client_tls: ClientPolicy,
     /// Where certificates come from, if not from the cluster's own CA.
     pub pki: Option<Box<Pki>>,
+    /// The limits of etcd's API.
+    pub api: ApiSettings,
     /// How long a request may take before it is rejected.
     pub request_timeout: Duration,
     /// The size of a log segment on disk, in bytes.
@@ -204,6 +206,7 @@ impl ClusterConfig {
             checkpoint: None,
             client_tls: ClientPolicy::default(),
             pki: None,
+            api: ApiSettings::default(),
             request_timeout: REQUEST_TIMEOUT,
             segment_bytes: WalOptions::default().segment_bytes,
             quota_bytes: None,
@@ -230,6 +233,15 @@ impl ClusterConfig {
     pub(crate) fn store_limits(&self) -> StoreLimits {
         let memory = usable_memory().unwrap_or(StoreLimits::default().memory);
         StoreLimits { quota: self.quota_bytes, memory, history: self.history }
+    }
+
+    /// The protocol's options, with room for the largest request of the API.
+    pub(crate) fn protocol_options(&self) -> toml::Table {
+        let mut options = self.options.clone();
+        if let Some(toml::Value::Integer(bytes)) = options.get_mut("max_request_bytes") {
+            *bytes = (*bytes).max(self.api.max_command_bytes() as i64);
+        }
+        options
     }
 
     /// The registry's entry for the configured protocol.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use consensusctl_client::{Client, DEFAULT_RETRY, Error as ClientError, Options, QuorumConfig, User};
 use consensusctl_core::{Keys, NodeId, SecretKey, TrustedCluster};
 use consensusctl_node::Member;
+use consensusctl_server::ApiSettings;
 use consensusctl_server::registry::{Connect, Entry};
 
 use super::checkpoint_file::CheckpointFiles;
@@ -33,6 +34,7 @@ pub struct Connector {
     /// The cluster's directory, if it runs on this machine.
     local: Option<ClusterDir>,
     access: Access,
+    pub(crate) api: ApiSettings,
     /// The user to log in as.
     user: Option<User>,
 }
@@ -70,7 +72,8 @@ impl Connector {
             .iter()
             .map(|member| Member { id: NodeId(member.id), address: member.address.clone() });
         let known = Some(Membership { cluster_id: config.cluster_id, members: members.collect() });
-        let (entry, any_node) = (config.entry(), Self { known, ..Self::to_any_node(addresses, access) });
+        let (entry, any_node) =
+            (config.entry(), Self { known, api: config.api, ..Self::to_any_node(addresses, access) });
         let Some(connect) = entry.connect else { return Ok(any_node) };
         let members = config.members.iter().map(|member| (NodeId(member.id), member.address.clone()));
         let quorum = QuorumConfig {
@@ -82,6 +85,8 @@ impl Connector {
             checkpoints: None,
             votes: entry.max_faults(config.members.len() as u64) as usize + 1,
             retry: retry_of(config),
+            max_command_bytes: config.api.max_request_bytes,
+            limits: config.api.limits(),
         };
         Ok(Self {
             quorum: Some((connect, quorum)),

@@ -101,6 +101,8 @@ pub struct ClientSetup {
     pub retry: Duration,
     /// How long to wait before a request is given up.
     pub request_timeout: Duration,
+    /// The largest command that the replicas accept, for a client that does not have their options.
+    pub max_command_bytes: usize,
 }
 
 /// The messages of the protocol of the client `C`.

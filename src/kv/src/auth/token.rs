@@ -29,7 +29,7 @@ use consensusctl_core::{Decode, Digest, Encode, NodeId, PublicKey, Scheme, Secre
 use super::request::Validity;
 use crate::mvcc::hash::{Domain, Hasher};
 
-/// How long a token is valid, in seconds.
+/// How long a token is valid by default, in seconds.
 pub const TOKEN_LIFETIME: u64 = 24 * 60 * 60;
 
 /// Separate these signatures from all others of the same keys.
@@ -79,11 +79,23 @@ impl Token {
 
     /// Certifies the key with this random `seed`. `now` is the time in seconds since 1970.
     pub fn new(user: String, user_key: &SecretKey, validity: Validity, now: u64, seed: [u8; 32]) -> Self {
+        Self::lasting(TOKEN_LIFETIME, user, user_key, validity, now, seed)
+    }
+
+    /// The same with this lifetime, in seconds.
+    pub fn lasting(
+        lifetime: u64,
+        user: String,
+        user_key: &SecretKey,
+        validity: Validity,
+        now: u64,
+        seed: [u8; 32],
+    ) -> Self {
         let mut certificate = Certificate {
             user,
             epoch: validity.epoch,
             // A clock that is behind the cluster's must not make tokens that have already expired.
-            expires: now.max(validity.clock).saturating_add(TOKEN_LIFETIME),
+            expires: now.max(validity.clock).saturating_add(lifetime),
             key: SecretKey::from_seed(Scheme::Ed25519, seed).public().to_bytes(),
             signature: Signature([0; 64]),
         };

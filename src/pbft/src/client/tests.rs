@@ -30,6 +30,7 @@ impl Process {
         let (signers, id) =
             (Signers::new(6), RequestId { origin: NodeId(CLIENT), incarnation: 1, counter: 0 });
         let client = Client::new(ClientSetup {
+            max_command_bytes: 1 << 20,
             id: id.origin,
             incarnation: id.incarnation,
             cluster_id: CLUSTER,

@@ -257,6 +257,7 @@ impl Replica {
 /// The client that acts for this node's own callers.
 fn client(setup: &Setup<Options>, ctx: &Context) -> Client {
     let client = ClientSetup {
+        max_command_bytes: setup.options.max_request_bytes,
         id: setup.id,
         incarnation: setup.incarnation,
         cluster_id: setup.cluster_id,

@@ -239,6 +239,7 @@ impl Authenticator {
     pub(crate) async fn log_in(
         self: &Arc<Self>,
         user: User,
+        lifetime: u64,
         flow: Option<&Flow>,
     ) -> Result<(String, ResponseHeader), Status> {
         let (challenge, header) = match self.challenge(user.name.clone(), flow).await? {
@@ -253,7 +254,7 @@ impl Authenticator {
         }
         let this = Arc::clone(self);
         let check = async move {
-            let bearer = Bearer::Token(sign_token(user, challenge).await);
+            let bearer = Bearer::Token(sign_token(user, challenge, lifetime).await);
             let text = bearer.to_text();
             let verdict = this.verify(this.upstream.identity(bearer).unwrap_or_default()).await?;
             let TokenStatus::Valid(_) = verdict else { return Ok(None) };

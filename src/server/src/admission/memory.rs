@@ -24,7 +24,6 @@ use tonic::Status;
 
 use super::connection_slots::{ConnectionMemory, HeldMemory};
 use super::throttle::Throttle;
-use crate::backend::calls::MAX_MESSAGE_BYTES;
 use crate::listener::connection::ConnectionInfo;
 
 /// The length of the prefix of a gRPC message: a flag and the length of the rest.
@@ -63,6 +62,7 @@ pub(crate) fn hold_for_batch(commands: &[Bytes], memory: &ConnectionMemory) -> H
 pub(crate) fn count_request(
     request: Request,
     is_grpc: bool,
+    max_bytes: usize,
     memory: &ConnectionMemory,
     authenticated: impl Future<Output = Result<(), Status>> + Send + 'static,
 ) -> (Request, Arc<Mutex<HeldMemory>>) {
@@ -73,7 +73,7 @@ pub(crate) fn count_request(
         return (request, held);
     }
     let (parts, body) = request.into_parts();
-    let state = (body, ArrivingMessages::new(is_grpc), Arc::clone(&held), Some(authenticated));
+    let state = (body, ArrivingMessages::new(is_grpc, max_bytes), Arc::clone(&held), Some(authenticated));
     let frames =
         stream::try_unfold(state, move |(mut body, mut messages, held, mut authenticated)| async move {
             let Some(frame) = body.frame().await.transpose()? else { return Ok::<_, axum::BoxError>(None) };
@@ -177,17 +177,22 @@ struct ArrivingMessages {
     largest: usize,
     /// The greatest length of one of them, as far as it has arrived or was inflated.
     longest: usize,
+    /// The size above which the gRPC library refuses one.
+    max_bytes: usize,
 }
 
 /// Counts bytes, and refuses them once there are more than a message may have.
-struct ByteCounter(usize);
+struct ByteCounter {
+    bytes: usize,
+    max_bytes: usize,
+}
 
 impl Write for ByteCounter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.0 > MAX_MESSAGE_BYTES {
+        if self.bytes > self.max_bytes {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        self.0 += bytes.len();
+        self.bytes += bytes.len();
         Ok(bytes.len())
     }
 
@@ -197,11 +202,11 @@ impl Write for ByteCounter {
 }
 
 impl ArrivingMessages {
-    fn new(is_grpc: bool) -> Self {
+    fn new(is_grpc: bool, max_bytes: usize) -> Self {
         if is_grpc {
-            Self::default()
+            Self { max_bytes, ..Self::default() }
         } else {
-            Self { arrived: PREFIX, length: usize::MAX / 2, ..Self::default() }
+            Self { arrived: PREFIX, length: usize::MAX / 2, max_bytes, ..Self::default() }
         }
     }
 
@@ -209,7 +214,8 @@ impl ArrivingMessages {
         while let Some((first, rest)) = data.split_first() {
             if self.arrived < PREFIX {
                 if self.arrived == 0 {
-                    self.inflater = (*first != 0).then(|| GzDecoder::new(ByteCounter(0)));
+                    self.inflater = (*first != 0)
+                        .then(|| GzDecoder::new(ByteCounter { bytes: 0, max_bytes: self.max_bytes }));
                 } else {
                     self.length = (self.length << 8) | usize::from(*first);
                 }
@@ -229,10 +235,11 @@ impl ArrivingMessages {
             if self.arrived == PREFIX + self.length {
                 let inflated = self.inflater.as_mut().map_or(0, |inflater| {
                     let _ = inflater.try_finish();
-                    inflater.get_ref().0
+                    inflater.get_ref().bytes
                 });
-                let largest = self.largest.max(self.arrived + inflated.min(MAX_MESSAGE_BYTES));
-                *self = Self { largest, longest: self.longest.max(inflated), ..Self::default() };
+                let largest = self.largest.max(self.arrived + inflated.min(self.max_bytes));
+                *self =
+                    Self { largest, longest: self.longest.max(inflated), ..Self::new(true, self.max_bytes) };
             }
         }
     }
@@ -252,7 +259,7 @@ mod tests {
             [&[1][..], &(message.len() as u32).to_be_bytes(), &message].concat()
         };
         let largest = |is_grpc, body: &[u8], piece| {
-            let mut messages = ArrivingMessages::new(is_grpc);
+            let mut messages = ArrivingMessages::new(is_grpc, 2 << 20);
             body.chunks(piece).for_each(|piece| messages.advance(piece));
             messages.largest
         };
@@ -261,7 +268,7 @@ mod tests {
         for piece in [1, 100] {
             assert_eq!([7, 8, 13].map(|bytes| largest(true, &plain[..bytes], piece)), [7, 8, 8]);
             assert_eq!(largest(false, &plain, piece), PREFIX + 13);
-            for (size, counted) in [(10_000, INFLATER), (1 << 20, 1 << 20), (3 << 20, MAX_MESSAGE_BYTES)] {
+            for (size, counted) in [(10_000, INFLATER), (1 << 20, 1 << 20), (3 << 20, 2 << 20)] {
                 let body = compressed(size);
                 assert_eq!(largest(true, &body, piece), body.len() + counted);
             }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use consensusctl_client::proto::{LARGE_RESULT, ONLY_SMALL, session_of};
-use consensusctl_kv::{self as kv, Command, KvError, Limits, Op, Response, validate};
+use consensusctl_kv::{self as kv, Command, KvError, Op, Response, validate};
 use consensusctl_net::spans::RequestSpan;
 use opentelemetry::KeyValue;
 use tokio::time::Instant;
@@ -15,13 +15,6 @@ use super::Backend;
 use super::deadline::Deadline;
 use super::upstream::Upstream;
 use crate::etcd::errors::{ExecuteResult, malformed, store_error, too_large};
-
-/// The largest request: the same as etcd's default.
-pub(crate) const MAX_REQUEST_BYTES: usize = 3 << 19;
-
-/// The largest message that is decoded. As in etcd, this is slightly more than the largest request, so that a request
-/// just above the limit gets a proper error.
-pub(crate) const MAX_MESSAGE_BYTES: usize = MAX_REQUEST_BYTES + (512 << 10);
 
 impl Backend {
     /// Checks and proposes a write, and waits for its execution.
@@ -37,10 +30,10 @@ impl Backend {
         bytes: usize,
         metadata: &MetadataMap,
     ) -> ExecuteResult {
-        if bytes > MAX_REQUEST_BYTES {
+        if bytes > self.settings.max_request_bytes {
             self.identify().await?;
             // etcd reports any other mistake first.
-            validate(&command.op, &Limits::default()).map_err(store_error)?;
+            validate(&command.op, &self.settings.limits()).map_err(store_error)?;
             return Err(too_large());
         }
         let _call = CallInProgress::begin(self, &command.op);

@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::gateway_feed::Feed;
+use crate::ApiSettings;
 use crate::etcd::errors::{ExecuteResult, client_error, store_error, too_many_requests};
 use crate::etcd::version::VERSION;
 
@@ -51,6 +52,8 @@ pub struct GatewayConfig {
     pub cluster_id: u64,
     /// The client's id; 0 if clients have no id.
     pub id: NodeId,
+    /// How it serves its own callers.
+    pub settings: ApiSettings,
     /// The cluster's members; empty if they are not known.
     pub members: Vec<Member>,
 }
@@ -140,6 +143,10 @@ impl Gateway {
         self.0.config.id
     }
 
+    pub(crate) fn settings(&self) -> ApiSettings {
+        self.0.config.settings
+    }
+
     /// The changes of the cluster.
     pub(crate) fn feed(&self) -> &Feed {
         &self.0.feed
@@ -210,7 +217,14 @@ mod tests {
         let member = |id: u64| Member { id: NodeId(id), address: format!("10.0.0.{id}:6001") };
         let members = [1, 2, 3, 4].map(member).to_vec();
         let watcher = client.clone();
-        Gateway::new(GatewayConfig { client, watcher, cluster_id: 7, id: NodeId(1002), members })
+        Gateway::new(GatewayConfig {
+            client,
+            watcher,
+            cluster_id: 7,
+            id: NodeId(1002),
+            settings: ApiSettings::default(),
+            members,
+        })
     }
 
     async fn read(gateway: &Gateway) -> Status {

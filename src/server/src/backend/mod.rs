@@ -28,8 +28,8 @@ use consensusctl_coordination::Freshness;
 use consensusctl_core::FaultModel;
 use consensusctl_core::transport::Subject;
 use consensusctl_kv::{
-    Action, AuthOp, AuthResponse, AuthResult, Command, KvError, Limits, MAX_RESULT_BYTES, Op, Password,
-    RangeRequest, RangeResponse, Renewal, Response, SystemPrincipal, validate,
+    Action, AuthOp, AuthResponse, AuthResult, Command, KvError, MAX_RESULT_BYTES, Op, Password, RangeRequest,
+    RangeResponse, Renewal, Response, SystemPrincipal, validate,
 };
 use consensusctl_telemetry::NodeStatus;
 use futures_util::FutureExt as _;
@@ -41,6 +41,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Status};
 use upstream::Upstream;
 
+use crate::ApiSettings;
 use crate::Handle;
 use crate::admission::authenticator::Authenticator;
 use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlots, HeldMemory};
@@ -87,15 +88,16 @@ fn may_be_large(range: &RangeRequest) -> bool {
 }
 
 /// How many bytes the result of a range may have.
-fn most_bytes(range: &RangeRequest) -> usize {
+fn most_bytes(range: &RangeRequest, settings: &ApiSettings) -> usize {
     let keys = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    keys.saturating_mul(calls::MAX_REQUEST_BYTES).min(MAX_RESULT_BYTES)
+    keys.saturating_mul(settings.max_request_bytes).min(MAX_RESULT_BYTES)
 }
 
 /// Executes the requests of the services, in the name of a caller.
 #[derive(Clone)]
 pub(crate) struct Backend {
     upstream: Upstream,
+    pub(crate) settings: ApiSettings,
     authenticator: Arc<Authenticator>,
     /// Which user the caller claims to be.
     claim: UserClaim,
@@ -129,8 +131,13 @@ impl Backend {
         let authenticator = Arc::new(Authenticator::new(upstream.clone()));
         let activity =
             if let Upstream::Node(node) = &upstream { Arc::clone(node.activity()) } else { Arc::default() };
+        let settings = match &upstream {
+            Upstream::Node(node) => node.api_settings(),
+            Upstream::Gateway(gateway) => gateway.settings(),
+        };
         Self {
             upstream,
+            settings,
             authenticator,
             claim: UserClaim::Local,
             subject: None,
@@ -259,7 +266,7 @@ impl Backend {
         queue: &FairQueue,
     ) -> Result<(UserIdentity, Option<Permit>), Status> {
         let identity = self.identify().await?;
-        validate(op, &Limits::default()).map_err(store_error)?;
+        validate(op, &self.settings.limits()).map_err(store_error)?;
         let Some(flow) = self.flow_of(&identity) else { return Ok((identity, None)) };
         let attached = match bytes / UNIT_BYTES {
             0 => None,
@@ -310,7 +317,7 @@ impl Backend {
     /// miss their timeout. So a read needs a permit for the worst case, but waits for one only if its result is large.
     async fn fetch(&self, gateway: &Gateway, range: &RangeRequest, bytes: usize) -> ExecuteResult {
         let (flow, op) = (self.flow().await?, Op::Range(range.clone()));
-        let acquire = || self.fetches.acquire_many(&flow, most_bytes(range));
+        let acquire = || self.fetches.acquire_many(&flow, most_bytes(range, &self.settings));
         let _fetch = if let Some(fetch) = acquire().now_or_never() {
             fetch
         } else {
@@ -417,7 +424,8 @@ impl Backend {
     /// Checks a user's password, and returns the text of a token with the header for the response.
     pub(crate) async fn log_in(&self, user: User) -> Result<(String, pb::ResponseHeader), Status> {
         let name = user.name.clone();
-        self.authenticator.log_in(user, self.flow.as_ref()).await.inspect_err(|refusal| {
+        let lifetime = self.settings.token_lifetime_seconds;
+        self.authenticator.log_in(user, lifetime, self.flow.as_ref()).await.inspect_err(|refusal| {
             if store_error_of(refusal) == Some(KvError::AuthFailed) {
                 audit::failed_login(Some(&name), &self.client());
             }

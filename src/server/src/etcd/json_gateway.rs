@@ -44,12 +44,8 @@ use tonic::{Code, Status};
 
 use super::errors::{stopped, too_large};
 use crate::admission::fair_queue::{FairQueue, Flow};
-use crate::backend::calls::MAX_MESSAGE_BYTES;
 use crate::backend::deadline::{TIMEOUT, latest_response};
 use crate::listener::connection::ConnectionInfo;
-
-/// The largest body: base64 takes four characters for three bytes, and the rest is small.
-const MAX_BODY_BYTES: usize = MAX_MESSAGE_BYTES / 3 * 4;
 
 /// How long a body may take to arrive. Otherwise, a caller could keep its connection forever with a byte now and then.
 const BODY_TIMEOUT: Duration = Duration::from_mins(1);
@@ -132,10 +128,17 @@ pub(crate) fn methods() -> impl Iterator<Item = (&'static str, MethodDescriptor)
 }
 
 /// Adds a path for each method of the services for clients.
-pub(crate) fn with_json(services: &Router) -> Router {
+pub(crate) fn with_json(services: &Router, max_message_bytes: usize) -> Router {
+    // Base64 takes four characters for three bytes, and the rest is small.
+    let max_body_bytes = max_message_bytes / 3 * 4;
     let (mut router, translations) = (services.clone(), FairQueue::new(1));
     for (path, descriptor) in methods() {
-        let method = Method { descriptor, services: services.clone(), translations: translations.clone() };
+        let method = Method {
+            descriptor,
+            max_body_bytes,
+            services: services.clone(),
+            translations: translations.clone(),
+        };
         let method = Arc::new(method);
         for prefix in PREFIXES {
             let method = Arc::clone(&method);
@@ -159,6 +162,7 @@ async fn not_a_post() -> Response {
 /// A method that can be called with JSON.
 struct Method {
     descriptor: MethodDescriptor,
+    max_body_bytes: usize,
     /// Serves the calls.
     services: Router,
     /// The one permit for a large translation.
@@ -179,7 +183,7 @@ impl Method {
 
     async fn call(&self, request: Request) -> Result<Response, Status> {
         let (request::Parts { headers, extensions, .. }, body) = request.into_parts();
-        let body = timeout(BODY_TIMEOUT, to_bytes(body, MAX_BODY_BYTES)).await;
+        let body = timeout(BODY_TIMEOUT, to_bytes(body, self.max_body_bytes)).await;
         let body = body.map_err(|_| Status::deadline_exceeded("the request did not arrive in time"))?;
         let body =
             body.map_err(|error| Status::try_from_error(error.into()).unwrap_or_else(|_| too_large()))?;

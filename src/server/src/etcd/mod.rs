@@ -10,6 +10,7 @@ pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod maintenance;
 pub(crate) mod membership;
+pub(crate) mod settings;
 mod snapshot;
 pub(crate) mod version;
 mod wait_queue;

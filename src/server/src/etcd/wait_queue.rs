@@ -14,7 +14,6 @@ use tonic::Status;
 
 use super::errors::{mismatch, store_error, too_large};
 use crate::backend::Backend;
-use crate::backend::calls::MAX_REQUEST_BYTES;
 use crate::backend::subscription::Subscription;
 
 /// The time to live of leases that are created for callers without one, in seconds; the same as in etcd.
@@ -78,7 +77,7 @@ impl Queue {
     /// Creates the caller's key, or gives it this value if it exists.
     pub(crate) async fn enter(&self, lease: i64, value: Bytes) -> Result<EntryGuard, Status> {
         // The transaction has the key three times.
-        if 3 * self.requests.keys().key.len() + value.len() > MAX_REQUEST_BYTES {
+        if 3 * self.requests.keys().key.len() + value.len() > self.backend.settings.max_request_bytes {
             return Err(too_large());
         }
         let permit = self.backend.detach().await?;

@@ -43,9 +43,6 @@ const MAX_MEMORY: usize = 512 * 1024;
 /// The size of a unit of this memory, in bytes. A watch takes one unit, and one more for each unit that its keys fill.
 const MEMORY_UNIT: usize = 512;
 
-/// How often watches that requested progress get the revision if there are no changes; the same as in etcd.
-const PROGRESS_INTERVAL: Duration = Duration::from_mins(10);
-
 /// How long a caller without a login has to send the request that is then refused.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -129,7 +126,12 @@ impl pb::watch_server::Watch for WatchService {
             holder: holder.clone(),
             permits: BTreeMap::new(),
             requests: select_all([requests]),
-            signals: signals(leader, self.stopped.clone(), backend.end_of_streams().await?),
+            signals: signals(
+                backend.settings.watch_progress(),
+                leader,
+                self.stopped.clone(),
+                backend.end_of_streams().await?,
+            ),
             past: JoinSet::new(),
             backend,
             waiting: None,
@@ -332,6 +334,7 @@ enum Signal {
 
 /// The signals for a stream. `leader` is given if the client requires one, and `expires` is in seconds since 1970.
 fn signals(
+    period: Duration,
     leader: Option<watch::Receiver<bool>>,
     is_closed: watch::Receiver<bool>,
     expires: Option<u64>,
@@ -344,7 +347,9 @@ fn signals(
         };
         once(end).boxed()
     };
-    let progress = IntervalStream::new(interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL));
+    let mut progress = interval_at(Instant::now() + period, period);
+    progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let progress = IntervalStream::new(progress);
     let closed = end_when(is_closed, true, stopped);
     let mut signals = select_all([progress.map(|_| Signal::Progress).boxed(), closed]);
     signals.extend(leader.map(|has_leader| end_when(has_leader, false, no_leader)));

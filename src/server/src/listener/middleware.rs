@@ -104,11 +104,12 @@ where
             let metadata =
                 if is_json { metadata_of(headers) } else { MetadataMap::from_headers(headers.clone()) };
             let backend = backend.for_caller(&metadata, request.extensions());
+            let max_bytes = backend.settings.max_message_bytes();
             // A PBFT client proves its key before its stream is read.
             let authenticated =
                 async move { if is_for_peers { Ok(()) } else { backend.identify().await.map(drop) } };
             let call;
-            (request, call) = count_request(request, !is_json, &connection.memory, authenticated);
+            (request, call) = count_request(request, !is_json, max_bytes, &connection.memory, authenticated);
             if is_compressed(&request) {
                 connection.throttle.on_compressed_call();
             }

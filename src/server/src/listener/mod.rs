@@ -50,7 +50,6 @@ use crate::admin::health::HealthService;
 use crate::admin::reflection::with_reflection;
 use crate::admission::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::admission::cpu_offload::HANDSHAKES;
-use crate::backend::calls::MAX_MESSAGE_BYTES;
 use crate::backend::gateway::{Gateway, GatewayConfig};
 use crate::backend::session::SessionHandler;
 use crate::backend::{Backend, upstream};
@@ -172,10 +171,10 @@ pub async fn serve_gateway(
 
 /// Adds services with etcd's limit for requests, and with gzip for clients that use it.
 macro_rules! with_services {
-    ($routes:expr, $($server:ident($service:expr)),+ $(,)?) => {
+    ($routes:expr, $max_bytes:expr, $($server:ident($service:expr)),+ $(,)?) => {
         $routes$(.add_service(
             $server::new($service)
-                .max_decoding_message_size(MAX_MESSAGE_BYTES)
+                .max_decoding_message_size($max_bytes)
                 .accept_compressed(CompressionEncoding::Gzip)
                 .send_compressed(CompressionEncoding::Gzip)
         ))+
@@ -187,6 +186,7 @@ fn with_clients(routes: Routes, backend: &Backend, stop: &watch::Sender<bool>) -
     let maintenance = MaintenanceService::new(backend.clone());
     let routes = with_services!(
         routes,
+        backend.settings.max_message_bytes(),
         KvServer(KvService { backend: backend.clone() }),
         AuthServer(AuthService { backend: backend.clone() }),
         LeaseServer(LeaseService::new(backend.clone())),

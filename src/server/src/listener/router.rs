@@ -54,7 +54,9 @@ impl PortRouter {
         let answer =
             move |request, next: Next| as_in_etcd(verdict.clone(), request, |request| next.run(request));
         let services = services.into_axum_router().layer(from_fn(answer));
-        let router = HealthService::new(backend.clone()).with_http(with_json(&services)).fallback(not_served);
+        let router = HealthService::new(backend.clone())
+            .with_http(with_json(&services, backend.settings.max_message_bytes()))
+            .fallback(not_served);
         Self(Arc::new(Services { policy, data, backend, router }))
     }
 

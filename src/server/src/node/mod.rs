@@ -30,6 +30,7 @@ use consensusctl_telemetry::{ALARM, AlarmReport, NodeStatus, Version};
 use leases::RemainingTime;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::ApiSettings;
 use crate::backend::calls::span_name;
 use crate::observe::activity::{Activity, DEFAULT_SLOW_REQUEST};
 use crate::observe::{audit, problem_log};
@@ -71,6 +72,8 @@ pub struct LocalSettings {
     pub limits: StoreLimits,
     /// Requests that take this long are logged.
     pub slow_request: Duration,
+    /// For the ports that are [served](crate::serve) from now on.
+    pub api: ApiSettings,
     /// All its settings by name, for its status.
     pub reported: BTreeMap<String, String>,
 }
@@ -110,6 +113,7 @@ impl Node {
         let settings = watch::Sender::new(LocalSettings {
             limits,
             slow_request: DEFAULT_SLOW_REQUEST,
+            api: ApiSettings::default(),
             reported: BTreeMap::new(),
         });
         let (unusable_files, is_stopping) = Default::default();
@@ -320,6 +324,10 @@ impl Handle {
     pub fn reload(&self, settings: LocalSettings) {
         self.activity().slow_us.store(settings.slow_request.as_micros() as u64, Ordering::Relaxed);
         self.shared.settings.send_replace(settings);
+    }
+
+    pub(crate) fn api_settings(&self) -> ApiSettings {
+        self.shared.settings.borrow().api
     }
 
     fn limits(&self) -> StoreLimits {

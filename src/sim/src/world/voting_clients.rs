@@ -200,6 +200,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let mut host =
             Host { incarnations: Incarnations::new(pid), since_epoch: self.clock_of(kind, node), rng };
         let setup = ClientSetup {
+            max_command_bytes: usize::MAX,
             id: CLIENT,
             incarnation: host.new_incarnation(0),
             cluster_id: CLUSTER_ID,

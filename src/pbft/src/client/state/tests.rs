@@ -41,6 +41,7 @@ impl Harness {
     fn without_view(replicas: u64, options: &Options) -> Self {
         let signers = Signers::new(replicas);
         let setup = ClientSetup {
+            max_command_bytes: Options::default().max_request_bytes,
             id: NodeId(CLIENT),
             incarnation: 1,
             cluster_id: CLUSTER,

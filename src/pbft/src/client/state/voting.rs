@@ -16,7 +16,8 @@ impl VotingClient for Client {
     type Protocol = Pbft;
 
     fn new(setup: ClientSetup) -> Self {
-        Self::with_options(setup, &Options::default())
+        let options = Options { max_request_bytes: setup.max_command_bytes, ..Options::default() };
+        Self::with_options(setup, &options)
     }
 
     fn start_incarnation(&mut self, incarnation: u64) {

@@ -1,0 +1,71 @@
+//! [`ApiSettings`]: the section `[api]` of the configuration.
+
+use std::time::Duration;
+
+use consensusctl_kv::{Limits, TOKEN_LIFETIME};
+use serde::{Deserialize, Serialize};
+
+/// How a node or a gateway serves etcd's API. The store depends on none of this.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ApiSettings {
+    /// The largest write, up to [`Self::LARGEST_REQUEST`].
+    pub max_request_bytes: usize,
+    /// See [`Limits::max_txn_ops`].
+    pub max_txn_ops: usize,
+    /// How often quiet watches get the revision, if they have asked for that. One that resumes from an older revision may find
+    /// it compacted.
+    pub watch_progress_ms: u64,
+    /// How long the tokens from `Authenticate` are valid.
+    pub token_lifetime_seconds: u64,
+}
+
+impl Default for ApiSettings {
+    /// The limits are etcd's.
+    fn default() -> Self {
+        Self {
+            max_request_bytes: 3 << 19,
+            max_txn_ops: Limits::default().max_txn_ops,
+            watch_progress_ms: 5000,
+            token_lifetime_seconds: TOKEN_LIFETIME,
+        }
+    }
+}
+
+impl ApiSettings {
+    /// The most that etcd recommends, in bytes. A request delays all others while it is replicated.
+    pub const LARGEST_REQUEST: usize = 10 << 20;
+
+    /// Names the first setting that is out of its range.
+    pub fn check(&self) -> Result<(), String> {
+        let ranges = [
+            ("max_request_bytes", self.max_request_bytes as u64, 1024, Self::LARGEST_REQUEST as u64),
+            ("max_txn_ops", self.max_txn_ops as u64, 1, 1_000_000),
+            ("watch_progress_ms", self.watch_progress_ms, 100, 24 * 3_600_000),
+            ("token_lifetime_seconds", self.token_lifetime_seconds, 1, 365 * TOKEN_LIFETIME),
+        ];
+        match ranges.into_iter().find(|(_, value, min, max)| value < min || value > max) {
+            Some((name, _, min, max)) => Err(format!("{name} must be between {min} and {max}")),
+            None => Ok(()),
+        }
+    }
+
+    /// The size of command that the protocol must accept: the largest request, and room for its encoding.
+    pub fn max_command_bytes(&self) -> usize {
+        self.max_request_bytes + (64 << 10)
+    }
+
+    /// The largest message that is decoded. As in etcd, a request just above the limit gets a proper error.
+    pub(crate) fn max_message_bytes(&self) -> usize {
+        self.max_request_bytes + (512 << 10)
+    }
+
+    /// The limits for [`validate`](consensusctl_kv::validate).
+    pub fn limits(&self) -> Limits {
+        Limits { max_txn_ops: self.max_txn_ops }
+    }
+
+    pub(crate) fn watch_progress(&self) -> Duration {
+        Duration::from_millis(self.watch_progress_ms)
+    }
+}
