@@ -36,8 +36,8 @@ impl Sources {
     }
 
     /// Replicas under BFT, and the digest on which enough of them agree.
-    pub(crate) fn agreed(endpoints: &[Endpoint], digest: Digest) -> Self {
-        Self { first: None, others: Some((endpoints.iter().cloned().collect(), digest)) }
+    pub(crate) fn agreed(endpoints: Vec<Endpoint>, digest: Digest) -> Self {
+        Self { first: None, others: Some((endpoints.into(), digest)) }
     }
 
     /// The digest on which f + 1 replicas agree; `None` unless under BFT.

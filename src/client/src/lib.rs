@@ -76,6 +76,7 @@ mod watch;
 pub use control::{ControlClient, Ping};
 pub use download::{Download, Sources};
 pub use error::Error;
+pub use etcd::maintenance::{Maintenance, MemberRequest};
 pub use etcd::node::{NodeClient, NodeWatch};
 pub use login::{hash_password, sign_token, unix_seconds};
 pub use options::{Consistency, Options, User};

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::Error;
+use crate::Maintenance;
 use crate::download::Sources;
 use crate::etcd::any_node::AnyNode;
 use crate::login::{Login, sign_token};
@@ -175,6 +176,26 @@ impl Client {
                 let PinSnapshotResponse { digest, .. } = quorum.execute(Op::PinSnapshot).await?;
                 Ok(Sources::agreed(quorum.one_replica().endpoints(), digest))
             }
+        }
+    }
+
+    /// The calls that concern the servers instead of the store.
+    pub fn maintenance(&self) -> Maintenance {
+        match &*self.0 {
+            ClientKind::AnyNode(nodes) => {
+                Maintenance { nodes: nodes.with_login(&nodes.login), votes: 1, is_bft: false }
+            }
+            ClientKind::QuorumClient(quorum) => quorum.maintenance(),
+        }
+    }
+
+    /// Asks for the members, and also turns to them from now on, as do all clients that share its connections. A client
+    /// that signs its requests follows the members by itself.
+    pub async fn follow_members(&self) {
+        if let ClientKind::AnyNode(nodes) = &*self.0
+            && let Ok(members) = self.maintenance().members().await
+        {
+            nodes.follow(&members);
         }
     }
 

@@ -98,13 +98,13 @@ impl Watch {
 /// Sends the changes of `keys` from revision `from` on, as reported by one node after another, until the receiver is
 /// dropped or a node refuses.
 pub(crate) async fn follow(
-    endpoints: Vec<Endpoint>,
+    endpoints: impl Iterator<Item = Endpoint>,
     keys: KeyRange,
     mut from: i64,
     reports: mpsc::Sender<WatchReport>,
 ) {
-    for endpoint in endpoints.iter().cycle() {
-        let Err(ended) = try_to_follow(endpoint, &keys, &mut from, &reports).await;
+    for endpoint in endpoints {
+        let Err(ended) = try_to_follow(&endpoint, &keys, &mut from, &reports).await;
         let end = match ended {
             Ended::Everywhere(end) => end,
             Ended::Here(why) if why.code() == Code::Unimplemented => {

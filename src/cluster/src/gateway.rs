@@ -67,7 +67,7 @@ fn candidates(config: &ClusterConfig, dir: Option<&ClusterDir>) -> Vec<(u64, Pat
 }
 
 /// Serves the etcd API on `listener` until `shutdown`, then lets calls in progress finish. The cluster need not be
-/// running yet, as the gateway contacts it only when it is called. Callers can use TLS if `tls` is given.
+/// running yet. Callers can use TLS if `tls` is given.
 pub async fn serve_gateway(
     connector: &Connector,
     options: Options,
@@ -81,14 +81,12 @@ pub async fn serve_gateway(
     let watcher = connector.connect(options).await.map_err(unusable)?;
     // Callers who do not log in must not get the rights of the gateway's own user or certificate.
     let client = watcher.acting_for(None);
-    let known = connector.known.clone();
     let config = GatewayConfig {
         client,
         watcher,
         settings: connector.api,
-        cluster_id: known.as_ref().map_or(0, |known| known.cluster_id),
+        cluster_id: connector.cluster_id().unwrap_or(0),
         id: NodeId(connector.client().unwrap_or(0)),
-        members: known.map(|known| known.members).unwrap_or_default(),
     };
     api::serve_gateway(config, tls, listener, shutdown, grace)
         .await

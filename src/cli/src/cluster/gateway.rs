@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use consensusctl_client::Options;
-use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::config::LogConfig;
-use consensusctl_cluster::config::key_file::read_private;
+use consensusctl_cluster::config::{ClusterConfig, LogConfig, read_pair, read_public};
 use consensusctl_cluster::keys::Claim;
 use consensusctl_cluster::{Connector, gateway_connector, keys, listen, serve_gateway};
 use consensusctl_net::tls::ServerTls;
@@ -41,7 +39,7 @@ up` makes four for this machine, and docs/hosts.md shows how to make one for a c
 
 The gateway can start before the cluster, and works as soon as the cluster does. If the outcome of a write is \
 unknown, it says so, and never repeats the write in a way that could execute it twice. Anyone who can reach its port \
-can use its key, so let it listen only on a loopback address.
+can use its key, so let it listen only on a loopback address, or use --client-ca.
 
 SIGTERM and Ctrl-C stop it once the calls in progress have ended. Logs go to standard error.")]
 pub(crate) struct GatewayArgs {
@@ -58,6 +56,15 @@ pub(crate) struct GatewayArgs {
     /// A private key and its certificates, so that callers can also use TLS; `keys certify --client` issues one
     #[arg(long, value_name = "FILE")]
     certificate: Option<PathBuf>,
+    /// The private key of --certificate, if it is in a file of its own
+    #[arg(long, value_name = "FILE", requires = "certificate")]
+    certificate_key: Option<PathBuf>,
+    /// Accept only callers with a certificate from this CA
+    #[arg(long, value_name = "FILE", requires = "certificate")]
+    client_ca: Option<PathBuf>,
+    /// Of those, accept only this common name, `dns:NAME` or `uri:URI`; can be repeated
+    #[arg(long, value_name = "NAME", requires = "client_ca", default_value = "*")]
+    client_subject: Vec<String>,
     /// Timeout of a call; keep it below the 5 s timeout of etcd's tools, so that they see why a call failed
     #[arg(long, value_name = "TIME", default_value = "4s", value_parser = positive_duration)]
     timeout: Duration,
@@ -82,10 +89,12 @@ pub(crate) async fn run(context: &mut Context<'_>, args: GatewayArgs) -> CliResu
         &LogConfig { filter: LOG.to_owned(), ..LogConfig::default() },
     )?;
     let upstream = args.upstream(context).await?;
-    let tls = args.certificate.as_deref().map(server_tls).transpose()?;
+    let tls = args.certificate.as_deref().map(|file| server_tls(file, &args)).transpose()?;
     let listener = listen("the gateway", &args.listen, "--listen ADDRESS")?;
     announce(context, &upstream, &listener)?;
-    warn_beyond_loopback(context, &args.listen, "anyone who can reach it can read and write the store");
+    if args.client_ca.is_none() {
+        warn_beyond_loopback(context, &args.listen, "anyone who can reach it can read and write the store");
+    }
     listener.set_nonblocking(true).map_err(cannot_listen)?;
     let listener = tokio::net::TcpListener::from_std(listener).map_err(cannot_listen)?;
     let options = Options { timeout: args.timeout, ..Options::default() };
@@ -136,10 +145,15 @@ impl GatewayArgs {
 }
 
 /// Reads what the gateway's port needs for TLS.
-fn server_tls(file: &Path) -> CliResult<ServerTls> {
-    let text = read_private(file).map_err(consensusctl_cluster::Error::from)?;
-    ServerTls::new(&text)
-        .map_err(|error| CliError::usage(format!("{} cannot be used for TLS: {error}", file.display())))
+fn server_tls(file: &Path, args: &GatewayArgs) -> CliResult<ServerTls> {
+    let text = read_pair(file, args.certificate_key.as_deref().unwrap_or(file))?;
+    match &args.client_ca {
+        Some(ca) => {
+            ServerTls::for_clients(&text, read_public(ca)?, args.client_subject.iter().cloned().collect())
+        }
+        None => ServerTls::new(&text),
+    }
+    .map_err(|error| CliError::usage(format!("{} cannot be used for TLS: {error}", file.display())))
 }
 
 /// Prints the only line on standard output. From then on, clients can connect.

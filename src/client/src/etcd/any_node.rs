@@ -53,15 +53,12 @@ impl AnyNode {
     /// If an address is invalid, or there are none.
     pub(crate) fn new<S: AsRef<str>>(endpoints: &[S], options: Options) -> Result<Self, Error> {
         let login = Login::default();
-        let endpoint = |address: &S| {
-            let endpoint = Endpoint::new(address.as_ref(), options.tls.as_ref())?;
-            Ok(endpoint.of_cluster(options.cluster_id).with_login(&login))
-        };
+        let endpoint = |address: &S| endpoint(address.as_ref(), &options);
         let endpoints = endpoints.iter().map(endpoint).collect::<Result<Vec<_>, Error>>()?;
         if endpoints.is_empty() {
             return Err(Error::Unreachable { message: "no endpoint was given".to_owned() });
         }
-        Ok(Self { nodes: Nodes::new(endpoints), options, login, session: Mutex::new(None) })
+        Ok(Self { nodes: Nodes::new(endpoints, &login), options, login, session: Mutex::new(None) })
     }
 
     /// A client with the same connections, this proof of who makes its calls, and a session of its own.
@@ -209,13 +206,20 @@ impl AnyNode {
 
     /// Watches keys from revision `from` on, and returns the changes that a node reports.
     pub(crate) fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
-        let (mut endpoints, keys) = (self.endpoints().to_vec(), keys.clone());
-        endpoints.rotate_left(self.nodes.preferred());
+        let (endpoints, keys) = (self.nodes.cycle(), keys.clone());
         Watch::new(|reports| follow(endpoints, keys, from, reports))
     }
 
+    /// Also turns to these members from now on.
+    pub(crate) fn follow(&self, members: &[pb::Member]) {
+        self.nodes.follow(members.iter().filter_map(|member| {
+            let (_, address) = member.client_ur_ls.first()?.split_once("://")?;
+            Some((NodeId(member.id), endpoint(address, &self.options).ok()?))
+        }));
+    }
+
     /// The addresses of all nodes.
-    pub(crate) fn endpoints(&self) -> &[Endpoint] {
+    pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
         self.nodes.endpoints()
     }
 
@@ -334,6 +338,10 @@ impl AnyNode {
             }
         }
     }
+}
+
+fn endpoint(address: &str, options: &Options) -> Result<Endpoint, Error> {
+    Ok(Endpoint::new(address, options.tls.as_ref())?.of_cluster(options.cluster_id))
 }
 
 fn kv(connection: Connection) -> KvClient<Connection> {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use consensusctl_coordination::{AfterFailure, AttemptFailure, Attempts, Retry, next_endpoint};
@@ -20,10 +21,19 @@ pub(crate) const MAX_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 /// The nodes of a cluster, and which one to try first.
 #[derive(Debug)]
 pub(crate) struct Nodes {
-    endpoints: Vec<Endpoint>,
-    /// The id of the node at each endpoint; zero while it is unknown.
-    ids: Vec<AtomicU64>,
+    /// Shared with the clients of other users, so that all follow membership changes.
+    known: Arc<RwLock<Arc<[KnownNode]>>>,
+    /// How many of them were given at the start. These stay: the addresses that members advertise may be unreachable.
+    given: usize,
+    login: Login,
     preferred: AtomicUsize,
+}
+
+#[derive(Clone, Debug)]
+struct KnownNode {
+    endpoint: Endpoint,
+    /// Zero while it is unknown.
+    id: Arc<AtomicU64>,
 }
 
 /// How long a call may take.
@@ -47,20 +57,57 @@ struct FailedAttempts {
 
 impl Nodes {
     /// The nodes at these endpoints. The first one is tried first.
-    pub(crate) fn new(endpoints: Vec<Endpoint>) -> Self {
-        let ids = endpoints.iter().map(|_| AtomicU64::new(0)).collect();
-        Self { endpoints, ids, preferred: AtomicUsize::new(0) }
+    pub(crate) fn new(endpoints: Vec<Endpoint>, login: &Login) -> Self {
+        let given = endpoints.len();
+        let known =
+            endpoints.into_iter().map(|endpoint| KnownNode { endpoint, id: Arc::default() }).collect();
+        Self {
+            known: Arc::new(RwLock::new(known)),
+            given,
+            login: login.clone(),
+            preferred: AtomicUsize::new(0),
+        }
     }
 
     /// The same nodes and connections, for calls with this proof of who makes them.
     pub(crate) fn with_login(&self, login: &Login) -> Self {
-        let nodes = Self::new(self.endpoints.iter().map(|endpoint| endpoint.with_login(login)).collect());
-        let ids = self.ids.iter().map(|id| AtomicU64::new(id.load(Ordering::Relaxed))).collect();
-        Self { ids, preferred: AtomicUsize::new(self.preferred()), ..nodes }
+        Self {
+            known: Arc::clone(&self.known),
+            login: login.clone(),
+            preferred: self.preferred().into(),
+            ..*self
+        }
     }
 
-    pub(crate) fn endpoints(&self) -> &[Endpoint] {
-        &self.endpoints
+    fn known(&self) -> Arc<[KnownNode]> {
+        Arc::clone(&self.known.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
+        self.known().iter().map(|node| node.endpoint.with_login(&self.login)).collect()
+    }
+
+    /// The endpoints in turn, without end, beginning with the preferred one.
+    pub(crate) fn cycle(&self) -> impl Iterator<Item = Endpoint> + use<> {
+        let nodes = self.with_login(&self.login);
+        (self.preferred()..).map(move |turn| {
+            let known = nodes.known();
+            known[turn % known.len()].endpoint.with_login(&nodes.login)
+        })
+    }
+
+    /// Uses the members at these endpoints from now on. Existing connections are kept.
+    pub(crate) fn follow(&self, members: impl Iterator<Item = (NodeId, Endpoint)>) {
+        let before = self.known();
+        let mut known = before[..self.given].to_vec();
+        for (id, endpoint) in members {
+            match before.iter().position(|node| node.endpoint.name() == endpoint.name()) {
+                Some(at) if at < self.given => {}
+                Some(at) => known.push(before[at].clone()),
+                None => known.push(KnownNode { endpoint, id: Arc::new(id.0.into()) }),
+            }
+        }
+        *self.known.write().unwrap_or_else(PoisonError::into_inner) = known.into();
     }
 
     /// The endpoint that is tried first.
@@ -70,7 +117,9 @@ impl Nodes {
 
     /// Remembers the id of the node at an endpoint.
     pub(crate) fn learn(&self, endpoint: usize, id: NodeId) {
-        self.ids[endpoint].store(id.0, Ordering::Relaxed);
+        if let Some(node) = self.known().get(endpoint) {
+            node.id.store(id.0, Ordering::Relaxed);
+        }
     }
 
     /// Tries this endpoint first from now on.
@@ -94,9 +143,10 @@ impl Nodes {
         let mut failed = FailedAttempts::default();
         let (mut at, mut now) = (self.preferred(), Time::ZERO);
         loop {
-            let endpoint = &self.endpoints[at];
+            let known = self.known();
+            let endpoint = &known[at % known.len()].endpoint;
             let ends = began + attempts.times_out(now).since_origin();
-            let status = match timeout_at(ends, Box::pin(send(endpoint.connection()))).await {
+            let status = match timeout_at(ends, Box::pin(send(endpoint.connection_as(&self.login)))).await {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
                 Ok(Err(status)) => Some(status),
                 Err(_) => None,
@@ -104,9 +154,9 @@ impl Nodes {
             let failure = status.as_ref().map_or(AttemptFailure::TimedOut, classify);
             failed.record(failure, endpoint, status.as_ref());
             if !matches!(failure, AttemptFailure::Final(_)) {
-                at = self.move_on(at, status.as_ref().and_then(leader_of));
+                at = self.move_on(&known, at, status.as_ref().and_then(leader_of));
             }
-            match attempts.on_failure(time(Instant::now()), failure, self.endpoints.len()) {
+            match attempts.on_failure(time(Instant::now()), failure, known.len()) {
                 AfterFailure::Again(next) => sleep_until(began + next.since_origin()).await,
                 AfterFailure::Refused => return Err(failed.into_refusal()),
                 AfterFailure::Unknown => return Err(Error::Unknown { message: failed.unknown }),
@@ -116,10 +166,9 @@ impl Nodes {
     }
 
     /// Chooses the endpoint to try after `from`.
-    fn move_on(&self, from: usize, leader: Option<NodeId>) -> usize {
-        let led =
-            leader.and_then(|id| self.ids.iter().position(|known| known.load(Ordering::Relaxed) == id.0));
-        let next = next_endpoint(from, led, self.endpoints.len());
+    fn move_on(&self, known: &[KnownNode], from: usize, leader: Option<NodeId>) -> usize {
+        let led = leader.and_then(|id| known.iter().position(|node| node.id.load(Ordering::Relaxed) == id.0));
+        let next = next_endpoint(from % known.len(), led, known.len());
         // Only if no other call has moved on already. Otherwise, calls that fail together would skip working nodes.
         let _ = self.preferred.compare_exchange(from, next, Ordering::Relaxed, Ordering::Relaxed);
         next

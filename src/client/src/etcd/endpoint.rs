@@ -122,7 +122,13 @@ impl Endpoint {
 
     /// The connection, for a generated client.
     pub(crate) fn connection(&self) -> Connection {
-        InterceptedService::new(self.channel.clone(), self.metadata.clone())
+        self.connection_as(&self.metadata.login)
+    }
+
+    /// The same with this proof of who makes the calls.
+    pub(crate) fn connection_as(&self, login: &Login) -> Connection {
+        let metadata = CallMetadata { cluster: self.metadata.cluster.clone(), login: login.clone() };
+        InterceptedService::new(self.channel.clone(), metadata)
     }
 }
 

@@ -6,5 +6,6 @@ pub(crate) mod attempt;
 mod batch;
 pub(crate) mod endpoint;
 mod lease;
+pub(crate) mod maintenance;
 pub(crate) mod node;
 mod session;

@@ -118,10 +118,10 @@ impl MemberEndpoints {
                 let end = WatchEnd::Refused(Error::refused_locally(why.to_string()));
                 return drop(reports.send(Err(end)).await);
             }
-            let endpoints = current.any_node.with_login(&login).endpoints().to_vec();
+            let endpoints = current.any_node.with_login(&login).endpoints();
             let (replicas, votes, keys) = (endpoints.len(), current.votes, keys.clone());
             let start = move |replica: usize, from| {
-                let (endpoint, keys) = (vec![endpoints[replica].clone()], keys.clone());
+                let (endpoint, keys) = (std::iter::repeat(endpoints[replica].clone()), keys.clone());
                 Watch::new(|reports| follow(endpoint, keys, from, reports))
             };
             let mut watch = Watch::new(|reports| agree(start, replicas, votes, from, reports));

@@ -52,6 +52,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
 use crate::Error;
+use crate::Maintenance;
 use crate::error::THIS_CLIENT;
 use crate::etcd::any_node::AnyNode;
 use crate::etcd::attempt::MAX_TIMEOUT;
@@ -209,6 +210,11 @@ impl QuorumClient {
     /// A client that trusts a single replica.
     pub(crate) fn one_replica(&self) -> AnyNode {
         self.members.now().any_node.with_login(&self.login)
+    }
+
+    pub(crate) fn maintenance(&self) -> Maintenance {
+        let now = self.members.now();
+        Maintenance { nodes: now.any_node.with_login(&self.login), votes: now.votes, is_bft: true }
     }
 
     /// Watches keys from revision `from` on, and returns the changes on which enough replicas agree.

@@ -94,7 +94,7 @@ impl MemberEndpoints {
         size: ResultLimit,
     ) -> Option<Summary> {
         let (connection, limit) =
-            (voters.any_node.endpoints()[replica].with_login(login).connection(), request.limit as usize);
+            (voters.any_node.endpoints()[replica].connection_as(login), request.limit as usize);
         let mut client = SessionServiceClient::new(connection).max_decoding_message_size(limit + FRAMING);
         let SummarizeResponse { summary, signature } =
             client.summarize(size.mark(Request::new(request.clone()))).await.ok()?.into_inner();

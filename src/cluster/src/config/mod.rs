@@ -43,7 +43,7 @@ pub use file::{check_address, check_listen_address};
 pub(crate) use keys::MAKE_KEYS;
 pub use keys::parse_key_owner;
 pub use local::{Endpoints, LogConfig, LogFormat};
-pub use pki::{Pki, for_node};
+pub use pki::{Pki, for_node, read_pair, read_public};
 
 use crate::usable_memory;
 

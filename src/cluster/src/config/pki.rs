@@ -166,7 +166,8 @@ fn serial(text: &str) -> Option<String> {
     (!digits.is_empty() && digits.chars().all(|c| c.is_ascii_hexdigit())).then_some(digits)
 }
 
-pub(crate) fn read_public(path: &Path) -> Result<String> {
+/// Reads a PEM file without secrets.
+pub fn read_public(path: &Path) -> Result<String> {
     match std::fs::read_to_string(path) {
         Ok(text) if text.contains("-----END") => Ok(text),
         Err(error) if error.kind() != std::io::ErrorKind::InvalidData => {
@@ -176,6 +177,10 @@ pub(crate) fn read_public(path: &Path) -> Result<String> {
     }
 }
 
-fn read_pair(cert: &Path, key: &Path) -> Result<Zeroizing<String>> {
+/// Reads a certificate and its private key, which may be in the same PEM file. Fails if others can read the key.
+pub fn read_pair(cert: &Path, key: &Path) -> Result<Zeroizing<String>> {
+    if cert == key {
+        return Ok(read_private(key)?);
+    }
     Ok([&*read_public(cert)?, &read_private(key)?].join("\n").into())
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use consensusctl_client::{Client, DEFAULT_RETRY, Error as ClientError, Options, QuorumConfig, User};
 use consensusctl_core::{Keys, NodeId, SecretKey, TrustedCluster};
-use consensusctl_node::Member;
 use consensusctl_server::ApiSettings;
 use consensusctl_server::registry::{Connect, Entry};
 
@@ -23,8 +22,8 @@ const RETRY_OPTION: &str = "client_retry_ms";
 #[derive(Clone, Debug, Default)]
 pub struct Connector {
     addresses: Vec<String>,
-    /// Its id and members, if its configuration is known.
-    pub(crate) known: Option<Membership>,
+    /// Its id, if its configuration is known.
+    cluster_id: Option<u64>,
     /// Under BFT: how to create a quorum client.
     quorum: Option<(Connect, QuorumConfig)>,
     /// Under BFT: what is needed to verify signatures.
@@ -37,13 +36,6 @@ pub struct Connector {
     pub(crate) api: ApiSettings,
     /// The user to log in as.
     user: Option<User>,
-}
-
-/// The id and members of a cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Membership {
-    pub(crate) cluster_id: u64,
-    pub(crate) members: Vec<Member>,
 }
 
 impl Connector {
@@ -67,13 +59,14 @@ impl Connector {
     /// not sign, `id` and `file` are ignored.
     pub fn open(config: &ClusterConfig, id: u64, file: &Path, access: Access) -> Result<Self> {
         let addresses = config.members.iter().map(|member| member.client_address().to_owned()).collect();
-        let members = config
-            .members
-            .iter()
-            .map(|member| Member { id: NodeId(member.id), address: member.address.clone() });
-        let known = Some(Membership { cluster_id: config.cluster_id, members: members.collect() });
-        let (entry, any_node) =
-            (config.entry(), Self { known, api: config.api, ..Self::to_any_node(addresses, access) });
+        let (entry, any_node) = (
+            config.entry(),
+            Self {
+                cluster_id: Some(config.cluster_id),
+                api: config.api,
+                ..Self::to_any_node(addresses, access)
+            },
+        );
         let Some(connect) = entry.connect else { return Ok(any_node) };
         let members = config.members.iter().map(|member| (NodeId(member.id), member.address.clone()));
         let quorum = QuorumConfig {
@@ -169,7 +162,7 @@ impl Connector {
 
     /// The id of the cluster, if its configuration is known.
     pub fn cluster_id(&self) -> Option<u64> {
-        self.known.as_ref().map(|known| known.cluster_id)
+        self.cluster_id
     }
 
     /// Creates a new client. Must be called within a tokio runtime.

@@ -1,5 +1,6 @@
 //! [`Credentials`]: what a node uses for TLS.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use zeroize::Zeroizing;
 
 use super::peer::PeerVerifier;
 use super::trust::{Certified, Trust};
-use super::{Issued, TrustPolicy};
+use super::{Issued, Subjects, TrustPolicy};
 
 /// The protocols above TLS that a port serves, in order of preference.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
@@ -137,6 +138,22 @@ impl ServerTls {
     /// Reads a PEM file with a private key and its certificates. Callers need no certificate.
     pub fn new(text: &str) -> Result<Self, InvalidCredentials> {
         Ok(Self(watch::Sender::new(Settings::new(text, text, None)?)))
+    }
+
+    /// The same for callers who need a certificate from the CA in the PEM file `ca`, with one of these [subjects](Subjects::clients).
+    pub fn for_clients(
+        text: &str,
+        ca: String,
+        clients: BTreeSet<String>,
+    ) -> Result<Self, InvalidCredentials> {
+        let subjects = Some(Subjects { clients, ..Subjects::default() });
+        let trust = Trust::new(TrustPolicy { client_ca: Some(ca), subjects, ..TrustPolicy::default() })?;
+        Ok(Self(watch::Sender::new(Settings::new(text, text, Some(trust))?)))
+    }
+
+    /// Whether it asks callers for a certificate.
+    pub fn checks_callers(&self) -> bool {
+        self.0.borrow().trust.is_some()
     }
 
     pub(super) fn config(&self) -> Arc<ServerConfig> {

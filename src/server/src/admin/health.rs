@@ -27,7 +27,7 @@ use super::metrics::{add_gateway, add_node};
 use crate::backend::Backend;
 use crate::backend::upstream::Upstream;
 use crate::etcd::json_gateway::document;
-use crate::etcd::version::VERSION;
+use crate::etcd::version::{CLUSTER_VERSION, VERSION};
 
 /// How long the read may take. This is less than health checkers usually wait.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
@@ -231,7 +231,10 @@ async fn metrics_of(backend: &Backend, headers: &HeaderMap) -> Response {
 }
 
 fn version() -> serde_json::Value {
-    json!({"etcdserver": VERSION, "etcdcluster": VERSION, "consensusctl": env!("CARGO_PKG_VERSION")})
+    json!({
+        "etcdserver": VERSION, "etcdcluster": CLUSTER_VERSION, "storage": CLUSTER_VERSION,
+        "consensusctl": env!("CARGO_PKG_VERSION"),
+    })
 }
 
 fn answer(status: ServingStatus) -> HealthCheckResponse {

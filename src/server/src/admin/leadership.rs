@@ -83,9 +83,7 @@ pub(crate) async fn hand_over_if_unreachable(node: Handle) -> Result<(), NodeErr
     let mut was_unreachable = false;
     loop {
         tokio::time::sleep(SILENCE / 2).await;
-        let (links, members) = (node.measurements().await?.links, node.configuration());
-        let heard = members.tally(|id| links.iter().all(|link| link.peer != id.0 || link.is_heard()));
-        let is_unreachable = heard.agree < heard.needed;
+        let is_unreachable = !node.hears_quorum().await?;
         if was_unreachable && is_unreachable {
             tracing::warn!("its followers respond, but too few of them can connect to it");
             resign(&node).await;

@@ -6,9 +6,11 @@
 //! - The revision is part of the vote.
 //! - Term and index differ between honest replicas, so each would only be one replica's claim. They are zero. The
 //!   gateway names itself as the responding member and as the leader, because it accepts writes.
-//! - The members are those in the configuration. They have no client URLs, so that clients that look for more endpoints
+//! - Sizes, hashes and members are [asked of all replicas](consensusctl_client::Maintenance).
+//! - The members have no client URLs, so that clients that look for more endpoints
 //!   do not bypass the gateway. The gateway itself is in the list too, with the URL at which the caller reached it.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +20,6 @@ use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_core::NodeId;
 use consensusctl_kv::{AuthOp, Command, KvError, Op, RangeRequest, Renewal, Response, Token};
-use consensusctl_node::Member;
 use consensusctl_telemetry::Histogram;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
@@ -27,7 +28,6 @@ use tonic::Status;
 use super::gateway_feed::Feed;
 use crate::ApiSettings;
 use crate::etcd::errors::{ExecuteResult, client_error, store_error, too_many_requests};
-use crate::etcd::version::VERSION;
 
 /// The limit of concurrent calls, in units of [`UNIT`]: this many short calls, or fewer long ones. It is several times
 /// what a replica keeps for one client. Commands above the limit wait, and other calls are refused.
@@ -36,6 +36,9 @@ const MAX_UNITS: usize = 4096;
 /// The size of a unit, in bytes. A call takes one unit, and one more for each unit that its request fills. In total, at
 /// most 64 MiB of requests are in progress.
 const UNIT: usize = 16 * 1024;
+
+/// How often to ask for the members. One of those that are known must still be there the next time.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 
 fn units_of(bytes: usize) -> u32 {
     1 + (bytes / UNIT) as u32
@@ -54,8 +57,6 @@ pub struct GatewayConfig {
     pub id: NodeId,
     /// How it serves its own callers.
     pub settings: ApiSettings,
-    /// The cluster's members; empty if they are not known.
-    pub members: Vec<Member>,
 }
 
 /// A gateway. Clones share the limit of concurrent calls.
@@ -159,46 +160,42 @@ impl Gateway {
     /// The header for the store's responses.
     pub(crate) fn base_header(&self) -> Header {
         let GatewayConfig { cluster_id, id, .. } = self.0.config;
-        Header { cluster_id, member_id: id, epoch: 0 }
+        // To clients, a leader with the id 0 is none.
+        Header { cluster_id, member_id: id.max(NodeId::FIRST_CLIENT), epoch: 0 }
     }
 
-    /// The status, given the cluster's current header, or why there is none.
-    pub(crate) fn status(&self, header: Result<pb::ResponseHeader, Status>) -> pb::StatusResponse {
-        let (header, errors) = match header {
-            Ok(header) => (header, Vec::new()),
-            Err(status) => (self.base_header().at(0), vec![status.message().to_owned()]),
-        };
-        // While the cluster responds, this gateway accepts writes, so it counts as the leader.
-        let leader = if errors.is_empty() { self.0.config.id.0 } else { 0 };
-        pb::StatusResponse {
-            header: Some(header),
-            version: VERSION.to_owned(),
-            leader,
-            errors,
-            ..Default::default()
+    /// The client for callers without a token.
+    pub(crate) fn anonymous(&self) -> &Client {
+        &self.0.config.client
+    }
+
+    /// Follows the membership changes of the cluster. If only some of its addresses were given, no others are trusted.
+    pub(crate) async fn follow_members(self) -> Infallible {
+        loop {
+            if self.0.config.cluster_id != 0 {
+                self.0.config.watcher.follow_members().await;
+            }
+            tokio::time::sleep(FOLLOW_INTERVAL).await;
         }
     }
 
-    /// The configured members, and the gateway, which the caller reached at `local_addr`.
-    pub(crate) fn members(&self, local_addr: Option<SocketAddr>) -> pb::MemberListResponse {
-        let GatewayConfig { id, members, .. } = &self.0.config;
-        let replicas = members.iter().map(|member| pb::Member {
-            id: member.id.0,
-            name: format!("node-{}", member.id),
-            peer_ur_ls: vec![format!("https://{}", member.address)],
-            ..Default::default()
-        });
-        let gateway = pb::Member {
-            id: id.0,
+    /// The members of the cluster, and the gateway, which the caller reached at `local_addr`.
+    pub(crate) fn members(
+        &self,
+        mut members: Vec<pb::Member>,
+        local_addr: Option<SocketAddr>,
+    ) -> pb::MemberListResponse {
+        for member in &mut members {
+            member.client_ur_ls.clear();
+        }
+        members.push(pb::Member {
+            id: self.base_header().member_id.0,
             name: "gateway".to_owned(),
             client_ur_ls: local_addr.iter().map(|address| format!("http://{address}")).collect(),
             ..Default::default()
-        };
+        });
         // As in etcd, the header has no revision here, since the response is not about the store.
-        pb::MemberListResponse {
-            header: Some(self.base_header().at(0)),
-            members: replicas.chain([gateway]).collect(),
-        }
+        pb::MemberListResponse { header: Some(self.base_header().at(0)), members }
     }
 }
 
@@ -214,8 +211,6 @@ mod tests {
     async fn gateway() -> Gateway {
         let options = Options { timeout: Duration::from_millis(50), ..Options::default() };
         let client = Client::connect(&["127.0.0.1:1"], options).await.unwrap();
-        let member = |id: u64| Member { id: NodeId(id), address: format!("10.0.0.{id}:6001") };
-        let members = [1, 2, 3, 4].map(member).to_vec();
         let watcher = client.clone();
         Gateway::new(GatewayConfig {
             client,
@@ -223,7 +218,6 @@ mod tests {
             cluster_id: 7,
             id: NodeId(1002),
             settings: ApiSettings::default(),
-            members,
         })
     }
 
@@ -250,18 +244,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_cluster_calls_fail_and_the_status_says_why() {
+    async fn without_a_cluster_calls_fail() {
         let gateway = gateway().await;
         let error = read(&gateway).await;
         assert_eq!((error.code(), outcome(&error)), (Code::Unavailable, "never-executed"));
-        let status = gateway.status(Err(error));
-        assert_eq!(status.errors.len(), 1, "{status:?}");
-        assert_eq!(status.header.unwrap().member_id, 1002);
     }
 
     #[tokio::test]
     async fn only_the_gateway_has_a_client_url() {
-        let members = gateway().await.members(Some("127.0.0.1:2379".parse().unwrap())).members;
+        let member =
+            |id| pb::Member { id, client_ur_ls: vec!["http://node:1".to_owned()], ..Default::default() };
+        let members = gateway()
+            .await
+            .members([1, 2, 3, 4].map(member).into(), Some("127.0.0.1:2379".parse().unwrap()))
+            .members;
         let urls: Vec<_> = members.iter().flat_map(|member| &member.client_ur_ls).collect();
         assert_eq!(urls, ["http://127.0.0.1:2379"]);
         assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [1, 2, 3, 4, 1002]);

@@ -31,7 +31,10 @@ impl UserClaim {
     pub(crate) fn of(metadata: &MetadataMap, caller: Option<&PeerIdentity>, vouches: bool) -> Self {
         match metadata.get(TOKEN).or_else(|| metadata.get(AUTHORIZATION)) {
             Some(token) if token == ANONYMOUS => Self::Anonymous,
-            Some(token) => Self::Token(token.clone()),
+            Some(token) => {
+                let bare = token.as_bytes().strip_prefix(b"Bearer ").and_then(|it| it.try_into().ok());
+                Self::Token(bare.unwrap_or_else(|| token.clone()))
+            }
             None => {
                 let client = caller.filter(|caller| vouches && caller.subject().is_none());
                 client

@@ -3,7 +3,7 @@
 //! A request is authenticated, validated, waits in the fair queue, and is then passed on to the store, which authorizes
 //! it.
 //!
-//! [`calls`], [`deadline`], [`session`] and [`subscription`] build on `Backend`. It passes requests to an [`upstream`]
+//! [`calls`], [`deadline`], [`session`], [`status`] and [`subscription`] build on `Backend`. It passes requests to an [`upstream`]
 //! node or [`gateway`], and uses the authenticator of [`admission`](crate::admission), which reads through the same
 //! upstream: so these two folders import each other.
 
@@ -14,10 +14,11 @@ pub(crate) mod gateway_feed;
 pub(crate) mod identity;
 pub(crate) mod read_points;
 pub(crate) mod session;
+mod status;
 pub(crate) mod subscription;
 pub(crate) mod upstream;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,32 +32,23 @@ use consensusctl_kv::{
     Action, AuthOp, AuthResponse, AuthResult, Command, KvError, MAX_RESULT_BYTES, Op, Password, RangeRequest,
     RangeResponse, Renewal, Response, SystemPrincipal, validate,
 };
-use consensusctl_telemetry::NodeStatus;
 use futures_util::FutureExt as _;
 use gateway::Gateway;
 use identity::{UserClaim, UserIdentity};
 use read_points::ReadPoint;
-use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Extensions, Request, Status};
+use tonic::{Extensions, Request, Status};
 use upstream::Upstream;
 
 use crate::ApiSettings;
-use crate::Handle;
 use crate::admission::authenticator::Authenticator;
 use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlots, HeldMemory};
 use crate::admission::fair_queue::{FairQueue, Flow, Permit};
 use crate::admission::result_queue::capacity_for_results;
-use crate::etcd::errors::{ExecuteResult, deadline_exceeded, node_error, store_error, store_error_of};
-use crate::etcd::membership;
-use crate::etcd::version::VERSION;
+use crate::etcd::errors::{ExecuteResult, node_error, store_error, store_error_of};
 use crate::listener::connection::ConnectionInfo;
 use crate::observe::activity::Activity;
 use crate::observe::{audit, printable};
-
-/// How long a gateway waits for the cluster before its status reports that it does not respond: less than etcd's tools
-/// wait for a status.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How many calls of clients are executed at the same time: enough to use the capacity of a cluster. A call that has
 /// left the fair queue waits behind these, so more would only add latency.
@@ -368,6 +360,11 @@ impl Backend {
         self.authenticator.read_points.next().await
     }
 
+    /// Waits until a node has executed everything that was acknowledged before this call.
+    pub(crate) async fn catch_up(&self) -> Result<(), Status> {
+        self.authenticator.read_points.catch_up(Freshness::Current).await
+    }
+
     /// Refuses a caller who may not do this, according to a state that is as fresh as this.
     pub(crate) async fn check(&self, freshness: Freshness, action: Action) -> Result<(), Status> {
         if !self.is_open(&action) {
@@ -446,101 +443,5 @@ impl Backend {
                 gateway.remaining_time(self.identify().await?.client.as_deref(), renewal).await
             }
         }
-    }
-
-    /// The header for a response about the current state of the store.
-    pub(crate) async fn header(&self) -> Result<pb::ResponseHeader, Status> {
-        match &self.upstream {
-            Upstream::Node(node) => Ok(header_at(node, &node.status(false).await.map_err(node_error)?)),
-            Upstream::Gateway(_) => self.read_point().await.map(|point| point.header.at(point.revision)),
-        }
-    }
-
-    /// The header for the responses of a stream that begins now, without a revision.
-    pub(crate) async fn stream_header(&self) -> Result<Header, Status> {
-        match &self.upstream {
-            Upstream::Node(node) => {
-                let epoch = node.status(false).await.map_err(node_error)?.replica.epoch;
-                Ok(Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch })
-            }
-            Upstream::Gateway(gateway) => Ok(gateway.base_header()),
-        }
-    }
-
-    /// Whether the node knows a leader, or the cluster answers the gateway.
-    pub(crate) async fn has_leader(&self) -> bool {
-        match &self.upstream {
-            Upstream::Node(node) => {
-                node.status(false).await.is_ok_and(|status| status.replica.leader.is_some())
-            }
-            Upstream::Gateway(_) => {
-                // A gateway that is busy says nothing about the cluster.
-                self.header().await.map_or_else(|error| error.code() == Code::ResourceExhausted, |_| true)
-            }
-        }
-    }
-
-    /// The status of the node or gateway.
-    pub(crate) async fn status(&self) -> Result<pb::StatusResponse, Status> {
-        match &self.upstream {
-            Upstream::Node(node) => {
-                self.check_own(Action::Inspect).await?;
-                let status = node.status(false).await.map_err(node_error)?;
-                Ok(status_of(node, status))
-            }
-            Upstream::Gateway(gateway) => {
-                let header = async {
-                    self.check_own(Action::Inspect).await?;
-                    self.header().await
-                };
-                match timeout(STATUS_TIMEOUT, header)
-                    .await
-                    .unwrap_or_else(|_| Err(deadline_exceeded(false, false)))
-                {
-                    Err(refusal) if store_error_of(&refusal).is_some() => Err(refusal),
-                    // Anyone may learn that the cluster does not respond.
-                    header => Ok(gateway.status(header)),
-                }
-            }
-        }
-    }
-
-    /// The members of the cluster. `local_addr` is the address at which the caller reached this port.
-    pub(crate) async fn members(
-        &self,
-        local_addr: Option<SocketAddr>,
-    ) -> Result<pb::MemberListResponse, Status> {
-        match &self.upstream {
-            Upstream::Node(node) => {
-                let status = node.status(false).await.map_err(node_error)?;
-                let members =
-                    membership::members(&node.configuration(), node.advertised().await.map_err(node_error)?);
-                Ok(pb::MemberListResponse { header: Some(header_at(node, &status)), members })
-            }
-            Upstream::Gateway(gateway) => Ok(gateway.members(local_addr)),
-        }
-    }
-}
-
-fn header_at(node: &Handle, status: &NodeStatus) -> pb::ResponseHeader {
-    let header = Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch: status.replica.epoch };
-    header.at(status.revision)
-}
-
-fn status_of(node: &Handle, status: NodeStatus) -> pb::StatusResponse {
-    let header = Some(header_at(node, &status));
-    let NodeStatus { replica: status, store_bytes, .. } = status;
-    pb::StatusResponse {
-        header,
-        version: VERSION.to_owned(),
-        // etcdctl divides by it.
-        db_size: store_bytes.max(1) as i64,
-        leader: status.leader.unwrap_or(0),
-        raft_index: status.committed,
-        raft_term: status.epoch,
-        raft_applied_index: status.applied,
-        errors: status.why,
-        db_size_in_use: store_bytes as i64,
-        is_learner: node.configuration().get(node.id()).is_some_and(|member| !member.votes()),
     }
 }

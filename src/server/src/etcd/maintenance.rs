@@ -7,6 +7,7 @@ use consensusctl_client::proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use consensusctl_client::proto::pb::etcdserverpb::cluster_server::Cluster;
 use consensusctl_client::proto::pb::etcdserverpb::maintenance_server::Maintenance;
 use consensusctl_client::proto::state_of;
+use consensusctl_client::{Client, MemberRequest};
 use consensusctl_coordination::Freshness;
 use consensusctl_core::{Digest, NodeId, Role};
 use consensusctl_kv::{self as kv, Action, Alarm, AlarmKind, AlarmOp, AlarmResponse, KvError, Op, Store};
@@ -39,23 +40,39 @@ impl MaintenanceService {
         Self { backend, copies: Arc::new(Semaphore::new(MAX_COPIES)) }
     }
 
-    /// Hashes a copy of the store, without delaying other tasks. Returns its header, its last compaction, and the hash.
-    async fn hash_copy(
+    /// Hashes a copy of a node's store, without delaying other tasks. A gateway asks for the hash of the keys instead. The
+    /// revision is 0 for the current one.
+    async fn hash_at(
         &self,
+        server: Server<'_>,
+        revision: i64,
         hash: impl FnOnce(&mut consensusctl_core::State<Store>) -> Result<Digest, KvError> + Send + 'static,
-    ) -> Result<(pb::ResponseHeader, i64, u32), Status> {
+    ) -> Result<pb::HashKvResponse, Status> {
         // The semaphore is never closed.
         let permit = Arc::clone(&self.copies).acquire_owned().await.map_err(|_| stopped())?;
-        let mut store = self.node()?.store().await.map_err(node_error)?;
+        let or_current = |header: pb::ResponseHeader| if revision > 0 { revision } else { header.revision };
+        let mut store = match server {
+            Server::Node(node) => node.store().await.map_err(node_error)?,
+            Server::Gateway(client) => {
+                let header = self.backend.header().await?;
+                let agreed = client.maintenance().hash_kv(or_current(header)).await?;
+                return Ok(pb::HashKvResponse { header: Some(header), ..agreed });
+            }
+        };
         let header = self.backend.stream_header().await?.at(store.revision());
-        let compacted = store.compacted();
+        let compact_revision = store.compacted();
         let digest = spawn_blocking(move || {
             let _permit = permit;
             hash(&mut store)
         });
         // This fails only if the runtime is shutting down.
-        let digest = digest.await.map_err(|_| stopped())?.map_err(store_error)?;
-        Ok((header, compacted, to_32_bits(digest)))
+        let hash = to_32_bits(digest.await.map_err(|_| stopped())?.map_err(store_error)?);
+        Ok(pb::HashKvResponse {
+            header: Some(header),
+            hash,
+            compact_revision,
+            hash_revision: or_current(header),
+        })
     }
 
     /// An alarm for the node's own disk while it is full. It is not part of the store: others have space, and this node
@@ -66,31 +83,45 @@ impl MaintenanceService {
         status.disk_full.then(|| Alarm { kind: AlarmKind::NoSpace, member: node.id() })
     }
 
-    /// The members after a membership change.
-    async fn members_now(&self) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
-        let list = self.backend.members(None).await?;
-        Ok((list.header, list.members))
+    /// Begins a membership change. Returns the id of the member, and the members afterwards.
+    async fn change<T: std::fmt::Debug>(
+        &self,
+        request: Request<T>,
+        kind: fn(T) -> MemberRequest,
+    ) -> Result<(u64, pb::MemberListResponse), Status> {
+        let (server, backend) =
+            (self.check(&request, Action::Administer).await?, self.backend.on_behalf_of(&request));
+        let request = kind(request.into_inner());
+        let id = match server {
+            Server::Node(node) => membership::change(node, &request).await?,
+            Server::Gateway(client) => client.maintenance().change(&request).await?,
+        };
+        Ok((id, backend.members(None).await?))
     }
 
     /// Refuses a caller who may not do this. Logs all that is allowed, except hashes, which members ask for regularly.
-    async fn check<T: std::fmt::Debug>(&self, request: &Request<T>, action: Action) -> Result<(), Status> {
+    async fn check<T: std::fmt::Debug>(
+        &self,
+        request: &Request<T>,
+        action: Action,
+    ) -> Result<Server<'_>, Status> {
         let (backend, is_audited) = (self.backend.on_behalf_of(request), action != Action::Hash);
         backend.check(Freshness::Current, action).await?;
         if is_audited {
             audit::allowed(format_args!("{:?}", request.get_ref()), &backend.client());
         }
-        Ok(())
+        Ok(match self.backend.upstream() {
+            Upstream::Node(node) => Server::Node(node),
+            Upstream::Gateway(gateway) => Server::Gateway(backend.client_of(gateway).await?),
+        })
     }
+}
 
-    /// The node that is asked. A gateway has no data and no role, and which node to believe is up to the caller.
-    fn node(&self) -> Result<&Handle, Status> {
-        match self.backend.upstream() {
-            Upstream::Node(node) => Ok(node),
-            Upstream::Gateway(_) => Err(Status::unimplemented(
-                "a gateway has no data of its own: send this call to a node of the cluster",
-            )),
-        }
-    }
+/// What serves a call that was authorized.
+enum Server<'a> {
+    Node(&'a Handle),
+    /// With the client that acts for the caller.
+    Gateway(Client),
 }
 
 /// etcd's hashes have only 32 bits.
@@ -167,19 +198,18 @@ impl Maintenance for MaintenanceService {
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        self.check(&request, Action::Hash).await?;
-        let (header, _, hash) = self.hash_copy(|store| Ok(store.digest())).await?;
-        Ok(Response::new(pb::HashResponse { header: Some(header), hash }))
+        let server = self.check(&request, Action::Hash).await?;
+        let pb::HashKvResponse { header, hash, .. } =
+            self.hash_at(server, 0, |store| Ok(store.digest())).await?;
+        Ok(Response::new(pb::HashResponse { header, hash }))
     }
 
     async fn hash_kv(
         &self,
         request: Request<pb::HashKvRequest>,
     ) -> Result<Response<pb::HashKvResponse>, Status> {
-        self.check(&request, Action::Hash).await?;
-        let revision = request.into_inner().revision;
-        let (header, compact_revision, hash) = self.hash_copy(move |store| store.hash_kv(revision)).await?;
-        Ok(Response::new(pb::HashKvResponse { header: Some(header), hash, compact_revision }))
+        let (server, revision) = (self.check(&request, Action::Hash).await?, request.get_ref().revision);
+        self.hash_at(server, revision, move |store| store.hash_kv(revision)).await.map(Response::new)
     }
 
     type SnapshotStream = snapshot::Responses;
@@ -189,7 +219,7 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         // etcdctl would repeat the call forever, just when the operator needs another way out.
-        self.check(&request, Action::Snapshot).await.map_err(|why| match why.code() {
+        let server = self.check(&request, Action::Snapshot).await.map_err(|why| match why.code() {
             tonic::Code::Unavailable => {
                 Status::failed_precondition(format!("{}; {WITHOUT_QUORUM}", why.message()))
             }
@@ -199,24 +229,36 @@ impl Maintenance for MaintenanceService {
         let permit = Arc::clone(&self.copies).try_acquire_owned();
         let permit = permit.map_err(|_| too_many_streams("snapshot", MAX_COPIES))?;
         let wanted = state_of(request.metadata()).map_err(malformed)?;
-        snapshot::send(self.node()?, permit, wanted).await.map(Response::new)
+        Ok(Response::new(match server {
+            Server::Node(node) => snapshot::send(node, permit, wanted).await?,
+            Server::Gateway(client) => snapshot::relay(&client, self.backend.cluster_id(), permit).await?,
+        }))
     }
 
     async fn move_leader(
         &self,
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
-        self.check(&request, Action::Administer).await?;
-        let (node, to) = (self.node()?, NodeId(request.into_inner().target_id));
-        let is_member = node.members().iter().any(|member| member.id == to);
-        // The order of the checks is that of etcd.
-        let leads = node.status(false).await.map_err(node_error)?.replica.role == Role::Leader;
-        if leads && !is_member {
-            return Err(Status::failed_precondition("etcdserver: bad leader transferee"));
-        }
-        let next = transfer(node, Some(to)).await.map_err(transfer_error)?;
-        if next != to.0 {
-            return Err(transfer_error(TransferError::NoSuccessor));
+        let to = NodeId(request.get_ref().target_id);
+        let bad_transferee = || Err(Status::failed_precondition("etcdserver: bad leader transferee"));
+        match self.check(&request, Action::Administer).await? {
+            Server::Node(node) => {
+                // The order of the checks is that of etcd.
+                let leads = node.status(false).await.map_err(node_error)?.replica.role == Role::Leader;
+                if leads && !node.configuration().is_voter(to) {
+                    return bad_transferee();
+                }
+                if transfer(node, Some(to)).await.map_err(transfer_error)? != to.0 {
+                    return Err(transfer_error(TransferError::NoSuccessor));
+                }
+            }
+            Server::Gateway(client) => {
+                let cluster = client.maintenance();
+                if !cluster.members().await?.iter().any(|member| member.id == to.0 && !member.is_learner) {
+                    return bad_transferee();
+                }
+                cluster.move_leader(to.0).await?;
+            }
         }
         let header = self.backend.header().await?;
         Ok(Response::new(pb::MoveLeaderResponse { header: Some(header) }))
@@ -238,8 +280,12 @@ impl Cluster for MaintenanceService {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
-        self.backend.on_behalf_of(&request).check_own(Action::Inspect).await?;
-        let mut response = self.backend.members(request.local_addr()).await?;
+        let backend = self.backend.on_behalf_of(&request);
+        if request.get_ref().linearizable {
+            backend.catch_up().await?;
+        }
+        backend.check_own(Action::Inspect).await?;
+        let mut response = backend.members(request.local_addr()).await?;
         // A client that uses TLS should use it for the other members, too.
         if request.extensions().get::<PeerIdentity>().is_some_and(|caller| caller.is_encrypted) {
             for url in response.members.iter_mut().flat_map(|member| &mut member.client_ur_ls) {
@@ -254,11 +300,9 @@ impl Cluster for MaintenanceService {
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
         check_urls(&request.get_ref().peer_ur_ls)?;
-        self.check(&request, Action::Administer).await?;
-        let (node, request) = (self.node()?, request.into_inner());
-        let id = membership::add(node, &request.peer_ur_ls, request.is_learner).await?;
-        let (header, members) = self.members_now().await?;
-        let member = members.iter().find(|member| member.id == id.0).cloned();
+        let (id, pb::MemberListResponse { header, members }) =
+            self.change(request, MemberRequest::Add).await?;
+        let member = members.iter().find(|member| member.id == id).cloned();
         Ok(Response::new(pb::MemberAddResponse { header, member, members }))
     }
 
@@ -266,9 +310,8 @@ impl Cluster for MaintenanceService {
         &self,
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        self.check(&request, Action::Administer).await?;
-        membership::remove(self.node()?, NodeId(request.into_inner().id)).await?;
-        let (header, members) = self.members_now().await?;
+        let (_, pb::MemberListResponse { header, members }) =
+            self.change(request, MemberRequest::Remove).await?;
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }
 
@@ -277,10 +320,8 @@ impl Cluster for MaintenanceService {
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         check_urls(&request.get_ref().peer_ur_ls)?;
-        self.check(&request, Action::Administer).await?;
-        let request = request.get_ref();
-        membership::update(self.node()?, NodeId(request.id), &request.peer_ur_ls).await?;
-        let (header, members) = self.members_now().await?;
+        let (_, pb::MemberListResponse { header, members }) =
+            self.change(request, MemberRequest::Update).await?;
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
     }
 
@@ -288,9 +329,8 @@ impl Cluster for MaintenanceService {
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        self.check(&request, Action::Administer).await?;
-        membership::promote(self.node()?, NodeId(request.into_inner().id)).await?;
-        let (header, members) = self.members_now().await?;
+        let (_, pb::MemberListResponse { header, members }) =
+            self.change(request, MemberRequest::Promote).await?;
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use consensusctl_client::MemberRequest;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_core::{
     self as consensus, Configuration, DesiredMember, InvalidMembershipRequest, MemberRole, MembershipRequest,
@@ -40,9 +41,19 @@ pub(crate) async fn change_members(
     })
 }
 
+/// Begins a membership change of etcd's API. Returns the id of the member.
+pub(crate) async fn change(node: &Handle, request: &MemberRequest) -> Result<u64, Status> {
+    match request {
+        MemberRequest::Add(it) => add(node, &it.peer_ur_ls, it.is_learner).await.map(|id| id.0),
+        MemberRequest::Remove(it) => remove(node, NodeId(it.id)).await.map(|()| it.id),
+        MemberRequest::Update(it) => update(node, NodeId(it.id), &it.peer_ur_ls).await.map(|()| it.id),
+        MemberRequest::Promote(it) => promote(node, NodeId(it.id)).await.map(|()| it.id),
+    }
+}
+
 /// etcd's `MemberAdd`: adds a node, and returns its id. A node's id is in its certificate, so the caller has to start
 /// the new node with this one.
-pub(crate) async fn add(node: &Handle, urls: &[String], learner: bool) -> Result<NodeId, Status> {
+async fn add(node: &Handle, urls: &[String], learner: bool) -> Result<NodeId, Status> {
     let address = address_of(urls)?;
     let configuration = node.configuration();
     if configuration.members().any(|(_, member)| member.address == address) {
@@ -54,14 +65,14 @@ pub(crate) async fn add(node: &Handle, urls: &[String], learner: bool) -> Result
 }
 
 /// etcd's `MemberRemove`.
-pub(crate) async fn remove(node: &Handle, id: NodeId) -> Result<(), Status> {
+async fn remove(node: &Handle, id: NodeId) -> Result<(), Status> {
     find(node, id)?;
     let change = MembershipRequest { remove: vec![id], ..MembershipRequest::default() };
     change_members(node, &change).await.map(drop)
 }
 
 /// etcd's `MemberUpdate`.
-pub(crate) async fn update(node: &Handle, id: NodeId, urls: &[String]) -> Result<(), Status> {
+async fn update(node: &Handle, id: NodeId, urls: &[String]) -> Result<(), Status> {
     let address = Some(address_of(urls)?);
     find(node, id)?;
     let votes = member_role(node, id) != Some(MemberRole::Learner);
@@ -69,7 +80,7 @@ pub(crate) async fn update(node: &Handle, id: NodeId, urls: &[String]) -> Result
 }
 
 /// etcd's `MemberPromote`. The member votes as soon as it has caught up.
-pub(crate) async fn promote(node: &Handle, id: NodeId) -> Result<(), Status> {
+async fn promote(node: &Handle, id: NodeId) -> Result<(), Status> {
     find(node, id)?;
     if member_role(node, id) != Some(MemberRole::Learner) {
         return Err(Status::failed_precondition("etcdserver: can only promote a learner member"));

@@ -1,24 +1,34 @@
-//! A node's state as a stream of bytes, for etcd's `Snapshot`. [`Backup`](consensusctl_engine::Backup) reads it.
+//! A node's state as a stream of bytes, for etcd's `Snapshot`. [`Backup`] reads it.
 
+use std::fs::File;
+use std::io::{BufReader, Read as _, Seek as _, Write as _};
 use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_client::proto::pb::etcdserverpb::SnapshotResponse;
-use consensusctl_core::Digest;
-use consensusctl_engine::{BackupOrigin, backup_parts};
+use consensusctl_client::{Client, Download};
+use consensusctl_core::{Digest, FaultModel};
+use consensusctl_engine::{Backup, BackupOrigin, backup_parts};
+use consensusctl_kv::Store;
 use sha2::{Digest as _, Sha256};
 use tokio::runtime;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::errors::node_error;
-use crate::Handle;
+use super::errors::{client_error, node_error};
+use super::version::CLUSTER_VERSION;
+use crate::{Handle, registry};
 
 /// How long a client may take to read a piece. The old state stays in memory until the client has read everything.
 const PIECE_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// The size of the pieces that a gateway sends.
+const PIECE_BYTES: u64 = 1 << 20;
+
+/// What a gateway allows for sessions, leases and deletions in a state. Without a limit, a replica could fill its disk.
+const MAX_BESIDES_KEYS: u64 = 1 << 30;
 
 /// The responses for a client.
 pub(crate) type Responses = ReceiverStream<Result<SnapshotResponse, Status>>;
@@ -37,35 +47,116 @@ pub(crate) async fn send(
     });
     let frozen = frozen.transpose()?;
     let origin = BackupOrigin { cluster_id: node.cluster_id(), protocol: node.protocol().to_owned() };
-    let (responses, stream) = mpsc::channel(1);
-    let runtime = runtime::Handle::current();
-    spawn_blocking(move || {
-        let _permit = permit;
+    Ok(respond(permit, move |sink| {
         let frozen = frozen.unwrap_or_else(|| store.snapshot());
         // The responses say how much will follow, so all pieces are made twice: together, they may not fit in memory.
         let bytes: usize = backup_parts(&origin, &*frozen).map(|part| part.len()).sum();
-        let mut remaining = bytes + <Sha256 as sha2::Digest>::output_size();
-        let mut send = |blob: Bytes| {
-            remaining -= blob.len();
-            let response = SnapshotResponse { header: None, remaining_bytes: remaining as u64, blob };
-            if let Ok(sent) = runtime.block_on(timeout(PIECE_TIMEOUT, responses.send(Ok(response)))) {
-                return sent.is_ok();
-            }
-            // The state is released now. The client is told when it reads again, unless it is gone.
-            let responses = responses.clone();
-            runtime.spawn(async move { responses.send(Err(too_slow())).await });
-            false
-        };
+        sink.remaining = (bytes + <Sha256 as sha2::Digest>::output_size()) as u64;
         let mut checksum = Sha256::new();
         for part in backup_parts(&origin, &*frozen) {
             checksum.update(&part);
-            if !send(part) {
-                return;
-            }
+            sink.send(part)?;
         }
-        send(Bytes::copy_from_slice(&checksum.finalize()));
+        sink.send(Bytes::copy_from_slice(&checksum.finalize()))
+    }))
+}
+
+/// Sends the state of the cluster behind a gateway. It waits in a temporary file until it has been verified.
+pub(crate) async fn relay(
+    client: &Client,
+    cluster_id: u64,
+    permit: OwnedSemaphorePermit,
+) -> Result<Responses, Status> {
+    let size = client.maintenance().sizes().await.map_or(0, |[size, _]| size.unsigned_abs());
+    let (mut sources, runtime) = (client.download().await.map_err(client_error)?, runtime::Handle::current());
+    Ok(respond(permit, move |sink| {
+        let mut file = Err(Status::unavailable("no node has the state"));
+        while file.is_err()
+            && !sink.responses.is_closed()
+            && let Some(source) = runtime.block_on(sources.next())
+        {
+            let max_bytes = size.saturating_mul(2).saturating_add(MAX_BESIDES_KEYS);
+            file = source.map_err(client_error).and_then(|it| fetch(&runtime, it, cluster_id, max_bytes));
+        }
+        let mut file = file?;
+        sink.remaining = file.metadata()?.len();
+        file.rewind()?;
+        while sink.remaining > 0 {
+            let mut piece = vec![0; sink.remaining.min(PIECE_BYTES) as usize];
+            file.read_exact(&mut piece)?;
+            sink.send(piece.into())?;
+        }
+        Ok(())
+    }))
+}
+
+/// Downloads a state to a file without a name. Under BFT, it must have the digest on which the replicas agree.
+fn fetch(
+    runtime: &runtime::Handle,
+    mut download: Download,
+    cluster_id: u64,
+    max_bytes: u64,
+) -> Result<File, Status> {
+    let wrong = || Err(Status::unavailable("the state differs from the one on which the nodes agree"));
+    let mut file = tempfile::tempfile()?;
+    while let Some((bytes, _)) = runtime.block_on(download.next()).map_err(client_error)? {
+        file.write_all(&bytes)?;
+        if download.expected.is_some() && file.stream_position()? > max_bytes {
+            return wrong();
+        }
+    }
+    let Some(expected) = download.expected else { return Ok(file) };
+    file.rewind()?;
+    // The digest covers neither the header nor an attestation.
+    let fault_model = |protocol: &str| {
+        Some(registry::find(protocol)?.fault_model).filter(|it| *it == FaultModel::Byzantine)
+    };
+    match Backup::read(BufReader::new(&file), Store::new(), fault_model) {
+        Ok(Backup { digest, origin, attestation: None, .. })
+            if digest == expected && origin.cluster_id == cluster_id =>
+        {
+            Ok(file)
+        }
+        _ => wrong(),
+    }
+}
+
+/// Takes the pieces for a client, on a thread that may block.
+struct Sink {
+    responses: mpsc::Sender<Result<SnapshotResponse, Status>>,
+    runtime: runtime::Handle,
+    remaining: u64,
+}
+
+impl Sink {
+    fn send(&mut self, blob: Bytes) -> Result<(), Status> {
+        self.remaining -= blob.len() as u64;
+        let response = SnapshotResponse {
+            header: None,
+            remaining_bytes: self.remaining,
+            blob,
+            version: CLUSTER_VERSION.to_owned(),
+        };
+        self.runtime
+            .block_on(self.responses.send_timeout(Ok(response), PIECE_TIMEOUT))
+            .map_err(|_| too_slow())
+    }
+}
+
+fn respond(
+    permit: OwnedSemaphorePermit,
+    produce: impl FnOnce(&mut Sink) -> Result<(), Status> + Send + 'static,
+) -> Responses {
+    let (responses, stream) = mpsc::channel(1);
+    let mut sink = Sink { responses, runtime: runtime::Handle::current(), remaining: 0 };
+    spawn_blocking(move || {
+        let _permit = permit;
+        if let Err(error) = produce(&mut sink) {
+            // The state is released now. The client is told when it reads again, unless it is gone.
+            sink.runtime.spawn(async move { sink.responses.send(Err(error)).await });
+        }
     });
-    Ok(ReceiverStream::new(stream))
+    ReceiverStream::new(stream)
 }
 
 /// The error for a client that has not read anything for too long.

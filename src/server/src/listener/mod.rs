@@ -160,11 +160,18 @@ pub async fn serve_gateway(
     shutdown: impl Future<Output = ()> + Send + 'static,
     grace: Duration,
 ) -> Result<(), ServeError> {
-    let backend = Backend::new(upstream::Upstream::Gateway(Gateway::new(config)));
+    let gateway = Gateway::new(config);
+    let _following = JoinSet::from_iter([gateway.clone().follow_members()]);
+    let backend = Backend::new(upstream::Upstream::Gateway(gateway));
     let stop = watch::Sender::new(false);
     let corruption_check = CorruptionCheck::default();
     let routes = with_clients(Routes::default(), &backend, &stop);
-    let (acceptor, clients) = (tls.map(Acceptor::new), ClientPolicy::default());
+    let clients = if tls.as_ref().is_some_and(ServerTls::checks_callers) {
+        ClientPolicy::Certificate
+    } else {
+        ClientPolicy::default()
+    };
+    let acceptor = tls.map(Acceptor::new);
     let ports = vec![Port { listener, acceptor, offers: Offers::All, clients, gate: Gate::default() }];
     serve_routes(routes, backend, corruption_check, ports, stop, Box::pin(shutdown), grace).await
 }

@@ -260,6 +260,14 @@ impl Handle {
         Ok(Leadership { leaderless: status.leaderless, leads: status.leader == Some(self.id().0) })
     }
 
+    /// Whether the heartbeats of a quorum arrive.
+    pub(crate) async fn hears_quorum(&self) -> Result<bool, NodeError> {
+        let links = self.measurements().await?.links;
+        let heard =
+            self.configuration().tally(|id| links.iter().all(|link| link.peer != id.0 || link.is_heard()));
+        Ok(heard.agree >= heard.needed)
+    }
+
     /// Whether auth is enabled, as of the last slot that this node has executed.
     pub(crate) fn needs_login(&self) -> bool {
         self.shared.store_status.borrow().needs_login
@@ -374,7 +382,7 @@ fn alarm_text(refusal: KvError) -> String {
     format!("{ALARM}: {why} (see `kv alarm list`)")
 }
 
-fn alarm_report(Alarm { kind, member }: Alarm) -> AlarmReport {
+pub(crate) fn alarm_report(Alarm { kind, member }: Alarm) -> AlarmReport {
     let name = match kind {
         AlarmKind::NoSpace => AlarmReport::NO_SPACE,
         AlarmKind::Corrupt => AlarmReport::CORRUPT,

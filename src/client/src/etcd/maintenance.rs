@@ -1,0 +1,177 @@
+//! [`Maintenance`]: etcd's `Maintenance` and `Cluster` services of a whole cluster, for gateways.
+//!
+//! These calls are not ordered, so all nodes are asked. Under BFT, an answer or a refusal counts once f + 1 voters have given
+//! it. As with watches, the answers are not signed.
+
+use std::time::Duration;
+
+use consensusctl_coordination::{AttemptFailure, Retry};
+use consensusctl_kv::RangeRequest;
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
+use tokio::time::{sleep, sleep_until};
+use tonic::{Code, Response, Status};
+
+use super::any_node::AnyNode;
+use super::attempt::classify;
+use super::endpoint::{Connection, Endpoint};
+use crate::proto::pb::etcdserverpb as pb;
+use crate::proto::pb::etcdserverpb::cluster_client::ClusterClient;
+use crate::proto::pb::etcdserverpb::kv_client::KvClient;
+use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+
+/// The pause before a node is asked again.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Asks the nodes of a cluster about themselves. Errors have etcd's form.
+#[derive(Debug)]
+pub struct Maintenance {
+    pub(crate) nodes: AnyNode,
+    /// How many of them must agree.
+    pub(crate) votes: usize,
+    pub(crate) is_bft: bool,
+}
+
+/// A membership change in etcd's API.
+#[derive(Clone, Debug)]
+#[expect(missing_docs, reason = "rpc.proto describes them")]
+pub enum MemberRequest {
+    Add(pb::MemberAddRequest),
+    Remove(pb::MemberRemoveRequest),
+    Update(pb::MemberUpdateRequest),
+    Promote(pb::MemberPromoteRequest),
+}
+
+impl Maintenance {
+    /// The members, read linearizably.
+    pub async fn members(&self) -> Result<Vec<pb::Member>, Status> {
+        let request = pb::MemberListRequest { linearizable: true };
+        self.agreed(|node| async move {
+            Ok(ClusterClient::new(node).member_list(request).await?.into_inner().members)
+        })
+        .await
+    }
+
+    /// The size of the store and its quota, in bytes. These are medians of 2f + 1 answers, so they lie between honest ones.
+    pub async fn sizes(&self) -> Option<[i64; 2]> {
+        let needed = 2 * self.votes - 1;
+        let answers = self.ask_all(&status).filter_map(|answer| std::future::ready(answer.ok()));
+        let (sizes, quotas): (Vec<_>, Vec<_>) =
+            answers.take(needed).map(|it| (it.db_size, it.db_size_quota)).unzip().await;
+        (sizes.len() == needed).then(|| [sizes, quotas].map(|mut all| *all.select_nth_unstable(needed / 2).1))
+    }
+
+    /// The hash of the keys at a revision, which must not be 0. The response has no header.
+    pub async fn hash_kv(&self, revision: i64) -> Result<pb::HashKvResponse, Status> {
+        self.agreed(|node| async move {
+            // Otherwise, a node that is behind would refuse the revision.
+            KvClient::new(node.clone()).range(pb::RangeRequest::from(RangeRequest::only_revision())).await?;
+            let response = MaintenanceClient::new(node).hash_kv(pb::HashKvRequest { revision }).await?;
+            Ok(pb::HashKvResponse { header: None, ..response.into_inner() })
+        })
+        .await
+    }
+
+    /// Asks whichever node leads to transfer its leadership, and waits until that has happened.
+    pub async fn move_leader(&self, target_id: u64) -> Result<(), Status> {
+        self.agreed(|node| async move {
+            match MaintenanceClient::new(node.clone()).move_leader(pb::MoveLeaderRequest { target_id }).await
+            {
+                Err(refusal) if refusal.code() == Code::PermissionDenied => Err(refusal),
+                _ if status(node).await?.leader == target_id => Ok(()),
+                _ => Err(Status::unavailable("another node leads")),
+            }
+        })
+        .await
+    }
+
+    /// Passes a membership change on to one node. Returns the id of the member.
+    pub async fn change(&self, request: &MemberRequest) -> Result<u64, Status> {
+        if self.is_bft {
+            return Err(Status::permission_denied(
+                "a membership change needs the operator's signature: use `consensusctl member`",
+            ));
+        }
+        let send = |node| async move {
+            let mut node = ClusterClient::new(node);
+            let answer = match request {
+                MemberRequest::Add(add) => {
+                    node.member_add(add.clone()).await.map(|it| it.into_inner().member.unwrap_or_default().id)
+                }
+                MemberRequest::Remove(remove) => node.member_remove(*remove).await.map(|_| remove.id),
+                MemberRequest::Update(update) => node.member_update(update.clone()).await.map(|_| update.id),
+                MemberRequest::Promote(promote) => node.member_promote(*promote).await.map(|_| promote.id),
+            };
+            match answer {
+                Err(status) if classify(&status) == AttemptFailure::NotConnected => Err(status),
+                answer => Ok(Response::new(answer)),
+            }
+        };
+        let answer = self.nodes.nodes.call(Retry::IfNotExecuted, self.nodes.timeouts(), send).await;
+        answer.map_err(|error| Status::unavailable(error.to_string()))?
+    }
+
+    /// At most one answer or final refusal of each node, as they arrive within the timeout.
+    fn ask_all<T, F>(&self, ask: &impl Fn(Connection) -> F) -> impl Stream<Item = Result<T, Status>> + Unpin
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let insist = move |endpoint: Endpoint| async move {
+            loop {
+                match ask(endpoint.connection()).await {
+                    Err(status) if !matches!(classify(&status), AttemptFailure::Final(_)) => {}
+                    answer => return answer,
+                }
+                sleep(RETRY_PAUSE).await;
+            }
+        };
+        let answers: FuturesUnordered<_> = self.nodes.endpoints().into_iter().map(insist).collect();
+        answers.take_until(Box::pin(sleep_until(self.nodes.timeouts().deadline)))
+    }
+
+    async fn agreed<T: PartialEq, F>(&self, ask: impl Fn(Connection) -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let (mut answers, mut earlier) = (self.ask_all(&ask), Vec::new());
+        while let Some(answer) = answers.next().await {
+            let answer = answer.map_err(|status| (status.code(), status.message().to_owned()));
+            if 1 + earlier.iter().filter(|other| **other == answer).count() >= self.votes {
+                return answer.map_err(|(code, message)| Status::new(code, message));
+            }
+            earlier.push(answer);
+        }
+        Err(Status::unavailable("etcdserver: request timed out"))
+    }
+}
+
+async fn status(node: Connection) -> Result<pb::StatusResponse, Status> {
+    MaintenanceClient::new(node).status(pb::StatusRequest {}).await.map(Response::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::Options;
+
+    #[tokio::test(start_paused = true)]
+    async fn neither_the_answer_nor_the_refusal_of_one_replica_counts() {
+        let nodes = AnyNode::new(&["a:1", "b:1", "c:1", "d:1"], Options::default()).unwrap();
+        let cluster = Maintenance { nodes, votes: 2, is_bft: true };
+        let denied = Err(Code::PermissionDenied);
+        for (answers, expected) in [
+            ([Ok(6), denied, Ok(1), Ok(1)], Ok(1)),
+            ([Ok(6), denied, denied, denied], denied),
+            ([Ok(6), denied, Ok(1), Err(Code::Internal)], Err(Code::Unavailable)),
+        ] {
+            let asked = Cell::new(0);
+            let ask = |_| {
+                std::future::ready(
+                    answers[asked.replace(asked.get() + 1).min(3)].map_err(|code| Status::new(code, "")),
+                )
+            };
+            assert_eq!(cluster.agreed(ask).await.map_err(|status| status.code()), expected);
+        }
+    }
+}
