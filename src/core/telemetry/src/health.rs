@@ -85,6 +85,8 @@ pub struct LinkReport {
     pub is_deaf: bool,
     /// Why this node has no connection to the peer.
     pub dial_error: Option<String>,
+    /// How many of its connections to the peer have failed or ended.
+    pub dial_failures: u64,
     /// `None` unless both hear each other.
     pub round_trip: Option<Latency>,
     /// How many of a thousand of its packets or heartbeats are lost; 0 if that has happened only now and then.

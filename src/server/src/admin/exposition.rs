@@ -52,24 +52,39 @@ impl Metrics {
 
     /// Adds a gauge for each value of a label.
     pub fn gauges(&mut self, name: &str, help: &str, label: &'static str, values: &[(&str, u64)]) {
-        let series = values.iter().map(|(of, value)| ((*of).to_owned(), ConstGauge::new(*value))).collect();
-        self.registry.register(name, help, Family { kind: MetricType::Gauge, label, series });
+        let series = values
+            .iter()
+            .map(|(of, value)| (vec![(label, (*of).to_owned())], ConstGauge::new(*value)))
+            .collect();
+        self.registry.register(name, help, Family { kind: MetricType::Gauge, series });
     }
 
     pub(crate) fn counters(&mut self, name: &str, help: &str, label: &'static str, values: &[(&str, u64)]) {
-        let series = values.iter().map(|(of, value)| ((*of).to_owned(), ConstCounter::new(*value))).collect();
-        self.registry.register(name, help, Family { kind: MetricType::Counter, label, series });
+        self.labelled_counters(
+            name,
+            help,
+            values.iter().map(|(of, value)| (vec![(label, (*of).to_owned())], *value)),
+        );
+    }
+
+    pub(crate) fn labelled_counters(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl Iterator<Item = (Labels, u64)>,
+    ) {
+        let series = values.map(|(labels, value)| (labels, ConstCounter::new(value))).collect();
+        self.registry.register(name, help, Family { kind: MetricType::Counter, series });
     }
 
     pub(crate) fn histograms<'a>(
         &mut self,
         name: &str,
         help: &str,
-        label: &'static str,
-        histograms: impl Iterator<Item = (String, &'a Histogram)>,
+        histograms: impl Iterator<Item = (Labels, &'a Histogram)>,
     ) {
-        let series = histograms.map(|(of, histogram)| (of, ConstHistogram::new(histogram))).collect();
-        self.registry.register(name, help, Family { kind: MetricType::Histogram, label, series });
+        let series = histograms.map(|(labels, histogram)| (labels, ConstHistogram::new(histogram))).collect();
+        self.registry.register(name, help, Family { kind: MetricType::Histogram, series });
     }
 
     /// The content type and the text.
@@ -110,20 +125,20 @@ fn add_process(metrics: &mut Metrics) {
     }
 }
 
-/// A metric for each value of a label. The library's `Family` cannot hold constant metrics, and does not keep their
+/// The names and values of the labels of one series.
+pub(crate) type Labels = Vec<(&'static str, String)>;
+
+/// A metric for each set of labels. The library's `Family` cannot hold constant metrics, and does not keep their
 /// order.
 #[derive(Debug)]
 struct Family<M> {
     kind: MetricType,
-    label: &'static str,
-    series: Vec<(String, M)>,
+    series: Vec<(Labels, M)>,
 }
 
 impl<M: EncodeMetric> EncodeMetric for Family<M> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        self.series
-            .iter()
-            .try_for_each(|(of, metric)| metric.encode(encoder.encode_family(&[(self.label, of)])?))
+        self.series.iter().try_for_each(|(labels, metric)| metric.encode(encoder.encode_family(labels)?))
     }
 
     fn metric_type(&self) -> MetricType {

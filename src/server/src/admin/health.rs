@@ -23,7 +23,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::exposition::Metrics;
-use super::metrics::{add_gateway, add_node};
+use super::metrics::{add_node, add_port, add_requests};
 use crate::backend::Backend;
 use crate::backend::upstream::Upstream;
 use crate::etcd::json_gateway::document;
@@ -217,15 +217,14 @@ impl HealthService {
 
 async fn metrics_of(backend: &Backend, headers: &HeaderMap) -> Response {
     let mut metrics = Metrics::for_request(headers);
+    add_port(&mut metrics, backend.has_leader().await, &backend.activity);
     match backend.upstream() {
         Upstream::Node(node) => {
             if let Err(error) = add_node(&mut metrics, node).await {
                 return (StatusCode::SERVICE_UNAVAILABLE, error.to_string()).into_response();
             }
         }
-        Upstream::Gateway(gateway) => {
-            add_gateway(&mut metrics, backend.has_leader().await, gateway.requests());
-        }
+        Upstream::Gateway(gateway) => add_requests(&mut metrics, gateway.requests()),
     }
     metrics.into_response()
 }

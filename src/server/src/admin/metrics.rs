@@ -1,12 +1,20 @@
 //! Metrics for Prometheus. Where etcd has the same thing, it has etcd's name, so that etcd's dashboards and alerts
 //! work.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
 use consensusctl_core::Role;
 use consensusctl_node::{NodeError, Timings};
-use consensusctl_telemetry::{Histogram, LinkReport, NodeStatus};
+use consensusctl_telemetry::{AlarmReport, Histogram, LinkReport, NodeStatus};
+use tonic::Code;
 
-use super::exposition::Metrics;
+use super::exposition::{Labels, Metrics};
 use crate::Handle;
+use crate::etcd::version::VERSION;
+use crate::observe::activity::Activity;
+use crate::observe::calls::MethodCounters;
 
 /// Adds the metrics of a node.
 pub(crate) async fn add_node(metrics: &mut Metrics, node: &Handle) -> Result<(), NodeError> {
@@ -32,30 +40,95 @@ pub(crate) async fn add_node(metrics: &mut Metrics, node: &Handle) -> Result<(),
         "peer",
         &by_peer(|it| it.loss_per_mille),
     );
+    metrics.counters(
+        "etcd_network_peer_sent_failures",
+        "Connections to a peer that failed or broke",
+        "To",
+        &by_peer(|it| it.dial_failures),
+    );
+    metrics.gauge("consensusctl_leases", "Leases that have not ended", node.leases() as u64);
+    metrics.gauge(
+        "consensusctl_certificate_remaining_seconds",
+        "The time until the first of the node's certificates expires",
+        node.credentials().time_left().0.as_secs(),
+    );
+    let is_learner = !node.configuration().is_voter(node.id());
+    metrics.gauge("etcd_server_is_learner", "Whether the node is a learner", is_learner);
     add_timings(metrics, node.timings());
     metrics.histograms(
         "etcd_network_peer_round_trip_time_seconds",
         "How long round trips to each peer take",
-        "To",
-        round_trips.iter().map(|(peer, histogram)| (peer.to_string(), &**histogram)),
+        round_trips.iter().map(|(peer, histogram)| (vec![("To", peer.to_string())], &**histogram)),
     );
     Ok(())
 }
 
-/// Adds the metrics of a gateway, which has no state of its own.
-pub(crate) fn add_gateway(metrics: &mut Metrics, has_leader: bool, requests: &Histogram) {
-    metrics.gauge("etcd_server_has_leader", "Whether the cluster answers", has_leader);
-    add_requests(metrics, requests);
+/// Adds what nodes and gateways have in common.
+pub(crate) fn add_port(metrics: &mut Metrics, has_leader: bool, activity: &Activity) {
+    metrics.gauge("etcd_server_has_leader", "Whether there is a leader", has_leader);
+    metrics.gauges(
+        "etcd_server_version",
+        "The version of etcd whose API is served",
+        "server_version",
+        &[(VERSION, 1)],
+    );
+    metrics.gauge(
+        "etcd_debugging_mvcc_watcher_total",
+        "Watches",
+        Arc::strong_count(&activity.watches) as u64 - 1,
+    );
+    let methods = || activity.calls.0.values().map(|method| (labels_of(method), &**method));
+    let is_used = |method: &MethodCounters| method.started.load(Relaxed) > 0;
+    metrics.labelled_counters(
+        "grpc_server_started",
+        "Calls that have begun",
+        methods().map(|(labels, it)| (labels, it.started.load(Relaxed))),
+    );
+    // A series must exist before its first increment, or `rate` misses that.
+    let handled = methods().flat_map(|(labels, method)| {
+        let codes = (0..).zip(&method.handled).take(if is_used(method) { usize::MAX } else { 1 });
+        codes.map(move |(code, count)| {
+            ([&labels[..], &[("grpc_code", name_of(code.into()))]].concat(), count.load(Relaxed))
+        })
+    });
+    metrics.labelled_counters("grpc_server_handled", "Calls that have ended", handled);
+    let durations = methods().filter(|(_, it)| is_used(it)).map(|(labels, it)| (labels, &it.durations));
+    metrics.histograms("grpc_server_handling_seconds", "How long calls take", durations);
+    let sum = |of: fn(&MethodCounters) -> &AtomicU64| methods().map(|(_, it)| of(it).load(Relaxed)).sum();
+    metrics.counter(
+        "etcd_network_client_grpc_received_bytes",
+        "Bytes in requests",
+        sum(|it| &it.received_bytes),
+    );
+    metrics.counter("etcd_network_client_grpc_sent_bytes", "Bytes in responses", sum(|it| &it.sent_bytes));
 }
 
-fn add_requests(metrics: &mut Metrics, requests: &Histogram) {
+fn labels_of(MethodCounters { service, name, kind, .. }: &MethodCounters) -> Labels {
+    vec![("grpc_method", name.clone()), ("grpc_service", service.clone()), ("grpc_type", (*kind).to_owned())]
+}
+
+/// As Go spells it.
+fn name_of(code: Code) -> String {
+    match code {
+        Code::Ok => "OK".to_owned(),
+        Code::Cancelled => "Canceled".to_owned(),
+        code => format!("{code:?}"),
+    }
+}
+
+pub(crate) fn add_requests(metrics: &mut Metrics, requests: &Histogram) {
     metrics.histogram("consensusctl_request_duration_seconds", "The latency of answered requests", requests);
 }
 
 fn add_etcd(metrics: &mut Metrics, node: &NodeStatus, pending: usize) {
     let (status, counters) = (&node.replica, &node.counters);
     let leads = status.role == Role::Leader;
-    metrics.gauge("etcd_server_has_leader", "Whether the node knows a leader", status.leader.is_some());
+    metrics.counter("etcd_network_peer_sent_bytes", "Bytes sent to all peers", counters.links.bytes_sent);
+    metrics.counter(
+        "etcd_network_peer_received_bytes",
+        "Bytes received from all peers",
+        counters.links.bytes_received,
+    );
     metrics.gauge("etcd_server_is_leader", "Whether the node is the leader", leads);
     metrics.counter(
         "etcd_server_leader_changes_seen",
@@ -95,6 +168,13 @@ fn add_own(metrics: &mut Metrics, node: &NodeStatus) {
     metrics.gauges("consensusctl_build_info", "The version of the program", "version", &info);
     let protocol = [(&*node.protocol, 1)];
     metrics.gauges("consensusctl_protocol_info", "The protocol of the cluster", "protocol", &protocol);
+    let count = |name| (name, node.alarms.iter().filter(|alarm| alarm.name == name).count() as u64);
+    metrics.gauges(
+        "consensusctl_alarms",
+        "Alarms in the store",
+        "alarm",
+        &[AlarmReport::NO_SPACE, AlarmReport::CORRUPT].map(count),
+    );
     metrics.gauge("consensusctl_epoch", "Raft's term, PBFT's view", status.epoch);
     metrics.gauge("consensusctl_revision", "The store's revision", node.revision as u64);
     metrics.gauge("consensusctl_snapshot_index", "The index of the newest durable snapshot", status.snapshot);
@@ -129,6 +209,11 @@ fn add_timings(metrics: &mut Metrics, timings: &Timings) {
     add_requests(metrics, request);
     for (name, help, histogram) in [
         ("etcd_disk_wal_fsync_duration_seconds", "How long syncs of the log take", fsync),
+        (
+            "etcd_disk_backend_commit_duration_seconds",
+            "How long the store, which is in memory, takes for a batch",
+            apply,
+        ),
         (
             "consensusctl_commit_duration_seconds",
             "How long commands of this node's clients take until they are committed",

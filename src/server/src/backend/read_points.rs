@@ -102,6 +102,11 @@ impl ReadPoints {
         node.wait_until_applied(read_point).await.map_err(node_error)
     }
 
+    /// Whether there has been a read point since the start.
+    pub(crate) fn has_had_one(&self) -> bool {
+        self.shared.first.get().is_some()
+    }
+
     /// Whether auth is enabled, as far as is known without asking.
     pub(crate) fn needs_login(&self) -> bool {
         match &self.shared.upstream {

@@ -63,6 +63,11 @@ impl Backend {
         }
     }
 
+    /// Whether it has reached a quorum since its start.
+    pub(crate) fn has_had_quorum(&self) -> bool {
+        self.authenticator.read_points.has_had_one()
+    }
+
     /// The status of the node or gateway.
     pub(crate) async fn status(&self) -> Result<pb::StatusResponse, Status> {
         let (status, alarms) = match &self.upstream {

@@ -5,14 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::watch_create_request::FilterType;
 use consensusctl_client::proto::pb::etcdserverpb::watch_request::RequestUnion;
-use consensusctl_client::proto::{Header, REQUIRE_LEADER};
 use consensusctl_client::{WatchEnd, unix_seconds};
 use consensusctl_coordination::{WatchAccess, WatchCheck};
 use consensusctl_kv::{
@@ -22,12 +22,12 @@ use consensusctl_kv::{
 use futures_util::stream::{BoxStream, SelectAll, StreamExt as _, once, select_all, unfold};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, yield_now};
-use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::IntervalStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::errors::{no_leader, stopped, store_error_of, too_many_streams};
+use super::errors::{stopped, store_error_of, too_many_streams};
 use crate::admission::stream_limit::{Share, StreamHolder, StreamLimit};
 use crate::backend::Backend;
 use crate::backend::gateway_feed::PastChanges;
@@ -46,20 +46,12 @@ const MEMORY_UNIT: usize = 512;
 /// How long a caller without a login has to send the request that is then refused.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often to check whether there is a leader, while a stream requires one.
-const LEADER_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How many checks in a row must find no leader before such streams end. An election takes less time.
-const LEADERLESS_CHECKS: u32 = 3;
-
 /// Serves etcd's `Watch`.
 #[derive(Clone)]
 pub(crate) struct WatchService {
     backend: Backend,
     streams: StreamLimit,
     memory: StreamLimit,
-    /// Whether there is a leader. Up to date only while there are receivers.
-    has_leader: Arc<watch::Sender<bool>>,
     /// Turns true when the port is closed.
     stopped: watch::Receiver<bool>,
 }
@@ -67,25 +59,8 @@ pub(crate) struct WatchService {
 impl WatchService {
     /// Serves the changes of `backend` until `stopped` turns true. Must be called within a tokio runtime.
     pub(crate) fn new(backend: Backend, stopped: watch::Receiver<bool>) -> Self {
-        let has_leader = Arc::new(watch::Sender::new(true));
-        tokio::spawn(look_for_leader(backend.clone(), Arc::downgrade(&has_leader)));
         let [streams, memory] = [MAX_STREAMS, MAX_MEMORY].map(StreamLimit::new);
-        Self { backend, streams, memory, has_leader, stopped }
-    }
-}
-
-/// Keeps `has_leader` up to date while it has receivers, until it is dropped.
-async fn look_for_leader(backend: Backend, has_leader: Weak<watch::Sender<bool>>) {
-    let mut interval = interval(LEADER_INTERVAL);
-    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut leaderless = 0;
-    loop {
-        interval.tick().await;
-        let Some(sender) = has_leader.upgrade() else { return };
-        let is_missing = sender.receiver_count() > 0 && !backend.has_leader().await;
-        leaderless = if is_missing { leaderless + 1 } else { 0 };
-        let found = leaderless < LEADERLESS_CHECKS;
-        sender.send_if_modified(|has_leader| std::mem::replace(has_leader, found) != found);
+        Self { backend, streams, memory, stopped }
     }
 }
 
@@ -98,16 +73,7 @@ impl pb::watch_server::Watch for WatchService {
         request: Request<Streaming<pb::WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let backend = self.backend.on_behalf_of(&request);
-        let (metadata, _, requests) = request.into_parts();
-        let leader = if metadata.get(REQUIRE_LEADER).is_some_and(|value| value == "true") {
-            if !self.backend.has_leader().await {
-                return Err(no_leader());
-            }
-            self.has_leader.send_if_modified(|has_leader| !std::mem::replace(has_leader, true));
-            Some(self.has_leader.subscribe())
-        } else {
-            None
-        };
+        let requests = request.into_inner();
         if let Err(status) = backend.check(WatchAccess::FRESHNESS, Action::LogIn).await {
             let why = store_error_of(&status).ok_or(status)?;
             return Ok(Response::new(
@@ -128,7 +94,6 @@ impl pb::watch_server::Watch for WatchService {
             requests: select_all([requests]),
             signals: signals(
                 backend.settings.watch_progress(),
-                leader,
                 self.stopped.clone(),
                 backend.end_of_streams().await?,
             ),
@@ -177,7 +142,7 @@ struct WatchSession {
     watches: Watches,
     /// The memory that all watches of the port may take, and how much of it each watch of this stream takes.
     memory: StreamLimit,
-    permits: BTreeMap<i64, Share>,
+    permits: BTreeMap<i64, (Share, Arc<()>)>,
     holder: StreamHolder,
     /// A `SelectAll` polls a stream only when that has woken it. So these two cost nothing while changes are passed on.
     requests: SelectAll<Streaming<pb::WatchRequest>>,
@@ -306,7 +271,7 @@ impl WatchSession {
             return self.watches.refuse(WatchError::NoMemory, &events);
         };
         if let Some(id) = self.watches.create(request, &events) {
-            self.permits.insert(id, permit);
+            self.permits.insert(id, (permit, Arc::clone(&self.backend.activity.watches)));
         }
     }
 }
@@ -332,27 +297,21 @@ enum Signal {
     End(Status),
 }
 
-/// The signals for a stream. `leader` is given if the client requires one, and `expires` is in seconds since 1970.
+/// The signals for a stream. `period` is that of progress notifications, and `expires` is in seconds since 1970.
 fn signals(
     period: Duration,
-    leader: Option<watch::Receiver<bool>>,
-    is_closed: watch::Receiver<bool>,
+    mut is_closed: watch::Receiver<bool>,
     expires: Option<u64>,
 ) -> SelectAll<BoxStream<'static, Signal>> {
-    let end_when = |mut flag: watch::Receiver<bool>, value: bool, why: fn() -> Status| {
-        let end = async move {
-            // An error means that the port is no longer served.
-            drop(flag.wait_for(|flag| *flag == value).await);
-            Signal::End(why())
-        };
-        once(end).boxed()
+    let closed = async move {
+        // An error means that the port is no longer served.
+        drop(is_closed.wait_for(|is_closed| *is_closed).await);
+        Signal::End(stopped())
     };
     let mut progress = interval_at(Instant::now() + period, period);
     progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let progress = IntervalStream::new(progress);
-    let closed = end_when(is_closed, true, stopped);
-    let mut signals = select_all([progress.map(|_| Signal::Progress).boxed(), closed]);
-    signals.extend(leader.map(|has_leader| end_when(has_leader, false, no_leader)));
+    let mut signals = select_all([progress.map(|_| Signal::Progress).boxed(), once(closed).boxed()]);
     signals.extend(expires.map(|expires| {
         let end = sleep(Duration::from_secs(expires.saturating_sub(unix_seconds()).min(TOKEN_LIFETIME)));
         once(end).map(|()| Signal::End(Status::unavailable("the token has expired: watch again"))).boxed()

@@ -113,13 +113,7 @@ pub(crate) fn respond_in_parts(
     call: impl Send + Unpin + 'static,
     connection: &ConnectionInfo,
 ) -> Response {
-    let failure = |status: Status| {
-        let mut trailers = HeaderMap::new();
-        // Without a status, the client reports an error, too.
-        let _ = status.add_header(&mut trailers);
-        Frame::trailers(trailers)
-    };
-    let parts = parts.map(move |part| part.map_or_else(failure, Frame::data));
+    let parts = parts.map(move |part| part.map_or_else(|status| failure(&status), Frame::data));
     let first = Frame::data(Bytes::copy_from_slice(&prefix(length)));
     // Nothing is read after the first trailers.
     grpc_response(stream::iter([first]).chain(parts).chain(stream::iter([success()])), call, connection)
@@ -128,6 +122,14 @@ pub(crate) fn respond_in_parts(
 fn prefix(length: usize) -> [u8; PREFIX] {
     let [a, b, c, d] = u32::try_from(length).expect("the size of responses is limited").to_be_bytes();
     [0, a, b, c, d]
+}
+
+/// The end of a response that fails after it has begun.
+pub(crate) fn failure(status: &Status) -> Frame<Bytes> {
+    let mut trailers = HeaderMap::new();
+    // Without a status, the client reports an error, too.
+    let _ = status.add_header(&mut trailers);
+    Frame::trailers(trailers)
 }
 
 fn success() -> Frame<Bytes> {

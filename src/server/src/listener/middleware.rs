@@ -2,25 +2,36 @@
 //! through [`PortPolicy`].
 
 use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Poll, ready};
 
+use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, HOST, HeaderMap, ORIGIN};
 use axum::http::uri::Authority;
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use consensusctl_client::proto::CLUSTER;
+use consensusctl_client::proto::{CLUSTER, REQUIRE_LEADER};
 use consensusctl_core::transport::Subject;
 use consensusctl_net::tls::ClientPolicy;
+use futures_util::stream::poll_fn;
+use http_body::{Body as _, Frame};
+use http_body_util::{BodyExt as _, StreamBody};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use super::connection::ConnectionInfo;
+use super::fast_path::failure;
+use super::require_leader::LeaderCheck;
 use crate::admin::corruption_check::CorruptionFlag;
 use crate::admission::cpu_offload::serve_offloaded;
 use crate::admission::memory::{count_request, count_response};
 use crate::backend::Backend;
-use crate::etcd::errors::{invalid_message, other_cluster, wrong_data};
+use crate::etcd::errors::{invalid_message, no_leader, other_cluster, wrong_data};
 use crate::etcd::json_gateway::{is_json, metadata_of};
+use crate::observe::calls::{CountedCall, UNARY};
 
 /// The compression of a request's messages, and the ones that its sender accepts for responses.
 const ENCODING: &str = "grpc-encoding";
@@ -138,10 +149,7 @@ pub(crate) fn is_answer(response: &Response) -> bool {
         return response.status().is_success()
             || response.extensions().get().is_some_and(|code| is_outcome(*code));
     }
-    response
-        .headers()
-        .get(Status::GRPC_STATUS)
-        .is_some_and(|code| is_outcome(Code::from_bytes(code.as_bytes())))
+    code_in(response.headers()).is_some_and(is_outcome)
 }
 
 /// Whether an error is about the state of the cluster, and not about the call or its caller.
@@ -162,6 +170,65 @@ fn is_from_here(headers: &HeaderMap) -> bool {
         let host = page.host().trim_start_matches('[').trim_end_matches(']');
         host == "localhost" || host.parse::<IpAddr>().is_ok()
     })
+}
+
+/// Whether a call asks to be refused while there is no leader.
+pub(crate) fn requires_leader(headers: &HeaderMap) -> bool {
+    headers.get(REQUIRE_LEADER).is_some_and(|value| value == "true")
+}
+
+/// Follows a client's call to its end, for the metrics. If it requires a leader, it ends without one.
+pub(crate) async fn supervise<F: Future<Output = Response>>(
+    call: Option<CountedCall>,
+    leader: Arc<LeaderCheck>,
+    request: Request,
+    serve: impl FnOnce(Request) -> F,
+) -> Response {
+    let Some(call) = call else { return serve(request).await };
+    let (method, is_stream) = (Arc::clone(&call.method), call.method.kind != UNARY);
+    let mut lost = None;
+    if requires_leader(request.headers()) {
+        match leader.admit(is_stream).await {
+            Ok(end) => lost = is_stream.then_some(end),
+            Err(refusal) => {
+                call.end(refusal.code());
+                return refusal.into_http();
+            }
+        }
+    }
+    let count = move |frame: Frame<Bytes>| {
+        method.received_bytes.fetch_add(frame.data_ref().map_or(0, Bytes::len) as u64, Relaxed);
+        frame
+    };
+    let response = serve(request.map(|body| Body::new(body.map_frame(count)))).await;
+    if let Some(code) = code_in(response.headers()) {
+        call.end(code);
+        return response;
+    }
+    let mut call = Some(call);
+    response.map(|mut body| {
+        Body::new(StreamBody::new(poll_fn(move |context| {
+            let Some(method) = call.as_ref().map(|call| &call.method) else { return Poll::Ready(None) };
+            // The library's frames hold whole messages, so the stream can end between any two.
+            let frame = match lost.as_mut().map(|lost| lost.as_mut().poll(context)) {
+                Some(Poll::Ready(())) => Some(Ok(failure(&no_leader()))),
+                _ => ready!(Pin::new(&mut body).poll_frame(context)),
+            };
+            if let Some(Ok(frame)) = &frame {
+                method.sent_bytes.fetch_add(frame.data_ref().map_or(0, Bytes::len) as u64, Relaxed);
+                if let Some(code) = frame.trailers_ref().and_then(code_in)
+                    && let Some(call) = call.take()
+                {
+                    call.end(code);
+                }
+            }
+            Poll::Ready(frame)
+        })))
+    })
+}
+
+fn code_in(headers: &HeaderMap) -> Option<Code> {
+    headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
 }
 
 /// Makes the library respond as etcd does. It compresses responses only if the request is compressed, because many

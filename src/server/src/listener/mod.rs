@@ -4,6 +4,7 @@ pub(crate) mod connection;
 mod fast_path;
 pub(crate) mod h2_authority;
 mod middleware;
+mod require_leader;
 mod router;
 
 use std::convert::Infallible;

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 
 use axum::Router;
@@ -18,12 +19,15 @@ use prost::Message;
 use tonic::codegen::Service;
 use tonic::metadata::MetadataMap;
 use tonic::service::Routes;
+use tonic::{Code, Status};
 
 use super::connection::ConnectionInfo;
 use super::fast_path::{RequestBody, read_message, respond, respond_in_parts};
 use super::middleware::{
-    Offers, PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted,
+    Offers, PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, requires_leader, serve_admitted,
+    supervise,
 };
+use super::require_leader::LeaderCheck;
 use crate::admin::corruption_check::CorruptionFlag;
 use crate::admin::health::HealthService;
 use crate::admission::memory::hold_for_call;
@@ -45,19 +49,25 @@ struct Services {
     data: CorruptionFlag,
     backend: Backend,
     router: Router,
+    leader: Arc<LeaderCheck>,
 }
 
 impl PortRouter {
     /// Serves `services`, and etcd's API over plain HTTP.
     pub(crate) fn new(policy: PortPolicy, data: CorruptionFlag, services: Routes, backend: Backend) -> Self {
-        let verdict = data.clone();
-        let answer =
-            move |request, next: Next| as_in_etcd(verdict.clone(), request, |request| next.run(request));
+        let leader = Arc::new(LeaderCheck::start(backend.clone()));
+        let (verdict, activity, check) = (data.clone(), Arc::clone(&backend.activity), Arc::clone(&leader));
+        let answer = move |request: Request<Body>, next: Next| {
+            let (call, verdict) = (activity.calls.begin(request.uri().path()), verdict.clone());
+            supervise(call, Arc::clone(&check), request, |request| {
+                as_in_etcd(verdict, request, |request| next.run(request))
+            })
+        };
         let services = services.into_axum_router().layer(from_fn(answer));
         let router = HealthService::new(backend.clone())
             .with_http(with_json(&services, backend.settings.max_message_bytes()))
             .fallback(not_served);
-        Self(Arc::new(Services { policy, data, backend, router }))
+        Self(Arc::new(Services { policy, data, backend, router, leader }))
     }
 
     /// The same services on a port that offers these.
@@ -89,6 +99,15 @@ impl PortRouter {
                 return self.route(Request::from_parts(parts, body)).await;
             }
         };
+        let counted =
+            self.0.backend.activity.calls.begin(parts.uri.path()).expect("the methods of KV are counted");
+        counted.method.received_bytes.fetch_add(call.encoded_len() as u64, Relaxed);
+        if requires_leader(&parts.headers)
+            && let Err(refusal) = Box::pin(self.0.leader.admit(false)).await
+        {
+            counted.end(refusal.code());
+            return Ok(refuse(refusal, connection));
+        }
         let metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
         let backend = self.0.backend.for_caller(&metadata, &parts.extensions);
         let again = call.as_range().is_some().then(|| call.clone());
@@ -113,24 +132,32 @@ impl PortRouter {
             room = Some(reserved);
         }
         let response = match (answer, again.as_ref().and_then(KvCall::as_range)) {
-            (Ok(response), _) => Ok(respond(&response, room, (held, permit), connection)),
+            (Ok(response), _) => {
+                Ok((response.encoded_len(), respond(&response, room, (held, permit), connection)))
+            }
             (Err(status), Some(range)) if needs_pages(&status, &metadata) => {
                 drop(room);
                 let encoded =
                     Box::pin(async { LargeRead::new(range.clone(), &backend, &metadata)?.encode().await })
                         .await;
-                encoded.map(|(length, parts)| respond_in_parts(length, parts, (held, permit), connection))
+                encoded.map(|(length, parts)| {
+                    (length, respond_in_parts(length, parts, (held, permit), connection))
+                })
             }
             (Err(status), _) => Err(status),
         };
-        Ok(response.unwrap_or_else(|status| {
-            let response = status.into_http();
-            if is_answer(&response) {
-                connection.throttle.on_answer();
-            }
-            response
-        }))
+        counted.method.sent_bytes.fetch_add(response.as_ref().map_or(0, |(bytes, _)| *bytes as u64), Relaxed);
+        counted.end(response.as_ref().map_or_else(Status::code, |_| Code::Ok));
+        Ok(response.map_or_else(|status| refuse(status, connection), |(_, response)| response))
     }
+}
+
+fn refuse(status: Status, connection: &ConnectionInfo) -> Response {
+    let response = status.into_http();
+    if is_answer(&response) {
+        connection.throttle.on_answer();
+    }
+    response
 }
 
 impl Service<Request<RequestBody>> for PortRouter {

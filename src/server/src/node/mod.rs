@@ -141,6 +141,7 @@ impl Node {
 /// What callers need to know about the store without waiting for a long command.
 #[derive(Clone, Debug, Default)]
 struct StoreStatus {
+    leases: usize,
     compacted: i64,
     alarms: Vec<Alarm>,
     settings: Settings,
@@ -200,6 +201,7 @@ impl Observer<Store> for StoreObserver {
         self.status.send_replace(StoreStatus {
             revision: store.revision(),
             bytes: store.memory(),
+            leases: store.leases().len(),
             quota: store.quota(),
             compacted: store.compacted(),
             alarms: store.alarms().collect(),
@@ -271,6 +273,11 @@ impl Handle {
     /// Whether auth is enabled, as of the last slot that this node has executed.
     pub(crate) fn needs_login(&self) -> bool {
         self.shared.store_status.borrow().needs_login
+    }
+
+    /// The number of leases.
+    pub(crate) fn leases(&self) -> usize {
+        self.shared.store_status.borrow().leases
     }
 
     /// Publishes the changes of this node's store, which may be behind the leader's.

@@ -4,13 +4,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use consensusctl_net::log_throttle::LogBudget;
 use consensusctl_telemetry::ActivityReport;
 use tokio::time::Instant;
 
+use super::calls::CallCounters;
 use super::{REQUESTS, printable};
 
 /// From when on a request is logged, unless the configuration says otherwise.
@@ -31,6 +32,9 @@ pub(crate) struct Activity {
     /// Requests that have begun and not ended.
     pub(crate) in_progress: AtomicUsize,
     pub(crate) slow_us: AtomicU64,
+    /// Each watch holds a reference, by which they are counted.
+    pub(crate) watches: Arc<()>,
+    pub(crate) calls: CallCounters,
     /// The requests in the current period, and how long one must take to be among its slowest.
     requests: AtomicU64,
     notable_us: AtomicU64,
@@ -60,10 +64,10 @@ impl Period {
 
 impl Default for Activity {
     fn default() -> Self {
-        let (in_progress, requests, notable_us, log) = Default::default();
+        let (in_progress, requests, notable_us, log, watches, calls) = Default::default();
         let (slow_us, periods) =
             ((DEFAULT_SLOW_REQUEST.as_micros() as u64).into(), Mutex::new([Period::new(), Period::new()]));
-        Self { in_progress, slow_us, requests, notable_us, periods, log }
+        Self { in_progress, slow_us, watches, calls, requests, notable_us, periods, log }
     }
 }
 

@@ -5,6 +5,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod audit;
+pub(crate) mod calls;
 pub(crate) mod problem_log;
 
 use consensusctl_core::text::one_line;

@@ -52,6 +52,7 @@ pub(crate) struct Heartbeats {
 struct State {
     monitor: LinkMonitor,
     dial_error: Option<String>,
+    dial_failures: u64,
     advertised: Advertised,
 }
 
@@ -79,7 +80,9 @@ impl Heartbeats {
                     .collect::<String>(),
             )
         };
-        self.lock().0.dial_error = error.map(cause);
+        let (mut state, _) = self.lock();
+        state.dial_error = error.map(cause);
+        state.dial_failures += u64::from(error.is_some());
     }
 
     pub(crate) fn report(&self, peer: u64) -> LinkReport {
@@ -87,6 +90,7 @@ impl Heartbeats {
         LinkReport {
             peer,
             dial_error: state.dial_error.clone(),
+            dial_failures: state.dial_failures,
             advertised: state.advertised.clone(),
             ..state.monitor.report(now)
         }
