@@ -69,7 +69,8 @@ mod pki;
 mod supervisor;
 
 pub use backup::attestation::{check_attestation, collect_attestation};
-pub use backup::{RestoreTarget, read_backup, restore, salvage};
+pub use backup::bump::RevisionBump;
+pub use backup::{RestoreTarget, read_backup, refuse_etcd_snapshot, restore, salvage};
 pub use consensusctl_coordination::{DesiredMembers, InvalidEdit};
 pub use error::{Error, ErrorKind, Result};
 pub use faults::assignment::{Adversaries, AdversaryChoice, outside_fault_model};

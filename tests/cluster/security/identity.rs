@@ -93,7 +93,11 @@ fn a_node_refuses_a_configuration_without_an_id_and_names_the_command_that_adds_
     );
     lab.run(&["cluster", "new", config, "--replace-id"]).fails(2, &nothing_to_replace);
     let id = identify(&lab);
-    assert_eq!(fs::read_to_string(&path).unwrap(), format!("cluster_id = {id:#018x}\n\n{before}"));
+    let time = ClusterConfig::load(&path).unwrap().created_ms.unwrap();
+    assert_eq!(
+        fs::read_to_string(&path).unwrap(),
+        format!("created_ms = {time}\ncluster_id = {id:#018x}\n\n{before}")
+    );
     let has_id = format!(
         "error: {config} already has the id {id:016x}; nothing was changed\n\
          hint: to start over without that cluster's data, run: consensusctl cluster new {config} --replace-id"
@@ -140,7 +144,7 @@ fn a_new_configuration_is_complete_and_nothing_is_overwritten() {
         "error: invalid value 'nowhere' for '--member <ADDRESS>': invalid address `nowhere`: the port is missing; \
          write it as in 127.0.0.1:5001",
     );
-    new(&["--member", "a:1,a:1"]).fails(2, &format!("error: {}:14: duplicate address a:1", text(&path)));
+    new(&["--member", "a:1,a:1"]).fails(2, &format!("error: {}:15: duplicate address a:1", text(&path)));
     new(&["--nodes", "40"]).fails(2, "error: a cluster can have 1 to 31 nodes, not 40");
     new(&["--name", "a/b"]).fails(
         2,

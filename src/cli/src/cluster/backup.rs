@@ -9,7 +9,7 @@ use clap::Subcommand;
 use consensusctl_client::{Download, Options};
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{
-    Connector, check_attestation, collect_attestation, node_list, read_backup, restore,
+    Connector, RevisionBump, check_attestation, collect_attestation, node_list, read_backup, restore,
 };
 use consensusctl_core::text::counted;
 use consensusctl_engine::{Attestation, Backup, write_attestation};
@@ -37,7 +37,8 @@ Examples:
   consensusctl backup restore monday.backup --config cluster.toml   on each host of a new cluster
   consensusctl backup save - | gzip > monday.backup.gz
 
-A backup contains everything in the store at one revision: keys with their history, leases, users and roles.";
+A backup contains everything in the store at one revision: keys with their history, leases, users and roles. \
+A restore skips to a much higher revision and compacts the history, so that clients notice it.";
 
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
@@ -64,11 +65,13 @@ pub(crate) enum BackupCommand {
         new: NewClusterArgs,
         #[command(flatten)]
         node: NodeFiles,
+        #[command(flatten)]
+        bump: RevisionBump,
         /// Disable auth in the new cluster, for example to reset root's password
         #[arg(long)]
         disable_auth: bool,
         /// Restart the revision numbers, and drop the history, the leases and the keys attached to them
-        #[arg(long)]
+        #[arg(long, conflicts_with_all = ["bump_revision", "mark_compacted"])]
         anew: bool,
         /// The backup file to restore
         file: PathBuf,
@@ -92,7 +95,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
             }
             describe(context, "", &file, &backup, &signers.unwrap_or_default())
         }
-        BackupCommand::Restore { new, node, disable_auth, anew, file } => {
+        BackupCommand::Restore { new, node, bump, disable_auth, anew, file } => {
             let host = if let Some(file) = &context.select.config {
                 new.refuse()?;
                 let config = ClusterConfig::load(file)?;
@@ -103,11 +106,13 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
                 return Err(CliError::usage("--id, --data-dir, --certificate and --key need --config"));
             };
             let (file, protocol) = prepare(context, &file, anew, disable_auth)?;
+            let bump = if anew { RevisionBump::NONE } else { bump };
+            bump.warning().inspect(|text| context.out.warn(text));
             let file = (*file).as_ref();
             let Some((target, config)) = host else {
-                return new.start(context, file, &protocol).await.map(drop);
+                return new.start(context, (file, bump), &protocol).await.map(drop);
             };
-            restore(file, &config, std::slice::from_ref(&target))?;
+            restore(file, &config, std::slice::from_ref(&target), bump)?;
             let (id, dir) = (target.id, &target.data_dir);
             let text =
                 format!("restored the data of node {id} to {}: start the node as usual", dir.display());

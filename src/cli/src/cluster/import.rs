@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use consensusctl_client::{Client, Consistency, Options};
-use consensusctl_cluster::{ClusterDir, Connector};
+use consensusctl_cluster::{ClusterDir, Connector, RevisionBump};
 use consensusctl_core::text::counted;
 use consensusctl_engine::BackupOrigin;
 use consensusctl_kv::{KeyValue, LeaseOp, LeaseResult, MIN_LEASE_TTL, RangeRequest, Store};
@@ -82,7 +82,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResu
     } else {
         let backup = write_temporary(&origin, store.into())?;
         spinner.finish_and_clear();
-        let dir = args.new.start(context, backup.path(), protocol).await?;
+        let dir = args.new.start(context, (backup.path(), RevisionBump::NONE), protocol).await?;
         check(context, &dir, &contents).await?;
     }
     match read_revision(&etcd).await {

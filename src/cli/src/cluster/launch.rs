@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::Args;
 use consensusctl_cluster as cluster;
-use consensusctl_cluster::{Boot, ClusterDir, LaunchOptions, UpOutcome, this_program};
+use consensusctl_cluster::{Boot, ClusterDir, LaunchOptions, RevisionBump, UpOutcome, this_program};
 use consensusctl_core::State;
 use consensusctl_engine::{BackupOrigin, write_backup};
 use consensusctl_kv::Store;
@@ -48,7 +48,7 @@ impl NewClusterArgs {
     pub(crate) async fn start(
         &self,
         context: &mut Context<'_>,
-        backup: &Path,
+        (backup, bump): (&Path, RevisionBump),
         before: &str,
     ) -> CliResult<ClusterDir> {
         let protocol = self.protocol.as_deref().unwrap_or(before);
@@ -61,7 +61,8 @@ impl NewClusterArgs {
             port: self.port,
             ..LaunchOptions::default()
         };
-        let boot = Boot { in_process: self.in_process, backup: Some(backup), ..boot(context, options)? };
+        let boot =
+            Boot { in_process: self.in_process, backup: Some((backup, bump)), ..boot(context, options)? };
         let name = boot.dir.name().to_owned();
         if let UpOutcome::AlreadyRunning(_) = start(context, &boot).await? {
             return Err(boot.refuse_existing().into());

@@ -13,6 +13,7 @@ use consensusctl_cluster::{
     CA_KEY, CertificateTerms, KEYS, certify, host_folder, link_host_folders, refuse_foreign_ca,
 };
 use consensusctl_core::text::{counted, shell_path};
+use consensusctl_node::wall_time;
 use consensusctl_server::registry;
 use serde_json::json;
 
@@ -139,7 +140,7 @@ fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
         }
     };
     let id = new_cluster_id();
-    rewrite(path, |text| with_cluster_id(text, path, id))?;
+    rewrite(path, |text| with_cluster_id(text, path, id, wall_time().0))?;
     let mut config = draft.into_new();
     if !config.bootstrap_members.is_empty() || !config.first_keys.is_empty() || config.checkpoint.is_some() {
         config.start_over();
@@ -183,8 +184,10 @@ fn create(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
     };
     let (id, count) = (new_cluster_id(), members.len());
     let head = format!(
-        "# The same on every host of the cluster.\nname = {}\ncluster_id = {id:#018x}\nprotocol = {}\n{}",
+        "# The same on every host of the cluster.\nname = {}\ncluster_id = {id:#018x}\n\
+         created_ms = {}\nprotocol = {}\n{}",
         toml::Value::String(name.to_owned()),
+        wall_time().0,
         toml::Value::String(entry.name.to_owned()),
         // The nodes choose the quota, because they run on other machines.
         ClusterConfig { quota_bytes: None, ..ClusterConfig::generated(entry) }.store_settings()

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{ClusterDir, Lock, salvage};
+use consensusctl_cluster::{ClusterDir, Lock, RevisionBump, salvage};
 use consensusctl_core::text::{counted, joined, shell_path};
 use consensusctl_core::{Incomplete, Tally};
 use consensusctl_engine::Salvage;
@@ -47,6 +47,8 @@ pub(crate) struct RecoverArgs {
     new_name: Option<String>,
     #[command(flatten)]
     new: NewClusterArgs,
+    #[command(flatten)]
+    bump: RevisionBump,
 }
 
 pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliResult {
@@ -63,6 +65,12 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
     let config = ClusterConfig::load(&file)?;
     let stays_here = dir.is_some() || args.new_name.is_some() || args.new != NewClusterArgs::default();
     let out = args.out.as_deref().or((!stays_here).then_some(Path::new("recovered.backup")));
+    if out.is_some() && args.bump != RevisionBump::default() {
+        return Err(CliError::usage(
+            "this writes a backup: pass --bump-revision and --mark-compacted to `backup restore`",
+        ));
+    }
+    args.bump.warning().inspect(|text| context.out.warn(text));
     let new = out.map(|out| args.new.refuse().and_then(|()| NewFile::begin(out, context.out))).transpose()?;
     let found = search(context, dir.as_ref(), &config, args)?;
     context.out.note(&what_may_be_missing(&config, &found));
@@ -89,7 +97,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &RecoverArgs) -> CliRes
     spinner.finish_and_clear();
     let old = dir.as_ref().map_or(config.name.as_str(), ClusterDir::name);
     context.select.cluster = Some(args.new_name.clone().unwrap_or_else(|| format!("{old}-recovered")));
-    args.new.start(context, backup.path(), config.protocol).await.map(drop)
+    args.new.start(context, (backup.path(), args.bump), config.protocol).await.map(drop)
 }
 
 fn next_steps(config: &Path, backup: &Path, names_dirs: bool) -> String {

@@ -1,12 +1,16 @@
 //! The initial data of a new cluster: restored from a backup, or salvaged from stopped nodes.
 
 pub(crate) mod attestation;
+pub(crate) mod bump;
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufReader, Read};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use bump::RevisionBump;
+use consensusctl_core::text::shell_path;
 use consensusctl_core::{BootstrapMember, Index, Keys, NodeId};
 use consensusctl_engine::{Backup, BackupError, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::Store;
@@ -24,8 +28,30 @@ const FIRST: Index = Index(1);
 const NEW_ID: &str =
     "restore it to a new cluster: `cluster new --replace-id FILE` makes one with the same members and CA";
 
+/// Says how to import a file if it is a database of etcd, which only etcd can read.
+pub fn refuse_etcd_snapshot(file: &Path) -> Result<()> {
+    const BBOLT_MAGIC: u32 = 0xED0C_DAED;
+    let mut head = [0; 20];
+    if File::open(file).and_then(|it| it.read_exact_at(&mut head, 0)).is_err()
+        || !head.ends_with(&BBOLT_MAGIC.to_le_bytes())
+    {
+        return Ok(());
+    }
+    Err(Error::usage(format!("{} is a snapshot of etcd, which only etcd can read", file.display())).hint(
+        format!(
+            "serve it with etcd, and import that (before etcd 3.5, use etcdctl for etcdutl):\n  \
+         etcdutl snapshot restore {} --data-dir served.etcd\n  \
+         etcd --data-dir served.etcd &\n  \
+         consensusctl import --from-etcd 127.0.0.1:2379 --out etcd.backup\n  \
+         consensusctl backup restore etcd.backup",
+            shell_path(file)
+        ),
+    ))
+}
+
 /// Reads a backup and checks everything in it. `observe` can wrap the open file, to show progress.
 pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Result<Backup<Store>> {
+    refuse_etcd_snapshot(file)?;
     let fault_model = |protocol: &str| Some(registry::find(protocol)?.fault_model);
     let opened = File::open(file).map_err(BackupError::from);
     let read =
@@ -45,8 +71,13 @@ pub struct RestoreTarget {
 }
 
 /// Writes the data of a backup to the data directories of members of a new cluster. All members in `config` vote from
-/// the start, so the cluster never tolerates fewer faults than the operator asked for. Each needs the same backup.
-pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -> Result<()> {
+/// the start, so the cluster never tolerates fewer faults than the operator asked for. Each needs the same backup and bump.
+pub fn restore(
+    file: &Path,
+    config: &ClusterConfig,
+    targets: &[RestoreTarget],
+    bump: RevisionBump,
+) -> Result<()> {
     for RestoreTarget { data_dir, .. } in targets {
         let is_foreign = data_dir.canonicalize().is_ok_and(|dir| list_data_dir(&RealDisk, &dir).is_err());
         if (is_foreign || holds_data(&RealDisk, data_dir)) && !is_partly_restored(&RealDisk, data_dir)? {
@@ -64,8 +95,11 @@ pub fn restore(file: &Path, config: &ClusterConfig, targets: &[RestoreTarget]) -
         .hint(NEW_ID));
     }
     let (entry, bootstrap) = (config.entry(), config.bootstrap());
-    let mut backup =
-        Backup { state: backup.state.machine.for_new_cluster(config.cluster_id, FIRST).into(), ..backup };
+    let mut store = backup.state.machine.for_new_cluster(config.cluster_id, FIRST);
+    store.skip_to(bump.revision(store.revision(), config.created_ms), bump.marks_compacted());
+    let mut backup = Backup { state: store.into(), ..backup };
+    // Members compare this before they connect.
+    backup.digest = backup.state.digest();
     for RestoreTarget { id, data_dir, key_file } in targets {
         let keys =
             key_file.as_ref().map_or_else(|| Ok(Keys::default()), |file| keys::ring(config, *id, file))?;

@@ -66,16 +66,22 @@ impl ClusterConfig {
     }
 }
 
-/// Sets the cluster id in the text of a configuration, replacing the old one if there is one. The rest of the text,
+/// Sets the cluster id and its time in the text of a configuration, replacing any old ones. The rest of the text,
 /// including comments, is unchanged.
-pub fn with_cluster_id(text: &str, path: &Path, id: u64) -> Result<String, ConfigError> {
+pub fn with_cluster_id(text: &str, path: &Path, id: u64, created_ms: u64) -> Result<String, ConfigError> {
     let draft = Draft::parse(text, path, None)?;
     let number = format!("{id:#018x}");
-    Ok(match draft.id {
-        Some(Range { start, end }) => format!("{}{number}{}", &text[..start], &text[end..]),
-        // At the top, so that it does not end up in a section. A byte order mark is allowed only there.
-        None => format!("cluster_id = {number}\n\n{}", text.strip_prefix('\u{feff}').unwrap_or(text)),
-    })
+    // At the top, so that nothing ends up in a section. A byte order mark is allowed only there.
+    let text = match draft.id {
+        Some(Range { start, end }) => {
+            format!("{}{number}{}", text[..start].trim_start_matches('\u{feff}'), &text[end..])
+        }
+        None => format!("cluster_id = {number}\n\n{}", text.trim_start_matches('\u{feff}')),
+    };
+    let others = text
+        .split_inclusive('\n')
+        .filter(|line| !line.trim_start().trim_start_matches(['"', '\'']).starts_with("created_ms"));
+    Ok(format!("created_ms = {created_ms}\n{}", others.collect::<String>()))
 }
 
 /// Adds the file and line to an error.

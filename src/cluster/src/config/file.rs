@@ -50,6 +50,7 @@ const NUMBERS: [&str; 11] = [
 struct ConfigFile {
     name: Option<Spanned<String>>,
     cluster_id: Option<Spanned<u64>>,
+    created_ms: Option<u64>,
     protocol: Option<Spanned<String>>,
     nodes: Option<Spanned<usize>>,
     host: Option<Spanned<String>>,
@@ -126,6 +127,7 @@ impl ClusterConfig {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "name = {}", quoted(&self.name));
         let _ = writeln!(text, "cluster_id = {:#018x}", self.cluster_id);
+        text.extend(self.created_ms.map(|time| format!("created_ms = {time}\n")));
         let _ = writeln!(text, "protocol = {}", quoted(self.protocol));
         let _ = writeln!(text, "request_timeout_ms = {}", self.request_timeout.as_millis());
         let _ = writeln!(text, "segment_bytes = {}", self.segment_bytes);
@@ -245,6 +247,7 @@ pub(super) fn parse(
     }
     config.history.revisions = at_least("keep_revisions", file.keep_revisions, 1)?;
     config.data_dir = file.data_dir;
+    config.created_ms = file.created_ms;
     config.log = LogConfig {
         filter: file.log.unwrap_or(config.log.filter),
         format: file.log_format.unwrap_or(config.log.format),

@@ -111,7 +111,7 @@ impl ClusterConfig {
     pub fn settings_of(&self, id: u64) -> BTreeMap<String, String> {
         // The id may be too large for a table.
         let mut table: toml::Table =
-            Self { cluster_id: 1, ..self.clone() }.to_toml().parse().unwrap_or_default();
+            Self { cluster_id: 1, created_ms: None, ..self.clone() }.to_toml().parse().unwrap_or_default();
         table.retain(|name, _| {
             !["cluster_id", "operator_key", "member", "founder", "client", "first_keys", "checkpoint"]
                 .contains(&name)

@@ -137,6 +137,8 @@ pub struct ClusterConfig {
     pub name: String,
     /// Its id. A node refuses data and peers of a cluster with another id. Never 0.
     pub cluster_id: u64,
+    /// When it got that id, in milliseconds since 1970, if its file says so. See [`RevisionBump`](crate::RevisionBump).
+    pub created_ms: Option<u64>,
     /// The name of its protocol in [`consensusctl_server::registry`].
     pub protocol: &'static str,
     /// Its members, sorted by id.
@@ -197,6 +199,7 @@ impl ClusterConfig {
         Self {
             name: protocol.name.to_owned(),
             cluster_id: new_cluster_id(),
+            created_ms: None,
             protocol: protocol.name,
             members: local_members("127.0.0.1", protocol.default_port, protocol.default_nodes as usize),
             bootstrap_members: Vec::new(),

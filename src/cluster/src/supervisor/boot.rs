@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use consensusctl_core::text::counted;
 use consensusctl_net::tls::ClientPolicy;
+use consensusctl_node::wall_time;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -20,8 +21,8 @@ use crate::pki::certificates::{CertificateTerms, certify};
 use crate::pki::keys;
 use crate::pki::renewal::keep_valid;
 use crate::{
-    Adversaries, Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, Result, ServeWebUi, Supervisor,
-    SupervisorSetup, check_free, outside_fault_model, reap, wipe,
+    Adversaries, Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, Result, RevisionBump, ServeWebUi,
+    Supervisor, SupervisorSetup, check_free, outside_fault_model, reap, wipe,
 };
 
 /// How long the supervisor waits before it exits, so that clients can read its last reply.
@@ -40,7 +41,7 @@ pub struct Boot {
     /// Whether to delete the existing data.
     pub fresh: bool,
     /// A backup with whose data a new cluster starts.
-    pub backup: Option<PathBuf>,
+    pub backup: Option<(PathBuf, RevisionBump)>,
     /// The program that runs supervisors and nodes.
     pub program: PathBuf,
     /// The log filter, if it overrides the configuration's.
@@ -167,7 +168,7 @@ async fn prepare(boot: &Boot, serve_web_ui: ServeWebUi, progress: Progress<'_>) 
         keys::complete(&mut config, dir)?;
     }
     certify(&config, dir.path(), &CertificateTerms::default())?;
-    if let Some(backup) = &boot.backup {
+    if let Some((backup, bump)) = &boot.backup {
         replace(&dir.restoring(), "")?;
         let target = |id| RestoreTarget {
             id,
@@ -175,7 +176,8 @@ async fn prepare(boot: &Boot, serve_web_ui: ServeWebUi, progress: Progress<'_>) 
             key_file: config.entry().signs.then(|| keys::file_of(&config, dir.path(), id)),
         };
         let targets: Vec<_> = config.members.iter().map(|member| target(member.id)).collect();
-        restore(backup, &config, &targets)?;
+        let config = ClusterConfig { created_ms: Some(wall_time().0), ..config.clone() };
+        restore(backup, &config, &targets, *bump)?;
     }
     replace(&dir.config(), &config.to_toml())?;
     remove_if_there(&dir.restoring())?;

@@ -27,6 +27,15 @@ impl Store {
         }
     }
 
+    /// Skips to a later revision. If the history is marked as compacted, no client can resume from an earlier one.
+    pub fn skip_to(&mut self, revision: i64, mark_compacted: bool) {
+        self.mvcc.revision = self.mvcc.revision.max(revision);
+        if mark_compacted {
+            // This fails only if it is compacted already.
+            let _ = self.mvcc.compact(self.mvcc.revision);
+        }
+    }
+
     /// Disables auth, for an operator who has lost root's password. Users and roles stay.
     pub fn disable_auth(&mut self) {
         Arc::make_mut(&mut self.auth).enabled = false;

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use consensusctl_cluster::config::{ClusterConfig, key_file};
-use consensusctl_cluster::{CredentialSource, RestoreTarget, restore};
+use consensusctl_cluster::{CredentialSource, RestoreTarget, RevisionBump, restore};
 use consensusctl_core::{DataId, NodeId};
 use consensusctl_node::{new_data_id, wall_time};
 use consensusctl_wal::{DataDir, Identity, RealDisk, WalOptions, mark_spent, read_identity};
@@ -17,6 +17,7 @@ use crate::{CliError, CliResult, Context};
 
 /// Where the data of a node comes from, unless its cluster is new and empty.
 #[derive(Debug, Args)]
+#[command(group = ArgGroup::new("bump").args(["bump_revision", "mark_compacted"]).multiple(true).requires("restore"))]
 pub(super) struct Origin {
     /// Create the data directory of a node that joins a running cluster, or that has lost its data: the others bring it
     /// up to date before it votes
@@ -25,6 +26,8 @@ pub(super) struct Origin {
     /// Create the data directory from a backup, on the first start of a new cluster; give every member the same backup
     #[arg(long, value_name = "FILE", conflicts_with = "join")]
     pub(super) restore: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) bump: RevisionBump,
 }
 
 impl Origin {
@@ -37,7 +40,7 @@ impl Origin {
     ) -> CliResult<Option<DataId>> {
         let (id, data_dir) = (target.id, &target.data_dir);
         if let Some(backup) = &self.restore {
-            restore((*files::stored(backup)?).as_ref(), config, std::slice::from_ref(target))?;
+            restore((*files::stored(backup)?).as_ref(), config, std::slice::from_ref(target), self.bump)?;
             return Ok(None);
         }
         // Nodes that were added later could otherwise bootstrap the cluster a second time.

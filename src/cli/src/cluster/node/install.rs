@@ -80,6 +80,8 @@ pub(super) fn run(
         init.args(origin.join.then_some("--join")).uid(uid).gid(gid).current_dir("/").env("TMPDIR", DATA);
         if let Some(backup) = backup {
             init.args(["--restore", "-"]).stdin(backup);
+            init.args(origin.bump.bump_revision.map(|bump| format!("--bump-revision={bump}")));
+            init.args(origin.bump.mark_compacted.map(|marks| format!("--mark-compacted={marks}")));
         }
         execute(&mut init)?;
         // A marker of an earlier cluster on this host would make the new directory look like an older copy.

@@ -1,0 +1,78 @@
+//! [`RevisionBump`]: keeps a restore from taking history back silently.
+//!
+//! Clients remember revisions that are later than the backup. If the new cluster used those again, watches would skip its
+//! changes, and caches would keep keys that no longer exist. So it begins above them, with everything before marked as
+//! compacted: an error that tells clients to read again.
+//!
+//! A fixed bump would repeat revisions if one backup is restored twice. So the default follows from the time at which the new
+//! cluster got its id, which all hosts find in the configuration.
+
+use clap::Args;
+use serde::{Deserialize, Serialize};
+
+/// The beginning of 2025, in milliseconds since 1970.
+const EPOCH_MS: u64 = 1_735_689_600_000;
+
+/// More than a cluster writes on average. Revisions keep to 14 digits until 2056; some clients print no more.
+const REVISIONS_PER_MS: u64 = 100;
+
+/// The bump if the time is unknown or wrong; the one that etcd's documentation suggests.
+const FALLBACK: i64 = 1_000_000_000;
+
+/// Readers of JSON round larger numbers.
+const MAX_BUMP: i64 = 1 << 52;
+
+/// At which revision a restored cluster begins.
+#[derive(Args, Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RevisionBump {
+    /// Add this to the restored revision; with 0, clients that have seen a later one miss changes without noticing [default:
+    /// enough to pass all revisions of earlier clusters]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(0..=MAX_BUMP))]
+    pub bump_revision: Option<i64>,
+    /// Compact the restored history, so that watches and caches start over [default: true, unless the bump is 0]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub mark_compacted: Option<bool>,
+}
+
+impl RevisionBump {
+    /// The same revision and history, for data that has lost nothing.
+    pub const NONE: Self = Self { bump_revision: Some(0), mark_compacted: None };
+
+    /// The first revision of a cluster that was created at this time, from a backup at `revision`.
+    pub(super) fn revision(self, revision: i64, created_ms: Option<u64>) -> i64 {
+        let ticks = created_ms.unwrap_or(0).saturating_sub(EPOCH_MS).saturating_mul(REVISIONS_PER_MS);
+        let by_time = i64::try_from(ticks).ok().filter(|ticks| (revision + 1..MAX_BUMP).contains(ticks));
+        match (self.bump_revision, by_time) {
+            (None, Some(ticks)) => ticks,
+            (bump, _) => revision.saturating_add(bump.unwrap_or(FALLBACK)),
+        }
+    }
+
+    pub(super) fn marks_compacted(self) -> bool {
+        self.mark_compacted.unwrap_or(self.bump_revision != Some(0))
+    }
+
+    /// What the operator must know, if clients may not notice the restore.
+    pub fn warning(self) -> Option<&'static str> {
+        (self.bump_revision == Some(0) || !self.marks_compacted()).then_some(
+            "watches and caches will not notice that changes were undone: restart all clients of the old cluster",
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_second_restore_begins_above_the_first_and_a_wrong_clock_does_not_go_back() {
+        let at = |revision, ms| RevisionBump::default().revision(revision, ms);
+        let now = EPOCH_MS + 60_000_000_000;
+        let first = at(50, Some(now));
+        assert_eq!([at(50, Some(now + 1000)), at(first + 9, Some(now + 1000))], [first + 100_000; 2]);
+        for wrong in [None, Some(0), Some(now), Some(u64::MAX)] {
+            assert_eq!(at(first, wrong), first + FALLBACK);
+        }
+        assert_eq!(RevisionBump::NONE.revision(50, Some(now)), 50);
+    }
+}
