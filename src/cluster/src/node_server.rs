@@ -25,7 +25,7 @@ use crate::pki::renewal::follow_files;
 use crate::{DiskFault, Error, ErrorKind, LinkFault, Result};
 
 /// The part of a node's configuration that is specific to the node.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct NodeStart {
     /// The id of a member in the configuration.
     pub id: u64,
@@ -33,6 +33,9 @@ pub struct NodeStart {
     pub data_dir: PathBuf,
     /// The id of the data directory if it is empty and may be initialised: zero in a new cluster.
     pub create: Option<u64>,
+    /// See [`NodeConfig::asks_peers`].
+    #[serde(default)]
+    pub asks_peers: bool,
     /// Its rollback marker, a file outside the data directory.
     #[serde(rename = "anchor")]
     pub marker: Option<PathBuf>,
@@ -115,6 +118,7 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         keys,
         data_dir: start.data_dir,
         create: start.create.map(DataId),
+        asks_peers: start.asks_peers,
         marker: start.marker,
         laboratory: start.laboratory,
         record_events: config.record_events,

@@ -15,11 +15,14 @@
 //!    node that is not above what a peer remembers of an earlier incarnation refuses all links, and starts again above
 //!    it.
 //! 5. **One initial state.** Bootstrap members must all have started empty, or all with the same backup.
+//! 6. **A bootstrap that nobody vouches for.** If an empty directory may be a lost one, the node opens no link until all its
+//!    [witnesses](HandshakeSetup::witnesses) have passed the second check. For their sake, it opens none to a peer before
+//!    it has stored a marker of that peer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use consensusctl_core::{Lsn, NodeId, SecretKey, Time, probe};
+use consensusctl_core::{DataId, Lsn, NodeId, SecretKey, Time, probe};
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{PeerMarkers, RollbackMarker, Run, SignedMarker};
 
@@ -79,6 +82,8 @@ pub struct HandshakeSetup {
     pub address: String,
     /// Whether the protocol deals with an older copy of this directory by itself.
     pub survives_old_copy: bool,
+    /// All peers, if the node bootstraps whenever its directory is empty. None, if an operator decides that.
+    pub witnesses: BTreeSet<NodeId>,
 }
 
 /// Creates a node's handshake messages, and verifies those of its peers.
@@ -90,6 +95,10 @@ pub struct Handshake {
     /// The process that sent the last handshake of each peer.
     processes: BTreeMap<NodeId, Process>,
     witness: Option<NodeId>,
+    /// The witnesses that have yet to say what they remember.
+    awaited: BTreeSet<NodeId>,
+    /// The peers of which a marker is durable.
+    stored: BTreeSet<NodeId>,
 }
 
 #[derive(Debug)]
@@ -102,10 +111,24 @@ struct Process {
 }
 
 impl Handshake {
+    /// The refusal of a link that is no fault, and ends by itself.
+    pub const WAITING: &str = "a new cluster waits until all its members have met";
+
     /// Starts with the peers' stored rollback markers, and with the lineage that ends with this incarnation.
     pub fn new(setup: HandshakeSetup, PeerMarkers { of, runs, .. }: PeerMarkers) -> Self {
+        let is_unproven = of.is_empty() && setup.run.found.data_id == DataId::BOOTSTRAP;
+        let awaited = if is_unproven { setup.witnesses.clone() } else { BTreeSet::new() };
+        let stored = of.keys().copied().collect();
         let markers = PeerMarkers { of, runs, ..PeerMarkers::default() };
-        Self { setup, durable: Lsn::ZERO, markers, processes: BTreeMap::new(), witness: None }
+        Self {
+            setup,
+            durable: Lsn::ZERO,
+            markers,
+            processes: BTreeMap::new(),
+            witness: None,
+            awaited,
+            stored,
+        }
     }
 
     /// The node's log is durable up to this record.
@@ -113,10 +136,15 @@ impl Handshake {
         self.durable = durable;
     }
 
+    /// These [markers](Self::remembered) are durable.
+    pub fn on_stored(&mut self, markers: &PeerMarkers) {
+        self.stored = markers.of.keys().copied().collect();
+    }
+
     /// The node's durable position. With a spent key it promises nothing, and leaves no trace: its newest data may yet
-    /// be put back.
+    /// be put back. Nor does it while it awaits a witness.
     pub fn marker(&self) -> Option<RollbackMarker> {
-        (!self.setup.key_is_spent).then(|| self.setup.run.marker(self.durable))
+        (!self.setup.key_is_spent && self.awaited.is_empty()).then(|| self.setup.run.marker(self.durable))
     }
 
     /// What the node should keep on disk.
@@ -173,6 +201,11 @@ impl Handshake {
                 "node {peer} speaks {theirs}, but this replica speaks {ours}: upgrade one release at a time"
             ));
         }
+        if !self.awaited.is_empty() {
+            // First, because a node that has lost its disk has also forgotten its initial state.
+            self.verify_own_data(peer, message)?;
+            self.awaited.remove(&peer);
+        }
         if let Some((ours, theirs)) = self.setup.first_state.as_ref().zip(message.first_state.as_ref())
             && ours != theirs
         {
@@ -185,6 +218,9 @@ impl Handshake {
         }
         if !self.setup.key_is_spent {
             self.verify_own_data(peer, message)?;
+        }
+        if !self.awaited.is_empty() && !message.is_first {
+            return Err(Self::WAITING.to_owned());
         }
         let Some(reached) = message.reached else { return Ok(()) };
         let incarnation = reached.marker.incarnation;
@@ -202,6 +238,9 @@ impl Handshake {
             self.markers.of.insert(peer, reached);
             self.processes
                 .insert(peer, Process { instance: message.instance, incarnation, name, heard: now });
+            if self.setup.witnesses.contains(&peer) && !self.stored.contains(&peer) {
+                return Err(Self::WAITING.to_owned());
+            }
         }
         Ok(())
     }
@@ -249,7 +288,9 @@ impl Handshake {
     /// Compares this incarnation with a rollback marker of another incarnation of the node.
     fn outdated_by(&self, last: &RollbackMarker) -> Option<Outdated> {
         let HandshakeSetup { key, run, survives_old_copy, .. } = &self.setup;
-        let is_old_copy = if last.data_id == run.found.data_id {
+        let is_old_copy = if !self.awaited.is_empty() && !self.markers.runs.has(last.incarnation) {
+            true
+        } else if last.data_id == run.found.data_id {
             !survives_old_copy && (run.lacks(last) || !self.markers.runs.includes(last))
         } else {
             // A key belongs to one directory, because only that knows what was signed with it.

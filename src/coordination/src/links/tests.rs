@@ -187,3 +187,35 @@ fn nodes_need_a_common_version() {
     assert!(verify(2).is_err(), "it would execute commands differently");
     assert!(verify(99).unwrap_err().starts_with("node 1 speaks wire version 99, but this replica speaks "));
 }
+
+/// Incarnation 31 of a node that began with an empty directory in incarnation 30, and whose peers are 2 and 3.
+fn unproven() -> Handshake {
+    let mut known = run(None, DataId::BOOTSTRAP, (0, 0), 30).remembered().clone();
+    let setup = HandshakeSetup {
+        witnesses: [WITNESS, NodeId(3)].into(),
+        ..run(None, DataId::BOOTSTRAP, (30, 0), 31).setup
+    };
+    known.runs.begin(&setup.run);
+    Handshake::new(setup, known)
+}
+
+#[test]
+fn an_empty_node_opens_no_link_before_all_peers_have_spoken_and_its_marker_is_durable() {
+    let (mut node, mut peer, now) = (unproven(), run(None, DataId::BOOTSTRAP, (0, 0), 10), Time::ZERO);
+    for is_known in [false, true] {
+        assert_eq!(greet(&mut node, &mut peer, now).unwrap_err(), Handshake::WAITING);
+        assert_eq!(node.remembered().of.contains_key(&WITNESS), is_known);
+        node.verify(NodeId(3), "c", &peer.greeting(NODE, now, true), now).unwrap();
+    }
+    node.on_stored(&node.remembered().clone());
+    greet(&mut node, &mut peer, now).unwrap();
+}
+
+#[test]
+fn an_empty_node_is_exposed_by_a_marker_from_before_the_first_record() {
+    let (mut lost, mut peer) =
+        (run(None, DataId::BOOTSTRAP, (0, 0), 20), run(None, DataId::BOOTSTRAP, (0, 0), 10));
+    lost.on_durable(Lsn::ZERO);
+    greet(&mut lost, &mut peer, Time::ZERO).unwrap();
+    assert_eq!(greet(&mut unproven(), &mut peer, Time::ZERO).unwrap_err(), OLD_COPY);
+}

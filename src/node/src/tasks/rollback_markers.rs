@@ -96,6 +96,12 @@ impl MarkerFiles {
             process_id: std::process::id(),
             address: config.member().map(|member| member.address.clone()).unwrap_or_default(),
             survives_old_copy: replica.survives_old_copy(),
+            witnesses: config
+                .members
+                .iter()
+                .map(|it| it.id)
+                .filter(|id| config.asks_peers && *id != config.id)
+                .collect(),
         };
         let (handshake, commits) = self.on_disk.begin(setup, replica.commit_point());
         self.on_disk.of_peers.write(&RealDisk, &self.data_dir)?;
@@ -129,6 +135,7 @@ impl MarkerFiles {
                 tracing::warn!("cannot write the rollback markers: {error}");
             }
             has_failed = written.is_err();
+            handshake.with(|it, _| it.on_stored(&self.on_disk.of_peers));
             match end.recv_timeout(INTERVAL) {
                 Err(RecvTimeoutError::Timeout) => {}
                 Ok(ToMarkers::Stop) | Err(RecvTimeoutError::Disconnected) => return Ok(()),

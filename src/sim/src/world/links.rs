@@ -92,6 +92,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             process_id: node.incarnation,
             address: address_of(node.id),
             survives_old_copy: replica.survives_old_copy(),
+            ..HandshakeSetup::default()
         };
         let (handshake, commits) = markers.begin(setup, replica.commit_point());
         let listed: BTreeSet<NodeId> = self.listed().into_iter().chain([node.id]).collect();

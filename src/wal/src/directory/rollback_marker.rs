@@ -68,6 +68,11 @@ impl Lineage {
         self.0.push((run.incarnation, run.found.last_lsn));
     }
 
+    /// Whether this incarnation is remembered.
+    pub fn has(&self, incarnation: u64) -> bool {
+        self.0.iter().any(|(known, _)| *known == incarnation)
+    }
+
     /// Whether an earlier incarnation of this directory reached `marker`.
     pub fn includes(&self, marker: &RollbackMarker) -> bool {
         let next = self.0.partition_point(|(incarnation, _)| *incarnation <= marker.incarnation);

@@ -4,13 +4,12 @@ mod init;
 mod install;
 mod serve;
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use consensusctl_cluster::config::{ClusterConfig, for_node};
 use consensusctl_cluster::{
-    AttackSpec, CredentialSource, DiskFault, NodeStart, RestoreTarget, certificate_file, is_loopback,
+    AttackSpec, CredentialSource, NodeStart, RestoreTarget, certificate_file, is_loopback,
 };
 use consensusctl_core::Attack;
 use consensusctl_core::text::joined;
@@ -200,12 +199,10 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
         data_dir,
         marker: args.marker.clone(),
         laboratory: args.laboratory,
-        blocked: BTreeSet::new(),
-        links: Vec::new(),
-        disk: DiskFault::default(),
         certificate,
         key_file,
         malicious,
+        ..NodeStart::default()
     };
     serve(context, &load, start, (signals, &log), std::future::pending()).await
 }

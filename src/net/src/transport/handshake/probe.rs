@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use consensusctl_coordination::Handshake;
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::{Introduction, Wire};
 use futures_util::{Stream, StreamExt as _};
@@ -113,9 +114,9 @@ impl<'a> Prober<'a> {
 
     fn verify(&self, answer: Response<Greeting>) -> Result<(), Status> {
         let (peer, answer) = (self.introduction.callee, unpack(answer.into_inner()));
-        self.handshake
-            .with(|it, now| it.verify(peer, self.host, &answer, now))
-            .map_err(Status::unauthenticated)
+        self.handshake.with(|it, now| it.verify(peer, self.host, &answer, now)).map_err(|why| {
+            if why == Handshake::WAITING { Status::unavailable(why) } else { Status::unauthenticated(why) }
+        })
     }
 }
 
@@ -157,9 +158,13 @@ impl<P: Wire> ProbeService<P> {
 impl<P: Wire> LinkService for ProbeService<P> {
     async fn greet(&self, request: Request<Greeting>) -> Result<Response<Greeting>, Status> {
         let peer = self.0.peer(&request)?.context().peer;
-        self.answer(peer, &request)
-            .inspect_err(|why| self.0.report_refusal(&request, peer, why))
-            .map_err(refusal)
+        self.answer(peer, &request).map_err(|why| {
+            if why == Handshake::WAITING {
+                return Status::unavailable(why);
+            }
+            self.0.report_refusal(&request, peer, &why);
+            refusal(why)
+        })
     }
 
     async fn beat(&self, request: Request<Streaming<Heartbeat>>) -> Result<Response<BeatResponse>, Status> {
