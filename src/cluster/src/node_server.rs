@@ -140,9 +140,12 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
     })
 }
 
-async fn bind(address: Option<&String>) -> Result<Option<TcpListener>> {
-    let Some(address) = address else { return Ok(None) };
-    TcpListener::bind(address).await.map(Some).map_err(|error| cannot_listen(address, &error))
+async fn bind(addresses: Option<&String>) -> Result<Vec<TcpListener>> {
+    let mut listeners = Vec::new();
+    for address in addresses.map_or("", String::as_str).split_terminator(',') {
+        listeners.push(TcpListener::bind(address).await.map_err(|error| cannot_listen(address, &error))?);
+    }
+    Ok(listeners)
 }
 
 fn cannot_listen(address: &str, error: &io::Error) -> Error {
@@ -182,14 +185,14 @@ impl NodeServer {
     pub async fn start(entry: &'static Entry, config: ServerConfig) -> Result<Self> {
         let (id, endpoints) = (config.node.id, &config.endpoints);
         let address = endpoints.listen.as_ref().or(config.node.member().map(|member| &member.address));
+        let address =
+            address.ok_or_else(|| Error::usage(format!("node {id} is not a member of the cluster")))?;
         let clients = config.node.clients;
         api::limit_call_memory(config.call_memory);
         // Bind the port first: a node counts its starts, and a start that fails because the port is taken must not
         // count.
         let listeners = Listeners {
-            member: bind(address)
-                .await?
-                .ok_or_else(|| Error::usage(format!("node {id} is not a member of the cluster")))?,
+            member: bind(Some(address)).await?,
             clients: bind(endpoints.client_listen.as_ref().or(endpoints.client_address.as_ref())).await?,
             metrics: bind(endpoints.metrics_listen.as_ref()).await?,
         };

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClusterConfig, MemberConfig, check_address, check_listen_address, host_of, is_valid_name};
 
-/// What a member has besides its replicated address. Addresses are `host:port`.
+/// What a member has besides its replicated address. Addresses are `host:port`; it can listen on several, separated by commas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
     /// Its name, for people.
@@ -69,7 +69,8 @@ impl Endpoints {
         [&self.listen, &self.client_listen, &self.metrics_listen]
             .into_iter()
             .flatten()
-            .try_for_each(|it| check_listen_address(it))
+            .flat_map(|it| it.split(','))
+            .try_for_each(check_listen_address)
     }
 }
 

@@ -96,12 +96,10 @@ impl MemberConfig {
     }
 
     /// The first address for which that does not hold.
-    pub fn exposed_address(&self) -> Option<&String> {
+    pub fn exposed_address(&self) -> Option<&str> {
         let Endpoints { listen, client_address, client_listen, .. } = &self.endpoints;
-        [client_listen, client_address, listen].into_iter().flatten().chain([&self.address]).find(|address| {
-            let host = host_of(address).trim_matches(['[', ']']);
-            host != "localhost" && !host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-        })
+        let all = [client_listen, client_address, listen].into_iter().flatten().chain([&self.address]);
+        all.flat_map(|it| it.split(',')).find(|address| !is_local(address))
     }
 
     /// Where clients reach it.
@@ -113,6 +111,11 @@ impl MemberConfig {
     pub fn host(&self) -> &str {
         host_of(&self.address)
     }
+}
+
+pub(crate) fn is_local(address: &str) -> bool {
+    let host = host_of(address).trim_matches(['[', ']']);
+    host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 pub(crate) fn host_of(address: &str) -> &str {

@@ -64,7 +64,11 @@ impl Pki {
     /// Checks what the types cannot, for a cluster with these members.
     pub(super) fn check(&self, mut ids: impl Iterator<Item = u64>) -> std::result::Result<(), String> {
         let Members { subject, subjects, .. } = &self.members;
-        let clients = self.clients.iter().flat_map(|clients| &clients.subjects).filter(|name| *name != "*");
+        let clients = self
+            .clients
+            .iter()
+            .flat_map(|clients| &clients.subjects)
+            .filter(|name| !["*", "cn:*"].contains(&name.as_str()));
         let mut names =
             subject.iter().chain(subjects.values()).chain(&self.operators.subjects).chain(clients);
         if let Some(name) = names.find(|name| name.is_empty() || name.contains('*')) {

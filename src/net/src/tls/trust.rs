@@ -42,11 +42,11 @@ pub struct TrustPolicy {
 pub struct Subjects {
     /// The DNS name of a member, with [`ID`] in it.
     pub member_pattern: Option<String>,
-    /// The members that have other DNS names.
+    /// The members that have other DNS names, or IP addresses.
     pub members: BTreeMap<NodeId, String>,
     /// `dns:NAME`, `uri:URI`, or a common name.
     pub operators: BTreeSet<String>,
-    /// Likewise. `*` admits all others, too, but as no user.
+    /// Likewise. `*` admits all others, too, but as no user, and `cn:*` as that of their common name.
     pub clients: BTreeSet<String>,
 }
 
@@ -112,10 +112,13 @@ impl Trust {
                 true,
             ),
             Some(Subjects { operators, clients, .. }) => {
-                (name_among(operators, issued), name_among(clients, issued), clients.contains("*"))
+                let user =
+                    name_among(clients, issued).or_else(|| name.clone().filter(|_| clients.contains("cn:*")));
+                (name_among(operators, issued), user, clients.contains("*"))
             }
         };
-        let ids: BTreeSet<_> = issued.dns_names.iter().filter_map(|name| self.member_named(name)).collect();
+        let ids: BTreeSet<_> =
+            issued.hosts.iter().filter_map(|name| self.member_named(&name.to_ascii_lowercase())).collect();
         if let Some(id) = ids.first().filter(|_| is_from(&self.members)) {
             Ok((ids.len() == 1).then_some(Certified { subject: Some(Subject::Node(*id)), name }))
         } else if operator.is_some() && is_from(&self.operators) {

@@ -110,18 +110,18 @@ pub struct ServeError(#[from] tonic::transport::Error);
 /// The ports of a node.
 #[derive(Debug)]
 pub struct Listeners {
-    /// At the member's address. If there is a port for clients, this one refuses them, except under BFT, where clients take
+    /// At the member's address; at least one. If there is a port for clients, this one refuses them, except under BFT, where clients take
     /// part in the protocol.
-    pub member: TcpListener,
+    pub member: Vec<TcpListener>,
     /// Only for clients and the operator.
-    pub clients: Option<TcpListener>,
+    pub clients: Vec<TcpListener>,
     /// For the metrics and the health checks, without TLS.
-    pub metrics: Option<TcpListener>,
+    pub metrics: Vec<TcpListener>,
 }
 
 impl From<TcpListener> for Listeners {
     fn from(member: TcpListener) -> Self {
-        Self { member, clients: None, metrics: None }
+        Self { member: vec![member], clients: Vec::new(), metrics: Vec::new() }
     }
 }
 
@@ -136,14 +136,18 @@ pub fn serve(
 ) -> BoxFuture<'static, Result<(), ServeError>> {
     let handle = node.handle.clone();
     let listeners = listeners.into();
-    let is_shared = listeners.clients.is_none() || handle.fault_model() == FaultModel::Byzantine;
+    let is_shared = listeners.clients.is_empty() || handle.fault_model() == FaultModel::Byzantine;
     let port = |listener, offers| {
         let acceptor = (offers != Offers::Metrics).then(|| node.replica.acceptor());
         Port { listener, acceptor, offers, clients, gate: node.replica.gate() }
     };
-    let mut ports = vec![port(listeners.member, if is_shared { Offers::All } else { Offers::Peers })];
-    ports.extend(listeners.clients.map(|listener| port(listener, Offers::Clients)));
-    ports.extend(listeners.metrics.map(|listener| port(listener, Offers::Metrics)));
+    let kinds = [
+        (listeners.member, if is_shared { Offers::All } else { Offers::Peers }),
+        (listeners.clients, Offers::Clients),
+        (listeners.metrics, Offers::Metrics),
+    ];
+    let ports =
+        kinds.into_iter().flat_map(|(all, offers)| all.into_iter().map(move |it| port(it, offers))).collect();
     let backend = Backend::new(upstream::Upstream::Node(handle.clone()));
     let corruption_check = CorruptionCheck::start(&handle);
     let stop = watch::Sender::new(false);
