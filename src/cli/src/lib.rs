@@ -72,7 +72,10 @@ pub struct Program {
 pub fn run(program: Program) -> ExitCode {
     registry::register(program.protocols.iter().map(|(entry, _)| *entry));
     complete::answer_shell(Cli::command);
-    let cli = match help::grouped().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {
+    let cli = match help::grouped()
+        .try_get_matches_from(node::etcd::arguments())
+        .and_then(|matches| Cli::from_arg_matches(&matches))
+    {
         Ok(cli) => cli,
         // Help and usage errors; clap knows which stream they belong to.
         Err(error) => {
@@ -105,7 +108,7 @@ fn finish(result: CliResult, output: &mut Output) -> Exit {
 fn execute(cli: Cli, program: Program, output: &mut Output) -> CliResult {
     let runtime = match cli.command {
         // Clients are served by threads of their own.
-        Command::Node(_) | Command::SupervisedNode { .. } => {
+        Command::Node(_) | Command::Etcd(_) | Command::SupervisedNode { .. } => {
             let mut threads = Builder::new_multi_thread();
             threads.worker_threads(worker_threads()).thread_name("protocol").enable_all().build()
         }
@@ -160,6 +163,7 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
         Command::Backup(command) => backup::run(&mut context, command).await,
         Command::Import(args) => import::run(&mut context, &args).await,
         Command::Node(args) => node::run(&mut context, args).await,
+        Command::Etcd(args) => node::etcd::run(&mut context, &args).await,
         Command::Supervisor { boot } => supervisor::run(boot).await,
         Command::SupervisedNode { node } => supervisor::run_node(&mut context, node).await,
         Command::Keys(command) => keys::run(&mut context, &command).await,

@@ -58,6 +58,7 @@
 mod backup;
 pub mod config;
 mod error;
+mod etcd_flags;
 mod faults;
 mod gateway;
 mod handle;
@@ -73,6 +74,7 @@ pub use backup::bump::RevisionBump;
 pub use backup::{RestoreTarget, read_backup, refuse_etcd_snapshot, restore, salvage};
 pub use consensusctl_coordination::{DesiredMembers, InvalidEdit};
 pub use error::{Error, ErrorKind, Result};
+pub use etcd_flags::{EtcdFlags, EtcdNode};
 pub use faults::assignment::{Adversaries, AdversaryChoice, outside_fault_model};
 pub use faults::attack::{AttackSpec, per_mille};
 pub use faults::links::{LinkEffect, LinkFault};

@@ -57,6 +57,8 @@ pub(crate) enum Command {
     Import(import::ImportArgs),
     /// Run one node, or install it as a service, for a cluster that spans several hosts
     Node(node::NodeArgs),
+    /// Run a node with etcd's flags, in place of etcd
+    Etcd(node::etcd::EtcdArgs),
     /// Run a cluster's supervisor; `cluster up` starts it
     #[command(hide = true)]
     Supervisor {
@@ -168,6 +170,10 @@ impl Command {
             | Self::Backup(backup::BackupCommand::Restore { .. } | backup::BackupCommand::Verify { .. }) => {
                 (&["--endpoints", "--cacert", "--cert"], "this command is no client of a cluster")
             }
+            Self::Etcd(_) => (
+                &["--cluster", "--config", "--endpoints", "--cacert", "--cert"],
+                "etcd's flags must directly follow `consensusctl etcd`",
+            ),
             Self::Import(_) => (&["--endpoints"], "the data goes to a new cluster"),
             _ => (&[], ""),
         }

@@ -244,7 +244,7 @@ fn record(dir: &Path, new: impl Iterator<Item = String>) -> Result<()> {
     replace(&keys.join(CLIENTS), &String::from_iter(lines))
 }
 
-fn generate_ca(key_file: &Path) -> Result<()> {
+pub(crate) fn generate_ca(key_file: &Path) -> Result<()> {
     let ca = CertificateAuthority::generate().map_err(|error| cannot_issue(&error))?;
     replace(key_file, &ca.to_pem())
 }
@@ -269,14 +269,14 @@ fn load_ca(dir: &Path, terms: &CertificateTerms) -> Result<CertificateAuthority>
     Ok(ca)
 }
 
-fn open_ca(key_file: &Path) -> Result<CertificateAuthority> {
+pub(crate) fn open_ca(key_file: &Path) -> Result<CertificateAuthority> {
     CertificateAuthority::from_pem(&read_private(key_file)?).map_err(|error| {
         let hint = "restore it; or move it and all certificates aside, and give all nodes new ones from `keys certify`";
         Error::failed(format!("{} is not a CA key: {error}", key_file.display())).hint(hint)
     })
 }
 
-fn cannot_issue(error: &rcgen::Error) -> Error {
+pub(crate) fn cannot_issue(error: &rcgen::Error) -> Error {
     Error::failed(format!("cannot issue certificates: {error}"))
 }
 
@@ -303,7 +303,7 @@ impl CredentialSource {
         Ok(if self.pki.is_some() { credentials } else { credentials.stored_in(&self.file) })
     }
 
-    pub(super) fn read(&self) -> Result<CredentialFiles> {
+    pub(crate) fn read(&self) -> Result<CredentialFiles> {
         match &self.pki {
             Some(pki) => pki.read(self.id),
             None if matches!(self.file.try_exists(), Ok(false)) => {

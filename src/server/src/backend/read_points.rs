@@ -132,7 +132,12 @@ impl Shared {
             let result = self.read().await;
             self.rounds.send_modify(|rounds| {
                 if let Ok(point) = &result {
-                    self.first.get_or_init(|| point.auth.applied);
+                    if self.first.set(point.auth.applied).is_ok()
+                        && matches!(self.upstream, Upstream::Node(_))
+                    {
+                        // In etcd's words, for which test harnesses wait.
+                        tracing::info!("ready to serve client requests");
+                    }
                     rounds.needs_login = point.auth.enabled;
                 }
                 (rounds.ended, rounds.result) = (rounds.begun, result);

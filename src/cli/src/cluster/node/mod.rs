@@ -1,5 +1,6 @@
 //! `node`: runs one node in the foreground, creates its data directory, or installs it as a service.
 
+pub(crate) mod etcd;
 mod init;
 mod install;
 mod serve;

@@ -1,0 +1,67 @@
+//! `etcd`: a node with etcd's flags.
+
+use std::env;
+use std::ffi::OsString;
+use std::path::Path;
+
+use clap::Args;
+use consensusctl_cluster::{EtcdFlags, EtcdNode};
+use consensusctl_server::ETCD_VERSION;
+
+use super::serve;
+use crate::shell::logging;
+use crate::shell::signals::Signals;
+use crate::{CliResult, Context};
+
+const NAME: &str = "etcd";
+
+const USAGE: &str = "\
+Run a node with etcd's flags and ETCD_* variables. The program also does this if it is named `etcd`.
+
+Usage: consensusctl etcd [FLAGS]";
+
+const OTHERS: &str =
+    "Other flags of etcd cause a warning, or an error if it is unsafe to ignore them. See docs/etcd.md.";
+
+#[derive(Debug, Args)]
+#[command(after_help = format!("Flags:\n{}\n{OTHERS}", EtcdFlags::help()))]
+pub(crate) struct EtcdArgs {
+    /// The flags, which must directly follow `consensusctl etcd`
+    flags: Vec<String>,
+}
+
+/// The arguments of this process. Those for `etcd` are hidden from the parser, whose global options would capture `--name`.
+pub(crate) fn arguments() -> Vec<OsString> {
+    let mut args: Vec<_> = env::args_os().collect();
+    if args.first().is_some_and(|program| Path::new(program).ends_with(NAME)) {
+        args.insert(1, NAME.into());
+    }
+    if args.get(1).is_some_and(|command| command == NAME) {
+        args.insert(2, "--".into());
+    }
+    args
+}
+
+pub(crate) async fn run(context: &mut Context<'_>, args: &EtcdArgs) -> CliResult {
+    let text = |text: OsString| text.to_string_lossy().into_owned();
+    let mut flags =
+        EtcdFlags::parse(&args.flags, env::vars_os().map(|(name, value)| (text(name), text(value))))?;
+    if flags.is_set("help") {
+        return context.out.line(&format!("{USAGE}\n\nFlags:\n{}\n{OTHERS}", EtcdFlags::help()));
+    }
+    if flags.is_set("version") {
+        return context.out.line(&format!(
+            "etcd Version: {ETCD_VERSION}\nconsensusctl Version: {}",
+            env!("CARGO_PKG_VERSION")
+        ));
+    }
+    let EtcdNode { config, start, lock: _lock } = flags.prepare(context.state().ok())?;
+    let log = logging::start(context.log.as_deref(), &config.log)?;
+    for warning in &flags.warnings {
+        tracing::warn!("{warning}");
+    }
+    if start.create.is_some() && config.members.len() > 1 {
+        tracing::info!("has no data, and asks its peers: a new cluster begins when all its members run");
+    }
+    serve(context, &|| Ok(config.clone()), start, (Signals::of_node()?, &log), std::future::pending()).await
+}

@@ -1,0 +1,165 @@
+//! The section `[pki]` for etcd's flags, and the certificates that these do not provide.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::Path;
+
+use consensusctl_core::NodeId;
+use consensusctl_core::transport::{SUBJECT_DOMAIN, Subject};
+use consensusctl_net::tls::{CertificateAuthority, ClientPolicy, ID};
+use toml::{Table, toml};
+
+use super::EtcdFlags;
+use crate::config::{ClusterConfig, MemberConfig, is_local};
+use crate::os::files::{create_private, replace};
+use crate::pki::certificates::{cannot_issue, generate_ca, open_ca};
+use crate::{CredentialSource, Error, KEYS, Result, StateDir};
+
+/// The CA of all clusters of this user whose peer URLs are `http`, in the state directory.
+const SHARED_CA: &str = "etcd-peers.key";
+
+const CA: &str = "keys/ca.crt";
+const NODE: &str = "keys/node.pem";
+const OPERATOR: &str = "keys/operator.pem";
+
+/// Where the certificates of the members come from.
+#[derive(PartialEq)]
+enum Peers {
+    None,
+    Loopback,
+    Certified,
+}
+
+impl EtcdFlags {
+    fn peers(&self, config: &ClusterConfig) -> Result<Peers> {
+        if config.members.len() == 1 {
+            return Ok(Peers::None);
+        }
+        if self.urls("listen-peer-urls")?.uses_tls {
+            return Ok(Peers::Certified);
+        }
+        let all =
+            config.members.iter().flat_map(|member| member.endpoints.listen.iter().chain([&member.address]));
+        match all.flat_map(|it| it.split(',')).find(|address| !is_local(address)) {
+            None => Ok(Peers::Loopback),
+            Some(address) => Err(Error::usage(format!(
+                "peers without certificates must all be on loopback, but {address} is not: anyone could pose as a member"
+            ))
+            .hint("use https peer URLs, with --peer-cert-file, --peer-key-file and --peer-trusted-ca-file")),
+        }
+    }
+
+    /// The absolute path in a flag that `https` URLs need.
+    fn file(&self, name: &str) -> Result<String> {
+        let path = self.path(name)?.ok_or_else(|| Error::usage(format!("these https URLs need --{name}")))?;
+        Ok(path.to_string_lossy().into_owned())
+    }
+
+    pub(super) fn pki(&self, config: &ClusterConfig) -> Result<Table> {
+        let members = if self.peers(config)? == Peers::Certified {
+            toml! {
+                ca = (self.file("peer-trusted-ca-file")?)
+                cert = (self.file("peer-cert-file")?)
+                key = (self.file("peer-key-file")?)
+                subjects = (subjects(&config.members))
+            }
+        } else {
+            toml! {
+                ca = CA
+                cert = NODE
+                key = NODE
+                subject = (format!("node-{ID}{SUBJECT_DOMAIN}"))
+            }
+        };
+        let crls =
+            ["client-crl-file", "peer-crl-file"].into_iter().filter(|name| !self.text(name).is_empty());
+        let mut pki = toml! {
+            crls = (crls.map(|name| self.file(name)).collect::<Result<Vec<_>>>()?)
+            members = members
+            [operators]
+            ca = CA
+            cert = OPERATOR
+            key = OPERATOR
+            subjects = [(format!("dns:{}", Subject::Operator.name()))]
+        };
+        if config.client_tls != ClientPolicy::Optional || !self.text("cert-file").is_empty() {
+            pki.extend(toml! {
+                [server]
+                cert = (self.file("cert-file")?)
+                key = (self.file("key-file")?)
+                ca = (self.file("trusted-ca-file").or_else(|_| self.file("cert-file"))?)
+            });
+        }
+        if config.client_tls == ClientPolicy::Certificate {
+            pki.extend(toml! {
+                [clients]
+                ca = (self.file("trusted-ca-file")?)
+                subjects = (if self.is_set("client-cert-auth") { vec!["*", "cn:*"] } else { vec!["*"] })
+            });
+        }
+        Ok(toml! { pki = pki })
+    }
+
+    /// Writes the directory `keys`, and checks all certificates of the node.
+    pub(super) fn issue_certificates(
+        &self,
+        config: &ClusterConfig,
+        id: u64,
+        dir: &Path,
+        state: Option<&StateDir>,
+    ) -> Result<()> {
+        let peers = self.peers(config)?;
+        let ca = if peers == Peers::Loopback {
+            shared_ca(
+                state
+                    .ok_or_else(|| {
+                        Error::usage("peers without certificates need $HOME or $CONSENSUSCTL_STATE_DIR")
+                    })?
+                    .path(),
+            )?
+        } else {
+            CertificateAuthority::generate().map_err(|error| cannot_issue(&error))?
+        };
+        create_private(&dir.join(KEYS))?;
+        let node = ca.issue_to_node(NodeId(id), config.member(id).map(MemberConfig::host));
+        for (file, text) in
+            [(CA, Ok(ca.certificate().to_owned())), (NODE, node), (OPERATOR, ca.issue_to_operator())]
+        {
+            replace(&dir.join(file), &text.map_err(|error| cannot_issue(&error))?)?;
+        }
+        let source = CredentialSource::new(config, id, dir);
+        source.read()?;
+        source.load().map(drop).map_err(|error| match subjects(&config.members).get(&id.to_string()) {
+            Some(name) if peers == Peers::Certified => error.hint(format!(
+                "--peer-cert-file must chain to --peer-trusted-ca-file, allow client authentication, \
+                 and have {name} among its alternative names, but no other member; and each key must fit its certificate"
+            )),
+            _ => error.hint("check --cert-file, --key-file and --trusted-ca-file"),
+        })
+    }
+}
+
+/// What the certificate of each member must name: its host, unless hosts do not tell the members apart.
+fn subjects(members: &[MemberConfig]) -> Table {
+    let host = |member: &MemberConfig| member.host().trim_matches(['[', ']']).to_owned();
+    // Most certificates have these names.
+    let hosts = members.iter().map(host).filter(|host| !["localhost", "127.0.0.1", "::1"].contains(&&**host));
+    let by_host = hosts.collect::<BTreeSet<_>>().len() == members.len();
+    let subject = |member: &MemberConfig| {
+        member.endpoints.name.clone().filter(|_| !by_host).unwrap_or_else(|| host(member))
+    };
+    members.iter().map(|member| (member.id.to_string(), subject(member).into())).collect()
+}
+
+fn shared_ca(dir: &Path) -> Result<CertificateAuthority> {
+    create_private(dir)?;
+    // The members start at the same time.
+    let _lock = File::open(dir)
+        .and_then(|it| it.lock().map(|()| it))
+        .map_err(|error| Error::at("cannot lock", dir, &error))?;
+    let key = dir.join(SHARED_CA);
+    if !key.exists() {
+        generate_ca(&key)?;
+    }
+    open_ca(&key)
+}

@@ -1,0 +1,197 @@
+//! [`EtcdFlags`]: etcd's command line and environment, with the syntax of Go's package `flag`.
+
+use std::collections::BTreeMap;
+use std::fmt::{Display, Write as _};
+use std::str::FromStr;
+use std::time::Duration;
+
+use crate::{Error, Result};
+
+/// The flags that take effect: name, default and help. Those with the default `false` are switches.
+const HONOURED: &[(&str, &str, &str)] = &[
+    ("name", "default", "The name of this member"),
+    ("data-dir", "", "Its directory [default: NAME.etcd]"),
+    ("listen-client-urls", "http://localhost:2379", "Where it listens for clients"),
+    ("listen-client-http-urls", "", "More of the same"),
+    ("advertise-client-urls", "", "Where clients reach it [default: where it listens]"),
+    ("listen-peer-urls", "http://localhost:2380", "Where it listens for peers"),
+    ("initial-advertise-peer-urls", "", "Where peers reach it, as in --initial-cluster"),
+    ("listen-metrics-urls", "", "Where it serves metrics and health checks without TLS"),
+    ("initial-cluster", "", "All members, as NAME=URL,... [default: only this one]"),
+    ("initial-cluster-state", "new", "`existing` for a member that has lost its data"),
+    ("initial-cluster-token", "etcd-cluster", "Distinguishes clusters with the same members"),
+    ("cert-file", "", "The certificate that clients see"),
+    ("key-file", "", "Its private key"),
+    ("trusted-ca-file", "", "Clients need a certificate from this CA"),
+    ("client-cert-auth", "false", "The common name of a client's certificate is its user"),
+    ("client-crl-file", "", "A revocation list, as PEM"),
+    ("peer-cert-file", "", "The certificate that peers see"),
+    ("peer-key-file", "", "Its private key"),
+    ("peer-trusted-ca-file", "", "The CA of the peers"),
+    ("peer-client-cert-auth", "false", "Peers always need a certificate"),
+    ("peer-crl-file", "", "Another revocation list"),
+    ("quota-backend-bytes", "0", "The quota; 0 for an eighth of the memory"),
+    ("auto-compaction-mode", "periodic", "Or `revision`"),
+    ("auto-compaction-retention", "0", "The history to keep: a time, hours, or revisions"),
+    ("heartbeat-interval", "", "In milliseconds"),
+    ("election-timeout", "", "In milliseconds"),
+    ("max-txn-ops", "", "The most operations in a transaction"),
+    ("max-request-bytes", "", "The largest write"),
+    ("watch-progress-notify-interval", "", "How often quiet watches get the revision"),
+    ("auth-token-ttl", "", "The lifetime of tokens, in seconds"),
+    ("log-level", "info", "debug, info, warn, error, panic or fatal"),
+    ("log-format", "console", "Or `json`"),
+    ("restore", "", "Not in etcd: a backup of consensusctl, for the first start"),
+    ("bump-revision", "", "Not in etcd: what --restore adds to the revision"),
+    ("version", "false", "Print the version"),
+    ("help", "false", "Print this help"),
+];
+
+/// Flags that mean nothing here, with and without a value. `*` stands for any ending.
+const IGNORED: &str = "auth-token backend-* bcrypt-cost bootstrap-defrag-threshold-megabytes cipher-suites \
+    compact-hash-check-time compaction-* corrupt-check-time cors discovery-* distributed-tracing-* \
+    downgrade-check-time enable-v2v3 feature-gates grpc-keepalive-* log-output log-outputs log-package-levels \
+    log-rotation-config-json logger max-concurrent-streams max-learners max-snapshots max-wals metrics proxy-* \
+    raft-read-timeout raft-write-timeout self-signed-cert-validity snapshot-catchup-entries snapshot-count \
+    tls-max-version v2-deprecation wait-cluster-ready-timeout warning-* client-cert-file client-key-file";
+const IGNORED_SWITCHES: &str = "compact-hash-check-enabled debug discovery-insecure-* enable-distributed-tracing \
+    enable-grpc-gateway enable-lease-checkpoint* enable-log-rotation enable-pprof enable-v2 \
+    initial-corrupt-check initial-election-tick-advance memory-mlock peer-skip-client-san-verification pre-vote \
+    socket-reuse-* stop-grpc-service-on-defrag strict-reconfig-check txn-mode-write-with-shared-buffer \
+    unsafe-no-fsync";
+
+/// Flags that it would be unsafe to ignore: their names, their harmless value, and what to do instead.
+const REFUSED: &[(&str, &str, &str)] = &[
+    (
+        "force-new-cluster",
+        "false",
+        "save the data with `consensusctl cluster recover`, and start with --restore",
+    ),
+    ("config-file", "", "pass its settings as flags or ETCD_* variables"),
+    ("wal-dir", "", "put --data-dir on that disk"),
+    ("auto-tls peer-auto-tls", "false", "such certificates prove nothing: issue some from a CA"),
+    (
+        "discovery discovery-srv discovery-endpoints discovery-token",
+        "",
+        "list the members in --initial-cluster",
+    ),
+    ("proxy", "off", "use `consensusctl gateway`"),
+    (
+        "peer-cert-allowed-* client-cert-allowed-*",
+        "",
+        "list subjects in a section [pki] for `consensusctl node`",
+    ),
+    ("peer-client-cert-file peer-client-key-file", "", "use one certificate for both directions"),
+    ("tls-min-version", "TLS1.2", "clients can always use TLS 1.2"),
+    ("host-whitelist", "*", "requests from foreign web pages are always refused, and others never"),
+];
+
+fn lists(names: &str, name: &str) -> bool {
+    names.split(' ').any(|it| it.strip_suffix('*').map_or(it == name, |prefix| name.starts_with(prefix)))
+}
+
+/// The value of a flag that is not given; `None` if there is no such flag.
+fn default_of(name: &str) -> Option<&'static str> {
+    let mut all = HONOURED.iter().chain(REFUSED).chain(&[(IGNORED_SWITCHES, "false", ""), (IGNORED, "", "")]);
+    all.find(|(names, ..)| lists(names, name)).map(|(_, default, _)| *default)
+}
+
+/// The flags that were given, without any prefix `experimental-`.
+#[derive(Debug, Default)]
+pub struct EtcdFlags {
+    values: BTreeMap<String, String>,
+    /// What has no effect, or another one than in etcd.
+    pub warnings: Vec<String>,
+}
+
+impl EtcdFlags {
+    /// Reads the arguments after the program's name, and the `ETCD_*` variables among `environment`.
+    pub fn parse(args: &[String], environment: impl Iterator<Item = (String, String)>) -> Result<Self> {
+        let (mut flags, mut args) = (Self::default(), args.iter());
+        while let Some(arg) = args.next() {
+            let unknown = || Error::usage(format!("{arg} is not a flag of etcd"));
+            let flag = arg.strip_prefix("--").or(arg.strip_prefix('-')).ok_or_else(unknown)?;
+            let (name, value) =
+                flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
+            let name = if name == "h" { "help" } else { name.trim_start_matches("experimental-") };
+            let is_switch = default_of(name).ok_or_else(unknown)? == "false";
+            let value = value.or(is_switch.then_some("true")).or_else(|| args.next().map(String::as_str));
+            flags.set(name, value.ok_or_else(|| Error::usage(format!("{arg} needs a value")))?)?;
+        }
+        for (variable, value) in
+            environment.filter(|(name, value)| name != "ETCD_VERSION" && !value.is_empty())
+        {
+            let Some(name) = variable.strip_prefix("ETCD_") else { continue };
+            let name = name.trim_start_matches("EXPERIMENTAL_").to_ascii_lowercase().replace('_', "-");
+            if default_of(&name).is_none() {
+                flags.warnings.push(format!("{variable} is not a variable of etcd"));
+            } else if flags.values.contains_key(&name) {
+                return Err(Error::usage(format!("both --{name} and {variable} are set")));
+            } else {
+                flags.set(&name, &value)?;
+            }
+        }
+        Ok(flags)
+    }
+
+    fn set(&mut self, name: &str, mut value: &str) -> Result<()> {
+        if default_of(name) == Some("false") {
+            value = match &*value.to_ascii_lowercase() {
+                "1" | "t" | "true" => "true",
+                "0" | "f" | "false" => "false",
+                _ => return Err(Error::usage(format!("--{name} must be true or false"))),
+            };
+        }
+        match REFUSED.iter().find(|(names, ..)| lists(names, name)) {
+            Some((_, harmless, instead)) if value != *harmless && !value.is_empty() => {
+                return Err(Error::usage(format!(
+                    "--{name} is not supported, and unsafe to ignore; {instead}"
+                )));
+            }
+            None if HONOURED.iter().all(|(honoured, ..)| *honoured != name) => {
+                self.warnings.push(format!("--{name} has no effect here"));
+            }
+            _ => {}
+        }
+        self.values.insert(name.to_owned(), value.to_owned());
+        Ok(())
+    }
+
+    /// A line for each flag that takes effect.
+    pub fn help() -> String {
+        HONOURED.iter().fold(String::new(), |mut text, (name, default, help)| {
+            let default = if ["", "false"].contains(default) {
+                String::new()
+            } else {
+                format!(" [default: {default}]")
+            };
+            let _ = writeln!(text, "  --{name:<31} {help}{default}");
+            text
+        })
+    }
+
+    /// The value of a flag, or else its default, which may be empty.
+    pub(super) fn text(&self, name: &str) -> &str {
+        let default = default_of(name).expect("the flag is in the table");
+        self.values.get(name).filter(|value| !value.is_empty()).map_or(default, String::as_str)
+    }
+
+    /// Whether a switch is on.
+    pub fn is_set(&self, name: &str) -> bool {
+        self.text(name) == "true"
+    }
+
+    /// The value of a flag; `None` if it is empty.
+    pub(super) fn value<T: FromStr<Err: Display>>(&self, name: &str) -> Result<Option<T>> {
+        let text = Some(self.text(name)).filter(|text| !text.is_empty());
+        text.map(|text| text.parse().map_err(|why| self.invalid(name, why))).transpose()
+    }
+
+    pub(super) fn duration(&self, name: &str) -> Result<Option<Duration>> {
+        Ok(self.value::<humantime::Duration>(name)?.map(Duration::from).filter(|time| !time.is_zero()))
+    }
+
+    pub(super) fn invalid(&self, name: &str, why: impl Display) -> Error {
+        Error::usage(format!("--{name}={}: {why}", self.text(name)))
+    }
+}

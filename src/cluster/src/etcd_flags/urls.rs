@@ -1,0 +1,68 @@
+//! [`Urls`]: the value of a flag that lists URLs.
+
+use std::collections::BTreeSet;
+use std::net::TcpListener;
+
+use consensusctl_net::transport::is_wildcard;
+
+use super::EtcdFlags;
+use crate::config::{check_listen_address, host_of};
+
+/// URLs with the same scheme.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Urls {
+    pub(super) uses_tls: bool,
+    /// As `host:port`.
+    addresses: Vec<String>,
+}
+
+impl Urls {
+    /// Reads a list with commas. The port 0 becomes one that is free.
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
+        let mut urls = Self::default();
+        for url in text.split(',').map(str::trim).filter(|url| !url.is_empty()) {
+            let Some((scheme @ ("http" | "https"), address)) = url.split_once("://") else {
+                return Err(format!("{url} does not begin with http:// or https://"));
+            };
+            if std::mem::replace(&mut urls.uses_tls, scheme == "https") != urls.uses_tls && !urls.is_empty() {
+                return Err("http and https cannot be mixed".to_owned());
+            }
+            let mut address = address.to_owned();
+            if let Some(host) = address.strip_suffix(":0") {
+                let free = TcpListener::bind(&address)
+                    .and_then(|it| it.local_addr())
+                    .map_err(|why| why.to_string())?;
+                address = format!("{host}:{}", free.port());
+            }
+            check_listen_address(&address)?;
+            urls.addresses.push(address);
+        }
+        Ok(urls)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.addresses.is_empty()
+    }
+
+    /// The first address, in a form to which one can connect.
+    pub(super) fn reachable(&self) -> String {
+        let address = self.addresses.first().map_or("", String::as_str);
+        let host = host_of(address);
+        if is_wildcard(host) { address.replacen(host, "localhost", 1) } else { address.to_owned() }
+    }
+
+    /// The value of a setting such as `listen`. As in Go, `localhost` means IPv4.
+    pub(super) fn listen(&self) -> Option<String> {
+        let numeric = |it: &String| {
+            it.strip_prefix("localhost:").map_or_else(|| it.clone(), |port| format!("127.0.0.1:{port}"))
+        };
+        let distinct: BTreeSet<_> = self.addresses.iter().map(numeric).collect();
+        (!self.is_empty()).then(|| Vec::from_iter(distinct).join(","))
+    }
+}
+
+impl EtcdFlags {
+    pub(super) fn urls(&self, name: &str) -> crate::Result<Urls> {
+        Urls::parse(self.text(name)).map_err(|why| self.invalid(name, why))
+    }
+}
