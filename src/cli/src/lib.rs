@@ -37,7 +37,8 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
-use cluster::{backup, gateway, import, member, node, supervisor, upgrade};
+use cluster::migrate::{export, import};
+use cluster::{backup, gateway, member, node, supervisor, upgrade};
 use consensusctl_node::worker_threads;
 use consensusctl_server::registry;
 use consensusctl_server::registry::Entry;
@@ -162,6 +163,7 @@ async fn dispatch(cli: Cli, program: Program, output: &mut Output) -> CliResult 
         Command::Config(args) => cluster::config::run(&mut context, args).await,
         Command::Backup(command) => backup::run(&mut context, command).await,
         Command::Import(args) => import::run(&mut context, &args).await,
+        Command::Export(args) => export::run(&mut context, &args).await,
         Command::Node(args) => node::run(&mut context, args).await,
         Command::Etcd(args) => node::etcd::run(&mut context, &args).await,
         Command::Supervisor { boot } => supervisor::run(boot).await,

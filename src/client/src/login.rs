@@ -39,6 +39,11 @@ impl Login {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = LoginProofs { metadata, credential };
     }
 
+    /// Makes the calls with a token of etcd itself.
+    pub(crate) fn set_foreign(&self, token: &str) {
+        self.0.write().unwrap_or_else(PoisonError::into_inner).metadata = token.parse().ok();
+    }
+
     /// The proof for calls to a single node.
     pub(crate) fn metadata(&self) -> Option<MetadataValue<Ascii>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).metadata.clone()

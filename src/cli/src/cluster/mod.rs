@@ -3,9 +3,9 @@
 pub(crate) mod backup;
 pub(crate) mod config;
 pub(crate) mod gateway;
-pub(crate) mod import;
 mod launch;
 pub(crate) mod member;
+pub(crate) mod migrate;
 mod new;
 pub(crate) mod node;
 mod recover;

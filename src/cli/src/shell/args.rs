@@ -7,7 +7,8 @@ use consensusctl_cluster::{Boot, SupervisedNode};
 
 use super::context::GlobalArgs;
 use super::{complete, parse};
-use crate::cluster::{backup, gateway, import, member, node};
+use crate::cluster::migrate::{export, import};
+use crate::cluster::{backup, gateway, member, node};
 use crate::fault::{byzantine, link};
 use crate::inspect::{doctor, evidence, logs, status, top, trace, ui, wal};
 use crate::lab::{bench, check, learn, sim, test};
@@ -55,6 +56,8 @@ pub(crate) enum Command {
     Backup(backup::BackupCommand),
     /// Start a new cluster with the data of an etcd cluster
     Import(import::ImportArgs),
+    /// Copy the keys and leases to an empty etcd cluster
+    Export(export::ExportArgs),
     /// Run one node, or install it as a service, for a cluster that spans several hosts
     Node(node::NodeArgs),
     /// Run a node with etcd's flags, in place of etcd

@@ -7,7 +7,10 @@ use clap::{Command, CommandFactory as _};
 use crate::Cli;
 
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Run clusters", &["cluster", "node", "etcd", "gateway", "member", "config", "backup", "import"]),
+    (
+        "Run clusters",
+        &["cluster", "node", "etcd", "gateway", "member", "config", "backup", "import", "export"],
+    ),
     ("Use the store", &["kv"]),
     ("Control access", &["user", "role", "auth", "keys"]),
     ("See what happens", &["status", "doctor", "wait", "ui", "top", "logs", "trace", "evidence", "wal"]),

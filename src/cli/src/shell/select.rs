@@ -37,11 +37,11 @@ pub(crate) struct SelectArgs {
     /// Connect with TLS, and verify nodes with this CA certificate, or `$CONSENSUSCTL_CACERT` [default:
     /// keys/authority.crt next to the configuration]
     #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
-    cacert: Option<PathBuf>,
+    pub(crate) cacert: Option<PathBuf>,
     /// A private key and its certificate in one file, or `$CONSENSUSCTL_CERT` [default: keys/operator.pem next to the
     /// configuration]
     #[arg(long, global = true, value_name = "FILE", help_heading = HEADING)]
-    cert: Option<PathBuf>,
+    pub(crate) cert: Option<PathBuf>,
 }
 
 /// The cluster that was chosen.

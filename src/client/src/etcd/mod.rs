@@ -9,3 +9,4 @@ mod lease;
 pub(crate) mod maintenance;
 pub(crate) mod node;
 mod session;
+mod users;

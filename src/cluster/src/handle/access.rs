@@ -7,7 +7,7 @@ use consensusctl_net::tls::{ClientPolicy, ClientTls, InvalidCredentials};
 
 use crate::config::ClusterConfig;
 use crate::config::key_file::read_private;
-use crate::config::pki::read_public;
+use crate::config::pki::{read_pair, read_public};
 use crate::pki::certificates::{ca_file, operator_file};
 use crate::{Error, Result};
 
@@ -65,6 +65,14 @@ impl Access {
                 Some(ClientTls::issued(&read_private(own)?).map_err(|error| unusable(own, &error))?)
             }
         };
+        Ok(Self { store: tls.clone(), control: tls })
+    }
+
+    /// The access with the certificate of a CA, and perhaps a client's certificate and private key, in one file or two.
+    pub fn with_pair(ca: &Path, own: Option<(&Path, &Path)>) -> Result<Self> {
+        let private = own.map(|(cert, key)| read_pair(cert, key)).transpose()?;
+        let tls = ClientTls::new(&read_public(ca)?, private.as_ref().map(|text| text.as_str()));
+        let tls = Some(tls.map_err(|error| unusable(own.map_or(ca, |(cert, _)| cert), &error))?);
         Ok(Self { store: tls.clone(), control: tls })
     }
 
