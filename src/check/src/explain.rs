@@ -57,6 +57,24 @@ pub enum Rule {
     Compaction,
     /// No order of the operations explains all replies of one key.
     NoOrder,
+    /// A watch was sent events out of order.
+    WatchOrdered,
+    /// A watch was sent an event twice.
+    WatchUnique,
+    /// A watch was sent the events of one revision apart.
+    WatchAtomic,
+    /// A watch missed an event, or was sent a wrong one.
+    WatchReliable,
+    /// A watch did not begin at the revision that it asked for.
+    WatchResumable,
+    /// A watch was told of progress from which it cannot resume.
+    WatchBookmarkable,
+    /// An event has a wrong previous value.
+    WatchPrevKv,
+    /// An event is wrong about whether it created its key.
+    WatchIsCreate,
+    /// A watch was sent an event that it did not ask for.
+    WatchFilter,
 }
 
 impl Rule {
@@ -71,6 +89,15 @@ impl Rule {
             Self::ExactlyOnce => "a command of a session was executed twice",
             Self::Compaction => "requests for compacted revisions were handled incorrectly",
             Self::NoOrder => "no order of the operations explains their replies",
+            Self::WatchOrdered => "a watch was sent events out of order",
+            Self::WatchUnique => "a watch was sent an event twice",
+            Self::WatchAtomic => "a watch was sent the events of one revision apart",
+            Self::WatchReliable => "a watch missed an event, or was sent a wrong one",
+            Self::WatchResumable => "a watch did not begin at the revision that it asked for",
+            Self::WatchBookmarkable => "a watch was told of progress from which it cannot resume",
+            Self::WatchPrevKv => "an event has a wrong previous value",
+            Self::WatchIsCreate => "an event is wrong about whether it created its key",
+            Self::WatchFilter => "a watch was sent an event that it did not ask for",
         }
     }
 }
@@ -157,7 +184,7 @@ pub(crate) fn show(bytes: &[u8]) -> String {
     if bytes.len() > SHOWN { format!("\"{text}…\" ({} bytes)", bytes.len()) } else { format!("\"{text}\"") }
 }
 
-fn keys(key: &[u8], range_end: &[u8]) -> String {
+pub(crate) fn keys(key: &[u8], range_end: &[u8]) -> String {
     match range_end {
         [] => show(key),
         [0] => format!("all from {}", show(key)),

@@ -55,6 +55,7 @@
 //! | error | is the model's answer at some revision during the call |
 //! | refused | has no effect |
 //! | unknown | has its effect once, at any time after its call, or never |
+//! | watch | is sent exactly the model's changes of its keys, up to its last event or progress notification (`watches`) |
 //!
 //! # What is left out
 //!
@@ -78,9 +79,10 @@ use consensusctl_kv::Response;
 pub use explain::{Explanation, Rule, Summary, Verdict};
 pub use history::format::FormatError;
 pub use history::record::{Call, Recorder, Ticket};
-pub use history::{CallOutcome, Consistency, Fact, Header, History, Operation};
+pub use history::{CallOutcome, Consistency, Fact, Header, History, Notification, Operation, WatchRecord};
 pub use limits::Limits;
 use passes::leases::LeaseEnds;
+use passes::watches::Watches;
 use passes::{compaction, order, register};
 use search::run::Run;
 pub use search::witness::Witness;
@@ -101,7 +103,7 @@ pub fn check_with(history: &History, witness: &Witness, limits: &Limits<'_>) -> 
     let verdict = Run::new(history, &ends).and_then(|run| {
         order::check(&run)?;
         compaction::check(&run)?;
-        Ok(search::replay(&run, witness, limits))
+        Ok(search::replay(&run, &Watches::new(history)?, witness, limits))
     });
     verdict.unwrap_or_else(|verdict| verdict)
 }

@@ -26,6 +26,8 @@ pub(crate) enum Mismatch {
     Gap(i64),
     /// No state during the operation explains its error.
     Error(usize),
+    /// A watch was sent other events than the model's.
+    Watch(Explanation),
 }
 
 /// Keys of which at least one must have another state for the replies to agree; `None` if they cannot be determined.
@@ -84,6 +86,7 @@ impl Mismatch {
     ) -> Explanation {
         match self {
             Self::Reply { index, expected, keys } => wrong_reply(run, *index, expected, keys, placed),
+            Self::Watch(explanation) => explanation.clone(),
             Self::Gap(gap) => unexplained(run, knowledge, *gap),
             Self::Error(index) => {
                 let operation = run.operation(*index);

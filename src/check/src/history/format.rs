@@ -5,7 +5,7 @@ use std::io::{self, BufRead, Read as _, Write};
 use consensusctl_kv as kv;
 use serde::{Deserialize, Serialize};
 
-use super::{CallOutcome, Consistency, Fact, Header, History, Operation};
+use super::{CallOutcome, Consistency, Fact, Header, History, Operation, WatchRecord};
 
 /// The version of the format that this module writes, and the only one it reads.
 const FORMAT_VERSION: u32 = 1;
@@ -40,7 +40,7 @@ struct HeaderLine {
     about: String,
 }
 
-/// Any line after the first: an operation, or a fact (`at` and `fact`).
+/// Any line after the first: an operation, a watch, or a fact (`at` and `fact`).
 #[derive(Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line {
@@ -64,6 +64,8 @@ struct Line {
     op: Option<kv::Op>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     outcome: Option<CallOutcome>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    watch: Option<WatchRecord>,
 }
 
 fn write_line<W: Write>(out: &mut W, line: &impl Serialize) -> io::Result<()> {
@@ -121,15 +123,19 @@ impl History {
             };
             write_line(&mut out, &line)?;
         }
+        for watch in &self.watches {
+            write_line(&mut out, &Line { watch: Some(watch.clone()), ..Line::default() })?;
+        }
         out.flush()?;
         Ok(out)
     }
 
     fn add(&mut self, number: usize, text: &[u8]) -> Result<(), FormatError> {
         let line: Line = parse(number, text)?;
-        match (line.at, line.fact, line.op) {
-            (Some(at), Some(what), None) => self.facts.push(Fact { at, what }),
-            (None, None, Some(op)) => {
+        match (line.at, line.fact, line.op, line.watch) {
+            (None, None, None, Some(watch)) => self.watches.push(WatchRecord { line: number, ..watch }),
+            (Some(at), Some(what), None, None) => self.facts.push(Fact { at, what }),
+            (None, None, Some(op), None) => {
                 let operation = Operation {
                     line: number,
                     client: line.client.ok_or_else(|| invalid(number, "`client` is missing"))?,
@@ -149,8 +155,7 @@ impl History {
                 self.operations.push(operation);
             }
             _ => {
-                let why =
-                    "expected an operation (`client`, `invoked`, `op`, `outcome`) or a fact (`at`, `fact`)";
+                let why = "expected an operation (`client`, `invoked`, `op`, `outcome`), a `watch` or a fact (`at`, `fact`)";
                 return Err(invalid(number, why));
             }
         }

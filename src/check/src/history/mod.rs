@@ -3,7 +3,7 @@
 pub(crate) mod format;
 pub(crate) mod record;
 
-use consensusctl_kv::{KvError, Op, Response, SessionTag};
+use consensusctl_kv::{Change, KvError, Op, Response, SessionTag, WatchRequest};
 use serde::{Deserialize, Serialize};
 
 /// A run as its clients observed it.
@@ -13,6 +13,8 @@ pub struct History {
     pub header: Header,
     /// All operations, in the order in which they were recorded.
     pub operations: Vec<Operation>,
+    /// All watches, likewise.
+    pub watches: Vec<WatchRecord>,
     /// Other events, such as faults: shown to people, but not checked.
     pub facts: Vec<Fact>,
 }
@@ -92,6 +94,34 @@ impl CallOutcome {
     pub(crate) fn is_uncertain(&self) -> bool {
         matches!(self, Self::Unknown(_)) || matches!(self, Self::Error(error) if !error.never_executed())
     }
+}
+
+/// One watch on one stream, with everything that it was sent. A client that resumes it makes a new one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WatchRecord {
+    /// Its line in the history file.
+    #[serde(skip)]
+    pub line: usize,
+    /// The node that served it, for people.
+    #[serde(default)]
+    pub node: Option<u64>,
+    /// Its keys and options.
+    pub request: WatchRequest,
+    /// The revision in the response that confirmed it.
+    pub created: i64,
+    /// The later responses in order, with fragments joined, and without a cancellation.
+    pub responses: Vec<Notification>,
+}
+
+/// A response of a watch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Notification {
+    /// Changes of its keys.
+    Events(Vec<Change>),
+    /// There are no others up to this revision.
+    Progress(i64),
 }
 
 /// An event in the cluster.

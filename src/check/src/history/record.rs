@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use consensusctl_kv::{Op, SessionTag};
 
-use super::{CallOutcome, Consistency, Fact, Header, History, Operation};
+use super::{CallOutcome, Consistency, Fact, Header, History, Operation, WatchRecord};
 
 /// Collects operations as they begin and end. Times are microseconds since the run began, on one clock for all clients.
 /// An operation that never ends is recorded as unknown, because it may still be executed.
@@ -80,6 +80,11 @@ impl Recorder {
         }
     }
 
+    /// Records a watch that has ended.
+    pub fn watch(&self, watch: WatchRecord) {
+        self.lock().history.watches.push(watch);
+    }
+
     /// Records an event in the cluster.
     pub fn fact(&self, now: u64, what: impl Into<String>) {
         self.lock().history.facts.push(Fact { at: now, what: what.into() });
@@ -92,7 +97,12 @@ impl Recorder {
             self.inner.into_inner().unwrap_or_else(PoisonError::into_inner);
         history.operations.extend(open.into_values());
         let first = 2 + history.facts.len();
-        history.operations.iter_mut().zip(first..).for_each(|(operation, line)| operation.line = line);
+        let lines = history
+            .operations
+            .iter_mut()
+            .map(|it| &mut it.line)
+            .chain(history.watches.iter_mut().map(|it| &mut it.line));
+        lines.zip(first..).for_each(|(line, number)| *line = number);
         history
     }
 }

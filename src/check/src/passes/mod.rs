@@ -7,3 +7,4 @@ pub(crate) mod compaction;
 pub(crate) mod leases;
 pub(crate) mod order;
 pub(crate) mod register;
+pub(crate) mod watches;

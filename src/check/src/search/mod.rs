@@ -31,6 +31,7 @@ use witness::Witness;
 use crate::explain::{Explanation, Verdict};
 use crate::mismatch::{Mismatch, concerned, get};
 use crate::passes::leases;
+use crate::passes::watches::Watches;
 use crate::{Limits, Summary};
 
 /// A gap that is filled with a candidate.
@@ -60,6 +61,7 @@ enum Stop {
 
 struct Search<'a> {
     run: &'a Run<'a>,
+    watches: &'a Watches<'a>,
     knowledge: Knowledge,
     limits: &'a Limits<'a>,
     model: Store,
@@ -77,12 +79,18 @@ struct Search<'a> {
     backtracks: u64,
 }
 
-pub(crate) fn replay(run: &Run<'_>, witness: &Witness, limits: &Limits<'_>) -> Verdict {
+pub(crate) fn replay(
+    run: &Run<'_>,
+    watches: &Watches<'_>,
+    witness: &Witness,
+    limits: &Limits<'_>,
+) -> Verdict {
     let knowledge = Knowledge::new(run);
     let preferred = witness.preferred(run, &knowledge);
     let windows = windows(run);
     let mut search = Search {
         run,
+        watches,
         knowledge,
         limits,
         model: run.ends.store(),
@@ -150,6 +158,10 @@ impl Search<'_> {
         let run = self.run;
         for &reader in run.readers.get(&revision).map_or(&[][..], Vec::as_slice) {
             self.read(reader, revision)?;
+        }
+        if let Some((key, explanation)) = self.watches.difference(&self.model) {
+            let blamed = self.blame(Some(&[key]), revision, revision);
+            return Err(DeadEnd { failure: Box::new(Mismatch::Watch(explanation)), blamed });
         }
         self.explain_errors(revision)
     }

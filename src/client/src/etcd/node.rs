@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use consensusctl_coordination::AttemptFailure;
 use consensusctl_kv::{
-    Change, CompactionRequest, CompactionResponse, KeyRange, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, TxnRequest, TxnResponse,
+    Change, Changes, CompactionRequest, CompactionResponse, KeyRange, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, TxnRequest, TxnResponse, WatchRequest,
 };
 use consensusctl_net::tls::ClientTls;
 use tokio::sync::mpsc;
@@ -20,6 +20,7 @@ use crate::proto::UnexpectedResponse;
 use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::kv_client::KvClient;
 use crate::proto::pb::etcdserverpb::watch_client::WatchClient;
+use crate::proto::pb::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::pb::etcdserverpb::watch_request::RequestUnion;
 
 /// A client of one node, for measurements. It neither retries calls nor tries other nodes, so the latency and the
@@ -67,18 +68,31 @@ impl NodeClient {
         self.once(kv.compact(pb::CompactionRequest::from(compaction))).await.map(Into::into)
     }
 
-    /// Watches keys from now on: when this returns, the watch exists.
-    pub async fn watch(&self, keys: &KeyRange) -> Result<NodeWatch, Error> {
-        let (key, range_end) = (keys.key.clone(), keys.range_end.clone());
-        let create = pb::WatchCreateRequest { key, range_end, ..Default::default() };
+    /// Creates a watch without fragments, on a stream of its own: when this returns, the watch exists.
+    pub async fn watch(&self, request: &WatchRequest) -> Result<NodeWatch, Error> {
+        let WatchRequest {
+            keys: KeyRange { key, range_end }, start_revision, prev_kv, progress_notify, ..
+        } = request.clone();
+        let filters =
+            [request.no_put.then_some(FilterType::Noput), request.no_delete.then_some(FilterType::Nodelete)];
+        let filters = filters.into_iter().flatten().map(i32::from).collect();
+        let create = pb::WatchCreateRequest {
+            key,
+            range_end,
+            start_revision,
+            progress_notify,
+            filters,
+            prev_kv,
+            ..Default::default()
+        };
         let (requests, stream) = mpsc::channel(1);
         // The channel is empty and its receiver exists, so this succeeds.
         let _ =
             requests.try_send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
         let mut watch = WatchClient::new(self.endpoint.connection());
         let responses = self.once(watch.watch(ReceiverStream::new(stream))).await?;
-        let mut watch = NodeWatch { node: self.clone(), responses, _requests: requests };
-        self.within_timeout(watch.next()).await??;
+        let mut watch = NodeWatch { node: self.clone(), responses, requests, created: 0 };
+        watch.created = self.within_timeout(watch.next()).await??.through;
         Ok(watch)
     }
 
@@ -111,13 +125,20 @@ impl NodeClient {
 pub struct NodeWatch {
     node: NodeClient,
     responses: Streaming<pb::WatchResponse>,
-    /// Keeps the stream open.
-    _requests: mpsc::Sender<pb::WatchRequest>,
+    /// The revision in the response that confirmed it.
+    pub created: i64,
+    requests: mpsc::Sender<pb::WatchRequest>,
 }
 
 impl NodeWatch {
-    /// The changes in the next response. There may be none.
-    pub async fn next(&mut self) -> Result<Vec<Change>, Error> {
+    /// Asks for a progress notification, unless the last request is still waiting.
+    pub fn request_progress(&self) {
+        let request = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
+        let _ = self.requests.try_send(pb::WatchRequest { request_union: Some(request) });
+    }
+
+    /// The changes in the next response, with the revision in its header. There may be none.
+    pub async fn next(&mut self) -> Result<Changes, Error> {
         let response = self.responses.message().await.map_err(|status| self.node.error(&status))?;
         let ended = |why: String| self.node.error(&Status::unavailable(why));
         let response = response.ok_or_else(|| ended("the watch has ended".to_owned()))?;
@@ -125,6 +146,7 @@ impl NodeWatch {
             return Err(ended(format!("the watch was cancelled: {}", response.cancel_reason)));
         }
         let changes = response.events.into_iter().map(Change::try_from).collect::<Result<_, _>>();
-        changes.map_err(|error: UnexpectedResponse| ended(error.to_string()))
+        let changes = changes.map_err(|error: UnexpectedResponse| ended(error.to_string()))?;
+        Ok(Changes { through: response.header.map_or(0, |header| header.revision), changes })
     }
 }

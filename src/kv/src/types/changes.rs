@@ -1,18 +1,24 @@
 //! [`Change`]: the store's writes as watches see them.
 
+use serde::{Deserialize, Serialize};
+
+use super::json::is_default;
 use super::response::KeyValue;
 
 /// The approximate size of a change in memory, in addition to keys and values.
 const CHANGE_BYTES: usize = 200;
 
 /// A write to a key.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Change {
     /// Whether the key was deleted.
+    #[serde(default, rename = "deleted", skip_serializing_if = "is_default")]
     pub is_deletion: bool,
     /// The key after the write. After a deletion, only the key itself and the revision of the deletion.
     pub kv: KeyValue,
     /// The key before the write, if it existed and was not compacted.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub prev_kv: Option<KeyValue>,
 }
 

@@ -6,6 +6,9 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use consensusctl_core::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use super::json::{is_default, text};
 
 /// The bounds of a range in an ordered map.
 pub(crate) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
@@ -120,11 +123,16 @@ impl<'a> FromIterator<Interval<'a>> for KeySet<'a> {
 }
 
 /// A key or a range of keys, selected as in [`RangeRequest`](crate::RangeRequest).
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode, Serialize, Deserialize,
+)]
+#[serde(default, deny_unknown_fields)]
 pub struct KeyRange {
     /// The first key.
+    #[serde(with = "text", skip_serializing_if = "is_default")]
     pub key: Bytes,
     /// The end of the range.
+    #[serde(with = "text", skip_serializing_if = "is_default")]
     pub range_end: Bytes,
 }
 

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 use crate::{Change, Compacted, ErrorClass, KeyRange, KvError};
 
 /// How many watches a stream may have.
@@ -9,7 +11,8 @@ pub(crate) const MAX_WATCHES_PER_STREAM: usize = 10_000;
 
 /// What a client wants to watch.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent, as in etcd's API")]
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 pub struct WatchRequest {
     /// The id that the client has chosen; 0 to have one assigned.
     pub id: i64,
@@ -27,6 +30,13 @@ pub struct WatchRequest {
     pub progress_notify: bool,
     /// Split responses that are large.
     pub fragment: bool,
+}
+
+impl WatchRequest {
+    /// Whether a change is of its keys, and passes its filters.
+    pub fn selects(&self, change: &Change) -> bool {
+        self.keys.contains(&change.kv.key) && !(if change.is_deletion { self.no_delete } else { self.no_put })
+    }
 }
 
 /// A message to a client about a watch.

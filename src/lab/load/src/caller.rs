@@ -8,7 +8,7 @@ use consensusctl_client::{Client, Consistency, Error, NodeClient, NodeWatch, Opt
 use consensusctl_cluster::Connector;
 use consensusctl_kv::{
     Change, CompactionRequest, Compare, CompareResult, CompareTarget, KeyRange, Op, PutRequest, RangeRequest,
-    RangeResponse, TxnOp, TxnRequest, TxnResponse,
+    RangeResponse, TxnOp, TxnRequest, TxnResponse, WatchRequest,
 };
 
 use crate::{Api, CALL_TIMEOUT, Load};
@@ -84,7 +84,10 @@ impl Caller {
     /// Watches these keys from now on.
     pub(crate) async fn watch(&self, keys: Range<u64>) -> Result<BenchWatch, Error> {
         match self {
-            Self::Node(node) => Ok(BenchWatch::Node(Box::new(node.watch(&names(keys)).await?))),
+            Self::Node(node) => {
+                let request = WatchRequest { keys: names(keys), ..WatchRequest::default() };
+                Ok(BenchWatch::Node(Box::new(node.watch(&request).await?)))
+            }
             Self::Library(client) => {
                 let next = client.revision().await? + 1;
                 Ok(BenchWatch::Library(client.watch(&names(keys), next)))
@@ -140,7 +143,7 @@ impl BenchWatch {
     /// The next changes. There may be none.
     pub(crate) async fn next(&mut self) -> Result<Vec<Change>, Error> {
         match self {
-            Self::Node(watch) => watch.next().await,
+            Self::Node(watch) => Ok(watch.next().await?.changes),
             Self::Library(watch) => match watch.next().await {
                 Ok(changes) => Ok(changes.changes),
                 Err(WatchEnd::Refused(error)) => Err(error),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use consensusctl_check::{Call, CallOutcome, Header, History, Recorder};
+use consensusctl_check::{Call, CallOutcome, Header, History, Recorder, WatchRecord};
 use consensusctl_client::Error;
 use consensusctl_kv::Response;
 use tokio::sync::watch;
@@ -88,6 +88,11 @@ impl Journal {
     pub(crate) fn attempt(&self, call: Call) {
         // A call that never returns is recorded as unknown.
         let _ = self.recorder.invoke(self.now(), call);
+    }
+
+    /// Records a watch that has ended.
+    pub(crate) fn watch(&self, watch: WatchRecord) {
+        self.recorder.watch(watch);
     }
 
     /// Records that something was done to the cluster.

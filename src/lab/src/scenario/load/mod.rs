@@ -8,6 +8,7 @@
 //! | linearizable reader | reads all keys of the writers | a stale read |
 //! | serializable reader | reads the same keys from a random node | a state that never existed |
 //! | watcher | builds a copy of the store from the changes of a watch | a change that a watch omits or repeats |
+//! | recorded watches | watches a random node with random options | any broken guarantee of watches |
 //!
 //! Some scripts add clients that use leases, and clients that take a lock in turns. They would detect a lease that ends
 //! early or never, and a lock with two holders.
@@ -21,6 +22,7 @@ pub(crate) mod audit;
 mod clients;
 mod journal;
 mod leases;
+mod recorded_watches;
 mod recording_client;
 mod watcher;
 
@@ -32,10 +34,11 @@ use clients::{
     run_client,
 };
 pub(crate) use clients::{everything, one};
-use consensusctl_client::Error;
+use consensusctl_client::{Error, NodeClient};
 use consensusctl_cluster::{Connector, NodeInfo};
 pub(crate) use journal::Journal;
 use leases::{LeaseHolder, LockUser};
+use recorded_watches::RecordedWatches;
 pub(crate) use recording_client::{BRIEF, PATIENT, RecordingClient};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -87,6 +90,10 @@ impl Workload {
             callers.push(RecordingClient::for_node(id, node, journal, BRIEF).await?);
         }
         load.clients.spawn(run_client(SerializableReader { callers }, id, load.stop.subscribe(), seed));
+        let connect = |node: &NodeInfo| Ok((node.id, NodeClient::new(&node.address, None, BRIEF.timeout)?));
+        let nodes = honest.iter().map(connect).collect::<Result<_, Error>>()?;
+        let watches = RecordedWatches { nodes, journal: Arc::clone(journal), revision: 1 };
+        load.clients.spawn(run_client(watches, id + 1, load.stop.subscribe(), seed));
         Ok(load)
     }
 

@@ -302,9 +302,7 @@ impl Expected {
     ) -> impl Iterator<Item = &'a Change> {
         let first = self.changes.partition_point(|change| change.revision() < part.from);
         let inside = self.changes[first..].iter().take_while(|change| change.revision() < part.next);
-        let is_left_out =
-            |change: &Change| if change.is_deletion { request.no_delete } else { request.no_put };
-        inside.filter(move |change| request.keys.contains(&change.kv.key) && !is_left_out(change))
+        inside.filter(|change| request.selects(change))
     }
 }
 
