@@ -109,7 +109,7 @@ impl ControlClient {
     /// Returns the members of the node's cluster with their ids and addresses, as in its configuration.
     pub async fn members(&self) -> Result<Vec<(u64, String)>, Error> {
         let mut etcd = ClusterClient::new(self.endpoint.connection());
-        let answer = self.call(etcd.member_list(MemberListRequest {})).await?;
+        let answer = self.call(etcd.member_list(MemberListRequest::default())).await?;
         let member = |member: Member| {
             let url = member.peer_ur_ls.into_iter().next()?;
             Some((member.id, url.strip_prefix("https://").unwrap_or(&url).to_owned()))

@@ -45,7 +45,7 @@ async fn status_and_members_are_reported_as_by_etcd() {
         assert_eq!(alarm(request(action, kind, 1)).await.unwrap(), expected, "{action:?} {kind:?}");
     }
     let mut cluster = ClusterClient::connect(url.clone()).await.unwrap();
-    let members = cluster.member_list(pb::MemberListRequest {}).await.unwrap().into_inner().members;
+    let members = cluster.member_list(pb::MemberListRequest::default()).await.unwrap().into_inner().members;
     assert_eq!(members.iter().map(|member| member.id).collect::<Vec<_>>(), [1]);
     assert_eq!(members[0].client_ur_ls, [url]);
 }
@@ -63,8 +63,8 @@ async fn health_and_version_are_served_over_http_and_grpc() {
     );
     let (status, version) = http(&served.address, "GET /version", "").await;
     let version: serde_json::Value = serde_json::from_str(&version).unwrap();
-    let expected =
-        json!({"etcdserver": "3.4.0", "etcdcluster": "3.4.0", "consensusctl": env!("CARGO_PKG_VERSION")});
+    let expected = json!({"etcdserver": "3.6.5", "etcdcluster": "3.6.0", "storage": "3.6.0",
+        "consensusctl": env!("CARGO_PKG_VERSION")});
     assert_eq!((status, version), (200, expected));
     let (status, text) = http(&served.address, "GET /v2/keys", "").await;
     let expected = "this port serves etcd's API over gRPC and as JSON over HTTP, for example POST /v3/kv/range; there \

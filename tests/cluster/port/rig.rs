@@ -93,6 +93,7 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         keys: Keys::default(),
         data_dir: data.path().join("node"),
         create: Some(DataId::BOOTSTRAP),
+        asks_peers: false,
         marker: None,
         laboratory,
         record_events: true,

@@ -103,7 +103,7 @@ pub(super) fn generate(plan: &Plan) -> Generated {
     if world.invalid && plan.bug == Some(Bug::SwappedWrites) {
         world.invalid = swap_two_writes(&mut operations);
     }
-    let history = History { header, operations, facts: Vec::new() };
+    let history = History { header, operations, ..History::default() };
     Generated { history, invalid: world.invalid, witness: world.witness }
 }
 

@@ -180,12 +180,14 @@ fn an_id_is_inserted_or_replaced_without_changing_the_rest_of_the_file() {
     consensusctl_protocols::register();
     let path = Path::new("cluster.toml");
     let shape = "# Ours.\nname = \"lab\" # and so on\n[raft]\nheartbeat_interval_ms = 60\n";
-    let first = with_cluster_id(shape, path, 7).unwrap();
-    assert_eq!(first, format!("cluster_id = 0x0000000000000007\n\n{shape}"));
-    let second = with_cluster_id("nodes = 3\ncluster_id = 12 # once\n", path, u64::MAX >> 1).unwrap();
-    assert_eq!(second, "nodes = 3\ncluster_id = 0x7fffffffffffffff # once\n");
+    let first = with_cluster_id(shape, path, 7, 5).unwrap();
+    assert_eq!(first, format!("created_ms = 5\ncluster_id = 0x0000000000000007\n\n{shape}"));
+    let second =
+        with_cluster_id("nodes = 3\ncluster_id = 12 # once\ncreated_ms = 5\n", path, u64::MAX >> 1, 6)
+            .unwrap();
+    assert_eq!(second, "created_ms = 6\nnodes = 3\ncluster_id = 0x7fffffffffffffff # once\n");
     assert_eq!(parse(&second).unwrap().cluster_id, u64::MAX >> 1);
-    assert!(with_cluster_id("nodes = x", path, 7).is_err());
+    assert!(with_cluster_id("nodes = x", path, 7, 5).is_err());
 }
 
 #[test]
