@@ -216,7 +216,7 @@ const IN_CODE: &str = "gateway, ui, member add, member replace, node init, backu
 
 /// Those that need a terminal, root, an etcd, evidence or a lost node, and are tested in other files.
 const ELSEWHERE: &str =
-    "top, import, evidence show, evidence verify, member move, member recover, node install";
+    "top, import, export, etcd, evidence show, evidence verify, member move, member recover, node install";
 
 const WITHOUT_A_CLUSTER: &str = "cluster up, cluster new, cluster list, keys generate, trace export, byzantine list, learn, \
                                  check, test, sim, bench growth, bench kubernetes, version, completions";

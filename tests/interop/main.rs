@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "tests panic on anything unexpected")]
 
+mod as_etcd;
 mod clients;
 mod compare_with_etcd;
 mod etcdctl;

@@ -1,4 +1,4 @@
-//! Tests of the translation. `tests/interop/as_etcd.rs` runs the nodes.
+//! Tests of the translation. `tests/interop/as_etcd` runs the nodes.
 
 use super::*;
 

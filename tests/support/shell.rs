@@ -1,0 +1,87 @@
+//! [`Shell`]: runs scripts with these lines:
+//!
+//! | line | meaning |
+//! |---|---|
+//! | `! COMMAND => TEXT` | the command fails, with this text in its hint |
+//! | `$ COMMAND` | it succeeds |
+//! | `$ paste N` | the Nth command in the last hint succeeds |
+//! | `& COMMAND` | it runs in the background |
+//! | `~ COMMAND` | it succeeds eventually |
+//! | `= TEXT` | a definition for all later commands |
+//!
+//! Commands run in a shell, in which `c` is the program, and `$P1` to `$P9` are free ports.
+
+use std::os::unix::fs::symlink;
+use std::process::{Child, Command, Stdio};
+
+use super::{CommandOutput, Lab, Mode, eventually};
+
+pub(crate) struct Shell {
+    lab: Lab,
+    jobs: Vec<Child>,
+    definitions: String,
+}
+
+impl Shell {
+    pub(crate) fn new() -> Self {
+        let lab = Lab::new(9, Mode::InProcess);
+        std::fs::create_dir(lab.dir.path().join("work")).unwrap();
+        for name in ["c", "consensusctl"] {
+            symlink(env!("CARGO_BIN_EXE_consensusctl"), lab.dir.path().join(name)).unwrap();
+        }
+        Self { lab, jobs: Vec::new(), definitions: String::new() }
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let (mut shell, dir) = (Command::new("sh"), self.lab.dir.path());
+        shell
+            .args(["-c", &format!("{}{line}", self.definitions)])
+            .current_dir(dir.join("work"))
+            .stdin(Stdio::null());
+        shell.env("PATH", format!("{}:{}", dir.display(), std::env::var("PATH").unwrap()));
+        shell.env("CONSENSUSCTL_STATE_DIR", self.lab.state_dir()).env_remove("RUST_LOG");
+        shell.envs(self.lab.ports.iter().zip(1..).map(|(port, n)| (format!("P{n}"), port.to_string())));
+        shell
+    }
+
+    fn run(&self, line: &str) -> CommandOutput {
+        self.command(line).output().unwrap().into()
+    }
+
+    #[expect(clippy::print_stdout, reason = "a failed test shows how far it has come")]
+    pub(crate) fn follow(mut self, script: &str) {
+        let mut hint = String::new();
+        for line in script.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
+            println!("{line}");
+            match line.split_at(2) {
+                ("& ", command) => {
+                    self.jobs.push(self.command(command).stdout(Stdio::null()).spawn().unwrap());
+                }
+                ("= ", text) => self.definitions.extend([text, "\n"]),
+                ("~ ", command) => eventually(command, || (self.run(command).code == 0).then_some(())),
+                ("! ", case) => {
+                    let (command, expected) = case.split_once(" => ").unwrap();
+                    let output = self.run(command);
+                    hint = output.stderr.lines().filter_map(|line| line.strip_prefix("hint: ")).collect();
+                    assert!(output.code != 0 && hint.contains(expected), "{output:#?}");
+                }
+                ("$ ", command) => {
+                    let pasted = command.strip_prefix("paste ").map(|number| {
+                        let rest = hint.split("consensusctl ").nth(number.parse().unwrap()).unwrap();
+                        format!("consensusctl {}", rest.split([';', '`']).next().unwrap())
+                    });
+                    self.run(pasted.as_deref().unwrap_or(command)).ok();
+                }
+                _ => panic!("the line has no known prefix"),
+            }
+        }
+    }
+}
+
+impl Drop for Shell {
+    fn drop(&mut self) {
+        for job in &mut self.jobs {
+            let _ = job.kill().and_then(|()| job.wait());
+        }
+    }
+}
