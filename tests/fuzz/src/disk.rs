@@ -213,7 +213,7 @@ pub(crate) fn configuration(input: &[u8]) -> bool {
     let Ok(draft) = Draft::parse(&text, path, None).map_err(|error| error.to_string()) else { return false };
     let written = draft.into_new().to_toml();
     assert_eq!(Draft::parse(&written, path, None).unwrap().into_new().to_toml(), written);
-    let renamed = with_cluster_id(&text, path, 7).unwrap();
+    let renamed = with_cluster_id(&text, path, 7, 1).unwrap();
     assert_eq!(Draft::parse(&renamed, path, None).unwrap().named_id(), Some(7));
     true
 }

@@ -56,7 +56,13 @@ impl HeldLock {
     /// Waits until this process holds the lock, which lasts for as long as the caller keeps the lease alive.
     pub async fn acquire(client: Client, name: &[u8], lease: i64) -> Result<Self, Status> {
         let watcher = client.clone();
-        let config = GatewayConfig { client, watcher, cluster_id: 0, id: NodeId::ZERO, members: Vec::new() };
+        let config = GatewayConfig {
+            client,
+            watcher,
+            cluster_id: 0,
+            id: NodeId::ZERO,
+            settings: crate::ApiSettings::default(),
+        };
         let queue = Queue::new(&Backend::new(Upstream::Gateway(Gateway::new(config))), name);
         let mut entry = queue.enter(lease, Bytes::new()).await?;
         let revision = queue.wait_until_first(&entry).await?.revision;
