@@ -205,6 +205,7 @@ impl Method {
         let output = self.descriptor.output();
         if !self.descriptor.is_server_streaming() {
             let message = responses.message().await?.unwrap_or_default();
+            responses.trailers().await?;
             return Ok(document(StatusCode::OK, translations.to_json(&output, message).await?));
         }
         let lines = responses.then(move |message| {
