@@ -28,8 +28,20 @@ fn a_new_cluster_starts_with_everything_in_a_backup() {
 
     let ports = free_ports(3).unwrap_or_else(|error| panic!("{error}"));
     let port = ports.first().to_string();
-    let restore =
-        |name: &str| lab.run(&["backup", "restore", file, "--name", name, "--port", &port, "--nodes", "3"]);
+    let restore = |name: &str| {
+        lab.run(&[
+            "backup",
+            "restore",
+            file,
+            "--name",
+            name,
+            "--port",
+            &port,
+            "--nodes",
+            "3",
+            "--mark-compacted=false",
+        ])
+    };
     restore("lab").fails(
         1,
         &format!(
@@ -119,7 +131,10 @@ fn replicas_agree_on_a_backup_which_can_start_a_cluster_of_another_protocol() {
     for protocol in ["raft", "pbft"] {
         let port = free_port();
         let new = ["--in-process", "--nodes", "1", "--port", &port, "--protocol", protocol];
-        lab.run(&[&["backup", "restore", file, "--name", protocol], &new[..]].concat()).ok();
+        lab.run(
+            &[&["backup", "restore", file, "--name", protocol, "--bump-revision", "0"], &new[..]].concat(),
+        )
+        .ok();
         for (revision, value) in [("3", "new\n"), ("2", "old\n")] {
             let get = ["kv", "get", "a", "--revision", revision, "--cluster", protocol];
             assert_eq!(lab.run(&get).ok().stdout, value);

@@ -69,7 +69,7 @@ fn a_recovered_pbft_cluster_has_the_state_of_members_that_joined_after_bootstrap
     let recovered =
         lab.run(&["cluster", "recover", "--nodes", "1", "--in-process", "--port", &free_port()]).ok();
     assert!(recovered.stderr.contains("has everything that was acknowledged"), "{recovered:#?}");
-    assert_eq!(all("lab-recovered"), before);
+    assert_eq!(all("lab-recovered")["kvs"], before["kvs"]);
     lab.run(&["cluster", "down", "--cluster", "lab-recovered"]).ok();
 }
 

@@ -16,7 +16,7 @@ async fn status_and_members_are_reported_as_by_etcd() {
     let mut maintenance = MaintenanceClient::connect(url.clone()).await.unwrap();
     let status = maintenance.status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert_eq!((status.leader, status.raft_term), (1, 1));
-    assert!(status.version.starts_with("3.4."), "{}", status.version);
+    assert!(status.version.starts_with("3.6."), "{}", status.version);
     assert_eq!(status.header.unwrap().revision, 1, "an empty store");
     let alarms = maintenance.alarm(pb::AlarmRequest::default()).await.unwrap().into_inner().alarms;
     assert_eq!(alarms, []);
