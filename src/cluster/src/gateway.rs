@@ -67,11 +67,13 @@ fn candidates(config: &ClusterConfig, dir: Option<&ClusterDir>) -> Vec<(u64, Pat
 }
 
 /// Serves the etcd API on `listener` until `shutdown`, then lets calls in progress finish. The cluster need not be
-/// running yet. Callers can use TLS if `tls` is given.
+/// running yet. Callers can use TLS if `tls` is given. With `shares_user`, those with a listed subject
+/// act as the connector's user.
 pub async fn serve_gateway(
     connector: &Connector,
     options: Options,
     tls: Option<ServerTls>,
+    shares_user: bool,
     listener: TcpListener,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<()> {
@@ -82,6 +84,7 @@ pub async fn serve_gateway(
     // Callers who do not log in must not get the rights of the gateway's own user or certificate.
     let client = watcher.acting_for(None);
     let config = GatewayConfig {
+        certified: shares_user.then(|| watcher.clone().into()),
         client,
         watcher,
         settings: connector.api,

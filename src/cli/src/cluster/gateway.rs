@@ -65,6 +65,9 @@ pub(crate) struct GatewayArgs {
     /// Of those, accept only this common name, `dns:NAME` or `uri:URI`; can be repeated
     #[arg(long, value_name = "NAME", requires = "client_ca", default_value = "*")]
     client_subject: Vec<String>,
+    /// Let the callers that --client-subject names act as --user, for programs that cannot log in, such as Kubernetes
+    #[arg(long, requires_all = ["user", "client_subject"])]
+    share_user: bool,
     /// Timeout of a call; keep it below the 5 s timeout of etcd's tools, so that they see why a call failed
     #[arg(long, value_name = "TIME", default_value = "4s", value_parser = positive_duration)]
     timeout: Duration,
@@ -101,7 +104,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: GatewayArgs) -> CliResu
     let user = args.user.as_deref().map(log_in_as).transpose()?;
     let connector = upstream.connector.clone().as_user(user);
     limit_call_memory(args.call_memory_bytes);
-    serve_gateway(&connector, options, tls, listener, interrupted).await?;
+    serve_gateway(&connector, options, tls, args.share_user, listener, interrupted).await?;
     tracing::info!("stopped");
     Ok(())
 }

@@ -122,7 +122,11 @@ impl Authenticator {
             UserClaim::Certificate(name) => {
                 return Ok(UserIdentity {
                     credential: Credential::Certificate(name.clone()),
-                    ..UserIdentity::default()
+                    client: match &self.upstream {
+                        Upstream::Node(_) => None,
+                        Upstream::Gateway(gateway) => gateway.certified().cloned(),
+                    },
+                    is_read_only: false,
                 });
             }
             UserClaim::Anonymous => KvError::UserEmpty,

@@ -51,6 +51,8 @@ pub struct GatewayConfig {
     pub client: Client,
     /// The client that watches the cluster, which may have logged in.
     pub watcher: Client,
+    /// The client for callers whose certificate has a listed subject, if they are not to be anonymous.
+    pub certified: Option<Arc<Client>>,
     /// The cluster's id; 0 if it is not known.
     pub cluster_id: u64,
     /// The client's id; 0 if clients have no id.
@@ -169,6 +171,11 @@ impl Gateway {
         &self.0.config.client
     }
 
+    /// See [`GatewayConfig::certified`].
+    pub(crate) fn certified(&self) -> Option<&Arc<Client>> {
+        self.0.config.certified.as_ref()
+    }
+
     /// Follows the membership changes of the cluster. If only some of its addresses were given, no others are trusted.
     pub(crate) async fn follow_members(self) -> Infallible {
         loop {
@@ -215,6 +222,7 @@ mod tests {
         Gateway::new(GatewayConfig {
             client,
             watcher,
+            certified: None,
             cluster_id: 7,
             id: NodeId(1002),
             settings: ApiSettings::default(),

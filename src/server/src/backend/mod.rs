@@ -157,8 +157,10 @@ impl Backend {
 
     /// The same for the caller of a request with this metadata and these extensions.
     pub(crate) fn for_caller(&self, metadata: &MetadataMap, extensions: &Extensions) -> Self {
-        let vouches =
-            matches!(&self.upstream, Upstream::Node(node) if node.fault_model() == FaultModel::Crash);
+        let vouches = match &self.upstream {
+            Upstream::Node(node) => node.fault_model() == FaultModel::Crash,
+            Upstream::Gateway(gateway) => gateway.certified().is_some(),
+        };
         let connection = extensions.get::<ConnectionInfo>();
         Self {
             claim: UserClaim::of(metadata, connection.map(|connection| &connection.caller), vouches),

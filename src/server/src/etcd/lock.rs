@@ -61,6 +61,7 @@ impl HeldLock {
             watcher,
             cluster_id: 0,
             id: NodeId::ZERO,
+            certified: None,
             settings: crate::ApiSettings::default(),
         };
         let queue = Queue::new(&Backend::new(Upstream::Gateway(Gateway::new(config))), name);

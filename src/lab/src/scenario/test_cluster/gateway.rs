@@ -38,7 +38,8 @@ impl TestCluster {
         serving.spawn(async move {
             let _claim = claim;
             let served =
-                serve_gateway(&connector, Options::default(), None, listener, std::future::pending()).await;
+                serve_gateway(&connector, Options::default(), None, false, listener, std::future::pending())
+                    .await;
             if let Err(error) = served {
                 tracing::error!(%error, "the gateway stopped");
             }
