@@ -1,0 +1,324 @@
+"""A store and a Kubernetes control plane on this machine, set up as docs/kubernetes.md describes."""
+
+import argparse
+import contextlib
+import http.client
+import json
+import os
+import pathlib
+import random
+import re
+import secrets
+import select
+import shutil
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+PATH = f"{ROOT}/target/kubernetes/bin:{os.environ['PATH']}"
+SIGNALS = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]
+SIZES = {"raft": 3, "pbft": 4}
+# How many seconds anything may take.
+LIMIT = 120
+# What a call raises if its server is not there, or goes away.
+UNREACHABLE = (OSError, http.client.HTTPException)
+# The address that kubeadm is told, because it replaces a loopback address. Nothing listens there.
+ADVERTISED = "192.0.2.1"
+CA, CERT, KEY = "pki/etcd/ca.crt", "pki/apiserver-etcd-client.crt", "pki/apiserver-etcd-client.key"
+PKI = f"""
+[pki.members]
+ca = "{CA}"
+subject = "store-{{id}}"
+cert = "pki/etcd/store-{{id}}.crt"
+key = "pki/etcd/store-{{id}}.key"
+[pki.operators]
+ca = "{CA}"
+subjects = ["kube-etcd-healthcheck-client"]
+cert = "pki/etcd/healthcheck-client.crt"
+key = "pki/etcd/healthcheck-client.key"
+[pki.clients]
+ca = "{CA}"
+subjects = ["kube-apiserver-etcd-client"]
+"""
+
+
+class Failure(Exception):
+    """The test has failed, for this reason."""
+
+
+def require(condition, what):
+    if not condition:
+        raise Failure(f"this does not hold: {what}")
+
+
+def parser(description):
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    binary = ROOT / (os.environ.get("CARGO_TARGET_DIR") or "target") / "release/consensusctl"
+    parser.add_argument("--binary", type=os.path.abspath, default=str(binary), help="consensusctl [default: the release build]")
+    return parser
+
+
+def free_ports(count=40):
+    """Consecutive ports, below those that the kernel gives to outgoing connections."""
+    while True:
+        first = random.randrange(10_000, 32_000)
+        with contextlib.suppress(OSError):
+            for port in range(first, first + count):
+                socket.create_server(("127.0.0.1", port)).close()
+            return iter(range(first, first + count))
+
+
+class Sandbox:
+    """A directory with kubeadm's certificates, and the processes that run in it. They end with the `with` block."""
+
+    def __init__(self, name, binary):
+        if not os.access(binary, os.X_OK):
+            sys.exit(f"{binary} does not exist: run `cargo build --release`, or name another file with --binary")
+        if not shutil.which("kube-apiserver", path=PATH):
+            sys.exit("Kubernetes is not installed: run tests/kubernetes/install")
+        self.name, self.binary, self.began = name, binary, time.monotonic()
+        self.ports, self.processes, self.errors, self.token = free_ports(), {}, [], secrets.token_hex()
+
+    def __enter__(self):
+        for number in SIGNALS:
+            signal.signal(number, signal.default_int_handler)
+        self.directory = home = pathlib.Path(tempfile.mkdtemp(prefix=f"consensusctl-kubernetes-{self.name}-"))
+        environment = {"PATH": f"{home}:{PATH}", "HOME": str(home), "TMPDIR": str(home), "KUBEADM_INIT_DRYRUN_DIR": str(home)}
+        self.inside = {"cwd": home, "env": environment, "stdin": subprocess.DEVNULL}
+        with contextlib.ExitStack() as on_failure:
+            on_failure.push(self)
+            self.kubeadm("certs all")
+            self.write("tokens", f"{self.token},admin,1,system:masters\n")
+            self.tls = ssl.create_default_context(cafile=home / CA)
+            self.tls.load_cert_chain(home / CERT, home / KEY)
+            on_failure.pop_all()
+        return self
+
+    def __exit__(self, _kind, error, _traceback):
+        for number in SIGNALS:
+            signal.signal(number, signal.SIG_IGN)
+        names = list(self.processes)
+        for name in reversed(names):
+            self.stop(name)
+        if isinstance(error, Exception):
+            # Where this runs, nobody may be able to read the files later.
+            for name in names:
+                print(f"\nthe end of {name}.log:", *(line[:300] for line in self.read(f"{name}.log").splitlines()[-10:]), sep="\n")
+            self.say(f"FAILED; all files are in {self.directory}")
+        else:
+            shutil.rmtree(self.directory)
+        if isinstance(error, (Failure, KeyboardInterrupt)):
+            sys.exit(str(error) or "interrupted; everything was removed")
+
+    def say(self, text):
+        print(f"{self.name} ({time.monotonic() - self.began:.0f} s): {text}", flush=True)
+
+    def read(self, name):
+        return (self.directory / name).read_text()
+
+    def write(self, name, text):
+        (self.directory / name).touch(0o600)
+        (self.directory / name).write_text(text)
+        return name
+
+    def run(self, *command, check=True, stderr=subprocess.STDOUT):
+        command = [str(word) for word in command]
+        result = subprocess.run(command, stdout=subprocess.PIPE, stderr=stderr, text=True, timeout=2 * LIMIT, **self.inside)
+        require(not check or result.returncode == 0, f"`{' '.join(command)}` succeeds\n{result.stdout}")
+        return result.stdout
+
+    def start(self, name, *command):
+        with open(self.directory / f"{name}.log", "a") as log:
+            self.processes[name] = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True, **self.inside)
+
+    def stop(self, name, number=signal.SIGKILL):
+        """Sends the signal (0 for none), and returns the exit code."""
+        self.processes[name].send_signal(number)
+        self.processes[name].wait(LIMIT)
+        return self.processes.pop(name).returncode
+
+    def background(self, function, *arguments):
+        """Starts a thread. If it fails, so does the next `check`."""
+
+        def guarded():
+            try:
+                function(*arguments)
+            except Exception as error:
+                self.errors.append(error)
+
+        thread = threading.Thread(target=guarded, daemon=True)
+        thread.start()
+        return thread
+
+    def check(self):
+        for name, process in self.processes.items():
+            require(process.poll() is None, f"{name} runs (its exit code is {process.returncode})")
+        if self.errors:
+            raise self.errors[0]
+
+    def wait_until(self, condition, what):
+        """Waits until `condition` returns something true, and returns that."""
+        deadline, why = time.monotonic() + LIMIT, ""
+        while time.monotonic() < deadline:
+            self.check()
+            try:
+                if result := condition():
+                    return result
+            except UNREACHABLE as error:
+                why = f" (last error: {error})"
+            time.sleep(0.2)
+        raise Failure(f"timed out after {LIMIT} seconds: {what}{why}")
+
+    def kubeadm(self, phase, node="control-plane", **cluster):
+        init = {"kind": "InitConfiguration", "localAPIEndpoint": {"advertiseAddress": ADVERTISED}}
+        init["nodeRegistration"] = {"name": node, "criSocket": f"unix://{self.directory}/none"}
+        cluster |= {"kind": "ClusterConfiguration", "kubernetesVersion": "v1.34.3", "certificatesDir": f"{self.directory}/pki"}
+        cluster["apiServer"] = {"certSANs": ["127.0.0.1"]}
+        text = "\n---\n".join(json.dumps({"apiVersion": "kubeadm.k8s.io/v1beta4"} | part) for part in (init, cluster))
+        return self.run("kubeadm", "init", "phase", *phase.split(), "--config", self.write("kubeadm.yaml", text))
+
+    def certify_members(self, ids):
+        self.run("rm", "pki/etcd/peer.crt", "pki/etcd/peer.key")
+        for id in ids:
+            self.kubeadm("certs etcd-peer", node=f"store-{id}")
+            for file in list(self.directory.glob("pki/etcd/peer.*")):
+                file.rename(file.with_stem(f"store-{id}"))
+
+
+class Refused(http.client.HTTPException):
+    def __init__(self, status, text):
+        super().__init__(f"status {status}: {text}")
+        self.status = status
+
+
+class Http:
+    """A client of a port on this machine, with a connection for each thread."""
+
+    def __init__(self, port, tls=None, token=None):
+        self.port, self.tls, self.token, self.local = port, tls, token, threading.local()
+        self.url = f"{'https' if tls else 'http'}://127.0.0.1:{port}"
+
+    @contextlib.contextmanager
+    def open(self, method, path, body=None, accept="*/*"):
+        connection = vars(self.local).pop("idle", None) or (
+            http.client.HTTPSConnection("127.0.0.1", self.port, timeout=LIMIT, context=self.tls)
+            if self.tls
+            else http.client.HTTPConnection("127.0.0.1", self.port, timeout=LIMIT)
+        )
+        if connection.sock and select.select([connection.sock], [], [], 0)[0]:
+            # The server has closed it. The request opens it again.
+            connection.close()
+        headers = {"Accept": accept, "Content-Type": "application/merge-patch+json" if method == "PATCH" else "application/json"}
+        headers |= {"Authorization": f"Bearer {self.token}"} if self.token else {}
+        connection.request(method, path, body and json.dumps(body).encode(), headers)
+        response = connection.getresponse()
+        if response.status >= 300:
+            raise Refused(response.status, f"{method} {path}: {response.read()[:2000].decode(errors='replace')}")
+        yield response
+        if response.isclosed():
+            self.local.idle = connection
+
+    def call(self, method, path, body=None):
+        with self.open(method, path, body) as response:
+            text = response.read().decode()
+        return json.loads(text) if text.startswith("{") else text
+
+    def get(self, path):
+        return self.call("GET", path)
+
+
+class Store:
+    """A cluster that demands certificates from kubeadm's CA. On PBFT, each API server has a gateway."""
+
+    def __init__(self, box, protocol, size, api_servers=1, liar=None):
+        self.box, self.liar = box, liar
+        self.nodes = {id: Http(next(box.ports), box.tls) for id in range(1, size + 1)}
+        self.gateways = {1002 + n: Http(next(box.ports), box.tls) for n in range(api_servers) if protocol == "pbft"}
+        # What each API server connects to.
+        self.endpoints = [[gateway] for gateway in self.gateways.values()] or [list(self.nodes.values())] * api_servers
+        box.certify_members(self.nodes)
+        members = ",".join(f"127.0.0.1:{node.port}" for node in self.nodes.values())
+        self.command(f"cluster new cluster.toml --protocol {protocol} --member {members} --pki {box.write('pki.toml', PKI)}")
+        # The API server compacts.
+        config = re.sub(r"(?m)^keep_(revisions|minutes) .*\n", "", box.read("cluster.toml"))
+        box.write("cluster.toml", config + '\n[client_tls]\nmode = "certificate"\n')
+        for id in self.nodes:
+            self.start_node(id, "--create")
+        self.wait()
+        for id in self.gateways:
+            self.command(f"keys add {id}")
+        box.write("client.pem", box.read(KEY) + box.read(CERT))
+        self.start_gateways()
+
+    def command(self, line, **options):
+        return self.box.run(self.box.binary, *line.split(), **options)
+
+    def start_node(self, id, *flags):
+        attack = ["--malicious=wrong-reply"] if id == self.liar else []
+        self.box.start(f"node-{id}", self.box.binary, "node", f"--id={id}", f"--data-dir=node-{id}", "--laboratory", *attack, *flags)
+
+    def start_gateways(self):
+        for id, gateway in self.gateways.items():
+            flags = f"""--config cluster.toml --key keys/client-{id}.key --cacert {CA} --cert client.pem
+                --listen 127.0.0.1:{gateway.port} --certificate pki/etcd/server.crt --certificate-key pki/etcd/server.key
+                --client-ca {CA} --client-subject kube-apiserver-etcd-client"""
+            self.box.start(f"gateway-{id}", self.box.binary, "gateway", *flags.split())
+            self.box.wait_until(lambda: gateway.get("/health"), f"gateway {id} is healthy")
+
+    def wait(self):
+        for id, node in self.nodes.items():
+            self.box.wait_until(lambda: node.get("/readyz"), f"node {id} is ready")
+
+    def leader(self):
+        status = lambda: json.loads(self.command("status --output json", check=False, stderr=subprocess.DEVNULL) or "{}")
+        return self.box.wait_until(lambda: status().get("leader"), "there is a leader")
+
+
+class ApiServer(Http):
+    def __init__(self, box, endpoints, *more):
+        super().__init__(next(box.ports), ssl.create_default_context(cafile=box.directory / "pki/ca.crt"), box.token)
+        self.box, self.name = box, f"kube-apiserver-{self.port}"
+        flags = f"""--etcd-servers={",".join(endpoint.url for endpoint in endpoints)}
+            --bind-address=127.0.0.1 --secure-port={self.port} --advertise-address={ADVERTISED}
+            --tls-cert-file=pki/apiserver.crt --tls-private-key-file=pki/apiserver.key --endpoint-reconciler-type=none
+            --token-auth-file=tokens --authorization-mode=RBAC --service-cluster-ip-range=10.96.0.0/16
+            --service-account-key-file=pki/sa.pub --service-account-signing-key-file=pki/sa.key
+            --service-account-issuer=https://kubernetes.default.svc"""
+        if endpoints[0].tls:
+            flags += f" --etcd-cafile={CA} --etcd-certfile={CERT} --etcd-keyfile={KEY}"
+        box.start(self.name, "kube-apiserver", *flags.split(), *more)
+
+    def wait(self):
+        self.box.wait_until(lambda: self.get("/readyz") and self.get("/api/v1/namespaces/default"), f"{self.name} is ready")
+        return self
+
+    def metric(self, name, **labels):
+        lines = [line for line in self.get("/metrics").splitlines() if line.startswith(name + "{")]
+        return sum(float(line.split()[-1]) for line in lines if all(f'{key}="{value}"' in line for key, value in labels.items()))
+
+    def kubeconfig(self):
+        config = {
+            "clusters": [{"name": "local", "cluster": {"server": self.url, "certificate-authority": "pki/ca.crt"}}],
+            "users": [{"name": "admin", "user": {"token": self.token}}],
+            "contexts": [{"name": "local", "context": {"cluster": "local", "user": "admin"}}],
+            "current-context": "local",
+        }
+        return self.box.directory / self.box.write(f"kubeconfig-{self.port}", json.dumps(config))
+
+
+def start_controllers(box, servers):
+    """Starts the controller manager and the scheduler, and adds a node for pods to be assigned to. It has no kubelet."""
+    # They exit if they lose their leases, and no kubelet would restart them.
+    flags = ["--secure-port=0", f"--leader-elect-lease-duration={LIMIT + 5}s", f"--leader-elect-renew-deadline={LIMIT}s"]
+    manager = ["--flex-volume-plugin-dir=flex", "--controllers=*,-node-lifecycle-controller"]
+    configs = [f"--kubeconfig={server.kubeconfig()}" for server in servers]
+    box.start("kube-controller-manager", "kube-controller-manager", configs[0], *flags, *manager)
+    box.start("kube-scheduler", "kube-scheduler", configs[-1], *flags)
+    servers[0].call("POST", "/api/v1/nodes", {"metadata": {"name": "imaginary"}, "status": {"capacity": {"pods": "1000"}}})
+    servers[0].call("PATCH", "/api/v1/nodes/imaginary", {"spec": {"taints": None}})

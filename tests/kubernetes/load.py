@@ -1,0 +1,142 @@
+"""Writes, lists and watches at two API servers, and the comparison of what they saw."""
+
+import collections
+import contextlib
+import itertools
+import json
+import time
+
+from harness import LIMIT, UNREACHABLE, Refused, require
+
+DEFAULT = "/api/v1/namespaces/default"
+POD = {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "web", "image": "none"}]}}
+# No kubelet would confirm that a pod has ended.
+POD["spec"]["terminationGracePeriodSeconds"] = 0
+# The API servers have a cache for the first resource, and pass watches of the second on to the store. Unlike most
+# resources, both answer a deletion with its revision.
+CACHED, UNCACHED = "serviceaccounts", "podtemplates"
+
+Event = collections.namedtuple("Event", "revision type name labels")
+
+
+def revision(object):
+    return int(object["metadata"]["resourceVersion"])
+
+
+def event(type, object):
+    return Event(revision(object), type, object["metadata"]["name"], json.dumps(object["metadata"]["labels"]))
+
+
+def versions(listing):
+    return {item["metadata"]["name"]: revision(item) for item in listing["items"]}
+
+
+class Watch:
+    """Follows objects as an informer does: with a streaming list, and with another if its revision has expired."""
+
+    def __init__(self, server, path):
+        self.server, self.path = server, path
+        self.events, self.objects, self.revision, self.listing = [], {}, 0, True
+        # The ranges of revisions for which it got a list instead of events.
+        self.lists = []
+
+    def follow(self):
+        start = f"resourceVersion={self.revision}"
+        if self.listing:
+            self.objects, start = {}, "sendInitialEvents=true&resourceVersionMatch=NotOlderThan"
+        with self.server.open("GET", f"{self.path}&watch=1&allowWatchBookmarks=true&{start}") as stream:
+            for line in stream:
+                self.on_event(**json.loads(line))
+
+    def on_event(self, type, object):
+        if type == "ERROR":
+            self.listing |= object["code"] == 410
+            raise Refused(object["code"], object["message"])
+        if type == "BOOKMARK":
+            if "k8s.io/initial-events-end" in object["metadata"].get("annotations", {}):
+                self.lists.append(range(self.revision + 1, revision(object) + 1))
+                self.revision, self.listing = revision(object), False
+            return
+        self.objects[object["metadata"]["name"]] = revision(object)
+        if type == "DELETED":
+            del self.objects[object["metadata"]["name"]]
+        if not self.listing:
+            require(revision(object) > self.revision, f"{event(type, object)} is later than revision {self.revision}")
+            self.events.append(event(type, object))
+            self.revision = revision(object)
+
+
+class Load:
+    """Each server has a watch and a writer, which looks for each of its writes in a list from the other server."""
+
+    def __init__(self, box, servers, resource):
+        self.box, self.servers, self.resource, self.path = box, servers, resource, f"{DEFAULT}/{resource}"
+        self.all = f"{self.path}?labelSelector=name"
+        self.acknowledged, self.unknown, self.lists = [], set(), collections.Counter()
+        self.writing = self.watching = True
+        first = self.write(servers[0], "ADDED", "first")
+        self.watches = [Watch(server, self.all) for server in servers]
+        for watch in self.watches:
+            box.background(self.watcher, watch)
+            box.wait_until(lambda: watch.lists, f"a streaming list of {resource} is complete")
+            require(watch.objects == {"first": first.revision}, f"the streaming list has {first}")
+        self.writers = [box.background(self.writer, *pair) for pair in itertools.permutations(servers)]
+
+    def watcher(self, watch):
+        while self.watching:
+            with contextlib.suppress(*UNREACHABLE):
+                watch.follow()
+            time.sleep(0.1)
+
+    def write(self, server, type, name, timeout=LIMIT):
+        method, suffix = {"ADDED": ("POST", ""), "MODIFIED": ("PUT", f"/{name}"), "DELETED": ("DELETE", f"/{name}")}[type]
+        body = {"metadata": {"name": name, "labels": {"name": name, "by": method}}, "template": POD}
+        self.unknown.add((type, name))
+        written = event(type, server.call(method, f"{self.path}{suffix}?timeout={timeout}s", None if type == "DELETED" else body))
+        self.unknown.remove((type, name))
+        self.acknowledged.append(written)
+        return written
+
+    def writer(self, server, other):
+        for count in itertools.takewhile(lambda _: self.writing, itertools.count()):
+            name = f"object-{server.port}-{count}"
+            try:
+                for type in ["ADDED", "MODIFIED", "DELETED"][: 1 + count % 3]:
+                    began = time.monotonic()
+                    written = self.write(server, type, name, timeout=2)
+                    listed = versions(other.get(f"{self.all}%3D{name}&timeout=2s"))
+                    require(listed == ({} if type == "DELETED" else {name: written.revision}), f"the list {listed} shows {written}")
+                    self.lists[other] += 1
+                    # On a busy machine, this leaves restarted nodes the time to catch up.
+                    time.sleep(min(1, 0.02 + 2 * (time.monotonic() - began)))
+            except UNREACHABLE as error:
+                # Nobody else writes this object, so it can be neither missing nor in conflict.
+                require(getattr(error, "status", None) not in (404, 409), f"each write happens exactly once: {error}")
+                time.sleep(0.1)
+
+    def finish(self):
+        self.writing = False
+        self.box.wait_until(lambda: not any(writer.is_alive() for writer in self.writers), "the writers stop")
+        last = self.write(self.servers[0], "ADDED", "last")
+        self.box.wait_until(lambda: all(watch.revision >= last.revision for watch in self.watches), f"all watches get {last}")
+        self.watching = False
+        history = sorted(set(self.acknowledged).union(*(watch.events for watch in self.watches)))
+        invented = {(e.type, e.name) for e in set(history) - set(self.acknowledged)} - self.unknown
+        require(not invented, f"somebody wrote {invented}")
+        stored = versions(self.servers[0].get(self.all))
+        for latest in {e.name: e for e in history}.values():
+            now = stored.get(latest.name)
+            kept = now == (None if latest.type == "DELETED" else latest.revision)
+            replaced = ("MODIFIED" if now else "DELETED", latest.name) in self.unknown
+            require(kept or replaced, f"the store has kept {latest}")
+        for watch in self.watches:
+            missed = [e for e in set(history) - set(watch.events) if not any(e.revision in gap for gap in watch.lists)]
+            require(not missed, f"a watch of {self.resource} got {missed}")
+            require(watch.objects == stored, f"a watch of {self.resource} ends with the stored objects")
+        # An API server rebuilds a cache whose node has no leader, and may then tell its watchers to list again.
+        expired = sum(len(watch.lists) - 1 for watch in self.watches)
+        require(self.resource == CACHED or not expired, "a watch of the store can always be resumed")
+        self.box.say(
+            f"{self.resource}: nothing lost or stale in {len(self.acknowledged)} writes ({len(self.unknown)} more unanswered), "
+            f"{self.lists.total()} lists and {sum(len(watch.events) for watch in self.watches)} events ({expired} watches expired)"
+        )
