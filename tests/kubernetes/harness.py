@@ -24,6 +24,7 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 PATH = f"{ROOT}/target/kubernetes/bin:{os.environ['PATH']}"
 SIGNALS = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]
 SIZES = {"raft": 3, "pbft": 4}
+QUOTA = 4 << 30
 # How many seconds anything may take.
 LIMIT = 120
 # What a call raises if its server is not there, or goes away.
@@ -90,7 +91,7 @@ class Sandbox:
             signal.signal(number, signal.default_int_handler)
         self.directory = home = pathlib.Path(tempfile.mkdtemp(prefix=f"consensusctl-kubernetes-{self.name}-"))
         environment = {"PATH": f"{home}:{PATH}", "HOME": str(home), "TMPDIR": str(home), "KUBEADM_INIT_DRYRUN_DIR": str(home)}
-        self.inside = {"cwd": home, "env": environment, "stdin": subprocess.DEVNULL}
+        self.inside = {"cwd": home, "env": environment | {"CONSENSUSCTL_PASSWORD": self.token}, "text": True}
         with contextlib.ExitStack() as on_failure:
             on_failure.push(self)
             self.kubeadm("certs all")
@@ -127,15 +128,16 @@ class Sandbox:
         (self.directory / name).write_text(text)
         return name
 
-    def run(self, *command, check=True, stderr=subprocess.STDOUT):
+    def run(self, *command, check=True, stderr=subprocess.STDOUT, input=""):
         command = [str(word) for word in command]
-        result = subprocess.run(command, stdout=subprocess.PIPE, stderr=stderr, text=True, timeout=2 * LIMIT, **self.inside)
+        result = subprocess.run(command, stdout=subprocess.PIPE, stderr=stderr, input=input, timeout=2 * LIMIT, **self.inside)
         require(not check or result.returncode == 0, f"`{' '.join(command)}` succeeds\n{result.stdout}")
         return result.stdout
 
     def start(self, name, *command):
         with open(self.directory / f"{name}.log", "a") as log:
-            self.processes[name] = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True, **self.inside)
+            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            self.processes[name] = subprocess.Popen(command, **streams, start_new_session=True, **self.inside)
 
     def stop(self, name, number=signal.SIGKILL):
         """Sends the signal (0 for none), and returns the exit code."""
@@ -234,7 +236,7 @@ class Http:
 
 
 class Store:
-    """A cluster that demands certificates from kubeadm's CA. On PBFT, each API server has a gateway."""
+    """A cluster that demands certificates from kubeadm's CA. On PBFT, auth is enabled, and each API server has a gateway."""
 
     def __init__(self, box, protocol, size, api_servers=1, liar=None):
         self.box, self.liar = box, liar
@@ -251,8 +253,12 @@ class Store:
         for id in self.nodes:
             self.start_node(id, "--create")
         self.wait()
+        self.command(f"config set quota_bytes {QUOTA}")
         for id in self.gateways:
             self.command(f"keys add {id}")
+        if self.gateways:
+            self.command("user add root", input=box.token)
+            self.command("auth enable")
         box.write("client.pem", box.read(KEY) + box.read(CERT))
         self.start_gateways()
 
@@ -267,7 +273,7 @@ class Store:
         for id, gateway in self.gateways.items():
             flags = f"""--config cluster.toml --key keys/client-{id}.key --cacert {CA} --cert client.pem
                 --listen 127.0.0.1:{gateway.port} --certificate pki/etcd/server.crt --certificate-key pki/etcd/server.key
-                --client-ca {CA} --client-subject kube-apiserver-etcd-client"""
+                --client-ca {CA} --client-subject kube-apiserver-etcd-client --user root --share-user"""
             self.box.start(f"gateway-{id}", self.box.binary, "gateway", *flags.split())
             self.box.wait_until(lambda: gateway.get("/health"), f"gateway {id} is healthy")
 
