@@ -149,6 +149,11 @@ impl Protocol for Raft {
         self.server.configurations.decided(self.server.commit_index)
     }
 
+    /// An entry, with room for its header.
+    fn largest_record(options: &Options, _members: usize) -> u64 {
+        options.max_request_bytes as u64 + 4096
+    }
+
     fn leader_timeout(options: &Options) -> Duration {
         options.election_timeout_min()
     }

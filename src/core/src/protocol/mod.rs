@@ -105,8 +105,8 @@ pub trait Protocol: Sized + Send + 'static {
         Ok(())
     }
 
-    /// The approximate size in bytes of the largest record in a cluster of `members` nodes, if it can be larger than a
-    /// command. The log must be able to hold it, or the node would have to stop when such a record is written.
+    /// The approximate size in bytes of the largest record in a cluster of `members` nodes, if the options limit
+    /// it. The log must be able to hold it, or the node would have to stop when such a record is written.
     fn largest_record(_options: &Self::Options, _members: usize) -> u64 {
         0
     }
