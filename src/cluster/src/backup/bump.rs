@@ -39,7 +39,7 @@ impl RevisionBump {
     pub const NONE: Self = Self { bump_revision: Some(0), mark_compacted: None };
 
     /// The first revision of a cluster that was created at this time, from a backup at `revision`.
-    pub(super) fn revision(self, revision: i64, created_ms: Option<u64>) -> i64 {
+    pub(crate) fn revision(self, revision: i64, created_ms: Option<u64>) -> i64 {
         let ticks = created_ms.unwrap_or(0).saturating_sub(EPOCH_MS).saturating_mul(REVISIONS_PER_MS);
         let by_time = i64::try_from(ticks).ok().filter(|ticks| (revision + 1..MAX_BUMP).contains(ticks));
         match (self.bump_revision, by_time) {

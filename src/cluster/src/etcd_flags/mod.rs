@@ -67,6 +67,7 @@ impl EtcdFlags {
             (self.found(&mut config)?, Some(self.data_id(&config)?))
         };
         self.add_addresses(&mut config, id)?;
+        let bump = self.bump(&config)?;
         let pki = self.pki(&config)?;
         let text = format!("# Written from etcd's flags at each start.\n{}\n{pki}", config.to_toml());
         let config = Draft::parse(&text, &file, None)
@@ -79,10 +80,6 @@ impl EtcdFlags {
         self.issue_certificates(&config, id, &dir, state)?;
         replace(&file, &text)?;
         if let Some(backup) = self.path("restore")? {
-            let bump = RevisionBump {
-                bump_revision: self.value::<u64>("bump-revision")?.map(|it| it.min(1 << 52) as i64),
-                mark_compacted: None,
-            };
             self.warnings.extend(bump.warning().map(str::to_owned));
             refuse_etcd_snapshot(&backup)?;
             let target = RestoreTarget { id, data_dir: data_dir.clone(), key_file: None };
@@ -144,6 +141,19 @@ impl EtcdFlags {
             members.iter().fold(Sha256::new_with_prefix(self.text("initial-cluster-token")), add).finalize();
         config.cluster_id = (digest.first_chunk().copied().map_or(0, u64::from_be_bytes) >> 1).max(1);
         Ok(id as u64 + 1)
+    }
+
+    fn bump(&self, config: &ClusterConfig) -> Result<RevisionBump> {
+        let bump_revision = self.value::<u64>("bump-revision")?.map(|it| it.min(1 << 52) as i64);
+        match (self.text("restore"), bump_revision) {
+            ("", Some(_)) => Err(self.invalid("bump-revision", "it needs --restore")),
+            // The members have no common time from which to derive it.
+            (file, None) if !file.is_empty() && config.members.len() > 1 => Err(Error::usage(format!(
+                "--restore needs the same bump on all members, above all earlier revisions: add --bump-revision={}",
+                RevisionBump::default().revision(0, Some(wall_time().0))
+            ))),
+            _ => Ok(RevisionBump { bump_revision, mark_compacted: None }),
+        }
     }
 
     /// The id of a new data directory.

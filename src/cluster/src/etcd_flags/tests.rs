@@ -59,6 +59,8 @@ fn what_is_wrong_or_unsafe_is_refused_before_anything_is_written() {
         ),
         ("--initial-cluster-state existing", "no other"),
         ("--quota-backend-bytes 5", "at least"),
+        ("--bump-revision 1", "needs --restore"),
+        ("--initial-cluster default=http://[::1]:1,b=http://[::1]:2 --restore x", "--bump-revision="),
         ("--max-txn-ops 0", "between"),
     ] {
         let error = prepare(&dir, line).unwrap_err();
