@@ -6,10 +6,7 @@ use clap::Args;
 use consensusctl_client::{Client, Consistency, Error};
 use consensusctl_cluster::{Access, Connector};
 use consensusctl_core::text::counted;
-use consensusctl_kv::{
-    AuthOp, AuthResult, KeyRange, KeyValue, LeaseOp, PutRequest, RangeRequest, TxnOp, TxnRequest,
-};
-use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use consensusctl_kv::{AuthOp, AuthResult, KeyRange, KeyValue, KvError, LeaseOp, PutRequest, RangeRequest};
 use indicatif::ProgressBar;
 
 use super::{Contents, Side};
@@ -24,12 +21,6 @@ Examples:
 
 etcd must have no keys. It gets the current values and the leases, but no history, users or roles. It numbers its own \
 revisions, so stop all clients first, and start them afresh: see docs/etcd.md.";
-
-/// The size of a transaction, well within etcd's default limits: its keys, and its bytes unless one key has more.
-const BATCH: (usize, usize) = (100, 1 << 20);
-
-/// How many transactions, or leases with their keys, are written at the same time.
-const CONCURRENCY: usize = 16;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -94,7 +85,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &ExportArgs) -> CliResu
         .result(&serde_json::json!({"keys": keys, "leases": leases, "revision": copy.revision}), &text)?;
     source.warn_of_changes(context, "the cluster", contents.revision).await;
     context.out.warn(&format!(
-        "etcd has its own revisions. Restart all clients, or first save a snapshot of it, and restore that with: \
+        "etcd has its own revisions. Restart all clients. For those that store a revision, restore a snapshot of it with: \
          etcdutl snapshot restore FILE --bump-revision {} --mark-compacted",
         contents.revision + 1
     ));
@@ -110,41 +101,23 @@ fn put_of(KeyValue { key, value, lease, .. }: &KeyValue) -> PutRequest {
     PutRequest { key: key.clone(), value: value.clone(), lease: *lease, ..PutRequest::default() }
 }
 
-/// Leases come last, each just before its keys, because their time runs from then on.
-async fn write(
-    etcd: &Client,
-    Contents { keys, leases, .. }: &Contents,
-    bar: ProgressBar,
-) -> Result<(), Error> {
-    let mut keys: Vec<_> = keys.iter().collect();
-    keys.sort_by_key(|kv| (kv.lease, kv.create_revision));
-    let write_all = async |lease: i64| {
-        let keys =
-            &keys[keys.partition_point(|kv| kv.lease < lease)..keys.partition_point(|kv| kv.lease <= lease)];
-        let write = async |success: Vec<TxnOp>| {
-            bar.inc(success.len() as u64);
-            etcd.txn(TxnRequest { success, ..TxnRequest::default() }).await.map(drop)
-        };
-        stream::iter(batches(keys)).map(Ok).try_for_each_concurrent(CONCURRENCY, write).await
-    };
-    write_all(0).await?;
-    let grant = async |id, ttl| {
-        etcd.lease(LeaseOp::Grant { id, ttl }).await?;
-        write_all(id).await
-    };
-    stream::iter(leases).map(Ok).try_for_each_concurrent(CONCURRENCY, |(id, ttl)| grant(*id, *ttl)).await
-}
-
-fn batches(keys: &[&KeyValue]) -> impl Iterator<Item = Vec<TxnOp>> {
-    let mut keys = keys.iter().peekable();
-    std::iter::from_fn(move || {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while let Some(kv) =
-            keys.next_if(|kv| batch.is_empty() || batch.len() < BATCH.0 && bytes + kv.bytes() <= BATCH.1)
-        {
-            bytes += kv.bytes();
-            batch.push(TxnOp::Put(put_of(kv)));
+/// Writes one key at a time in the order of their creation, which decides who holds a lock. Those with a lease come last,
+/// because its time runs from its grant.
+async fn write(etcd: &Client, contents: &Contents, bar: ProgressBar) -> Result<(), Error> {
+    let (mut keys, mut leases) = (Vec::from_iter(&contents.keys), contents.leases.clone());
+    keys.sort_by_key(|kv| (kv.lease != 0, kv.create_revision));
+    for kv in bar.wrap_iter(keys.into_iter()) {
+        if let Some((id, ttl)) = leases.remove_entry(&kv.lease) {
+            etcd.lease(LeaseOp::Grant { id, ttl }).await?;
         }
-        (!batch.is_empty()).then_some(batch)
-    })
+        match etcd.put(put_of(kv)).await {
+            // It has expired since its first key was written.
+            Err(Error::Refused { message, .. }) if message == KvError::LeaseNotFound.to_string() => {}
+            written => drop(written?),
+        }
+    }
+    for (id, ttl) in leases {
+        etcd.lease(LeaseOp::Grant { id, ttl }).await?;
+    }
+    Ok(())
 }
