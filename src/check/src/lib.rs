@@ -103,7 +103,7 @@ pub fn check_with(history: &History, witness: &Witness, limits: &Limits<'_>) -> 
     let verdict = Run::new(history, &ends).and_then(|run| {
         order::check(&run)?;
         compaction::check(&run)?;
-        Ok(search::replay(&run, &Watches::new(history)?, witness, limits))
+        Ok(search::replay(&run, &Watches::new(history, &run)?, witness, limits))
     });
     verdict.unwrap_or_else(|verdict| verdict)
 }

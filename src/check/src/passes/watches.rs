@@ -10,7 +10,8 @@ use bytes::Bytes;
 use consensusctl_kv::{Change, KeyRange, KeyValue, Op, Store};
 
 use crate::explain::{Explanation, Rule, Verdict, key_value, keys, show};
-use crate::history::{History, Notification, WatchRecord};
+use crate::history::{History, Notification, Operation, WatchRecord};
+use crate::search::run::{Place, Run};
 
 /// The watches of a history.
 pub(crate) struct Watches<'a> {
@@ -30,16 +31,24 @@ struct Watched<'a> {
 
 impl<'a> Watches<'a> {
     /// Returns a verdict if a watch contradicts itself.
-    pub(crate) fn new(history: &'a History) -> Result<Self, Verdict> {
+    pub(crate) fn new(history: &'a History, run: &Run<'_>) -> Result<Self, Verdict> {
+        let seen = run.writers.keys().chain(run.readers.keys()).copied().max().unwrap_or(1);
+        let possible = seen.saturating_add(run.at(Place::MaybeWrite).count() as i64);
+        let may_have_effect = |it: &&Operation| it.response().is_some() || it.outcome.is_uncertain();
         let compacted = |op: &Op| if let Op::Compact(request) = op { Some(request.revision) } else { None };
         Ok(Self {
             all: history
                 .watches
                 .iter()
-                .map(Watched::new)
+                .map(|watch| Watched::new(watch, possible))
                 .collect::<Result<_, _>>()
                 .map_err(Verdict::Violated)?,
-            compactions: history.operations.iter().filter_map(|it| compacted(&it.op)).collect(),
+            compactions: history
+                .operations
+                .iter()
+                .filter(may_have_effect)
+                .filter_map(|it| compacted(&it.op))
+                .collect(),
         })
     }
 
@@ -54,7 +63,8 @@ impl<'a> Watches<'a> {
 }
 
 impl<'a> Watched<'a> {
-    fn new(record: &'a WatchRecord) -> Result<Self, Explanation> {
+    /// The operations cannot have created a revision above `possible`.
+    fn new(record: &'a WatchRecord, possible: i64) -> Result<Self, Explanation> {
         let request = &record.request;
         let first = if request.start_revision > 0 {
             request.start_revision
@@ -101,6 +111,13 @@ impl<'a> Watched<'a> {
                 events.entry(revision).or_default().push(change);
             }
             through = through.max(last_event);
+        }
+        let claimed = record.created.max(if record.responses.is_empty() { 0 } else { through });
+        if claimed > possible {
+            let story = format!(
+                "a watch was told of revision {claimed}, but the store cannot have passed {possible}"
+            );
+            return Err(explain(record, Rule::UnexplainedRevision, &story));
         }
         Ok(Self { record, revisions: first..=through, last_event, events })
     }

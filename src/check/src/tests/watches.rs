@@ -54,6 +54,7 @@ fn events_that_are_missing_or_out_of_place_break_their_guarantee() {
         ("12", Some(Rule::WatchResumable)),
         ("01 p4", Some(Rule::WatchBookmarkable)),
         ("0 p3 1", Some(Rule::WatchBookmarkable)),
+        ("01234 p8", Some(Rule::UnexplainedRevision)),
         ("p0", Some(Rule::WatchBookmarkable)),
     ] {
         let found = broken_rule(|changes| {
