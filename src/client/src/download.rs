@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::Digest;
+use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Streaming};
 
@@ -36,7 +37,9 @@ impl Sources {
     }
 
     /// Replicas under BFT, and the digest on which enough of them agree.
-    pub(crate) fn agreed(endpoints: Vec<Endpoint>, digest: Digest) -> Self {
+    pub(crate) fn agreed(mut endpoints: Vec<Endpoint>, digest: Digest) -> Self {
+        // Otherwise, a slow first replica would hold up every download.
+        endpoints.shuffle(&mut rand::rng());
         Self { first: None, others: Some((endpoints.into(), digest)) }
     }
 

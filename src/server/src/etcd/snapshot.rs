@@ -67,7 +67,8 @@ pub(crate) async fn relay(
     cluster_id: u64,
     permit: OwnedSemaphorePermit,
 ) -> Result<Responses, Status> {
-    let size = client.maintenance().sizes().await.map_or(0, |[size, _]| size.unsigned_abs());
+    let size = client.maintenance().sizes().await.map(|[size, _]| size.unsigned_abs());
+    let size = size.ok_or_else(|| Status::unavailable("too few nodes report the size of the store"))?;
     let (mut sources, runtime) = (client.download().await.map_err(client_error)?, runtime::Handle::current());
     Ok(respond(permit, move |sink| {
         let mut file = Err(Status::unavailable("no node has the state"));
@@ -76,7 +77,7 @@ pub(crate) async fn relay(
             && let Some(source) = runtime.block_on(sources.next())
         {
             let max_bytes = size.saturating_mul(2).saturating_add(MAX_BESIDES_KEYS);
-            file = source.map_err(client_error).and_then(|it| fetch(&runtime, it, cluster_id, max_bytes));
+            file = source.map_err(client_error).and_then(|it| fetch(sink, it, cluster_id, max_bytes));
         }
         let mut file = file?;
         sink.remaining = file.metadata()?.len();
@@ -92,7 +93,7 @@ pub(crate) async fn relay(
 
 /// Downloads a state to a file without a name. Under BFT, it must have the digest on which the replicas agree.
 fn fetch(
-    runtime: &runtime::Handle,
+    Sink { runtime, responses, .. }: &Sink,
     mut download: Download,
     cluster_id: u64,
     max_bytes: u64,
@@ -100,6 +101,9 @@ fn fetch(
     let wrong = || Err(Status::unavailable("the state differs from the one on which the nodes agree"));
     let mut file = tempfile::tempfile()?;
     while let Some((bytes, _)) = runtime.block_on(download.next()).map_err(client_error)? {
+        if responses.is_closed() {
+            return Err(Status::cancelled("the caller is gone"));
+        }
         file.write_all(&bytes)?;
         if download.expected.is_some() && file.stream_position()? > max_bytes {
             return wrong();
