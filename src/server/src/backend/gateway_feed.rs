@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 
 use crate::etcd::errors::deadline_exceeded;
+use crate::node::fanout::{Fanout, Subscriber};
 
 /// How long a gateway waits to receive what the cluster has executed.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,7 +41,7 @@ pub(crate) type Synced = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>
 #[derive(Clone, Debug)]
 pub(crate) struct Feed {
     client: Client,
-    publisher: Arc<watch::Sender<EventBuffer>>,
+    publisher: Arc<Fanout>,
     past_reads: Arc<Semaphore>,
     /// Whether a task is publishing changes.
     is_running: Arc<Mutex<bool>>,
@@ -53,13 +54,13 @@ impl Feed {
     }
 
     /// Adds a subscriber. It is up to date only after a [`sync`](Self::sync).
-    pub(crate) fn subscribe(&self) -> watch::Receiver<EventBuffer> {
-        let events = self.publisher.subscribe();
+    pub(crate) fn subscribe(&self) -> Subscriber {
+        let subscriber = self.publisher.subscribe();
         let was_running = std::mem::replace(&mut *self.running(), true);
         if !was_running {
             tokio::spawn(self.clone().run());
         }
-        events
+        subscriber
     }
 
     fn running(&self) -> std::sync::MutexGuard<'_, bool> {
@@ -77,7 +78,7 @@ impl Feed {
             }
             let mut running = self.running();
             // Anyone who subscribes from now on sees that no task is running.
-            if self.publisher.receiver_count() == 0 {
+            if !self.publisher.has_subscribers() {
                 *running = false;
                 return;
             }
@@ -98,7 +99,9 @@ impl Feed {
                     status = &mut status, if !confirming.is_empty() => break Some(status),
                     changes = watch.next(), if unconfirmed.len() < MAX_UNCONFIRMED => match changes? {
                         // Mere progress reveals nothing.
-                        changes if changes.changes.is_empty() && confirming.is_empty() => self.push(Update::Changes(changes)),
+                        changes if changes.changes.is_empty() && confirming.is_empty() => {
+                            self.publisher.publish([Update::Changes(changes)]).await;
+                        }
                         changes => unconfirmed.push(Update::Changes(changes)),
                     },
                     () = self.publisher.closed() => return Ok(()),
@@ -108,18 +111,12 @@ impl Feed {
                 }
             };
             if let Some(AuthResult::Status(status)) = status.transpose().map_err(WatchEnd::Refused)? {
-                if std::mem::replace(permissions, status.version()) != status.version() {
-                    self.push(Update::Permissions);
-                }
-                for update in confirming {
-                    self.push(update);
-                }
+                let have_changed = std::mem::replace(permissions, status.version()) != status.version();
+                self.publisher
+                    .publish(have_changed.then_some(Update::Permissions).into_iter().chain(confirming))
+                    .await;
             }
         }
-    }
-
-    fn push(&self, update: Update) {
-        self.publisher.send_modify(|events| events.push(update));
     }
 
     /// Reads changes from revision `from` on, up to revision `until` unless they are too large.

@@ -216,7 +216,7 @@ impl WatchSession {
                 }
                 (_, Err(why)) => self.watches.refuse(WatchError::Denied(why), &self.subscription.events()),
             },
-            changed = self.subscription.changed() => changed?,
+            () = self.subscription.changed_for(&mut self.watches) => {}
             Some(read) = self.past.join_next() => {
                 match read.map_err(|error| Status::internal(error.to_string()))?? {
                     Ok(changes) => self.watches.on_read(Ok(changes), &self.subscription.events()),

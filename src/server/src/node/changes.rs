@@ -1,7 +1,7 @@
 //! The changes of a node's store, for everyone who watches it.
 //!
 //! ```text
-//!  apply thread ──updates──► hub task ──► EventBuffer ──► Subscription of each stream
+//!  apply thread ──updates──► hub task ────► Fanout ─────► Subscription of each stream
 //!        └──────► query thread ───────── past changes ─────────►┘
 //! ```
 //!
@@ -10,17 +10,14 @@
 
 use std::sync::Arc;
 
-use consensusctl_kv::{Changes, Compacted, EventBuffer, KeyRange, Store, Update, WATCH_RESPONSE_BYTES};
+use consensusctl_kv::{Changes, Compacted, KeyRange, Store, Update, WATCH_RESPONSE_BYTES};
 use consensusctl_node::{Handle, NodeError};
-use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot};
+
+use super::fanout::Fanout;
 
 /// The maximum number of updates that are published together.
 const MAX_BATCH: usize = 1024;
-
-/// Subscribers are woken in groups, so that the first changes are on their way to clients while the others are still
-/// being encoded. Groups are filled with this many subscribers at a time: enough to amortize a system call.
-const GROUP_SIZE: usize = 32;
-const GROUPS: usize = 8;
 
 /// How many reads of past changes may be in progress. The others wait, so that they do not delay other reads.
 const MAX_PAST_READS: usize = 2;
@@ -28,7 +25,8 @@ const MAX_PAST_READS: usize = 2;
 /// What all subscribers of a node share.
 #[derive(Clone, Debug)]
 pub(crate) struct Publisher {
-    groups: Arc<[watch::Sender<EventBuffer>; GROUPS]>,
+    /// A new subscriber is up to date only after a [`sync`](Self::sync).
+    pub(crate) fanout: Arc<Fanout>,
     past_reads: Arc<Semaphore>,
     /// Weak, so that the hub ends with the apply thread.
     hub: async_mpsc::WeakUnboundedSender<ToHub>,
@@ -36,21 +34,7 @@ pub(crate) struct Publisher {
 
 impl Publisher {
     pub(crate) fn new(hub: async_mpsc::WeakUnboundedSender<ToHub>) -> Self {
-        Self { groups: Arc::default(), past_reads: Arc::new(Semaphore::new(MAX_PAST_READS)), hub }
-    }
-
-    /// Whether anyone follows the changes.
-    pub(crate) fn has_subscribers(&self) -> bool {
-        self.subscribers() > 0
-    }
-
-    fn subscribers(&self) -> usize {
-        self.groups.iter().map(watch::Sender::receiver_count).sum()
-    }
-
-    /// Adds a subscriber. It is up to date only after a [`sync`](Self::sync).
-    pub(crate) fn subscribe(&self) -> watch::Receiver<EventBuffer> {
-        self.groups[self.subscribers() / GROUP_SIZE % GROUPS].subscribe()
+        Self { fanout: Arc::default(), past_reads: Arc::new(Semaphore::new(MAX_PAST_READS)), hub }
     }
 
     /// Waits until everything that the store had executed before the call has been published.
@@ -72,16 +56,6 @@ impl Publisher {
         let _permit = self.past_reads.acquire().await.map_err(|_| NodeError::Stopped)?;
         node.scan(move |store| store.changes(&keys, from, WATCH_RESPONSE_BYTES)).await
     }
-
-    /// Wakes one group after the other.
-    async fn publish(&self, events: &EventBuffer) {
-        for group in self.groups.iter() {
-            group.send_replace(events.clone());
-            if !group.is_closed() {
-                tokio::task::yield_now().await;
-            }
-        }
-    }
 }
 
 /// A message to the hub.
@@ -94,20 +68,17 @@ pub(crate) enum ToHub {
 
 /// Publishes the store's changes until the apply thread has ended.
 pub(crate) async fn run_hub(mut messages: async_mpsc::UnboundedReceiver<ToHub>, publisher: Publisher) {
-    let (mut batch, mut events) = (Vec::new(), EventBuffer::default());
+    let mut batch = Vec::new();
     while messages.recv_many(&mut batch, MAX_BATCH).await > 0 {
-        let (mut is_new, mut waiting) = (false, Vec::new());
+        let (mut updates, mut waiting) = (Vec::new(), Vec::new());
         for message in batch.drain(..) {
             match message {
-                ToHub::Update(update) => {
-                    events.push(update);
-                    is_new = true;
-                }
+                ToHub::Update(update) => updates.push(update),
                 ToHub::Sync(reply) => waiting.push(reply),
             }
         }
-        if is_new {
-            publisher.publish(&events).await;
+        if !updates.is_empty() {
+            publisher.fanout.publish(updates).await;
         }
         for reply in waiting {
             // The caller may have given up.

@@ -6,6 +6,7 @@
 //! The tasks use [`Handle`], and [`Node`] starts them, so their files and this one import each other.
 
 mod changes;
+pub(crate) mod fanout;
 mod leases;
 mod maintenance;
 
@@ -209,7 +210,7 @@ impl Observer<Store> for StoreObserver {
             refusal: store.refusal(),
             needs_login: store.auth_status().enabled,
         });
-        self.feed.set_watched(self.publisher.has_subscribers(), store);
+        self.feed.set_watched(self.publisher.fanout.has_subscribers(), store);
         for update in self.feed.drain() {
             // The hub ends only with the runtime.
             let _ = self.hub.send(ToHub::Update(update));

@@ -59,6 +59,9 @@ impl Default for WatchLimits {
 /// The id in a response about all watches of a stream.
 const ALL_WATCHES: i64 = -1;
 
+/// How many comparisons [`Watches::skip`] makes at most. More would cost as much as waking the stream.
+const MAX_SKIPPED: usize = 64;
+
 /// The watches of one stream.
 #[derive(Debug)]
 pub struct Watches {
@@ -267,6 +270,23 @@ impl Watches {
             self.report_progress();
         }
         !is_done
+    }
+
+    /// Passes over the new changes if a quick look shows that they concern no watch. Returns `false` if it takes
+    /// [`advance`](Self::advance) to handle them.
+    pub fn skip(&mut self, buffer: &EventBuffer) -> bool {
+        let is_foreign = |(number, change): (usize, &Arc<Change>)| {
+            number * (1 + self.by_range.len()) <= MAX_SKIPPED
+                && !self.by_key.contains_key(&change.kv.key)
+                && !self.by_range.keys().any(|keys| keys.contains(&change.kv.key))
+        };
+        let skips = !self.are_ahead_of(buffer)
+            && buffer.has_all_from(self.position + 1)
+            && (1..).zip(buffer.from(self.position + 1)).all(is_foreign);
+        if skips {
+            self.position = buffer.through();
+        }
+        skips
     }
 
     /// One response for all watches, unless some have not begun.

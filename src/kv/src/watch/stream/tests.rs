@@ -47,6 +47,7 @@ impl Node {
     fn serve(&self, watches: &mut Watches) -> Vec<WatchResponse> {
         let mut responses = Vec::new();
         loop {
+            watches.skip(&self.buffer);
             let more = watches.advance(&self.buffer);
             let read = watches.next_read();
             if let Some(CatchUpRead { keys, from }) = &read {

@@ -91,6 +91,7 @@ impl<P: Simulated> World<P, Kv> {
             stream.watches.request_progress();
             stream.careless.request(&stream.buffer, &mut programs.watcher.rng)?;
         }
+        stream.watches.skip(&stream.buffer);
         let more = stream.watches.advance(&stream.buffer);
         if let Some(lacking) = stream.watches.next_read() {
             let result = replica.executor.state().changes(&lacking.keys, lacking.from, response_bytes);

@@ -1,0 +1,129 @@
+//! [`Fanout`]: publishes changes, and wakes only the streams that they may concern.
+//!
+//! Kubernetes has a stream for each kind of object, and a change concerns one of them. While a stream waits, it lends its
+//! [`Watches`] to the publisher, which moves them past other changes. So they never fall behind by sleeping.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use consensusctl_kv::{EventBuffer, Update, Watches};
+use tokio::sync::{Notify, watch};
+use tokio::task::yield_now;
+
+/// How many streams are woken at a time, so that the first changes are on their way to clients while the others are still
+/// being encoded. It is enough to amortize a system call.
+const GROUP_SIZE: usize = 32;
+
+/// The latest changes, and their subscribers.
+#[derive(Debug, Default)]
+pub(crate) struct Fanout {
+    events: watch::Sender<EventBuffer>,
+    sleepers: Mutex<Vec<Weak<Sleeper>>>,
+}
+
+#[derive(Debug, Default)]
+struct Sleeper {
+    watches: Mutex<Option<Watches>>,
+    wake: Notify,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Fanout {
+    pub(crate) fn subscribe(&self) -> Subscriber {
+        let (sleeper, mut all) = (Arc::default(), lock(&self.sleepers));
+        all.retain(|sleeper| sleeper.strong_count() > 0);
+        all.push(Arc::downgrade(&sleeper));
+        Subscriber { events: self.events.subscribe(), sleeper }
+    }
+
+    pub(crate) fn has_subscribers(&self) -> bool {
+        !self.events.is_closed()
+    }
+
+    /// Waits until there are no subscribers.
+    pub(crate) async fn closed(&self) {
+        self.events.closed().await;
+    }
+
+    /// Adds updates to the changes. Only one task may call this, and it must await the end.
+    pub(crate) async fn publish(&self, updates: impl IntoIterator<Item = Update>) {
+        let permissions = self.events.borrow().permissions();
+        self.events.send_modify(|events| updates.into_iter().for_each(|update| events.push(update)));
+        let events = self.events.borrow().clone();
+        let may_sleep = |watches: &mut Watches| events.permissions() == permissions && watches.skip(&events);
+        let mut sleepers = Vec::new();
+        lock(&self.sleepers).retain(|sleeper| sleeper.upgrade().map(|it| sleepers.push(it)).is_some());
+        // One that is awake finds the changes before it waits again.
+        sleepers.retain(|sleeper| !lock(&sleeper.watches).as_mut().is_none_or(may_sleep));
+        for (number, sleeper) in (1..).zip(sleepers) {
+            sleeper.wake.notify_one();
+            if number % GROUP_SIZE == 0 {
+                yield_now().await;
+            }
+        }
+    }
+}
+
+/// Follows the changes for one stream.
+pub(crate) struct Subscriber {
+    pub(crate) events: watch::Receiver<EventBuffer>,
+    sleeper: Arc<Sleeper>,
+}
+
+impl Subscriber {
+    /// Waits until there may be work for these watches, which have handled all events that were seen. Safe to cancel.
+    pub(crate) async fn changed(&self, watches: &mut Watches) {
+        *lock(&self.sleeper.watches) = Some(std::mem::take(watches));
+        let _loan = Loan(&self.sleeper, watches);
+        if !self.events.borrow().has_changed() {
+            self.sleeper.wake.notified().await;
+        }
+    }
+}
+
+/// Returns the watches to their stream.
+struct Loan<'a>(&'a Sleeper, &'a mut Watches);
+
+impl Drop for Loan<'_> {
+    fn drop(&mut self) {
+        *self.1 = lock(&self.0.watches).take().expect("only the loan takes them");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_kv::{Change, Changes, KeyRange, KeyValue, WatchRequest};
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    fn put(key: &'static str, through: i64) -> Update {
+        let kv = KeyValue { key: key.into(), mod_revision: through, ..KeyValue::default() };
+        Update::Changes(Changes { through, changes: vec![Change { is_deletion: false, kv, prev_kv: None }] })
+    }
+
+    #[tokio::test]
+    async fn a_stream_sleeps_through_the_changes_of_other_keys_and_through_nothing_else() {
+        for update in [put("a", 100), put("b1", 100), Update::Permissions, Update::Jump(100), Update::Jump(9)]
+        {
+            let (fanout, mut watches) = (Fanout::default(), Watches::default());
+            let subscriber = fanout.subscribe();
+            for (key, end) in [("a", ""), ("b", "c")] {
+                let keys = KeyRange { key: key.into(), range_end: end.into() };
+                watches.create(WatchRequest { keys, ..WatchRequest::default() }, &EventBuffer::default());
+            }
+            let mut changed = Box::pin(subscriber.changed(&mut watches));
+            assert!(changed.as_mut().now_or_never().is_none());
+            for revision in 1..100 {
+                fanout.publish([put("c", revision)]).await;
+            }
+            assert!(changed.as_mut().now_or_never().is_none());
+            fanout.publish([update]).await;
+            assert!(changed.now_or_never().is_some());
+            watches.cancel(0);
+            assert_eq!(std::iter::from_fn(|| watches.next_response()).last().unwrap().revision, 99);
+        }
+    }
+}
