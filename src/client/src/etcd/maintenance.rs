@@ -71,14 +71,29 @@ impl Maintenance {
         .await
     }
 
-    /// Asks whichever node leads to transfer its leadership, and waits until that has happened.
-    pub async fn move_leader(&self, target_id: u64) -> Result<(), Status> {
+    /// Makes one of the `voters`, which are sorted, the leader. Under BFT, leadership rotates among them, so it passes through
+    /// those in between.
+    pub async fn move_leader(&self, voters: &[u64], target: u64) -> Result<(), Status> {
+        for _ in voters {
+            let leader = self.agreed(leader_at).await?;
+            if leader == target {
+                return Ok(());
+            }
+            let next = voters.iter().find(|id| **id > leader).or(voters.first()).filter(|_| self.is_bft);
+            self.transfer(leader, next.copied().unwrap_or(target)).await?;
+        }
+        Err(Status::unknown("etcdserver: request timed out, leader transfer took too long"))
+    }
+
+    /// Asks the leader to transfer its leadership, and waits until another node leads.
+    async fn transfer(&self, leader: u64, target_id: u64) -> Result<(), Status> {
         self.agreed(|node| async move {
             match MaintenanceClient::new(node.clone()).move_leader(pb::MoveLeaderRequest { target_id }).await
             {
-                Err(refusal) if refusal.code() == Code::PermissionDenied => Err(refusal),
-                _ if status(node).await?.leader == target_id => Ok(()),
-                _ => Err(Status::unavailable("another node leads")),
+                Err(refusal) if refusal.code() == Code::PermissionDenied => Err(Status::permission_denied(format!(
+"{}: the nodes take no such request from this gateway without the operator's certificate", refusal.message()))),
+                _ if leader_at(node).await? != leader => Ok(()),
+                _ => Err(Status::unavailable("it still leads")),
             }
         })
         .await
@@ -142,6 +157,10 @@ impl Maintenance {
         }
         Err(Status::unavailable("etcdserver: request timed out"))
     }
+}
+
+async fn leader_at(node: Connection) -> Result<u64, Status> {
+    Some(status(node).await?.leader).filter(|id| *id != 0).ok_or_else(|| Status::unavailable("no leader"))
 }
 
 async fn status(node: Connection) -> Result<pb::StatusResponse, Status> {

@@ -254,10 +254,12 @@ impl Maintenance for MaintenanceService {
             }
             Server::Gateway(client) => {
                 let cluster = client.maintenance();
-                if !cluster.members().await?.iter().any(|member| member.id == to.0 && !member.is_learner) {
+                let members = cluster.members().await?;
+                let voters: Vec<_> = members.iter().filter(|it| !it.is_learner).map(|it| it.id).collect();
+                if !voters.contains(&to.0) {
                     return bad_transferee();
                 }
-                cluster.move_leader(to.0).await?;
+                cluster.move_leader(&voters, to.0).await?;
             }
         }
         let header = self.backend.header().await?;
