@@ -191,11 +191,10 @@ impl Client {
 
     /// Asks for the members, and also turns to them from now on, as do all clients that share its connections. A client
     /// that signs its requests follows the members by itself.
-    pub async fn follow_members(&self) {
-        if let ClientKind::AnyNode(nodes) = &*self.0
-            && let Ok(members) = self.maintenance().members().await
-        {
-            nodes.follow(&members);
+    pub async fn follow_members(&self) -> Result<(), Error> {
+        match &*self.0 {
+            ClientKind::AnyNode(nodes) => nodes.follow_members().await,
+            ClientKind::QuorumClient(_) => Ok(()),
         }
     }
 

@@ -14,6 +14,7 @@ use tonic::{Code, Response, Status};
 use super::any_node::AnyNode;
 use super::attempt::classify;
 use super::endpoint::{Connection, Endpoint};
+use crate::Error;
 use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::pb::etcdserverpb::kv_client::KvClient;
@@ -156,6 +157,18 @@ impl Maintenance {
             earlier.push(answer);
         }
         Err(Status::unavailable("etcdserver: request timed out"))
+    }
+}
+
+impl AnyNode {
+    /// Asks one node for the members, and also turns to them from now on.
+    pub(crate) async fn follow_members(&self) -> Result<(), Error> {
+        let ask = |node| async {
+            ClusterClient::new(node).member_list(pb::MemberListRequest { linearizable: true }).await
+        };
+        let answer = self.nodes.call(Retry::Always, self.timeouts(), ask).await?;
+        self.follow(&answer.members);
+        Ok(())
     }
 }
 

@@ -15,9 +15,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_client::Client;
-use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
+use consensusctl_client::proto::{Header, Reason};
+use consensusctl_client::{Client, Error};
 use consensusctl_core::NodeId;
 use consensusctl_kv::{AuthOp, Command, KvError, Op, RangeRequest, Renewal, Response, Token};
 use consensusctl_telemetry::Histogram;
@@ -39,6 +39,9 @@ const UNIT: usize = 16 * 1024;
 
 /// How often to ask for the members. One of those that are known must still be there the next time.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long not to ask after a refusal, which counts as a failed call in the metrics of a node.
+const PAUSE_IF_REFUSED: Duration = Duration::from_secs(10);
 
 fn units_of(bytes: usize) -> u32 {
     1 + (bytes / UNIT) as u32
@@ -178,9 +181,17 @@ impl Gateway {
 
     /// Follows the membership changes of the cluster. If only some of its addresses were given, no others are trusted.
     pub(crate) async fn follow_members(self) -> Infallible {
+        let GatewayConfig { cluster_id, watcher, .. } = &self.0.config;
         loop {
-            if self.0.config.cluster_id != 0 {
-                self.0.config.watcher.follow_members().await;
+            if *cluster_id != 0
+                && let Err(why @ Error::Refused { reason: Some(Reason::Store(_)), .. }) =
+                    watcher.follow_members().await
+            {
+                tracing::warn!(
+                    "cannot follow membership changes: {why}; with auth, the gateway needs --user"
+                );
+                watcher.check_login();
+                tokio::time::sleep(PAUSE_IF_REFUSED).await;
             }
             tokio::time::sleep(FOLLOW_INTERVAL).await;
         }
