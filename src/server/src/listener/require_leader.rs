@@ -82,7 +82,9 @@ impl Shared {
     async fn run(self: Arc<Self>) {
         let mut seen = Instant::now();
         loop {
-            if self.leader.receiver_count() == 0 {
+            // It takes a gateway seconds to find out that there is none, so it does not forget that.
+            let is_missing = matches!(*self.leader.borrow(), Leader::Missing | Leader::Lost);
+            if self.leader.receiver_count() == 0 && !is_missing {
                 self.leader.send_replace(Leader::Unknown);
                 self.wanted.notified().await;
                 seen = Instant::now();
