@@ -207,7 +207,10 @@ impl EtcdFlags {
     fn settings(&mut self) -> Result<ClusterConfig> {
         let mut config = ClusterConfig::defaults(registry::default_protocol());
         "etcd".clone_into(&mut config.name);
-        config.quota_bytes = self.value("quota-backend-bytes")?.filter(|bytes| *bytes > 0);
+        config.quota_bytes = match self.value::<i64>("quota-backend-bytes")? {
+            Some(..0) => Some(i64::MAX.unsigned_abs()),
+            bytes => bytes.map(i64::unsigned_abs).filter(|bytes| *bytes > 0),
+        };
         let retention = "auto-compaction-retention";
         match self.text("auto-compaction-mode") {
             "revision" => config.history.revisions = self.value(retention)?.filter(|count| *count > 0),

@@ -30,7 +30,7 @@ const HONOURED: &[(&str, &str, &str)] = &[
     ("peer-trusted-ca-file", "", "The CA of the peers"),
     ("peer-client-cert-auth", "false", "Peers always need a certificate"),
     ("peer-crl-file", "", "Another revocation list"),
-    ("quota-backend-bytes", "0", "The quota; 0 for an eighth of the memory"),
+    ("quota-backend-bytes", "0", "The quota; 0 for an eighth of the memory, -1 for none"),
     ("auto-compaction-mode", "periodic", "Or `revision`"),
     ("auto-compaction-retention", "0", "The history to keep: a time, hours, or revisions"),
     ("heartbeat-interval", "", "In milliseconds"),
