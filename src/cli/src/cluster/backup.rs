@@ -112,6 +112,8 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
             let Some((target, config)) = host else {
                 return new.start(context, (file, bump), &protocol).await.map(drop);
             };
+            bump.warning_at(config.created_ms, consensusctl_node::wall_time().0)
+                .inspect(|text| context.out.warn(text));
             restore(file, &config, std::slice::from_ref(&target), bump)?;
             let (id, dir) = (target.id, &target.data_dir);
             let text =

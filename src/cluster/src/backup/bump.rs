@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 /// The beginning of 2025, in milliseconds since 1970.
 const EPOCH_MS: u64 = 1_735_689_600_000;
 
+const DAY_MS: u64 = 86_400_000;
+
 /// More than a cluster writes on average. Revisions keep to 14 digits until 2056; some clients print no more.
 const REVISIONS_PER_MS: u64 = 100;
 
@@ -52,6 +54,16 @@ impl RevisionBump {
         self.mark_compacted.unwrap_or(self.bump_revision != Some(0))
     }
 
+    /// What the operator must know, if the old cluster may have passed the default revision. Times are in milliseconds.
+    pub fn warning_at(self, created_ms: Option<u64>, now_ms: u64) -> Option<&'static str> {
+        let is_recent =
+            created_ms.is_some_and(|time| time > EPOCH_MS && now_ms.saturating_sub(time) < DAY_MS);
+        (self.bump_revision.is_none() && !is_recent).then_some(
+            "created_ms in the configuration is missing or over a day old, so revisions of an earlier restore may repeat; \
+             `cluster new --replace-id` renews it",
+        )
+    }
+
     /// What the operator must know, if clients may not notice the restore.
     pub fn warning(self) -> Option<&'static str> {
         (self.bump_revision == Some(0) || !self.marks_compacted()).then_some(
@@ -74,5 +86,7 @@ mod tests {
             assert_eq!(at(first, wrong), first + FALLBACK);
         }
         assert_eq!(RevisionBump::NONE.revision(50, Some(now)), 50);
+        let warns = |ms| RevisionBump::default().warning_at(ms, now).is_some();
+        assert_eq!([None, Some(now - DAY_MS), Some(now)].map(warns), [true, true, false]);
     }
 }
