@@ -147,6 +147,7 @@ fn hint_for(reason: Reason, local: Option<&ClusterDir>) -> Option<String> {
         Reason::Store(KvError::Compacted) => {
             "revisions before the last compaction are gone: name a newer one, or none"
         }
+        Reason::Store(KvError::UserEmpty) => "name a user; while auth is enabled, log in with --user NAME",
         Reason::Store(KvError::FutureRevision) => "the store has not reached this revision yet",
         Reason::Store(KvError::LeaseNotFound) => {
             "list the leases with `kv lease list`; their ids are hexadecimal numbers"
