@@ -46,3 +46,8 @@ fn nodes_and_gateways_serve_the_whole_api_on_pbft() {
 fn a_gateway_outlives_all_first_members() {
     follow("raft", include_str!("gateway_members.txt"));
 }
+
+#[test]
+fn a_json_stream_ends_at_an_event_that_is_too_large() {
+    follow("raft", include_str!("large_event.txt"));
+}

@@ -208,6 +208,10 @@ impl Method {
             responses.trailers().await?;
             return Ok(document(StatusCode::OK, translations.to_json(&output, message).await?));
         }
+        // This ends at the first error. The library would go on, and take the rest of an oversized message for messages.
+        let responses = futures_util::stream::try_unfold(responses, |mut rest| async {
+            Ok::<_, Status>(rest.message().await?.map(|message| (message, rest)))
+        });
         let lines = responses.then(move |message| {
             // The connection is kept open until the stream ends.
             let _ = &kept_open;
