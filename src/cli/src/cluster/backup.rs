@@ -107,9 +107,9 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
             };
             let (file, protocol) = prepare(context, &file, anew, disable_auth)?;
             let bump = if anew { RevisionBump::NONE } else { bump };
-            bump.warning().inspect(|text| context.out.warn(text));
             let file = (*file).as_ref();
             let Some((target, config)) = host else {
+                bump.warning().inspect(|text| context.out.warn(text));
                 return new.start(context, (file, bump), &protocol).await.map(drop);
             };
             bump.warning_at(config.created_ms, consensusctl_node::wall_time().0)

@@ -54,14 +54,14 @@ impl RevisionBump {
         self.mark_compacted.unwrap_or(self.bump_revision != Some(0))
     }
 
-    /// What the operator must know, if the old cluster may have passed the default revision. Times are in milliseconds.
+    /// The [`warning`](Self::warning), or else that the old cluster may have passed the default revision.
     pub fn warning_at(self, created_ms: Option<u64>, now_ms: u64) -> Option<&'static str> {
         let is_recent =
             created_ms.is_some_and(|time| time > EPOCH_MS && now_ms.saturating_sub(time) < DAY_MS);
-        (self.bump_revision.is_none() && !is_recent).then_some(
+        self.warning().or((self.bump_revision.is_none() && !is_recent).then_some(
             "created_ms in the configuration is missing or over a day old, so revisions of an earlier restore may repeat; \
              `cluster new --replace-id` renews it",
-        )
+        ))
     }
 
     /// What the operator must know, if clients may not notice the restore.

@@ -28,7 +28,10 @@ use urls::Urls;
 
 use crate::config::{ClusterConfig, Draft, LogFormat, MemberConfig};
 use crate::os::files::{create_private, replace};
-use crate::{Error, NodeStart, RestoreTarget, Result, RevisionBump, StateDir, refuse_etcd_snapshot, restore};
+use crate::{
+    Error, NodeStart, RestoreTarget, Result, RevisionBump, StateDir, read_backup, refuse_etcd_snapshot,
+    restore,
+};
 
 /// A node that is ready to start.
 #[derive(Debug)]
@@ -148,10 +151,13 @@ impl EtcdFlags {
         match (self.text("restore"), bump_revision) {
             ("", Some(_)) => Err(self.invalid("bump-revision", "it needs --restore")),
             // The members have no common time from which to derive it.
-            (file, None) if !file.is_empty() && config.members.len() > 1 => Err(Error::usage(format!(
-                "--restore needs the same bump on all members, above all earlier revisions: add --bump-revision={}",
-                RevisionBump::default().revision(0, Some(wall_time().0))
-            ))),
+            (file, None) if !file.is_empty() && config.members.len() > 1 => {
+                let saved = read_backup(file.as_ref(), |input| input)?.state.revision();
+                Err(Error::usage(format!(
+                    "--restore needs the same bump on all members, above all earlier revisions: add --bump-revision={}",
+                    RevisionBump::default().revision(saved, Some(wall_time().0)) - saved
+                )))
+            }
             _ => Ok(RevisionBump { bump_revision, mark_compacted: None }),
         }
     }

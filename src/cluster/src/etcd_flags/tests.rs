@@ -20,6 +20,7 @@ fn flags_and_variables_become_settings() {
     let (EtcdNode { config, .. }, warnings) = prepare(&tempfile::tempdir().unwrap(), line).unwrap();
     assert_eq!(warnings, ["--unsafe-no-fsync has no effect here"]);
     assert_eq!((config.api.watch_progress_ms, config.api.max_txn_ops), (90_000, 9));
+    assert_eq!(config.quota_bytes, Some(u64::MAX / 2));
     assert_eq!(config.history.time, Some(Duration::from_hours(2)));
     assert_eq!(config.members[0].client_address(), "localhost:1");
     assert_eq!(config.members[0].endpoints.client_listen.as_deref(), Some("0.0.0.0:1,127.0.0.1:2"));
@@ -60,7 +61,7 @@ fn what_is_wrong_or_unsafe_is_refused_before_anything_is_written() {
         ("--initial-cluster-state existing", "no other"),
         ("--quota-backend-bytes 5", "at least"),
         ("--bump-revision 1", "needs --restore"),
-        ("--initial-cluster default=http://[::1]:1,b=http://[::1]:2 --restore x", "--bump-revision="),
+        ("--initial-cluster default=http://[::1]:1,b=http://[::1]:2 --restore x", "cannot use the backup"),
         ("--max-txn-ops 0", "between"),
     ] {
         let error = prepare(&dir, line).unwrap_err();

@@ -34,12 +34,16 @@ impl Origin {
     /// Restores the backup, or returns the id with which the data directory may be created.
     pub(super) fn prepare(
         &self,
+        context: &mut Context<'_>,
         create: bool,
         config: &ClusterConfig,
         target: &RestoreTarget,
     ) -> CliResult<Option<DataId>> {
         let (id, data_dir) = (target.id, &target.data_dir);
         if let Some(backup) = &self.restore {
+            self.bump
+                .warning_at(config.created_ms, consensusctl_node::wall_time().0)
+                .inspect(|text| context.out.warn(text));
             restore((*files::stored(backup)?).as_ref(), config, std::slice::from_ref(target), self.bump)?;
             return Ok(None);
         }
@@ -100,7 +104,7 @@ pub(super) fn run(
         return Err(CliError::failed(format!("{} holds data already; nothing was changed", dir.display()))
             .hint("start the node without `init`; to start over, move the directory aside"));
     }
-    if let Some(data_id) = origin.prepare(!origin.join, config, &target)? {
+    if let Some(data_id) = origin.prepare(context, !origin.join, config, &target)? {
         let identity = Identity {
             cluster_id: config.cluster_id,
             node: NodeId(id),

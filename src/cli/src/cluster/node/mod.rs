@@ -187,7 +187,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
         Ok(config)
     };
     let log = logging::start(context.log.as_deref(), &load()?.log)?;
-    let create = match args.origin.prepare(args.create, &config, &target)? {
+    let create = match args.origin.prepare(context, args.create, &config, &target)? {
         None if args.rejoin => init::prepare_rejoin(&target)?,
         create => create,
     };
