@@ -75,26 +75,32 @@ impl Maintenance {
     /// Makes one of the `voters`, which are sorted, the leader. Under BFT, leadership rotates among them, so it passes through
     /// those in between.
     pub async fn move_leader(&self, voters: &[u64], target: u64) -> Result<(), Status> {
-        for _ in voters {
-            let leader = self.agreed(leader_at).await?;
+        let mut leader = self.agreed(leader_at).await?;
+        let ahead = |leader| voters.iter().filter(move |id| **id > leader).chain(voters).copied();
+        let distance = |leader| ahead(leader).position(|id| id == target);
+        loop {
             if leader == target {
                 return Ok(());
             }
-            let next = voters.iter().find(|id| **id > leader).or(voters.first()).filter(|_| self.is_bft);
-            self.transfer(leader, next.copied().unwrap_or(target)).await?;
+            let before = distance(leader);
+            leader =
+                self.transfer(leader, ahead(leader).next().filter(|_| self.is_bft).unwrap_or(target)).await?;
+            // It has passed the target, which does not take over.
+            if leader != target && distance(leader) >= before {
+                break;
+            }
         }
         Err(Status::unknown("etcdserver: request timed out, leader transfer took too long"))
     }
 
-    /// Asks the leader to transfer its leadership, and waits until another node leads.
-    async fn transfer(&self, leader: u64, target_id: u64) -> Result<(), Status> {
+    /// Asks the leader to transfer its leadership, and returns the next one.
+    async fn transfer(&self, leader: u64, target_id: u64) -> Result<u64, Status> {
         self.agreed(|node| async move {
             match MaintenanceClient::new(node.clone()).move_leader(pb::MoveLeaderRequest { target_id }).await
             {
                 Err(refusal) if refusal.code() == Code::PermissionDenied => Err(Status::permission_denied(format!(
 "{}: the nodes take no such request from this gateway without the operator's certificate", refusal.message()))),
-                _ if leader_at(node).await? != leader => Ok(()),
-                _ => Err(Status::unavailable("it still leads")),
+                _ => Some(leader_at(node).await?).filter(|id| *id != leader).ok_or_else(|| Status::unavailable("it still leads")),
             }
         })
         .await
