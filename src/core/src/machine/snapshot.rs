@@ -11,9 +11,9 @@ use crate::{DecodeError, Digest, Index};
 /// message.
 pub const PIECE_BYTES: usize = 1024 * 1024;
 
-/// The maximum size of a piece. Something that cannot be split may exceed [`PIECE_BYTES`], but protocols
-/// refuse larger pieces than this.
-pub const MAX_PIECE_BYTES: usize = 2 * 1024 * 1024;
+/// The maximum size of a piece. Something that cannot be split may exceed [`PIECE_BYTES`], such as the
+/// value of the largest request.
+pub const MAX_PIECE_BYTES: usize = 12 * 1024 * 1024;
 
 /// The maximum size of what [`Snapshot::shared_with`] returns.
 pub const MAX_SHARED_BYTES: usize = 512;

@@ -1,7 +1,6 @@
 //! Leases: the rules that the model cannot show, because it knows no origins and no limits.
 
 use consensusctl_core::NodeId;
-use consensusctl_core::machine::MAX_PIECE_BYTES;
 
 use super::{Store, bytes, get, put};
 use crate::*;
@@ -94,5 +93,5 @@ fn the_number_of_leases_is_limited() {
     }
     assert_eq!(execute(&mut store, LeaseOp::Grant { id: 1, ttl: 10 }), Err(KvError::TooManyLeases));
     let snapshot = store.snapshot();
-    assert!((0..snapshot.pieces()).all(|number| snapshot.piece(number).unwrap().len() <= MAX_PIECE_BYTES));
+    assert!((0..snapshot.pieces()).all(|number| snapshot.piece(number).unwrap().len() <= 2 << 20));
 }

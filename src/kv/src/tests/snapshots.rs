@@ -5,8 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consensusctl_core::StateMachine as _;
 use consensusctl_core::machine::{
-    INCARNATION_REPLY_BYTES, MAX_INCARNATIONS, MAX_PIECE_BYTES, PIECE_BYTES, Restore as _, RestoreError,
-    Snapshot,
+    INCARNATION_REPLY_BYTES, MAX_INCARNATIONS, PIECE_BYTES, Restore as _, RestoreError, Snapshot,
 };
 use consensusctl_core::{
     Committed, Digest, Encode, Epoch, FaultModel, Index, NodeId, Proposal, RequestId, WallTime,
@@ -164,7 +163,7 @@ proptest! {
 fn assert_bounded(fault_model: FaultModel, store: &mut Store) {
     let snapshot = store.snapshot();
     let pieces = pieces(&snapshot);
-    assert!(pieces.iter().all(|piece| piece.len() <= MAX_PIECE_BYTES));
+    assert!(pieces.iter().all(|piece| piece.len() <= 2 << 20));
     let mut restored = restore(fault_model, &snapshot, &pieces).unwrap();
     assert_eq!(restored.digest(), store.digest());
     assert_eq!(restored.bytes(), store.bytes());
@@ -336,7 +335,7 @@ fn a_replica_that_lacks_one_write_is_sent_little_more_than_its_bucket() {
     assert!((2 * 4096..8 * 4096).contains(&sent), "{sent} bytes");
     // One node, named so often that no piece could hold it.
     let node = (1_u8, (0_u32, 0_u32)).to_bytes();
-    let bomb = Bytes::from([(0_u32, 1000_u32).to_bytes().to_vec(), node.repeat(1000)].concat());
+    let bomb = Bytes::from([(0_u32, 4000_u32).to_bytes().to_vec(), node.repeat(1000)].concat());
     assert_eq!(old.complete(bomb.clone()), bomb);
     let once = Bytes::from([(0_u32, 1_u32).to_bytes(), node].concat());
     assert!(old.complete(once).len() > 4096);
