@@ -51,3 +51,8 @@ fn a_gateway_outlives_all_first_members() {
 fn a_json_stream_ends_at_an_event_that_is_too_large() {
     follow("raft", include_str!("large_event.txt"));
 }
+
+#[test]
+fn a_gateway_serves_maintenance_after_a_replica_from_a_file_was_replaced() {
+    follow("pbft", include_str!("own_file.txt"));
+}

@@ -166,6 +166,7 @@ async fn prepare(boot: &Boot, serve_web_ui: ServeWebUi, progress: Progress<'_>) 
     }
     if config.entry().signs {
         keys::complete(&mut config, dir)?;
+        boot.options.config.iter().try_for_each(|file| keys::adopt_operator_key(&config, file, dir))?;
     }
     certify(&config, dir.path(), &CertificateTerms::default())?;
     if let Some((backup, bump)) = &boot.backup {

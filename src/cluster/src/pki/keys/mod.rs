@@ -171,6 +171,18 @@ pub(crate) fn complete(config: &mut ClusterConfig, dir: &ClusterDir) -> Result<(
     Ok(())
 }
 
+/// Copies the operator's key from beside the configuration `file`, if it is there and the cluster's directory lacks it. Unlike
+/// other keys, it has no `key_file`.
+pub(crate) fn adopt_operator_key(config: &ClusterConfig, file: &Path, dir: &ClusterDir) -> Result<()> {
+    let id = NodeId::OPERATOR.0;
+    let (from, to) = (file_of(config, file.parent().unwrap_or(file), id), dir.key(id));
+    if !to.exists() && secret_of(config, id, &from).is_ok() {
+        to.parent().map_or(Ok(()), create_private)?;
+        std::fs::copy(&from, &to).map_err(|error| Error::at("cannot write", &to, &error))?;
+    }
+    Ok(())
+}
+
 /// Generates a key pair, stores the private key in `file` and returns the public one. Uses the existing private key if
 /// an interrupted command has left one.
 pub(crate) fn create_key(file: &Path, id: u64) -> Result<PublicKey> {
