@@ -69,6 +69,10 @@ impl EtcdFlags {
         } else {
             (self.found(&mut config)?, Some(self.data_id(&config)?))
         };
+        if config.members.len() == 1 {
+            // Longer timeouts would only delay its start.
+            config.options = ClusterConfig::defaults(registry::default_protocol()).options;
+        }
         self.add_addresses(&mut config, id)?;
         let bump = self.bump(&config)?;
         let pki = self.pki(&config)?;

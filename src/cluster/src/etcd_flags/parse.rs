@@ -65,7 +65,7 @@ const REFUSED: &[(&str, &str, &str)] = &[
     (
         "force-new-cluster",
         "false",
-        "save the data with `consensusctl cluster recover`, and start with --restore",
+        "save the data with `consensusctl cluster recover --config DIR/cluster.toml --data-dir DIR/node --out FILE`, and start with --restore FILE",
     ),
     ("config-file", "", "pass its settings as flags or ETCD_* variables"),
     ("wal-dir", "", "put --data-dir on that disk"),

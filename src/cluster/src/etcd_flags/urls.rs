@@ -27,7 +27,8 @@ impl Urls {
             if std::mem::replace(&mut urls.uses_tls, scheme == "https") != urls.uses_tls && !urls.is_empty() {
                 return Err("http and https cannot be mixed".to_owned());
             }
-            let mut address = address.to_owned();
+            let mut address =
+                if address.starts_with(':') { format!("0.0.0.0{address}") } else { address.to_owned() };
             if let Some(host) = address.strip_suffix(":0") {
                 let free = TcpListener::bind(&address)
                     .and_then(|it| it.local_addr())
