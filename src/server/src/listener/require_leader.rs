@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Status;
 
 use crate::backend::Backend;
@@ -19,7 +19,7 @@ const INTERVALS: (Duration, Duration) = (Duration::from_millis(500), Duration::f
 /// How long open streams outlast the leader. An election takes less time.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// How long a new stream waits for a leader. Clients try again as soon as they are refused.
+/// How long a new call or stream waits for a leader. Clients try again as soon as they are refused.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// For how long after the start of a port new streams wait, because the other nodes may be starting, too.
@@ -67,6 +67,8 @@ impl LeaderCheck {
                 (Instant::now() + PATIENCE).max(if backend.has_had_quorum() { self.started } else { first });
             timeout_at(deadline, leader.wait_for(|it| *it == Leader::Present)).await.is_ok()
         } else {
+            // An election may be under way.
+            drop(timeout(PATIENCE, leader.wait_for(|it| *it != Leader::Missing)).await);
             // It may have been elected since the last look.
             *leader.borrow() == Leader::Present
                 || matches!(backend.upstream(), Upstream::Node(_)) && backend.has_leader().await
