@@ -193,8 +193,7 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         // This changes no data, so it is not logged.
         self.backend.on_behalf_of(&request).check(Freshness::Current, Action::Administer).await?;
-        let header = self.backend.header().await?;
-        Ok(Response::new(pb::DefragmentResponse { header: Some(header) }))
+        Ok(Response::new(pb::DefragmentResponse::default()))
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
