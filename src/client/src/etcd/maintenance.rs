@@ -98,9 +98,13 @@ impl Maintenance {
         self.agreed(|node| async move {
             match MaintenanceClient::new(node.clone()).move_leader(pb::MoveLeaderRequest { target_id }).await
             {
-                Err(refusal) if refusal.code() == Code::PermissionDenied => Err(Status::permission_denied(format!(
-"{}: the nodes take no such request from this gateway without the operator's certificate", refusal.message()))),
-                _ => Some(leader_at(node).await?).filter(|id| *id != leader).ok_or_else(|| Status::unavailable("it still leads")),
+                Err(refusal) if refusal.code() == Code::PermissionDenied => {
+                    let why = "for this, the gateway needs the operator's certificate";
+                    Err(Status::permission_denied(format!("{}: {why}", refusal.message())))
+                }
+                _ => Some(leader_at(node).await?)
+                    .filter(|id| *id != leader)
+                    .ok_or_else(|| Status::unavailable("it still leads")),
             }
         })
         .await
