@@ -34,6 +34,10 @@ pub(crate) struct FullSegment {
 /// How many bytes a probe writes.
 const PROBE_BYTES: u64 = 8;
 
+/// A batch is written with zeros up to the next multiple of this (invariant 5). Before it writes only the start of a page
+/// that is no longer cached, the kernel reads that page from the disk, and the commit would wait for it.
+const PAGE_BYTES: u64 = 4096;
+
 /// What a log has done since it was opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Counters {
@@ -320,9 +324,11 @@ impl Wal {
 
     fn put(&mut self, records: &[(Lsn, Bytes)]) -> Result<(), WalError> {
         encode_batch(&mut self.buffer, self.active.salt, self.next_batch, records);
+        let bytes = self.buffer.len() as u64;
+        let page_end = (self.active.end + bytes).next_multiple_of(PAGE_BYTES).min(self.active.bytes);
+        self.buffer.resize((page_end - self.active.end) as usize, 0);
         let written = self.active.file.write_at(self.active.end, &self.buffer);
         self.or_fail(written.map_err(cannot("write", &self.active.path)))?;
-        let bytes = self.buffer.len() as u64;
         let (offset, first, count) = (self.active.end, self.next_lsn, records.len() as u32);
         let batch = Batch { offset, bytes, sequence: self.next_batch, first, count };
         self.reader.add(self.active.id, self.active.salt, &batch);
