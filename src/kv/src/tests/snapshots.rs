@@ -335,8 +335,26 @@ fn a_replica_that_lacks_one_write_is_sent_little_more_than_its_bucket() {
     assert!((2 * 4096..8 * 4096).contains(&sent), "{sent} bytes");
     // One node, named so often that no piece could hold it.
     let node = (1_u8, (0_u32, 0_u32)).to_bytes();
-    let bomb = Bytes::from([(0_u32, 4000_u32).to_bytes().to_vec(), node.repeat(1000)].concat());
+    let bomb = Bytes::from([(0_u32, 4000_u32).to_bytes().to_vec(), node.repeat(4000)].concat());
     assert_eq!(old.complete(bomb.clone()), bomb);
     let once = Bytes::from([(0_u32, 1_u32).to_bytes(), node].concat());
     assert!(old.complete(once).len() > 4096);
+}
+
+#[test]
+fn an_abridged_piece_with_a_value_above_the_usual_size_of_pieces_is_completed() {
+    let mut store = slow(FaultModel::Byzantine);
+    let mut write_and_snapshot = |keys: std::ops::Range<u32>, bytes: usize| {
+        for key in keys {
+            let (key, value) = (key.to_string().into(), vec![1; bytes].into());
+            store.execute(&Op::Put(PutRequest { key, value, ..PutRequest::default() })).unwrap();
+        }
+        crate::Store::snapshot(&mut store, PIECE_BYTES)
+    };
+    let (old, new) = (write_and_snapshot(0..1000, 64), write_and_snapshot(0..1, 3 << 20));
+    let shared = old.shared_with(new.piece(0).unwrap());
+    let large = (1..new.pieces()).find(|number| new.piece(*number).unwrap().len() > 3 << 20).unwrap();
+    let (whole, abridged) = (new.piece(large).unwrap(), new.piece_without(large, &shared).unwrap());
+    assert!(abridged.len() < whole.len());
+    assert!(old.complete(abridged) == whole);
 }
