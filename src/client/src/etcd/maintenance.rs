@@ -75,7 +75,7 @@ impl Maintenance {
     /// Makes one of the `voters`, which are sorted, the leader. Under BFT, leadership rotates among them, so it passes through
     /// those in between.
     pub async fn move_leader(&self, voters: &[u64], target: u64) -> Result<(), Status> {
-        let mut leader = self.agreed(leader_at).await?;
+        let (mut epoch, mut leader) = self.agreed(leadership_at).await?;
         let ahead = |leader| voters.iter().filter(move |id| **id > leader).chain(voters).copied();
         let distance = |leader| ahead(leader).position(|id| id == target);
         loop {
@@ -83,8 +83,8 @@ impl Maintenance {
                 return Ok(());
             }
             let before = distance(leader);
-            leader =
-                self.transfer(leader, ahead(leader).next().filter(|_| self.is_bft).unwrap_or(target)).await?;
+            let next = ahead(leader).next().filter(|_| self.is_bft).unwrap_or(target);
+            (epoch, leader) = self.transfer(epoch, next).await?;
             // It has passed the target, which does not take over.
             if leader != target && distance(leader) >= before {
                 break;
@@ -93,8 +93,9 @@ impl Maintenance {
         Err(Status::unknown("etcdserver: request timed out, leader transfer took too long"))
     }
 
-    /// Asks the leader to transfer its leadership, and returns the next one.
-    async fn transfer(&self, leader: u64, target_id: u64) -> Result<u64, Status> {
+    /// Asks the leader of `epoch` to transfer its leadership, and returns a later epoch with its leader. A node that lags
+    /// behind names another leader, too.
+    async fn transfer(&self, epoch: u64, target_id: u64) -> Result<(u64, u64), Status> {
         self.agreed(|node| async move {
             match MaintenanceClient::new(node.clone()).move_leader(pb::MoveLeaderRequest { target_id }).await
             {
@@ -102,8 +103,8 @@ impl Maintenance {
                     let why = "for this, the gateway needs the operator's certificate";
                     Err(Status::permission_denied(format!("{}: {why}", refusal.message())))
                 }
-                _ => Some(leader_at(node).await?)
-                    .filter(|id| *id != leader)
+                _ => Some(leadership_at(node).await?)
+                    .filter(|(now, _)| *now > epoch)
                     .ok_or_else(|| Status::unavailable("it still leads")),
             }
         })
@@ -182,8 +183,10 @@ impl AnyNode {
     }
 }
 
-async fn leader_at(node: Connection) -> Result<u64, Status> {
-    Some(status(node).await?.leader).filter(|id| *id != 0).ok_or_else(|| Status::unavailable("no leader"))
+/// The epoch and its leader.
+async fn leadership_at(node: Connection) -> Result<(u64, u64), Status> {
+    let pb::StatusResponse { raft_term, leader, .. } = status(node).await?;
+    if leader == 0 { Err(Status::unavailable("no leader")) } else { Ok((raft_term, leader)) }
 }
 
 async fn status(node: Connection) -> Result<pb::StatusResponse, Status> {
