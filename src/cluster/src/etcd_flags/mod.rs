@@ -72,6 +72,11 @@ impl EtcdFlags {
         if config.members.len() == 1 {
             // Longer timeouts would only delay its start.
             config.options = ClusterConfig::defaults(registry::default_protocol()).options;
+            for name in ["heartbeat-interval", "election-timeout"] {
+                if !self.text(name).is_empty() {
+                    self.warnings.push(format!("--{name} has no effect on a single node"));
+                }
+            }
         }
         self.add_addresses(&mut config, id)?;
         let bump = self.bump(&config)?;

@@ -16,9 +16,12 @@ fn prepare(dir: &tempfile::TempDir, line: &str) -> Result<(EtcdNode, Vec<String>
 #[test]
 fn flags_and_variables_become_settings() {
     let line = "-name a --quota-backend-bytes -1 --unsafe-no-fsync --experimental-watch-progress-notify-interval 1m30s ETCD_MAX_TXN_OPS=9 \
-                --auto-compaction-retention=2 --force-new-cluster=false --listen-client-urls http://:1,http://localhost:2";
+                --election-timeout 5000 --auto-compaction-retention=2 --force-new-cluster=false --listen-client-urls http://:1,http://localhost:2";
     let (EtcdNode { config, .. }, warnings) = prepare(&tempfile::tempdir().unwrap(), line).unwrap();
-    assert_eq!(warnings, ["--unsafe-no-fsync has no effect here"]);
+    assert_eq!(
+        warnings,
+        ["--unsafe-no-fsync has no effect here", "--election-timeout has no effect on a single node"]
+    );
     assert_eq!((config.api.watch_progress_ms, config.api.max_txn_ops), (90_000, 9));
     assert_eq!(config.quota_bytes, Some(u64::MAX / 2));
     assert_eq!(config.history.time, Some(Duration::from_hours(2)));
