@@ -166,7 +166,11 @@ async fn prepare(boot: &Boot, serve_web_ui: ServeWebUi, progress: Progress<'_>) 
     }
     if config.entry().signs {
         keys::complete(&mut config, dir)?;
-        boot.options.config.iter().try_for_each(|file| keys::adopt_operator_key(&config, file, dir))?;
+        if let Some(file) = &boot.options.config
+            && let Some(note) = keys::adopt_operator_key(&config, file, dir)?
+        {
+            progress(note);
+        }
     }
     certify(&config, dir.path(), &CertificateTerms::default())?;
     if let Some((backup, bump)) = &boot.backup {

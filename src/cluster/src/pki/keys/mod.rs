@@ -172,15 +172,24 @@ pub(crate) fn complete(config: &mut ClusterConfig, dir: &ClusterDir) -> Result<(
 }
 
 /// Copies the operator's key from beside the configuration `file`, if it is there and the cluster's directory lacks it. Unlike
-/// other keys, it has no `key_file`.
-pub(crate) fn adopt_operator_key(config: &ClusterConfig, file: &Path, dir: &ClusterDir) -> Result<()> {
+/// other keys, it has no `key_file`. Returns what the operator has to know about it.
+pub(crate) fn adopt_operator_key(
+    config: &ClusterConfig,
+    file: &Path,
+    dir: &ClusterDir,
+) -> Result<Option<String>> {
     let id = NodeId::OPERATOR.0;
     let (from, to) = (file_of(config, file.parent().unwrap_or(file), id), dir.key(id));
-    if !to.exists() && secret_of(config, id, &from).is_ok() {
-        to.parent().map_or(Ok(()), create_private)?;
-        std::fs::copy(&from, &to).map_err(|error| Error::at("cannot write", &to, &error))?;
+    if to.exists() {
+        return Ok(None);
     }
-    Ok(())
+    if let Err(error) = secret_of(config, id, &from) {
+        let (to, why) = (to.display(), error.message);
+        return Ok(Some(format!("warning: membership changes need the operator's key in {to}: {why}")));
+    }
+    to.parent().map_or(Ok(()), create_private)?;
+    std::fs::copy(&from, &to).map_err(|error| Error::at("cannot write", &to, &error))?;
+    Ok(Some(format!("copied the operator's key to {}", to.display())))
 }
 
 /// Generates a key pair, stores the private key in `file` and returns the public one. Uses the existing private key if
