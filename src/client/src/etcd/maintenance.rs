@@ -84,7 +84,11 @@ impl Maintenance {
             }
             let before = distance(leader);
             let next = ahead(leader).next().filter(|_| self.is_bft).unwrap_or(target);
-            (epoch, leader) = self.transfer(epoch, next).await?;
+            (epoch, leader) = match self.transfer(epoch, next).await {
+                // After this code, etcd's clients would ask again until their own deadline.
+                Err(status) if status.code() == Code::Unavailable => break,
+                transferred => transferred?,
+            };
             // It has passed the target, which does not take over.
             if leader != target && distance(leader) >= before {
                 break;
