@@ -49,8 +49,8 @@
 //! # Invariants
 //!
 //! 1. A write is executed at most once. With a session (the default), it carries a number under which the cluster
-//!    remembers it, so it is safe to repeat. Without a session, it is repeated only while no earlier attempt can have
-//!    had an effect; otherwise, the call fails with [`Error::Unknown`]. Quorum clients number every request,
+//!    remembers it, so it is safe to repeat. Without a session, as on etcd, it is repeated only while no earlier attempt
+//!    can have had an effect; otherwise, the call fails with [`Error::Unknown`]. Quorum clients number every request,
 //!    and need no sessions.
 //! 2. All attempts of one write carry the same number, and a number is never used for a second write.
 //! 3. [`Error::Refused`] and [`Error::Unreachable`] mean that nothing was executed and nothing will be.

@@ -1,5 +1,6 @@
 //! [`AnyNode`]: a client that trusts whichever node answers, over etcd's API.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use consensusctl_coordination::Retry;
@@ -13,7 +14,7 @@ use futures_util::future::{BoxFuture, TryFutureExt};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
-use tonic::Request;
+use tonic::{Code, Request};
 
 use super::attempt::{MAX_TIMEOUT, Nodes, Timeouts};
 use super::endpoint::{Connection, Endpoint, MAX_ANSWER_BYTES};
@@ -44,6 +45,8 @@ pub(crate) struct AnyNode {
     options: Options,
     pub(crate) login: Login,
     session: Mutex<Option<ClientSession>>,
+    /// Whether writes belong to a session: unless the options say no, or the server has turned out to have none, as etcd.
+    uses_sessions: AtomicBool,
 }
 
 impl AnyNode {
@@ -58,13 +61,15 @@ impl AnyNode {
         if endpoints.is_empty() {
             return Err(Error::Unreachable { message: "no endpoint was given".to_owned() });
         }
-        Ok(Self { nodes: Nodes::new(endpoints, &login), options, login, session: Mutex::new(None) })
+        let (nodes, uses_sessions) = (Nodes::new(endpoints, &login), options.sessions.into());
+        Ok(Self { nodes, options, login, session: Mutex::new(None), uses_sessions })
     }
 
     /// A client with the same connections, this proof of who makes its calls, and a session of its own.
     pub(crate) fn with_login(&self, login: &Login) -> Self {
         let (nodes, options) = (self.nodes.with_login(login), self.options.clone());
-        Self { nodes, options, login: login.clone(), session: Mutex::new(None) }
+        let uses_sessions = options.sessions.into();
+        Self { nodes, options, login: login.clone(), session: Mutex::new(None), uses_sessions }
     }
 
     /// Executes an operation that etcd's API does not have.
@@ -99,9 +104,11 @@ impl AnyNode {
             Op::DeleteRange(delete) => self.delete(delete, tag).await.map(Response::DeleteRange),
             Op::Txn(txn) => self.txn(txn, tag).await.map(Response::Txn),
             Op::Compact(compaction) => self.compact(compaction, tag).await.map(Response::Compact),
-            Op::OpenSession => self.open_session(self.timeouts()).await.map(|session| {
+            Op::OpenSession => self.open_session(self.timeouts()).await.and_then(|session| {
+                let session =
+                    session.ok_or_else(|| Error::refused_locally("the server has no sessions".to_owned()))?;
                 // Nodes do not return the revision, and no caller needs it.
-                Response::OpenSession(OpenSessionResponse { revision: 0, session })
+                Ok(Response::OpenSession(OpenSessionResponse { revision: 0, session }))
             }),
             Op::Lease(op) => self.lease(op, tag).await.map(Response::Lease),
             Op::Alarm(op) => self.alarm(op, tag).await.map(Response::Alarm),
@@ -231,7 +238,7 @@ impl AnyNode {
     }
 
     /// Executes `op`, which is `request` in etcd's API. If the caller has its own session, `tag` belongs to that. Otherwise
-    /// an operation that is not safe to repeat gets a number of this client's session, unless the options disable sessions.
+    /// an operation that is not safe to repeat gets a number of this client's session, if it has one.
     pub(crate) async fn call<R, T, F>(
         &self,
         op: Op,
@@ -254,11 +261,11 @@ impl AnyNode {
                 send(connection, request)
             })
         };
-        if !self.options.sessions || Retry::of(&op, tag.is_some()) != Retry::IfNotExecuted {
+        if Retry::of(&op, tag.is_some()) != Retry::IfNotExecuted {
             return with(tag).await;
         }
         loop {
-            let session = self.session(timeouts).await?;
+            let Some(session) = self.session(timeouts).await? else { return with(tag).await };
             let number = timeout_at(timeouts.deadline, session.next_number()).await;
             let number = number.map_err(|_| Error::too_many_requests())?;
             match with(Some(number.tag())).await {
@@ -271,27 +278,30 @@ impl AnyNode {
         }
     }
 
-    /// A sequence number of this client's session for each write; none if the options disable sessions.
+    /// A sequence number of this client's session for each write; none if it uses no sessions.
     pub(crate) async fn numbers(
         &self,
         writes: usize,
         timeouts: Timeouts,
     ) -> Result<Vec<SequenceNumber>, Error> {
-        if writes == 0 || !self.options.sessions {
+        if writes == 0 {
             return Ok(Vec::new());
         }
-        let session = self.session(timeouts).await?;
+        let Some(session) = self.session(timeouts).await? else { return Ok(Vec::new()) };
         timeout_at(timeouts.deadline, session.next_numbers(writes))
             .await
             .map_err(|_| Error::too_many_requests())
     }
 
-    /// Returns the session, and opens it if there is none.
-    async fn session(&self, timeouts: Timeouts) -> Result<ClientSession, Error> {
+    /// Returns the session, and opens it if there is none. `None` if this client uses no sessions.
+    async fn session(&self, timeouts: Timeouts) -> Result<Option<ClientSession>, Error> {
+        if !self.uses_sessions.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
         let late = |_| Error::Unreachable { message: "no session could be opened in time".to_owned() };
         let mut slot = timeout_at(timeouts.deadline, self.session.lock()).await.map_err(late)?;
-        if let Some(session) = &*slot {
-            return Ok(session.clone());
+        if slot.is_some() || !self.uses_sessions.load(Ordering::Relaxed) {
+            return Ok(slot.clone());
         }
         let opened = match self.open_session(timeouts).await {
             // The write itself was not sent yet, so it certainly had no effect.
@@ -300,13 +310,26 @@ impl AnyNode {
             }
             opened => opened?,
         };
-        Ok(slot.insert(ClientSession::new(opened)).clone())
+        self.uses_sessions.store(opened.is_some(), Ordering::Relaxed);
+        *slot = opened.map(ClientSession::new);
+        Ok(slot.clone())
     }
 
-    async fn open_session(&self, timeouts: Timeouts) -> Result<u64, Error> {
-        let open =
-            |connection| async move { SessionServiceClient::new(connection).open(OpenRequest {}).await };
-        self.nodes.call(Retry::of(&Op::OpenSession, false), timeouts, open).await.map(|opened| opened.session)
+    /// Returns the id of a new session; `None` if the server serves only etcd's API.
+    async fn open_session(&self, timeouts: Timeouts) -> Result<Option<u64>, Error> {
+        let open = |connection| async move {
+            match SessionServiceClient::new(connection).open(OpenRequest {}).await {
+                // The code alone could be a proxy's 404. The text is that of Go's gRPC.
+                Err(status)
+                    if status.code() == Code::Unimplemented
+                        && status.message().starts_with("unknown service") =>
+                {
+                    Ok(tonic::Response::new(None))
+                }
+                opened => opened.map(|response| response.map(|opened| Some(opened.session))),
+            }
+        };
+        self.nodes.call(Retry::of(&Op::OpenSession, false), timeouts, open).await
     }
 
     async fn forget(&self, expired: &ClientSession) {
