@@ -36,7 +36,8 @@
 //!    The only thing to search for is which operations created the revisions that no reply claims (`search`). What
 //!    replies prove about them comes first (`knowledge`), then the hints of a witness (`witness`).
 //!
-//! Histories without revisions are checked key by key, as registers (`register`).
+//! Histories without revisions are checked key by key, as registers (`register`). [`History::read`] turns Jepsen's
+//! histories into these.
 //!
 //! # Invariants
 //!

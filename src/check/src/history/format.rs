@@ -5,7 +5,7 @@ use std::io::{self, BufRead, Read as _, Write};
 use consensusctl_kv as kv;
 use serde::{Deserialize, Serialize};
 
-use super::{CallOutcome, Consistency, Fact, Header, History, Operation, WatchRecord};
+use super::{CallOutcome, Consistency, Fact, Header, History, Operation, WatchRecord, jepsen};
 
 /// The version of the format that this module writes, and the only one it reads.
 const FORMAT_VERSION: u32 = 1;
@@ -75,7 +75,8 @@ fn write_line<W: Write>(out: &mut W, line: &impl Serialize) -> io::Result<()> {
 }
 
 impl History {
-    /// Parses a history file. Blank lines after the header are skipped.
+    /// Parses a history file: ours if it begins with a JSON object, and otherwise Jepsen's. Blank lines after the header
+    /// are skipped.
     pub fn read(mut input: impl BufRead) -> Result<Self, FormatError> {
         let mut history = Self::default();
         let mut text = Vec::new();
@@ -87,7 +88,9 @@ impl History {
             if read.map_err(|source| FormatError::Io { line, source })? == 0 {
                 break;
             }
-            if line == 1 {
+            if line == 1 && !is_json(&text) {
+                return jepsen::read(text.as_slice().chain(input));
+            } else if line == 1 {
                 history.header = read_header(&text)?;
             } else if !text.trim_ascii().is_empty() {
                 history.add(line, &text)?;
@@ -163,6 +166,12 @@ impl History {
     }
 }
 
+/// Whether a line begins like a JSON object. The keys of Jepsen's maps begin with a colon.
+fn is_json(line: &[u8]) -> bool {
+    let inside = line.trim_ascii_start().strip_prefix(b"{").map(<[u8]>::trim_ascii_start);
+    inside.is_some_and(|inside| inside.starts_with(b"\"") || inside.starts_with(b"}"))
+}
+
 fn read_header(text: &[u8]) -> Result<Header, FormatError> {
     let header: HeaderLine = parse(1, text)?;
     if header.history != "consensusctl" {
@@ -184,7 +193,7 @@ fn parse<'a, T: Deserialize<'a>>(line: usize, text: &'a [u8]) -> Result<T, Forma
     })
 }
 
-fn invalid(line: usize, why: impl Into<String>) -> FormatError {
+pub(super) fn invalid(line: usize, why: impl Into<String>) -> FormatError {
     FormatError::Invalid { line, column: 1, why: why.into() }
 }
 

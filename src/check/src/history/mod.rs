@@ -1,6 +1,7 @@
 //! What clients requested and which replies they got: the input of the checker.
 
 pub(crate) mod format;
+mod jepsen;
 pub(crate) mod record;
 
 use consensusctl_kv::{Change, KvError, Op, Response, SessionTag, WatchRequest};

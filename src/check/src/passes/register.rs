@@ -1,4 +1,5 @@
-//! Checks histories without revisions, treating keys as plain registers: puts, deletions and reads of single keys.
+//! Checks histories without revisions, treating keys as plain registers: puts, deletions, reads and compare-and-sets of
+//! single keys.
 //!
 //! Linearizability is local (Herlihy and Wing, 1990): such a history is linearizable if the history of each key is. For
 //! each key, the checker searches for an order of its operations (Wing and Gong, 1993) and remembers the states that it
@@ -8,17 +9,44 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use consensusctl_kv::{Op, RangeRequest, Response};
+use consensusctl_kv::{Compare, CompareResult, CompareTarget, Op, RangeRequest, Response, TxnOp, TxnRequest};
 
 use crate::explain::{Explanation, Rule, Verdict, name, show};
 use crate::history::{CallOutcome, History, Operation};
 use crate::{Limits, Summary};
 
+/// The content of a register; `None` if the key does not exist.
+type Value = Option<Bytes>;
+
 /// What an operation does to a register.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum RegisterOp {
-    Write(Option<Bytes>),
-    Read(Option<Bytes>),
+    Write(Value),
+    Read(Value),
+    /// A compare-and-set that succeeded, or may have. One with an unknown outcome that fails is never placed.
+    Swap {
+        old: Value,
+        new: Value,
+    },
+    /// A compare-and-set that did not find this value.
+    Mismatch(Value),
+}
+
+impl RegisterOp {
+    fn is_possible(&self, value: Option<&Bytes>) -> bool {
+        match self {
+            Self::Write(_) => true,
+            Self::Read(found) | Self::Swap { old: found, .. } => found.as_ref() == value,
+            Self::Mismatch(other) => other.as_ref() != value,
+        }
+    }
+
+    fn written(&self) -> Option<&Value> {
+        match self {
+            Self::Write(new) | Self::Swap { new, .. } => Some(new),
+            Self::Read(_) | Self::Mismatch(_) => None,
+        }
+    }
 }
 
 /// An operation on one key.
@@ -33,6 +61,7 @@ struct RegisterAccess<'a> {
 enum Stop {
     NoOrder(Explanation),
     OutOfBudget,
+    OutOfMemory,
 }
 
 /// Checks a history without revisions.
@@ -54,6 +83,12 @@ pub(crate) fn check(history: &History, limits: &Limits<'_>) -> Verdict {
         match search(&key, accesses, limits, &mut steps) {
             Ok(()) => {}
             Err(Stop::NoOrder(explanation)) => return Verdict::Violated(explanation),
+            Err(Stop::OutOfMemory) => {
+                return Verdict::Unknown(format!(
+                    "key {} has too many possible orders to remember",
+                    show(&key)
+                ));
+            }
             Err(Stop::OutOfBudget) => {
                 return Verdict::Unknown(format!(
                     "the budget ran out at key {}; allow more time",
@@ -67,28 +102,58 @@ pub(crate) fn check(history: &History, limits: &Limits<'_>) -> Verdict {
 
 /// The access that an operation makes to its key; `None` if it cannot have had or shown any effect.
 fn access(operation: &Operation) -> Result<Option<(Bytes, RegisterAccess<'_>)>, &'static str> {
+    const UNSUPPORTED: &str =
+        "without revisions, only puts, deletions, reads and compare-and-sets of single keys can be checked";
     let (key, write) = match &operation.op {
-        Op::Put(request) if !request.ignore_value => (&request.key, Some(Some(request.value.clone()))),
-        Op::DeleteRange(request) if request.range_end.is_empty() => (&request.key, Some(None)),
+        Op::Put(request) if !request.ignore_value => {
+            (&request.key, Some(RegisterOp::Write(Some(request.value.clone()))))
+        }
+        Op::DeleteRange(request) if request.range_end.is_empty() => {
+            (&request.key, Some(RegisterOp::Write(None)))
+        }
         Op::Range(request) if is_plain(request) => (&request.key, None),
+        Op::Txn(request) => {
+            compare_and_set(request).map(|(key, swap)| (key, Some(swap))).ok_or(UNSUPPORTED)?
+        }
         Op::OpenSession => return Ok(None),
-        _ => return Err("without revisions, only puts, deletions and reads of single keys can be checked"),
+        _ => return Err(UNSUPPORTED),
     };
     if operation.consistency == crate::Consistency::Serializable {
         return Err("without revisions, serializable reads cannot be checked");
     }
+    let returned = operation.completed.unwrap_or(u64::MAX);
     let (action, completed) = match (&operation.outcome, write) {
-        (CallOutcome::Ok(_), Some(value)) => {
-            (RegisterOp::Write(value), operation.completed.unwrap_or(u64::MAX))
+        (CallOutcome::Ok(Response::Txn(reply)), Some(RegisterOp::Swap { old, .. })) if !reply.succeeded => {
+            (RegisterOp::Mismatch(old), returned)
         }
-        (outcome, Some(value)) if outcome.is_uncertain() => (RegisterOp::Write(value), u64::MAX),
+        (CallOutcome::Ok(_), Some(write)) => (write, returned),
+        (outcome, Some(write)) if outcome.is_uncertain() => (write, u64::MAX),
         (CallOutcome::Ok(Response::Range(reply)), None) => {
-            let value = reply.kvs.first().map(|kv| kv.value.clone());
-            (RegisterOp::Read(value), operation.completed.unwrap_or(u64::MAX))
+            (RegisterOp::Read(reply.kvs.first().map(|kv| kv.value.clone())), returned)
         }
         _ => return Ok(None),
     };
     Ok(Some((key.clone(), RegisterAccess { operation, action, completed })))
+}
+
+/// A transaction that writes or deletes one key if that has a certain value, or does not exist.
+fn compare_and_set(TxnRequest { compare, success, failure }: &TxnRequest) -> Option<(&Bytes, RegisterOp)> {
+    let ([Compare { result: CompareResult::Equal, target, key, range_end }], [write], []) =
+        (&compare[..], &success[..], &failure[..])
+    else {
+        return None;
+    };
+    let old = match target {
+        CompareTarget::Value(value) => Some(value.clone()),
+        CompareTarget::Version(0) => None,
+        _ => return None,
+    };
+    let new = match write {
+        TxnOp::Put(put) if put.key == key && !put.ignore_value => Some(put.value.clone()),
+        TxnOp::DeleteRange(delete) if delete.key == key && delete.range_end.is_empty() => None,
+        _ => return None,
+    };
+    range_end.is_empty().then_some((key, RegisterOp::Swap { old, new }))
 }
 
 fn is_plain(request: &RangeRequest) -> bool {
@@ -109,21 +174,24 @@ fn search(
     accesses.sort_by_key(|access| access.operation.invoked);
     let needed = accesses.iter().filter(|access| access.completed != u64::MAX).count();
     let mut done: Bits = vec![0; accesses.len().div_ceil(64)];
-    let mut seen: BTreeSet<(Bits, Option<Bytes>)> = BTreeSet::new();
+    let mut seen: BTreeSet<(usize, Bits, Value)> = BTreeSet::new();
+    let mut seen_bytes = 0;
     let (mut value, mut placed) = (None::<Bytes>, 0);
     let mut trail: Vec<(usize, Option<Bytes>)> = Vec::new();
     let (mut from, mut furthest) = (0, (0, None));
     while placed < needed {
         *steps += 1;
-        if *steps > limits.steps
-            || (steps.is_multiple_of(256) && (limits.expired)())
-            || seen.len() > MAX_STATES
-        {
+        if *steps > limits.steps || (steps.is_multiple_of(256) && (limits.expired)()) {
             return Err(Stop::OutOfBudget);
+        }
+        if seen_bytes > MAX_SEEN_BYTES {
+            return Err(Stop::OutOfMemory);
         }
         if let Some((index, after)) = next(&accesses, &done, value.as_ref(), from) {
             done[index / 64] |= 1 << (index % 64);
-            if seen.insert((done.clone(), after.clone())) {
+            let (full, words) = trimmed(&done);
+            if seen.insert((full, words.to_vec(), after.clone())) {
+                seen_bytes += BYTES_PER_STATE + size_of_val(words);
                 placed += usize::from(accesses[index].completed != u64::MAX);
                 trail.push((index, std::mem::replace(&mut value, after)));
                 from = 0;
@@ -134,7 +202,9 @@ fn search(
             continue;
         }
         if placed >= furthest.0 {
-            furthest = (placed, Some((done.clone(), value.clone())));
+            let mut order = trail.iter().rev().map(|&(index, _)| index);
+            let writer = order.find(|&index| accesses[index].action.written().is_some());
+            furthest = (placed, Some((done.clone(), writer)));
         }
         let Some((index, before)) = trail.pop() else {
             return Err(Stop::NoOrder(no_order(key, &accesses, furthest.1)));
@@ -147,8 +217,17 @@ fn search(
     Ok(())
 }
 
-/// How many states of one key are remembered: some hundred bytes each, a gigabyte at most.
-const MAX_STATES: usize = 4_000_000;
+/// The memory for the states of one key, and roughly what a state needs besides its bitmap.
+const MAX_SEEN_BYTES: usize = 1 << 30;
+const BYTES_PER_STATE: usize = 200;
+
+/// How many full words a bitmap begins with, and the rest without the empty words at its end. Operations are placed nearly
+/// in order, so that rest is usually short.
+fn trimmed(bits: &[u64]) -> (usize, &[u64]) {
+    let full = bits.iter().take_while(|&&word| word == u64::MAX).count();
+    let end = bits.iter().rposition(|&word| word != 0).map_or(0, |last| last + 1);
+    (full, &bits[full..end])
+}
 
 /// The next operation that can come now, and the value after it. An operation cannot come now if one that is not placed
 /// yet returned before it was called.
@@ -169,37 +248,36 @@ fn next(
     (from..accesses.len())
         .filter(open)
         .take_while(|&index| accesses[index].operation.invoked <= first_return)
-        .find_map(|index| match &accesses[index].action {
-            RegisterOp::Write(after) => Some((index, after.clone())),
-            RegisterOp::Read(read) if read.as_ref() == value => Some((index, read.clone())),
-            RegisterOp::Read(_) => None,
-        })
+        .find(|&index| accesses[index].action.is_possible(value))
+        .map(|index| (index, accesses[index].action.written().map_or(value, Option::as_ref).cloned()))
 }
 
 /// Names the operation that could not be placed when most others were, and the one that wrote the value before it.
 fn no_order(
     key: &Bytes,
     accesses: &[RegisterAccess<'_>],
-    furthest: Option<(Bits, Option<Bytes>)>,
+    furthest: Option<(Bits, Option<usize>)>,
 ) -> Explanation {
-    let (done, value) = furthest.unwrap_or_default();
+    let (done, writer) = furthest.unwrap_or_default();
+    let writer = writer.map(|index| &accesses[index]);
+    let value = writer.and_then(|writer| writer.action.written()?.clone());
     let is_done = |index: usize| done.get(index / 64).is_some_and(|bits| bits >> (index % 64) & 1 == 1);
     let stuck = (0..accesses.len())
-        .filter(|&index| !is_done(index) && matches!(accesses[index].action, RegisterOp::Read(_)))
+        .filter(|&index| !is_done(index) && !accesses[index].action.is_possible(value.as_ref()))
         .min_by_key(|&index| accesses[index].completed);
-    let writer = accesses
-        .iter()
-        .enumerate()
-        .rev()
-        .find(|(index, access)| is_done(*index) && access.action == RegisterOp::Write(value.clone()));
     let mut involved: Vec<&Operation> = Vec::new();
     let held = value.as_ref().map_or_else(|| "nothing".to_owned(), |value| show(value));
     let mut story = format!("key {} held {held}", show(key));
     if let Some(stuck) = stuck {
-        let _ = write!(story, " when {} read something else", name(accesses[stuck].operation));
+        let did = match accesses[stuck].action {
+            RegisterOp::Swap { .. } => "replaced something else",
+            RegisterOp::Mismatch(_) => "did not find that",
+            RegisterOp::Read(_) | RegisterOp::Write(_) => "read something else",
+        };
+        let _ = write!(story, " when {} {did}", name(accesses[stuck].operation));
         involved.push(accesses[stuck].operation);
     }
-    if let Some((_, writer)) = writer {
+    if let Some(writer) = writer {
         let verb = if value.is_some() { "written" } else { "deleted" };
         let _ = write!(story, "; {} had {verb} it", name(writer.operation));
         involved.push(writer.operation);

@@ -1,6 +1,7 @@
 //! Tests the checker on generated histories: those of a correct store pass, and planted bugs are found.
 
 mod generate;
+mod jepsen;
 mod watches;
 
 use generate::{Bug, Generated, Plan, generate};

@@ -15,9 +15,11 @@ const EXAMPLES: &str = "\
 Examples:
   consensusctl check history.jsonl
   consensusctl check --time 5m --output json runs/*.jsonl
+  consensusctl check store/latest/history.edn      a history of Jepsen
 
 A history records what clients asked a store and what it replied. It passes if a correct store could have given all \
-these replies. `test` and `sim` write histories, as files of JSON lines; docs/history-format.md describes the format.
+these replies. `test` and `sim` write histories, as files of JSON lines; docs/history-format.md describes the format. \
+Jepsen's logs and EDN histories of registers are read, too.
 
 Exit codes: 0 all passed, 1 a file cannot be read, 2 a file is not a history, 3 a history violates a guarantee, 4 no \
 verdict.";
@@ -103,6 +105,10 @@ fn print(out: &mut Output, file: &Path, history: &History, verdict: &Verdict) ->
         return out.object(&report);
     }
     match verdict {
+        Verdict::Passed(Summary { revision: 0, operations, unknown, .. }) => {
+            let operations = counted(*operations as u64, "operation", "operations");
+            out.line(&format!("{name}: passed: {operations} on registers, {unknown} of unknown outcome"))
+        }
         Verdict::Passed(summary) => out.line(&format!(
             "{name}: passed: {} up to revision {}, {} of unknown outcome, {} of them executed",
             counted(summary.operations as u64, "operation", "operations"),

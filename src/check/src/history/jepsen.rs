@@ -1,0 +1,293 @@
+//! Reads Jepsen's histories of registers: its logs, and its files of EDN maps.
+//!
+//! Both are sequences of events. A process invokes `:read`, `:write` or `:cas`, and later completes it with `:ok`, `:fail`
+//! or `:info` (unknown). The result is a history without revisions. Only the order of the events counts, not their times.
+
+use std::collections::BTreeMap;
+use std::io::Read;
+
+use bytes::Bytes;
+use clojure_reader::edn::{self, Edn};
+use clojure_reader::error::Code;
+use consensusctl_kv::{
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, KeyValue, Op, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, Response, TxnOp, TxnRequest, TxnResponse,
+};
+
+use super::format::{FormatError, invalid};
+use super::{CallOutcome, Consistency, Fact, Header, History, Operation};
+
+/// The largest file, which is read into memory. No search decides a history of registers that is nearly this long.
+const MAX_BYTES: u64 = 256 << 20;
+
+/// Limits of one event. The parser's time grows with the square of the nesting.
+const MAX_EVENT_BYTES: usize = 64 << 10;
+const MAX_COLLECTIONS: usize = 1024;
+
+/// The key of the register, unless the operations name theirs.
+const REGISTER: &str = "register";
+
+/// The types of events, as a log has them.
+const TYPES: [&str; 4] = [":invoke", ":ok", ":fail", ":info"];
+
+/// An invocation or a completion by a client.
+struct Event<'a> {
+    line: usize,
+    process: u64,
+    /// Jepsen's `:type` and `:f`, without their colons.
+    kind: &'a str,
+    function: &'a str,
+    value: &'a Edn<'a>,
+    has_error: bool,
+    /// Nanoseconds since the start, if the file has times.
+    time: Option<u64>,
+}
+
+/// Pairs invocations with their completions.
+#[derive(Default)]
+struct Pairing {
+    history: History,
+    /// By process.
+    open: BTreeMap<u64, Operation>,
+    /// The time of the last event, in microseconds.
+    now: u64,
+}
+
+pub(super) fn read(input: impl Read) -> Result<History, FormatError> {
+    let mut bytes = Vec::new();
+    input
+        .take(MAX_BYTES + 1)
+        .read_to_end(&mut bytes)
+        .map_err(|source| FormatError::Io { line: 1, source })?;
+    if bytes.len() as u64 > MAX_BYTES {
+        let why = format!("this is no consensusctl history, and Jepsen's may have {} MiB", MAX_BYTES >> 20);
+        return Err(invalid(1, why));
+    }
+    let (text, mut pairing) = (String::from_utf8_lossy(&bytes), Pairing::default());
+    let content = skip_blanks(&text);
+    let content = content.strip_prefix(['[', '(']).map_or(content, skip_blanks);
+    if content.starts_with(['{', '#']) {
+        pairing.read_maps(&text, content)?;
+    } else {
+        (1..).zip(text.lines()).try_for_each(|(line, text)| pairing.read_log_line(line, text))?;
+    }
+    let Pairing { mut history, open, .. } = pairing;
+    history.operations.extend(open.into_values());
+    if history.operations.is_empty() {
+        return Err(invalid(1, "this is neither a consensusctl history nor one of Jepsen's"));
+    }
+    Ok(History { header: Header { source: "Jepsen".to_owned(), ..Header::default() }, ..history })
+}
+
+/// Skips what EDN ignores: white space, commas and comments.
+fn skip_blanks(mut text: &str) -> &str {
+    loop {
+        text = text.trim_start_matches(|c: char| c.is_whitespace() || c == ',');
+        if !text.starts_with(';') {
+            return text;
+        }
+        text = text.split_once('\n').map_or("", |(_, rest)| rest);
+    }
+}
+
+/// Parses the first value of a text that begins on `line`, and returns the rest.
+fn parse(line: usize, text: &str) -> Result<(Edn<'_>, &str), FormatError> {
+    let too_large = || {
+        let why =
+            format!("an event may have {} KiB and {MAX_COLLECTIONS} collections", MAX_EVENT_BYTES >> 10);
+        invalid(line, why)
+    };
+    let end = (0..=MAX_EVENT_BYTES.min(text.len())).rfind(|&end| text.is_char_boundary(end)).unwrap_or(0);
+    let (value, rest) = edn::read(&text[..end]).map_err(|error| match error.code {
+        Code::UnexpectedEOF if end < text.len() => too_large(),
+        code => invalid(line + error.line.map_or(0, |lines| lines - 1), format!("invalid EDN: {code:?}")),
+    })?;
+    let (parsed, rest) = text.split_at(end - rest.len());
+    if parsed.len() == MAX_EVENT_BYTES || parsed.matches(['{', '[', '(']).count() > MAX_COLLECTIONS {
+        return Err(too_large());
+    }
+    Ok((value, rest))
+}
+
+impl Pairing {
+    /// Reads maps from `rest`, which is the end of `text`. They may be inside a vector or a list.
+    fn read_maps(&mut self, text: &str, mut rest: &str) -> Result<(), FormatError> {
+        let (mut line, mut counted) = (1, 0);
+        while !rest.is_empty()
+            && !rest.strip_prefix([']', ')']).is_some_and(|end| skip_blanks(end).is_empty())
+        {
+            let offset = text.len() - rest.len();
+            line += text[std::mem::replace(&mut counted, offset)..offset].matches('\n').count();
+            let (map, after) = parse(line, rest)?;
+            self.read_map(line, &map)?;
+            rest = skip_blanks(after);
+        }
+        Ok(())
+    }
+
+    fn read_map(&mut self, line: usize, map: &Edn<'_>) -> Result<(), FormatError> {
+        // Newer versions write records, such as `#jepsen.history.Op{…}`.
+        let map = if let Edn::Tagged(_, inner) = map { inner } else { map };
+        let field = |name: &'static str| map.get(&Edn::key(name));
+        let number =
+            |name| if let Some(Edn::Int(number)) = field(name) { u64::try_from(*number).ok() } else { None };
+        let (Some(Edn::Key(kind)), Some(Edn::Key(function))) = (field("type"), field("f")) else {
+            return Err(invalid(line, "expected a map with the keywords `:type` and `:f`"));
+        };
+        let (nil, time) = (Edn::Nil, number("time"));
+        match (number("process"), field("process")) {
+            (Some(process), _) => {
+                let value = field("value").unwrap_or(&nil);
+                let has_error = field("error").is_some_and(|error| *error != nil);
+                self.add(&Event { line, process, kind, function, value, has_error, time })
+            }
+            (None, Some(Edn::Key(process))) => {
+                self.add_fact(line, time, format!("{process} {function}"));
+                Ok(())
+            }
+            _ => Err(invalid(line, "`:process` must be a number, or a keyword such as `:nemesis`")),
+        }
+    }
+
+    /// Reads a line that ends with a process, a type, a function, a value, and perhaps an error. Skips all others.
+    fn read_log_line(&mut self, line: usize, text: &str) -> Result<(), FormatError> {
+        let (mut process, mut rest) = first_word(text);
+        let kind = loop {
+            let (word, after) = first_word(rest);
+            rest = after;
+            match word {
+                "" => return Ok(()),
+                kind if TYPES.contains(&kind) => break &kind[1..],
+                other => process = other,
+            }
+        };
+        let (function, rest) = first_word(rest);
+        let Some(function) = function.strip_prefix(':') else { return Ok(()) };
+        if process == ":nemesis" {
+            self.add_fact(line, None, format!("nemesis {function}"));
+        }
+        let Ok(process) = process.parse() else { return Ok(()) };
+        let (value, error) = parse(line, rest)?;
+        let has_error = !error.trim().is_empty();
+        self.add(&Event { line, process, kind, function, value: &value, has_error, time: None })
+    }
+
+    /// The time of the next event, which is always later than the last. Without a time, it is the line.
+    fn advance(&mut self, line: usize, time: Option<u64>) -> u64 {
+        self.now = time.map_or(line as u64, |nanoseconds| nanoseconds / 1000).max(self.now + 1);
+        self.now
+    }
+
+    fn add_fact(&mut self, line: usize, time: Option<u64>, what: String) {
+        let at = self.advance(line, time);
+        self.history.facts.push(Fact { at, what });
+    }
+
+    fn add(&mut self, event: &Event<'_>) -> Result<(), FormatError> {
+        let (line, client) = (event.line, event.process);
+        let now = self.advance(line, event.time);
+        match (event.kind, self.open.remove(&client)) {
+            ("invoke", None) => {
+                let operation = Operation {
+                    line,
+                    client,
+                    session: None,
+                    op: request(event).map_err(|why| invalid(line, why))?,
+                    consistency: Consistency::Linearizable,
+                    node: None,
+                    invoked: now,
+                    completed: None,
+                    outcome: CallOutcome::Unknown("never returned".to_owned()),
+                };
+                self.open.insert(client, operation);
+            }
+            ("invoke", Some(open)) => {
+                let why = format!("process {client} has not completed its operation of line {}", open.line);
+                return Err(invalid(line, why));
+            }
+            (_, Some(open)) => {
+                let outcome = outcome(&open.op, event).map_err(|why| invalid(line, why))?;
+                self.history.operations.push(Operation { completed: Some(now), outcome, ..open });
+            }
+            (_, None) => return Err(invalid(line, format!("process {client} has invoked no operation"))),
+        }
+        Ok(())
+    }
+}
+
+/// The first word of a text, and the rest.
+fn first_word(text: &str) -> (&str, &str) {
+    let text = text.trim_start();
+    text.split_once(char::is_whitespace).unwrap_or((text, ""))
+}
+
+fn pair<'a, 'e>(value: &'a Edn<'e>) -> Option<(&'a Edn<'e>, &'a Edn<'e>)> {
+    let (Edn::Vector(items) | Edn::List(items)) = value else { return None };
+    if let [first, second] = &items[..] { Some((first, second)) } else { None }
+}
+
+/// The content of a register, as its text in EDN. `nil` is a register without one.
+fn content(value: &Edn<'_>) -> Result<Option<Bytes>, String> {
+    match value {
+        Edn::Nil => Ok(None),
+        Edn::Int(_) | Edn::Str(_) | Edn::Key(_) | Edn::Bool(_) => Ok(Some(value.to_string().into())),
+        _ => Err("a register holds an integer, a string, a keyword, a boolean or nil".to_owned()),
+    }
+}
+
+/// The register of an event, and its own value. With independent registers, the value is `[key value]`.
+fn register_of<'a>(event: &Event<'a>) -> Result<(Bytes, &'a Edn<'a>), String> {
+    match pair(event.value).filter(|(_, own)| event.function != "cas" || pair(own).is_some()) {
+        Some((key, own)) => Ok((content(key)?.ok_or("the key of a register cannot be nil")?, own)),
+        None => Ok((REGISTER.into(), event.value)),
+    }
+}
+
+fn request(event: &Event<'_>) -> Result<Op, String> {
+    if !["read", "write", "cas"].contains(&event.function) {
+        return Err(format!(
+            "only :read, :write and :cas can be checked, not :{}",
+            event.function.escape_debug()
+        ));
+    }
+    let (key, value) = register_of(event)?;
+    let put = |value| PutRequest { key: key.clone(), value, ..PutRequest::default() };
+    let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
+    Ok(match event.function {
+        "read" => Op::Range(RangeRequest { key, ..RangeRequest::default() }),
+        "write" => content(value)?.map_or(Op::DeleteRange(delete), |value| Op::Put(put(value))),
+        _ => {
+            let (old, new) = pair(value).ok_or("the value of :cas must be [old new]")?;
+            let write = content(new)?.map_or(TxnOp::DeleteRange(delete), |value| TxnOp::Put(put(value)));
+            let target = content(old)?.map_or(CompareTarget::Version(0), CompareTarget::Value);
+            let compare = Compare { result: CompareResult::Equal, target, key, range_end: Bytes::new() };
+            Op::Txn(TxnRequest { compare: vec![compare], success: vec![write], failure: Vec::new() })
+        }
+    })
+}
+
+/// As in Porcupine, a compare-and-set that fails without an error has found another value.
+fn outcome(op: &Op, event: &Event<'_>) -> Result<CallOutcome, String> {
+    let swapped = |succeeded| Response::Txn(TxnResponse { succeeded, ..TxnResponse::default() });
+    // A failure may also show its error in place of its value.
+    let has_error = event.has_error || matches!(event.value, Edn::Key(_) | Edn::Str(_));
+    Ok(CallOutcome::Ok(match (event.kind, event.function, op) {
+        ("info", ..) => return Ok(CallOutcome::Unknown("Jepsen's :info".to_owned())),
+        ("fail", "cas", Op::Txn(_)) if !has_error => swapped(false),
+        ("fail", ..) => return Ok(CallOutcome::Refused("Jepsen's :fail".to_owned())),
+        ("ok", "cas", Op::Txn(_)) => swapped(true),
+        ("ok", "write", Op::Put(_)) => Response::Put(PutResponse::default()),
+        ("ok", "write", Op::DeleteRange(_)) => Response::DeleteRange(DeleteRangeResponse::default()),
+        ("ok", "read", Op::Range(range)) => {
+            let (key, value) = register_of(event)?;
+            if key != range.key {
+                return Err("the read was invoked on another register".to_owned());
+            }
+            let kvs =
+                Vec::from_iter(content(value)?.map(|value| KeyValue { key, value, ..KeyValue::default() }));
+            Response::Range(RangeResponse { count: kvs.len() as i64, kvs, ..RangeResponse::default() })
+        }
+        ("ok", ..) => return Err("the process has invoked another function".to_owned()),
+        _ => return Err("`:type` must be :invoke, :ok, :fail or :info".to_owned()),
+    }))
+}
