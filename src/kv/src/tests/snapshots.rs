@@ -351,7 +351,8 @@ fn an_abridged_piece_with_a_value_above_the_usual_size_of_pieces_is_completed() 
         }
         crate::Store::snapshot(&mut store, PIECE_BYTES)
     };
-    let (old, new) = (write_and_snapshot(0..1000, 64), write_and_snapshot(0..1, 3 << 20));
+    // Such a value is alone in its piece, which is therefore abridged only if the receiver has the value.
+    let (old, new) = (write_and_snapshot(0..1, 3 << 20), write_and_snapshot(1..2, 64));
     let shared = old.shared_with(new.piece(0).unwrap());
     let large = (1..new.pieces()).find(|number| new.piece(*number).unwrap().len() > 3 << 20).unwrap();
     let (whole, abridged) = (new.piece(large).unwrap(), new.piece_without(large, &shared).unwrap());
