@@ -140,7 +140,9 @@ impl DiskFile for FaultyFile {
         let length = lock(&self.inode).content.len() as u64;
         state.check_capacity((offset + data.len() as u64).saturating_sub(length))?;
         let failed = std::mem::take(&mut state.faults.fail_next_write);
-        let data = if failed { &data[..data.len() / 2] } else { data };
+        // Zeros at the end do not count, or the write of a short batch would fail only in its padding.
+        let half = || data.iter().rposition(|byte| *byte != 0).unwrap_or(data.len()) / 2;
+        let data = if failed { &data[..half()] } else { data };
         state.counters.writes += 1;
         state.counters.bytes += data.len() as u64;
         let mut inode = lock(&self.inode);

@@ -118,8 +118,7 @@ fn after_a_failed_write_every_call_returns_the_same_error_and_the_partial_batch_
     let mut model = Model::new();
     model.batch(&[10]).unwrap();
     model.disk.fail_next_write();
-    // So long that the write fails inside the batch, not in the zeros after it.
-    let error = model.batch(&[1000]).unwrap_err();
+    let error = model.batch(&[200]).unwrap_err();
     assert!(matches!(error, WalError::Final { action: "write", .. }), "{error}");
     assert_eq!(model.wal.sync().unwrap_err(), error);
     let (wal, opened) = open(&model.disk).unwrap();
