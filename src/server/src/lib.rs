@@ -90,7 +90,6 @@ mod tests;
 pub use admin::exposition::Metrics;
 pub use admission::connection_slots::{DEFAULT_CALL_MEMORY, MIN_CALL_MEMORY, limit_call_memory};
 pub use backend::gateway::GatewayConfig;
-pub use etcd::lock::HeldLock;
 pub use etcd::settings::ApiSettings;
 pub use etcd::version::VERSION as ETCD_VERSION;
 pub use listener::{Listeners, ServeError, serve, serve_gateway};

@@ -18,9 +18,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_client::{Client, Consistency};
+use consensusctl_client::{Client, Consistency, HeldLock};
 use consensusctl_kv::{KeyRange, LeaseOp, RangeRequest};
-use consensusctl_server::HeldLock;
 use nix::sys::signal::Signal;
 use tokio::time::{Instant, sleep};
 
@@ -57,12 +56,12 @@ pub(super) async fn run(
         biased;
         lapse = &mut kept_alive => return Err(lapse.failure),
         signal = signals.next() => return release(client, lease, exit_by(signal)).await,
-        held = HeldLock::acquire(client.clone(), name, lease) => match held {
+        held = HeldLock::acquire(client, name, lease) => match held {
             Ok(held) => held,
-            Err(status) => {
+            Err(error) => {
                 // Leave the queue. If this fails, the lease ends by itself.
                 let _ = client.lease(LeaseOp::Revoke(lease)).await;
-                let message = format!("cannot acquire the lock: {}", status.message());
+                let message = format!("cannot acquire the lock: {error}");
                 return Err(CliError::failed(message).into());
             }
         },

@@ -1,0 +1,73 @@
+//! [`HeldLock`]: the lock of etcd's `Lock` service, taken with plain transactions, reads and watches.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_coordination::{Turn, WaitQueue, Waiter};
+use tokio::time::{sleep, timeout};
+
+use crate::error::THIS_CLIENT;
+use crate::proto::Reason;
+use crate::{Client, Consistency, Error};
+
+/// After this long, a waiter reads again even if its watch has reported nothing: that of etcd 3.4 can miss a deletion.
+const RECHECK: Duration = Duration::from_secs(5);
+/// The pause after a read or a watch has failed.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// A lock that this process holds. If it is dropped, the lock is kept until its lease ends.
+#[derive(Debug)]
+pub struct HeldLock {
+    key: Bytes,
+    revision: i64,
+}
+
+impl HeldLock {
+    /// Waits until this process holds the lock, which lasts for as long as the caller keeps the lease alive. Once it is
+    /// in the queue, it waits through outages. A caller that gives up, or gets an error, should revoke the lease to leave
+    /// the queue.
+    pub async fn acquire(client: &Client, name: &[u8], lease: i64) -> Result<Self, Error> {
+        let queue = WaitQueue::new(name);
+        let entry = queue.entry(lease, &client.txn(queue.enter(lease, Bytes::new())).await?);
+        let mut waiter = Waiter::new(&queue, &entry);
+        loop {
+            let read = match client.get(waiter.read(), Consistency::Linearizable).await {
+                Ok(read) => read,
+                Err(error @ Error::Refused { reason: None | Some(Reason::Store(_)), .. }) => {
+                    return Err(error);
+                }
+                Err(_) => {
+                    sleep(RETRY_PAUSE).await;
+                    continue;
+                }
+            };
+            let revision = read.revision;
+            match waiter.on_read(read).map_err(|error| Error::refused(THIS_CLIENT, error))? {
+                Turn::First => return Ok(Self { key: entry.key, revision }),
+                Turn::Read => {}
+                Turn::Wait(wakeup) => {
+                    let mut watch = client.watch(wakeup.keys(), revision + 1);
+                    let changed = async {
+                        while let Ok(next) = watch.next().await {
+                            if !next.changes.is_empty() {
+                                return;
+                            }
+                        }
+                        sleep(RETRY_PAUSE).await;
+                    };
+                    let _ = timeout(RECHECK, changed).await;
+                }
+            }
+        }
+    }
+
+    /// The store's revision when the lock was acquired. Each later holder has a higher one.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// The key that exists for as long as the lock is held.
+    pub fn key(&self) -> &[u8] {
+        &self.key
+    }
+}
