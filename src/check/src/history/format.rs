@@ -47,6 +47,8 @@ struct Line {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     at: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    until: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     fact: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     client: Option<u64>,
@@ -75,12 +77,12 @@ fn write_line<W: Write>(out: &mut W, line: &impl Serialize) -> io::Result<()> {
 }
 
 impl History {
-    /// Parses a history file: ours if it begins with a JSON object, and otherwise Jepsen's. Blank lines after the header
-    /// are skipped.
+    /// Parses a history file: ours if it begins with a JSON object, and otherwise Jepsen's. Blank lines and a byte order
+    /// mark are skipped.
     pub fn read(mut input: impl BufRead) -> Result<Self, FormatError> {
         let mut history = Self::default();
         let mut text = Vec::new();
-        let mut line = 0;
+        let (mut line, mut has_header) = (0, false);
         loop {
             text.clear();
             line += 1;
@@ -88,18 +90,23 @@ impl History {
             if read.map_err(|source| FormatError::Io { line, source })? == 0 {
                 break;
             }
-            if line == 1 && !is_json(&text) {
-                return jepsen::read(text.as_slice().chain(input));
-            } else if line == 1 {
-                history.header = read_header(&text)?;
-            } else if !text.trim_ascii().is_empty() {
-                history.add(line, &text)?;
+            let text = text.strip_prefix("\u{feff}".as_bytes()).filter(|_| line == 1).unwrap_or(&text);
+            if text.trim_ascii().is_empty() {
+                continue;
+            }
+            if has_header {
+                history.add(line, text)?;
+            } else if is_json(text) {
+                (history.header, has_header) = (read_header(line, text)?, true);
+            } else {
+                let blank_lines = io::repeat(b'\n').take(line as u64 - 1);
+                return jepsen::read(blank_lines.chain(text).chain(input));
             }
         }
-        if line == 1 {
-            Err(invalid(1, "the file is empty; a history starts with a header line"))
-        } else {
+        if has_header {
             Ok(history)
+        } else {
+            Err(invalid(1, "the file is empty; a history starts with a header line"))
         }
     }
 
@@ -108,8 +115,8 @@ impl History {
         let Header { protocol, source, started, about } = self.header.clone();
         let (history, version) = ("consensusctl".to_owned(), FORMAT_VERSION);
         write_line(&mut out, &HeaderLine { history, version, protocol, source, started, about })?;
-        for Fact { at, what } in &self.facts {
-            write_line(&mut out, &Line { at: Some(*at), fact: Some(what.clone()), ..Line::default() })?;
+        for Fact { at, until, what } in self.facts.iter().cloned() {
+            write_line(&mut out, &Line { at: Some(at), until, fact: Some(what), ..Line::default() })?;
         }
         for operation in &self.operations {
             // Its `line` is not written, because its position in the file determines it.
@@ -137,7 +144,10 @@ impl History {
         let line: Line = parse(number, text)?;
         match (line.at, line.fact, line.op, line.watch) {
             (None, None, None, Some(watch)) => self.watches.push(WatchRecord { line: number, ..watch }),
-            (Some(at), Some(what), None, None) => self.facts.push(Fact { at, what }),
+            (Some(at), Some(_), None, None) if line.until.is_some_and(|until| until < at) => {
+                return Err(invalid(number, "`until` is before `at`"));
+            }
+            (Some(at), Some(what), None, None) => self.facts.push(Fact { at, until: line.until, what }),
             (None, None, Some(op), None) => {
                 let operation = Operation {
                     line: number,
@@ -172,14 +182,14 @@ fn is_json(line: &[u8]) -> bool {
     inside.is_some_and(|inside| inside.starts_with(b"\"") || inside.starts_with(b"}"))
 }
 
-fn read_header(text: &[u8]) -> Result<Header, FormatError> {
-    let header: HeaderLine = parse(1, text)?;
+fn read_header(line: usize, text: &[u8]) -> Result<Header, FormatError> {
+    let header: HeaderLine = parse(line, text)?;
     if header.history != "consensusctl" {
-        return Err(invalid(1, "this is not a consensusctl history"));
+        return Err(invalid(line, "this is not a consensusctl history"));
     }
     if header.version != FORMAT_VERSION {
         let why = format!("format version {} is not supported, only {FORMAT_VERSION}", header.version);
-        return Err(invalid(1, why));
+        return Err(invalid(line, why));
     }
     let HeaderLine { protocol, source, started, about, .. } = header;
     Ok(Header { protocol, source, started, about })

@@ -20,7 +20,8 @@ use super::{CallOutcome, Consistency, Fact, Header, History, Operation};
 /// The largest file, which is read into memory. No search decides a history of registers that is nearly this long.
 const MAX_BYTES: u64 = 256 << 20;
 
-/// Limits of one event. The parser's time grows with the square of the nesting.
+/// Limits of one event; tags count as collections. The parser's time grows with the square of the nesting, and a value is
+/// compared and dropped recursively.
 const MAX_EVENT_BYTES: usize = 64 << 10;
 const MAX_COLLECTIONS: usize = 1024;
 
@@ -49,6 +50,8 @@ struct Pairing {
     history: History,
     /// By process.
     open: BTreeMap<u64, Operation>,
+    /// The times and functions of the nemesis's events.
+    nemesis: Vec<(u64, String)>,
     /// The time of the last event, in microseconds.
     now: u64,
 }
@@ -71,12 +74,45 @@ pub(super) fn read(input: impl Read) -> Result<History, FormatError> {
     } else {
         (1..).zip(text.lines()).try_for_each(|(line, text)| pairing.read_log_line(line, text))?;
     }
-    let Pairing { mut history, open, .. } = pairing;
+    let Pairing { mut history, open, nemesis, now } = pairing;
+    history.facts = faults(&nemesis, now);
     history.operations.extend(open.into_values());
     if history.operations.is_empty() {
         return Err(invalid(1, "this is neither a consensusctl history nor one of Jepsen's"));
     }
     Ok(History { header: Header { source: "Jepsen".to_owned(), ..Header::default() }, ..history })
+}
+
+/// Pairs the functions of the nemesis that begin and end a fault. Each appears twice: when it is invoked, and when it
+/// completes. A fault that is not ended lasts until `end`.
+fn faults(nemesis: &[(u64, String)], end: u64) -> Vec<Fact> {
+    let has = |name: &str| nemesis.iter().any(|(_, function)| function == name);
+    let start_restarts = has("kill") && !has("stop");
+    let mut facts: Vec<Fact> = Vec::new();
+    // By the function that ends it: the last fault, while it lasts.
+    let mut open: BTreeMap<String, Option<usize>> = BTreeMap::new();
+    for (at, function) in nemesis {
+        let ended_by = match function.as_str() {
+            "kill" if start_restarts => Some("start".to_owned()),
+            "start" if start_restarts => None,
+            "pause" => Some("resume".to_owned()),
+            other => other.strip_prefix("start").map(|fault| format!("stop{fault}")),
+        };
+        let fact = |until| Fact { at: *at, until, what: format!("nemesis {function}") };
+        if let Some(ended_by) = ended_by {
+            open.entry(ended_by).or_default().get_or_insert_with(|| {
+                facts.push(fact(Some(end)));
+                facts.len() - 1
+            });
+        } else if let Some(fault) = open.get_mut(function) {
+            if let Some(index) = fault.take() {
+                facts[index].until = Some(*at);
+            }
+        } else {
+            facts.push(fact(None));
+        }
+    }
+    facts
 }
 
 /// Skips what EDN ignores: white space, commas and comments.
@@ -92,21 +128,28 @@ fn skip_blanks(mut text: &str) -> &str {
 
 /// Parses the first value of a text that begins on `line`, and returns the rest.
 fn parse(line: usize, text: &str) -> Result<(Edn<'_>, &str), FormatError> {
+    let parse_up_to = |end: usize| {
+        let (value, rest) = edn::read(&text[..end])?;
+        Ok::<_, clojure_reader::error::Error>((value, &text[end - rest.len()..]))
+    };
+    // Most events are too short to exceed a limit, which saves counting.
+    let short = text.floor_char_boundary(MAX_COLLECTIONS);
+    if let Some(parsed) = parse_up_to(short).ok().filter(|(_, rest)| text.len() - rest.len() < short) {
+        return Ok(parsed);
+    }
+    let allowed = &text[..text.floor_char_boundary(MAX_EVENT_BYTES)];
+    let end =
+        allowed.match_indices(['{', '[', '(', '#']).nth(MAX_COLLECTIONS).map_or(allowed.len(), |it| it.0);
     let too_large = || {
         let why =
             format!("an event may have {} KiB and {MAX_COLLECTIONS} collections", MAX_EVENT_BYTES >> 10);
         invalid(line, why)
     };
-    let end = (0..=MAX_EVENT_BYTES.min(text.len())).rfind(|&end| text.is_char_boundary(end)).unwrap_or(0);
-    let (value, rest) = edn::read(&text[..end]).map_err(|error| match error.code {
+    let (value, rest) = parse_up_to(end).map_err(|error| match error.code {
         Code::UnexpectedEOF if end < text.len() => too_large(),
         code => invalid(line + error.line.map_or(0, |lines| lines - 1), format!("invalid EDN: {code:?}")),
     })?;
-    let (parsed, rest) = text.split_at(end - rest.len());
-    if parsed.len() == MAX_EVENT_BYTES || parsed.matches(['{', '[', '(']).count() > MAX_COLLECTIONS {
-        return Err(too_large());
-    }
-    Ok((value, rest))
+    if end < text.len() && text.len() - rest.len() == end { Err(too_large()) } else { Ok((value, rest)) }
 }
 
 impl Pairing {
@@ -141,8 +184,8 @@ impl Pairing {
                 let has_error = field("error").is_some_and(|error| *error != nil);
                 self.add(&Event { line, process, kind, function, value, has_error, time })
             }
-            (None, Some(Edn::Key(process))) => {
-                self.add_fact(line, time, format!("{process} {function}"));
+            (None, Some(Edn::Key(_))) => {
+                self.add_nemesis(line, time, function);
                 Ok(())
             }
             _ => Err(invalid(line, "`:process` must be a number, or a keyword such as `:nemesis`")),
@@ -164,9 +207,13 @@ impl Pairing {
         let (function, rest) = first_word(rest);
         let Some(function) = function.strip_prefix(':') else { return Ok(()) };
         if process == ":nemesis" {
-            self.add_fact(line, None, format!("nemesis {function}"));
+            self.add_nemesis(line, None, function);
         }
         let Ok(process) = process.parse() else { return Ok(()) };
+        // Otherwise, the last line of a log that was cut off could become a read of `nil`.
+        if skip_blanks(rest).is_empty() {
+            return Err(invalid(line, "the event has no value"));
+        }
         let (value, error) = parse(line, rest)?;
         let has_error = !error.trim().is_empty();
         self.add(&Event { line, process, kind, function, value: &value, has_error, time: None })
@@ -178,9 +225,9 @@ impl Pairing {
         self.now
     }
 
-    fn add_fact(&mut self, line: usize, time: Option<u64>, what: String) {
+    fn add_nemesis(&mut self, line: usize, time: Option<u64>, function: &str) {
         let at = self.advance(line, time);
-        self.history.facts.push(Fact { at, what });
+        self.nemesis.push((at, function.to_owned()));
     }
 
     fn add(&mut self, event: &Event<'_>) -> Result<(), FormatError> {

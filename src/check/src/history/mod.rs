@@ -130,6 +130,8 @@ pub enum Notification {
 pub struct Fact {
     /// When it happened, in microseconds since the run began.
     pub at: u64,
+    /// When it ended, if it is a fault that lasted; `None` for a moment.
+    pub until: Option<u64>,
     /// What happened, such as `kill node 3`.
     pub what: String,
 }

@@ -87,7 +87,12 @@ impl Recorder {
 
     /// Records an event in the cluster.
     pub fn fact(&self, now: u64, what: impl Into<String>) {
-        self.lock().history.facts.push(Fact { at: now, what: what.into() });
+        self.lock().history.facts.push(Fact { at: now, until: None, what: what.into() });
+    }
+
+    /// Records a fault that has ended. Faults and other facts can be recorded in any order.
+    pub fn fault(&self, from: u64, until: u64, what: impl Into<String>) {
+        self.lock().history.facts.push(Fact { at: from, until: Some(until.max(from)), what: what.into() });
     }
 
     /// Ends the recording. Operations that have not returned are recorded as unknown. Line numbers match the file that

@@ -80,6 +80,18 @@ fn the_explanation_names_the_write_that_took_effect_last() {
 }
 
 #[test]
+fn a_fault_lasts_until_the_nemesis_ends_it() {
+    for (functions, expected) in [
+        ("start start stop stop start", &[(3, Some(5)), (7, Some(7))][..]),
+        ("kill start-partition start start bump stop-partition", &[(3, Some(5)), (4, Some(8)), (7, None)]),
+    ] {
+        let events: Vec<_> = functions.split(' ').map(|it| format!(":nemesis :info :{it} nil")).collect();
+        let facts = History::read(log(&events.join("; ")).as_bytes()).unwrap().facts;
+        assert_eq!(facts.iter().map(|fact| (fact.at, fact.until)).collect::<Vec<_>>(), expected);
+    }
+}
+
+#[test]
 fn mistakes_are_reported_with_their_line() {
     let nested = format!(
         "{{:process 0 :type :invoke :f :write :value {}{}}}",
@@ -95,6 +107,9 @@ fn mistakes_are_reported_with_their_line() {
         ("[\n{:process 0}]".to_owned(), "line 2, column 1: expected a map"),
         (nested, "line 1, column 1: an event may have"),
         ("#{".repeat(2000) + &"}".repeat(2000), "line 1, column 1: an event may have"),
+        ("#a ".repeat(20_000) + "1", "line 1, column 1: an event may have"),
+        ("#{".repeat(20_000) + &"}".repeat(20_000), "line 1, column 1: an event may have"),
+        (log("1 :invoke :read nil; 1 :ok :read"), "line 4, column 1: the event has no value"),
         (log("1 :invoke :write [[1]]"), "line 3, column 1: a register holds"),
         ("a shopping list".to_owned(), "line 1, column 1: this is neither"),
     ] {

@@ -175,6 +175,7 @@ fn the_format_is_pinned() {
         ("\"open-session\",", "\"freeze\","),
         ("empty-key", "no-such-error"),
         ("ff00", "ff0"),
+        ("\"until\":5", "\"until\":2"),
         ("\"lease\":4", "\"leased\":4"),
         ("{\"compact\":{}}}}", "{\"compact\":{\"pending\":true}}}}"),
     ] {
@@ -207,6 +208,18 @@ fn a_format_error_names_the_line_and_column() {
         "{\"history\":\"consensusctl\",\"version\":1}\n{\"client\":1,\"invoked\":0,\"op\":{\"putt\":{}}}\n";
     let error = History::read(text.as_bytes()).unwrap_err().to_string();
     assert!(error.starts_with("line 2, column 36: unknown variant `putt`"), "{error}");
+}
+
+#[test]
+fn blank_lines_and_a_byte_order_mark_may_precede_the_header() {
+    let ours = r#"{"history":"consensusctl","version":1}
+{"client":1,"invoked":0,"op":{"put":{}},"outcome":{"unknown":"lost"}}"#;
+    for (before, line) in [("\u{feff}", 2), ("\n \r\n", 4), ("\u{feff}\n", 3)] {
+        for text in [ours, "noise\n0 :invoke :read nil"] {
+            let history = History::read(format!("{before}{text}").as_bytes()).unwrap();
+            assert_eq!(history.operations[0].line, line);
+        }
+    }
 }
 
 #[test]
