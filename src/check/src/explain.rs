@@ -67,8 +67,14 @@ pub enum Rule {
     WatchReliable,
     /// A watch did not begin at the revision that it asked for.
     WatchResumable,
-    /// A watch was told of progress from which it cannot resume.
+    /// A watch missed a deletion at the revision of a compaction.
+    WatchCompactedDeletion,
+    /// A progress notification overtook events that it covers.
     WatchBookmarkable,
+    /// A watch was sent a progress notification below its start revision.
+    WatchProgressBeforeStart,
+    /// A progress notification is below a revision that its watch had already reached.
+    WatchProgressOrdered,
     /// An event has a wrong previous value.
     WatchPrevKv,
     /// An event is wrong about whether it created its key.
@@ -94,7 +100,12 @@ impl Rule {
             Self::WatchAtomic => "a watch was sent the events of one revision apart",
             Self::WatchReliable => "a watch missed an event, or was sent a wrong one",
             Self::WatchResumable => "a watch did not begin at the revision that it asked for",
-            Self::WatchBookmarkable => "a watch was told of progress from which it cannot resume",
+            Self::WatchCompactedDeletion => "a watch missed a deletion at the revision of a compaction",
+            Self::WatchBookmarkable => "a progress notification overtook events that it covers",
+            Self::WatchProgressBeforeStart => {
+                "a watch was sent a progress notification below its start revision"
+            }
+            Self::WatchProgressOrdered => "a progress notification took a watch back to an earlier revision",
             Self::WatchPrevKv => "an event has a wrong previous value",
             Self::WatchIsCreate => "an event is wrong about whether it created its key",
             Self::WatchFilter => "a watch was sent an event that it did not ask for",
@@ -117,18 +128,19 @@ pub struct Explanation {
 
 impl Explanation {
     pub(crate) fn new(rule: Rule, story: impl Into<String>, operations: &[&Operation]) -> Self {
-        let mut distinct: Vec<&Operation> = Vec::new();
-        for &operation in operations {
-            // The end of a lease is not in the file.
-            if operation.line > 0 && !distinct.iter().any(|known| known.line == operation.line) {
-                distinct.push(operation);
-            }
+        let mut explanation = Self { rule, story: story.into(), lines: Vec::new(), operations: Vec::new() };
+        for operation in operations {
+            explanation.involve(operation);
         }
-        Self {
-            rule,
-            story: story.into(),
-            lines: distinct.iter().map(|operation| operation.line).collect(),
-            operations: distinct.iter().map(|operation| describe(operation)).collect(),
+        explanation
+    }
+
+    /// Adds an operation, unless it is there already.
+    pub(crate) fn involve(&mut self, operation: &Operation) {
+        // The end of a lease is not in the file.
+        if operation.line > 0 && !self.lines.contains(&operation.line) {
+            self.lines.push(operation.line);
+            self.operations.push(describe(operation));
         }
     }
 }
@@ -192,7 +204,7 @@ pub(crate) fn keys(key: &[u8], range_end: &[u8]) -> String {
     }
 }
 
-fn op(op: &Op) -> String {
+pub(crate) fn op(op: &Op) -> String {
     match op {
         Op::Range(request) => range(request),
         Op::Put(request) => put(request),

@@ -95,16 +95,34 @@ pub fn check(history: &History, limits: &Limits<'_>) -> Verdict {
 
 /// Checks a history. Where the search has a choice, it first tries what the witness suggests.
 pub fn check_with(history: &History, witness: &Witness, limits: &Limits<'_>) -> Verdict {
+    judge(history, witness, limits).0
+}
+
+/// Returns the verdict of [`check`], and further findings: one example for each other rule that watches break. If the
+/// operations themselves violate a guarantee, that is the verdict.
+pub fn check_all(history: &History, limits: &Limits<'_>) -> (Verdict, Vec<Explanation>) {
+    judge(history, &Witness::default(), limits)
+}
+
+fn judge(history: &History, witness: &Witness, limits: &Limits<'_>) -> (Verdict, Vec<Explanation>) {
     let mut revisions =
         history.operations.iter().filter_map(Operation::response).map(Response::revision).peekable();
     if revisions.peek().is_some() && revisions.all(|revision| revision == 0) {
-        return register::check(history, limits);
+        return (register::check(history, limits), Vec::new());
     }
     let ends = LeaseEnds::of(history);
-    let verdict = Run::new(history, &ends).and_then(|run| {
-        order::check(&run)?;
-        compaction::check(&run)?;
-        Ok(search::replay(&run, &Watches::new(history, &run)?, witness, limits))
-    });
-    verdict.unwrap_or_else(|verdict| verdict)
+    let run = match Run::new(history, &ends) {
+        Ok(run) => run,
+        Err(verdict) => return (verdict, Vec::new()),
+    };
+    let mut watches = Watches::new(history, &run);
+    let early = order::check(&run).and_then(|()| compaction::check(&run)).err();
+    let mut verdict = early.unwrap_or_else(|| search::judge(&run, &mut watches, witness, limits));
+    let mut further = watches.findings;
+    if let Verdict::Violated(first) = &verdict {
+        further.retain(|other| other.rule != first.rule);
+    } else if !further.is_empty() {
+        verdict = Verdict::Violated(further.remove(0));
+    }
+    (verdict, further)
 }

@@ -3,7 +3,7 @@
 /// How much work may be spent on a verdict.
 #[derive(Clone, Copy)]
 pub struct Limits<'a> {
-    /// The maximum number of steps: revisions replayed and choices reverted. A step takes some microseconds.
+    /// The maximum number of steps of a search: revisions replayed and choices reverted. A step takes some microseconds.
     pub steps: u64,
     /// Returns whether time is up. Called now and then.
     pub expired: &'a dyn Fn() -> bool,

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use consensusctl_kv::{KeyValue, Op, RangeRequest, RangeResponse, Reply, Response, Store};
 
 use crate::explain::{Explanation, Rule, key_value, name, response, show};
+use crate::passes::watches::Difference;
 use crate::search::evidence::{Footprint, Observations, WriteEffect};
 use crate::search::knowledge::Knowledge;
 use crate::search::run::{Place, PlacedOp, Run};
@@ -26,8 +27,8 @@ pub(crate) enum Mismatch {
     Gap(i64),
     /// No state during the operation explains its error.
     Error(usize),
-    /// A watch was sent other events than the model's.
-    Watch(Explanation),
+    /// This many watches were sent other events than the model's.
+    Watch { first: Difference, watches: usize },
 }
 
 /// Keys of which at least one must have another state for the replies to agree; `None` if they cannot be determined.
@@ -77,6 +78,11 @@ pub(crate) fn get(model: &Store, key: &Bytes, revision: i64) -> Option<KeyValue>
 }
 
 impl Mismatch {
+    /// How nearly its revision was explained. Watches are compared after replies, and the fewer differ, the better.
+    pub(crate) fn depth(&self) -> usize {
+        if let Self::Watch { watches, .. } = self { usize::MAX - watches } else { 0 }
+    }
+
     /// Explains the failure; `placed` returns the operation that is assumed to have created a revision.
     pub(crate) fn explain(
         &self,
@@ -86,7 +92,7 @@ impl Mismatch {
     ) -> Explanation {
         match self {
             Self::Reply { index, expected, keys } => wrong_reply(run, *index, expected, keys, placed),
-            Self::Watch(explanation) => explanation.clone(),
+            Self::Watch { first, .. } => first.explanation.clone(),
             Self::Gap(gap) => unexplained(run, knowledge, *gap),
             Self::Error(index) => {
                 let operation = run.operation(*index);

@@ -2,22 +2,30 @@
 //!
 //! What a watch shows by itself is checked first. Its events are then compared with the model's during the replay, because
 //! operations of unknown outcome may explain them. So events after the last revision in any reply are not compared.
+//!
+//! A watch with a wrong event is compared no further, so that one mistake is one finding. After a wrong progress
+//! notification, its events still are.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use consensusctl_kv::{Change, KeyRange, KeyValue, Op, Store};
 
-use crate::explain::{Explanation, Rule, Verdict, key_value, keys, show};
+use crate::explain::{Explanation, Rule, key_value, keys, name, show};
 use crate::history::{History, Notification, Operation, WatchRecord};
+use crate::search::evidence::Footprint;
 use crate::search::run::{Place, Run};
 
 /// The watches of a history.
 pub(crate) struct Watches<'a> {
-    all: Vec<Watched<'a>>,
-    /// The events of a compacted revision may lack their previous values.
-    compactions: BTreeSet<i64>,
+    /// Those that are still compared with the model, by their position in the history.
+    compared: BTreeMap<usize, Watched<'a>>,
+    /// By revision: a compaction that was executed, or may have been.
+    compactions: BTreeMap<i64, &'a Operation>,
+    /// The first violation of each rule.
+    pub(crate) findings: Vec<Explanation>,
 }
 
 struct Watched<'a> {
@@ -29,66 +37,113 @@ struct Watched<'a> {
     events: BTreeMap<i64, Vec<&'a Change>>,
 }
 
+/// How the events of a watch differ from the model's at one revision.
+#[derive(Clone, Debug)]
+pub(crate) struct Difference {
+    /// Its position in the history.
+    pub(crate) watch: usize,
+    pub(crate) key: Bytes,
+    /// Whether the reply of the revision's writer proves it, whatever the operations of unknown outcome did.
+    pub(crate) is_proven: bool,
+    pub(crate) explanation: Explanation,
+}
+
+/// The last revision of the model.
+struct Revision<'a> {
+    number: i64,
+    changes: Vec<Change>,
+    writer: Option<&'a Operation>,
+    /// The first compaction at this revision or a later one, which discards the previous values of its changes.
+    compaction: Option<(i64, &'a Operation)>,
+}
+
 impl<'a> Watches<'a> {
-    /// Returns a verdict if a watch contradicts itself.
-    pub(crate) fn new(history: &'a History, run: &Run<'_>) -> Result<Self, Verdict> {
+    /// Finds the watches that contradict themselves.
+    pub(crate) fn new(history: &'a History, run: &Run<'_>) -> Self {
         let seen = run.writers.keys().chain(run.readers.keys()).copied().max().unwrap_or(1);
         let possible = seen.saturating_add(run.at(Place::MaybeWrite).count() as i64);
-        let may_have_effect = |it: &&Operation| it.response().is_some() || it.outcome.is_uncertain();
-        let compacted = |op: &Op| if let Op::Compact(request) = op { Some(request.revision) } else { None };
-        Ok(Self {
-            all: history
-                .watches
-                .iter()
-                .map(|watch| Watched::new(watch, possible))
-                .collect::<Result<_, _>>()
-                .map_err(Verdict::Violated)?,
-            compactions: history
-                .operations
-                .iter()
-                .filter(may_have_effect)
-                .filter_map(|it| compacted(&it.op))
-                .collect(),
-        })
+        let uncertain = history.operations.iter().filter(|it| it.outcome.is_uncertain());
+        let compactions = uncertain
+            .chain(history.operations.iter().filter(|it| it.response().is_some()))
+            .filter_map(
+                |it| if let Op::Compact(request) = &it.op { Some((request.revision, it)) } else { None },
+            )
+            .collect();
+        let mut watches = Self { compared: BTreeMap::new(), compactions, findings: Vec::new() };
+        for (index, record) in history.watches.iter().enumerate() {
+            let mut broken = |rule, story: String, revision: Option<i64>| {
+                let writer = revision.and_then(|revision| run.writers.get(&revision));
+                watches.note(explain(record, rule, &story, writer.map(|&writer| run.operation(writer))));
+            };
+            if let Some(watched) = Watched::new(record, possible, &mut broken) {
+                watches.compared.insert(index, watched);
+            }
+        }
+        watches
     }
 
-    /// Compares the changes of the model's last revision with those of the watches. Returns a key at which they differ.
-    pub(crate) fn difference(&self, model: &Store) -> Option<(Bytes, Explanation)> {
-        let revision = model.revision();
-        let mut concerned = self.all.iter().filter(|watch| watch.revisions.contains(&revision)).peekable();
-        concerned.peek()?;
-        let changes = model.changes(&KeyRange::ALL, revision, usize::MAX).ok()?.changes;
-        concerned.find_map(|watch| watch.difference(revision, &changes, self.compactions.contains(&revision)))
+    /// Whether no watch is left to compare.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.compared.is_empty()
+    }
+
+    /// Keeps a violation if it is the first of its rule.
+    pub(crate) fn note(&mut self, explanation: Explanation) {
+        if self.findings.iter().all(|known| known.rule != explanation.rule) {
+            self.findings.push(explanation);
+        }
+    }
+
+    /// Notes a difference that no order of the operations avoids, and compares its watch no further.
+    pub(crate) fn reject(&mut self, difference: Difference) {
+        self.compared.remove(&difference.watch);
+        self.note(difference.explanation);
+    }
+
+    /// Compares the changes of the model's last revision, which `writer` created, with those of each watch.
+    pub(crate) fn differences(&self, model: &Store, writer: Option<&Operation>) -> Vec<Difference> {
+        let number = model.revision();
+        let mut concerned = self.compared.iter().filter(|(_, it)| it.revisions.contains(&number)).peekable();
+        let Some(Ok(found)) = concerned.peek().map(|_| model.changes(&KeyRange::ALL, number, usize::MAX))
+        else {
+            return Vec::new();
+        };
+        let compaction = self.compactions.range(number..).next().map(|(at, compaction)| (*at, *compaction));
+        let revision = Revision { number, changes: found.changes, writer, compaction };
+        concerned.filter_map(|(&index, watch)| watch.difference(index, &revision)).collect()
     }
 }
 
 impl<'a> Watched<'a> {
-    /// The operations cannot have created a revision above `possible`.
-    fn new(record: &'a WatchRecord, possible: i64) -> Result<Self, Explanation> {
+    /// Reports each contradiction to `broken`, with the revision of its event. Returns `None` if the events cannot be
+    /// compared with the model's. The operations cannot have created a revision above `possible`.
+    fn new(
+        record: &'a WatchRecord,
+        possible: i64,
+        broken: &mut impl FnMut(Rule, String, Option<i64>),
+    ) -> Option<Self> {
         let request = &record.request;
         let first = if request.start_revision > 0 {
             request.start_revision
         } else {
             record.created.saturating_add(1)
         };
-        let (mut through, mut last_event, mut events) =
-            (first.saturating_sub(1), 0, BTreeMap::<_, Vec<&Change>>::new());
-        let mut seen = BTreeSet::new();
+        let (mut progress, mut last_event, mut is_overtaken) = (0, 0, false);
+        let (mut events, mut seen) = (BTreeMap::<_, Vec<&Change>>::new(), BTreeSet::new());
         for response in &record.responses {
             let changes = match response {
-                Notification::Progress(revision) if *revision < through => {
-                    let story = format!(
-                        "it expected revision {} next, but was told to resume after {revision}",
-                        through.saturating_add(1)
-                    );
-                    return Err(explain(record, Rule::WatchBookmarkable, &story));
-                }
+                Notification::Events(changes) => changes,
                 Notification::Progress(revision) => {
-                    through = *revision;
+                    let through = progress.max(last_event).max(first.saturating_sub(1));
+                    if *revision < through {
+                        let (rule, story) = early_progress(request.start_revision, *revision, through);
+                        broken(rule, story, None);
+                    }
+                    progress = progress.max(*revision);
                     continue;
                 }
-                Notification::Events(changes) => changes,
             };
+            let completed = last_event;
             for change in changes {
                 let revision = change.revision();
                 let rules = [
@@ -96,99 +151,149 @@ impl<'a> Watched<'a> {
                     (Rule::WatchUnique, !seen.insert((revision, &change.kv.key, change.is_deletion))),
                     (Rule::WatchResumable, revision < first),
                     (Rule::WatchOrdered, revision < last_event),
-                    (Rule::WatchAtomic, revision <= through && revision == last_event),
-                    (Rule::WatchBookmarkable, revision <= through),
+                    (Rule::WatchAtomic, revision == completed),
                 ];
                 if let Some((rule, _)) = rules.into_iter().find(|(_, is_broken)| *is_broken) {
-                    let story = format!(
-                        "after revision {}, it was sent {}",
-                        through.max(last_event),
-                        describe(change)
+                    let after = last_event.max(first.saturating_sub(1));
+                    let story = format!("after revision {after}, the watch was sent {}", describe(change));
+                    broken(rule, story, Some(revision));
+                    return None;
+                }
+                if revision <= progress && !std::mem::replace(&mut is_overtaken, true) {
+                    broken(
+                        Rule::WatchBookmarkable,
+                        overtaken(progress, "was only then sent", change),
+                        Some(revision),
                     );
-                    return Err(explain(record, rule, &story));
                 }
                 last_event = revision;
                 events.entry(revision).or_default().push(change);
             }
-            through = through.max(last_event);
         }
-        let claimed = record.created.max(if record.responses.is_empty() { 0 } else { through });
+        let claimed = record.created.max(progress).max(last_event);
         if claimed > possible {
             let story = format!(
                 "a watch was told of revision {claimed}, but the store cannot have passed {possible}"
             );
-            return Err(explain(record, Rule::UnexplainedRevision, &story));
+            broken(Rule::UnexplainedRevision, story, None);
+            return None;
         }
-        Ok(Self { record, revisions: first..=through, last_event, events })
+        let through = if is_overtaken { last_event } else { last_event.max(progress) };
+        Some(Self { record, revisions: first..=through, last_event, events })
     }
 
-    fn difference(
-        &self,
-        revision: i64,
-        changes: &[Change],
-        is_compacted: bool,
-    ) -> Option<(Bytes, Explanation)> {
+    fn difference(&self, watch: usize, revision: &Revision<'_>) -> Option<Difference> {
         let request = &self.record.request;
         let place = |change: &Change| (change.kv.key.clone(), change.is_deletion);
         let mut sent: BTreeMap<_, _> =
-            self.events.get(&revision).into_iter().flatten().map(|it| (place(it), *it)).collect();
-        let wrong = |change: &Change, rule, story: String| {
-            Some((change.kv.key.clone(), explain(self.record, rule, &story)))
+            self.events.get(&revision.number).into_iter().flatten().map(|it| (place(it), *it)).collect();
+        let wrong = |change: &Change, (rule, story): (Rule, String), is_proven| {
+            let compaction = revision.compaction.filter(|(at, _)| *at == revision.number);
+            let mut explanation = explain(self.record, rule, &story, revision.writer);
+            if let Some((at, compaction)) = compaction {
+                let _ =
+                    write!(explanation.story, " The compaction on {} is at revision {at}.", name(compaction));
+                explanation.involve(compaction);
+            }
+            Some(Difference { watch, key: change.kv.key.clone(), is_proven, explanation })
         };
-        for change in changes.iter().filter(|change| request.selects(change)) {
+        for change in revision.changes.iter().filter(|change| request.selects(change)) {
             let Some(found) = sent.remove(&place(change)) else {
-                return wrong(
-                    change,
-                    self.rule_for_missing(revision),
-                    format!("it was not sent {}", describe(change)),
-                );
+                return wrong(change, self.missing(change, revision), revision.has_certain_keys());
             };
-            let creates = |kv: &KeyValue| kv.create_revision == revision;
-            let previous = change
-                .prev_kv
-                .as_ref()
-                .filter(|_| request.prev_kv && (found.prev_kv.is_some() || !is_compacted));
+            let creates = |kv: &KeyValue| kv.create_revision == revision.number;
+            let has_previous = request.prev_kv && (found.prev_kv.is_some() || revision.compaction.is_none());
             let rules = [
                 (Rule::WatchIsCreate, creates(&found.kv) != creates(&change.kv)),
                 (Rule::WatchReliable, found.kv != change.kv),
-                (Rule::WatchPrevKv, found.prev_kv.as_ref() != previous),
+                (
+                    Rule::WatchPrevKv,
+                    found.prev_kv.as_ref() != change.prev_kv.as_ref().filter(|_| has_previous),
+                ),
             ];
             if let Some((rule, _)) = rules.into_iter().find(|(_, is_broken)| *is_broken) {
-                return wrong(
-                    change,
-                    rule,
-                    format!("it was sent {}, instead of {}", describe(found), describe(change)),
-                );
+                let story = format!("the watch was sent {}, instead of {}", in_full(found), in_full(change));
+                return wrong(change, (rule, story), false);
             }
         }
         let (_, invented) = sent.pop_first()?;
-        wrong(
-            invented,
-            Rule::WatchReliable,
-            format!("it was sent {}, which did not happen", describe(invented)),
-        )
+        let story = format!("the watch was sent {}, which did not happen", describe(invented));
+        wrong(invented, (Rule::WatchReliable, story), revision.has_certain_keys())
     }
 
-    fn rule_for_missing(&self, revision: i64) -> Rule {
-        match self.events.range(..=revision).next_back() {
-            _ if revision > self.last_event => Rule::WatchBookmarkable,
-            Some((before, _)) if *before == revision => Rule::WatchAtomic,
-            None if self.record.request.start_revision > 0 => Rule::WatchResumable,
-            _ => Rule::WatchReliable,
+    fn missing(&self, change: &Change, revision: &Revision<'_>) -> (Rule, String) {
+        let (number, missed) = (revision.number, describe(change));
+        if number > self.last_event {
+            return (Rule::WatchBookmarkable, overtaken(*self.revisions.end(), "had not been sent", change));
+        }
+        let skipped = format!(
+            "the watch began at revision {} and was sent events up to revision {}, but never {missed}",
+            self.revisions.start(),
+            self.last_event
+        );
+        if change.is_deletion && revision.compaction.is_some_and(|(at, _)| at == number) {
+            let why = "a compaction must keep the events of its own revision, or clients never learn that the key is gone";
+            return (Rule::WatchCompactedDeletion, format!("{skipped}; {why}"));
+        }
+        match self.events.range(..=number).next_back() {
+            Some((before, _)) if *before == number => (
+                Rule::WatchAtomic,
+                format!("the watch was sent a part of revision {number}, without {missed}"),
+            ),
+            None if self.record.request.start_revision > 0 => (Rule::WatchResumable, skipped),
+            _ => (Rule::WatchReliable, skipped),
         }
     }
 }
 
-fn describe(Change { is_deletion, kv, prev_kv }: &Change) -> String {
-    let before = prev_kv.as_ref().map(|kv| format!(" in place of {}", key_value(kv))).unwrap_or_default();
-    if *is_deletion {
-        format!("the deletion of {} at revision {}{before}", show(&kv.key), kv.mod_revision)
-    } else {
-        format!("{}{before}", key_value(kv))
+impl Revision<'_> {
+    /// Whether a reply shows which keys it changed. That of the deletion of a range only counts them.
+    fn has_certain_keys(&self) -> bool {
+        self.writer.is_some_and(|writer| {
+            let writes = Footprint::of(&writer.op).writes;
+            writer.response().is_some() && writes.iter().all(|(span, _)| span.single_key().is_some())
+        })
     }
 }
 
-fn explain(WatchRecord { line, node, request, .. }: &WatchRecord, rule: Rule, story: &str) -> Explanation {
+/// A progress notification is below `through`, up to which the watch needs nothing more.
+fn early_progress(start_revision: i64, progress: i64, through: i64) -> (Rule, String) {
+    if start_revision > 0 && progress < start_revision - 1 {
+        let story = format!(
+            "the watch asked to start at revision {start_revision}, but was sent a progress notification for revision \
+             {progress}; a client that resumes from there gets events from before its start"
+        );
+        return (Rule::WatchProgressBeforeStart, story);
+    }
+    let story = format!(
+        "the watch had reached revision {through}, but was then sent a progress notification for revision {progress}; a \
+         client that resumes from there goes back in time"
+    );
+    (Rule::WatchProgressOrdered, story)
+}
+
+fn overtaken(progress: i64, verb: &str, change: &Change) -> String {
+    format!(
+        "a progress notification told the watch that it had all events up to revision {progress}, but it {verb} {}; a \
+         client that resumes from the notification loses that event",
+        describe(change)
+    )
+}
+
+fn describe(Change { is_deletion, kv, .. }: &Change) -> String {
+    let kind = if *is_deletion { "deletion" } else { "put" };
+    format!("the {kind} of {} at revision {}", show(&kv.key), kv.mod_revision)
+}
+
+fn in_full(change: &Change) -> String {
+    let before = change.prev_kv.as_ref().map(|kv| format!(" in place of {}", key_value(kv)));
+    let after = if change.is_deletion { describe(change) } else { key_value(&change.kv) };
+    after + &before.unwrap_or_default()
+}
+
+/// `writer` created the revision that the story is about.
+fn explain(record: &WatchRecord, rule: Rule, story: &str, writer: Option<&Operation>) -> Explanation {
+    let WatchRecord { line, node, request, .. } = record;
     let node = node.map(|node| format!(" at node {node}")).unwrap_or_default();
     let from = if request.start_revision > 0 {
         format!("revision {}", request.start_revision)
@@ -197,5 +302,11 @@ fn explain(WatchRecord { line, node, request, .. }: &WatchRecord, rule: Rule, st
     };
     let watch =
         format!("line {line}: watch {} from {from}{node}", keys(&request.keys.key, &request.keys.range_end));
-    Explanation { rule, story: format!("{story}."), lines: vec![*line], operations: vec![watch] }
+    let mut explanation =
+        Explanation { rule, story: format!("{story}."), lines: vec![*line], operations: vec![watch] };
+    if let Some(writer) = writer {
+        let _ = write!(explanation.story, " The change was made by {}.", name(writer));
+        explanation.involve(writer);
+    }
+    explanation
 }

@@ -11,6 +11,9 @@
 //! - When the search reaches a gap again that it had jumped over, it tries the previous candidate first.
 //! - If two candidates have the same operation, the second is not tried where the first failed: an operation that fits
 //!   a gap in time fits every later gap.
+//!
+//! If the events of a watch differ from the model's and no gap can be the cause, the watch is wrong in every order. That is
+//! noted, and the replay goes on without the watch. So one replay usually judges all watches.
 
 pub(crate) mod evidence;
 pub(crate) mod knowledge;
@@ -28,10 +31,10 @@ use run::Run;
 use window::{ErrorWindow, windows};
 use witness::Witness;
 
-use crate::explain::{Explanation, Verdict};
+use crate::explain::{Explanation, Rule, Verdict};
 use crate::mismatch::{Mismatch, concerned, get};
 use crate::passes::leases;
-use crate::passes::watches::Watches;
+use crate::passes::watches::{Difference, Watches};
 use crate::{Limits, Summary};
 
 /// A gap that is filled with a candidate.
@@ -56,12 +59,27 @@ struct DeadEnd {
 /// Why the search ended without success.
 enum Stop {
     Violated(Box<Explanation>),
-    OutOfBudget,
+    /// No order is left, and this watch ended the longest one.
+    Watch(Box<Difference>),
+    /// The text says how far the search got.
+    OutOfBudget(String),
 }
 
-struct Search<'a> {
+/// The watches for which the search goes back, if they differ from the model and another choice at a gap may avoid that.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Heeded {
+    All,
+    Only(usize),
+    None,
+}
+
+/// How many watches are rejected that only a whole search proves wrong. Each costs two more replays.
+const MAX_SEARCHED_WATCHES: usize = 8;
+
+struct Search<'a, 'w> {
     run: &'a Run<'a>,
-    watches: &'a Watches<'a>,
+    watches: &'a mut Watches<'w>,
+    heeded: Heeded,
     knowledge: Knowledge,
     limits: &'a Limits<'a>,
     model: Store,
@@ -79,18 +97,68 @@ struct Search<'a> {
     backtracks: u64,
 }
 
-pub(crate) fn replay(
+/// Returns the verdict on the operations. Violations by watches become findings of `watches`.
+pub(crate) fn judge(
     run: &Run<'_>,
-    watches: &Watches<'_>,
+    watches: &mut Watches<'_>,
     witness: &Witness,
     limits: &Limits<'_>,
 ) -> Verdict {
+    let verdict = |result| match result {
+        Ok(summary) => Verdict::Passed(summary),
+        Err(Stop::Violated(explanation)) => Verdict::Violated(*explanation),
+        Err(Stop::Watch(difference)) => Verdict::Violated(difference.explanation),
+        Err(Stop::OutOfBudget(why)) => Verdict::Unknown(why),
+    };
+    let has_watches = !watches.is_empty();
+    let together = verdict(replay(run, watches, Heeded::All, witness, limits));
+    if !has_watches || !matches!(together, Verdict::Violated(_)) {
+        return together;
+    }
+    // A wrong event may have led the search away from the order that explains the replies.
+    let alone = verdict(replay(run, watches, Heeded::None, witness, limits));
+    if matches!(alone, Verdict::Passed(_)) {
+        find_culprits(run, watches, witness, limits);
+    }
+    // If the budget did not suffice to tell who is at fault, the violation still stands.
+    if matches!(alone, Verdict::Violated(_)) || !watches.findings.is_empty() { alone } else { together }
+}
+
+/// The operations have an order, but none that all watches agree with. Finds the watches that are at fault.
+fn find_culprits(run: &Run<'_>, watches: &mut Watches<'_>, witness: &Witness, limits: &Limits<'_>) {
+    let hedged = |found: Explanation| {
+        let story = format!("no order explains all replies and events; in the best one, {}", found.story);
+        Explanation { rule: Rule::WatchReliable, story, ..found }
+    };
+    for _ in 0..MAX_SEARCHED_WATCHES {
+        let mut suspect = match replay(run, watches, Heeded::All, witness, limits) {
+            Err(Stop::Watch(suspect)) => suspect,
+            Err(Stop::Violated(found)) => return watches.note(hedged(*found)),
+            Ok(_) | Err(Stop::OutOfBudget(_)) => return,
+        };
+        // It may be right, and only disagree with another watch.
+        match replay(run, watches, Heeded::Only(suspect.watch), witness, limits) {
+            Err(Stop::Watch(difference)) => suspect = difference,
+            _ => suspect.explanation = hedged(suspect.explanation),
+        }
+        watches.reject(*suspect);
+    }
+}
+
+fn replay(
+    run: &Run<'_>,
+    watches: &mut Watches<'_>,
+    heeded: Heeded,
+    witness: &Witness,
+    limits: &Limits<'_>,
+) -> Result<Summary, Stop> {
     let knowledge = Knowledge::new(run);
     let preferred = witness.preferred(run, &knowledge);
     let windows = windows(run);
     let mut search = Search {
         run,
         watches,
+        heeded,
         knowledge,
         limits,
         model: run.ends.store(),
@@ -103,29 +171,21 @@ pub(crate) fn replay(
         steps: 0,
         backtracks: 0,
     };
-    match search.run_to_the_end() {
-        Ok(last) => Verdict::Passed(Summary {
-            operations: run.ops.len() - run.ends.operations.len(),
-            unknown: search.knowledge.maybe_writes.len() - run.ends.operations.len(),
-            unknown_executed: search
-                .choices
-                .iter()
-                .filter(|choice| !matches!(run.operation(choice.chosen).op, Op::Lease(_)))
-                .count(),
-            revision: last,
-            backtracks: search.backtracks,
-        }),
-        Err(Stop::Violated(explanation)) => Verdict::Violated(*explanation),
-        Err(Stop::OutOfBudget) => Verdict::Unknown(format!(
-            "the budget ran out after {} and {}, with {} of unknown outcome to place; allow more time",
-            counted(search.steps, "step", "steps"),
-            counted(search.backtracks, "reverted choice", "reverted choices"),
-            counted(search.knowledge.maybe_writes.len() as u64, "operation", "operations")
-        )),
-    }
+    let last = search.run_to_the_end()?;
+    Ok(Summary {
+        operations: run.ops.len() - run.ends.operations.len(),
+        unknown: search.knowledge.maybe_writes.len() - run.ends.operations.len(),
+        unknown_executed: search
+            .choices
+            .iter()
+            .filter(|choice| !matches!(run.operation(choice.chosen).op, Op::Lease(_)))
+            .count(),
+        revision: last,
+        backtracks: search.backtracks,
+    })
 }
 
-impl Search<'_> {
+impl Search<'_, '_> {
     fn run_to_the_end(&mut self) -> Result<i64, Stop> {
         let run = self.run;
         let last = run.writers.keys().chain(run.readers.keys()).copied().max().unwrap_or(1);
@@ -144,7 +204,15 @@ impl Search<'_> {
         self.steps += 1;
         let look_at_clock = self.steps.is_multiple_of(256);
         let spent = self.steps > self.limits.steps || (look_at_clock && (self.limits.expired)());
-        if spent { Err(Stop::OutOfBudget) } else { Ok(()) }
+        if !spent {
+            return Ok(());
+        }
+        Err(Stop::OutOfBudget(format!(
+            "the budget ran out after {} and {}, with {} of unknown outcome to place; allow more time",
+            counted(self.steps, "step", "steps"),
+            counted(self.backtracks, "reverted choice", "reverted choices"),
+            counted(self.knowledge.maybe_writes.len() as u64, "operation", "operations")
+        )))
     }
 
     /// Creates a revision, unless [`Self::go_back`] has done so, and compares the replies of its readers.
@@ -159,11 +227,25 @@ impl Search<'_> {
         for &reader in run.readers.get(&revision).map_or(&[][..], Vec::as_slice) {
             self.read(reader, revision)?;
         }
-        if let Some((key, explanation)) = self.watches.difference(&self.model) {
-            let blamed = self.blame(Some(&[key]), revision, revision);
-            return Err(DeadEnd { failure: Box::new(Mismatch::Watch(explanation)), blamed });
-        }
+        self.compare_watches(revision)?;
         self.explain_errors(revision)
+    }
+
+    fn compare_watches(&mut self, revision: i64) -> Result<(), DeadEnd> {
+        let chosen = self.choices.last().filter(|choice| choice.gap == revision).map(|choice| choice.chosen);
+        let writer = self.run.writers.get(&revision).copied().or(chosen);
+        let mut doubts = Vec::new();
+        for difference in self.watches.differences(&self.model, writer.map(|it| self.run.operation(it))) {
+            let blamed = self.blame(Some(std::slice::from_ref(&difference.key)), revision, revision);
+            if difference.is_proven || blamed.is_empty() {
+                self.watches.reject(difference);
+            } else if [Heeded::All, Heeded::Only(difference.watch)].contains(&self.heeded) {
+                doubts.push((difference, blamed));
+            }
+        }
+        let watches = doubts.len();
+        let Some((first, blamed)) = doubts.into_iter().next() else { return Ok(()) };
+        Err(DeadEnd { failure: Box::new(Mismatch::Watch { first, watches }), blamed })
     }
 
     fn write(&mut self, writer: usize, revision: i64) -> Result<(), DeadEnd> {
@@ -372,7 +454,11 @@ impl Search<'_> {
         if blamed.is_empty() {
             return Err(self.violated(&failure));
         }
-        if self.deepest.as_ref().is_none_or(|(deepest, _)| revision > *deepest) {
+        if self
+            .deepest
+            .as_ref()
+            .is_none_or(|(at, deepest)| (revision, failure.depth()) > (*at, deepest.depth()))
+        {
             self.deepest = Some((revision, *failure));
         }
         while let Some(gap) = blamed.pop_last() {
@@ -404,6 +490,9 @@ impl Search<'_> {
     }
 
     fn violated(&self, failure: &Mismatch) -> Stop {
+        if let Mismatch::Watch { first, .. } = failure {
+            return Stop::Watch(Box::new(first.clone()));
+        }
         let placed = |revision: i64| {
             let known = self.run.writers.get(&revision).copied();
             known.or_else(|| self.used.iter().find(|(_, gap)| **gap == revision).map(|(index, _)| *index))

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consensusctl_kv::{
-    CompactionRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, LeaseOp, Op, PutRequest,
-    RangeRequest, Response, Store, TxnOp, TxnRequest,
+    Change, CompactionRequest, Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyRange, LeaseOp,
+    Op, PutRequest, RangeRequest, Response, Store, TxnOp, TxnRequest,
 };
 use rand::{RngExt as _, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -50,6 +50,8 @@ pub(super) struct Generated {
     pub(super) invalid: bool,
     /// The operation that actually created each revision.
     pub(super) witness: Witness,
+    /// What a watch of the history's keys is sent.
+    pub(super) changes: Vec<Change>,
 }
 
 struct World {
@@ -66,12 +68,22 @@ struct World {
     armed: bool,
     invalid: bool,
     witness: Witness,
+    changes: Vec<Change>,
     /// The current lease. Some keys are attached to it.
     lease: i64,
 }
 
 /// Runs a plan.
 pub(super) fn generate(plan: &Plan) -> Generated {
+    run(plan, false)
+}
+
+/// Runs a plan on a store in which other clients write other keys.
+pub(super) fn generate_shared(plan: &Plan) -> Generated {
+    run(plan, true)
+}
+
+fn run(plan: &Plan, is_shared: bool) -> Generated {
     let mut world = World {
         plan: *plan,
         rng: ChaCha8Rng::seed_from_u64(plan.seed),
@@ -83,6 +95,7 @@ pub(super) fn generate(plan: &Plan) -> Generated {
         armed: plan.bug.is_some(),
         invalid: false,
         witness: Witness::default(),
+        changes: Vec::new(),
         lease: 0,
     };
     world.begin_lease();
@@ -92,6 +105,12 @@ pub(super) fn generate(plan: &Plan) -> Generated {
         // The end of a lease can hide a bug, so only correct stores have leases.
         if plan.bug.is_none() && world.rng.random_range(0..30) == 0 {
             world.end_lease(now);
+        }
+        while is_shared && world.rng.random() {
+            world
+                .store
+                .execute(&Op::Put(PutRequest { key: "other".into(), ..PutRequest::default() }))
+                .unwrap();
         }
         world.call(now, client);
     }
@@ -104,7 +123,7 @@ pub(super) fn generate(plan: &Plan) -> Generated {
         world.invalid = swap_two_writes(&mut operations);
     }
     let history = History { header, operations, ..History::default() };
-    Generated { history, invalid: world.invalid, witness: world.witness }
+    Generated { history, invalid: world.invalid, witness: world.witness, changes: world.changes }
 }
 
 impl World {
@@ -119,9 +138,16 @@ impl World {
         self.store.execute(&Op::Lease(LeaseOp::Revoke(self.lease))).unwrap();
         if self.store.revision() > before.revision() {
             self.witness.lease_ended(self.store.revision(), self.lease);
-            self.past.push((now, before));
+            self.replaced(now, before);
         }
         self.begin_lease();
+    }
+
+    /// The store has changed since this state.
+    fn replaced(&mut self, now: u64, before: Store) {
+        let changes = self.store.changes(&KeyRange::ALL, before.revision() + 1, usize::MAX).unwrap();
+        self.changes.extend(changes.changes);
+        self.past.push((now, before));
     }
 
     fn call(&mut self, now: u64, client: u64) {
@@ -241,7 +267,7 @@ impl World {
             self.witness.executed(operation.op.clone(), response);
         }
         if self.store.revision() > before.revision() {
-            self.past.push((at, before));
+            self.replaced(at, before);
         }
         if operation.completed.is_some() {
             self.operations[number].outcome = reply;

@@ -1,11 +1,15 @@
 //! Each guarantee of watches is broken once.
 
-use consensusctl_kv::{Change, DeleteRangeRequest, KeyRange, Op, PutRequest, Store, WatchRequest};
+use consensusctl_kv::{
+    Change, CompactionRequest, DeleteRangeRequest, KeyRange, Op, PutRequest, RangeRequest, RangeResponse,
+    Response, Store, WatchRequest,
+};
 
+use super::generate::{Generated, Plan, generate};
 use crate::Notification::{Events, Progress};
 use crate::{
-    Call, CallOutcome, Consistency, History, Limits, Notification, Recorder, Rule, Verdict, WatchRecord,
-    check,
+    Call, CallOutcome, Consistency, History, Limits, Notification, Operation, Recorder, Rule, Verdict,
+    WatchRecord, check, check_all,
 };
 
 fn put(key: &'static str, value: &'static str) -> Op {
@@ -55,7 +59,8 @@ fn events_that_are_missing_or_out_of_place_break_their_guarantee() {
         ("01 p4", Some(Rule::WatchBookmarkable)),
         ("0 p3 1", Some(Rule::WatchBookmarkable)),
         ("01234 p8", Some(Rule::UnexplainedRevision)),
-        ("p0", Some(Rule::WatchBookmarkable)),
+        ("p0", Some(Rule::WatchProgressBeforeStart)),
+        ("012 p3", Some(Rule::WatchProgressOrdered)),
     ] {
         let found = broken_rule(|changes| {
             let response = |word: &str| match word.strip_prefix('p') {
@@ -82,4 +87,84 @@ fn wrong_events_break_their_guarantee() {
     assert_eq!(with(|it| it.kv.create_revision = 4), Some(Rule::WatchIsCreate));
     assert_eq!(with(|it| it.kv.key = "z".into()), Some(Rule::WatchFilter));
     assert_eq!(with(|it| it.kv.value = "9".into()), Some(Rule::WatchReliable));
+}
+
+fn watch(line: usize, start_revision: i64, responses: Vec<Notification>) -> WatchRecord {
+    let request =
+        WatchRequest { keys: KeyRange::ALL, start_revision, prev_kv: true, ..WatchRequest::default() };
+    WatchRecord { line, request, responses, ..WatchRecord::default() }
+}
+
+/// The rules and lines of all findings, the verdict first.
+fn findings(history: &History) -> Vec<(Rule, Vec<usize>)> {
+    let limits = Limits::steps(100_000);
+    let (verdict, further) = check_all(history, &limits);
+    assert_eq!(verdict, check(history, &limits));
+    let first = if let Verdict::Violated(first) = verdict { Some(first) } else { None };
+    first.into_iter().chain(further).map(|finding| (finding.rule, finding.lines)).collect()
+}
+
+/// Lines 2 to 4 put `a`, delete it, and put `b`, at these revisions. Line 5 compacts at the deletion.
+fn compacted() -> (History, [Change; 3]) {
+    let (recorder, mut store, mut changes) = (Recorder::default(), Store::new(), Vec::new());
+    let delete = Op::DeleteRange(DeleteRangeRequest { key: "a".into(), ..DeleteRangeRequest::default() });
+    let compact = Op::Compact(CompactionRequest { revision: 3 });
+    for (now, op) in (0..).zip([put("a", "1"), delete, put("b", "1"), compact]) {
+        changes = store.changes(&KeyRange::ALL, 2, usize::MAX).unwrap().changes;
+        let outcome = CallOutcome::Ok(store.execute(&op).unwrap());
+        let call = Call { client: 1, session: None, op, consistency: Consistency::Linearizable };
+        recorder.complete(now, recorder.invoke(now, call), None, outcome);
+    }
+    (recorder.finish(), changes.try_into().unwrap())
+}
+
+#[test]
+fn each_kind_of_violation_is_one_finding_and_those_of_operations_come_first() {
+    let (mut history, [_, _, last]) = compacted();
+    history.watches = vec![
+        watch(6, 9, vec![Progress(4)]),
+        watch(7, 3, vec![Progress(4), Events(vec![last.clone()])]),
+        watch(8, 3, vec![Events(vec![last])]),
+    ];
+    let expected = [
+        (Rule::WatchProgressBeforeStart, vec![6]),
+        (Rule::WatchBookmarkable, vec![7, 4]),
+        (Rule::WatchCompactedDeletion, vec![7, 3, 5]),
+    ];
+    assert_eq!(findings(&history), expected);
+
+    let op = Op::Range(RangeRequest { key: "b".into(), ..RangeRequest::default() });
+    let outcome = CallOutcome::Ok(Response::Range(RangeResponse { revision: 4, ..RangeResponse::default() }));
+    history.operations.push(Operation { line: 9, op, outcome, ..history.operations[3].clone() });
+    let found = findings(&history);
+    assert_eq!((&found[0], &found[1..]), (&(Rule::WrongReply, vec![9, 4]), &expected[..]));
+}
+
+#[test]
+fn a_later_compaction_may_take_the_previous_value_of_an_event() {
+    let (mut history, [_, deletion, _]) = compacted();
+    history.watches = vec![watch(6, 3, vec![Events(vec![Change { prev_kv: None, ..deletion }])])];
+    for (revision, is_allowed) in [(2, false), (3, true), (4, true)] {
+        history.operations[3].op = Op::Compact(CompactionRequest { revision });
+        assert_eq!(findings(&history).is_empty(), is_allowed, "{revision}");
+    }
+}
+
+#[test]
+fn with_unknown_outcomes_all_broken_watches_are_found_and_no_others() {
+    for seed in 0..60 {
+        let plan = Plan { seed, operations: 200, unknown_percent: 15, ..Plan::default() };
+        let Generated { mut history, changes, .. } = generate(&plan);
+        history.watches = vec![watch(1001, 2, vec![Events(changes.clone())])];
+        assert_eq!(findings(&history), [], "{plan:?}");
+
+        let (mut missing, mut forged) = (changes.clone(), changes);
+        missing.remove(5 + seed as usize % 20);
+        let put = forged.iter_mut().skip(15).find(|change| !change.is_deletion).unwrap();
+        put.prev_kv = Some(put.kv.clone());
+        history.watches.extend([watch(1002, 2, vec![Events(missing)]), watch(1003, 2, vec![Events(forged)])]);
+        let mut accused: Vec<usize> = findings(&history).into_iter().map(|(_, lines)| lines[0]).collect();
+        accused.sort_unstable();
+        assert_eq!(accused, [1002, 1003], "{plan:?}");
+    }
 }
