@@ -65,7 +65,7 @@
 //! - Errors because of alarms, permissions, missing leases or the other results of a slot are accepted at any time. So is
 //!   `Compacted` for a transaction that asks for a revision below -1 in any branch.
 //! - How long a lease lasts is not checked: it may end at any time after a key was attached to it, but only once.
-//! - Histories must begin with an empty store.
+//! - Histories must begin with an empty store, or be [renumbered](History::rebase) as if they did.
 
 mod explain;
 mod history;

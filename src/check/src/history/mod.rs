@@ -2,6 +2,7 @@
 
 pub(crate) mod format;
 mod jepsen;
+mod rebase;
 pub(crate) mod record;
 
 use consensusctl_kv::{Change, KvError, Op, Response, SessionTag, WatchRequest};

@@ -2,6 +2,7 @@
 
 mod generate;
 mod jepsen;
+mod rebase;
 mod watches;
 
 use generate::{Bug, Generated, Plan, generate};

@@ -1,0 +1,176 @@
+//! Renumbers the revisions of a history that was recorded in a part of a store.
+
+use std::collections::BTreeSet;
+
+use consensusctl_kv::{
+    CompareResult, CompareTarget, DeleteRangeResponse, KeyValue, KvError, Op, PutResponse, RangeRequest,
+    RangeResponse, Response, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
+};
+
+use super::{CallOutcome, History, Notification};
+use crate::search::evidence::wrote;
+
+/// What a revision means where it appears.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// It changed one of the history's keys.
+    Change,
+    /// All changes up to and including it.
+    Through,
+    /// All changes from it on.
+    From,
+    /// The change that it made, if any.
+    Exactly,
+}
+
+/// Is called with each revision of a history.
+struct Visitor<'a>(&'a mut dyn FnMut(&mut i64, Role));
+
+impl History {
+    /// Turns a history that was recorded under a fresh key prefix, in a store that has other keys and other clients, into
+    /// that of an empty store. The revisions that changed keys under the prefix become 2, 3, and so on.
+    ///
+    /// `revisions` are those changes, according to a watch of the prefix. Those that replies and events show are added. If
+    /// a write of unknown outcome or the end of a lease is missing from both, although the history has a later revision, a
+    /// correct history may become a violation.
+    ///
+    /// Whether a revision is compacted, or does not exist yet, depends on the other clients. So such errors become refusals,
+    /// and the outcome of a compaction becomes unknown.
+    pub fn rebase(&mut self, revisions: &BTreeSet<i64>) {
+        let mut changes = revisions.clone();
+        Visitor(&mut |revision, role| changes.extend((role == Role::Change).then_some(*revision)))
+            .history(self);
+        let changes = Vec::from_iter(changes);
+        Visitor(&mut |revision, role| {
+            *revision = match (changes.binary_search(revision), role) {
+                (Ok(earlier), _) | (Err(earlier), Role::From) => 2 + earlier as i64,
+                (Err(earlier), Role::Change | Role::Through) => 1 + earlier as i64,
+                // No key has this revision either.
+                (Err(_), Role::Exactly) => 1,
+            };
+        })
+        .history(self);
+        for operation in &mut self.operations {
+            match (&operation.op, &operation.outcome) {
+                (_, CallOutcome::Error(error @ (KvError::Compacted | KvError::FutureRevision))) => {
+                    operation.outcome = CallOutcome::Refused(error.to_string());
+                }
+                (Op::Compact(_), CallOutcome::Ok(_)) => {
+                    operation.outcome = CallOutcome::Unknown("the revisions are renumbered".to_owned());
+                }
+                _ => {}
+            }
+        }
+        let about = &mut self.header.about;
+        about.push_str(if about.is_empty() { "" } else { "; " });
+        about.push_str("revisions are renumbered, as if the store had no other keys");
+    }
+}
+
+impl Visitor<'_> {
+    /// Zero and negative numbers are not revisions: they stand for none, or for the current one.
+    fn visit(&mut self, revision: &mut i64, role: Role) {
+        if *revision > 0 {
+            self.0(revision, role);
+        }
+    }
+
+    fn history(&mut self, history: &mut History) {
+        for operation in &mut history.operations {
+            match &mut operation.op {
+                Op::Range(range) => self.range(range),
+                Op::Txn(txn) => self.txn(txn),
+                Op::Compact(compaction) => self.visit(&mut compaction.revision, Role::Through),
+                _ => {}
+            }
+            if let CallOutcome::Ok(response) = &mut operation.outcome {
+                self.response(response);
+            }
+        }
+        for watch in &mut history.watches {
+            self.visit(&mut watch.request.start_revision, Role::From);
+            self.visit(&mut watch.created, Role::Through);
+            for response in &mut watch.responses {
+                match response {
+                    Notification::Progress(revision) => self.visit(revision, Role::Through),
+                    Notification::Events(changes) => {
+                        self.kvs(changes.iter_mut().flat_map(|it| it.prev_kv.iter_mut().chain([&mut it.kv])));
+                    }
+                }
+            }
+        }
+    }
+
+    fn range(&mut self, range: &mut RangeRequest) {
+        self.visit(&mut range.revision, Role::Through);
+        self.visit(&mut range.min_mod_revision, Role::From);
+        self.visit(&mut range.max_mod_revision, Role::Through);
+        self.visit(&mut range.min_create_revision, Role::From);
+        self.visit(&mut range.max_create_revision, Role::Through);
+    }
+
+    fn txn(&mut self, txn: &mut TxnRequest) {
+        for compare in &mut txn.compare {
+            if let CompareTarget::Create(revision) | CompareTarget::Mod(revision) = &mut compare.target {
+                let role = match compare.result {
+                    CompareResult::Equal | CompareResult::NotEqual => Role::Exactly,
+                    CompareResult::Greater => Role::Through,
+                    CompareResult::Less => Role::From,
+                };
+                self.visit(revision, role);
+            }
+        }
+        for op in txn.success.iter_mut().chain(&mut txn.failure) {
+            match op {
+                TxnOp::Range(range) => self.range(range),
+                TxnOp::Txn(nested) => self.txn(nested),
+                TxnOp::Put(_) | TxnOp::DeleteRange(_) => {}
+            }
+        }
+    }
+
+    fn response(&mut self, response: &mut Response) {
+        let role = if wrote(response) { Role::Change } else { Role::Through };
+        match response {
+            Response::Range(RangeResponse { revision, kvs, .. })
+            | Response::DeleteRange(DeleteRangeResponse { revision, prev_kvs: kvs, .. }) => {
+                self.reply(revision, role, kvs);
+            }
+            Response::Put(PutResponse { revision, prev_kv }) => {
+                self.reply(revision, role, prev_kv.as_mut_slice())
+            }
+            Response::Txn(txn) => self.txn_reply(txn, role),
+            Response::OpenSession(reply) => self.visit(&mut reply.revision, role),
+            // A compaction loses its reply, and a history has no other operations.
+            _ => {}
+        }
+    }
+
+    fn txn_reply(&mut self, txn: &mut TxnResponse, role: Role) {
+        self.visit(&mut txn.revision, role);
+        for part in &mut txn.responses {
+            match part {
+                TxnOpResponse::Range(RangeResponse { revision, kvs, .. })
+                | TxnOpResponse::DeleteRange(DeleteRangeResponse { revision, prev_kvs: kvs, .. }) => {
+                    self.reply(revision, Role::Through, kvs);
+                }
+                TxnOpResponse::Put(PutResponse { revision, prev_kv }) => {
+                    self.reply(revision, Role::Through, prev_kv.as_mut_slice());
+                }
+                TxnOpResponse::Txn(nested) => self.txn_reply(nested, Role::Through),
+            }
+        }
+    }
+
+    fn reply(&mut self, revision: &mut i64, role: Role, kvs: &mut [KeyValue]) {
+        self.visit(revision, role);
+        self.kvs(kvs.iter_mut());
+    }
+
+    fn kvs<'k>(&mut self, kvs: impl Iterator<Item = &'k mut KeyValue>) {
+        for kv in kvs {
+            self.visit(&mut kv.create_revision, Role::Change);
+            self.visit(&mut kv.mod_revision, Role::Change);
+        }
+    }
+}
