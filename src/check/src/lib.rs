@@ -72,6 +72,7 @@ mod history;
 mod limits;
 mod mismatch;
 mod passes;
+pub mod report;
 mod search;
 #[cfg(test)]
 mod tests;

@@ -20,7 +20,7 @@ type Value = Option<Bytes>;
 
 /// What an operation does to a register.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum RegisterOp {
+pub(crate) enum RegisterOp {
     Write(Value),
     Read(Value),
     /// A compare-and-set that succeeded, or may have. One with an unknown outcome that fails is never placed.
@@ -137,7 +137,9 @@ fn access(operation: &Operation) -> Result<Option<(Bytes, RegisterAccess<'_>)>, 
 }
 
 /// A transaction that writes or deletes one key if that has a certain value, or does not exist.
-fn compare_and_set(TxnRequest { compare, success, failure }: &TxnRequest) -> Option<(&Bytes, RegisterOp)> {
+pub(crate) fn compare_and_set(
+    TxnRequest { compare, success, failure }: &TxnRequest,
+) -> Option<(&Bytes, RegisterOp)> {
     let ([Compare { result: CompareResult::Equal, target, key, range_end }], [write], []) =
         (&compare[..], &success[..], &failure[..])
     else {
@@ -266,21 +268,21 @@ fn no_order(
         .filter(|&index| !is_done(index) && !accesses[index].action.is_possible(value.as_ref()))
         .min_by_key(|&index| accesses[index].completed);
     let mut involved: Vec<&Operation> = Vec::new();
-    let held = value.as_ref().map_or_else(|| "nothing".to_owned(), |value| show(value));
-    let mut story = format!("key {} held {held}", show(key));
-    if let Some(stuck) = stuck {
-        let did = match accesses[stuck].action {
-            RegisterOp::Swap { .. } => "replaced something else",
-            RegisterOp::Mismatch(_) => "did not find that",
-            RegisterOp::Read(_) | RegisterOp::Write(_) => "read something else",
-        };
-        let _ = write!(story, " when {} {did}", name(accesses[stuck].operation));
-        involved.push(accesses[stuck].operation);
-    }
+    let shown = |value: &Value| value.as_ref().map_or_else(|| "nothing".to_owned(), |value| show(value));
+    let mut story = format!("after the longest valid order, key {} holds {}", show(key), shown(&value));
     if let Some(writer) = writer {
         let verb = if value.is_some() { "written" } else { "deleted" };
-        let _ = write!(story, "; {} had {verb} it", name(writer.operation));
-        involved.push(writer.operation);
+        let _ = write!(story, ", {verb} by {}", name(writer.operation));
     }
+    if let Some(stuck) = stuck.map(|index| &accesses[index]) {
+        let did = match &stuck.action {
+            RegisterOp::Swap { old, .. } => format!("found and replaced {}", shown(old)),
+            RegisterOp::Mismatch(_) => "did not find that".to_owned(),
+            RegisterOp::Read(found) | RegisterOp::Write(found) => format!("read {}", shown(found)),
+        };
+        let _ = write!(story, ", but {} then {did}", name(stuck.operation));
+        involved.push(stuck.operation);
+    }
+    involved.extend(writer.map(|writer| writer.operation));
     Explanation::new(Rule::NoOrder, story, &involved)
 }

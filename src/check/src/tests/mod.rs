@@ -3,6 +3,7 @@
 mod generate;
 mod jepsen;
 mod rebase;
+mod report;
 mod watches;
 
 use generate::{Bug, Generated, Plan, generate};
