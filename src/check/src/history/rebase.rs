@@ -137,7 +137,7 @@ impl Visitor<'_> {
                 self.reply(revision, role, kvs);
             }
             Response::Put(PutResponse { revision, prev_kv }) => {
-                self.reply(revision, role, prev_kv.as_mut_slice())
+                self.reply(revision, role, prev_kv.as_mut_slice());
             }
             Response::Txn(txn) => self.txn_reply(txn, role),
             Response::OpenSession(reply) => self.visit(&mut reply.revision, role),

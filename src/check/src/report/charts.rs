@@ -7,7 +7,7 @@ use crate::{Fact, History};
 
 /// The margins beside a plot, and its height, in pixels.
 const LEFT: f64 = 70.0;
-const RIGHT: f64 = WIDTH - 24.0;
+const RIGHT: f64 = WIDTH - 32.0;
 const HEIGHT: f64 = 170.0;
 /// The labels of facts above a plot: how many rows they may take, and the size of a row and of a character.
 const MAX_ROWS: usize = 4;

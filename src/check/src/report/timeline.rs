@@ -149,13 +149,17 @@ fn end(operation: &Operation) -> u64 {
     operation.completed.unwrap_or(0).max(operation.invoked)
 }
 
-/// Operations on the same keys during the conflict, those nearest to the one at fault first.
+/// Operations on the same keys during the conflict, and the last writes before it; the nearest to the one at fault first.
 fn context<'a>(history: &'a History, conflicting: &[&Operation]) -> Vec<&'a Operation> {
     let from = conflicting.iter().map(|it| it.invoked).min().unwrap_or(0);
     let until = conflicting.iter().map(|it| end(it)).max().unwrap_or(0);
     let keys = Footprint::of(&conflicting[0].op);
+    let may_write = |other: &Operation| match other.response() {
+        Some(Response::Txn(reply)) if reply.revision == 0 => reply.succeeded,
+        _ => !other.op.is_read_only(),
+    };
     let is_related = |other: &&Operation| {
-        (other.invoked <= until && end(other) >= from)
+        (other.invoked <= until && (end(other) >= from || may_write(other)))
             && Kind::of(&other.outcome) != Kind::Error
             && conflicting.iter().all(|it| it.line != other.line)
             && Footprint::of(&other.op).spans().any(|span| keys.spans().any(|own| own.contains(&span.key)))
