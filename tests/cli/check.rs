@@ -45,6 +45,7 @@ const BAD: &[(&str, Rule, &[usize])] = &[
     ("bad-wrong-error", Rule::WrongReply, &[3]),
     ("bad-transaction-torn", Rule::WrongReply, &[3, 2]),
     ("bad-register-stale-read", Rule::NoOrder, &[4, 3]),
+    ("bad-watches", Rule::WatchProgressBeforeStart, &[6]),
 ];
 
 #[test]
@@ -137,4 +138,18 @@ fn a_file_that_is_not_a_history_is_a_usage_error() {
         file.path().display()
     );
     assert_eq!(stderr, expected);
+}
+
+#[test]
+fn all_findings_are_printed_and_reported() {
+    let (exit, printed) = command(&["bad-watches"], false, "60s");
+    assert_eq!((exit, printed.matches(": violated: ").count()), (3, 3), "{printed}");
+    let json: serde_json::Value = serde_json::from_str(&command(&["bad-watches"], true, "60s").1).unwrap();
+    assert_eq!(json["further"][0]["rule"], "watch-bookmarkable");
+    assert_eq!(json["further"][1]["rule"], "watch-compacted-deletion");
+
+    let file = folder().join("bad-watches.jsonl");
+    let (exit, page, _) = run(std::slice::from_ref(&file), &["--html", "-"]);
+    assert!(exit == 3 && page.starts_with("<!DOCTYPE html>") && page.contains("Violation 3"), "{page}");
+    assert_eq!(run(&[file.clone(), file], &["--html", "-"]).0, 2);
 }

@@ -4,7 +4,8 @@ use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use consensusctl_check::{Explanation, History, Limits, Summary, Verdict, check};
+use consensusctl_check::report::{self, Page};
+use consensusctl_check::{Explanation, History, Limits, Summary, Verdict, check_all};
 use consensusctl_core::text::counted;
 use serde::Serialize;
 
@@ -15,11 +16,12 @@ const EXAMPLES: &str = "\
 Examples:
   consensusctl check history.jsonl
   consensusctl check --time 5m --output json runs/*.jsonl
+  consensusctl check --html report.html history.jsonl
   consensusctl check store/latest/history.edn      a history of Jepsen
 
 A history records what clients asked a store and what it replied. It passes if a correct store could have given all \
-these replies. `test` and `sim` write histories, as files of JSON lines; docs/history-format.md describes the format. \
-Jepsen's logs and EDN histories of registers are read, too.
+these replies. `test`, `sim` and `bench --history` write histories, as files of JSON lines; docs/history-format.md \
+describes the format. Jepsen's logs and EDN histories of registers are read, too.
 
 Exit codes: 0 all passed, 1 a file cannot be read, 2 a file is not a history, 3 a history violates a guarantee, 4 no \
 verdict.";
@@ -33,6 +35,9 @@ pub(crate) struct CheckArgs {
     /// Time limit for each history; after it, the check ends without a verdict
     #[arg(long, default_value = "60s", value_parser = parse::duration)]
     time: Duration,
+    /// Also write a report on the history: its verdict, latency, throughput and faults, and a timeline of each violation
+    #[arg(long, value_name = "FILE")]
+    html: Option<PathBuf>,
 }
 
 /// The result for one file with `--output json`, printed as one object per line.
@@ -43,24 +48,37 @@ struct VerdictRow<'a> {
     facts: usize,
     summary: Option<&'a Summary>,
     explanation: Option<&'a Explanation>,
+    /// One example for each other rule that watches break.
+    further: &'a [Explanation],
     reason: Option<&'a str>,
 }
 
 /// Checks each file and prints its verdict; the exit code is that of the worst verdict.
 pub(crate) fn run(args: &CheckArgs, out: &mut Output) -> CliResult {
+    if args.html.is_some() && args.files.len() > 1 {
+        return Err(
+            CliError::usage("--html: a report shows only one history").hint("check one file at a time")
+        );
+    }
+    out.yield_to(&args.html)?;
     let (mut violated, mut unknown) = (0, 0);
     for (done, file) in args.files.iter().enumerate() {
         let history = read(file, out)?;
         let spinner =
             out.countdown(args.time, &format!("checking history {} of {}", done + 1, args.files.len()));
-        let verdict = judge(&history, args.time);
+        let (verdict, further) = judge(&history, args.time);
         spinner.finish_and_clear();
         match verdict {
             Verdict::Passed(_) => {}
             Verdict::Violated(_) => violated += 1,
             Verdict::Unknown(_) => unknown += 1,
         }
-        print(out, file, &history, &verdict)?;
+        print(out, file, &history, &verdict, &further)?;
+        if let Some(html) = &args.html {
+            let title = &file.display().to_string();
+            let page = Page { title, history: &history, verdict: &verdict, further: &further, failure: None };
+            files::write(html, &report::html(&page))?;
+        }
     }
     let all = counted(args.files.len() as u64, "history", "histories");
     if violated > 0 {
@@ -82,12 +100,18 @@ fn read(file: &Path, out: &Output) -> CliResult<History> {
 }
 
 #[expect(clippy::disallowed_methods, reason = "the time limit is in real time, and affects nothing else")]
-fn judge(history: &History, time: Duration) -> Verdict {
+fn judge(history: &History, time: Duration) -> (Verdict, Vec<Explanation>) {
     let begun = Instant::now();
-    check(history, &Limits { steps: u64::MAX, expired: &|| begun.elapsed() > time })
+    check_all(history, &Limits { steps: u64::MAX, expired: &|| begun.elapsed() > time })
 }
 
-fn print(out: &mut Output, file: &Path, history: &History, verdict: &Verdict) -> CliResult {
+fn print(
+    out: &mut Output,
+    file: &Path,
+    history: &History,
+    verdict: &Verdict,
+    further: &[Explanation],
+) -> CliResult {
     let name = file.display().to_string();
     if out.is_json() {
         let report = VerdictRow {
@@ -100,6 +124,7 @@ fn print(out: &mut Output, file: &Path, history: &History, verdict: &Verdict) ->
             facts: history.facts.len(),
             summary: if let Verdict::Passed(summary) = verdict { Some(summary) } else { None },
             explanation: if let Verdict::Violated(explanation) = verdict { Some(explanation) } else { None },
+            further,
             reason: if let Verdict::Unknown(reason) = verdict { Some(reason) } else { None },
         };
         return out.object(&report);
@@ -116,7 +141,10 @@ fn print(out: &mut Output, file: &Path, history: &History, verdict: &Verdict) ->
             summary.unknown,
             summary.unknown_executed
         )),
-        Verdict::Violated(explanation) => out.line(format!("{name}: violated: {explanation}").trim_end()),
+        Verdict::Violated(explanation) => [explanation]
+            .into_iter()
+            .chain(further)
+            .try_for_each(|explanation| out.line(format!("{name}: violated: {explanation}").trim_end())),
         Verdict::Unknown(reason) => out.line(&format!("{name}: unknown: {reason}")),
     }
 }
