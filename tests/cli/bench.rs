@@ -202,6 +202,26 @@ fn a_running_cluster_can_be_measured() {
 }
 
 #[test]
+fn a_recorded_history_passes_although_the_store_has_other_writers() {
+    let (lab, temp) = (Lab::up(3, Mode::InProcess), tempfile::tempdir().unwrap());
+    let file = temp.path().join("history.jsonl");
+    let file = file.to_str().unwrap();
+    lab.put("bench/00000000", "earlier");
+    for load in [&["mixed"][..], &["txn", "--api", "client"], &["get", "--serializable"]] {
+        let mut bench = lab.command(&[&["bench"], load, &["--keys", "5", "--history", file], BRIEF].concat());
+        let mut bench = bench.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        while bench.try_wait().unwrap().is_none() {
+            lab.put("other", "writer");
+        }
+        let results = CommandOutput::from(bench.wait_with_output().unwrap()).ok().json();
+        let checked = run(temp.path(), &["check", file, "--output", "json"]).ok().json();
+        let (recorded, measured) =
+            (&checked["summary"]["operations"], &results["measurements"][0]["commands"]);
+        assert!(number(recorded) >= number(measured), "{checked:#}");
+    }
+}
+
+#[test]
 fn invalid_options_are_refused() {
     let temp = tempfile::tempdir().unwrap();
     let cases = [
@@ -228,6 +248,10 @@ fn invalid_options_are_refused() {
             "--value-size 7: too small to watch\n\
              hint: a watched value contains the time at which it was sent, and needs at least 8 bytes",
         ),
+        ("--history h --concurrency 1,2", "--history: a history has one --concurrency"),
+        ("--history h --watchers 1", "--history: --watchers cannot be recorded"),
+        ("--history h --api client --batch 2", "--history: --batch cannot be recorded"),
+        ("--history nowhere/h", "--history: there is no directory nowhere"),
         ("--keys 0", "invalid value '0' for '--keys <N>': 0 is not in 1..=10000000"),
         (
             "--connections 9 --concurrency 8",

@@ -8,14 +8,14 @@ use consensusctl_client::{Client, Consistency, Error, NodeClient, NodeWatch, Opt
 use consensusctl_cluster::Connector;
 use consensusctl_kv::{
     Change, CompactionRequest, Compare, CompareResult, CompareTarget, KeyRange, Op, PutRequest, RangeRequest,
-    RangeResponse, TxnOp, TxnRequest, TxnResponse, WatchRequest,
+    RangeResponse, Response, TxnOp, TxnRequest, TxnResponse, WatchRequest,
 };
 
 use crate::{Api, CALL_TIMEOUT, Load};
 
 /// The options of the library's clients. Their retries are part of what is measured. With protocols whose clients trust
 /// a single node they use no session, like etcd's clients.
-const OPTIONS: Options =
+pub(crate) const OPTIONS: Options =
     Options { timeout: CALL_TIMEOUT, attempt_timeout: CALL_TIMEOUT, sessions: false, ..Options::DEFAULT };
 
 /// The cluster to measure.
@@ -58,26 +58,21 @@ impl BenchTarget {
 }
 
 impl Caller {
-    /// Writes a key whether or not it exists, in a transaction that checks this.
-    pub(crate) async fn check_and_put(&self, key: u64, value: Bytes) -> Result<(), Error> {
-        let put = PutRequest { key: name(key), value, ..PutRequest::default() };
-        let exists = compare(key, CompareResult::Greater, CompareTarget::Version(0));
-        let (success, failure) = (vec![TxnOp::Put(put.clone())], vec![TxnOp::Put(put)]);
-        self.txn(TxnRequest { compare: vec![exists], success, failure }).await.map(drop)
+    /// Executes a put, a read or a transaction.
+    pub(crate) async fn execute(&self, op: Op, how: Consistency) -> Result<Response, Error> {
+        match (self, op) {
+            (Self::Node(node), Op::Put(put)) => node.put(put).await.map(Response::Put),
+            (Self::Library(client), Op::Put(put)) => client.put(put).await.map(Response::Put),
+            (_, Op::Range(range)) => self.range(range, how).await.map(Response::Range),
+            (_, Op::Txn(txn)) => self.txn(txn).await.map(Response::Txn),
+            (_, op) => unreachable!("no load has the operation {op:?}"),
+        }
     }
 
     pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<TxnResponse, Error> {
         match self {
             Self::Node(node) => node.txn(txn).await,
             Self::Library(client) => client.txn(txn).await,
-        }
-    }
-
-    pub(crate) async fn put(&self, key: u64, value: Bytes) -> Result<(), Error> {
-        let put = PutRequest { key: name(key), value, ..PutRequest::default() };
-        match self {
-            Self::Node(node) => node.put(put).await.map(drop),
-            Self::Library(client) => client.put(put).await.map(drop),
         }
     }
 
@@ -154,10 +149,22 @@ impl BenchWatch {
 }
 
 /// What the names of the load's keys begin with, to keep them apart from all others.
-const PREFIX: &str = "bench/";
+pub(crate) const PREFIX: &str = "bench/";
 
 pub(crate) fn name(key: u64) -> Bytes {
-    format!("{PREFIX}{key:08}").into()
+    name_under(PREFIX, key)
+}
+
+pub(crate) fn name_under(prefix: &str, key: u64) -> Bytes {
+    format!("{prefix}{key:08}").into()
+}
+
+/// A transaction that writes a key whether or not it exists, after checking this.
+pub(crate) fn check_and_put(put: PutRequest) -> Op {
+    let (result, target) = (CompareResult::Greater, CompareTarget::Version(0));
+    let exists = Compare { result, target, key: put.key.clone(), range_end: Bytes::new() };
+    let (success, failure) = (vec![TxnOp::Put(put.clone())], vec![TxnOp::Put(put)]);
+    Op::Txn(TxnRequest { compare: vec![exists], success, failure })
 }
 
 pub(crate) fn names(keys: Range<u64>) -> KeyRange {

@@ -55,6 +55,7 @@ mod kubernetes;
 mod load;
 mod measure;
 mod meter;
+mod recording;
 mod system_calls;
 
 pub use caller::{BenchTarget, Caller};
@@ -63,7 +64,8 @@ pub use figures::{Arrivals, Errors, Figures, Latency, Spread};
 pub use load::{
     Api, CALL_TIMEOUT, Load, MAX_CONCURRENCY, MAX_KEYS, MAX_VALUE_BYTES, MIN_WATCHED_BYTES, Operation,
 };
-pub use measure::measure;
+pub use measure::{measure, record};
 use meter::Meter;
 pub use meter::{Costs, Footprint};
+pub use recording::{MAX_HISTORY_BYTES, Recorded};
 pub use system_calls::SystemCalls;

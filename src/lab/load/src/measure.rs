@@ -8,15 +8,16 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use consensusctl_client::Error;
 use consensusctl_cluster::wait_for_interrupt;
-use consensusctl_kv::Change;
+use consensusctl_kv::{Change, Op, PutRequest, RangeRequest};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::caller::{BenchWatch, put_batch};
+use crate::caller::{BenchWatch, PREFIX, check_and_put, name_under, put_batch};
 use crate::figures::LatencyRecorder;
 use crate::kubernetes::{self, Objects};
+use crate::recording::{PrefixWatch, Recorded, Recording};
 use crate::{
     BenchTarget, Caller, Figures, Footprint, Load, MIN_WATCHED_BYTES, Meter, Operation, SystemCalls, growth,
     meter,
@@ -46,10 +47,11 @@ pub(crate) struct LoadState {
     arrivals: Mutex<LatencyRecorder>,
     lists: Mutex<LatencyRecorder>,
     objects: Objects,
+    recording: Option<Arc<Recording>>,
 }
 
 impl LoadState {
-    fn new(load: &Load) -> Self {
+    fn new(load: &Load, recording: Option<Arc<Recording>>) -> Self {
         Self {
             load: load.clone(),
             begun: Instant::now(),
@@ -59,14 +61,17 @@ impl LoadState {
             arrivals: Mutex::new(LatencyRecorder::new()),
             lists: Mutex::new(LatencyRecorder::new()),
             objects: Objects::new(if load.operation == Operation::Kubernetes { load.keys } else { 0 }),
+            recording,
         }
     }
 
-    /// A value to write now. It begins with the current time if it is watched.
+    /// A value to write now. It begins with the current time if it is watched or recorded.
     fn value(&self) -> Bytes {
         let mut value = BytesMut::with_capacity(self.load.value_size);
         if self.load.watchers > 0 {
             value.put_u64_le(self.begun.elapsed().as_micros() as u64);
+        } else if self.recording.is_some() {
+            value.put(format!("{:.6}", self.begun.elapsed().as_secs_f64()).as_bytes());
         }
         value.resize(self.load.value_size, b'v');
         value.freeze()
@@ -93,13 +98,30 @@ impl LoadState {
         if let (Caller::Library(client), 2..) = (caller, load.batch) {
             return put_batch(client, load, number, value).await;
         }
-        match load.operation {
-            Operation::Put | Operation::Growth => caller.put(number % load.keys, value).await,
-            Operation::Get => caller.get(number % load.keys, load.consistency()).await.map(drop),
-            Operation::Mixed if number.is_multiple_of(2) => caller.put(number / 2 % load.keys, value).await,
-            Operation::Mixed => caller.get(number / 2 % load.keys, load.consistency()).await.map(drop),
-            Operation::Txn => caller.check_and_put(number % load.keys, value).await,
-            Operation::Kubernetes => self.objects.update(caller, number, value).await,
+        let get = |key| Op::Range(RangeRequest { key: self.name(key), ..RangeRequest::default() });
+        let op = match load.operation {
+            Operation::Put | Operation::Growth => Op::Put(self.put(number, value)),
+            Operation::Get => get(number),
+            Operation::Mixed if number.is_multiple_of(2) => Op::Put(self.put(number / 2, value)),
+            Operation::Mixed => get(number / 2),
+            Operation::Txn => check_and_put(self.put(number, value)),
+            Operation::Kubernetes => return self.objects.update(caller, number, value).await,
+        };
+        self.execute(caller, op).await
+    }
+
+    fn name(&self, number: u64) -> Bytes {
+        name_under(self.recording.as_ref().map_or(PREFIX, |it| &it.prefix), number % self.load.keys)
+    }
+
+    fn put(&self, number: u64, value: Bytes) -> PutRequest {
+        PutRequest { key: self.name(number), value, ..PutRequest::default() }
+    }
+
+    async fn execute(&self, caller: &Caller, op: Op) -> Result<(), Error> {
+        match &self.recording {
+            Some(recording) => recording.execute(caller, op, self.load.consistency()).await,
+            None => caller.execute(op, self.load.consistency()).await.map(drop),
         }
     }
 
@@ -148,13 +170,47 @@ impl LoadState {
 pub fn measure<'a>(
     target: &'a BenchTarget,
     load: &'a Load,
+    interrupted: watch::Receiver<bool>,
+) -> BoxFuture<'a, Result<Figures, Error>> {
+    run(target, load, None, interrupted)
+}
+
+/// [Measures](measure) a load under a fresh key prefix, and records its calls. It also stops early if the history is full.
+/// The load must be of puts, reads or transactions, without batches or watches.
+///
+/// # Errors
+/// Also if the prefix cannot be watched to the end.
+pub fn record<'a>(
+    target: &'a BenchTarget,
+    load: &'a Load,
+    mut interrupted: watch::Receiver<bool>,
+) -> BoxFuture<'a, Result<(Figures, Recorded), Error>> {
+    Box::pin(async move {
+        let recording = Arc::new(Recording::new(load));
+        let watch = PrefixWatch::start(target, &recording.prefix).await?;
+        let mut measuring = run(target, load, Some(Arc::clone(&recording)), recording.stop.subscribe());
+        let figures = match unless(&mut interrupted, &mut measuring).await {
+            Some(figures) => figures?,
+            None => {
+                recording.stop.send_replace(true);
+                measuring.await?
+            }
+        };
+        Ok((figures, recording.finish(&watch.finish().await?)))
+    })
+}
+
+fn run<'a>(
+    target: &'a BenchTarget,
+    load: &'a Load,
+    recording: Option<Arc<Recording>>,
     mut interrupted: watch::Receiver<bool>,
 ) -> BoxFuture<'a, Result<Figures, Error>> {
     // An `async fn` would be compiled with the CLI, which is not optimised.
     Box::pin(async move {
         let callers = target.connect(load).await?;
         let meter = Meter::new(&target.endpoints, target.connector.access())?;
-        let shared = Arc::new(LoadState::new(load));
+        let shared = Arc::new(LoadState::new(load, recording));
         if load.operation.fills() {
             unless(&mut interrupted, fill(&callers, &shared)).await.transpose()?;
         }
@@ -353,11 +409,11 @@ async fn fill(callers: &[Caller], shared: &Arc<LoadState>) -> Result<(), Error> 
     filling.join_all().await.into_iter().collect()
 }
 
-/// Writes a key, and retries if that fails. Writing the same value twice does no harm.
+/// Writes a key, and retries if that fails. Writing it twice does no harm.
 async fn fill_one(caller: &Caller, number: u64, shared: &LoadState) -> Result<(), Error> {
     let write = async || match shared.load.operation {
         Operation::Kubernetes => shared.call(caller, number).await,
-        _ => caller.put(number, shared.value()).await,
+        _ => shared.execute(caller, Op::Put(shared.put(number, shared.value()))).await,
     };
     for _ in 1..FILL_ATTEMPTS {
         let Err(error) = write().await else { return Ok(()) };

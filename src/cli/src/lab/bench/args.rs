@@ -80,6 +80,10 @@ pub(crate) struct LoadArgs {
     /// Also draw the results as an SVG file
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
+    /// Record all calls to a running cluster as a history for `check`, under a new key prefix. This slows the callers down,
+    /// and the measurement ends early once the history takes 512 MiB of memory
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["temporary", "rounds"])]
+    history: Option<PathBuf>,
 }
 
 /// An option as `growth` has it.
@@ -112,6 +116,7 @@ fn of_temporary(arg: Arg) -> Arg {
         "protocol" => arg.help("Measure these protocols in turn, on temporary clusters [default: raft]"),
         "rounds" => arg.help("How many times to run all measurements [default: 3]"),
         "compare" => arg.help("Compare the protocols with `etcd`, or with the etcd program at a path"),
+        "history" => arg.hide(true),
         "nodes" | "fault" | "in_process" => arg.requires(Resettable::Reset),
         _ => arg,
     }
@@ -139,6 +144,7 @@ pub(super) struct Settings {
     keys: Vec<u64>,
     pub(super) rounds: u32,
     pub(super) plot: Option<PathBuf>,
+    pub(super) history: Option<PathBuf>,
 }
 
 /// The clusters to measure.
@@ -229,6 +235,19 @@ impl Settings {
         Ok(self)
     }
 
+    /// Refuses what one history cannot record.
+    pub(super) fn check_history(&self) -> CliResult {
+        let why = match self.target {
+            _ if self.history.is_none() => return Ok(()),
+            Clusters::Temporary(_) => "only put, get, mixed and txn on a running cluster can be recorded",
+            Clusters::Running if self.concurrency.len() > 1 => "a history has one --concurrency",
+            Clusters::Running if self.load.watchers > 0 => "--watchers cannot be recorded",
+            Clusters::Running if self.load.batch > 1 => "--batch cannot be recorded",
+            Clusters::Running => return Ok(()),
+        };
+        Err(CliError::usage(format!("--history: {why}")))
+    }
+
     /// The loads for one cluster, in order.
     pub(super) fn loads(&self) -> Vec<Load> {
         let of = |&keys| {
@@ -256,11 +275,13 @@ impl LoadArgs {
                 self.protocol.push(registry::default_protocol().name.to_owned());
             }
         }
-        if let Some(dir) = self.plot.as_deref().and_then(Path::parent)
-            && !dir.as_os_str().is_empty()
-            && !dir.is_dir()
-        {
-            return Err(CliError::usage(format!("--plot: there is no directory {}", dir.display())));
+        for (option, file) in [("--plot", &self.plot), ("--history", &self.history)] {
+            if let Some(dir) = file.as_deref().and_then(Path::parent)
+                && !dir.as_os_str().is_empty()
+                && !dir.is_dir()
+            {
+                return Err(CliError::usage(format!("{option}: there is no directory {}", dir.display())));
+            }
         }
         let most = self.concurrency.iter().copied().max().unwrap_or(1);
         let connections = self.connections.unwrap_or_else(|| CONNECTIONS.min(most));
@@ -294,7 +315,8 @@ impl LoadArgs {
         };
         let rounds = self.rounds.unwrap_or(if self.is_comparison() { ROUNDS } else { 1 });
         let (concurrency, plot) = (distinct(self.concurrency.clone()), self.plot.clone());
-        Ok(Settings { target: self.target(&load)?, keys: vec![load.keys], load, concurrency, rounds, plot })
+        let (keys, history) = (vec![load.keys], self.history.clone());
+        Ok(Settings { target: self.target(&load)?, keys, load, concurrency, rounds, plot, history })
     }
 
     fn target(self, load: &Load) -> CliResult<Clusters> {

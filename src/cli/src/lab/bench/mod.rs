@@ -4,6 +4,7 @@ mod args;
 mod print;
 
 use std::collections::BTreeSet;
+use std::io::BufWriter;
 use std::path::Path;
 
 use args::{Clusters, LoadArgs, Settings, TemporaryClusters, check_connections};
@@ -14,7 +15,8 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{Connector, NodeState, this_program};
 use consensusctl_core::text::counted;
 use consensusctl_lab::bench::{
-    BenchTarget, Fault, Load, Measurement, Operation, Plan, SystemCalls, Update, compare, measure, plot,
+    BenchTarget, Fault, Load, MAX_HISTORY_BYTES, Measurement, Operation, Plan, Recorded, SystemCalls, Update,
+    compare, measure, plot, record,
 };
 use print::BenchResults;
 use tokio::sync::watch;
@@ -38,6 +40,7 @@ Examples:
   consensusctl bench put --api client --batch 128                many commands in each message
   consensusctl bench get --serializable                          measure the running cluster
   consensusctl bench get --endpoints 10.0.0.1:5001,10.0.0.2:5001
+  consensusctl bench mixed --history run.jsonl                   record the calls for `consensusctl check`
   consensusctl bench put --protocol pbft --api client            with signed requests and replies
 
 Each caller waits for the answer to a call before it makes the next one, unless there is a --rate. The costs of a \
@@ -141,6 +144,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> Cli
             load.validate(Operation::Kubernetes)?.with_watchers(watchers)?
         }
     };
+    settings.check_history()?;
     if let Clusters::Temporary(clusters) = &mut settings.target {
         let options = ["--cluster", "--config", "--endpoints", "--cacert", "--cert"];
         context.select.refuse(&options, "this benchmark runs on temporary clusters")?;
@@ -164,7 +168,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BenchCommand) -> Cli
     if cfg!(debug_assertions) {
         context.out.warn("this is a debug build, so the results mean little; use cargo build --profile dist");
     }
-    context.out.yield_to(&settings.plot)?;
+    context.out.yield_to(settings.plot.iter().chain(&settings.history))?;
     let interrupt = Interrupt::listen()?;
     let mut measured = Vec::new();
     let ended = match &settings.target {
@@ -239,8 +243,14 @@ async fn measure_running(
                 break;
             }
             bar.set_message(format!("round {round}: {}", counted(concurrency as u64, "caller", "callers")));
-            let figures =
-                measure(&target, &load, interrupted.clone()).await.map_err(|error| cannot(&error))?;
+            let figures = if let Some(file) = &settings.history {
+                let (figures, recorded) =
+                    record(&target, &load, interrupted.clone()).await.map_err(|error| cannot(&error))?;
+                bar.suspend(|| save(context, file, recorded, &protocol, &load))?;
+                figures
+            } else {
+                measure(&target, &load, interrupted.clone()).await.map_err(|error| cannot(&error))?
+            };
             let protocol = protocol.clone();
             let one = Measurement { protocol, nodes, fault: Fault::None, concurrency, keys, round, figures };
             bar.suspend(|| note(context, &load, &one));
@@ -250,6 +260,26 @@ async fn measure_running(
     }
     bar.finish_and_clear();
     Ok(())
+}
+
+fn save(
+    context: &mut Context<'_>,
+    file: &Path,
+    recorded: Recorded,
+    protocol: &str,
+    load: &Load,
+) -> CliResult {
+    let Recorded { mut history, is_full } = recorded;
+    if is_full {
+        let (calls, mib) = (history.operations.len(), MAX_HISTORY_BYTES >> 20);
+        context
+            .out
+            .warn(&format!("the measurement ended early: its {calls} calls fill the history's {mib} MiB"));
+    }
+    protocol.clone_into(&mut history.header.protocol);
+    history.header.source = format!("bench {}", load.operation.name());
+    let written = files::create(file).and_then(|out| history.write(BufWriter::new(out)));
+    written.map(drop).map_err(|error| CliError::cannot("write", file, error))
 }
 
 /// Prints one measurement while the others continue. The tables combine all rounds; JSON output contains each

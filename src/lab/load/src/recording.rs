@@ -1,0 +1,168 @@
+//! Records the calls of a load as a history.
+//!
+//! The checker needs a store that begins empty and has no other writers. So the load gets a fresh key prefix, a watch of the
+//! prefix finds the revisions that belong to it, and the history is [renumbered](History::rebase) with these.
+
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use consensusctl_check::{self as check, CallOutcome, Header, History, Recorder};
+use consensusctl_client::{Client, Consistency, Error, Watch};
+use consensusctl_kv::{KeyRange, Op, PutRequest};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::caller::{OPTIONS, PREFIX};
+use crate::{BenchTarget, Caller, Load, Operation};
+
+/// The memory for a history, roughly. Checking it takes about as much again.
+pub const MAX_HISTORY_BYTES: usize = 512 << 20;
+/// What a call takes besides its values.
+const CALL_BYTES: usize = 768;
+/// How long the watch may take to catch up after the load, and how often its last key is written in the meantime.
+const CATCH_UP: Duration = Duration::from_secs(30);
+const END_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The history of a load.
+#[derive(Debug)]
+pub struct Recorded {
+    /// All calls, including those before the measurement window.
+    pub history: History,
+    /// Whether the load ended early, at [`MAX_HISTORY_BYTES`].
+    pub is_full: bool,
+}
+
+pub(crate) struct Recording {
+    pub(crate) prefix: String,
+    /// Ends the load.
+    pub(crate) stop: watch::Sender<bool>,
+    begun: Instant,
+    max_calls: usize,
+    calls: Mutex<Calls>,
+}
+
+#[derive(Default)]
+struct Calls {
+    recorder: Recorder,
+    count: usize,
+    /// A client of a history makes one call at a time, so each call takes the number of an idle one.
+    idle: Vec<u64>,
+    clients: u64,
+}
+
+impl Recording {
+    pub(crate) fn new(load: &Load) -> Self {
+        let values = if load.operation == Operation::Txn { 2 } else { 1 };
+        Self {
+            prefix: format!("{PREFIX}{:012x}/", rand::random::<u64>() >> 16),
+            stop: watch::Sender::new(false),
+            begun: Instant::now(),
+            max_calls: MAX_HISTORY_BYTES / (values * (CALL_BYTES + load.value_size)),
+            calls: Mutex::default(),
+        }
+    }
+
+    fn calls(&self) -> MutexGuard<'_, Calls> {
+        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn now(&self) -> u64 {
+        self.begun.elapsed().as_micros() as u64
+    }
+
+    /// Makes a call and records it. If the history is full, it stops the load instead, and never returns.
+    pub(crate) async fn execute(&self, caller: &Caller, op: Op, how: Consistency) -> Result<(), Error> {
+        let Some((client, ticket)) = self.invoke(&op, how) else {
+            self.stop.send_replace(true);
+            return std::future::pending().await;
+        };
+        let (outcome, answer) = match caller.execute(op, how).await {
+            Ok(response) => (CallOutcome::Ok(response), Ok(())),
+            Err(error) if error.never_executed() => (CallOutcome::Refused(error.to_string()), Err(error)),
+            Err(error) => (CallOutcome::Unknown(error.to_string()), Err(error)),
+        };
+        let mut calls = self.calls();
+        calls.recorder.complete(self.now(), ticket, None, outcome);
+        calls.idle.push(client);
+        answer
+    }
+
+    fn invoke(&self, op: &Op, how: Consistency) -> Option<(u64, check::Ticket)> {
+        let mut calls = self.calls();
+        calls.count += 1;
+        if calls.count > self.max_calls {
+            return None;
+        }
+        let client = calls.idle.pop().unwrap_or(calls.clients + 1);
+        calls.clients = calls.clients.max(client);
+        let consistency = if how == Consistency::Serializable && op.is_read_only() {
+            check::Consistency::Serializable
+        } else {
+            check::Consistency::Linearizable
+        };
+        let call = check::Call { client, session: None, op: op.clone(), consistency };
+        Some((client, calls.recorder.invoke(self.now(), call)))
+    }
+
+    /// `revisions` are those that changed keys under the prefix.
+    pub(crate) fn finish(&self, revisions: &BTreeSet<i64>) -> Recorded {
+        let Calls { recorder, count, .. } = std::mem::take(&mut *self.calls());
+        let header = Header { about: format!("the keys under {}", self.prefix), ..Header::default() };
+        let mut history = History { header, ..recorder.finish() };
+        history.rebase(revisions);
+        Recorded { history, is_full: count > self.max_calls }
+    }
+}
+
+/// Collects the revisions that change the keys of a load.
+///
+/// A write of one more key marks the end, because the progress notifications of etcd 3.4 can overtake events.
+pub(crate) struct PrefixWatch {
+    client: Client,
+    end: PutRequest,
+    task: JoinSet<Result<BTreeSet<i64>, String>>,
+}
+
+impl PrefixWatch {
+    pub(crate) async fn start(target: &BenchTarget, prefix: &str) -> Result<Self, Error> {
+        let client = target.connector.connect(OPTIONS).await?;
+        let end = PutRequest { key: format!("{prefix}end").into(), ..PutRequest::default() };
+        let keys = KeyRange { key: prefix.to_owned().into(), range_end: format!("{prefix}~").into() };
+        let mut task = JoinSet::new();
+        task.spawn(revisions_until(client.watch(&keys, client.revision().await? + 1), end.key.clone()));
+        Ok(Self { client, end, task })
+    }
+
+    /// Returns the revisions, at least up to the last one in any reply so far.
+    pub(crate) async fn finish(mut self) -> Result<BTreeSet<i64>, Error> {
+        let mark_end = async {
+            loop {
+                // A write that fails is repeated.
+                let _ = self.client.put(self.end.clone()).await;
+                sleep(END_INTERVAL).await;
+            }
+        };
+        let why = tokio::select! {
+            Some(Ok(watched)) = self.task.join_next() => match watched {
+                Ok(revisions) => return Ok(revisions),
+                Err(why) => why,
+            },
+            _ = timeout(CATCH_UP, mark_end) => format!("it did not catch up within {} s", CATCH_UP.as_secs()),
+        };
+        Err(Error::Unreachable { message: format!("the history needs a watch of its keys: {why}") })
+    }
+}
+
+async fn revisions_until(mut watch: Watch, end: bytes::Bytes) -> Result<BTreeSet<i64>, String> {
+    let mut revisions = BTreeSet::new();
+    loop {
+        for change in watch.next().await.map_err(|end| end.to_string())?.changes {
+            if change.kv.key == end {
+                return Ok(revisions);
+            }
+            revisions.insert(change.revision());
+        }
+    }
+}
