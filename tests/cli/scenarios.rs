@@ -5,17 +5,18 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use consensusctl_cluster::ErrorKind;
-use consensusctl_lab::scenario;
-use consensusctl_lab::scenario::{ClusterSpec, Failure, RunError, Scenario, TestResult, TestSetup};
-use tokio::sync::watch;
-
-use crate::support::{CommandOutput, Running, eventually, signal};
+use crate::support::{CommandOutput, Lab, Mode, Running, eventually, is_installed, signal};
 
 /// A command with its own directory for temporary files, so that the test can see what it leaves behind.
 fn command(temp: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_consensusctl"));
-    command.args(args).env("TMPDIR", temp).env("NO_COLOR", "1").env_remove("RUST_LOG").stdin(Stdio::null());
+    command
+        .args(args)
+        .env("TMPDIR", temp)
+        .env("CONSENSUSCTL_STATE_DIR", temp)
+        .env("NO_COLOR", "1")
+        .env_remove("RUST_LOG")
+        .stdin(Stdio::null());
     command
 }
 
@@ -54,7 +55,7 @@ fn the_list_names_every_scenario() {
     run(temp.path(), &["test", "chaos/weather"]).fails(
         2,
         "error: unknown suite or scenario `chaos/weather`\n\
-         hint: the suites are election, replication, members, watch, lease, lock, chaos, pbft, byzantine; list all scenarios \
+         hint: the suites are election, replication, members, watch, lease, lock, chaos, pbft, byzantine, random; list all scenarios \
          with: consensusctl test list",
     );
     run(temp.path(), &["test", "all", "--protocol", "paxos"])
@@ -62,7 +63,7 @@ fn the_list_names_every_scenario() {
 }
 
 #[test]
-fn a_scenario_passes_and_leaves_only_the_requested_history() {
+fn a_scenario_passes_and_leaves_only_its_report_and_the_requested_history() {
     let temp = tempfile::tempdir().unwrap();
     let histories = temp.path().join("histories");
     let histories = histories.to_str().unwrap();
@@ -83,6 +84,7 @@ fn a_scenario_passes_and_leaves_only_the_requested_history() {
     let history = format!("{histories}/raft-election-leader-election.jsonl");
     run(temp.path(), &["check", &history]).ok();
     assert!(fs::read_to_string(&history).unwrap().contains("--seed 5"));
+    assert!(temp.path().join("_reports/raft-election-leader-election.html").exists());
     assert_nothing_is_left(temp.path());
 }
 
@@ -101,60 +103,179 @@ fn ctrl_c_stops_all_processes() {
     assert_nothing_is_left(temp.path());
 }
 
-/// A scenario that always fails, whatever the cluster does.
-static RIGGED: Scenario = Scenario {
-    suite: "rigged",
-    name: "to-fail",
-    shows: "what a failure looks like",
-    cluster: ClusterSpec { faults: 1, spare_nodes: 0, settings: &[], adversaries: None },
-    script: |cluster| {
-        Box::pin(async move {
-            cluster.wait_for_writes(20).await?;
-            cluster.kill(&[1]).await?;
-            Err(Failure::new("pigs fly", "they do not"))
-        })
-    },
-};
-
-fn setup(program: &str) -> TestSetup {
-    TestSetup { in_process: false, program: program.into(), keep: false, histories: None, seed: 1, log: None }
+/// Writes a file, and returns its path.
+fn file(temp: &Path, name: &str, text: &str) -> String {
+    fs::write(temp.join(name), text).unwrap();
+    temp.join(name).to_str().unwrap().to_owned()
 }
 
-#[tokio::test]
-async fn a_failed_scenario_keeps_its_logs_and_history() {
-    let (_interrupt, interrupted) = watch::channel(false);
-    let setup = setup(env!("CARGO_BIN_EXE_consensusctl"));
-    let report =
-        Box::pin(scenario::run(&RIGGED, consensusctl_protocols::raft(), &setup, interrupted, |_| {}))
-            .await
-            .unwrap();
-    assert_eq!(report.outcome(), TestResult::Failed);
-    let (trouble, kept) = (report.failure_details(), report.directory.clone().unwrap());
-    for words in
-        ["expected: pigs fly", "found:    they do not", "node 1: stopped", "node-2.log", "check it: "]
-    {
-        assert!(trouble.contains(words), "{words:?} is missing:\n{trouble}");
+/// The code block of `docs/scenarios.md` that begins with these words.
+fn documented(words: &str) -> &'static str {
+    let mut blocks = include_str!("../../docs/scenarios.md")
+        .split("```toml\n")
+        .filter_map(|rest| rest.split("```").next());
+    blocks.find(|block| block.starts_with(words)).unwrap()
+}
+
+#[test]
+fn the_documented_scenario_runs_on_both_protocols_in_the_simulator_and_on_etcd() {
+    let temp = tempfile::tempdir().unwrap();
+    // A loaded machine may well stall for longer than the example allows.
+    let mine = file(temp.path(), "my.toml", &documented("shows").replace("\"20s\"", "\"60s\""));
+    assert!(run(temp.path(), &["test", &mine]).ok().stdout.ends_with("2 passed, 0 failed\n"));
+    for protocol in ["raft", "pbft"] {
+        run(temp.path(), &["sim", "--scenario", &mine, "--protocol", protocol, "--seeds", "2"]).ok();
     }
-    run(&kept, &["check", report.history.unwrap().to_str().unwrap()]).ok();
-    assert!(kept.join("to-fail").join("node-1.log").exists());
-    assert_eq!(processes(&kept), Vec::<String>::new());
-    fs::remove_dir_all(kept).unwrap();
+    if is_installed("etcd", "etcd-server") {
+        run(temp.path(), &["test", &mine, "--system", "etcd"]).ok();
+        let report = fs::read_to_string(temp.path().join("_reports/etcd-my.html")).unwrap();
+        assert!(report.contains("is down") && report.contains("partition"), "the faults are shown");
+    }
+    assert_nothing_is_left(temp.path());
 }
 
-#[tokio::test]
-async fn a_cluster_that_does_not_start_gives_no_verdict() {
-    let (_interrupt, interrupted) = watch::channel(false);
-    let ended = Box::pin(scenario::run(
-        &RIGGED,
-        consensusctl_protocols::raft(),
-        &setup("/there/is/no/such/program"),
-        interrupted,
-        |_| {},
-    ))
-    .await;
-    let Err(RunError::Failed(error)) = ended else { panic!("{ended:?}") };
-    assert_eq!(error.kind, ErrorKind::Failed);
-    assert!(error.message.contains("/there/is/no/such/program"), "{error}");
-    let hint = error.hint.unwrap();
-    fs::remove_dir_all(hint.strip_prefix("the cluster's files are in ").unwrap()).unwrap();
+#[test]
+fn a_failed_scenario_names_its_step_and_keeps_its_logs_and_history() {
+    let temp = tempfile::tempdir().unwrap();
+    let mine = file(
+        temp.path(),
+        "to-fail.toml",
+        "steps = \"\"\"\nwait 20 writes\nkill 1\nwait caught-up 1 --timeout 1s\n\"\"\"",
+    );
+    let failed = run(temp.path(), &["test", &mine, "--protocol", "raft"]);
+    assert_eq!(failed.code, 1, "{failed:#?}");
+    for words in [
+        "step:     line 4: wait caught-up 1",
+        "found:    not within 1s",
+        "node 1: stopped",
+        "node-2.log",
+        "check it: ",
+    ] {
+        assert!(failed.stdout.contains(words), "{words:?} is missing:\n{}", failed.stdout);
+    }
+    let [kept] = &cluster_dirs(temp.path())[..] else { panic!("one directory is kept") };
+    run(kept, &["check", kept.join("history.jsonl").to_str().unwrap()]).ok();
+    assert!(kept.join("to-fail/node-1.log").exists());
+    assert_eq!(processes(temp.path()), Vec::<String>::new());
+    let simulated = run(temp.path(), &["sim", "--scenario", &mine]);
+    assert!(simulated.code == 3 && simulated.stdout.contains("(line 4: wait caught-up 1"), "{simulated:#?}");
+}
+
+#[test]
+fn mistakes_and_impossible_steps_are_reported_before_anything_starts() {
+    let temp = tempfile::tempdir().unwrap();
+    let hooks = file(temp.path(), "hooks.toml", documented("kill"));
+    for (step, command, expected) in [
+        ("kill 9", &["test"][..], "there is no node 9, in `kill 9`"),
+        ("byzantine set 1 rude", &["test"], "there is no attack `rude`"),
+        ("run lose-data", &["test"], "there is no routine `lose-data`"),
+        ("cluster scale 5", &["sim", "--scenario"], "the simulator changes members only at random"),
+        (
+            "byzantine set leader",
+            &["sim", "--protocol", "pbft", "--scenario"],
+            "the simulator must know beforehand",
+        ),
+        ("disk 1 --stall", &["test", "--system", "etcd"], "the disks of other systems cannot"),
+        ("kill 1", &["test", "--endpoints", "127.0.0.1:1"], "this needs the hooks `kill` and `start`"),
+        (
+            "start 1 compactions",
+            &["test", "--endpoints", "127.0.0.1:1", "--hooks", &hooks],
+            "a compaction would affect all keys",
+        ),
+    ] {
+        let mine = file(temp.path(), "my.toml", &format!("steps = \"\"\"\nwait 1s\n{step}\n\"\"\""));
+        let refused = run(temp.path(), &[command, &[&mine]].concat());
+        assert!(
+            refused.code == 2 && refused.stderr.starts_with(&format!("error: {mine}:3: {expected}")),
+            "{refused:#?}"
+        );
+    }
+    assert_nothing_is_left(temp.path());
+}
+
+#[test]
+fn a_system_that_does_not_start_gives_no_verdict() {
+    let temp = tempfile::tempdir().unwrap();
+    let system = file(temp.path(), "broken.toml", "start = 'echo no room for {node}; exit 7'");
+    let failed = run(temp.path(), &["test", "election/rejoin", "--system", &system]);
+    assert!(failed.code == 1 && failed.stdout.is_empty(), "{failed:#?}");
+    assert!(failed.stderr.contains("has ended with exit status: 7: no room for"), "{failed:#?}");
+}
+
+#[test]
+fn paused_and_running_nodes_of_another_system_end_when_the_test_is_killed() {
+    if !is_installed("etcd", "etcd-server") {
+        return;
+    }
+    let temp = tempfile::tempdir().unwrap();
+    let mine = file(temp.path(), "my.toml", "steps = \"\"\"\npause 1\nwait 10m\n\"\"\"");
+    let mut test = Running(command(temp.path(), &["test", &mine, "--system", "etcd"]).spawn().unwrap());
+    eventually("a node is paused", || {
+        let listing = Command::new("ps").args(["-A", "-ww", "-o", "stat=,args="]).output().unwrap().stdout;
+        let is_paused = |line: &str| line.starts_with('T') && line.contains(temp.path().to_str().unwrap());
+        String::from_utf8_lossy(&listing).lines().any(is_paused).then_some(())
+    });
+    test.0.kill().unwrap();
+    eventually("no node is left", || processes(temp.path()).is_empty().then_some(()));
+}
+
+#[test]
+fn a_general_workload_finds_published_bugs_of_etcd_3_4() {
+    let version =
+        || String::from_utf8(Command::new("etcd").arg("--version").output().unwrap().stdout).unwrap();
+    if !is_installed("etcd", "etcd-server") || !version().contains("3.4.23") {
+        return;
+    }
+    let temp = tempfile::tempdir().unwrap();
+    let mine =
+        file(temp.path(), "my.toml", "steps = 'wait 800 writes'\n[workload]\nwatches = 20\nrate = 200");
+    let found = run(temp.path(), &["test", &mine, "--system", "etcd"]);
+    let report = fs::read_to_string(temp.path().join("_reports/etcd-my.html")).unwrap();
+    for words in ["overtook events that it covers", "progress notification below its start revision"] {
+        assert!(
+            found.code == 3 && found.stdout.contains(words) && report.contains(words),
+            "{words}: {found:#?}"
+        );
+    }
+}
+
+#[test]
+fn on_a_running_cluster_only_own_keys_are_touched_and_all_faults_end() {
+    let lab = Lab::up(3, Mode::Processes);
+    lab.put("mine", "kept");
+    let temp = tempfile::tempdir().unwrap();
+    let ours = format!("{} --state-dir {}", env!("CARGO_BIN_EXE_consensusctl"), lab.state_dir().display());
+    // The hook also writes, as another user of the cluster would.
+    let hooks = format!(
+        "kill = '{ours} kv put other 1 && {ours} kill {{node}}'\nstart = '{ours} cluster restart {{node}}'"
+    );
+    let (hooks, endpoints) =
+        (file(temp.path(), "hooks.toml", &hooks), [1, 2, 3].map(|id| lab.address(id)).join(","));
+    for (last, code) in [("wait 50 writes", 0), ("wait healthy --timeout 1s", 1)] {
+        let steps =
+            format!("steps = \"\"\"\nwait 50 writes\nkill leader\n{last}\n\"\"\"\n[workload]\nwatches = 2");
+        let ran = run(
+            temp.path(),
+            &["test", &file(temp.path(), "my.toml", &steps), "--endpoints", &endpoints, "--hooks", &hooks],
+        );
+        assert_eq!(ran.code, code, "{ran:#?}");
+        assert_eq!(lab.run(&["kv", "get", "", "--prefix", "--keys-only"]).ok().stdout, "mine\nother\n");
+        assert!(lab.status()["nodes"].as_array().unwrap().iter().all(|node| node["state"] == "running"));
+    }
+}
+
+#[test]
+fn a_saved_failure_of_the_simulator_is_repeated_exactly() {
+    let temp = tempfile::tempdir().unwrap();
+    let saved = temp.path().join("saved.toml");
+    let saved = saved.to_str().unwrap();
+    let liars =
+        ["--nodes", "4", "--malicious", "1=equivocate", "--malicious", "2=accomplice", "--time", "6s"];
+    let failure = |args: &[&str]| {
+        run(temp.path(), &[&["sim", "--output", "json"], args].concat()).json()["failure"].take()
+    };
+    let found = failure(&[&["--protocol", "pbft", "--seeds", "4", "--save", saved], &liars[..]].concat());
+    let again = failure(&["--scenario", saved]);
+    assert!(found["at_us"].is_u64(), "{found}");
+    assert_eq!((&again["at_us"], &again["detail"]), (&found["at_us"], &found["detail"]));
 }

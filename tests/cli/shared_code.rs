@@ -7,8 +7,8 @@ use consensusctl_protocols::BUILT_IN;
 /// What may name protocols: they themselves, their list, and tests.
 const EXEMPT: [&str; 5] = ["raft", "pbft", "protocols", "tests", "tests.rs"];
 
-/// Lines with these texts may, too: examples in help texts, the suite of a scenario, and a method of etcd's API.
-const EXEMPT_LINES: [&str; 3] = ["  consensusctl ", "suite: \"", "\"etcdserverpb."];
+/// Lines with these texts may, too: examples in help texts and a method of etcd's API.
+const EXEMPT_LINES: [&str; 2] = ["  consensusctl ", "\"etcdserverpb."];
 
 fn sources(dir: &Path) -> Vec<PathBuf> {
     let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());

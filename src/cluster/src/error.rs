@@ -4,6 +4,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use consensusctl_scenario::Invalid;
 use nix::unistd::{Uid, User};
 use serde::{Deserialize, Serialize};
 
@@ -86,6 +87,12 @@ impl Error {
     /// An I/O error. `doing` says what failed, for example "cannot write /x/y".
     pub fn io(doing: impl std::fmt::Display, error: &io::Error) -> Self {
         Self::failed(format!("{doing}: {error}"))
+    }
+}
+
+impl From<Invalid> for Error {
+    fn from(Invalid { message, hint }: Invalid) -> Self {
+        Self { kind: ErrorKind::Usage, message, hint }
     }
 }
 

@@ -2,13 +2,13 @@
 //! UI](ui).
 //!
 //! ```
-//! use consensusctl_lab::scenario;
+//! use consensusctl_lab::scenario::{self, Subject};
 //!
 //! consensusctl_protocols::register();
-//! let failover = scenario::select("election/failover").unwrap()[0];
+//! let failover = scenario::select("election/failover")[0];
 //! // `scenario::run` would start a cluster of this size, and kill its leaders under load.
-//! assert_eq!(failover.nodes(consensusctl_protocols::raft()), 5);
-//! assert!(failover.applies_to(consensusctl_protocols::pbft()));
+//! assert_eq!(Subject::Protocol(consensusctl_protocols::raft()).nodes(failover), 5);
+//! assert!(Subject::Protocol(consensusctl_protocols::pbft()).check(failover).is_ok());
 //! ```
 
 pub mod bench;

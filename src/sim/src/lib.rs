@@ -28,11 +28,11 @@
 //! |---|---|
 //! | `simulator`, `run`, `stats`, `trace` | a single run, from its options to its report |
 //! | `world` | the event loop, the nodes and their stages and links, the network, the clients with a key, and the phases |
-//! | `nemesis` | the kinds of faults, a run's schedule, and their effects |
+//! | `nemesis` | the kinds of faults, a run's schedule or a scenario's steps, and their effects |
 //! | `operator` | membership changes, new keys, backups and recovery |
 //! | `workload` | the state machine, its clients and its invariants: `kv` for the store, `simple` for any other |
 //! | `invariants` | agreement and overhead; each protocol adds its own [`InvariantChecker`] |
-//! | `search` | sweeps, coverage guidance, shrinking, and causality analysis |
+//! | `search` | sweeps, coverage guidance, shrinking, saved runs, and causality analysis |
 //! | `exhaustive` | all runs of a few small cases, instead of random ones |
 //!
 //! `world`, `nemesis`, `operator`, `workload` and `invariants` import each other. The cycle stays because they are one event loop:

@@ -3,11 +3,13 @@
 use std::any::type_name;
 use std::cell::RefCell;
 use std::panic::{self, AssertUnwindSafe};
-use std::sync::Once;
+use std::sync::{Arc, Once};
 
 use consensusctl_check::History;
 use consensusctl_core::simulation::{CheckResult, Fingerprint, Probe, ProbeKind, Simulated, Violation};
+use consensusctl_core::text::shell_word;
 use consensusctl_core::{FaultModel, NodeId, Scheme};
+use consensusctl_scenario::Scenario;
 use consensusctl_telemetry::Event;
 use serde::Serialize;
 
@@ -41,6 +43,11 @@ pub struct RunOptions {
     pub time_us: u64,
     /// The faults, and how often they occur.
     pub faults: FaultMix,
+    /// The faults to inject; determined by the seed if it is `None`.
+    pub schedule: Option<Vec<Injection>>,
+    /// The scenario that the options [come from](crate::Simulator::options_for). Without a `schedule`, its steps
+    /// determine the faults, and when they end.
+    pub scenario: Option<Arc<Scenario>>,
     /// Inject only the faults with these numbers; `None` for all.
     pub keep: Option<Vec<usize>>,
     /// A time in microseconds, and a number. From that time on, the number reseeds the delays of the network, the disks
@@ -64,6 +71,8 @@ impl Default for RunOptions {
             rate: 50,
             time_us: 60_000_000,
             faults: FaultMix::default(),
+            schedule: None,
+            scenario: None,
             keep: None,
             fork: None,
             tracing: Tracing::Off,
@@ -73,6 +82,11 @@ impl Default for RunOptions {
 }
 
 impl RunOptions {
+    /// The scenario whose steps the run follows.
+    pub(crate) fn script(&self) -> Option<&Scenario> {
+        self.scenario.as_deref().filter(|_| self.schedule.is_none())
+    }
+
     /// When the faults end.
     pub(crate) fn calm_at(&self) -> u64 {
         self.time_us / 3 * 2
@@ -129,6 +143,14 @@ impl RunOptions {
             let list = if list.is_empty() { "none".to_owned() } else { list.join(",") };
             format!(" --keep={list}")
         });
+        if let Some(scenario) = &self.scenario {
+            let (name, keep) =
+                (shell_word(&scenario.name), if self.schedule.is_some() { &*keep } else { "" });
+            return format!(
+                "consensusctl sim --protocol {protocol} --scenario {name} --seed {}{variant}{signatures}{keep}",
+                self.seed
+            );
+        }
         format!(
             "consensusctl sim --protocol {protocol} --seed {}{variant}{nodes}{malicious}{signatures} --clients {} --rate {} --time {}ms{faults}{keep}",
             self.seed,
@@ -158,6 +180,8 @@ pub struct Report {
     pub unknown: Option<String>,
     /// The faults that were due before the end.
     pub schedule: Vec<Injection>,
+    /// The same faults as they were planned, before their targets were known.
+    pub(crate) planned: Vec<Injection>,
     /// The situations that it reached, if requested.
     pub coverage: Coverage,
     /// The requested part of the trace.
@@ -194,10 +218,12 @@ pub(crate) fn probes<P: Simulated, W: Workload>() -> Vec<&'static Probe> {
 /// Runs one seed.
 pub(crate) fn run<P: Simulated, W: Workload>(options: &RunOptions) -> Report {
     let mut world = World::<P, W>::new(options.clone(), Trace::new(options.tracing));
+    let mut planned = world.plan.schedule.clone();
     Probe::set_recording(true);
     let ended = catching(|| world.run());
     Probe::set_recording(false);
     world.count_probes();
+    planned.retain(|injection| injection.at <= world.now);
     let mut report = Report {
         seed: options.seed,
         variant: options.variant,
@@ -207,6 +233,7 @@ pub(crate) fn run<P: Simulated, W: Workload>(options: &RunOptions) -> Report {
         failure: None,
         unknown: None,
         schedule: world.plan.schedule.iter().filter(|injection| injection.at <= world.now).cloned().collect(),
+        planned,
         coverage: std::mem::take(&mut world.observed.coverage),
         trace: world.trace.take(),
         earlier_roles: world.trace.earlier_roles(),

@@ -2,9 +2,12 @@
 
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::{Probe, Simulated};
+use consensusctl_scenario::{Invalid, Mistake, Scenario};
 
 use crate::exhaustive::{Bounds, Explored, explore};
+use crate::nemesis::script;
 use crate::run::{Report, RunOptions, probes, run};
+use crate::search::replay;
 use crate::workload::kv::Kv;
 use crate::workload::simple::{Simple, SimulatedMachine};
 use crate::world::participants::check_adversaries;
@@ -22,6 +25,7 @@ pub struct Simulator {
     explore: fn(Bounds, Progress<'_>) -> Vec<Explored>,
     probes: fn() -> Vec<&'static Probe>,
     check_adversaries: fn(&Adversaries, Option<usize>) -> Result<(), String>,
+    options_for: fn(&Scenario, &[&'static Probe]) -> Result<RunOptions, Mistake>,
 }
 
 impl Simulator {
@@ -32,6 +36,7 @@ impl Simulator {
             explore: explore::<P>,
             probes: probes::<P, Kv>,
             check_adversaries: check_adversaries::<P>,
+            options_for: options_for::<P>,
         }
     }
 
@@ -42,7 +47,13 @@ impl Simulator {
             explore: explore::<P>,
             probes: probes::<P, Simple<M>>,
             check_adversaries: check_adversaries::<P>,
+            options_for: options_for::<P>,
         }
+    }
+
+    /// The options that run a scenario: its `[replay]` if it has one, or else its steps.
+    pub fn options_for(self, scenario: &Scenario) -> Result<RunOptions, Mistake> {
+        (self.options_for)(scenario, &self.probes())
     }
 
     /// Runs one seed.
@@ -65,4 +76,18 @@ impl Simulator {
     pub fn check_adversaries(self, adversaries: &Adversaries, nodes: Option<usize>) -> Result<(), String> {
         (self.check_adversaries)(adversaries, nodes)
     }
+}
+
+fn options_for<P: Simulated>(scenario: &Scenario, probes: &[&'static Probe]) -> Result<RunOptions, Mistake> {
+    let Some(saved) = &scenario.replay else { return script::options_for::<P>(scenario) };
+    scenario.check_protocol(P::NAME)?;
+    let options = replay::options_for(scenario, saved, scenario.cluster.nodes(P::FAULT_MODEL), probes)?;
+    let applicable = options.faults.applicable(!P::TOLERATED_ATTACKS.is_empty(), P::RECONFIGURABLE);
+    let is_possible = |fault| applicable.iter().any(|(known, weight)| *known == fault && *weight > 0);
+    if let Some(wrong) = options.schedule.iter().flatten().find(|injection| !is_possible(injection.fault)) {
+        let why = format!("{} is not among the `faults` that {} has", wrong.fault.name(), P::NAME);
+        return Err(scenario.at("schedule", Invalid::new(why)));
+    }
+    let adversaries = check_adversaries::<P>(options.malicious.as_deref().unwrap_or_default(), options.nodes);
+    adversaries.map(|()| options).map_err(|why| scenario.at("malicious", Invalid::new(why)))
 }

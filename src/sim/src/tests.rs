@@ -7,6 +7,7 @@ use consensusctl_core::simulation::{Rng, Simulated as _};
 use consensusctl_core::{Decode, Encode, NodeId, Scheme, SimpleStateMachine};
 use consensusctl_pbft::Pbft;
 use consensusctl_raft::Raft;
+use consensusctl_scenario::{Engine, Scenario};
 use consensusctl_telemetry::EventKind;
 
 use super::*;
@@ -300,5 +301,48 @@ fn another_state_machine_runs_on_both_protocols_and_its_mistakes_are_found() {
         MISTAKE.set(mistake);
         let report = raft.run(&RunOptions { nodes: Some(3), ..short(1) });
         assert_eq!(report.failure.map(|failure| failure.invariant), Some(invariant));
+    }
+}
+
+/// The failure of a scenario with these steps on three nodes of Raft.
+fn failure_of(steps: &str, seed: u64) -> Option<String> {
+    let scenario = Scenario::parse("test", &format!("steps = \"\"\"\n{steps}\n\"\"\"")).unwrap();
+    let simulator = Simulator::of::<Raft>();
+    let report = simulator.run(&RunOptions { seed, ..simulator.options_for(&scenario).unwrap() });
+    report.failure.map(|failure| failure.detail)
+}
+
+#[test]
+fn each_fault_of_a_scenario_has_its_effect_until_it_is_healed() {
+    let faults = [
+        "kill 1,2",
+        "pause 1,2",
+        "partition --isolate all",
+        "link set all all --cut",
+        "link set all all --delay 10s",
+        "disk 1,2 --stall",
+    ];
+    for (seed, fault) in (1..).zip(faults) {
+        assert_eq!(
+            failure_of(&format!("{fault}\nwait 1s\nexpect refused all\nheal\nexpect served all"), seed),
+            None,
+            "{fault}"
+        );
+    }
+    assert!(failure_of("kill 1\nexpect refused 2", 1).unwrap().contains("node 2 acknowledged one (line 3"));
+    assert!(failure_of("kill 1\nexpect served all", 1).unwrap().contains("each of [1] serves a client"));
+}
+
+#[test]
+fn a_saved_run_has_the_digest_of_the_original() {
+    let simulator = Simulator::of::<Raft>();
+    for seed in 1..=6 {
+        let report = simulator.run(&short(seed));
+        let (digest, options) = (report.digest, short(seed).with(&report.participants));
+        let saved =
+            Scenario::parse("saved", &Shrunk { options, report, faults_before: 0 }.to_scenario("raft"))
+                .unwrap();
+        assert_eq!(simulator.run(&simulator.options_for(&saved).unwrap()).digest, digest, "{}", saved.text);
+        saved.check(&Engine::new("raft", consensusctl_core::FaultModel::Crash), &|_| Ok(())).unwrap();
     }
 }

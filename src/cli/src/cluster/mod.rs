@@ -20,10 +20,11 @@ use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::{ClusterConfig, LogConfig};
 use consensusctl_cluster::{
     Adversaries, AdversaryChoice, Boot, Cluster, ClusterDir, ClusterStatus, Info, LaunchOptions, Lock,
-    NodeState, ObservedNode, Request, Target, UpOutcome, remove,
+    NodeState, ObservedNode, Request, UpOutcome, remove,
 };
 use consensusctl_core::Role;
 use consensusctl_core::text::joined;
+use consensusctl_scenario::args::RestartArgs;
 use consensusctl_wal::bytes_on_disk;
 use indicatif::HumanBytes;
 use launch::{boot, start};
@@ -168,17 +169,6 @@ pub(crate) struct UpArgs {
     /// Also open the web UI; see `ui`
     #[arg(long)]
     ui: bool,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct RestartArgs {
-    /// The nodes: ids, `leader` or `primary`, `follower` or `backup` (picks one), `all`, or a comma-separated list
-    #[arg(value_name = "TARGET", value_parser = Target::parse_list, default_value = "all")]
-    targets: Vec<Vec<Target>>,
-    /// Restart one node at a time, each only after the previous one is healthy; a Raft leader transfers leadership
-    /// first
-    #[arg(long)]
-    rolling: bool,
 }
 
 pub(crate) async fn run(context: &mut Context<'_>, command: ClusterCommand) -> CliResult {

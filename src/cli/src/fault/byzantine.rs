@@ -1,8 +1,9 @@
 //! `byzantine`: starts and stops attacks on running replicas.
 
-use clap::{Args, Subcommand};
-use consensusctl_cluster::{AttackSpec, ObservedNode, Request, Target, per_mille};
+use clap::Subcommand;
+use consensusctl_cluster::{AttackSpec, ObservedNode, Request, Target, attack_for};
 use consensusctl_core::Proof;
+use consensusctl_scenario::args::AttackArgs;
 use consensusctl_server::registry;
 use consensusctl_server::registry::{Entry, protocols};
 use serde::Serialize;
@@ -30,48 +31,18 @@ pub(crate) enum ByzantineCommand {
         protocol: Option<String>,
     },
     /// Make running nodes Byzantine
-    #[command(after_help = SET_EXAMPLES)]
-    Set(SetArgs),
+    #[command(after_help = SET_EXAMPLES, mut_args = candidates::of_faults)]
+    Set(AttackArgs),
     /// Make nodes honest again
+    #[command(mut_args = candidates::of_faults)]
     Clear(TargetArgs),
 }
-
-#[derive(Debug, Args)]
-pub(crate) struct SetArgs {
-    /// The nodes: ids, `primary`, `backup` (picks one), `all`, or a comma-separated list
-    #[arg(value_name = "TARGET", value_parser = Target::parse_list, add = candidates::target())]
-    nodes: Targets,
-    /// The attack, from `byzantine list` [default: the first one there]
-    #[arg(value_name = "ATTACK", add = candidates::attack_kind())]
-    attack_kind: Option<String>,
-    /// The client or key to target, as client=ID or key=PREFIX, for attacks that accept one: see `byzantine list`
-    #[arg(long, value_name = "AIM")]
-    aim: Option<String>,
-    /// Short for --aim client=ID
-    #[arg(long, value_name = "ID", conflicts_with = "aim")]
-    client: Option<u64>,
-    /// Short for --aim key=PREFIX
-    #[arg(long, value_name = "PREFIX", conflicts_with_all = ["aim", "client"])]
-    key: Option<String>,
-    /// The probability of attacking at each opportunity, above 0 and up to 1
-    #[arg(long, value_name = "P", default_value = "1", value_parser = per_mille)]
-    probability: u16,
-    /// Attack only from this view on; each view change begins a new view
-    #[arg(long, value_name = "V", default_value_t = 0)]
-    from_view: u64,
-    /// The seed for random choices; equal seeds give equal choices [default: a different one for each node]
-    #[arg(long, value_name = "N")]
-    seed: Option<u64>,
-}
-
-/// The nodes that one argument names. An alias, because clap takes a literal `Vec` for a repeated argument.
-type Targets = Vec<Target>;
 
 pub(crate) async fn run(context: &mut Context<'_>, command: ByzantineCommand) -> CliResult {
     match command {
         ByzantineCommand::List { protocol } => list(context, protocol.as_deref()),
-        ByzantineCommand::Set(args) => set(context, args).await,
-        ByzantineCommand::Clear(args) => apply(context, args.targets.concat(), None).await,
+        ByzantineCommand::Set(args) => apply(context, args.nodes.clone(), Some(args.attack())).await,
+        ByzantineCommand::Clear(args) => apply(context, args.targets(), None).await,
     }
 }
 
@@ -124,17 +95,8 @@ fn list(context: &mut Context<'_>, protocol: Option<&str>) -> CliResult {
 fn byzantine_protocol(name: &str) -> CliResult<&'static Entry> {
     let entry = registry::named(name).map_err(CliError::usage)?;
     // Called only for its error, which is the same as when an attack is set.
-    AttackSpec::always(None).for_node(entry, 0, 0)?;
+    attack_for(&AttackSpec::always(None), entry, 0, 0)?;
     Ok(entry)
-}
-
-async fn set(context: &mut Context<'_>, args: SetArgs) -> CliResult {
-    let SetArgs { nodes, attack_kind, aim, client, key, probability, from_view, seed } = args;
-    let client = client.map(|id| format!("client={id}"));
-    let key = key.map(|prefix| format!("key={prefix}"));
-    let aim = aim.or(client).or(key);
-    let attack = AttackSpec { attack_kind, aim, per_mille: probability, from_epoch: from_view, seed };
-    apply(context, nodes, Some(attack)).await
 }
 
 /// Sets the attack of these nodes, or clears it, and prints the new state of those that have changed.

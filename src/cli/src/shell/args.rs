@@ -109,10 +109,13 @@ pub(crate) enum Command {
     /// Show the logs of nodes
     Logs(logs::LogsArgs),
     /// Kill nodes and leave them down
+    #[command(mut_args = super::candidates::of_faults)]
     Kill(fault::KillArgs),
     /// Freeze nodes; `resume` lets them continue
+    #[command(mut_args = super::candidates::of_faults)]
     Pause(fault::TargetArgs),
     /// Resume paused nodes
+    #[command(mut_args = super::candidates::of_faults)]
     Resume(fault::TargetArgs),
     /// Split the network between nodes
     Partition(fault::PartitionArgs),
@@ -120,6 +123,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Link(link::LinkCommand),
     /// Make the disks of nodes slow, stuck, faulty or full
+    #[command(mut_args = super::candidates::of_faults)]
     Disk(fault::DiskArgs),
     /// Make replicas Byzantine, or honest again
     #[command(subcommand)]
@@ -161,12 +165,12 @@ impl Command {
             | Self::Byzantine(byzantine::ByzantineCommand::List { .. })
             | Self::Learn(_)
             | Self::Check(_)
-            | Self::Test(_)
             | Self::Sim(_)
             | Self::Version
             | Self::Completions(_) => {
                 (&["--config", "--endpoints", "--cacert", "--cert"], "this command uses no existing cluster")
             }
+            Self::Test(_) => (&["--config"], "this command uses an existing cluster only with --endpoints"),
             Self::Cluster(Up(_))
             | Self::Node(_)
             | Self::Keys(keys::KeysCommand::Generate(_))

@@ -2,6 +2,7 @@
 
 use std::ffi::OsStr;
 
+use clap::Arg;
 use clap_complete::{ArgValueCompleter, CompletionCandidate};
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{ClusterDir, Lock, StateDir};
@@ -13,6 +14,15 @@ pub(crate) fn cluster() -> ArgValueCompleter {
         let clusters = state().and_then(|state| state.clusters().ok()).unwrap_or_default();
         matching(current, clusters.iter().map(|dir| (dir.name().to_owned(), None)))
     })
+}
+
+/// Completes the targets and the attack of a command that injects faults.
+pub(crate) fn of_faults(arg: Arg) -> Arg {
+    match arg.get_id().as_str() {
+        "targets" | "nodes" => arg.add(target()),
+        "attack_kind" => arg.add(attack_kind()),
+        _ => arg,
+    }
 }
 
 /// Completes a node: an id of a running cluster, or a role.

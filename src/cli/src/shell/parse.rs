@@ -1,18 +1,10 @@
 //! Parsers for the values of arguments.
 
 use std::num::NonZeroU16;
-use std::time::Duration;
 
 use consensusctl_cluster::config::{FIRST_CLIENT, check_address, check_listen_address};
+pub(crate) use consensusctl_scenario::args::{duration, positive_duration};
 use serde::de::DeserializeOwned;
-
-/// Parses a duration with a unit, such as `50ms`.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let is_number = text.chars().all(|c| c.is_ascii_digit() || c == '.') && text.parse::<f64>().is_ok();
-    humantime::parse_duration(text).map_err(|error| {
-        if is_number { format!("the unit is missing, for example {text}s") } else { error.to_string() }
-    })
-}
 
 /// Parses `host:port`.
 pub(crate) fn address(text: &str) -> Result<String, String> {
@@ -33,12 +25,6 @@ pub(crate) fn port(text: &str) -> Result<u16, String> {
 pub(crate) fn member(text: &str) -> Result<u64, String> {
     let id = text.parse().ok().filter(|id| (1..FIRST_CLIENT).contains(id));
     id.ok_or_else(|| format!("a node's id is a number from 1 to {}", FIRST_CLIENT - 1))
-}
-
-/// Parses a duration greater than zero.
-pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
-    let time = duration(text)?;
-    if time.is_zero() { Err("must be greater than 0".to_owned()) } else { Ok(time) }
 }
 
 /// Parses JSON. Only for what this program passes to itself.

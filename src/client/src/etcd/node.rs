@@ -19,6 +19,7 @@ use crate::options::Consistency;
 use crate::proto::UnexpectedResponse;
 use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::kv_client::KvClient;
+use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::pb::etcdserverpb::watch_client::WatchClient;
 use crate::proto::pb::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::pb::etcdserverpb::watch_request::RequestUnion;
@@ -66,6 +67,12 @@ impl NodeClient {
     pub async fn compact(&self, compaction: CompactionRequest) -> Result<CompactionResponse, Error> {
         let mut kv = KvClient::new(self.endpoint.connection());
         self.once(kv.compact(pb::CompactionRequest::from(compaction))).await.map(Into::into)
+    }
+
+    /// What the node says about itself and its leader.
+    pub async fn status(&self) -> Result<pb::StatusResponse, Error> {
+        let mut maintenance = MaintenanceClient::new(self.endpoint.connection());
+        self.once(maintenance.status(pb::StatusRequest {})).await
     }
 
     /// Creates a watch without fragments, on a stream of its own: when this returns, the watch exists.

@@ -12,10 +12,10 @@ use consensusctl_core::text::counted;
 use consensusctl_server::registry::Entry;
 use serde::{Deserialize, Serialize};
 
-use super::no_such_node;
 use crate::config::ClusterConfig;
 use crate::os::files::{remove_if_there, replace};
 use crate::{AttackSpec, ClusterDir, Error, Result};
+use consensusctl_scenario::Invalid;
 
 /// A value of `--malicious`: an adversary, as in `4` or `4=equivocate`, or `none`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,9 +84,9 @@ impl Adversaries {
         let mut adversaries = BTreeMap::new();
         for (id, attack_kind) in nodes {
             let attack = AttackSpec::always(attack_kind.map(str::to_owned));
-            let attack = attack.for_node(entry, config.cluster_id, id)?;
+            let attack = crate::attack_for(&attack, entry, config.cluster_id, id)?;
             if config.member(id).is_none() {
-                return Err(no_such_node(id, config.members.iter().map(|member| member.id)));
+                return Err(Invalid::no_such_node(id, config.members.iter().map(|member| member.id)).into());
             }
             if adversaries.insert(id, attack.clone()).is_some_and(|other| other != attack) {
                 return Err(Error::usage(format!("node {id} can only run one attack at a time")));

@@ -1,45 +1,18 @@
-//! [`AttackSpec`]: an attack as requested by the user.
+//! Completes and checks an [`AttackSpec`].
 
 use consensusctl_core::Attack;
 use consensusctl_server::registry::{Entry, byzantine_protocols};
-use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::{Error, Result};
+use crate::{AttackSpec, Error, Result};
 
-/// An attack whose defaults are not filled in yet.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AttackSpec {
-    /// The name of the attack, or `None` for the protocol's default.
-    #[serde(rename = "behaviour")]
-    pub attack_kind: Option<String>,
-    /// The target, for attacks that have one.
-    pub aim: Option<String>,
-    /// The probability of attacking at each opportunity, in thousandths.
-    pub per_mille: u16,
-    /// The first epoch of the attack.
-    pub from_epoch: u64,
-    /// The seed of its random choices. `None` gives each node its own seed.
-    pub seed: Option<u64>,
-}
-
-impl AttackSpec {
-    /// Attacks at every opportunity, from the first epoch on, without a particular target.
-    pub const fn always(attack_kind: Option<String>) -> Self {
-        Self { attack_kind, aim: None, per_mille: Attack::ALWAYS, from_epoch: 0, seed: None }
-    }
-
-    /// The complete settings for one node. Fails if the protocol does not support them. Without a seed, a node makes
-    /// the same choices in every run of the cluster, but different ones from other nodes.
-    pub fn for_node(&self, entry: &Entry, cluster_id: u64, id: u64) -> Result<Attack> {
-        let Self { attack_kind, aim, per_mille, from_epoch, seed } = self.clone();
-        let default = entry.attacks.first().ok_or_else(|| only_crashes(entry))?.name;
-        let attack_kind = attack_kind.unwrap_or_else(|| default.to_owned());
-        let seed = seed.unwrap_or_else(|| seed_of(cluster_id, id));
-        let attack = Attack { attack_kind, aim, per_mille, from_epoch, seed };
-        check(&attack, entry)?;
-        Ok(attack)
-    }
+/// The complete settings of an attack for one node. Fails if the protocol does not support them. Without a seed, a node
+/// makes the same choices in every run of the cluster, but different ones from other nodes.
+pub fn attack_for(spec: &AttackSpec, entry: &Entry, cluster_id: u64, id: u64) -> Result<Attack> {
+    let default = entry.attacks.first().ok_or_else(|| only_crashes(entry))?.name;
+    let attack = spec.complete(default, seed_of(cluster_id, id));
+    check(&attack, entry)?;
+    Ok(attack)
 }
 
 fn seed_of(cluster_id: u64, id: u64) -> u64 {
@@ -76,14 +49,6 @@ pub(crate) fn only_crashes(entry: &Entry) -> Error {
     }
 }
 
-/// Parses a probability above 0 and up to 1, and rounds it to thousandths.
-pub fn per_mille(text: &str) -> std::result::Result<u16, String> {
-    let invalid = || "must be between 0.001 and 1".to_owned();
-    let probability: f64 = text.parse().map_err(|_| invalid())?;
-    let scaled = (probability * f64::from(Attack::ALWAYS)).round() as u16;
-    if (0.0..=1.0).contains(&probability) && scaled > 0 { Ok(scaled) } else { Err(invalid()) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -91,29 +56,21 @@ mod tests {
     #[test]
     fn each_node_has_its_own_seed_which_never_changes() {
         let seed = |cluster, id| {
-            AttackSpec::always(None).for_node(consensusctl_protocols::pbft(), cluster, id).unwrap().seed
+            attack_for(&AttackSpec::always(None), consensusctl_protocols::pbft(), cluster, id).unwrap().seed
         };
         assert_eq!(seed(7, 4), seed(7, 4));
         assert!(seed(7, 4) != seed(7, 3) && seed(7, 4) != seed(8, 4));
         let attack = AttackSpec { seed: Some(5), ..AttackSpec::always(None) };
-        assert_eq!(attack.for_node(consensusctl_protocols::pbft(), 7, 4).unwrap().seed, 5);
-    }
-
-    #[test]
-    fn a_probability_is_above_0_and_at_most_1() {
-        assert_eq!((per_mille("0.5"), per_mille("1"), per_mille("0.001")), (Ok(500), Ok(1000), Ok(1)));
-        for wrong in ["1.5", "-0.1", "0", "0.0001", "NaN", "often"] {
-            assert!(per_mille(wrong).is_err(), "{wrong}");
-        }
+        assert_eq!(attack_for(&attack, consensusctl_protocols::pbft(), 7, 4).unwrap().seed, 5);
     }
 
     #[test]
     fn an_unsupported_attack_is_refused_with_a_list_of_alternatives() {
-        let rude = AttackSpec::always(Some("rude".to_owned()))
-            .for_node(consensusctl_protocols::pbft(), 1, 1)
-            .unwrap_err();
+        let rude =
+            attack_for(&AttackSpec::always(Some("rude".to_owned())), consensusctl_protocols::pbft(), 1, 1)
+                .unwrap_err();
         assert!(rude.hint.unwrap().contains(consensusctl_protocols::pbft().attacks[1].summary));
-        let raft = AttackSpec::always(None).for_node(consensusctl_protocols::raft(), 1, 1).unwrap_err();
+        let raft = attack_for(&AttackSpec::always(None), consensusctl_protocols::raft(), 1, 1).unwrap_err();
         assert!(raft.message.contains("tolerates crashes only"), "{raft}");
         assert!(raft.hint.unwrap().contains(consensusctl_protocols::pbft().name));
     }

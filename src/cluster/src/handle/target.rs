@@ -1,54 +1,10 @@
-//! [`Target`]: names nodes by id or role.
+//! Resolves a [`Target`] on a running cluster.
 
 use std::collections::BTreeSet;
-use std::str::FromStr;
 
 use consensusctl_core::text::joined;
 
-use crate::{ClusterStatus, Error, NodeState, Result};
-
-/// One or several nodes, by id or role.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Target {
-    /// The node with this id.
-    Id(u64),
-    /// The leader (Raft) or primary (PBFT).
-    Leader,
-    /// The running node with the highest id that is not the leader.
-    Follower,
-    /// All nodes.
-    All,
-}
-
-impl FromStr for Target {
-    type Err = String;
-
-    fn from_str(text: &str) -> std::result::Result<Self, String> {
-        match text {
-            "leader" | "primary" => Ok(Self::Leader),
-            "follower" | "backup" => Ok(Self::Follower),
-            "all" => Ok(Self::All),
-            _ => text.parse().map(Self::Id).map_err(|_| {
-                format!(
-                    "unknown target `{text}`; use an id, `leader`, `follower`, `all`, or a list like 1,2 (`primary` \
-                     and `backup` also work)"
-                )
-            }),
-        }
-    }
-}
-
-impl Target {
-    /// Parses a comma-separated list.
-    pub fn parse_list(text: &str) -> std::result::Result<Vec<Self>, String> {
-        text.split(',').map(|part| part.trim().parse()).collect()
-    }
-
-    /// Whether it depends on which node leads.
-    pub fn is_role(self) -> bool {
-        matches!(self, Self::Leader | Self::Follower)
-    }
-}
+use crate::{ClusterStatus, Error, NodeState, Result, Target};
 
 /// The ids of the nodes that `targets` name, given the status of their cluster. `command` makes a command line for it.
 pub(crate) fn resolve(
@@ -56,38 +12,19 @@ pub(crate) fn resolve(
     status: &ClusterStatus,
     command: &dyn Fn(String) -> String,
 ) -> Result<BTreeSet<u64>> {
-    let all: BTreeSet<u64> = status.nodes.iter().map(|node| node.id).collect();
-    let mut ids = BTreeSet::new();
-    for target in targets {
-        match target {
-            Target::Id(id) if all.contains(id) => {
-                ids.insert(*id);
-            }
-            Target::Id(id) => {
-                let (words, all) = (status.entry().vocabulary, joined(&all));
-                let (leader, follower) = (words.leader, words.follower);
-                return Err(Error::usage(format!("there is no node {id}"))
-                    .hint(format!("valid targets are {all}, `{leader}`, `{follower}` and `all`")));
-            }
-            Target::Leader => {
-                ids.insert(status.leader.ok_or_else(|| no_leader(status, command))?);
-            }
-            Target::Follower => {
-                let leader = status.leader.ok_or_else(|| no_leader(status, command))?;
-                let mut followers = status.nodes.iter().rev();
-                let follower = followers
-                    .find(|node| {
-                        node.id != leader && node.state == NodeState::Running && !ids.contains(&node.id)
-                    })
-                    .ok_or_else(|| {
-                        Error::failed(format!("no {} is running", status.entry().vocabulary.follower))
-                    })?;
-                ids.insert(follower.id);
-            }
-            Target::All => ids.extend(&all),
+    let nodes: Vec<_> = status.nodes.iter().map(|node| (node.id, node.state == NodeState::Running)).collect();
+    let words = status.entry().vocabulary;
+    match Target::resolve(targets, &nodes, status.leader) {
+        Ok(ids) => Ok(ids.into_iter().collect()),
+        Err(Target::Id(id)) => {
+            let (all, leader, follower) =
+                (joined(nodes.iter().map(|node| node.0)), words.leader, words.follower);
+            Err(Error::usage(format!("there is no node {id}"))
+                .hint(format!("valid targets are {all}, `{leader}`, `{follower}` and `all`")))
         }
+        Err(_) if status.leader.is_none() => Err(no_leader(status, command)),
+        Err(_) => Err(Error::failed(format!("no {} is running", words.follower))),
     }
-    Ok(ids)
 }
 
 fn no_leader(status: &ClusterStatus, command: &dyn Fn(String) -> String) -> Error {

@@ -180,7 +180,7 @@ impl UnsupervisedCluster {
         self.faults.clear();
         for (NodeStatus { id, blocked, attack, .. }, answer) in join_all(asked).await {
             let Ok((rules, disk)) = answer else { continue };
-            let links = rules.into_iter().map(|rule| LinkFault::of_rule(*id, rule, &ids)).collect();
+            let links = rules.into_iter().map(|rule| links::of_rule(*id, rule, &ids)).collect();
             let faults =
                 NodeFaults { blocked: blocked.clone(), links, disk: disk.into(), attack: attack.clone() };
             self.faults.insert(*id, faults);
@@ -277,10 +277,10 @@ impl UnsupervisedCluster {
                 if roster.partition.is_healed() { accepting } else { running.collect() }
             }
             Request::Link(fault) => {
-                fault.check(entry, &all)?;
+                links::check(&fault, entry, &all)?;
                 for &id in &fault.from {
-                    for rule in fault.rules(id) {
-                        links::add(&mut roster.links, LinkFault::of_rule(id, rule, &all));
+                    for rule in rules_of(std::slice::from_ref(&fault), id) {
+                        links::of_rule(id, rule, &all).add_to(&mut roster.links);
                     }
                 }
                 fault.from
@@ -299,8 +299,10 @@ impl UnsupervisedCluster {
             Request::SetAttack { ids, attack } => {
                 let cluster_id = roster.cluster_id.unwrap_or_default();
                 for node in roster.nodes.iter_mut().filter(|node| ids.contains(&node.id)) {
-                    node.attack =
-                        attack.as_ref().map(|it| it.for_node(entry, cluster_id, node.id)).transpose()?;
+                    node.attack = attack
+                        .as_ref()
+                        .map(|it| crate::attack_for(it, entry, cluster_id, node.id))
+                        .transpose()?;
                 }
                 if attack.is_none() { &ids & &accepting } else { ids }
             }

@@ -215,8 +215,8 @@ impl Supervisor {
 
     async fn link(&self, fault: LinkFault) -> Result<()> {
         let ids = self.ids();
-        fault.check(self.setup.config.entry(), &ids)?;
-        links::add(&mut self.state().links, fault);
+        links::check(&fault, self.setup.config.entry(), &ids)?;
+        fault.add_to(&mut self.state().links);
         self.hand_out_faults(&ids).await
     }
 
@@ -242,7 +242,7 @@ impl Supervisor {
         let before = self.state().adversaries.clone();
         let mut after = before.clone();
         for id in ids {
-            let attack = attack.as_ref().map(|attack| attack.for_node(entry, cluster_id, *id));
+            let attack = attack.as_ref().map(|attack| crate::attack_for(attack, entry, cluster_id, *id));
             after.set(*id, attack.transpose()?);
         }
         if attack.is_some() {

@@ -10,6 +10,7 @@ use consensusctl_core::Attack;
 use consensusctl_server::registry::{self, Entry};
 use serde::{Deserialize, Serialize};
 
+use crate::KillSignal;
 use crate::{AttackSpec, DiskFault, Error, LinkFault, Partition};
 
 /// The version of this protocol. A supervisor may outlive an update of the program, so it refuses clients of other
@@ -69,16 +70,6 @@ pub enum Request {
     Recover { id: u64 },
     /// Stop the cluster and the supervisor. The data is kept.
     Down,
-}
-
-/// How to stop a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub enum KillSignal {
-    /// Like a crash: the node has no time to react (SIGKILL).
-    Kill,
-    /// With a clean shutdown (SIGTERM).
-    Term,
 }
 
 /// A reply of a supervisor.

@@ -187,14 +187,13 @@ pub fn record<'a>(
 ) -> BoxFuture<'a, Result<(Figures, Recorded), Error>> {
     Box::pin(async move {
         let recording = Arc::new(Recording::new(load));
-        let watch = PrefixWatch::start(target, &recording.prefix).await?;
+        let watch = PrefixWatch::start(&target.connector, &recording.prefix).await?;
         let mut measuring = run(target, load, Some(Arc::clone(&recording)), recording.stop.subscribe());
-        let figures = match unless(&mut interrupted, &mut measuring).await {
-            Some(figures) => figures?,
-            None => {
-                recording.stop.send_replace(true);
-                measuring.await?
-            }
+        let figures = if let Some(figures) = unless(&mut interrupted, &mut measuring).await {
+            figures?
+        } else {
+            recording.stop.send_replace(true);
+            measuring.await?
         };
         Ok((figures, recording.finish(&watch.finish().await?)))
     })

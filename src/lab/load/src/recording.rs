@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use consensusctl_check::{self as check, CallOutcome, Header, History, Recorder};
 use consensusctl_client::{Client, Consistency, Error, Watch};
-use consensusctl_kv::{KeyRange, Op, PutRequest};
+use consensusctl_cluster::Connector;
+use consensusctl_kv::{KeyRange, Op, PutRequest, RangeRequest};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::caller::{OPTIONS, PREFIX};
-use crate::{BenchTarget, Caller, Load, Operation};
+use crate::{Caller, Load, Operation};
 
 /// The memory for a history, roughly. Checking it takes about as much again.
 pub const MAX_HISTORY_BYTES: usize = 512 << 20;
@@ -119,24 +120,27 @@ impl Recording {
 /// Collects the revisions that change the keys of a load.
 ///
 /// A write of one more key marks the end, because the progress notifications of etcd 3.4 can overtake events.
-pub(crate) struct PrefixWatch {
+#[derive(Debug)]
+pub struct PrefixWatch {
     client: Client,
     end: PutRequest,
     task: JoinSet<Result<BTreeSet<i64>, String>>,
 }
 
 impl PrefixWatch {
-    pub(crate) async fn start(target: &BenchTarget, prefix: &str) -> Result<Self, Error> {
-        let client = target.connector.connect(OPTIONS).await?;
+    /// Watches the keys under `prefix`, whose names must begin with a letter or digit, and not be `end`.
+    pub async fn start(connector: &Connector, prefix: &str) -> Result<Self, Error> {
+        let client = connector.connect(OPTIONS).await?;
         let end = PutRequest { key: format!("{prefix}end").into(), ..PutRequest::default() };
         let keys = KeyRange { key: prefix.to_owned().into(), range_end: format!("{prefix}~").into() };
-        let mut task = JoinSet::new();
-        task.spawn(revisions_until(client.watch(&keys, client.revision().await? + 1), end.key.clone()));
+        let read = RangeRequest { key: end.key.clone(), ..RangeRequest::default() };
+        let (mut task, now) = (JoinSet::new(), client.get(read, Consistency::Linearizable).await?.revision);
+        task.spawn(revisions_until(client.watch(&keys, now + 1), end.key.clone()));
         Ok(Self { client, end, task })
     }
 
     /// Returns the revisions, at least up to the last one in any reply so far.
-    pub(crate) async fn finish(mut self) -> Result<BTreeSet<i64>, Error> {
+    pub async fn finish(mut self) -> Result<BTreeSet<i64>, Error> {
         let mark_end = async {
             loop {
                 // A write that fails is repeated.

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use consensusctl_cluster::{ClusterDir, ClusterStatus};
+use consensusctl_cluster::ClusterStatus;
 use consensusctl_core::Role;
 use serde::Serialize;
 
@@ -34,11 +34,14 @@ pub(crate) struct Tail {
 }
 
 impl Diagnostics {
-    /// Collects everything that can be found.
-    pub(crate) fn collect(dir: &ClusterDir, status: Option<ClusterStatus>, trouble: Option<String>) -> Self {
+    /// Collects everything that can be found, in the logs that the status names and in `others`.
+    pub(crate) fn collect(
+        others: impl IntoIterator<Item = PathBuf>,
+        status: Option<ClusterStatus>,
+        trouble: Option<String>,
+    ) -> Self {
         let nodes = status.iter().flat_map(|status| &status.nodes).filter_map(|node| node.log.clone());
-        // Nodes that run as tasks log to the supervisor's file.
-        let files: BTreeSet<PathBuf> = nodes.chain([dir.supervisor_log()]).collect();
+        let files: BTreeSet<PathBuf> = nodes.chain(others).collect();
         let tails = files.into_iter().filter_map(|file| Some(Tail { lines: tail(&file)?, file }));
         let logs = tails.filter(|tail| !tail.lines.is_empty()).collect();
         Self { status, trouble, logs }
@@ -46,7 +49,7 @@ impl Diagnostics {
 }
 
 /// The last lines of a file; `None` if it cannot be read.
-fn tail(path: &Path) -> Option<Vec<String>> {
+pub(super) fn tail(path: &Path) -> Option<Vec<String>> {
     let mut file = File::open(path).ok()?;
     let length = file.metadata().ok()?.len();
     file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES))).ok()?;
@@ -99,11 +102,12 @@ mod tests {
     fn the_last_lines_of_each_log_are_shown_and_missing_logs_are_skipped() {
         let temp = tempfile::tempdir().unwrap();
         let dir = StateDir::new(Some(temp.path().to_owned())).unwrap().cluster("lab").unwrap();
-        assert!(Diagnostics::collect(&dir, None, None).logs.is_empty());
+        assert!(Diagnostics::collect([dir.supervisor_log()], None, None).logs.is_empty());
         dir.create().unwrap();
         let lines: Vec<String> = (0..5000).map(|number| format!("line {number}")).collect();
         std::fs::write(dir.supervisor_log(), lines.join("\n") + "\n").unwrap();
-        let text = Diagnostics::collect(&dir, None, Some("no leader".to_owned())).to_string();
+        let text =
+            Diagnostics::collect([dir.supervisor_log()], None, Some("no leader".to_owned())).to_string();
         assert!(text.contains("supervisor.log") && text.contains("no leader"), "{text}");
         assert!(text.ends_with("  line 4998\n  line 4999\n"), "{text}");
         assert!(!text.contains("line 4987\n"), "too many lines are shown");

@@ -1,142 +1,121 @@
-//! Named end-to-end scenarios: a real cluster, broken on purpose under load, judged by what its clients saw.
+//! Runs a [`Scenario`] on a real cluster: breaks it on purpose under load, and judges it by what its clients saw.
 //!
 //! # The idea
 //!
-//! A [`Scenario`] is a script of some ten lines that drives a [`TestCluster`]: kill the leader, wait for a number of
-//! acknowledged writes, restart it. Each scenario gets its own cluster with a supervisor, processes (or tasks), disks
-//! and sockets, on free ports and in a temporary directory. It never touches the user's clusters. While the script
-//! runs, several clients (see `load`) write, delete, compare-and-swap and read, and a history records all their calls
-//! and the answers. At the end the cluster must converge, every acknowledged write must be there, and
-//! [`consensusctl_check`] judges the history.
-//!
-//! Scripts are about leaders, epochs and faults, and do not depend on a protocol. What differs between protocols (how
-//! many nodes tolerate how many faults, which settings there are) comes from [`consensusctl_server::registry`]. A
-//! scenario that needs a setting which a protocol lacks does not apply to that protocol.
+//! A [`Script`](consensusctl_scenario::Script) decides what happens next, and a `Harness` does it to the [`Subject`]: to
+//! a temporary cluster of one of our protocols (`own`), or to another system that has etcd's API (`foreign`). Meanwhile,
+//! several clients (`load`) write, read and watch, and a history records all their calls and the answers. At the end the
+//! cluster must converge, every acknowledged write must be there, and [`consensusctl_check`] judges the history.
 //!
 //! # Invariants
 //!
-//! 1. Scripts never sleep for a fixed time. They wait for a condition or for a number of acknowledged writes, and each
-//!    wait ends after [`STEP_TIMEOUT`], about ten times what a small, busy machine needs.
-//! 2. Nothing that a correct cluster may do fails a scenario, such as an additional election or a refused write during
-//!    a fault.
-//! 3. No observed status ever shows two leaders in one epoch.
-//! 4. No observed status ever shows evidence against an honest node, or one whose attack leaves no
-//!    proof.
-//! 5. A finished scenario leaves no process or socket behind, and keeps its directory only if it did not pass or if
-//!    that was requested.
+//! 1. The built-in scenarios wait for conditions, not for fixed times, wherever their result depends on it.
+//! 2. Nothing that a correct cluster may do fails them, such as an additional election or a refused write during a
+//!    fault.
+//! 3. No observed status of our own protocols ever shows two leaders in one epoch.
+//! 4. Nor does it show evidence against an honest node, or one whose attack leaves no proof.
+//! 5. A finished scenario leaves no process, socket or fault behind, and keeps its directory only if it did not pass or
+//!    if that was requested. On a cluster that it has not started, it touches only keys under a random prefix.
 //! 6. A violated history is reported as a violation, whatever else went wrong. The exception is a scenario in which
 //!    there are more adversaries than the protocol tolerates. Nothing is guaranteed there, so the verdict is only
 //!    shown, with a label.
 
-mod byzantine_suite;
 mod catalogue;
 mod diagnostics;
+mod foreign;
 mod load;
+mod own;
 mod report;
 mod run;
-mod scripts;
-mod test_cluster;
 
-use std::pin::Pin;
 use std::time::Duration;
 
 pub use catalogue::{SCENARIOS, select, suites};
-use consensusctl_cluster::outside_fault_model;
+use consensusctl_scenario::{Action, Engine, Failure, Invalid, Mistake, STEP_TIMEOUT, Scenario, View};
 use consensusctl_server::registry::Entry;
-pub(crate) use diagnostics::Diagnostics;
-pub use report::{Failure, Report, TestResult};
+use diagnostics::Diagnostics;
+pub use foreign::{Hooks, RunningCluster, System};
+use load::Clients;
+pub use report::{Report, TestResult};
 pub use run::{RunError, TestSetup, run};
-pub use test_cluster::TestCluster;
 
-/// The longest that a single step of a script may take.
-pub const STEP_TIMEOUT: Duration = Duration::from_mins(1);
+/// How often a condition is polled: often enough to see most leaders, but no load of its own.
+const POLL: Duration = Duration::from_millis(50);
 
-/// The largest cluster of a scenario. More nodes, with their clients, would overload a small machine, and the scenario
-/// would test the machine instead of the cluster.
-pub const MAX_NODES: u64 = 5;
+/// The result of a step.
+type StepResult = Result<(), Failure>;
 
-/// The result of a script or of one of its steps.
-pub type StepResult = Result<(), Failure>;
-
-/// A running script.
-pub type ScriptFuture<'a> = Pin<Box<dyn Future<Output = StepResult> + 'a>>;
-
-/// A named script, and the cluster that it needs.
-#[derive(Clone, Copy)]
-pub struct Scenario {
-    /// The suite that it belongs to.
-    pub suite: &'static str,
-    /// Its name in the suite. Names are stable.
-    pub name: &'static str,
-    /// What it shows, in a sentence.
-    pub shows: &'static str,
-    /// The cluster that the script needs.
-    pub cluster: ClusterSpec,
-    /// Drives the cluster while the clients run.
-    pub script: for<'a> fn(&'a mut TestCluster) -> ScriptFuture<'a>,
+/// What a scenario tests.
+#[derive(Clone, Debug)]
+pub enum Subject {
+    /// A temporary cluster of this protocol.
+    Protocol(&'static Entry),
+    /// A temporary cluster of another system.
+    System(System),
+    /// A cluster that is already running.
+    Running(Box<RunningCluster>),
 }
 
-/// The cluster that a scenario needs.
-#[derive(Clone, Copy, Debug)]
-pub struct ClusterSpec {
-    /// How many faults it tolerates. It is fewer if that would take more than [`MAX_NODES`].
-    pub faults: u64,
-    /// How many nodes it has in addition to those.
-    pub spare_nodes: u64,
-    /// Protocol settings that the script needs. The scenario applies only to protocols that have them.
-    pub settings: &'static [(&'static str, i64)],
-    /// `None` for a scenario that fits every protocol. `Some` restricts it to BFT protocols, and lists the initial
-    /// adversaries, with their attacks.
-    pub adversaries: Option<&'static [(u64, &'static str)]>,
-}
-
-/// The smallest cluster that tolerates a fault, with any protocol.
-const ANY_PROTOCOL: ClusterSpec = ClusterSpec { faults: 1, spare_nodes: 0, settings: &[], adversaries: None };
-
-/// The same with a BFT protocol. All nodes are honest at the start.
-const BFT: ClusterSpec = ClusterSpec { adversaries: Some(&[]), ..ANY_PROTOCOL };
-
-impl Scenario {
-    /// Its name on the command line, such as `chaos/pause`.
-    pub fn path(&self) -> String {
-        format!("{}/{}", self.suite, self.name)
+impl Subject {
+    /// Its name in reports.
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Protocol(entry) => entry.name,
+            Self::System(system) => &system.name,
+            Self::Running(_) => "endpoints",
+        }
     }
 
-    /// How many faults its cluster tolerates under this protocol.
-    pub fn faults(&self, protocol: &Entry) -> u64 {
-        let fits = |faults: &u64| protocol.nodes_for(*faults) + self.cluster.spare_nodes <= MAX_NODES;
-        (1..=self.cluster.faults).rev().find(fits).unwrap_or(1)
+    /// How many nodes it has in a scenario.
+    pub fn nodes(&self, scenario: &Scenario) -> u64 {
+        match self {
+            Self::Running(cluster) => cluster.endpoints.len() as u64,
+            _ => scenario.cluster.nodes(self.engine().fault_model),
+        }
     }
 
-    /// How many nodes its cluster has under this protocol.
-    pub fn nodes(&self, protocol: &Entry) -> u64 {
-        protocol.nodes_for(self.faults(protocol)) + self.cluster.spare_nodes
+    /// Finds the first mistake in a scenario, or the first thing in it that cannot be done here.
+    pub fn check(&self, scenario: &Scenario) -> Result<(), Mistake> {
+        let (mut scenario, engine) = (scenario.clone(), self.engine());
+        scenario.cluster.set_nodes(self.nodes(&scenario));
+        match self {
+            Self::Protocol(entry) => own::check(entry, &scenario, &engine),
+            _ if !scenario.cluster.settings.is_empty() => {
+                let why = Invalid::new("only the protocols of this program have settings");
+                Err(scenario.at(scenario.cluster.settings.keys().next().map_or("", String::as_str), why))
+            }
+            Self::System(_) => scenario.check(&engine, &System::accepts),
+            Self::Running(cluster) => cluster.check(&scenario, &engine),
+        }
     }
 
-    /// Whether the protocol has everything that the script needs.
-    pub fn applies_to(&self, protocol: &Entry) -> bool {
-        let known = (protocol.default_options)();
-        let has_attack = |name: &str| protocol.attack_kind(Some(name)).is_some();
-        let has_attacks = self.cluster.adversaries.is_none_or(|adversaries| {
-            !protocol.attacks.is_empty() && adversaries.iter().all(|(_, attack_kind)| has_attack(attack_kind))
-        });
-        has_attacks && self.cluster.settings.iter().all(|(name, _)| known.contains_key(*name))
-    }
-
-    /// The initial adversaries.
-    pub fn adversaries(&self) -> Vec<u64> {
-        self.cluster.adversaries.unwrap_or_default().iter().map(|(id, _)| *id).collect()
-    }
-
-    /// The warning to show if there are more adversaries than the protocol tolerates. Nothing is guaranteed then, so
-    /// whatever the clients see is not the cluster's fault.
-    pub fn outside_the_fault_model(&self, protocol: &Entry) -> Option<String> {
-        outside_fault_model(protocol, self.nodes(protocol) as usize, self.adversaries().len())
+    fn engine(&self) -> Engine {
+        match self {
+            Self::Protocol(entry) => Engine {
+                attacks: entry.attacks,
+                message_kinds: entry.message_kinds,
+                rolls: true,
+                has_details: true,
+                ..Engine::new(entry.name, entry.fault_model)
+            },
+            _ => Engine::new(self.name(), consensusctl_core::FaultModel::Crash),
+        }
     }
 }
 
-impl std::fmt::Debug for Scenario {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Scenario").field("path", &self.path()).finish_non_exhaustive()
-    }
+/// A cluster, as a script needs it.
+trait Harness {
+    /// What the nodes report. The time and the clients' counts are left out.
+    async fn view(&mut self) -> Result<View, Failure>;
+
+    /// Carries out an action that concerns more than the clients. [`Subject::check`] has accepted it.
+    async fn perform(&mut self, action: Action, clients: &mut Clients) -> StepResult;
+
+    /// Stops the clients, waits until the nodes have converged, and reads everything back.
+    async fn finish(&mut self, clients: &mut Clients) -> StepResult;
+}
+
+/// Turns the error of a step into its failure.
+fn step_failed(error: impl std::fmt::Display) -> Failure {
+    Failure::new("the step succeeds", error)
 }

@@ -1,35 +1,14 @@
 //! [`Report`]: the result of a scenario.
 
-use std::fmt::{self, Write as _};
+use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use consensusctl_check::{Explanation, Summary, Verdict};
+use consensusctl_scenario::Failure;
 use serde::Serialize;
 
 use super::Diagnostics;
-
-/// An expectation that the cluster did not meet.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Failure {
-    /// What was expected, as a statement.
-    pub expected: String,
-    /// What was found instead.
-    pub found: String,
-}
-
-impl Failure {
-    /// Creates a failure. `expected` is a statement, such as "a node leads".
-    pub fn new(expected: impl Into<String>, found: impl Into<String>) -> Self {
-        Self { expected: expected.into(), found: found.into() }
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "expected that {}, but: {}", self.expected, self.found)
-    }
-}
 
 /// The outcome of a scenario. If several things went wrong, it is the worst of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -63,20 +42,22 @@ pub struct Report {
     /// The scenario, such as `chaos/pause`.
     pub scenario: String,
     /// What the scenario shows, in a sentence.
-    pub shows: &'static str,
-    /// The protocol that it ran on.
-    pub protocol: &'static str,
-    /// The seed of the load.
+    pub shows: String,
+    /// The protocol or system that it ran on.
+    pub protocol: String,
+    /// The seed of the load and of the random faults.
     pub seed: u64,
     /// How long it took, including the cluster's start and shutdown.
     pub took: Duration,
-    /// A warning if there were more adversaries than the protocol tolerates. In that case a violated history does not
-    /// count as a failure.
+    /// Why a violated history does not count as a failure: there were more adversaries than the protocol tolerates, or
+    /// the scenario says so.
     pub outside_the_fault_model: Option<String>,
     /// Where the script failed, if it did.
     pub failure: Option<Failure>,
     /// The checker's verdict on the history.
     pub verdict: Verdict,
+    /// Other kinds of violations than that of the verdict.
+    pub further: Vec<Explanation>,
     /// The number of operations in the history.
     pub operations: usize,
     /// The number of acknowledged writes.
@@ -87,6 +68,8 @@ pub struct Report {
     pub directory: Option<PathBuf>,
     /// The file that the history was written to, if any.
     pub history: Option<PathBuf>,
+    /// The HTML report, if there is one.
+    pub page: Option<PathBuf>,
 }
 
 /// A report as a JSON object.
@@ -104,10 +87,12 @@ struct JsonReport<'a> {
     failure: Option<&'a Failure>,
     summary: Option<&'a Summary>,
     violation: Option<&'a Explanation>,
+    further_violations: &'a [Explanation],
     no_verdict: Option<&'a str>,
     evidence: Option<&'a Diagnostics>,
     directory: Option<&'a PathBuf>,
     history: Option<&'a PathBuf>,
+    report: Option<&'a PathBuf>,
 }
 
 impl Serialize for Report {
@@ -119,8 +104,8 @@ impl Serialize for Report {
         };
         let json = JsonReport {
             scenario: &self.scenario,
-            shows: self.shows,
-            protocol: self.protocol,
+            shows: &self.shows,
+            protocol: &self.protocol,
             outcome: self.outcome(),
             seconds: self.took.as_secs_f64(),
             operations: self.operations,
@@ -130,10 +115,12 @@ impl Serialize for Report {
             failure: self.failure.as_ref(),
             summary,
             violation,
+            further_violations: &self.further,
             no_verdict,
             evidence: self.diagnostics.as_ref(),
             directory: self.directory.as_ref(),
             history: self.history.as_ref(),
+            report: self.page.as_ref(),
         };
         json.serialize(serializer)
     }
@@ -189,7 +176,8 @@ impl Report {
             return text;
         }
         // Writing to a string cannot fail.
-        if let Some(Failure { expected, found }) = &self.failure {
+        if let Some(Failure { expected, found, step }) = &self.failure {
+            text.extend(step.iter().map(|step| format!("step:     {step}\n")));
             let _ = writeln!(text, "expected: {expected}\nfound:    {found}");
         }
         match &self.verdict {
@@ -201,11 +189,17 @@ impl Report {
                 let _ = writeln!(text, "no verdict on the history: {why}");
             }
         }
+        for explanation in &self.further {
+            let _ = writeln!(text, "and: {}", explanation.to_string().trim_end());
+        }
         if let Some(diagnostics) = &self.diagnostics {
             let _ = write!(text, "{diagnostics}");
         }
-        let _ =
-            writeln!(text, "seed:     {} (determines the clients' requests, not their timing)", self.seed);
+        let _ = writeln!(
+            text,
+            "seed:     {} (determines random faults and the clients' requests, not their timing)",
+            self.seed
+        );
         if let Some(directory) = &self.directory {
             let _ = writeln!(text, "kept:     {}", directory.display());
         }
@@ -213,6 +207,7 @@ impl Report {
             let path = history.display();
             let _ = writeln!(text, "history:  {path}\ncheck it: consensusctl check {path}");
         }
+        text.extend(self.page.iter().map(|page| format!("report:   {}\n", page.display())));
         text
     }
 }
@@ -227,8 +222,10 @@ mod tests {
         let passed = failure.is_none() && matches!(verdict, Verdict::Passed(_));
         Report {
             scenario: "chaos/pause".to_owned(),
-            shows: "nothing stale",
-            protocol: "raft",
+            shows: "nothing stale".to_owned(),
+            protocol: "raft".to_owned(),
+            further: Vec::new(),
+            page: None,
             seed: 7,
             took: Duration::from_millis(1500),
             outside_the_fault_model: None,

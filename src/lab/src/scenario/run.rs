@@ -1,4 +1,4 @@
-//! [`run()`]: runs one scenario on a cluster of its own, and cleans up after it.
+//! [`run()`]: runs one scenario, and cleans up after it.
 
 use std::fs::File;
 use std::io::BufWriter;
@@ -6,25 +6,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use consensusctl_check::{Header, History, Limits, Verdict, check};
-use consensusctl_cluster as cluster;
-use consensusctl_cluster::config::{ClusterConfig, MIN_SEGMENT_BYTES};
-use consensusctl_cluster::{
-    AdversaryChoice, Boot, ClusterDir, Error, EventCollector, EventLimits, TemporaryCluster,
-};
-use consensusctl_server::registry::Entry;
+use consensusctl_check::report::{Page, html};
+use consensusctl_check::{Explanation, Header, History, Limits, Verdict, check_all};
+use consensusctl_cluster::{Error, wait_for_interrupt};
+use consensusctl_core::text::shell_word;
+use consensusctl_scenario::{Action, Failure, Next, Scenario, Script, View};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::load::Journal;
-use super::{Diagnostics, Report, Scenario, StepResult, TestCluster};
-use crate::ui::picture::{Caption, html};
+use super::load::{Clients, Journal};
+use super::{
+    Diagnostics, Harness, POLL, Report, STEP_TIMEOUT, StepResult, Subject, TestResult, foreign, own,
+};
 
 /// How long the checker may search for a verdict.
 const CHECK_TIMEOUT: Duration = Duration::from_mins(1);
-
-/// How many events of each node the picture of a failed scenario shows.
-const EVENTS: EventLimits = EventLimits { first: 4096, later: 4096 };
+/// How often the cluster is looked at while a script only waits for writes.
+const IDLE_POLL: Duration = Duration::from_millis(500);
+/// The longest that an action may take: a few of them wait several times.
+const ACTION_TIMEOUT: Duration = STEP_TIMEOUT.saturating_mul(5);
 
 /// What all scenarios of a test run have in common.
 #[derive(Clone, Debug)]
@@ -37,7 +37,9 @@ pub struct TestSetup {
     pub keep: bool,
     /// A directory for the histories of all scenarios, including those that passed.
     pub histories: Option<PathBuf>,
-    /// Determines which requests the clients send.
+    /// A directory for the HTML reports. Without it, there is one only in a directory that is kept.
+    pub reports: Option<PathBuf>,
+    /// Determines the random faults, and which requests the clients send.
     pub seed: u64,
     /// Which events are logged, in place of the configuration's setting.
     pub log: Option<String>,
@@ -58,179 +60,199 @@ impl From<Error> for RunError {
     }
 }
 
-/// Runs a scenario with a protocol that it applies to. `on_progress` is called with a description of each step.
+/// One scenario on one subject.
+pub(super) struct Run<'a> {
+    pub(super) scenario: &'a Scenario,
+    pub(super) setup: &'a TestSetup,
+    pub(super) interrupted: watch::Receiver<bool>,
+    subject: &'a Subject,
+    on_progress: &'a dyn Fn(&str),
+}
+
+/// What is known once the cluster is gone.
+pub(super) struct Ended {
+    pub(super) failure: Option<Failure>,
+    /// What the clients saw, or why that cannot be judged.
+    pub(super) history: Result<History, String>,
+    pub(super) diagnostics: Option<Diagnostics>,
+    pub(super) outside_the_fault_model: Option<String>,
+}
+
+/// Keeps a cluster's directory, which is otherwise removed when this is dropped, and returns its path.
+pub(super) type Keep = Box<dyn FnOnce() -> PathBuf>;
+
+/// Runs a scenario that has passed [`Subject::check`]. `on_progress` is called with a description of each step.
 /// `interrupted` turns true when the run should stop early.
 pub async fn run(
-    scenario: &'static Scenario,
-    protocol: &'static Entry,
+    scenario: &Scenario,
+    subject: &Subject,
     setup: &TestSetup,
-    mut interrupted: watch::Receiver<bool>,
-    on_progress: impl Fn(&str) + Send + 'static,
+    interrupted: watch::Receiver<bool>,
+    on_progress: impl Fn(&str),
 ) -> Result<Report, RunError> {
     let started = Instant::now();
-    let temporary = prepare(scenario, protocol)?;
-    on_progress("starting a cluster");
-    let cluster = temporary.up(&boot(&temporary, scenario, setup), interrupted.clone()).await;
-    let result = match cluster {
-        Ok(cluster) => {
-            let journal = Arc::new(Journal::new(header(scenario, protocol, setup.seed)));
-            let on_progress = Box::new(on_progress);
-            let running = run_script(scenario, protocol, setup, cluster, Arc::clone(&journal), on_progress);
-            tokio::select! {
-                result = running => Some((result, journal)),
-                _ = interrupted.wait_for(|interrupted| *interrupted) => None,
-            }
-        }
-        Err(_) if *interrupted.borrow() => None,
-        Err(error) => {
-            temporary.down().await?;
-            let kept = temporary.keep();
-            return Err(error.hint(format!("the cluster's files are in {}", kept.display())).into());
-        }
-    };
-    temporary.down().await?;
-    let Some(((result, diagnostics), journal)) = result else { return Err(RunError::Interrupted) };
-    let acknowledged = journal.acknowledged();
-    let history = Arc::into_inner(journal).map(Journal::finish);
-    let (history, verdict) = match history {
-        Some(history) => judge(history).await,
-        None => (History::default(), Verdict::Unknown("a client did not stop".to_owned())),
-    };
+    on_progress("starting");
+    let run = Run { scenario, setup, interrupted, subject, on_progress: &on_progress };
+    let (ended, keep) = match subject {
+        Subject::Protocol(entry) => Box::pin(own::run(entry, &run)).await,
+        Subject::System(system) => Box::pin(foreign::run_system(system, &run)).await,
+        Subject::Running(cluster) => Box::pin(foreign::run_on(cluster, &run)).await,
+    }?;
+    on_progress("checking the history");
+    let (history, verdict, further) = run.until_interrupted(judge(ended.history)).await?;
+    let unexpected = (!scenario.expect.linearizable).then(|| "linearizability is not expected".to_owned());
+    let is_write = |it: &&consensusctl_check::Operation| it.response().is_some() && !it.op.is_read_only();
     let mut report = Report {
-        scenario: scenario.path(),
-        shows: scenario.shows,
-        protocol: protocol.name,
+        scenario: scenario.name.clone(),
+        shows: scenario.shows.clone(),
+        protocol: subject.name().to_owned(),
         seed: setup.seed,
         took: started.elapsed(),
-        outside_the_fault_model: scenario.outside_the_fault_model(protocol),
-        failure: result.err(),
+        outside_the_fault_model: ended.outside_the_fault_model.or(unexpected),
+        failure: ended.failure,
         verdict,
+        further,
         operations: history.operations.len(),
-        acknowledged,
-        diagnostics,
+        acknowledged: history.operations.iter().filter(is_write).count() as u64,
+        diagnostics: ended.diagnostics,
         directory: None,
         history: None,
+        page: None,
     };
-    clean_up(temporary, &history, setup, &mut report)?;
+    report.directory = (setup.keep || report.outcome() != TestResult::Passed).then(keep);
+    let name = format!("{}-{}", report.protocol, file_name(scenario));
+    let place = |dir: &Option<PathBuf>, kept: &str, extension: &str| match dir {
+        Some(dir) => Some(dir.join(format!("{name}.{extension}"))),
+        None => Some(report.directory.as_ref()?.join(format!("{kept}.{extension}"))),
+    };
+    (report.history, report.page) =
+        (place(&setup.histories, "history", "jsonl"), place(&setup.reports, "report", "html"));
+    save(&report, &history)?;
     Ok(report)
 }
 
-/// Runs the script to its end, and collects diagnostics if it fails.
-async fn run_script(
-    scenario: &Scenario,
-    protocol: &'static Entry,
-    setup: &TestSetup,
-    cluster: cluster::Cluster,
-
-    journal: Arc<Journal>,
-    on_progress: Box<dyn Fn(&str) + Send>,
-) -> (StepResult, Option<Diagnostics>) {
-    let dir = &cluster.dir().clone();
-    let started =
-        TestCluster::start(cluster, scenario, protocol, Arc::clone(&journal), setup.seed, on_progress).await;
-    let mut cluster = match started {
-        Ok(cluster) => cluster,
-        Err(failure) => return (Err(failure), Some(Diagnostics::collect(dir, None, None))),
-    };
-    let result = match (scenario.script)(&mut cluster).await {
-        Ok(()) => cluster.finish().await,
-        Err(failure) => Err(failure),
-    };
-    let mut diagnostics = None;
-    if result.is_err() {
-        let last_error = journal.observations().last_error.clone();
-        diagnostics = Some(Diagnostics::collect(dir, cluster.last_status().await, last_error));
-        draw(scenario, protocol, dir, &result).await;
-    }
-    cluster.abort_clients().await;
-    (result, diagnostics)
+/// The name of a built-in scenario with its suite, or that of a file without its directory.
+pub(super) fn file_name(scenario: &Scenario) -> String {
+    let is_built_in = super::SCENARIOS.iter().any(|known| known.name == scenario.name);
+    let stem = Path::new(&scenario.name).file_stem().unwrap_or_default().to_string_lossy();
+    if is_built_in { scenario.name.replace('/', "-") } else { stem.into_owned() }
 }
 
-/// Saves a picture of what happened last on the cluster, next to its logs.
-async fn draw(scenario: &Scenario, protocol: &Entry, dir: &ClusterDir, result: &StepResult) {
-    let Ok(cluster) = cluster::Cluster::open(dir.clone()).await else { return };
-    let Ok(info) = cluster.info().await else { return };
-    let mut collector = EventCollector::new(cluster.access().clone());
-    let (events, _) = collector.collect(&info.into(), EVENTS).await;
-    let caption = Caption {
-        title: format!("{} on {}", scenario.path(), protocol.name),
-        notes: result.as_ref().err().map(ToString::to_string).into_iter().collect(),
-        moment: None,
+fn save(report: &Report, history: &History) -> Result<(), Error> {
+    if let Some(path) = &report.history {
+        let written = File::create(path).and_then(|file| history.write(BufWriter::new(file)));
+        written.map_err(|error| Error::at("cannot write", path, &error))?;
+    }
+    let Some(path) = &report.page else { return Ok(()) };
+    let (title, failure) = (
+        format!("{} on {}", report.scenario, report.protocol),
+        report.failure.as_ref().map(Failure::to_string),
+    );
+    let page = Page {
+        title: &title,
+        history,
+        verdict: &report.verdict,
+        further: &report.further,
+        failure: failure.as_deref(),
     };
-    let file = dir.path().with_file_name("events.html");
-    if let Err(error) = std::fs::write(&file, html(&caption, &events, protocol.message_kinds)) {
-        tracing::debug!(%error, "cannot write {}", file.display());
-    }
-}
-
-fn header(scenario: &Scenario, protocol: &Entry, seed: u64) -> Header {
-    let name = protocol.name;
-    Header {
-        protocol: name.to_owned(),
-        source: format!("consensusctl test {} --protocol {name} --seed {seed}", scenario.path()),
-        about: scenario.shows.to_owned(),
-        ..Header::default()
-    }
+    std::fs::write(path, html(&page)).map_err(|error| Error::at("cannot write", path, &error))
 }
 
 /// Runs the checker on a thread of its own, so that the runtime can still react to a Ctrl-C.
-async fn judge(history: History) -> (History, Verdict) {
+async fn judge(history: Result<History, String>) -> (History, Verdict, Vec<Explanation>) {
     let started = Instant::now();
     let judging = tokio::task::spawn_blocking(move || {
+        let history = history?;
         let limits = Limits { steps: u64::MAX, expired: &|| started.elapsed() > CHECK_TIMEOUT };
-        let verdict = check(&history, &limits);
-        (history, verdict)
+        let (verdict, further) = check_all(&history, &limits);
+        Ok((history, verdict, further))
     });
-    judging.await.unwrap_or_else(|panic| {
-        (History::default(), Verdict::Unknown(format!("the checker panicked: {panic}")))
-    })
+    let judged = judging.await.unwrap_or_else(|panic| Err(format!("the checker panicked: {panic}")));
+    judged.unwrap_or_else(|why| (History::default(), Verdict::Unknown(why), Vec::new()))
 }
 
-/// Prepares the directory, ports and configuration of a scenario's cluster.
-fn prepare(scenario: &Scenario, protocol: &'static Entry) -> Result<TemporaryCluster, Error> {
-    let mut config = ClusterConfig::defaults(protocol);
-    scenario.name.clone_into(&mut config.name);
-    config.segment_bytes = MIN_SEGMENT_BYTES; // So that even short logs have several segments.
-    let settings =
-        scenario.cluster.settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).into()));
-    config.options.extend(settings);
-    TemporaryCluster::new("consensusctl-test-", config, scenario.nodes(protocol))
-}
-
-/// The parameters of the supervisor, including the scenario's initial adversaries.
-fn boot(temporary: &TemporaryCluster, scenario: &Scenario, setup: &TestSetup) -> Boot {
-    let mut boot = temporary.boot(&setup.program, setup.in_process);
-    for &(id, name) in scenario.cluster.adversaries.unwrap_or_default() {
-        boot.options.malicious.push(AdversaryChoice::Node { id, attack_kind: Some(name.to_owned()) });
+impl Run<'_> {
+    /// Starts the history of clients whose keys begin with `prefix`.
+    pub(super) fn journal(&self, prefix: String) -> Arc<Journal> {
+        let (name, scenario, seed) = (self.subject.name(), shell_word(&self.scenario.name), self.setup.seed);
+        let subject = match self.subject {
+            Subject::Protocol(_) => format!("--protocol {name}"),
+            Subject::System(system) => format!("--system {}", shell_word(&system.source)),
+            Subject::Running(cluster) => format!("--endpoints {}", cluster.endpoints.join(",")),
+        };
+        let source = format!("consensusctl test {scenario} {subject} --seed {seed}");
+        let header = Header {
+            protocol: name.to_owned(),
+            source,
+            about: self.scenario.shows.clone(),
+            ..Header::default()
+        };
+        Arc::new(Journal::new(header, prefix))
     }
-    Boot { log: setup.log.clone(), ..boot }
-}
 
-/// Writes the history if it was requested or the directory is kept, and keeps the directory if it was requested or
-/// the scenario did not pass.
-fn clean_up(
-    temporary: TemporaryCluster,
-    history: &History,
-    setup: &TestSetup,
-    report: &mut Report,
-) -> Result<(), Error> {
-    let keep = setup.keep || report.outcome() != super::TestResult::Passed;
-    report.history = match &setup.histories {
-        Some(dir) => {
-            Some(dir.join(format!("{}-{}.jsonl", report.protocol, report.scenario.replace('/', "-"))))
+    pub(super) async fn until_interrupted<T>(&self, work: impl Future<Output = T>) -> Result<T, RunError> {
+        let mut interrupted = self.interrupted.clone();
+        tokio::select! {
+            done = work => Ok(done),
+            () = wait_for_interrupt(&mut interrupted) => Err(RunError::Interrupted),
         }
-        None => keep.then(|| temporary.path().join("history.jsonl")),
-    };
-    if let Some(path) = &report.history {
-        write_history(history, path)?;
     }
-    if keep {
-        report.directory = Some(temporary.keep());
+
+    /// Starts the workload, runs the steps, and stops the clients. Returns the expectation that was not met, if any.
+    pub(super) async fn drive(
+        &self,
+        harness: &mut impl Harness,
+        clients: &mut Clients,
+    ) -> Result<Option<Failure>, RunError> {
+        let mut script = Script::new(self.scenario, self.subject.engine(), self.setup.seed);
+        let result = self.until_interrupted(Box::pin(self.follow(&mut script, harness, clients))).await;
+        let step = script.step();
+        script.into_spans(clients.journal.elapsed()).into_iter().for_each(|span| clients.journal.fault(span));
+        clients.abort().await;
+        Ok(result?.err().map(|failure| Failure { step, ..failure }))
     }
-    Ok(())
+
+    async fn follow(
+        &self,
+        script: &mut Script,
+        harness: &mut impl Harness,
+        clients: &mut Clients,
+    ) -> StepResult {
+        for (kind, count) in &self.scenario.workload.clients {
+            clients.start(*kind, *count).await?;
+        }
+        let journal = Arc::clone(&clients.journal);
+        loop {
+            let view = harness.view().await?;
+            let locks = journal.observations().guarded.increments as u64;
+            let next =
+                script.next(&View { now: journal.elapsed(), writes: journal.writes(), locks, ..view })?;
+            (self.on_progress)(&script.step().unwrap_or_else(|| "finishing".to_owned()));
+            match (next, script.awaited_writes()) {
+                (Next::Done, _) => return harness.finish(clients).await,
+                (Next::Wait, None) => sleep(POLL).await,
+                (Next::Wait, Some(total)) => drop(timeout(IDLE_POLL, journal.wait_for_writes(total)).await),
+                (Next::Do(action), _) => {
+                    let done = timeout(ACTION_TIMEOUT, perform(action, harness, clients)).await;
+                    done.map_err(|_| {
+                        Failure::new("the step ends", format!("not within {ACTION_TIMEOUT:?}"))
+                    })??;
+                }
+            }
+        }
+    }
 }
 
-fn write_history(history: &History, path: &Path) -> Result<(), Error> {
-    let written = File::create(path).and_then(|file| history.write(BufWriter::new(file)));
-    written.map(drop).map_err(|error| Error::io(format!("cannot write {}", path.display()), &error))
+async fn perform(action: Action, harness: &mut impl Harness, clients: &mut Clients) -> StepResult {
+    match &action {
+        Action::Start(kind, count) => return clients.start(*kind, *count).await,
+        Action::ExpectServed(ids) => return clients.expect_served(ids).await,
+        Action::ExpectRefused(ids) => return clients.expect_refused(ids).await,
+        Action::Fault(consensusctl_scenario::Fault::Resume { ids }) => clients.send_reads(ids).await?,
+        Action::Fault(_) => {}
+        Action::Scale(nodes) => clients.journal.fact(format!("cluster scale {nodes}")),
+        Action::Replace(id) => clients.journal.fact(format!("member replace {id}")),
+        Action::Run(words) => clients.journal.fact(words.join(" ")),
+    }
+    harness.perform(action, clients).await
 }

@@ -119,6 +119,10 @@ impl Fault {
     pub const fn name(self) -> &'static str {
         FAULTS[self as usize].1
     }
+
+    pub(crate) fn named(name: &str) -> Option<Self> {
+        FAULTS.into_iter().find(|(_, known, ..)| *known == name).map(|(fault, ..)| fault)
+    }
 }
 
 /// How often each fault is injected, relative to the others.

@@ -364,7 +364,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// A paused node continues with everything that has arrived in the meantime.
-    fn resume(&mut self, n: usize) {
+    pub(super) fn resume(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         node.pause.faults = node.pause.faults.saturating_sub(1);
         if node.pause.faults == 0 {
@@ -378,7 +378,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    fn release_sync(&mut self, n: usize) {
+    pub(super) fn release_sync(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         node.storage.stalled = node.storage.stalled.saturating_sub(1);
         if node.storage.stalled > 0 {
@@ -518,7 +518,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 }
 
 /// What a crash does to the disk.
-fn crash_by(fault: Fault, away: u64, rng: &mut Rng) -> NodeCrash {
+pub(super) fn crash_by(fault: Fault, away: u64, rng: &mut Rng) -> NodeCrash {
     let (disk, why) = match fault {
         Fault::Kill => (None, "the process is killed"),
         Fault::PowerLoss => (Some(Crash::Lose), "the power fails, and unsynced data is lost"),

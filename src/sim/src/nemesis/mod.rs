@@ -4,4 +4,5 @@ pub(crate) mod faults;
 mod inject;
 mod lies;
 pub(crate) mod schedule;
+pub(crate) mod script;
 mod unauthenticated;

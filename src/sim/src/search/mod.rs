@@ -3,5 +3,6 @@
 pub(crate) mod causality;
 pub(crate) mod coverage;
 mod guided;
+pub(crate) mod replay;
 pub(crate) mod shrink;
 pub(crate) mod sweep;

@@ -127,6 +127,11 @@ pub(crate) trait Workload: Sized {
         None
     }
 
+    /// How often a lock was taken.
+    fn locks_taken(&self) -> u64 {
+        0
+    }
+
     /// A fault begins.
     fn on_fault(&mut self, _now: u64, _what: String) {}
 

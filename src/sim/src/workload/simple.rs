@@ -103,6 +103,10 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
         answer: AttemptResult<M::Reply>,
     ) -> CheckResult {
         if let ReplyTo::Client { client, attempt } = caller {
+            // Only the machine knows which of its calls are writes.
+            if matches!(answer, AttemptResult::Reply(_)) {
+                world.on_write();
+            }
             world.end_call(
                 client,
                 attempt,

@@ -50,6 +50,10 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     Due(usize),
     Triggered(usize),
     Heal(usize),
+    /// The steps of a scenario continue. If `polls`, this is the event that recurs.
+    Script {
+        polls: bool,
+    },
     /// A crashed node restarts.
     Restart {
         node: usize,

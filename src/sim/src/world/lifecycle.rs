@@ -83,11 +83,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             wal: WalOptions { salt: salt.value(), ..self.plan.wal },
             piece_bytes: self.plan.piece_bytes,
             options: self.plan.settings.clone(),
-            attack: self
-                .plan
-                .participants
-                .attack(node.id, self.plan.options.seed)
-                .filter(|_| node.is_lying()),
+            attack: node.attack.clone().filter(|_| node.is_lying()),
         }
     }
 

@@ -36,6 +36,7 @@ use crate::invariants::overhead::Overhead;
 use crate::nemesis::faults::Fault;
 use crate::nemesis::schedule;
 use crate::nemesis::schedule::Injection;
+use crate::nemesis::script::{self, Scripted};
 use crate::operator::membership::Members;
 use crate::operator::signed_changes::Operator;
 use crate::run::{RunOptions, probes};
@@ -92,6 +93,8 @@ pub(crate) struct World<P: Simulated, W: Workload> {
     pub(crate) network: Network,
     /// The faults that wait for their triggers, by their positions in the schedule.
     pub(crate) waiting: Vec<usize>,
+    /// The steps of a scenario, until they are done.
+    pub(crate) scripted: Option<Scripted>,
     pub(crate) nodes: Vec<Node<P, W>>,
     pub(crate) workload: W,
     pub(crate) operator: Operator,
@@ -177,30 +180,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
             endpoints: &endpoints,
             pause,
         });
-        let mut schedule = {
-            let faults = options.faults.applicable(!P::TOLERATED_ATTACKS.is_empty(), P::RECONFIGURABLE);
-            let triggers = probes::<P, W>().into_iter().filter(|probe| probe.kind == ProbeKind::Trigger);
-            let triggers: Vec<_> = triggers.map(|probe| probe.name).collect();
-            schedule::draw(
-                &mut stream(RngStream::Faults),
-                &faults,
-                &triggers,
-                participants.nodes,
-                options.calm_at(),
-            )
+        let protocol = match options.script() {
+            Some(scenario) => script::protocol_options::<P>(scenario, &mut settings),
+            None => P::small_options(&mut settings),
         };
-        if let Some(keep) = &options.keep {
-            schedule.retain(|injection| keep.contains(&injection.number));
-        }
-        let protocol = P::small_options(&mut settings);
-        if P::restarts_in_doubt(&protocol) {
-            // With one node less, the others would wait for it. So there are more old copies instead.
-            let needs_all = [Fault::Rot, Fault::Wipe];
-            for injection in schedule.iter_mut().filter(|injection| needs_all.contains(&injection.fault)) {
-                injection.fault = Fault::OldCopy;
-            }
-            schedule.retain(|injection| options.faults.has(injection.fault));
-        }
+        let schedule = Self::schedule(&options, participants.nodes, &protocol);
         let observed = RunObservations {
             invariants: P::InvariantChecker::new(&members, participants.bootstrap().len(), &adversaries),
             agreement: Agreement::default(),
@@ -229,12 +213,16 @@ impl<P: Simulated, W: Workload> World<P, W> {
             options,
         };
         for node in nodes.iter_mut().filter(|node| node.byzantine) {
-            node.is_dormant = plan.participants.starts_weak;
+            let lies_later =
+                plan.options.script().is_some_and(|it| !it.cluster.malicious.contains_key(&node.id.0));
+            node.is_dormant = plan.participants.starts_weak || lies_later;
+            node.attack = plan.participants.attack(node.id, seed);
         }
         let min_faults = P::FAULT_MODEL.max_byzantine(plan.participants.bootstrap().len());
         Self {
             operator: Operator::new(min_faults, varied(RngStream::Commands)),
             clients: VotingClients::new(varied(RngStream::Processes)),
+            scripted: plan.options.script().map(|scenario| Scripted::new::<P>(scenario, seed)),
             plan,
             progress: RunProgress::default(),
             observed,
@@ -249,6 +237,29 @@ impl<P: Simulated, W: Workload> World<P, W> {
             unauthenticated: varied(RngStream::Unauthenticated),
             costs: Costs::new(varied(RngStream::Execution)),
         }
+    }
+
+    /// The faults of a run.
+    fn schedule(options: &RunOptions, nodes: usize, protocol: &P::Options) -> Vec<Injection> {
+        let mut schedule = options.schedule.clone().unwrap_or_else(|| {
+            let faults = options.faults.applicable(!P::TOLERATED_ATTACKS.is_empty(), P::RECONFIGURABLE);
+            let triggers = probes::<P, W>().into_iter().filter(|probe| probe.kind == ProbeKind::Trigger);
+            let triggers: Vec<_> = triggers.map(|probe| probe.name).collect();
+            let mut rng = Rng::new(options.seed, RngStream::Faults as u64);
+            schedule::draw(&mut rng, &faults, &triggers, nodes, options.calm_at())
+        });
+        if let Some(keep) = &options.keep {
+            schedule.retain(|injection| keep.contains(&injection.number));
+        }
+        if P::restarts_in_doubt(protocol) {
+            // With one node less, the others would wait for it. So there are more old copies instead.
+            let needs_all = [Fault::Rot, Fault::Wipe];
+            for injection in schedule.iter_mut().filter(|injection| needs_all.contains(&injection.fault)) {
+                injection.fault = Fault::OldCopy;
+            }
+            schedule.retain(|injection| options.faults.has(injection.fault));
+        }
+        schedule
     }
 
     /// The time that a node's wall clock shows.
@@ -284,10 +295,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.queue.at(self.plan.schedule[position].at, SimEvent::Due(position));
         }
         self.queue.at(1, SimEvent::Unauthenticated);
-        let calm = self.plan.options.calm_at();
-        self.queue.at(calm, SimEvent::Phase(Phase::Calm));
-        self.queue.at(calm + SERVED_BOUND, SimEvent::Phase(Phase::Served));
-        self.queue.at(self.plan.options.time_us.max(calm), SimEvent::Phase(Phase::Quiet));
+        if self.scripted.is_some() {
+            self.queue.at(1, SimEvent::Script { polls: true });
+        } else {
+            self.schedule_phases();
+        }
         while !self.progress.done {
             let Some((time, what)) = self.queue.pop(self.now) else { break };
             self.now = time;
@@ -305,6 +317,13 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.dispatch(what)?;
         }
         Ok(())
+    }
+
+    pub(crate) fn schedule_phases(&mut self) {
+        let calm = self.plan.options.calm_at();
+        self.queue.at(calm, SimEvent::Phase(Phase::Calm));
+        self.queue.at(calm + SERVED_BOUND, SimEvent::Phase(Phase::Served));
+        self.queue.at(self.plan.options.time_us.max(calm), SimEvent::Phase(Phase::Quiet));
     }
 
     /// Continues with other random times.
@@ -342,9 +361,17 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 self.deliver(to, Sent { by: from, id }, message)?;
             }
             SimEvent::Request { node, caller, request } => self.request(node, caller, request),
+            SimEvent::AttemptResult {
+                caller: ReplyTo::Script { since },
+                node,
+                answer: AttemptResult::Reply(_),
+            } => {
+                self.on_served_script(node, since)?;
+            }
             SimEvent::AttemptResult { caller, node, answer } => W::on_answer(self, caller, node, answer)?,
             SimEvent::GiveUp { client, attempt } => W::on_give_up(self, client, attempt),
             SimEvent::Client(client) => W::on_client(self, client),
+            SimEvent::Script { polls } => self.on_script(polls)?,
             SimEvent::Due(position) => self.on_due(position)?,
             SimEvent::Triggered(position) => self.inject(position)?,
             SimEvent::Heal(position) => self.heal(position),
@@ -385,7 +412,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.observed.bytes += message.size() as u64;
         }
         let delivery = if self.has_link(from, to, &message) {
-            self.network.route(self.now, from, to)
+            self.network.route(self.now, from, to, message.kind())
         } else {
             Delivery::Unconnected
         };

@@ -1,6 +1,9 @@
 //! The network between the nodes: partitions, and links that lose, delay, duplicate and reorder messages.
 
+use std::collections::BTreeSet;
+
 use consensusctl_core::simulation::Rng;
+use consensusctl_scenario::{self as scenario, LinkEffect, Partition};
 
 use crate::nemesis::faults::Fault;
 use crate::nemesis::schedule::Injection;
@@ -43,6 +46,8 @@ struct LinkFault {
     number: usize,
     fault: Fault,
     links: Vec<bool>,
+    /// The types of messages that it affects; all if this is empty.
+    kinds: BTreeSet<String>,
     /// How many messages in a thousand are affected.
     per_mille: u64,
     /// The additional delay, in microseconds.
@@ -78,7 +83,7 @@ impl Network {
     }
 
     /// Determines what happens to a message.
-    pub(crate) fn route(&mut self, now: u64, from: usize, to: usize) -> Delivery {
+    pub(crate) fn route(&mut self, now: u64, from: usize, to: usize, kind: &str) -> Delivery {
         let link = from * self.nodes + to;
         if self.cut[link] > 0 {
             return Delivery::Lost(Fault::Isolate);
@@ -86,7 +91,7 @@ impl Network {
         let mut at = now + self.rng.between(self.delay.0, self.delay.1);
         let (mut keeps_order, mut again) = (true, None);
         for link_fault in &self.link_faults {
-            if !link_fault.links[link] {
+            if !link_fault.links[link] || !link_fault.kinds.is_empty() && !link_fault.kinds.contains(kind) {
                 continue;
             }
             if link_fault.fault == Fault::Clog {
@@ -139,10 +144,49 @@ impl Network {
             number: injection.number,
             fault: injection.fault,
             links,
+            kinds: BTreeSet::new(),
             per_mille: if is_partition(injection.fault) { 0 } else { per_mille },
             delay,
             until: injection.at + injection.lasts,
         });
+    }
+
+    /// Replaces all faults by those of a scenario, in which the node at position 0 has the id 1.
+    pub(crate) fn set(&mut self, partition: &Partition, faults: &[scenario::LinkFault]) {
+        let ids = 1..=self.nodes as u64;
+        let links = || ids.clone().flat_map(|from| ids.clone().map(move |to| (from, to)));
+        let is_cut = |(from, to)| {
+            let cuts = |it: &scenario::LinkFault| {
+                it.effect == LinkEffect::CUT && it.kinds.is_empty() && it.affects(from, to)
+            };
+            partition.blocked(from).contains(&to) || faults.iter().any(cuts)
+        };
+        self.cut = links().map(|link| is_cut(link).into()).collect();
+        let us = |ms: u64| ms.min(u32::MAX.into()) * 1000;
+        let link_fault = |it: &scenario::LinkFault| {
+            let (fault, per_mille, delay) = match it.effect {
+                LinkEffect::Lose(per_mille) => (Fault::Loss, per_mille, (0, 0)),
+                LinkEffect::Duplicate(per_mille) => (Fault::Duplicate, per_mille, (1, 1000)),
+                LinkEffect::Reorder { per_mille, by_ms } => {
+                    (Fault::Reorder, per_mille, (us(by_ms), us(by_ms)))
+                }
+                LinkEffect::Delay { by_ms, jitter_ms } => {
+                    (Fault::Delay, 1000, (us(by_ms), us(by_ms) + us(jitter_ms)))
+                }
+                LinkEffect::Throttle(_) => return None,
+            };
+            let links = links().map(|(from, to)| it.affects(from, to)).collect();
+            Some(LinkFault {
+                number: 0,
+                fault,
+                links,
+                kinds: it.kinds.clone(),
+                per_mille: per_mille.into(),
+                delay,
+                until: 0,
+            })
+        };
+        self.link_faults = faults.iter().filter_map(link_fault).collect();
     }
 
     /// Ends the fault with this number.
@@ -257,7 +301,7 @@ mod tests {
     #[test]
     fn a_healthy_link_keeps_the_order_and_a_clogged_one_holds_back() {
         let mut healthy = Network::new(2, Rng::new(1, 1));
-        let times: Vec<_> = (0..100).map(|now| healthy.route(now, 0, 1)).collect();
+        let times: Vec<_> = (0..100).map(|now| healthy.route(now, 0, 1, "")).collect();
         let at = |delivery: &Delivery| {
             if let Delivery::At(at) = delivery { *at } else { panic!("lost or duplicated: {delivery:?}") }
         };
@@ -269,6 +313,6 @@ mod tests {
             &Injection { number: 0, at: 0, trigger: None, lasts, fault, target: Target::Node(0), seed: 0 },
             0,
         );
-        assert!(at(&clogged.route(0, 0, 1)) >= lasts);
+        assert!(at(&clogged.route(0, 0, 1, "")) >= lasts);
     }
 }

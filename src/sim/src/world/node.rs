@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_core::simulation::Simulated;
 use consensusctl_core::{
-    DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, StateMachine, Ticket, Time,
+    Attack, DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, StateMachine, Ticket, Time,
 };
 use consensusctl_engine::{
     Effects, Executed, Executor, ExecutorWork, Logger, Opened, Sequencer, SnapshotStore,
@@ -79,6 +79,8 @@ pub(crate) enum ReplyTo {
     Summary { client: usize, attempt: u64, limit: usize },
     /// A program at a node, with one of its calls.
     Program { node: usize, number: u64 },
+    /// The step `expect` of a scenario that began at this time.
+    Script { since: u64 },
     /// Nobody waits for the answer.
     Nobody,
 }
@@ -158,6 +160,8 @@ pub(crate) struct Node<P: Simulated, W: Workload> {
     pub(crate) byzantine: bool,
     /// Whether it is one that behaves well until the cluster tolerates it.
     pub(crate) is_dormant: bool,
+    /// What it does while it lies. Twins have no attack.
+    pub(crate) attack: Option<Attack>,
     pub(crate) disk: FaultyDisk,
     pub(crate) storage: Storage,
     pub(crate) key: KeyState,
@@ -233,6 +237,7 @@ impl<P: Simulated, W: Workload> Node<P, W> {
             name: format!("n{id}"),
             byzantine,
             is_dormant: false,
+            attack: None,
             disk: FaultyDisk::new(),
             storage: Storage::default(),
             key: KeyState::Valid,

@@ -12,8 +12,8 @@ use consensusctl_coordination::{ClientHost, Incarnations, QuorumCalls, QuorumErr
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
 use consensusctl_core::transport::Lane;
 use consensusctl_core::{
-    Checked, ClientSetup, Committed, Configuration, Decode as _, Index, Input, Keys, NodeId, Proposal,
-    RejectReason, Rejection, RequestId, Ticket, Time, TrustedCheckpoint, WallTime,
+    Checked, ClientSetup, Committed, Configuration, Decode as _, Index, Input, Keys, Message as _, NodeId,
+    Proposal, RejectReason, Rejection, RequestId, Ticket, Time, TrustedCheckpoint, WallTime,
 };
 use consensusctl_telemetry::EventKind;
 
@@ -284,8 +284,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// When a message between two places arrives: never, once or twice.
-    fn arrivals(&mut self, from: usize, to: usize) -> Vec<u64> {
-        match self.network.route(self.now, from, to) {
+    fn arrivals(&mut self, from: usize, to: usize, message: &P::Message) -> Vec<u64> {
+        match self.network.route(self.now, from, to, message.kind()) {
             Delivery::Lost(_) | Delivery::Unconnected => Vec::new(),
             Delivery::At(at) => vec![at],
             Delivery::Twice(at, again) => vec![at, again],
@@ -298,7 +298,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let linked = self.clients.running.iter().filter(|(_, process)| is_linked(process));
         let linked = linked.filter(|_| matches!(P::lane(message), Lane::Response(_)));
         for (pid, node) in linked.map(|(pid, process)| (*pid, process.node)).collect::<Vec<_>>() {
-            for at in self.arrivals(from, self.place_of_process(node, from)) {
+            for at in self.arrivals(from, self.place_of_process(node, from), message) {
                 self.queue
                     .at(at, SimEvent::Process(pid, ProcessStep::Message { from, message: message.clone() }));
             }
@@ -395,7 +395,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.note_proposals(process, &out.proposed)?;
         for (to, message) in out.messages.into_iter().filter(|(to, _)| process.members.contains(to)) {
             for place in self.places(process.node, to.prev().0 as usize) {
-                for at in self.arrivals(self.place_of_process(process.node, place), place) {
+                for at in self.arrivals(self.place_of_process(process.node, place), place, &message) {
                     let (incarnation, step) =
                         (self.nodes[place].incarnation, Step::FromClient(message.clone()));
                     self.queue.at(at, SimEvent::Node { node: place, incarnation, step });

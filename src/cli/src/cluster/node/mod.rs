@@ -232,7 +232,12 @@ fn key_file(args: &NodeFiles, config: &ClusterConfig, id: u64) -> CliResult<Opti
 /// faults.
 fn attack(args: &NodeArgs, config: &ClusterConfig, id: u64) -> CliResult<Option<Attack>> {
     let Some(name) = &args.malicious else { return Ok(None) };
-    let attack = AttackSpec::always(Some(name.clone())).for_node(config.entry(), config.cluster_id, id)?;
+    let attack = consensusctl_cluster::attack_for(
+        &AttackSpec::always(Some(name.clone())),
+        config.entry(),
+        config.cluster_id,
+        id,
+    )?;
     if args.laboratory {
         return Ok(Some(attack));
     }

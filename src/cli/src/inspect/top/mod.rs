@@ -140,7 +140,9 @@ fn request_for(screen: &Screen, key: char) -> Option<Result<Option<Request>, Err
         'c' => {
             let members = screen.status.nodes.iter().map(|node| node.id).collect();
             return Some(
-                Partition::isolate(&members, &ids).map(|partition| Some(Request::Partition(partition))),
+                Partition::isolate(&members, &ids)
+                    .map(|partition| Some(Request::Partition(partition)))
+                    .map_err(Into::into),
             );
         }
         'l' => Request::SetAttack { ids, attack: node.is_honest().then(|| AttackSpec::always(None)) },

@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 use consensusctl_core::simulation::ProbeKind;
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{NodeId, Scheme};
+use consensusctl_lab::scenario::Subject;
+use consensusctl_scenario::Scenario;
 use consensusctl_server::registry;
 use consensusctl_sim::{
     Failure, FaultMix, Participants, Report, RunOptions, Shrunk, Simulator, Stats, Sweep, SweepReport,
@@ -21,6 +23,7 @@ use consensusctl_sim::{
 use consensusctl_telemetry::{Event, EventKind};
 use serde::Serialize;
 
+use super::test;
 use crate::shell::{files, parse};
 use crate::{CliError, CliResult, Exit, Output, Program};
 
@@ -33,13 +36,14 @@ Examples:
   consensusctl sim --faults=-rot,loss=20
   consensusctl sim --seeds 10000 --shard 0/4      a quarter of the sweep, for one of four machines
   consensusctl sim --seed 42 --html run.html      the messages of the run as a diagram
+  consensusctl sim --scenario my.toml             the steps of a scenario, instead of random faults
   consensusctl sim --exhaustive 2                 all runs of a few small cases, instead of random ones
 
 Each seed determines one run of a whole cluster, in one thread and on a virtual clock. First, faults occur, which also \
 depend on the seed: crashes between any two effects, torn and lost writes, failing disks, partitions, bad clocks. All \
 invariants are checked after every step. Then the faults end, and every client must be served. Finally, all replicas \
 must be equal, and the clients' history must be linearizable. A failure is reduced to the faults that cause it, and \
-printed with the command that repeats it.
+printed with the command that repeats it; --save writes it as a scenario file.
 
 Exit codes: 0 all passed, 2 wrong usage, 3 an invariant was violated, 4 no verdict on a history, a required probe was not reached, or \
 an exhaustive check has too many states.";
@@ -51,9 +55,15 @@ const DEFAULT_SEEDS: u64 = 100;
 #[expect(clippy::struct_excessive_bools, reason = "they are flags")]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct SimArgs {
-    /// The protocol to simulate
-    #[arg(long, default_value = registry::default_protocol().name)]
-    protocol: String,
+    /// The protocol to simulate [default: that of the scenario, or else the first]
+    #[arg(long)]
+    protocol: Option<String>,
+    /// Run this scenario, a file or a built-in one, instead of random faults; see docs/scenarios.md
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["nodes", "malicious", "clients", "rate", "faults", "time", "exhaustive", "require_probes", "save"])]
+    scenario: Option<String>,
+    /// Save a run that fails as a scenario file, with only the faults that cause it
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["trace", "history", "when", "exhaustive"])]
+    save: Option<PathBuf>,
     /// The number of seeds to run [default: 100]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     seeds: Option<u64>,
@@ -168,8 +178,9 @@ impl FromStr for Shard {
 }
 
 /// The first seed of a sweep, and the number of seeds.
-fn seeds(args: &SimArgs, first: u64) -> Result<(u64, u64), CliError> {
-    let all = args.seeds.unwrap_or(if args.seed.is_some() { 1 } else { DEFAULT_SEEDS });
+fn seeds(args: &SimArgs, options: &RunOptions) -> Result<(u64, u64), CliError> {
+    let (first, is_single) = (options.seed, args.seed.is_some() || options.schedule.is_some());
+    let all = args.seeds.unwrap_or(if is_single { 1 } else { DEFAULT_SEEDS });
     let Shard { index, count } = args.shard.unwrap_or(Shard { index: 0, count: 1 });
     if first.checked_add(all - 1).is_none() {
         return Err(CliError::usage(format!("--seeds: the last seed is {}", u64::MAX)));
@@ -227,6 +238,9 @@ struct Unreached {
 #[derive(Debug, Serialize)]
 struct FailureReport {
     seed: u64,
+    /// Whether the faults are the steps of a scenario.
+    #[serde(skip)]
+    is_scripted: bool,
     /// The nodes and clients of the run, and which nodes are Byzantine.
     cast: String,
     outside_the_fault_model: bool,
@@ -244,17 +258,23 @@ struct FailureReport {
 /// Runs the seeds and prints the result.
 #[expect(clippy::disallowed_methods, reason = "the duration is only printed")]
 pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResult {
-    out.yield_to(args.html.iter().chain(&args.history))?;
+    out.yield_to(args.html.iter().chain(&args.history).chain(&args.save))?;
+    let scenario = args.scenario.as_deref().map(test::one).transpose()?;
+    let named = args.protocol.as_deref().or(scenario.as_ref().and_then(|it| it.cluster.protocol.as_deref()));
+    let protocol = named.unwrap_or(registry::default_protocol().name);
     let simulated = program.protocols.iter().filter_map(|(entry, simulator)| Some((*entry, (*simulator)?)));
     let (entry, simulator) =
-        simulated.clone().find(|(entry, _)| entry.name == args.protocol).ok_or_else(|| {
-            CliError::usage(format!("unknown protocol {}", args.protocol))
+        simulated.clone().find(|(entry, _)| entry.name == protocol).ok_or_else(|| {
+            CliError::usage(format!("unknown protocol {protocol}"))
                 .hint(format!("the protocols are {}", joined(simulated.map(|(entry, _)| entry.name))))
         })?;
     if let Some(deviations) = args.exhaustive {
         return exhaustive::run(entry.name, simulator, deviations, out);
     }
-    let options = options(args);
+    let options = match &scenario {
+        Some(scenario) => options_for(scenario, (entry, simulator), options(args), args.seed)?,
+        None => options(args),
+    };
     let adversaries = options.malicious.as_deref().unwrap_or_default();
     simulator
         .check_adversaries(adversaries, options.nodes)
@@ -263,11 +283,11 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
         return causality::run(&options, simulator, out);
     }
     let is_single = args.seed.is_some() && args.seeds.is_none();
-    if args.trace || args.history.is_some() || (args.html.is_some() && is_single) {
+    if args.trace || args.history.is_some() || (args.html.is_some() && is_single && args.save.is_none()) {
         return run_one(args, &options, (entry, simulator), out);
     }
     let jobs = args.jobs.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
-    let (seed, seeds) = seeds(args, options.seed)?;
+    let (seed, seeds) = seeds(args, &options)?;
     let sweep = Sweep { options: RunOptions { seed, ..options }, seeds, jobs, guided: args.guided };
     let progress = out.progress(seeds, "simulating");
     let begun = Instant::now();
@@ -283,6 +303,10 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
     if let (Some(file), Some(shrunk)) = (&args.html, &shrunk) {
         let options = RunOptions { tracing: picture::TRACING, ..shrunk.options.clone() };
         picture::write(file, entry, &shrunk.options, &simulator.run(&options), out)?;
+    }
+    if let (Some(file), Some(shrunk)) = (&args.save, &shrunk) {
+        files::write(file, &shrunk.to_scenario(entry.name))?;
+        out.note(&format!("saved the failure as {}", file.display()));
     }
     let failure = shrunk.as_ref().map(|shrunk| report_failure(program, entry.name, shrunk));
     let simulated = outcome.stats.simulated_us as f64 / 1e6;
@@ -305,7 +329,8 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
         failure,
     };
     print(out, &summary)?;
-    let wants_faults = args.faults != FaultMix::none() && args.keep != Some(Keep(Vec::new()));
+    let wants_faults =
+        scenario.is_none() && args.faults != FaultMix::none() && args.keep != Some(Keep(Vec::new()));
     if wants_faults && summary.failure.is_none() && outcome.stats.injected.is_empty() {
         out.warn("no fault was injected: --time is too short, or --faults or --keep name none that these runs have");
     }
@@ -359,10 +384,35 @@ fn options(args: &SimArgs) -> RunOptions {
         time_us: args.time.as_micros() as u64,
         faults: args.faults.clone(),
         keep: args.keep.clone().map(|keep| keep.0),
-        fork: None,
         tracing: if args.trace { Tracing::All } else { Tracing::Off },
-        coverage: false,
+        ..RunOptions::default()
     }
+}
+
+/// The options of a scenario, with those of the command line that do not contradict it.
+fn options_for(
+    scenario: &Scenario,
+    (entry, simulator): (&'static registry::Entry, Simulator),
+    given: RunOptions,
+    seed: Option<u64>,
+) -> CliResult<RunOptions> {
+    let checked = simulator.options_for(scenario).and_then(|own| {
+        // Only the registry can check the settings.
+        if scenario.replay.is_none() {
+            Subject::Protocol(entry).check(scenario).map(|()| own)
+        } else {
+            Ok(own)
+        }
+    });
+    let own = checked.map_err(|found| test::mistake(&scenario.name, &scenario.text, found))?;
+    Ok(RunOptions {
+        seed: seed.unwrap_or(own.seed),
+        variant: if given.variant == 0 { own.variant } else { given.variant },
+        signatures: if given.signatures == Scheme::Tag { own.signatures } else { given.signatures },
+        keep: given.keep,
+        tracing: given.tracing,
+        ..own
+    })
 }
 
 /// Runs one seed, and prints its trace or writes its history.
@@ -463,6 +513,7 @@ fn report_failure(program: Program, protocol: &str, shrunk: &Shrunk) -> FailureR
     });
     FailureReport {
         seed: *seed,
+        is_scripted: shrunk.options.scenario.is_some() && shrunk.options.schedule.is_none(),
         cast: participants.to_string(),
         outside_the_fault_model: participants.outside_the_fault_model,
         commit: program.commit.unwrap_or("unknown"),
@@ -481,21 +532,16 @@ fn print(out: &mut Output, summary: &SweepSummary<'_>) -> CliResult {
         return out.document(summary);
     }
     if let Some(failure) = &summary.failure {
-        out.line(&format!(
-            "the last steps of seed {} ({}), with {} of its {}:",
-            failure.seed,
-            failure.cast,
-            failure.faults.len(),
-            counted(failure.faults_before as u64, "fault", "faults")
-        ))?;
+        let (kept, before) = (failure.faults.len(), counted(failure.faults_before as u64, "fault", "faults"));
+        let faults =
+            if failure.is_scripted { String::new() } else { format!(", with {kept} of its {before}") };
+        out.line(&format!("the last steps of seed {} ({}){faults}:", failure.seed, failure.cast))?;
         for line in &failure.trace {
             out.line(line)?;
         }
-        out.line(if failure.faults.is_empty() {
-            "\nit fails without any fault"
-        } else {
-            "\nthe faults that cause it:"
-        })?;
+        if !failure.is_scripted {
+            out.line(if kept == 0 { "\nit fails without any fault" } else { "\nthe faults that cause it:" })?;
+        }
         for fault in &failure.faults {
             out.line(&format!("  {fault}"))?;
         }

@@ -13,7 +13,7 @@ use crate::{CliError, CliResult};
 pub(super) fn write(path: &Path, reports: &[Report]) -> CliResult {
     let mut junit = quick_junit::Report::new("consensusctl");
     for of_protocol in reports.chunk_by(|one, other| one.protocol == other.protocol) {
-        let mut suite = TestSuite::new(of_protocol[0].protocol);
+        let mut suite = TestSuite::new(&*of_protocol[0].protocol);
         suite.add_test_cases(of_protocol.iter().map(case));
         junit.add_test_suite(suite);
     }
@@ -28,12 +28,12 @@ fn case(report: &Report) -> TestCase {
             let mut status = TestCaseStatus::non_success(NonSuccessKind::Failure);
             status
                 .set_type(outcome.name())
-                .set_message(report.shows)
+                .set_message(&*report.shows)
                 .set_description(report.failure_details());
             status
         }
     };
     let mut case = TestCase::new(&*report.scenario, status);
-    case.set_classname(report.protocol).set_time(report.took);
+    case.set_classname(&*report.protocol).set_time(report.took);
     case
 }

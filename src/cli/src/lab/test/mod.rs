@@ -2,6 +2,7 @@
 
 mod junit;
 
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -10,52 +11,80 @@ use consensusctl_cluster::this_program;
 use consensusctl_core::text::{counted, joined};
 use consensusctl_lab::scenario;
 use consensusctl_lab::scenario::{
-    Report, RunError, SCENARIOS, Scenario, TestResult, TestSetup, select, suites,
+    Hooks, Report, RunError, RunningCluster, SCENARIOS, Subject, System, TestResult, TestSetup, select,
+    suites,
 };
+use consensusctl_scenario::{Mistake, Scenario};
 use consensusctl_server::registry;
-use consensusctl_server::registry::Entry;
 use serde::Serialize;
 
+use crate::shell::files;
 use crate::{CliError, CliResult, Context, Exit, Interrupt};
+
+/// The largest file that describes a scenario, a system or hooks.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+/// Where reports go in the state directory. No cluster can have this name.
+const REPORTS: &str = "_reports";
 
 const EXAMPLES: &str = "\
 Examples:
-  consensusctl test all                     all scenarios, with every protocol that supports them
-  consensusctl test chaos                   one suite
-  consensusctl test chaos/pause --keep      one scenario; keep its cluster's directory
-  consensusctl test chaos --protocol pbft   only with one protocol
-  consensusctl test all --in-process        run the nodes as tasks of one process
+  consensusctl test all                         the built-in scenarios, with every protocol that supports them
+  consensusctl test chaos --protocol pbft       one suite, with one protocol
+  consensusctl test chaos/pause --keep          one scenario; keep its cluster's directory
   consensusctl test list
+  consensusctl test show chaos/pause > my.toml  a scenario as a file, to start from
+  consensusctl test my.toml --in-process        run the nodes as tasks of one process
+  consensusctl test random --system etcd        random faults on real etcd
+  consensusctl test my.toml --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 --hooks hooks.toml
 
-Each scenario starts its own cluster, on free ports and in a temporary directory. Running clusters are not touched.
+Each scenario starts its own cluster, on free ports and in a temporary directory. With --endpoints, it uses that running \
+cluster instead, and only keys under a random prefix. docs/scenarios.md describes scenarios, systems and hooks.
 
-Exit codes: 0 all passed, 1 a scenario failed, 2 wrong usage, 3 a history violates a guarantee, 4 no verdict on a \
-history.";
+Exit codes: 0 all passed, 1 a scenario failed, 2 wrong usage or a mistake in a file, 3 a history violates a guarantee, \
+4 no verdict on a history.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct TestArgs {
-    /// What to run: `all`, a suite, or a scenario as SUITE/SCENARIO; or `list`
-    #[arg(value_name = "WHAT")]
-    what: String,
+    /// What to run: `all`, a suite, a scenario as SUITE/SCENARIO, or a file; or `list`; or `show` and a scenario or system
+    #[arg(value_name = "WHAT", required = true)]
+    what: Vec<String>,
     /// Use only this protocol [default: all protocols]
     #[arg(long)]
     protocol: Option<String>,
+    /// Test another system instead: `etcd`, or a file that says how to start it
+    #[arg(long, value_name = "SYSTEM", conflicts_with_all = ["protocol", "in_process"])]
+    system: Option<String>,
+    /// With --endpoints: a file with the shell commands that cause and end faults
+    #[arg(long, value_name = "FILE")]
+    hooks: Option<String>,
+    /// Change the scenarios' [workload], for example `watches=0,rate=100`
+    #[arg(long, value_name = "NAME=N", value_delimiter = ',', value_parser = parse_setting)]
+    workload: Vec<(String, u64)>,
     /// Run all nodes of a cluster in a single process, instead of one process for each
     #[arg(long)]
     in_process: bool,
-    /// Keep the directories of all clusters, not only those of failed scenarios
+    /// Keep the directories of all clusters, not only those of failed scenarios; with --endpoints, also keep the keys
     #[arg(long)]
     keep: bool,
     /// Write the histories of all scenarios to this directory, not only those of failed ones
     #[arg(long, value_name = "DIR")]
     history: Option<PathBuf>,
+    /// Write the HTML reports to this directory, in place of earlier ones [default: `_reports` in the state directory]
+    #[arg(long, value_name = "DIR")]
+    report: Option<PathBuf>,
     /// Also write the results to this file, as JUnit XML for CI systems
     #[arg(long, value_name = "FILE")]
     junit: Option<PathBuf>,
-    /// The seed for the clients' requests; their timing still depends on the machine [default: random]
+    /// The seed for random faults and the clients' requests; their timing still depends on the machine [default: random]
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
+}
+
+fn parse_setting(text: &str) -> Result<(String, u64), &'static str> {
+    let parsed =
+        text.split_once('=').and_then(|(name, number)| Some((name.to_owned(), number.parse().ok()?)));
+    parsed.ok_or("expected NAME=N, such as watches=0")
 }
 
 /// The last line with `--output json`.
@@ -68,63 +97,184 @@ struct TestTotals {
     seconds: f64,
 }
 
-/// A scenario, and the protocol to run it with.
-type TestCase = (&'static Scenario, &'static Entry);
+/// A scenario, and what to run it on.
+type TestCase<'a> = (&'a Scenario, &'a Subject);
 
 /// Runs the chosen scenarios; the exit code is that of the worst outcome.
 pub(crate) async fn run(context: &mut Context<'_>, args: TestArgs) -> CliResult {
-    let protocols = protocols(args.protocol.as_deref())?;
-    if args.what == "list" {
-        return list(context, &protocols);
+    let subjects = subjects(context, &args)?;
+    let mut selections = Vec::new();
+    match args.what.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["list"] => return list(context, &subjects),
+        ["show", name] => {
+            let text = System::built_in(name)
+                .map_or_else(|| one(name).map(|it| it.text), |text| Ok(text.to_owned()))?;
+            return context.out.raw(text.as_bytes());
+        }
+        ["show", ..] => {
+            return Err(CliError::usage("name one scenario or system to show")
+                .hint("for example: consensusctl test show chaos/pause"));
+        }
+        ref names => names.iter().try_for_each(|what| scenarios(what).map(|it| selections.push(it)))?,
     }
-    let scenarios = select(&args.what).ok_or_else(|| {
-        CliError::usage(format!("unknown suite or scenario `{}`", args.what)).hint(format!(
-            "the suites are {}; list all scenarios with: consensusctl test list",
-            suites().join(", ")
-        ))
-    })?;
-    let cases = cases(&scenarios, &protocols);
-    if cases.is_empty() {
-        let names = joined(protocols.iter().map(|protocol| protocol.name));
-        let message = format!("`{}` does not support the protocol {names}", args.what);
-        return Err(
-            CliError::usage(message).hint("list the scenarios of each protocol with: consensusctl test list")
-        );
+    for scenario in selections.iter_mut().flatten() {
+        for (name, number) in &args.workload {
+            scenario
+                .workload
+                .set(name, *number)
+                .map_err(|why| CliError::from(consensusctl_cluster::Error::from(why)))?;
+        }
     }
+    let mut cases = Vec::new();
+    for scenarios in &selections {
+        cases.extend(applicable(context, scenarios, &subjects)?);
+    }
+    cases.sort_by_key(|(_, subject)| subjects.iter().position(|other| other.name() == subject.name()));
     let junit = args.junit.clone();
     context.out.yield_to(&junit)?;
     let setup = setup(context, args)?;
     run_all(context, &cases, &setup, junit.as_deref()).await
 }
 
-/// The protocol with this name, or all of them.
-fn protocols(name: Option<&str>) -> CliResult<Vec<&'static Entry>> {
-    let Some(name) = name else { return Ok(registry::protocols().collect()) };
-    registry::named(name).map(|entry| vec![entry]).map_err(CliError::usage)
+/// The text of a small file.
+fn read(path: &str) -> CliResult<String> {
+    let mut text = String::new();
+    let read =
+        files::open(Path::new(path)).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text));
+    match read.map_err(|error| CliError::usage(format!("cannot read {path}: {error}")))? as u64 {
+        ..=MAX_FILE_BYTES => Ok(text),
+        _ => Err(CliError::usage(format!("{path} is larger than {MAX_FILE_BYTES} bytes"))),
+    }
 }
 
-/// Pairs each protocol with the scenarios that support it, protocol by protocol.
-fn cases(scenarios: &[&'static Scenario], protocols: &[&'static Entry]) -> Vec<TestCase> {
-    let cases_of = |protocol: &'static Entry| {
-        let supported = scenarios.iter().filter(move |scenario| scenario.applies_to(protocol));
-        supported.map(move |scenario| (*scenario, protocol)).collect::<Vec<_>>()
+/// The error for a mistake in a file, with the line that has it.
+pub(crate) fn mistake(name: &str, text: &str, Mistake { line, why }: Mistake) -> CliError {
+    let quoted = text.lines().nth(line - 1).map(str::trim).filter(|line| !line.is_empty());
+    let error = CliError::usage(format!(
+        "{name}:{line}: {why}{}",
+        quoted.map(|line| format!(", in `{line}`")).unwrap_or_default()
+    ));
+    why.hint.into_iter().fold(error, CliError::hint)
+}
+
+/// The built-in scenarios that `what` selects, or else the one in that file.
+fn scenarios(what: &str) -> CliResult<Vec<Scenario>> {
+    let built_in: Vec<Scenario> = select(what).into_iter().cloned().collect();
+    if !built_in.is_empty() {
+        return Ok(built_in);
+    }
+    if !what.contains(['.', '-']) && !Path::new(what).exists()
+        || suites().iter().any(|it| what.starts_with(&format!("{it}/")) && !what.contains('.'))
+    {
+        let suites = joined(suites());
+        return Err(CliError::usage(format!("unknown suite or scenario `{what}`"))
+            .hint(format!("the suites are {suites}; list all scenarios with: consensusctl test list")));
+    }
+    let text = read(what)?;
+    Scenario::parse(what, &text).map(|scenario| vec![scenario]).map_err(|found| mistake(what, &text, found))
+}
+
+/// The same, if that is a single scenario.
+pub(crate) fn one(what: &str) -> CliResult<Scenario> {
+    let several = |_| {
+        CliError::usage(format!("`{what}` is a suite: name one scenario"))
+            .hint("list them with: consensusctl test list")
     };
-    protocols.iter().flat_map(|protocol| cases_of(protocol)).collect()
+    scenarios(what)?.try_into().map(|[scenario]: [_; 1]| scenario).map_err(several)
+}
+
+/// What the options say to test.
+fn subjects(context: &Context<'_>, args: &TestArgs) -> CliResult<Vec<Subject>> {
+    let endpoints = context.select.endpoints.clone();
+    if !endpoints.is_empty() {
+        if args.protocol.is_some() || args.system.is_some() || args.in_process {
+            return Err(CliError::usage(
+                "--endpoints cannot be used with --protocol, --system or --in-process",
+            ));
+        }
+        let hooks = args.hooks.as_deref().map_or(Ok(Hooks::default()), |path| {
+            let text = read(path)?;
+            Hooks::parse(&text).map_err(|found| mistake(path, &text, found))
+        })?;
+        return Ok(vec![Subject::Running(Box::new(RunningCluster {
+            endpoints,
+            access: context.select.access()?,
+            hooks,
+        }))]);
+    }
+    context
+        .select
+        .refuse(&["--cacert", "--cert"], "without --endpoints, this command uses no existing cluster")?;
+    if args.hooks.is_some() {
+        return Err(CliError::usage("--hooks needs --endpoints"));
+    }
+    match (&args.system, &args.protocol) {
+        (Some(name), _) => {
+            let text = System::built_in(name).map_or_else(|| read(name), |text| Ok(text.to_owned()));
+            let text = text.map_err(|error| {
+                error.hint("name `etcd`, or a file like that of: consensusctl test show etcd")
+            })?;
+            Ok(vec![Subject::System(
+                System::parse(name, &text).map_err(|found| mistake(name, &text, found))?,
+            )])
+        }
+        (None, Some(name)) => Ok(vec![Subject::Protocol(registry::named(name).map_err(CliError::usage)?)]),
+        (None, None) => Ok(registry::protocols().map(Subject::Protocol).collect()),
+    }
+}
+
+/// Pairs the scenarios with the subjects that can run them. There must be at least one pair.
+fn applicable<'a>(
+    context: &mut Context<'_>,
+    scenarios: &'a [Scenario],
+    subjects: &'a [Subject],
+) -> CliResult<Vec<TestCase<'a>>> {
+    let (mut cases, mut refused) = (Vec::new(), Vec::new());
+    for (scenario, subject) in
+        subjects.iter().flat_map(|subject| scenarios.iter().map(move |it| (it, subject)))
+    {
+        match subject.check(scenario) {
+            Ok(()) => cases.push((scenario, subject)),
+            Err(found) => refused.push((scenario, subject, found)),
+        }
+    }
+    // The subject that got furthest has found the mistake. The others only lack something.
+    let furthest = refused.iter().rev().max_by_key(|(scenario, subject, found)| {
+        (scenario.check_protocol(subject.name()).is_ok(), found.line)
+    });
+    if let Some((scenario, _, found)) = furthest.filter(|_| cases.is_empty()) {
+        return Err(mistake(&scenario.name, &scenario.text, found.clone()));
+    }
+    for (scenario, subject, found) in refused {
+        // The built-in suites have scenarios for one protocol or the other.
+        let is_expected = matches!(subject, Subject::Protocol(_)) && !select(&scenario.name).is_empty();
+        if !is_expected && scenario.check_protocol(subject.name()).is_ok() {
+            context.out.note(&format!("skipping {} on {}: {found}", scenario.name, subject.name()));
+        }
+    }
+    Ok(cases)
 }
 
 fn setup(context: &Context<'_>, args: TestArgs) -> CliResult<TestSetup> {
-    let program = this_program()?;
-    if let Some(dir) = &args.history {
+    for dir in args.history.iter().chain(&args.report) {
         std::fs::create_dir_all(dir).map_err(|error| CliError::cannot("create", dir, error))?;
     }
-    // Any number will do; reports print it if it matters.
-    let seed = args.seed.unwrap_or_else(|| rand::random::<u32>().into());
+    // Nobody has asked for these reports, so they are no reason to fail.
+    let default = || {
+        context
+            .state()
+            .ok()
+            .map(|state| state.path().join(REPORTS))
+            .filter(|dir| std::fs::create_dir_all(dir).is_ok())
+    };
     Ok(TestSetup {
         in_process: args.in_process,
-        program,
+        program: this_program()?,
         keep: args.keep,
         histories: args.history,
-        seed,
+        reports: args.report.or_else(default),
+        // Any number will do; reports print it if it matters.
+        seed: args.seed.unwrap_or_else(|| rand::random::<u32>().into()),
         log: context.log.clone(),
     })
 }
@@ -133,33 +283,34 @@ fn setup(context: &Context<'_>, args: TestArgs) -> CliResult<TestSetup> {
 #[derive(Debug, Serialize)]
 struct ScenarioRow {
     scenario: String,
-    protocol: &'static str,
+    protocol: String,
     nodes: u64,
-    shows: &'static str,
+    shows: String,
 }
 
-fn list(context: &mut Context<'_>, protocols: &[&'static Entry]) -> CliResult {
-    let all: Vec<&Scenario> = SCENARIOS.iter().collect();
-    let rows = cases(&all, protocols).into_iter().map(|(scenario, protocol)| ScenarioRow {
-        scenario: scenario.path(),
-        protocol: protocol.name,
-        nodes: scenario.nodes(protocol),
-        shows: scenario.shows,
-    });
+fn list(context: &mut Context<'_>, subjects: &[Subject]) -> CliResult {
+    let pairs = subjects.iter().flat_map(|subject| SCENARIOS.iter().map(move |scenario| (scenario, subject)));
+    let rows =
+        pairs.filter(|(scenario, subject)| subject.check(scenario).is_ok()).map(|(scenario, subject)| {
+            ScenarioRow {
+                scenario: scenario.name.clone(),
+                protocol: subject.name().to_owned(),
+                nodes: subject.nodes(scenario),
+                shows: scenario.shows.clone(),
+            }
+        });
     let rows: Vec<ScenarioRow> = rows.collect();
     if context.out.is_json() {
         return context.out.document(&rows);
     }
-    let cells = |one: ScenarioRow| {
-        vec![one.scenario, one.protocol.to_owned(), one.nodes.to_string(), one.shows.to_owned()]
-    };
+    let cells = |one: ScenarioRow| vec![one.scenario, one.protocol, one.nodes.to_string(), one.shows];
     context.out.table(&["scenario", "protocol", "nodes", "shows"], rows.into_iter().map(cells).collect())
 }
 
 #[expect(clippy::disallowed_methods, reason = "the duration is only printed")]
 async fn run_all(
     context: &mut Context<'_>,
-    cases: &[TestCase],
+    cases: &[TestCase<'_>],
     setup: &TestSetup,
     junit: Option<&Path>,
 ) -> CliResult {
@@ -167,10 +318,10 @@ async fn run_all(
     let interrupt = Interrupt::listen()?;
     let bar = context.out.progress(cases.len() as u64, "starting");
     let mut reports: Vec<Report> = Vec::new();
-    for (scenario, protocol) in cases {
-        let (line, path) = (bar.clone(), format!("{} with {}", scenario.path(), protocol.name));
+    for (scenario, subject) in cases {
+        let (line, path) = (bar.clone(), format!("{} with {}", scenario.name, subject.name()));
         let tell = move |what: &str| line.set_message(format!("{path}: {what}"));
-        let ended = Box::pin(scenario::run(scenario, protocol, setup, interrupt.subscribe(), tell)).await;
+        let ended = Box::pin(scenario::run(scenario, subject, setup, interrupt.subscribe(), tell)).await;
         let ended = match ended {
             Err(RunError::Interrupted) => Err(CliError::failed("interrupted; nothing is left running")),
             Err(RunError::Failed(error)) => Err(error.into()),
@@ -185,6 +336,13 @@ async fn run_all(
     bar.finish_and_clear();
     if let Some(path) = junit {
         junit::write(path, &reports)?;
+    }
+    match (&reports[..], &setup.reports) {
+        ([Report { page: Some(page), .. }], _) => {
+            context.out.note(&format!("the report is {}", page.display()));
+        }
+        (_, Some(dir)) => context.out.note(&format!("the reports are in {}", dir.display())),
+        _ => {}
     }
     let outcomes: Vec<TestResult> = reports.iter().map(Report::outcome).collect();
     sum_up(context, &outcomes, begun.elapsed().as_secs_f64())

@@ -3,7 +3,7 @@
 use consensusctl_client::Consistency;
 use consensusctl_kv::KeyValue;
 
-use super::clients::{COUNTER, LEDGER_PREFIX, TALLY, everything, number_in};
+use super::clients::{COUNTER, LEDGER_PREFIX, TALLY, number_in};
 use super::journal::{Increments, Observations};
 use super::leases::GUARDED;
 use super::{RecordingClient, Watcher};
@@ -12,10 +12,13 @@ use crate::scenario::{Failure, StepResult};
 /// Reads the whole store once, and compares it with what the clients and watches observed.
 pub(crate) async fn audit(caller: &RecordingClient, watchers: &mut [Watcher]) -> StepResult {
     let found = caller
-        .get(everything(), Consistency::Linearizable)
+        .get(caller.journal().range(""), Consistency::Linearizable)
         .await
         .map_err(|error| Failure::new("the whole store can be read at the end", error.to_string()))?;
-    compare(&caller.journal().observations(), &found.kvs)?;
+    let prefix = caller.key("");
+    let named =
+        |kv: &KeyValue| KeyValue { key: kv.key.slice(prefix.len().min(kv.key.len())..), ..kv.clone() };
+    compare(&caller.journal().observations(), &found.kvs.iter().map(named).collect::<Vec<_>>())?;
     for watcher in watchers {
         watcher.compare(&found).await?;
     }

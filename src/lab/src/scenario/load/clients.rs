@@ -5,20 +5,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_client::{Consistency, Error};
 use consensusctl_kv::{
-    Compare, CompareResult, CompareTarget, DeleteRangeRequest, KeyRange, PutRequest, RangeRequest, TxnOp,
-    TxnRequest,
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, TxnOp, TxnRequest,
 };
-use rand::{RngExt, SeedableRng};
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::RecordingClient;
 
 /// How many keys the writers share. Few keys mean many conflicts.
 const SHARED_KEYS: u32 = 8;
 const SHARED_PREFIX: &str = "shared/";
-/// The end of the range of shared keys: `0` comes right after `/`.
-const SHARED_END: &str = "shared0";
 /// The counter's key.
 pub(super) const COUNTER: &str = "counter";
 /// The key that is written with each row of the ledger.
@@ -27,8 +25,9 @@ pub(super) const TALLY: &str = "tally";
 pub(super) const LEDGER_PREFIX: &str = "ledger/";
 /// The minimum length of values. A few hundred writes then fill a log that a scenario keeps short.
 const VALUE_BYTES: usize = 96;
-/// The longest pause between two steps of a client. It leaves most of a small machine to the nodes.
-const MAX_PAUSE_US: u64 = 4_000;
+/// The longest pause between two compactions, and the most revisions that one of them keeps.
+const COMPACTION_PAUSE: Duration = Duration::from_millis(400);
+const KEPT_REVISIONS: i64 = 20;
 
 /// A client of the load.
 pub(super) trait LoadClient: Send {
@@ -36,19 +35,23 @@ pub(super) trait LoadClient: Send {
     fn step(&mut self, rng: &mut ChaCha8Rng) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
-/// Runs a client until it is stopped. Its `id` gives it a random sequence of its own.
+/// Runs a client until it is stopped. Its steps begin `interval` apart on average, or else follow each other closely.
 pub(super) async fn run_client(
     mut client: impl LoadClient,
-    id: u64,
-    stopped: watch::Receiver<bool>,
-    seed: u64,
+    mut rng: ChaCha8Rng,
+    interval: Option<Duration>,
+    mut stopped: watch::Receiver<bool>,
 ) {
-    let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    rng.set_stream(id);
+    /// The longest pause between two steps without a rate. It leaves most of a small machine to the nodes.
+    const MAX_PAUSE: Duration = Duration::from_millis(4);
     while !*stopped.borrow() {
+        let began = Instant::now();
         // Errors are normal during faults, and the journal records them.
         let _ = client.step(&mut rng).await;
-        tokio::time::sleep(Duration::from_micros(rng.random_range(0..MAX_PAUSE_US))).await;
+        let (from, longest) = interval.map_or((Instant::now(), MAX_PAUSE), |interval| (began, 2 * interval));
+        let _ = timeout_at(from + longest.mul_f64(rng.random()), stopped.changed()).await;
+        // A step that fails at once, and is late already, would never let other tasks run.
+        tokio::task::yield_now().await;
     }
 }
 
@@ -57,17 +60,11 @@ pub(super) fn number_in(value: &[u8]) -> Option<i64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-/// A range that covers all keys.
-pub(crate) fn everything() -> RangeRequest {
-    let KeyRange { key, range_end } = KeyRange::ALL;
-    RangeRequest { key, range_end, ..RangeRequest::default() }
-}
-
 pub(crate) fn one(key: impl Into<Bytes>) -> RangeRequest {
     RangeRequest { key: key.into(), ..RangeRequest::default() }
 }
 
-pub(super) fn put(key: Bytes, value: Bytes) -> PutRequest {
+pub(crate) fn put(key: Bytes, value: Bytes) -> PutRequest {
     PutRequest { key, value, ..PutRequest::default() }
 }
 
@@ -78,10 +75,6 @@ fn unchanged(key: Bytes, revision: i64) -> Compare {
         key,
         range_end: Bytes::new(),
     }
-}
-
-fn all_shared() -> RangeRequest {
-    RangeRequest { key: SHARED_PREFIX.into(), range_end: SHARED_END.into(), ..RangeRequest::default() }
 }
 
 /// Puts, deletes, swaps and reads keys that it shares with other writers.
@@ -117,7 +110,7 @@ impl SharedKeyWriter {
 
 impl LoadClient for SharedKeyWriter {
     async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
-        let key = Bytes::from(format!("{SHARED_PREFIX}{}", rng.random_range(0..SHARED_KEYS)));
+        let key = self.caller.key(&format!("{SHARED_PREFIX}{}", rng.random_range(0..SHARED_KEYS)));
         match rng.random_range(0..10) {
             0..5 => {
                 let prev_kv = rng.random();
@@ -143,12 +136,15 @@ pub(super) struct LedgerWriter {
 impl LoadClient for LedgerWriter {
     async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
         self.rows += 1;
-        let key = Bytes::from(format!("{LEDGER_PREFIX}{:06}", self.rows));
+        let row = format!("{LEDGER_PREFIX}{}.{:06}", self.caller.id(), self.rows);
+        let key = self.caller.key(&row);
         let value = Bytes::from(format!("{:.<VALUE_BYTES$}", rng.random::<u64>()));
-        let success =
-            vec![TxnOp::Put(put(key.clone(), value.clone())), TxnOp::Put(put(TALLY.into(), key.clone()))];
+        let success = vec![
+            TxnOp::Put(put(key.clone(), value.clone())),
+            TxnOp::Put(put(self.caller.key(TALLY), key.clone())),
+        ];
         self.caller.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
-        self.caller.journal().observations().rows.insert(key, value);
+        self.caller.journal().observations().rows.insert(row.into(), value);
         Ok(())
     }
 }
@@ -160,7 +156,7 @@ pub(super) struct CounterClient {
 
 impl LoadClient for CounterClient {
     async fn step(&mut self, _: &mut ChaCha8Rng) -> Result<(), Error> {
-        let key = Bytes::from(COUNTER);
+        let key = self.caller.key(COUNTER);
         let found = self.caller.get(one(key.clone()), Consistency::Linearizable).await?;
         let found = found.kvs.first();
         let next = found.and_then(|kv| number_in(&kv.value)).unwrap_or(0) + 1;
@@ -187,7 +183,7 @@ pub(super) struct LinearizableReader {
 
 impl LoadClient for LinearizableReader {
     async fn step(&mut self, _: &mut ChaCha8Rng) -> Result<(), Error> {
-        self.caller.get(all_shared(), Consistency::Linearizable).await.map(drop)
+        self.caller.get(self.caller.journal().range(SHARED_PREFIX), Consistency::Linearizable).await.map(drop)
     }
 }
 
@@ -200,6 +196,22 @@ pub(super) struct SerializableReader {
 impl LoadClient for SerializableReader {
     async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
         let caller = &self.callers[rng.random_range(0..self.callers.len())];
-        caller.get(all_shared(), Consistency::Serializable).await.map(drop)
+        caller.get(caller.journal().range(SHARED_PREFIX), Consistency::Serializable).await.map(drop)
+    }
+}
+
+/// Compacts the history up to a recent revision.
+pub(super) struct Compactor {
+    pub(super) caller: RecordingClient,
+}
+
+impl LoadClient for Compactor {
+    async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
+        sleep(COMPACTION_PAUSE.mul_f64(rng.random())).await;
+        let now = self.caller.get(one(self.caller.key(COUNTER)), Consistency::Linearizable).await?.revision;
+        let revision = (now - rng.random_range(0..KEPT_REVISIONS)).max(1);
+        self.caller.compact(revision).await?;
+        self.caller.journal().observations().compacted = Some(revision);
+        Ok(())
     }
 }

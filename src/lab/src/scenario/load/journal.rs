@@ -1,12 +1,14 @@
 //! [`Journal`]: records what the clients observe, as a history for the checker and as a few sums for the final audit.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_check::{Call, CallOutcome, Header, History, Recorder, WatchRecord};
 use consensusctl_client::Error;
-use consensusctl_kv::Response;
+use consensusctl_kv::{KeyRange, RangeRequest, Response};
+use consensusctl_scenario::{Span, Writes};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -16,7 +18,9 @@ pub(crate) struct Journal {
     recorder: Recorder,
     started: Instant,
     observations: Mutex<Observations>,
-    acknowledged: watch::Sender<u64>,
+    writes: watch::Sender<Writes>,
+    /// What all keys begin with: nothing, or a text that ends with `/`.
+    prefix: String,
 }
 
 /// What the clients' answers say about the store, for the final audit.
@@ -32,6 +36,8 @@ pub(crate) struct Observations {
     pub(crate) guarded: Increments,
     /// A lease that ended early, or did not end.
     pub(crate) broken_lease: Option<String>,
+    /// The revision of the last compaction that was acknowledged.
+    pub(crate) compacted: Option<i64>,
     /// The error of the last call that failed.
     pub(crate) last_error: Option<String>,
 }
@@ -47,17 +53,44 @@ pub(crate) struct Increments {
 
 impl Journal {
     /// Starts a history, and its clock.
-    pub(crate) fn new(header: Header) -> Self {
+    pub(crate) fn new(header: Header, prefix: String) -> Self {
         Self {
             recorder: Recorder::new(header),
             started: Instant::now(),
             observations: Mutex::default(),
-            acknowledged: watch::channel(0).0,
+            writes: watch::Sender::default(),
+            prefix,
         }
     }
 
+    /// The time since the history began.
+    pub(crate) fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
     fn now(&self) -> u64 {
-        self.started.elapsed().as_micros() as u64
+        self.elapsed().as_micros() as u64
+    }
+
+    /// The key that clients use for this name.
+    pub(crate) fn key(&self, name: &str) -> Bytes {
+        format!("{}{name}", self.prefix).into()
+    }
+
+    /// The keys of all names that begin with `folder`, which is empty or ends with `/`.
+    pub(crate) fn keys(&self, folder: &str) -> KeyRange {
+        let key = self.key(folder);
+        // `0` comes right after `/`.
+        key.strip_suffix(b"/").map_or(KeyRange::ALL, |stem| KeyRange {
+            key: key.clone(),
+            range_end: [stem, b"0"].concat().into(),
+        })
+    }
+
+    /// A read of these keys.
+    pub(crate) fn range(&self, folder: &str) -> RangeRequest {
+        let KeyRange { key, range_end } = self.keys(folder);
+        RangeRequest { key, range_end, ..RangeRequest::default() }
     }
 
     /// Makes a call and records its outcome. `node` is set if only one node is asked.
@@ -67,7 +100,7 @@ impl Journal {
         node: Option<u64>,
         answer: impl Future<Output = Result<Response, Error>>,
     ) -> Result<Response, Error> {
-        let writes = !call.op.is_read_only();
+        let writes = !call.op.is_read_only() && !matches!(call.op, consensusctl_kv::Op::Compact(_));
         let ticket = self.recorder.invoke(self.now(), call);
         let answer = answer.await;
         let outcome = match &answer {
@@ -77,7 +110,7 @@ impl Journal {
         };
         self.recorder.complete(self.now(), ticket, node, outcome);
         match &answer {
-            Ok(_) if writes => self.acknowledged.send_modify(|count| *count += 1),
+            Ok(_) if writes => self.writes.send_modify(|writes| writes.acknowledge(self.elapsed())),
             Ok(_) => {}
             Err(error) => self.observations().last_error = Some(error.to_string()),
         }
@@ -96,8 +129,13 @@ impl Journal {
     }
 
     /// Records that something was done to the cluster.
-    pub(crate) fn fact(&self, what: &str) {
+    pub(crate) fn fact(&self, what: String) {
         self.recorder.fact(self.now(), what);
+    }
+
+    /// Records a fault that has ended.
+    pub(crate) fn fault(&self, Span { what, from, until }: Span) {
+        self.recorder.fault(from.as_micros() as u64, until.as_micros() as u64, what);
     }
 
     /// The observations, for reading or updating.
@@ -106,19 +144,19 @@ impl Journal {
         self.observations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The number of writes that were acknowledged so far.
-    pub(crate) fn acknowledged(&self) -> u64 {
-        *self.acknowledged.borrow()
+    /// The writes that were acknowledged so far.
+    pub(crate) fn writes(&self) -> Writes {
+        *self.writes.borrow()
     }
 
     /// Waits until a total of `total` writes have been acknowledged.
     pub(crate) async fn wait_for_writes(&self, total: u64) {
         // This cannot fail: `self` owns the sender.
-        let _ = self.acknowledged.subscribe().wait_for(|count| *count >= total).await;
+        let _ = self.writes.subscribe().wait_for(|writes| writes.count >= total).await;
     }
 
-    /// Ends the recording, and returns the history.
-    pub(crate) fn finish(self) -> History {
-        self.recorder.finish()
+    /// Ends the recording, and returns the history. All clients must be gone.
+    pub(crate) fn finish(self: Arc<Self>) -> Result<History, String> {
+        Ok(Arc::into_inner(self).ok_or("a client did not stop")?.recorder.finish())
     }
 }

@@ -34,7 +34,7 @@ pub(super) struct LockUser {
 impl LockUser {
     async fn increment(&self, lease: i64) -> Result<(), Error> {
         let lock = self.caller.lock(LOCK, lease).await?;
-        let found = self.caller.get(one(GUARDED), Consistency::Linearizable).await?;
+        let found = self.caller.get(one(self.caller.key(GUARDED)), Consistency::Linearizable).await?;
         let next = found.kvs.first().and_then(|kv| number_in(&kv.value)).unwrap_or(0) + 1;
         // The lease may have ended unnoticed. So the write has the condition that the lock's key still exists.
         let has_lock = Compare {
@@ -43,7 +43,7 @@ impl LockUser {
             key: lock,
             range_end: Bytes::new(),
         };
-        let write = TxnOp::Put(put(GUARDED.into(), next.to_string().into()));
+        let write = TxnOp::Put(put(self.caller.key(GUARDED), next.to_string().into()));
         let txn = TxnRequest { compare: vec![has_lock], success: vec![write], failure: Vec::new() };
         // Until there is an answer, the outcome is unknown: this may be interrupted at any time.
         self.caller.journal().observations().guarded.unknown += 1;
@@ -90,7 +90,7 @@ impl LoadClient for LeaseHolder {
     async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
         let mut renewed = Instant::now();
         let lease = self.caller.grant(TTL).await?;
-        let key = Bytes::from(format!("held/{lease}"));
+        let key = self.caller.key(&format!("held/{lease}"));
         self.caller.put(PutRequest { lease, ..put(key.clone(), Bytes::new()) }).await?;
         let keep_alives = rng.random_range(0..8);
         let mut sent = 0;

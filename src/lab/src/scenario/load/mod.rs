@@ -2,23 +2,24 @@
 //!
 //! | client | what it does | what it would detect |
 //! |---|---|---|
-//! | writer (2) | puts, deletes, compare-and-swaps and reads on a few keys | lost, reordered or duplicated writes |
+//! | writer | puts, deletes, compare-and-swaps and reads on a few keys | lost, reordered or duplicated writes |
 //! | ledger writer | adds a row to a ledger and updates a tally in one transaction | a lost row, half a transaction |
-//! | counter (2) | increments a shared counter by compare-and-swap | a write executed twice |
+//! | counter | increments a shared counter by compare-and-swap | a write executed twice |
 //! | linearizable reader | reads all keys of the writers | a stale read |
 //! | serializable reader | reads the same keys from a random node | a state that never existed |
 //! | watcher | builds a copy of the store from the changes of a watch | a change that a watch omits or repeats |
 //! | recorded watches | watches a random node with random options | any broken guarantee of watches |
-//!
-//! Some scripts add clients that use leases, and clients that take a lock in turns. They would detect a lease that ends
-//! early or never, and a lock with two holders.
+//! | lease holder | keeps a lease alive, and lets it expire | a lease that ends early or never |
+//! | lock user | increments a number while it has a lock | a lock with two holders |
+//! | compactor | compacts the history | together with watches, a change that is lost early |
 //!
 //! All of them use [`consensusctl_client::Client`], as the protocol's own clients do: with sessions, or with requests
-//! that replicas vote on. In both cases a write is repeated until it is answered, and is still executed only once. The
+//! that replicas vote on. In both cases a write is repeated until it is answered, and is still executed only once. Other
+//! systems have neither, so there the outcome of a write without an answer stays unknown. The
 //! history records all calls and answers. At the end, [`audit()`] checks the ledger and the counter again without the
 //! checker: a simpler check is easier to trust.
 
-pub(crate) mod audit;
+mod audit;
 mod clients;
 mod journal;
 mod leases;
@@ -26,107 +27,266 @@ mod recorded_watches;
 mod recording_client;
 mod watcher;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
-pub(crate) use audit::audit;
+use audit::audit;
 use clients::{
-    CounterClient, LedgerWriter, LinearizableReader, LoadClient, SerializableReader, SharedKeyWriter,
-    run_client,
+    Compactor, CounterClient, LedgerWriter, LinearizableReader, LoadClient, SerializableReader,
+    SharedKeyWriter, run_client,
 };
-pub(crate) use clients::{everything, one};
-use consensusctl_client::{Error, NodeClient};
-use consensusctl_cluster::{Connector, NodeInfo};
+pub(crate) use clients::{one, put};
+use consensusctl_client::{Consistency, Error, NodeClient, Options};
+use consensusctl_cluster::Connector;
+use consensusctl_scenario::{ClientKind, Failure};
+use futures_util::future::join_all;
 pub(crate) use journal::Journal;
 use leases::{LeaseHolder, LockUser};
+use rand::SeedableRng as _;
+use rand_chacha::ChaCha8Rng;
 use recorded_watches::RecordedWatches;
-pub(crate) use recording_client::{BRIEF, PATIENT, RecordingClient};
+pub(crate) use recording_client::RecordingClient;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-pub(crate) use watcher::Watcher;
+use watcher::Watcher;
 
-/// The number of writers.
-const WRITERS: u64 = 2;
-/// The number of clients that increment the counter.
-const COUNTERS: u64 = 2;
-/// The lowest id for clients that do not belong to the load.
-pub(crate) const FIRST_EXTRA_CALLER: u64 = 100;
+use super::StepResult;
+use super::run::Run;
 
-/// The running clients. Dropping this aborts them immediately.
+/// Long enough to outlast a fault and the election after it, so that few outcomes stay unknown.
+/// Calls are made in a session, so that writes can be repeated safely.
+pub(crate) const PATIENT: Options = Options {
+    timeout: Duration::from_secs(20),
+    attempt_timeout: Duration::from_millis(500),
+    ..Options::DEFAULT
+};
+/// Without a session, a client can turn to another node only by giving up its write.
+const STANDARD: Options = Options { timeout: Duration::from_secs(2), sessions: false, ..PATIENT };
+/// A client of a single node has no other node to turn to, and should not wait long for a dead one.
+const BRIEF: Options = Options { timeout: Duration::from_millis(500), ..STANDARD };
+/// For calls to a node without a quorum: the timeout is long enough for several elections.
+const NO_QUORUM: Options = Options { timeout: Duration::from_secs(3), ..STANDARD };
+/// How many reads are pending when a paused node resumes.
+const PENDING_READS: usize = 4;
+
+/// The clients of a scenario. Dropping this aborts them immediately.
 #[derive(Debug)]
-pub(crate) struct Workload {
-    clients: JoinSet<()>,
+pub(crate) struct Clients {
+    pub(crate) journal: Arc<Journal>,
+    /// How new clients of the whole cluster connect.
+    pub(crate) connector: Connector,
+    /// The addresses of the nodes.
+    pub(crate) nodes: BTreeMap<u64, String>,
+    /// The nodes that no client trusts by themselves.
+    untrusted: BTreeSet<u64>,
+    /// Whether only etcd's standard API may be used.
+    is_standard: bool,
+    /// Whether the history stays complete, so that a watch can copy the whole store.
+    keeps_history: bool,
+    seed: u64,
+    /// The mean time between the steps of a client that writes or reads.
+    interval: Option<Duration>,
+    last_id: u64,
+    started: BTreeMap<ClientKind, u64>,
+    tasks: JoinSet<()>,
     stop: watch::Sender<bool>,
-    pub(crate) watchers: Vec<Watcher>,
+    watchers: Vec<Watcher>,
 }
 
-impl Workload {
-    /// Starts all clients. Those that trust a single node use only `honest` ones. `seed` determines the clients'
-    /// requests, not their timing.
-    pub(crate) async fn start(
-        journal: &Arc<Journal>,
-        connector: &Connector,
-        honest: &[NodeInfo],
-        seed: u64,
-    ) -> Result<Self, Error> {
-        let mut load =
-            Self { clients: JoinSet::new(), stop: watch::Sender::new(false), watchers: Vec::new() };
-        let mut next = 0;
-        let mut caller = async || {
-            next += 1;
-            RecordingClient::for_cluster(next, connector, journal).await
-        };
-        for _ in 0..WRITERS {
-            load.spawn(caller().await?, seed, |caller| SharedKeyWriter::new(caller, seed));
+fn cannot_connect(error: Error) -> Failure {
+    Failure::new("clients can connect", error)
+}
+
+impl Clients {
+    /// No clients yet. The run's seed determines their requests, not their timing.
+    pub(super) fn new(
+        run: &Run<'_>,
+        journal: Arc<Journal>,
+        connector: Connector,
+        nodes: BTreeMap<u64, String>,
+        is_standard: bool,
+    ) -> Self {
+        let workload = &run.scenario.workload;
+        Self {
+            journal,
+            connector,
+            nodes,
+            untrusted: run.scenario.cluster.malicious.keys().copied().collect(),
+            is_standard,
+            keeps_history: !is_standard && !run.scenario.may_start(ClientKind::Compactions),
+            seed: run.setup.seed,
+            interval: workload
+                .rate
+                .map(|rate| Duration::from_secs(workload.key_value_clients().max(1)) / rate as u32),
+            last_id: 0,
+            started: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            stop: watch::Sender::new(false),
+            watchers: Vec::new(),
         }
-        for _ in 0..COUNTERS {
-            load.spawn(caller().await?, seed, |caller| CounterClient { caller });
+    }
+
+    /// Starts more clients. Where a kind has several sorts of them, these take turns.
+    pub(crate) async fn start(&mut self, kind: ClientKind, count: u64) -> StepResult {
+        for _ in 0..count {
+            let number = *self.started.entry(kind).and_modify(|number| *number += 1).or_default();
+            let paced = self.interval;
+            match kind {
+                ClientKind::Reads if number % 2 == 1 => {
+                    // They share an id, since only one call is made at a time.
+                    let (id, mut callers) = (self.new_id(), Vec::new());
+                    for (node, address) in self.trusted() {
+                        callers.push(self.caller_at(id, Some(node), address, BRIEF).await?);
+                    }
+                    self.spawn(SerializableReader { callers }, paced);
+                }
+                ClientKind::Watches if number % 2 == 1 || !self.keeps_history => {
+                    let tls = self.connector.access().store.as_ref();
+                    let connect = |(id, address)| Ok((id, NodeClient::new(address, tls, BRIEF.timeout)?));
+                    let nodes =
+                        self.trusted().map(connect).collect::<Result<_, _>>().map_err(cannot_connect)?;
+                    self.new_id();
+                    self.spawn(
+                        RecordedWatches { nodes, journal: Arc::clone(&self.journal), revision: 1 },
+                        None,
+                    );
+                }
+                _ => {
+                    let caller = self.connect(if self.is_standard { STANDARD } else { PATIENT }).await?;
+                    match kind {
+                        ClientKind::Writes => self.spawn(SharedKeyWriter::new(caller, self.seed), paced),
+                        ClientKind::Reads => self.spawn(LinearizableReader { caller }, paced),
+                        ClientKind::Transactions if number.is_multiple_of(3) => {
+                            self.spawn(LedgerWriter { caller, rows: 0 }, paced);
+                        }
+                        ClientKind::Transactions => self.spawn(CounterClient { caller }, paced),
+                        ClientKind::Watches => self.watchers.push(caller.watch()),
+                        ClientKind::Leases => self.spawn(LeaseHolder { caller }, None),
+                        ClientKind::Locks => self.spawn(LockUser { caller }, None),
+                        ClientKind::Compactions => self.spawn(Compactor { caller }, None),
+                    }
+                }
+            }
         }
-        load.spawn(caller().await?, seed, |caller| LedgerWriter { caller, rows: 0 });
-        load.spawn(caller().await?, seed, |caller| LinearizableReader { caller });
-        load.watchers.push(caller().await?.watch());
-        let id = next + 1;
+        Ok(())
+    }
+
+    fn trusted(&self) -> impl Iterator<Item = (u64, &str)> {
+        self.nodes
+            .iter()
+            .filter(|(id, _)| !self.untrusted.contains(id))
+            .map(|(id, address)| (*id, address.as_str()))
+    }
+
+    /// Runs the client that has got the last id.
+    fn spawn(&mut self, client: impl LoadClient + 'static, interval: Option<Duration>) {
+        let mut rng = ChaCha8Rng::seed_from_u64(self.seed);
+        rng.set_stream(self.last_id);
+        self.tasks.spawn(run_client(client, rng, interval, self.stop.subscribe()));
+    }
+
+    /// A number by which the history can know a client.
+    pub(crate) const fn new_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// A new, patient client of the whole cluster.
+    pub(crate) async fn caller(&mut self) -> Result<RecordingClient, Failure> {
+        self.connect(Options { sessions: !self.is_standard, ..PATIENT }).await
+    }
+
+    async fn connect(&mut self, options: Options) -> Result<RecordingClient, Failure> {
+        let client = self.connector.connect(options).await.map_err(cannot_connect)?;
+        Ok(RecordingClient::new(self.new_id(), None, client, &self.journal))
+    }
+
+    /// A client of one address.
+    pub(crate) async fn caller_at(
+        &self,
+        id: u64,
+        node: Option<u64>,
+        address: &str,
+        options: Options,
+    ) -> Result<RecordingClient, Failure> {
+        let connector = Connector::to_any_node(vec![address.to_owned()], self.connector.access().clone());
+        Ok(RecordingClient::new(
+            id,
+            node,
+            connector.connect(options).await.map_err(cannot_connect)?,
+            &self.journal,
+        ))
+    }
+
+    async fn caller_of(&mut self, node: u64, options: Options) -> Result<RecordingClient, Failure> {
+        let id = self.new_id();
+        let address = self
+            .nodes
+            .get(&node)
+            .ok_or_else(|| Failure::new(format!("there is a node {node}"), "there is none"))?;
+        self.caller_at(id, Some(node), address, options).await
+    }
+
+    /// Asks each of these nodes for a linearizable and a serializable read of all keys. The checker judges both.
+    pub(crate) async fn expect_served(&mut self, ids: &[u64]) -> StepResult {
+        for id in ids {
+            let caller = self.caller_of(*id, PATIENT).await?;
+            for consistency in [Consistency::Linearizable, Consistency::Serializable] {
+                let read = caller.get(self.journal.range(""), consistency).await;
+                read.map_err(|error| Failure::new(format!("node {id} serves reads"), error.of_read()))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that none of these nodes acknowledges a write. Each is asked separately.
+    pub(crate) async fn expect_refused(&mut self, ids: &[u64]) -> StepResult {
         let mut callers = Vec::new();
-        for node in honest {
-            callers.push(RecordingClient::for_node(id, node, journal, BRIEF).await?);
+        for id in ids {
+            callers.push(self.caller_of(*id, NO_QUORUM).await?);
         }
-        load.clients.spawn(run_client(SerializableReader { callers }, id, load.stop.subscribe(), seed));
-        let connect = |node: &NodeInfo| Ok((node.id, NodeClient::new(&node.address, None, BRIEF.timeout)?));
-        let nodes = honest.iter().map(connect).collect::<Result<_, Error>>()?;
-        let watches = RecordedWatches { nodes, journal: Arc::clone(journal), revision: 1 };
-        load.clients.spawn(run_client(watches, id + 1, load.stop.subscribe(), seed));
-        Ok(load)
+        let answers =
+            join_all(callers.iter().map(|caller| caller.put(put(caller.key("refused"), "x".into())))).await;
+        match ids.iter().zip(answers).find_map(|(id, answer)| Some((id, answer.ok()?.revision))) {
+            Some((id, revision)) => Err(Failure::new(
+                "no write is acknowledged",
+                format!("node {id} acknowledged one as revision {revision}"),
+            )),
+            None => Ok(()),
+        }
     }
 
-    /// Adds a client that takes a lock again and again.
-    pub(crate) fn add_lock_user(&mut self, caller: RecordingClient) {
-        let seed = caller.id();
-        self.spawn(caller, seed, |caller| LockUser { caller });
+    /// Sends linearizable reads to paused nodes, which will handle them first. They may fail. If they are answered, the
+    /// checker sees whether they were stale.
+    pub(crate) async fn send_reads(&mut self, ids: &BTreeSet<u64>) -> StepResult {
+        for id in ids
+            .iter()
+            .filter(|id| !self.untrusted.contains(id))
+            .flat_map(|id| [*id; PENDING_READS])
+            .collect::<Vec<_>>()
+        {
+            let (caller, range) = (self.caller_of(id, NO_QUORUM).await?, self.journal.range(""));
+            self.tasks.spawn(async move { drop(caller.get(range, Consistency::Linearizable).await) });
+        }
+        tokio::task::yield_now().await;
+        Ok(())
     }
 
-    /// Adds a client that checks how long leases last.
-    pub(crate) fn add_lease_holder(&mut self, caller: RecordingClient) {
-        let seed = caller.id();
-        self.spawn(caller, seed, |caller| LeaseHolder { caller });
-    }
-
-    fn spawn<C: LoadClient + 'static>(
-        &mut self,
-        caller: RecordingClient,
-        seed: u64,
-        new: impl FnOnce(RecordingClient) -> C,
-    ) {
-        let id = caller.id();
-        self.clients.spawn(run_client(new(caller), id, self.stop.subscribe(), seed));
-    }
-
-    /// Stops all clients, and waits until their last calls are answered.
+    /// Stops all clients, and waits until their last calls are answered. Watches go on.
     pub(crate) async fn stop(&mut self) {
         self.stop.send_replace(true);
-        while self.clients.join_next().await.is_some() {}
+        while self.tasks.join_next().await.is_some() {}
     }
 
-    /// Aborts all clients immediately.
+    /// Compares the final state with what the clients and watches observed.
+    pub(crate) async fn audit(&mut self) -> StepResult {
+        audit(&self.caller().await?, &mut self.watchers).await
+    }
+
+    /// Aborts all clients and watches immediately.
     pub(crate) async fn abort(&mut self) {
-        self.clients.shutdown().await;
+        self.watchers.clear();
+        self.tasks.shutdown().await;
     }
 }

@@ -17,7 +17,8 @@ use super::clients::LoadClient;
 /// How long each watch lasts.
 const DURATION: Duration = Duration::from_millis(200);
 
-/// Begins each watch near the revision at which the last one ended: in the past, now, or in the future.
+/// Begins each watch now, at the oldest revision that is kept, or near that at which the last one ended: in the past or in
+/// the future.
 pub(super) struct RecordedWatches {
     pub(super) nodes: Vec<(u64, NodeClient)>,
     pub(super) journal: Arc<Journal>,
@@ -27,16 +28,14 @@ pub(super) struct RecordedWatches {
 impl LoadClient for RecordedWatches {
     async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
         let Some((id, node)) = self.nodes.choose(rng) else { return Ok(()) };
+        let some = KeyRange { key: self.journal.key("m"), range_end: self.journal.key("z") };
+        let oldest = self.journal.observations().compacted;
         let request = WatchRequest {
-            keys: if rng.random() {
-                KeyRange::ALL
-            } else {
-                KeyRange { key: "m".into(), range_end: "z".into() }
-            },
-            start_revision: if rng.random_ratio(1, 4) {
-                0
-            } else {
-                (self.revision + rng.random_range(-40..40)).max(1)
+            keys: if rng.random() { self.journal.keys("") } else { some },
+            start_revision: match (rng.random_range(0..4), oldest) {
+                (0, _) => 0,
+                (1, Some(oldest)) => oldest,
+                _ => (self.revision + rng.random_range(-40..40)).max(1),
             },
             prev_kv: rng.random(),
             no_put: rng.random_ratio(1, 5),
@@ -46,7 +45,10 @@ impl LoadClient for RecordedWatches {
         let (end, mut responses) = (Instant::now() + DURATION, Vec::new());
         if let Ok(mut watch) = node.watch(&request).await {
             self.revision = watch.created;
-            watch.request_progress();
+            let asks_for_progress = rng.random_ratio(2, 3);
+            if asks_for_progress {
+                watch.request_progress();
+            }
             while let Ok(Ok(Changes { through, changes })) = timeout_at(end, watch.next()).await {
                 self.revision = through;
                 responses.push(if changes.is_empty() {
@@ -54,7 +56,7 @@ impl LoadClient for RecordedWatches {
                 } else {
                     Notification::Events(changes)
                 });
-                if rng.random_ratio(1, 4) {
+                if asks_for_progress && rng.random_ratio(1, 4) {
                     watch.request_progress();
                 }
             }

@@ -6,32 +6,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_check as check;
 use consensusctl_check::Call;
-use consensusctl_client::{Client, Consistency, Error, Options};
-use consensusctl_cluster::{Connector, NodeInfo};
+use consensusctl_client::{Client, Consistency, Error, HeldLock};
 use consensusctl_core::text::lease_name;
 use consensusctl_kv::{
-    DeleteRangeRequest, DeleteRangeResponse, LeaseOp, LeaseResult, Op, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, Response, TxnRequest, TxnResponse,
+    CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, LeaseOp, LeaseResult, Op, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, Response, TxnRequest, TxnResponse,
 };
-use consensusctl_server::HeldLock;
 
 use super::{Journal, Watcher};
-
-/// Long enough to outlast a fault and the election after it, so that few outcomes stay unknown.
-/// Calls are made in a session, so that writes can be repeated safely.
-pub(crate) const PATIENT: Options = Options {
-    timeout: Duration::from_secs(20),
-    attempt_timeout: Duration::from_millis(500),
-    ..Options::DEFAULT
-};
-/// A client of a single node has no other node to turn to, and should not wait long for a dead one.
-/// Without a session, a write is repeated only if it was certainly not executed.
-pub(crate) const BRIEF: Options = Options {
-    timeout: Duration::from_millis(500),
-    attempt_timeout: Duration::from_millis(500),
-    sessions: false,
-    ..Options::DEFAULT
-};
 
 /// A client that makes one call at a time and records each in the journal.
 #[derive(Clone, Debug)]
@@ -44,33 +26,14 @@ pub(crate) struct RecordingClient {
 }
 
 impl RecordingClient {
-    /// Creates a client of the whole cluster, which works like the protocol's own clients.
-    pub(crate) async fn for_cluster(
-        id: u64,
-        connector: &Connector,
-        journal: &Arc<Journal>,
-    ) -> Result<Self, Error> {
-        let client = connector.connect(PATIENT).await?;
-        Ok(Self { id, node: None, client, journal: Arc::clone(journal) })
+    /// Records the calls of `client`, which uses only `node` if that is set.
+    pub(super) fn new(id: u64, node: Option<u64>, client: Client, journal: &Arc<Journal>) -> Self {
+        Self { id, node, client, journal: Arc::clone(journal) }
     }
 
-    /// Creates a client of one node.
-    pub(crate) async fn for_node(
-        id: u64,
-        node: &NodeInfo,
-        journal: &Arc<Journal>,
-        options: Options,
-    ) -> Result<Self, Error> {
-        let client = Client::connect(&[&node.address], options).await?;
-        Ok(Self { id, node: Some(node.id), client, journal: Arc::clone(journal) })
-    }
-
-    /// Creates a client of a gateway. It makes a single long attempt, since there is no other address to try and the
-    /// gateway itself retries.
-    pub(crate) async fn for_gateway(id: u64, address: &str, journal: &Arc<Journal>) -> Result<Self, Error> {
-        let options = Options { attempt_timeout: PATIENT.timeout, ..PATIENT };
-        let client = Client::connect(&[address], options).await?;
-        Ok(Self { id, node: None, client, journal: Arc::clone(journal) })
+    /// The key that clients use for this name.
+    pub(crate) fn key(&self, name: &str) -> Bytes {
+        self.journal.key(name)
     }
 
     /// The number by which the history knows this client.
@@ -116,6 +79,13 @@ impl RecordingClient {
         self.call(Op::Txn(txn), check::Consistency::Linearizable, asked, Response::Txn).await
     }
 
+    /// Discards the history before a revision.
+    pub(crate) async fn compact(&self, revision: i64) -> Result<(), Error> {
+        let request = CompactionRequest { revision };
+        let (asked, linearizable) = (self.client.compact(request), check::Consistency::Linearizable);
+        self.call(Op::Compact(request), linearizable, asked, Response::Compact).await.map(drop)
+    }
+
     /// Creates a lease.
     pub(crate) async fn grant(&self, ttl: Duration) -> Result<i64, Error> {
         let id = rand::random_range(1..=i64::MAX);
@@ -144,7 +114,7 @@ impl RecordingClient {
 
     /// Waits until this client has the lock, and returns the lock's key, which exists for as long as the lock is held.
     pub(crate) async fn lock(&self, name: &'static str, lease: i64) -> Result<Bytes, Error> {
-        let key = Bytes::from(format!("{name}/{}", lease_name(lease)));
+        let key = self.key(&format!("{name}/{}", lease_name(lease)));
         let create = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
         let linearizable = check::Consistency::Linearizable;
         self.journal.attempt(Call {
@@ -153,8 +123,7 @@ impl RecordingClient {
             op: Op::Put(create),
             consistency: linearizable,
         });
-        let held = HeldLock::acquire(self.client.clone(), name.as_bytes(), lease).await;
-        held.map_err(|status| Error::Unknown { message: status.message().to_owned() })?;
+        HeldLock::acquire(&self.client, &self.key(name), lease).await?;
         Ok(key)
     }
 

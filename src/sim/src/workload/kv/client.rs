@@ -274,6 +274,12 @@ impl<P: Simulated> World<P, Kv> {
         if let CallOutcome::Ok(response) = &outcome {
             self.mix(response.revision() as u64 ^ (c as u64) << 48);
             self.workload.clients[c].requests.learn(response);
+            let op = self.workload.clients[c].current.as_ref().map(|current| &current.command.op);
+            if op.is_some_and(|op| {
+                matches!(op, Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_)) && !op.is_read_only()
+            }) {
+                self.on_write();
+            }
         }
         let Kv { clients, sessions, settings, recorder, .. } = &mut self.workload;
         let client = &mut clients[c];

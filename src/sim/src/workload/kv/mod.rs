@@ -179,8 +179,11 @@ impl Workload for Kv {
     fn new(&WorkloadSetup { options, protocol, participants, endpoints, pause }: &WorkloadSetup<'_>) -> Self {
         let varied =
             |stream: RngStream, number: u64| Rng::new(options.variant_seed(), stream as u64 + number);
-        let settings =
+        let mut settings =
             Settings::draw(&mut Rng::new(options.seed, RngStream::Watchers as u64), participants.nodes);
+        if let Some(scenario) = options.script() {
+            settings.fit(scenario);
+        }
         let programs = |id: NodeId| Programs {
             watcher: Watcher::new(varied(RngStream::Watchers, id.0), &settings),
             eavesdropper: Eavesdropper::new(varied(RngStream::Eavesdroppers, id.0), &settings),
@@ -261,7 +264,7 @@ impl Workload for Kv {
                     world.later(node, 0, Step::Task(task));
                 }
             }
-            ReplyTo::Nobody => {}
+            ReplyTo::Script { .. } | ReplyTo::Nobody => {}
         }
         Ok(())
     }
@@ -269,7 +272,7 @@ impl Workload for Kv {
     fn delay(&mut self, caller: ReplyTo) -> u64 {
         match caller {
             ReplyTo::Client { client, .. } | ReplyTo::Summary { client, .. } => self.clients[client].delay(),
-            ReplyTo::Program { .. } | ReplyTo::Nobody => 50,
+            ReplyTo::Program { .. } | ReplyTo::Script { .. } | ReplyTo::Nobody => 50,
         }
     }
 
@@ -296,7 +299,11 @@ impl Workload for Kv {
     fn finish(&mut self, report: &mut Report) {
         report.history = std::mem::replace(&mut self.recorder, Recorder::new(Header::default())).finish();
         report.stats.changes_watched = self.programs.iter().map(|programs| programs.watcher.changes()).sum();
-        report.stats.locks_taken = self.programs.iter().map(|programs| programs.locker.taken).sum();
+        report.stats.locks_taken = self.locks_taken();
+    }
+
+    fn locks_taken(&self) -> u64 {
+        self.programs.iter().map(|programs| programs.locker.taken).sum()
     }
 
     fn on_start<P: Simulated>(world: &mut World<P, Self>, node: usize) {

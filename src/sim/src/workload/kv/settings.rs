@@ -7,6 +7,7 @@ use bytes::Bytes;
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::Rng;
 use consensusctl_kv::{Generator, HistoryLimits, StoreConfig, WatchLimits};
+use consensusctl_scenario::{ClientKind, Scenario};
 
 use super::requests::BULK;
 
@@ -96,6 +97,14 @@ impl Settings {
             misconfigured: (nodes > 2 && rng.chance(150)).then(|| NodeId(rng.between(1, nodes as u64))),
             keys: Generator::keys_with(keys),
         }
+    }
+
+    /// Leaves out whatever would refuse the writes and locks that the steps of a scenario wait for.
+    pub(super) fn fit(&mut self, scenario: &Scenario) {
+        (self.has_users, self.has_alarms, self.misconfigured, self.usual.quota) =
+            (false, false, None, u64::MAX);
+        self.store.max_leases = StoreConfig::default().max_leases;
+        self.has_locks |= scenario.may_start(ClientKind::Locks) || scenario.may_start(ClientKind::Leases);
     }
 
     pub(super) fn limits_of(&self, member: NodeId) -> MemberLimits {

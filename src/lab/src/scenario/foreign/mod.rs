@@ -1,0 +1,195 @@
+//! [`Foreign`]: a cluster of which nothing is known but etcd's standard API.
+//!
+//! Either this program starts its nodes as a [`System`] file says, and stands between them as a `relay`. Or it is a
+//! [`RunningCluster`], whose faults are the user's shell commands.
+
+mod relay;
+mod running;
+mod shell;
+mod system;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use consensusctl_client::NodeClient;
+use consensusctl_cluster::{Access, Connector, Error};
+use consensusctl_core::{FaultModel, Role, Status};
+use consensusctl_scenario::{
+    Action, Failure, Fault, KillSignal, LinkEffect, LinkFault, NodeView, Partition, Process, View,
+};
+use futures_util::future::join_all;
+pub(super) use running::run_on;
+pub use running::{Hooks, RunningCluster};
+pub use system::System;
+pub(super) use system::run_system;
+
+use super::{Clients, Harness, StepResult, step_failed};
+
+/// How long a node may take to report its status.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What can be done to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum NodeFault {
+    Kill(KillSignal),
+    Start,
+    Pause,
+    Resume,
+}
+
+/// The faults of all links.
+#[derive(Clone, Debug, Default)]
+struct Links {
+    partition: Partition,
+    faults: Vec<LinkFault>,
+}
+
+impl Links {
+    fn effects(&self, from: u64, to: u64) -> impl Iterator<Item = LinkEffect> {
+        self.faults.iter().filter(move |fault| fault.affects(from, to)).map(|fault| fault.effect)
+    }
+
+    fn is_cut(&self, from: u64, to: u64) -> bool {
+        self.partition.blocked(from).contains(&to)
+            || self.effects(from, to).any(|effect| effect == LinkEffect::CUT)
+    }
+}
+
+/// A way to cause faults.
+trait Control {
+    async fn set_node(&mut self, id: u64, fault: NodeFault) -> Result<(), Error>;
+
+    async fn set_links(&mut self, links: &Links) -> Result<(), Error>;
+
+    /// Fails if a node has exited by itself.
+    fn check(&mut self) -> StepResult {
+        Ok(())
+    }
+}
+
+struct Foreign<C> {
+    control: C,
+    /// By id, which is the position counted from 1.
+    nodes: BTreeMap<u64, Node>,
+    links: Links,
+}
+
+struct Node {
+    address: String,
+    client: NodeClient,
+    process: Process,
+    /// The id that it has in its own cluster, once it has told.
+    member: Option<u64>,
+}
+
+impl<C: Control> Foreign<C> {
+    fn new(control: C, addresses: &[String], access: &Access) -> Result<Self, Error> {
+        let node = |(id, address): (u64, &String)| {
+            let client = NodeClient::new(address, access.store.as_ref(), STATUS_TIMEOUT);
+            let client = client.map_err(|error| Error::usage(error.of_one_node()))?;
+            Ok((id, Node { address: address.clone(), client, process: Process::Running, member: None }))
+        };
+        let nodes = (1..).zip(addresses).map(node).collect::<Result<_, Error>>()?;
+        Ok(Self { control, nodes, links: Links::default() })
+    }
+
+    fn clients(&self, run: &super::run::Run<'_>, prefix: String, access: Access) -> Clients {
+        let nodes: BTreeMap<_, _> = self.nodes.iter().map(|(id, node)| (*id, node.address.clone())).collect();
+        let connector = Connector::to_any_node(nodes.values().cloned().collect(), access);
+        Clients::new(run, run.journal(prefix), connector, nodes, true)
+    }
+
+    /// Brings a node into the state that `fault` leads to, from whichever state it is in.
+    async fn set_node(&mut self, id: u64, fault: NodeFault) -> Result<(), Error> {
+        use NodeFault::{Kill, Pause, Resume, Start};
+        let Some(node) = self.nodes.get_mut(&id) else { return Ok(()) };
+        let steps: &[NodeFault] = match (fault, node.process) {
+            (Kill(_), Process::Stopped) => &[],
+            (Kill(KillSignal::Term), Process::Paused) => &[Resume, fault],
+            (Start, Process::Paused) => &[Resume, Kill(KillSignal::Term), Start],
+            (Start, Process::Running) => &[Kill(KillSignal::Term), Start],
+            _ => &[fault],
+        };
+        for &step in steps {
+            // A fault counts from before it begins until after it has ended, so that an interrupted run can undo it.
+            node.process = match step {
+                Kill(_) => Process::Stopped,
+                Pause => Process::Paused,
+                Start | Resume => node.process,
+            };
+            self.control.set_node(id, step).await?;
+            if matches!(step, Start | Resume) {
+                node.process = Process::Running;
+            }
+        }
+        Ok(())
+    }
+
+    async fn inject(&mut self, fault: Fault) -> Result<(), Error> {
+        let (ids, fault) = match fault {
+            Fault::Kill { ids, signal } => (ids, NodeFault::Kill(signal)),
+            Fault::Restart { ids, .. } => (ids, NodeFault::Start),
+            Fault::Pause { ids } => (ids, NodeFault::Pause),
+            Fault::Resume { ids } => (ids, NodeFault::Resume),
+            other => {
+                match other {
+                    Fault::Partition(partition) => self.links.partition = partition,
+                    Fault::Link(link) => link.add_to(&mut self.links.faults),
+                    _ => self.links.faults.clear(),
+                }
+                return self.control.set_links(&self.links).await;
+            }
+        };
+        for id in ids {
+            self.set_node(id, fault).await?;
+        }
+        Ok(())
+    }
+}
+
+impl<C: Control> Harness for Foreign<C> {
+    async fn view(&mut self) -> Result<View, Failure> {
+        self.control.check()?;
+        let ask = async |node: &mut Node| {
+            if node.process != Process::Running {
+                return Err("it is not running".to_owned());
+            }
+            let status = node.client.status().await.map_err(|error| error.of_read().of_one_node())?;
+            node.member = status.header.as_ref().map(|header| header.member_id);
+            Ok(status)
+        };
+        let answers = join_all(self.nodes.values_mut().map(ask)).await;
+        let id_of =
+            |member| self.nodes.iter().find(|(_, node)| node.member == Some(member)).map(|(id, _)| *id);
+        let mut view = View::default();
+        for ((&id, node), answer) in self.nodes.iter().zip(answers) {
+            let status =
+                answer.map_err(|why| view.why.push(format!("node {id}: {why}"))).ok().map(|answer| {
+                    view.why.extend((answer.leader == 0).then(|| format!("node {id} has no leader")));
+                    let leader = id_of(answer.leader);
+                    let role = if leader == Some(id) { Role::Leader } else { Role::Follower };
+                    let (epoch, last, applied) =
+                        (answer.raft_term, answer.raft_index, answer.raft_applied_index);
+                    Status { role, epoch, leader, last, applied, ..Status::default() }
+                });
+            view.nodes.push(NodeView { id, process: node.process, status });
+        }
+        view.leader = view.followed_leader(FaultModel::Crash.quorum(self.nodes.len()));
+        view.reference = view.leader;
+        Ok(view)
+    }
+
+    async fn perform(&mut self, action: Action, _: &mut Clients) -> StepResult {
+        let Action::Fault(fault) = action else { return Ok(()) };
+        self.inject(fault).await.map_err(step_failed)
+    }
+
+    async fn finish(&mut self, clients: &mut Clients) -> StepResult {
+        let ids: Vec<u64> = self.nodes.keys().copied().collect();
+        // The clients go on while the nodes come back.
+        clients.expect_served(&ids).await?;
+        clients.stop().await;
+        clients.audit().await?;
+        self.control.check()
+    }
+}

@@ -1,0 +1,220 @@
+//! [`RunningCluster`]: a cluster that belongs to somebody else.
+//!
+//! The clients use only keys under a random prefix, which are deleted at the end. Others may write meanwhile, so a watch
+//! of the prefix tells which revisions are ours, and the history is [rebased](consensusctl_check::History::rebase) on
+//! these.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use consensusctl_client::Options;
+use consensusctl_cluster::{Access, Error};
+use consensusctl_core::text::shell_word;
+use consensusctl_kv::{DeleteRangeRequest, KeyRange};
+use consensusctl_load::PrefixWatch;
+use consensusctl_scenario::{
+    Action, ClientKind, Engine, Fault, Invalid, KillSignal, LinkEffect, Mistake, Process, Scenario,
+};
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::{Control, Foreign, Links, NodeFault, System, shell};
+use crate::scenario::run::{Ended, Keep, Run};
+use crate::scenario::{Diagnostics, RunError};
+
+/// The endpoints of a cluster, and how to cause faults in it.
+#[derive(Clone, Debug)]
+pub struct RunningCluster {
+    /// The nodes, as `host:port`. The first is node 1.
+    pub endpoints: Vec<String>,
+    /// How to connect to them.
+    pub access: Access,
+    /// The commands that cause and end faults.
+    pub hooks: Hooks,
+}
+
+/// Shell commands that cause and end faults.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Hooks {
+    kill: Option<Spanned<String>>,
+    start: Option<Spanned<String>>,
+    pause: Option<Spanned<String>>,
+    resume: Option<Spanned<String>>,
+    cut: Option<Spanned<String>>,
+    heal: Option<Spanned<String>>,
+}
+
+impl Hooks {
+    /// Reads a file.
+    pub fn parse(text: &str) -> Result<Self, Mistake> {
+        let hooks: Self = toml::from_str(text).map_err(|error| Mistake::of_toml(text, &error))?;
+        let (node, link) =
+            (&["node", "host", "port"][..], &["node", "host", "port", "to_node", "to_host", "to_port"][..]);
+        let Self { kill, start, pause, resume, cut, heal } = &hooks;
+        for (hook, known) in [
+            (kill, &["node", "host", "port", "signal"][..]),
+            (start, node),
+            (pause, node),
+            (resume, node),
+            (cut, link),
+            (heal, node),
+        ] {
+            hook.iter().try_for_each(|command| shell::check(text, command, known))?;
+        }
+        Ok(hooks)
+    }
+}
+
+impl RunningCluster {
+    pub(crate) fn check(&self, scenario: &Scenario, engine: &Engine) -> Result<(), Mistake> {
+        let compacts = || Invalid::new("a compaction would affect all keys, not only those of the test");
+        if scenario.workload.clients.get(&ClientKind::Compactions) > Some(&0) {
+            return Err(scenario.at("compactions", compacts()));
+        }
+        let Hooks { kill, start, pause, resume, cut, heal } = &self.hooks;
+        scenario.check(engine, &|action| {
+            let (names, hooks) = match action {
+                Action::Start(ClientKind::Compactions, _) => return Err(compacts()),
+                Action::Fault(Fault::Kill { .. } | Fault::Restart { .. }) => {
+                    ("`kill` and `start`", [kill, start])
+                }
+                Action::Fault(Fault::Pause { .. } | Fault::Resume { .. }) => {
+                    ("`pause` and `resume`", [pause, resume])
+                }
+                Action::Fault(Fault::Link(link)) if link.effect != LinkEffect::CUT => {
+                    return Err(Invalid::new("hooks can only cut links")
+                        .hint("with `random`, choose from --faults kill,pause,partition,cut"));
+                }
+                Action::Fault(Fault::Partition(_) | Fault::Link(_) | Fault::HealLinks) => {
+                    ("`cut` and `heal`", [cut, heal])
+                }
+                other => return System::accepts(other),
+            };
+            let missing = || {
+                Invalid::new(format!("this needs the hooks {names}"))
+                    .hint("name a file with them: --hooks FILE")
+            };
+            hooks.iter().all(|hook| hook.is_some()).then_some(()).ok_or_else(missing)
+        })
+    }
+}
+
+struct HookControl<'a> {
+    cluster: &'a RunningCluster,
+    /// The links that may be cut.
+    cut: BTreeSet<(u64, u64)>,
+}
+
+impl HookControl<'_> {
+    /// Runs a hook for a node, or for its link to another.
+    async fn run(
+        &self,
+        hook: Option<&Spanned<String>>,
+        (node, to): (u64, u64),
+        signal: &str,
+    ) -> Result<(), Error> {
+        let Some(hook) = hook else { return Ok(()) };
+        let values = |id: u64| {
+            let (host, port) = self.cluster.endpoints[id as usize - 1].rsplit_once(':').unwrap_or_default();
+            [
+                id.to_string(),
+                shell_word(host.rsplit('/').next().unwrap_or(host).trim_matches(['[', ']'])),
+                shell_word(port),
+            ]
+        };
+        let names = ["node", "host", "port", "to_node", "to_host", "to_port", "signal"];
+        let values: Vec<_> = names
+            .into_iter()
+            .zip(values(node).into_iter().chain(values(to)).chain([signal.to_owned()]))
+            .collect();
+        shell::run(&shell::fill(hook, &values)).await
+    }
+}
+
+impl Control for HookControl<'_> {
+    async fn set_node(&mut self, id: u64, fault: NodeFault) -> Result<(), Error> {
+        let Hooks { kill, start, pause, resume, .. } = &self.cluster.hooks;
+        let (hook, signal) = match fault {
+            NodeFault::Kill(KillSignal::Kill) => (kill, "KILL"),
+            NodeFault::Kill(KillSignal::Term) => (kill, "TERM"),
+            NodeFault::Start => (start, ""),
+            NodeFault::Pause => (pause, ""),
+            NodeFault::Resume => (resume, ""),
+        };
+        self.run(hook.as_ref(), (id, id), signal).await
+    }
+
+    async fn set_links(&mut self, links: &Links) -> Result<(), Error> {
+        let (Hooks { cut, heal, .. }, ids) = (&self.cluster.hooks, 1..=self.cluster.endpoints.len() as u64);
+        for from in ids.clone() {
+            // A hook heals all links from a node at once.
+            if self.cut.iter().any(|link| link.0 == from && !links.is_cut(from, link.1)) {
+                self.run(heal.as_ref(), (from, from), "").await?;
+                self.cut.retain(|link| link.0 != from);
+            }
+            for to in ids.clone().filter(|to| links.is_cut(from, *to)) {
+                if self.cut.insert((from, to)) {
+                    self.run(cut.as_ref(), (from, to), "").await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Runs the scenario, ends all faults even if it fails or is interrupted, and deletes its keys.
+pub(crate) async fn run_on(running: &RunningCluster, run: &Run<'_>) -> Result<(Ended, Keep), RunError> {
+    let temp = tempfile::Builder::new().prefix("consensusctl-test-").tempdir();
+    let temp = temp.map_err(|error| Error::io("cannot create a temporary directory", &error))?;
+    let mut cluster = Foreign::new(
+        HookControl { cluster: running, cut: BTreeSet::new() },
+        &running.endpoints,
+        &running.access,
+    )?;
+    let prefix = format!("consensusctl-test/{:016x}/", rand::random::<u64>());
+    let mut clients = cluster.clients(run, prefix.clone(), running.access.clone());
+    let journal = Arc::clone(&clients.journal);
+    let unusable = |error: consensusctl_client::Error| {
+        Error::unreachable(format!("cannot use the keys under {prefix}: {}", error.of_read()))
+    };
+    let client =
+        clients.connector.connect(Options { sessions: false, ..Options::DEFAULT }).await.map_err(unusable)?;
+    let watch =
+        run.until_interrupted(PrefixWatch::start(&clients.connector, &prefix)).await?.map_err(unusable)?;
+
+    let driven = run.drive(&mut cluster, &mut clients).await;
+    let healed = heal(&mut cluster).await;
+    let ours = run.until_interrupted(watch.finish()).await;
+    let KeyRange { key, range_end } = journal.keys("");
+    let delete = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
+    let deleted = if run.setup.keep { Ok(()) } else { client.delete(delete).await.map(drop) };
+    healed.map_err(|error| error.hint("the cluster still has a fault: end it by hand"))?;
+    let (failure, ours) = (driven?, ours?);
+    let left = deleted.err().map(|error| {
+        consensusctl_scenario::Failure::new(format!("the keys under {prefix} can be deleted"), error)
+    });
+    let diagnostics =
+        failure.as_ref().map(|_| Diagnostics::collect([], None, journal.observations().last_error.clone()));
+    drop(clients);
+    let history = journal.finish().and_then(|mut history| {
+        history.rebase(&ours.map_err(consensusctl_client::Error::of_one_node)?);
+        Ok(history)
+    });
+    Ok((
+        Ended { failure: failure.or(left), history, diagnostics, outside_the_fault_model: None },
+        Box::new(|| temp.keep()),
+    ))
+}
+
+/// Tries to end every fault, and returns the first error.
+async fn heal(cluster: &mut Foreign<HookControl<'_>>) -> Result<(), Error> {
+    let mut healed = cluster.control.set_links(&Links::default()).await;
+    for (id, process) in cluster.nodes.iter().map(|(id, node)| (*id, node.process)).collect::<Vec<_>>() {
+        let fault = if process == Process::Paused { NodeFault::Resume } else { NodeFault::Start };
+        if process != Process::Running {
+            healed = healed.and(cluster.set_node(id, fault).await);
+        }
+    }
+    healed
+}

@@ -1,0 +1,124 @@
+//! [`ActiveFaults`]: the faults that a script has begun and not ended.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::{DiskFault, Fault, Partition, Process, View};
+
+/// A fault with its duration, for reports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Span {
+    /// What it was, such as `node 2 is down`.
+    pub what: String,
+    /// When it began, since the script did.
+    pub from: Duration,
+    /// When it ended.
+    pub until: Duration,
+}
+
+/// What a fault affects. A second fault of the same thing replaces the first. They are healed in this order.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Affected {
+    Partition,
+    Links(String),
+    Disk(u64),
+    Paused(u64),
+    Down(u64),
+    Attack(u64),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ActiveFaults {
+    /// Each with its description and its start.
+    active: BTreeMap<Affected, (String, Duration)>,
+    ended: Vec<Span>,
+    /// The nodes that may have stopped because of a disk fault, and were not restarted since.
+    may_have_failed: BTreeSet<u64>,
+}
+
+impl ActiveFaults {
+    pub(crate) fn apply(&mut self, fault: &Fault, now: Duration) {
+        match fault {
+            Fault::Kill { ids, .. } | Fault::Restart { ids, .. } => {
+                for &id in ids {
+                    self.set(Affected::Paused(id), None, now);
+                    self.active.entry(Affected::Down(id)).or_insert((format!("node {id} is down"), now));
+                    if matches!(fault, Fault::Restart { .. }) {
+                        self.set(Affected::Down(id), None, now);
+                        self.may_have_failed.remove(&id);
+                    }
+                }
+            }
+            Fault::Pause { ids } | Fault::Resume { ids } => {
+                for &id in ids {
+                    let what = matches!(fault, Fault::Pause { .. }).then(|| format!("node {id} is paused"));
+                    self.set(Affected::Paused(id), what, now);
+                }
+            }
+            Fault::Partition(partition) => {
+                let what = (!partition.is_healed()).then(|| format!("partition {partition}"));
+                self.set(Affected::Partition, what, now);
+            }
+            Fault::Link(link) => {
+                self.set(Affected::Links(link.to_string()), Some(format!("links {link}")), now);
+            }
+            Fault::HealLinks => self.end(|affected| matches!(affected, Affected::Links(_)), now),
+            Fault::Disk { ids, fault } => {
+                for &id in ids {
+                    let what = (*fault != DiskFault::Ok).then(|| format!("disk of node {id}: {fault}"));
+                    self.set(Affected::Disk(id), what, now);
+                }
+                self.may_have_failed
+                    .extend(ids.iter().filter(|_| matches!(fault, DiskFault::Fail | DiskFault::Full)));
+            }
+            Fault::SetAttack { ids, attack } => {
+                for &id in ids {
+                    self.set(Affected::Attack(id), attack.as_ref().map(|_| format!("node {id} lies")), now);
+                }
+            }
+        }
+    }
+
+    fn set(&mut self, affected: Affected, what: Option<String>, now: Duration) {
+        self.end(|other| *other == affected, now);
+        self.active.extend(what.map(|what| (affected, (what, now))));
+    }
+
+    fn end(&mut self, ends: impl Fn(&Affected) -> bool, until: Duration) {
+        let ended = self.active.extract_if(.., |affected, _| ends(affected));
+        self.ended.extend(ended.map(|(_, (what, from))| Span { what, from, until }));
+    }
+
+    /// What ends all faults. A node that has failed without a reason stays down, so that this is noticed.
+    pub(crate) fn healing(&self, view: &View, ends_attacks: bool) -> Vec<Fault> {
+        let is_down = |id: &u64| match view.process(*id) {
+            Some(Process::Failed) if self.may_have_failed.contains(id) => true,
+            _ => self.active.contains_key(&Affected::Down(*id)),
+        };
+        let healing = |affected: &Affected| match *affected {
+            Affected::Partition => Some(Fault::Partition(Partition::default())),
+            Affected::Links(_) => Some(Fault::HealLinks),
+            // It is no member any more.
+            Affected::Disk(id) | Affected::Paused(id) | Affected::Attack(id)
+                if view.process(id).is_none() =>
+            {
+                None
+            }
+            Affected::Disk(id) => Some(Fault::Disk { ids: [id].into(), fault: DiskFault::Ok }),
+            Affected::Paused(id) => Some(Fault::Resume { ids: [id].into() }),
+            Affected::Attack(id) => ends_attacks.then(|| Fault::SetAttack { ids: [id].into(), attack: None }),
+            Affected::Down(_) => None,
+        };
+        let mut faults: Vec<Fault> = self.active.keys().filter_map(healing).collect();
+        faults.dedup();
+        let ids: BTreeSet<u64> = view.ids().into_iter().filter(is_down).collect();
+        faults.extend((!ids.is_empty()).then_some(Fault::Restart { ids, rolling: false }));
+        faults
+    }
+
+    /// All faults so far. Those that are still active count as ending now.
+    pub(crate) fn into_spans(mut self, now: Duration) -> Vec<Span> {
+        self.end(|_| true, now);
+        self.ended
+    }
+}

@@ -1,0 +1,320 @@
+//! [`Scenario`]: a scenario file.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use consensusctl_core::FaultModel;
+use consensusctl_core::text::joined;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize};
+use toml::Spanned;
+
+use crate::step::{Step, duration};
+use crate::{Invalid, Mistake, Result, line_at};
+
+/// The largest cluster. The simulator's limit is the lowest.
+const MAX_NODES: u64 = 15;
+/// The most clients of one kind. Each has its own connections.
+pub(crate) const MAX_CLIENTS: u64 = 200;
+
+/// A cluster, a workload, steps and expectations.
+#[derive(Clone, Debug)]
+pub struct Scenario {
+    /// Its name on the command line: that of a built-in scenario, or a path.
+    pub name: String,
+    /// The whole file.
+    pub text: String,
+    /// What it shows, in a sentence.
+    pub shows: String,
+    /// The cluster that it needs.
+    pub cluster: ClusterSpec,
+    /// The clients that run from the start.
+    pub workload: Workload,
+    /// What must hold, apart from the steps.
+    pub expect: Expectations,
+    /// A run of the simulator, which takes the place of the steps there.
+    pub replay: Option<Replay>,
+    pub(crate) steps: Vec<Step>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct File {
+    #[serde(default)]
+    shows: String,
+    steps: Spanned<String>,
+    #[serde(default)]
+    cluster: ClusterSpec,
+    #[serde(default)]
+    workload: BTreeMap<Spanned<String>, u64>,
+    #[serde(default)]
+    expect: Expectations,
+    replay: Option<Replay>,
+}
+
+/// The section `[cluster]`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterSpec {
+    /// The only protocol that the scenario is for.
+    pub protocol: Option<String>,
+    nodes: Option<Size>,
+    /// The initial adversaries, with their attacks.
+    #[serde(default, deserialize_with = "adversaries")]
+    pub malicious: BTreeMap<u64, String>,
+    /// Settings of the protocol, as in its section of `cluster.toml`.
+    #[serde(default)]
+    pub settings: toml::Table,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+#[serde(
+    untagged,
+    deny_unknown_fields,
+    expecting = "expected a number, or for example { crash = 5, byzantine = 4 }"
+)]
+enum Size {
+    Fixed(u64),
+    ByFaultModel { crash: u64, byzantine: u64 },
+}
+
+impl ClusterSpec {
+    /// How many nodes it has. The default is the fewest that tolerate a fault.
+    pub fn nodes(&self, fault_model: FaultModel) -> u64 {
+        match (self.nodes, fault_model) {
+            (None, _) => fault_model.nodes_per_fault() as u64 + 1,
+            (Some(Size::Fixed(nodes)), _)
+            | (Some(Size::ByFaultModel { crash: nodes, .. }), FaultModel::Crash)
+            | (Some(Size::ByFaultModel { byzantine: nodes, .. }), FaultModel::Byzantine) => nodes,
+        }
+    }
+
+    /// Replaces its size.
+    pub const fn set_nodes(&mut self, nodes: u64) {
+        self.nodes = Some(Size::Fixed(nodes));
+    }
+
+    /// A protocol's options with these settings; `None` if they do not fit.
+    pub fn configure<O: Serialize + DeserializeOwned>(&self, options: O) -> Option<O> {
+        if self.settings.is_empty() {
+            return Some(options);
+        }
+        let mut table = toml::Table::try_from(options).ok()?;
+        table.extend(self.settings.clone());
+        table.try_into().ok()
+    }
+}
+
+fn adversaries<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<u64, String>, D::Error> {
+    let mut adversaries = BTreeMap::new();
+    for text in Vec::<String>::deserialize(deserializer)? {
+        let parsed =
+            text.split_once('=').and_then(|(id, attack)| Some((id.parse().ok()?, attack.to_owned())));
+        let (id, attack) =
+            parsed.ok_or_else(|| D::Error::custom("expected ID=ATTACK, such as \"4=equivocate\""))?;
+        if adversaries.insert(id, attack).is_some() {
+            return Err(D::Error::custom(format!("node {id} is named twice")));
+        }
+    }
+    Ok(adversaries)
+}
+
+/// What a client does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ClientKind {
+    /// Puts, deletes and compare-and-swaps on a few shared keys.
+    Writes,
+    /// Linearizable and serializable reads of these keys.
+    Reads,
+    /// Increments of a counter, and rows of a ledger.
+    Transactions,
+    /// Watches.
+    Watches,
+    /// Leases that are kept alive for a while, and then expire.
+    Leases,
+    /// A lock that the clients take in turns.
+    Locks,
+    /// Compactions of the history.
+    Compactions,
+}
+
+/// All kinds of clients, each with its name and its default number.
+const CLIENTS: [(ClientKind, &str, u64); 7] = [
+    (ClientKind::Writes, "writes", 2),
+    (ClientKind::Reads, "reads", 2),
+    (ClientKind::Transactions, "transactions", 3),
+    (ClientKind::Watches, "watches", 0),
+    (ClientKind::Leases, "leases", 0),
+    (ClientKind::Locks, "locks", 0),
+    (ClientKind::Compactions, "compactions", 0),
+];
+
+impl ClientKind {
+    /// The kind with this name, if it can have this many clients.
+    pub(crate) fn parse(name: &str, count: u64) -> Result<Self> {
+        let kinds = joined(CLIENTS.map(|(_, name, _)| name));
+        let unknown = Invalid::new(format!("there are no clients for `{name}`")).hint(format!("use {kinds}"));
+        let (kind, ..) = CLIENTS.into_iter().find(|(_, known, _)| *known == name).ok_or(unknown)?;
+        if count > MAX_CLIENTS {
+            return Err(Invalid::new(format!("there can be at most {MAX_CLIENTS} clients of a kind")));
+        }
+        Ok(kind)
+    }
+}
+
+/// The section `[workload]`.
+#[derive(Clone, Debug)]
+pub struct Workload {
+    /// The number of clients of each kind.
+    pub clients: BTreeMap<ClientKind, u64>,
+    /// About how many operations the clients for writes, reads and transactions begin per second, all together.
+    pub rate: Option<u64>,
+}
+
+impl Workload {
+    /// Sets the rate, or the number of clients of one kind.
+    pub fn set(&mut self, name: &str, number: u64) -> Result<()> {
+        match (name, number) {
+            ("rate", 1..=10_000) => self.rate = Some(number),
+            ("rate", _) => {
+                return Err(Invalid::new("the rate must be from 1 to 10000 operations per second"));
+            }
+            _ => drop(self.clients.insert(ClientKind::parse(name, number)?, number)),
+        }
+        Ok(())
+    }
+
+    /// The number of clients for writes, reads and transactions.
+    pub fn key_value_clients(&self) -> u64 {
+        self.clients.range(..=ClientKind::Transactions).map(|(_, count)| count).sum()
+    }
+}
+
+/// The section `[expect]`.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Expectations {
+    /// Whether a violated history fails the scenario. It is checked and shown in any case.
+    pub linearizable: bool,
+    /// The longest time without an acknowledged write.
+    #[serde(deserialize_with = "some_time")]
+    pub(crate) available_within: Option<Duration>,
+    /// The nodes against which there must be evidence after the steps.
+    pub(crate) convicted: Vec<u64>,
+}
+
+impl Default for Expectations {
+    fn default() -> Self {
+        Self { linearizable: true, available_within: None, convicted: Vec::new() }
+    }
+}
+
+/// The section `[replay]`. Its fields are options of `consensusctl sim`.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[expect(missing_docs, reason = "the command documents them")]
+pub struct Replay {
+    #[serde(deserialize_with = "seed")]
+    pub seed: u64,
+    #[serde(deserialize_with = "seed")]
+    pub variant: u64,
+    pub signatures: String,
+    pub clients: std::num::NonZeroU8,
+    #[serde(deserialize_with = "time")]
+    pub time: Duration,
+    pub faults: String,
+    /// The faults to inject, in place of those that the seed would choose.
+    pub schedule: Vec<ReplayedFault>,
+}
+
+/// One of the simulator's faults.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReplayedFault {
+    /// Its name, as in `sim --faults`.
+    pub fault: String,
+    /// The node that it affects; `None` for the leader.
+    pub node: Option<u64>,
+    /// When it begins, or begins to wait.
+    #[serde(deserialize_with = "time")]
+    pub at: Duration,
+    /// The code probe that it waits for.
+    pub when: Option<String>,
+    /// How long it lasts.
+    #[serde(deserialize_with = "time")]
+    pub lasts: Duration,
+    /// Determines its details.
+    #[serde(deserialize_with = "seed")]
+    pub seed: u64,
+}
+
+/// A seed is a string, because TOML's integers have only 63 bits and a sign.
+fn seed<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+    String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
+}
+
+fn time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
+    duration(&String::deserialize(deserializer)?).map_err(D::Error::custom)
+}
+
+fn some_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    time(deserializer).map(Some)
+}
+
+impl Scenario {
+    /// Reads a file. Its steps are only checked by [`check`](Self::check), because their meaning depends on the engine.
+    pub fn parse(name: &str, text: &str) -> Result<Self, Mistake> {
+        let file: File = toml::from_str(text).map_err(|error| {
+            let Mistake { line, why } = Mistake::of_toml(text, &error);
+            let is_misplaced = text.lines().nth(line - 1).is_some_and(|line| line.starts_with("steps"))
+                && text.lines().take(line).any(|line| line.starts_with('['));
+            if is_misplaced { Invalid::new("`steps` must come before the first [section]") } else { why }
+                .at(line)
+        })?;
+        let mut workload =
+            Workload { clients: CLIENTS.map(|(kind, _, count)| (kind, count)).into(), rate: None };
+        for (name, number) in &file.workload {
+            workload.set(name.get_ref(), *number).map_err(|why| why.at(line_at(text, name.span().start)))?;
+        }
+        // TOML drops a line break that follows the opening quotes.
+        let start = file.steps.span().start;
+        let is_below = text.get(start + 3..).is_some_and(|rest| rest.starts_with(['\r', '\n']));
+        let steps = Step::parse_all(file.steps.get_ref(), line_at(text, start) + usize::from(is_below))?;
+        let File { shows, cluster, expect, replay, .. } = file;
+        let scenario = Self {
+            name: name.to_owned(),
+            text: text.to_owned(),
+            shows,
+            cluster,
+            workload,
+            expect,
+            replay,
+            steps,
+        };
+        let sizes = [FaultModel::Crash, FaultModel::Byzantine].map(|model| scenario.cluster.nodes(model));
+        if sizes.iter().any(|nodes| !(1..=MAX_NODES).contains(nodes)) {
+            return Err(
+                scenario.at("nodes", Invalid::new(format!("a cluster can have 1 to {MAX_NODES} nodes")))
+            );
+        }
+        Ok(scenario)
+    }
+
+    /// Whether it has clients of this kind, or a step that starts some.
+    pub fn may_start(&self, kind: ClientKind) -> bool {
+        let starts = |step: &Step| {
+            let name = step.text.strip_prefix("start ").and_then(|rest| rest.split_whitespace().last());
+            name.is_some_and(|name| ClientKind::parse(name, 0) == Ok(kind))
+        };
+        self.workload.clients.get(&kind) > Some(&0) || self.steps.iter().any(starts)
+    }
+
+    /// A mistake in the first line that sets `key`.
+    pub fn at(&self, key: &str, why: Invalid) -> Mistake {
+        let sets = |line: &str| {
+            let mut keys = line.split('#').next().unwrap_or_default().split('=').rev().skip(1);
+            keys.any(|before| before.trim_end().rsplit([' ', '\t', '{', ',', '.']).next() == Some(key))
+        };
+        why.at(self.text.lines().position(sets).map_or(1, |index| index + 1))
+    }
+}

@@ -1,0 +1,445 @@
+//! The syntax and the meaning of a single step.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+use clap::{Parser, Subcommand};
+use consensusctl_core::Role;
+use consensusctl_core::text::{counted, joined};
+
+use crate::args::{self, AttackArgs, DiskArgs, KillArgs, LinkArgs, PartitionArgs, RestartArgs, TargetArgs};
+use crate::faults::list;
+use crate::random::RandomArgs;
+use crate::{ClientKind, Engine, Fault, Invalid, Mistake, Process, Result, STEP_TIMEOUT, Target, View};
+
+/// The longest time that a file can name. A history has to fit into memory.
+const MAX_TIME: Duration = Duration::from_hours(24);
+/// The most rounds of one `repeat`.
+const MAX_ROUNDS: u64 = 10_000;
+/// A node keeps a few entries below its snapshot, but fewer than this.
+const KEPT_ENTRIES: u64 = 100;
+
+/// The first words of all steps, for hints.
+const STEPS: &str = "the steps are kill, pause, resume, partition, link, disk, byzantine, heal, cluster restart, cluster \
+                     scale, member replace, wait, at, random, let, repeat, for, end, start, expect and run";
+const CONDITIONS: &str = "wait for a time such as `2s`, or for `N writes`, `N locks`, `leader`, `new leader`, `leader except \
+                          NODES`, `candidate`, `agreement`, `healthy`, `snapshot`, `caught-up NODES`, `failed NODES` or \
+                          `convicted NODES`";
+
+/// A line of a script.
+#[derive(Clone, Debug)]
+pub(crate) struct Step {
+    /// Its line in the file.
+    pub(crate) line: usize,
+    /// Its text without a comment. Variables are not replaced yet.
+    pub(crate) text: String,
+}
+
+impl Step {
+    /// Splits a script that begins in line `first`, and checks that each loop has its `end`.
+    pub(crate) fn parse_all(script: &str, first: usize) -> Result<Vec<Self>, Mistake> {
+        let (mut steps, mut loops) = (Vec::new(), Vec::new());
+        for (text, line) in script.lines().zip(first..) {
+            let text = text.split('#').next().unwrap_or_default().trim();
+            match text.split_whitespace().next() {
+                None => continue,
+                Some("repeat" | "for") => loops.push(line),
+                Some("end") => {
+                    loops.pop().ok_or(Invalid::new("this `end` has no `repeat` or `for`").at(line))?;
+                }
+                Some(_) => {}
+            }
+            steps.push(Self { line, text: text.to_owned() });
+        }
+        loops.pop().map_or(Ok(steps), |line| Err(Invalid::new("this loop has no `end`").at(line)))
+    }
+}
+
+/// What an engine does for a script.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Injects or ends a fault.
+    Fault(Fault),
+    /// Adds or removes nodes until this many vote.
+    Scale(u64),
+    /// Replaces this node by a new one.
+    Replace(u64),
+    /// Starts this many more clients.
+    Start(ClientKind, u64),
+    /// Checks that each of these nodes serves a client.
+    ExpectServed(Vec<u64>),
+    /// Checks that none of these nodes acknowledges a write.
+    ExpectRefused(Vec<u64>),
+    /// Runs one of the engine's routines: its name, and then its arguments.
+    Run(Vec<String>),
+}
+
+/// What a step means at one moment.
+pub(crate) enum Instruction {
+    Do(Vec<Action>),
+    Heal,
+    /// Waits for a condition, at most for this long.
+    Wait(Condition, Duration),
+    Let(String, String),
+    /// Runs the steps up to the `end` once for each value of a variable.
+    Loop(String, Vec<String>),
+    End,
+    Random(RandomArgs),
+}
+
+/// Why a step has no meaning.
+pub(crate) enum Unclear {
+    /// It depends on the leader, and there is none now.
+    NoLeader,
+    Invalid(Invalid),
+}
+
+impl From<Invalid> for Unclear {
+    fn from(why: Invalid) -> Self {
+        Self::Invalid(why)
+    }
+}
+
+/// The steps that have options.
+#[derive(Parser)]
+#[command(no_binary_name = true, disable_help_flag = true, disable_help_subcommand = true)]
+enum Command {
+    Kill(KillArgs),
+    Pause(TargetArgs),
+    Resume(TargetArgs),
+    Partition(PartitionArgs),
+    Disk(DiskArgs),
+    Heal,
+    Random(RandomArgs),
+    #[command(subcommand, arg_required_else_help = false)]
+    Link(LinkCommand),
+    #[command(subcommand, arg_required_else_help = false)]
+    Byzantine(ByzantineCommand),
+    #[command(subcommand, arg_required_else_help = false)]
+    Cluster(ClusterCommand),
+}
+
+#[derive(Subcommand)]
+enum LinkCommand {
+    Set(LinkArgs),
+    Heal,
+}
+
+#[derive(Subcommand)]
+enum ByzantineCommand {
+    Set(AttackArgs),
+    Clear(TargetArgs),
+}
+
+#[derive(Subcommand)]
+enum ClusterCommand {
+    Restart(RestartArgs),
+    Scale {
+        #[arg(value_name = "N", value_parser = clap::value_parser!(u64).range(1..=15))]
+        nodes: u64,
+    },
+}
+
+/// What gives steps their meaning.
+pub(crate) struct Context<'a> {
+    pub(crate) view: &'a View,
+    pub(crate) engine: &'a Engine,
+    /// The node that `leader` stood for the last time.
+    pub(crate) last_leader: &'a mut Option<u64>,
+}
+
+impl Context<'_> {
+    /// The meaning of a step whose variables have been replaced.
+    pub(crate) fn evaluate(&mut self, text: &str) -> Result<Instruction, Unclear> {
+        let words: Vec<&str> = text.split_whitespace().collect();
+        let act = |action| Instruction::Do(vec![action]);
+        let usage = |usage: &str| Err(Invalid::new(format!("expected `{usage}`")).into());
+        let texts = |ids: Vec<u64>| ids.iter().map(u64::to_string).collect();
+        Ok(match words[..] {
+            ["wait", ref condition @ .., "--timeout", limit] => {
+                Instruction::Wait(self.condition(condition)?, duration(limit)?)
+            }
+            ["wait", ref condition @ ..] => Instruction::Wait(self.condition(condition)?, STEP_TIMEOUT),
+            ["at", time] => Instruction::Wait(Condition::Time(duration(time)?), STEP_TIMEOUT),
+            ["at", ..] => return usage("at TIME"),
+            ["let", name, "=", ref nodes @ ..] => Instruction::Let(variable(name)?, list(self.nodes(nodes)?)),
+            ["let", ..] => return usage("let NAME = NODES"),
+            ["repeat", rounds] => match number(rounds)? {
+                rounds @ 1..=MAX_ROUNDS => {
+                    Instruction::Loop("round".to_owned(), texts((1..=rounds).collect()))
+                }
+                _ => return Err(Invalid::new(format!("a loop can have 1 to {MAX_ROUNDS} rounds")).into()),
+            },
+            ["repeat", ..] => return usage("repeat N"),
+            ["for", name, "in", "attacks"] => {
+                self.engine.needs_attacks()?;
+                Instruction::Loop(
+                    variable(name)?,
+                    self.engine.attacks.iter().map(|it| it.name.to_owned()).collect(),
+                )
+            }
+            ["for", name, "in", ref nodes @ ..] => {
+                Instruction::Loop(variable(name)?, texts(self.nodes(nodes)?))
+            }
+            ["for", ..] => return usage("for NAME in NODES"),
+            ["end"] => Instruction::End,
+            ["end", ..] => return usage("end"),
+            ["start", count, kind] => {
+                act(Action::Start(ClientKind::parse(kind, number(count)?)?, number(count)?))
+            }
+            ["start", ..] => return usage("start N KIND"),
+            ["expect", "served", ref nodes @ ..] => act(Action::ExpectServed(self.nodes(nodes)?)),
+            ["expect", "refused", ref nodes @ ..] => act(Action::ExpectRefused(self.nodes(nodes)?)),
+            ["expect", ..] => return usage("expect served NODES` or `expect refused NODES"),
+            ["member", "replace", node] => {
+                Instruction::Do(self.nodes(&[node])?.into_iter().map(Action::Replace).collect())
+            }
+            ["member", ..] => return usage("member replace NODE"),
+            ["run", ref routine @ ..] => {
+                act(Action::Run(routine.iter().map(|word| (*word).to_owned()).collect()))
+            }
+            _ => self.command(Command::try_parse_from(&words).map_err(|error| of_clap(&error, &words))?)?,
+        })
+    }
+
+    fn command(&mut self, command: Command) -> Result<Instruction, Unclear> {
+        let fault = match command {
+            Command::Heal => return Ok(Instruction::Heal),
+            Command::Random(args) if args.lasts.max(args.every) > MAX_TIME => return Err(too_long().into()),
+            Command::Random(args) => return Ok(Instruction::Random(args)),
+            Command::Cluster(ClusterCommand::Scale { nodes }) => {
+                return Ok(Instruction::Do(vec![Action::Scale(nodes)]));
+            }
+            Command::Link(LinkCommand::Set(args)) => {
+                let faults = args.faults(&self.set(&args.from)?, &self.set(&args.to)?);
+                let kinds: Vec<&str> = self.engine.message_kinds.iter().map(|kind| kind.name).collect();
+                faults
+                    .iter()
+                    .try_for_each(|fault| fault.check(&self.engine.name, &kinds, &self.view.ids()))?;
+                return Ok(Instruction::Do(faults.into_iter().map(Fault::Link).map(Action::Fault).collect()));
+            }
+            Command::Link(LinkCommand::Heal) => Fault::HealLinks,
+            Command::Kill(args) => Fault::Kill { ids: self.set(&args.nodes.targets())?, signal: args.signal },
+            Command::Pause(args) => Fault::Pause { ids: self.set(&args.targets())? },
+            Command::Resume(args) => Fault::Resume { ids: self.set(&args.targets())? },
+            Command::Disk(args) => Fault::Disk { ids: self.set(&args.nodes.targets())?, fault: args.fault() },
+            Command::Partition(args) if args.is_show() => {
+                return Err(Invalid::new("a scenario shows nothing").into());
+            }
+            Command::Partition(args) => {
+                let groups =
+                    args.targets()?.iter().map(|targets| self.set(targets)).collect::<Result<_, _>>()?;
+                Fault::Partition(args.partition(&self.view.ids(), groups)?)
+            }
+            Command::Cluster(ClusterCommand::Restart(args)) => {
+                Fault::Restart { ids: self.set(&args.targets.concat())?, rolling: args.rolling }
+            }
+            Command::Byzantine(ByzantineCommand::Set(args)) => {
+                self.engine.check_attack(&args.attack())?;
+                Fault::SetAttack { ids: self.set(&args.nodes)?, attack: Some(args.attack()) }
+            }
+            Command::Byzantine(ByzantineCommand::Clear(args)) => {
+                self.engine.needs_attacks()?;
+                Fault::SetAttack { ids: self.set(&args.targets())?, attack: None }
+            }
+        };
+        Ok(Instruction::Do(vec![Action::Fault(fault)]))
+    }
+
+    fn condition(&mut self, words: &[&str]) -> Result<Condition, Unclear> {
+        let view = self.view;
+        let reference = view.reference.and_then(|id| view.status(id)).ok_or(Unclear::NoLeader);
+        Ok(match *words.strip_prefix(&["--until"]).unwrap_or(words) {
+            [count, "write" | "writes"] => Condition::Writes(view.writes.count, number(count)?),
+            [count, "lock" | "locks"] => Condition::Locks(view.locks, number(count)?),
+            ["leader" | "primary"] => Condition::Leader(Vec::new()),
+            ["new", "leader" | "primary"] => {
+                Condition::Leader(self.last_leader.or(view.leader).into_iter().collect())
+            }
+            ["leader" | "primary", "except", ref nodes @ ..] => Condition::Leader(self.nodes(nodes)?),
+            ["candidate"] => Condition::Candidate,
+            ["agreement"] => Condition::Agreement,
+            ["healthy"] => Condition::Healthy,
+            ["snapshot"] => Condition::Snapshot(reference?.last),
+            ["caught-up", ref nodes @ ..] => Condition::CaughtUp(self.nodes(nodes)?, reference?.applied),
+            ["failed", ref nodes @ ..] => Condition::Failed(self.nodes(nodes)?),
+            ["convicted", ref nodes @ ..] => {
+                self.engine.needs_attacks()?;
+                Condition::Convicted(self.nodes(nodes)?)
+            }
+            [time] if time.starts_with(|c: char| c.is_ascii_digit()) => {
+                Condition::Time(view.now + duration(time)?)
+            }
+            _ => {
+                return Err(Invalid::new(format!("cannot wait for `{}`", words.join(" ")))
+                    .hint(CONDITIONS)
+                    .into());
+            }
+        })
+    }
+
+    /// The nodes that `TARGETS [except TARGETS] [take N|f|f+1]` names, in their order.
+    fn nodes(&mut self, words: &[&str]) -> Result<Vec<u64>, Unclear> {
+        let tolerated = self.engine.fault_model.max_faulty(self.view.nodes.len());
+        let (words, take) = match *words {
+            [ref rest @ .., "take", "f"] => (rest, tolerated),
+            [ref rest @ .., "take", "f+1"] => (rest, tolerated + 1),
+            [ref rest @ .., "take", count] => (rest, number(count)? as usize),
+            _ => (words, usize::MAX),
+        };
+        let targets = |text: &str| Target::parse_list(text).map_err(Invalid::new);
+        let (mut ids, except) = match *words {
+            [some] => (self.resolve(&targets(some)?)?, Vec::new()),
+            [some, "except", others] => (self.resolve(&targets(some)?)?, self.resolve(&targets(others)?)?),
+            _ => {
+                let hint = "for example `leader`, `1,2`, `$old`, `all except leader` or `leader,all take f`";
+                return Err(Invalid::new("expected nodes").hint(hint).into());
+            }
+        };
+        ids.retain(|id| !except.contains(id));
+        ids.truncate(take);
+        if ids.is_empty() { Err(Invalid::new("this leaves no node").into()) } else { Ok(ids) }
+    }
+
+    fn set(&mut self, targets: &[Target]) -> Result<BTreeSet<u64>, Unclear> {
+        Ok(self.resolve(targets)?.into_iter().collect())
+    }
+
+    fn resolve(&mut self, targets: &[Target]) -> Result<Vec<u64>, Unclear> {
+        let view = self.view;
+        let nodes: Vec<_> =
+            view.nodes.iter().map(|node| (node.id, node.process == Process::Running)).collect();
+        let ids = Target::resolve(targets, &nodes, view.leader).map_err(|target| match target {
+            Target::Id(id) => Invalid::no_such_node(id, view.ids()).into(),
+            _ if view.leader.is_none() => Unclear::NoLeader,
+            _ => Invalid::new("no follower is running").into(),
+        })?;
+        if targets.contains(&Target::Leader) {
+            *self.last_leader = view.leader;
+        }
+        Ok(ids)
+    }
+}
+
+/// The first paragraph of the parser's error. The rest is about its help, which a file does not have.
+fn of_clap(error: &clap::Error, words: &[&str]) -> Invalid {
+    let first = words.first().copied().unwrap_or_default();
+    if !Command::has_subcommand(first) {
+        return Invalid::new(format!("there is no step `{first}`")).hint(STEPS);
+    }
+    let text = error.to_string();
+    let paragraph = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
+    let why = Invalid::new(paragraph.split_whitespace().collect::<Vec<_>>().join(" "));
+    match first {
+        "random" => why.hint("for example `random 30s --faults kill,partition --every 2s`"),
+        "cluster" => why.hint("a scenario can use `cluster restart NODES` and `cluster scale N`"),
+        _ => why.hint(format!("it is written as on the command line: see `consensusctl {first} --help`")),
+    }
+}
+
+fn number(text: &str) -> Result<u64> {
+    text.parse::<u32>().map(u64::from).map_err(|_| Invalid::new(format!("expected a number, not `{text}`")))
+}
+
+pub(crate) fn duration(text: &str) -> Result<Duration> {
+    let time = args::duration(text).map_err(|why| Invalid::new(format!("`{text}` is no time: {why}")))?;
+    if time > MAX_TIME { Err(too_long()) } else { Ok(time) }
+}
+
+fn too_long() -> Invalid {
+    Invalid::new(format!("a time can be at most {}", humantime::format_duration(MAX_TIME)))
+}
+
+pub(crate) const fn is_in_name(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
+}
+
+fn variable(name: &str) -> Result<String> {
+    let invalid = || Invalid::new(format!("`{name}` is no name: use letters, digits and `_`"));
+    name.chars().all(is_in_name).then(|| name.to_owned()).ok_or_else(invalid)
+}
+
+/// What a step waits for. It is displayed as a statement.
+#[derive(Debug)]
+pub(crate) enum Condition {
+    /// This time since the script began.
+    Time(Duration),
+    /// The count at the start, and how many more are needed.
+    Writes(u64, u64),
+    Locks(u64, u64),
+    /// A leader other than these nodes.
+    Leader(Vec<u64>),
+    Candidate,
+    Agreement,
+    Healthy,
+    /// The leader's log no longer reaches back to this index.
+    Snapshot(u64),
+    /// These nodes have applied this index.
+    CaughtUp(Vec<u64>, u64),
+    Failed(Vec<u64>),
+    Convicted(Vec<u64>),
+}
+
+impl Condition {
+    pub(crate) fn holds(&self, view: &View) -> bool {
+        let statuses = || view.nodes.iter().map(|node| node.status.as_ref());
+        let in_role = |role| statuses().flatten().filter(|status| status.role == role).count();
+        match self {
+            Self::Time(time) => view.now >= *time,
+            Self::Writes(before, more) => view.writes.count >= before + more,
+            Self::Locks(before, more) => view.locks >= before + more,
+            Self::Leader(except) => view.leader.is_some_and(|id| !except.contains(&id)),
+            Self::Candidate => in_role(Role::Candidate) > 0,
+            Self::Agreement => view.leader.and_then(|id| view.status(id)).is_some_and(|leader| {
+                in_role(Role::Leader) == 1
+                    && statuses()
+                        .all(|it| it.is_some_and(|it| (it.leader, it.epoch) == (view.leader, leader.epoch)))
+            }),
+            Self::Healthy => view.why.is_empty(),
+            Self::Snapshot(index) => view
+                .reference
+                .and_then(|id| view.status(id))
+                .is_some_and(|it| it.snapshot > index + KEPT_ENTRIES),
+            Self::CaughtUp(ids, index) => {
+                ids.iter().all(|id| view.status(*id).is_some_and(|it| it.applied >= *index))
+            }
+            Self::Failed(ids) => ids.iter().all(|id| view.process(*id) == Some(Process::Failed)),
+            Self::Convicted(ids) => ids.iter().all(|id| view.convicted.contains(id)),
+        }
+    }
+
+    /// What there is instead.
+    pub(crate) fn found(&self, view: &View) -> String {
+        let state = match (self, view.leader) {
+            (Self::Writes(before, _), _) => format!("there were {}", view.writes.count - before),
+            (Self::Locks(before, _), _) => format!("there were {}", view.locks - before),
+            (_, Some(id)) => format!("node {id} leads"),
+            (_, None) => "no node leads".to_owned(),
+        };
+        [state].into_iter().chain(view.why.iter().cloned()).collect::<Vec<_>>().join("; ")
+    }
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Time(time) => write!(f, "{time:?} have passed"),
+            Self::Writes(_, more) => {
+                write!(f, "{} acknowledged", counted(*more, "more write is", "more writes are"))
+            }
+            Self::Locks(_, more) => {
+                write!(f, "the lock is taken {}", counted(*more, "more time", "more times"))
+            }
+            Self::Leader(except) if except.is_empty() => f.write_str("a node leads"),
+            Self::Leader(except) => write!(f, "a node other than {} leads", joined(except)),
+            Self::Candidate => f.write_str("a node tries to replace the leader"),
+            Self::Agreement => f.write_str("exactly one node leads, and all follow it in the same epoch"),
+            Self::Healthy => f.write_str("the cluster is healthy"),
+            Self::Snapshot(index) => write!(f, "the leader has a snapshot well beyond index {index}"),
+            Self::CaughtUp(ids, index) => write!(f, "each of {ids:?} has executed up to index {index}"),
+            Self::Failed(ids) => write!(f, "each of {ids:?} stops because of an error"),
+            Self::Convicted(ids) => write!(f, "an honest node holds evidence against each of {ids:?}"),
+        }
+    }
+}

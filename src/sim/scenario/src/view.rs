@@ -1,0 +1,102 @@
+//! [`View`]: what a script knows about its cluster.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use consensusctl_core::{Role, Status};
+
+/// The cluster and its clients at one moment.
+#[derive(Clone, Debug, Default)]
+pub struct View {
+    /// The time since the script began.
+    pub now: Duration,
+    /// The members, in ascending order of ids.
+    pub nodes: Vec<NodeView>,
+    /// The leader that a quorum follows.
+    pub leader: Option<u64>,
+    /// The node whose progress the others are compared with: the leader, unless it lies.
+    pub reference: Option<u64>,
+    /// Why the cluster is not healthy; empty if it is.
+    pub why: Vec<String>,
+    /// The nodes against which an honest node holds evidence.
+    pub convicted: BTreeSet<u64>,
+    /// The acknowledged writes.
+    pub writes: Writes,
+    /// How often clients have taken the lock.
+    pub locks: u64,
+}
+
+/// A member at one moment.
+#[derive(Clone, Debug)]
+pub struct NodeView {
+    /// Its id.
+    pub id: u64,
+    /// Whether it runs.
+    pub process: Process,
+    /// What it reports, if it answers.
+    pub status: Option<Status>,
+}
+
+/// The state of a node's process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Process {
+    /// It is running.
+    Running,
+    /// It is paused.
+    Paused,
+    /// It was stopped on purpose.
+    Stopped,
+    /// It has exited by itself.
+    Failed,
+}
+
+/// Counts acknowledged writes, and measures the gaps between them.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Writes {
+    /// How many there were.
+    pub count: u64,
+    last: Duration,
+    longest_gap: Duration,
+}
+
+impl Writes {
+    /// A write was acknowledged at this time since the script began.
+    pub fn acknowledge(&mut self, now: Duration) {
+        *self = Self { count: self.count + 1, last: now, longest_gap: self.longest_gap(now) };
+    }
+
+    pub(crate) fn longest_gap(&self, now: Duration) -> Duration {
+        self.longest_gap.max(now.saturating_sub(self.last))
+    }
+}
+
+impl View {
+    /// A healthy cluster of this size, with this leader, in which nothing has happened.
+    pub fn of_idle(nodes: u64, leader: u64) -> Self {
+        let node = |id| NodeView { id, process: Process::Running, status: Some(Status::default()) };
+        let leader = Some(leader);
+        Self { nodes: (1..=nodes).map(node).collect(), leader, reference: leader, ..Self::default() }
+    }
+
+    /// The node that says that it leads, and that `quorum` nodes follow in its epoch, itself included.
+    pub fn followed_leader(&self, quorum: usize) -> Option<u64> {
+        let statuses = || self.nodes.iter().filter_map(|node| Some((node.id, node.status.as_ref()?)));
+        let followers =
+            |id, epoch| statuses().filter(|(_, it)| (it.leader, it.epoch) == (Some(id), epoch)).count();
+        statuses()
+            .find(|(id, it)| it.role == Role::Leader && followers(*id, it.epoch) >= quorum)
+            .map(|(id, _)| id)
+    }
+
+    pub(crate) fn ids(&self) -> BTreeSet<u64> {
+        self.nodes.iter().map(|node| node.id).collect()
+    }
+
+    pub(crate) fn process(&self, id: u64) -> Option<Process> {
+        Some(self.nodes.iter().find(|node| node.id == id)?.process)
+    }
+
+    pub(crate) fn status(&self, id: u64) -> Option<&Status> {
+        self.nodes.iter().find(|node| node.id == id)?.status.as_ref()
+    }
+}

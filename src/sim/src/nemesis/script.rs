@@ -1,0 +1,348 @@
+//! Runs the steps of a scenario in place of a random schedule. The faults end when the steps do.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
+use consensusctl_core::{Message as _, NodeId};
+use consensusctl_scenario as scenario;
+use consensusctl_scenario::{
+    Action, DiskFault, Engine, Failure, Invalid, KillSignal, LinkEffect, LinkFault, Mistake, Next, NodeView,
+    Partition, Process, STEP_TIMEOUT, Scenario, Script, View, Writes,
+};
+use consensusctl_telemetry::EventKind;
+
+use super::faults::{Fault, FaultMix};
+use super::inject::crash_by;
+use crate::RunOptions;
+use crate::workload::Workload;
+use crate::world::event::SimEvent;
+use crate::world::node::{ClientRequest, ReplyTo};
+use crate::world::{RngStream, World};
+
+/// How often the script looks at the cluster, in microseconds. It also does so after every write.
+const POLL_US: u64 = 10_000;
+/// How often a node is asked whether it serves clients, in microseconds.
+const ASK_EVERY_US: u64 = 500_000;
+/// For how long nodes must refuse writes, and how long they may take to serve one, in microseconds.
+const REFUSED_US: u64 = 3_000_000;
+const SERVED_US: u64 = 20_000_000;
+/// Longer than any run, in microseconds.
+const FOREVER: u64 = u64::MAX / 4;
+/// The rate of a workload that names none, in calls per second.
+const DEFAULT_RATE: u64 = 200;
+/// How often to draw a protocol's options until they fit a scenario.
+const DRAWS: usize = 50;
+
+/// A script in progress.
+pub(crate) struct Scripted {
+    script: Script,
+    rng: Rng,
+    /// When it began: as on real clusters, once there was a leader.
+    began: Option<u64>,
+    writes: Writes,
+    partition: Partition,
+    links: Vec<LinkFault>,
+    /// The nodes that it has killed.
+    stopped: BTreeSet<u64>,
+    asking: Option<Asking>,
+}
+
+/// A step `expect` in progress.
+struct Asking {
+    /// When it began. That also tells its answers from those of earlier steps.
+    since: u64,
+    next: u64,
+    /// The nodes that have not served a request yet.
+    unserved: Vec<u64>,
+    must_serve: bool,
+}
+
+fn engine<P: Simulated>() -> Engine {
+    Engine {
+        attacks: P::ATTACKS,
+        message_kinds: P::Message::KINDS,
+        has_details: true,
+        ..Engine::new(P::NAME, P::FAULT_MODEL)
+    }
+}
+
+/// The options that run the steps of a scenario.
+pub(crate) fn options_for<P: Simulated>(scenario: &Scenario) -> Result<RunOptions, Mistake> {
+    let engine = engine::<P>();
+    scenario.check(&engine, &|action| match action {
+        Action::Scale(_) | Action::Replace(_) => {
+            Err(Invalid::new("the simulator changes members only at random")
+                .hint("that is `sim --faults members`, without a scenario"))
+        }
+        Action::Run(_) => Err(Invalid::new("routines need a real cluster")),
+        Action::Fault(scenario::Fault::Link(LinkFault { effect: LinkEffect::Throttle(_), .. })) => {
+            Err(Invalid::new("the simulator's links have no bandwidth to throttle"))
+        }
+        _ => Ok(()),
+    })?;
+    let later = scenario.later_adversaries(&engine).ok_or_else(|| {
+        let why = Invalid::new("the simulator must know beforehand which nodes will lie")
+            .hint("name them by their ids");
+        why.at(1 + scenario
+            .text
+            .lines()
+            .position(|line| line.trim_start().starts_with("byzantine set"))
+            .unwrap_or(0))
+    })?;
+    let mut malicious = scenario.cluster.malicious.clone();
+    for id in later {
+        malicious.entry(id).or_insert_with(|| P::ATTACKS[0].name.to_owned());
+    }
+    let nodes = scenario.cluster.nodes(P::FAULT_MODEL) as usize;
+    if malicious.len() == nodes {
+        return Err(scenario.at("steps", Invalid::new("in the simulator, at least one node must never lie")));
+    }
+    Ok(RunOptions {
+        nodes: Some(nodes),
+        malicious: Some(malicious.into_iter().map(|(id, attack)| (NodeId(id), attack)).collect()),
+        clients: scenario.workload.key_value_clients().max(1) as usize,
+        rate: scenario.workload.rate.unwrap_or(DEFAULT_RATE),
+        faults: FaultMix::none(),
+        scenario: Some(Arc::new(scenario.clone())),
+        ..RunOptions::default()
+    })
+}
+
+/// Draws options with a scenario's settings, under which a minority may be down while other nodes restart.
+pub(crate) fn protocol_options<P: Simulated>(scenario: &Scenario, rng: &mut Rng) -> P::Options {
+    let fits = |options: &P::Options| P::check_options(options).is_ok() && !P::restarts_in_doubt(options);
+    let drawn = (0..DRAWS).filter_map(|_| scenario.cluster.configure(P::small_options(rng))).find(fits);
+    drawn.or_else(|| scenario.cluster.configure(P::Options::default())).unwrap_or_default()
+}
+
+impl Scripted {
+    pub(crate) fn new<P: Simulated>(scenario: &Scenario, seed: u64) -> Self {
+        Self {
+            script: Script::new(scenario, engine::<P>(), seed),
+            rng: Rng::new(seed, RngStream::Faults as u64),
+            began: None,
+            writes: Writes::default(),
+            partition: Partition::default(),
+            links: Vec::new(),
+            stopped: BTreeSet::new(),
+            asking: None,
+        }
+    }
+
+    fn violation(&self, failure: Failure) -> Violation {
+        Violation::new("scenario", Failure { step: self.script.step(), ..failure }.to_string())
+    }
+}
+
+impl<P: Simulated, W: Workload> World<P, W> {
+    /// A client has learnt that its write was executed.
+    pub(crate) fn on_write(&mut self) {
+        if let Some(Scripted { began: Some(began), writes, script, .. }) = &mut self.scripted {
+            writes.acknowledge(Duration::from_micros(self.now - *began));
+            if script.awaited_writes() == Some(writes.count) {
+                self.queue.immediately(SimEvent::Script { polls: false });
+            }
+        }
+    }
+
+    /// A node has executed a request of the step `expect` that began at `since`.
+    pub(crate) fn on_served_script(&mut self, n: usize, since: u64) -> CheckResult {
+        let (Some(scripted), id) = (&mut self.scripted, self.nodes[n].id.0) else { return Ok(()) };
+        match scripted.asking.as_mut().filter(|asking| asking.since == since) {
+            Some(Asking { must_serve: false, .. }) => {
+                let found = format!("node {id} acknowledged one");
+                return Err(scripted.violation(Failure::new("no write is acknowledged", found)));
+            }
+            Some(asking) => asking.unserved.retain(|other| *other != id),
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Lets the script go on as far as it can.
+    pub(crate) fn on_script(&mut self, polls: bool) -> CheckResult {
+        let Some(mut scripted) = self.scripted.take() else { return Ok(()) };
+        loop {
+            match self.next_of(&mut scripted).map_err(|failure| scripted.violation(failure))? {
+                Next::Do(Action::Fault(fault)) => self.cause(&mut scripted, &fault)?,
+                Next::Do(action) => {
+                    let must_serve = matches!(action, Action::ExpectServed(_));
+                    // The other clients of the simulator are there from the start.
+                    if let Action::ExpectServed(unserved) | Action::ExpectRefused(unserved) = action {
+                        scripted.asking =
+                            Some(Asking { since: self.now, next: self.now, unserved, must_serve });
+                    }
+                }
+                Next::Wait => break,
+                Next::Done => {
+                    self.plan.options.time_us = (self.now / 2 + 1) * 3;
+                    self.schedule_phases();
+                    return Ok(());
+                }
+            }
+        }
+        self.scripted = Some(scripted);
+        if polls {
+            self.queue.at(self.now + POLL_US, SimEvent::Script { polls });
+        }
+        Ok(())
+    }
+
+    fn next_of(&mut self, scripted: &mut Scripted) -> Result<Next, Failure> {
+        if let Some(Asking { since, next, unserved, must_serve }) = &mut scripted.asking {
+            if *must_serve && self.now > *since + SERVED_US {
+                return Err(Failure::new(format!("each of {unserved:?} serves a client"), self.waits()));
+            }
+            if !unserved.is_empty() && (*must_serve || self.now < *since + REFUSED_US) {
+                for id in unserved.iter().filter(|_| self.now >= *next) {
+                    let (caller, request) =
+                        (ReplyTo::Script { since: *since }, ClientRequest::Command(Bytes::new()));
+                    self.queue.immediately(SimEvent::Request { node: *id as usize - 1, caller, request });
+                }
+                *next += if self.now >= *next { ASK_EVERY_US } else { 0 };
+                return Ok(Next::Wait);
+            }
+            scripted.asking = None;
+        }
+        let view = self.view(scripted);
+        if scripted.began.is_none() && view.leader.is_none() {
+            let is_late = Duration::from_micros(self.now) > STEP_TIMEOUT;
+            return if is_late {
+                Err(Failure::new("the new cluster gets a leader", self.waits()))
+            } else {
+                Ok(Next::Wait)
+            };
+        }
+        scripted.began.get_or_insert(self.now);
+        scripted.script.next(&view)
+    }
+
+    fn view(&self, scripted: &Scripted) -> View {
+        let mut view = View {
+            now: Duration::from_micros(scripted.began.map_or(0, |began| self.now - began)),
+            writes: scripted.writes,
+            locks: self.workload.locks_taken(),
+            ..View::default()
+        };
+        for node in &self.nodes {
+            let id = node.id.0;
+            let process = match &node.replica {
+                Some(_) if node.pause.faults > 0 => Process::Paused,
+                Some(_) => Process::Running,
+                None if scripted.stopped.contains(&id) => Process::Stopped,
+                None => Process::Failed,
+            };
+            let replica = node.replica.as_ref().filter(|_| process == Process::Running);
+            let status = replica.map(|replica| replica.sequencer.status());
+            match &status {
+                None => view.why.push(format!("node {id} does not answer")),
+                Some(_) if node.is_lying() => {}
+                Some(status) => {
+                    view.why.extend(status.why.iter().map(|why| format!("node {id}: {why}")));
+                    view.convicted.extend(status.convicted.iter().map(|conviction| conviction.id));
+                }
+            }
+            view.nodes.push(NodeView { id, process, status });
+        }
+        view.leader = view.followed_leader(P::FAULT_MODEL.quorum(self.nodes.len()));
+        view.why.extend(view.leader.is_none().then(|| "there is no leader".to_owned()));
+        let honest =
+            view.nodes.iter().zip(&self.nodes).filter(|(_, node)| !node.is_lying()).map(|(node, _)| node);
+        let rank =
+            |node: &&NodeView| (Some(node.id) == view.leader, node.status.as_ref().map(|status| status.last));
+        view.reference = view.leader.and(honest.max_by_key(rank)).map(|node| node.id);
+        view
+    }
+
+    fn cause(&mut self, scripted: &mut Scripted, fault: &scenario::Fault) -> CheckResult {
+        use scenario::Fault::{Disk, HealLinks, Kill, Link, Pause, Restart, Resume, SetAttack};
+        let text = fault.to_string();
+        *self.observed.stats.injected.entry("steps").or_default() += 1;
+        self.trace_elsewhere("world".to_owned(), EventKind::Fault, format!("✗ {text}"));
+        self.workload.on_fault(self.now, text);
+        let positions = |ids: &BTreeSet<u64>| ids.iter().map(|id| *id as usize - 1).collect::<Vec<_>>();
+        match fault {
+            Kill { ids, signal } => {
+                scripted.stopped.extend(ids);
+                for n in positions(ids) {
+                    // A crash may take the machine with it.
+                    let kind = *scripted.rng.pick(&[Fault::Kill, Fault::PowerLoss, Fault::TornWrites]);
+                    self.stop(
+                        n,
+                        if *signal == KillSignal::Kill { kind } else { Fault::Kill },
+                        &mut scripted.rng,
+                    );
+                }
+            }
+            Restart { ids, .. } => {
+                scripted.stopped.retain(|id| !ids.contains(id));
+                for n in positions(ids) {
+                    self.stop(n, Fault::Kill, &mut scripted.rng);
+                    self.start(n)?;
+                }
+            }
+            Pause { ids } => positions(ids).into_iter().for_each(|n| self.nodes[n].pause.faults = 1),
+            Resume { ids } => positions(ids).into_iter().for_each(|n| self.resume(n)),
+            scenario::Fault::Partition(partition) => scripted.partition = partition.clone(),
+            Link(link) => link.clone().add_to(&mut scripted.links),
+            HealLinks => scripted.links.clear(),
+            Disk { ids, fault } => {
+                for n in positions(ids) {
+                    self.set_disk(n, *fault, &mut scripted.rng);
+                }
+            }
+            SetAttack { ids, attack } => {
+                for n in positions(ids)
+                    .into_iter()
+                    .filter(|n| self.plan.participants.adversaries().contains(&self.nodes[*n].id))
+                    .collect::<Vec<_>>()
+                {
+                    let attack =
+                        attack.as_ref().map(|attack| attack.complete(P::ATTACKS[0].name, scripted.rng.any()));
+                    let node = &mut self.nodes[n];
+                    (node.is_dormant, node.attack) = (attack.is_none(), attack.clone());
+                    let refusal =
+                        node.replica.as_mut().and_then(|replica| replica.sequencer.set_attack(attack).err());
+                    refusal.map_or(Ok(()), |why| {
+                        Err(scripted.violation(Failure::new("the attack begins", why)))
+                    })?;
+                }
+            }
+        }
+        self.network.set(&scripted.partition, &scripted.links);
+        Ok(())
+    }
+
+    /// The node stays down until a step restarts it.
+    fn stop(&mut self, n: usize, kind: Fault, rng: &mut Rng) {
+        self.nodes[n].pause.faults = 0;
+        if self.nodes[n].replica.is_some() {
+            self.crash(n, &crash_by(kind, FOREVER, rng));
+        }
+        // It may be waiting for space on its disk.
+        self.nodes[n].incarnation += 1;
+    }
+
+    fn set_disk(&mut self, n: usize, fault: DiskFault, rng: &mut Rng) {
+        if self.nodes[n].storage.armed.is_some() {
+            // The failure cannot be called off.
+            self.crash(n, &crash_by(Fault::Kill, 0, rng));
+        }
+        self.release_sync(n);
+        let node = &mut self.nodes[n];
+        (node.storage.slow_sync, node.storage.full) = (0, fault == DiskFault::Full);
+        node.disk.set_capacity(node.storage.full.then(|| node.disk.used()));
+        match fault {
+            DiskFault::Slow(ms) => node.storage.slow_sync = ms.saturating_mul(1000).min(FOREVER),
+            DiskFault::Stall => node.storage.stalled = 1,
+            DiskFault::Fail if node.replica.is_some() => {
+                node.disk.fail_next_sync();
+                node.storage.armed = Some(crash_by(Fault::Kill, FOREVER, rng));
+            }
+            _ => {}
+        }
+    }
+}
