@@ -267,7 +267,7 @@ impl Store {
             Maintenance::Time(now) => {
                 // The clock never goes back, so that no token becomes valid again.
                 let agreed = self.votes.cast(member, |vote| &mut vote.time, now, needed);
-                probe!("the clock of the cluster passes the expiry of tokens", if self.validity.clock > 0 && agreed > self.validity.clock + crate::TOKEN_LIFETIME);
+                probe!("the clock of the cluster passes the expiry of tokens", if self.validity.clock > 0 && agreed > self.validity.clock.saturating_add(crate::TOKEN_LIFETIME));
                 self.validity.clock = self.validity.clock.max(agreed);
                 Ok(Response::Auth(AuthResponse { revision, result: AuthResult::Done }))
             }

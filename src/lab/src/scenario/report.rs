@@ -159,7 +159,7 @@ impl Report {
     }
 
     /// The label of a scenario outside the fault model. It includes the verdict, which does not affect the outcome.
-    fn label(&self) -> Option<String> {
+    pub(super) fn label(&self) -> Option<String> {
         let outside = self.outside_the_fault_model.as_ref()?;
         let verdict = match &self.verdict {
             Verdict::Passed(_) => "the history is correct anyway",

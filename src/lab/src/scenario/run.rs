@@ -72,10 +72,27 @@ pub(super) struct Run<'a> {
 /// What is known once the cluster is gone.
 pub(super) struct Ended {
     pub(super) failure: Option<Failure>,
-    /// What the clients saw, or why that cannot be judged.
-    pub(super) history: Result<History, String>,
+    pub(super) history: Recorded,
     pub(super) diagnostics: Option<Diagnostics>,
     pub(super) outside_the_fault_model: Option<String>,
+}
+
+/// What the clients saw.
+pub(super) struct Recorded {
+    pub(super) history: History,
+    /// Why it cannot be judged.
+    pub(super) flaw: Option<String>,
+}
+
+impl Recorded {
+    /// Ends the recording. All clients must be gone.
+    pub(super) fn of(journal: Arc<Journal>) -> Self {
+        let history = Arc::into_inner(journal).map(Journal::finish);
+        Self {
+            flaw: history.is_none().then(|| "a client did not stop".to_owned()),
+            history: history.unwrap_or_default(),
+        }
+    }
 }
 
 /// Keeps a cluster's directory, which is otherwise removed when this is dropped, and returns its path.
@@ -144,10 +161,9 @@ fn save(report: &Report, history: &History) -> Result<(), Error> {
         written.map_err(|error| Error::at("cannot write", path, &error))?;
     }
     let Some(path) = &report.page else { return Ok(()) };
-    let (title, failure) = (
-        format!("{} on {}", report.scenario, report.protocol),
-        report.failure.as_ref().map(Failure::to_string),
-    );
+    let label = report.label().map(|label| format!(" [{label}]")).unwrap_or_default();
+    let title = format!("{} on {}{label}", report.scenario, report.protocol);
+    let failure = report.failure.as_ref().map(Failure::to_string);
     let page = Page {
         title: &title,
         history,
@@ -159,16 +175,19 @@ fn save(report: &Report, history: &History) -> Result<(), Error> {
 }
 
 /// Runs the checker on a thread of its own, so that the runtime can still react to a Ctrl-C.
-async fn judge(history: Result<History, String>) -> (History, Verdict, Vec<Explanation>) {
+async fn judge(Recorded { history, flaw }: Recorded) -> (History, Verdict, Vec<Explanation>) {
+    if let Some(why) = flaw {
+        return (history, Verdict::Unknown(why), Vec::new());
+    }
     let started = Instant::now();
     let judging = tokio::task::spawn_blocking(move || {
-        let history = history?;
         let limits = Limits { steps: u64::MAX, expired: &|| started.elapsed() > CHECK_TIMEOUT };
         let (verdict, further) = check_all(&history, &limits);
-        Ok((history, verdict, further))
+        (history, verdict, further)
     });
-    let judged = judging.await.unwrap_or_else(|panic| Err(format!("the checker panicked: {panic}")));
-    judged.unwrap_or_else(|why| (History::default(), Verdict::Unknown(why), Vec::new()))
+    let failed =
+        |panic| (History::default(), Verdict::Unknown(format!("the checker panicked: {panic}")), Vec::new());
+    judging.await.unwrap_or_else(failed)
 }
 
 impl Run<'_> {
@@ -229,6 +248,8 @@ impl Run<'_> {
                 script.next(&View { now: journal.elapsed(), writes: journal.writes(), locks, ..view })?;
             (self.on_progress)(&script.step().unwrap_or_else(|| "finishing".to_owned()));
             match (next, script.awaited_writes()) {
+                // The final state of such a store need not be right.
+                (Next::Done, _) if !self.scenario.expect.linearizable => return Ok(()),
                 (Next::Done, _) => return harness.finish(clients).await,
                 (Next::Wait, None) => sleep(POLL).await,
                 (Next::Wait, Some(total)) => drop(timeout(IDLE_POLL, journal.wait_for_writes(total)).await),

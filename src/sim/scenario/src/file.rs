@@ -15,7 +15,7 @@ use crate::{Invalid, Mistake, Result, line_at};
 /// The largest cluster. The simulator's limit is the lowest.
 const MAX_NODES: u64 = 15;
 /// The most clients of one kind. Each has its own connections.
-pub(crate) const MAX_CLIENTS: u64 = 200;
+pub const MAX_CLIENTS: u64 = 200;
 
 /// A cluster, a workload, steps and expectations.
 #[derive(Clone, Debug)]

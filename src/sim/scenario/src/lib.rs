@@ -45,7 +45,9 @@ pub use faults::links::{LinkEffect, LinkFault};
 pub use faults::partition::Partition;
 pub use faults::target::Target;
 pub use faults::{Fault, KillSignal, args};
-pub use file::{ClientKind, ClusterSpec, Expectations, Replay, ReplayedFault, Scenario, Workload};
+pub use file::{
+    ClientKind, ClusterSpec, Expectations, MAX_CLIENTS, Replay, ReplayedFault, Scenario, Workload,
+};
 pub use script::{Engine, Next, Script};
 use serde::Serialize;
 pub use step::Action;

@@ -12,12 +12,17 @@ use crate::faults::list;
 use crate::random::RandomArgs;
 use crate::step::{Condition, Context, Instruction, Step, Unclear, is_in_name};
 use crate::{
-    Action, AttackSpec, ClientKind, Failure, Fault, Invalid, Mistake, Process, Result, STEP_TIMEOUT,
-    Scenario, Span, View,
+    Action, AttackSpec, ClientKind, Failure, Fault, Invalid, Mistake, Process, Result, Scenario, Span, View,
 };
 
 /// The stream of a seed that random faults use. The simulator's own streams have lower numbers.
 const RNG_STREAM: u64 = 10_000;
+
+/// A rehearsal takes this many rounds of a loop, repeats no loop after this many steps, and knows this many ids. That keeps it
+/// short for any file.
+const REHEARSED_ROUNDS: usize = 32;
+const REHEARSED_STEPS: usize = 500;
+const REHEARSED_NODES: u64 = 200;
 
 /// What a script needs to know about that which it runs on.
 #[derive(Clone, Debug)]
@@ -160,10 +165,9 @@ impl Script {
                 // Even a loop that does nothing must let the engine run.
                 Ok(Instruction::End) if self.repeat() => return Ok(Next::Wait),
                 Ok(instruction) => self.begin(instruction, view),
-                Err(Unclear::NoLeader) => {
-                    // The step is tried again. A leader that does not answer is no better than none.
+                Err(Unclear::NoLeader(limit)) => {
                     self.expansion.push_front(text);
-                    self.waiting = Some((Condition::Leader(Vec::new()), view.now, STEP_TIMEOUT));
+                    self.waiting = Some((Condition::Reference, view.now, limit));
                     return Ok(Next::Wait);
                 }
                 Err(Unclear::Invalid(why)) => return Err(Failure::new("the step is possible", why)),
@@ -250,7 +254,7 @@ impl Script {
                         [
                             format!("kill --signal term {id}"),
                             format!("cluster restart {id}"),
-                            "wait healthy".into(),
+                            format!("wait caught-up {id}"),
                         ]
                     };
                     self.expansion.extend(ids.iter().flat_map(restart));
@@ -267,7 +271,12 @@ impl Script {
                 self.repeat();
             }
             Instruction::End => drop(self.loops.pop()),
-            Instruction::Random(args) => self.random = Some((args.clone(), view.now + args.lasts)),
+            Instruction::Random(args) => {
+                self.random = Some((
+                    RandomArgs { every: args.every.min(args.lasts), ..args.clone() },
+                    view.now + args.lasts,
+                ));
+            }
         }
     }
 
@@ -329,14 +338,14 @@ impl Scenario {
         outcomes.pop_first().filter(|_| outcomes.is_empty())
     }
 
-    /// Evaluates each step once, on a cluster that stays as it is.
+    /// Evaluates the steps on a cluster that stays as it is. Of long loops, it takes only the first rounds.
     fn rehearse(&self, engine: &Engine, mut view: View, accepts: Accepts<'_>) -> Result<(), Mistake> {
         let mut script = Script::new(self, engine.clone(), 0);
-        let mut clients = self.workload.clients.clone();
+        let (mut clients, mut evaluated) = (self.workload.clients.clone(), 0);
         let mut rehearse = |script: &mut Script, text: &str| {
             let instruction = script.evaluate(text, &view).map_err(|unclear| match unclear {
                 Unclear::Invalid(why) => why,
-                Unclear::NoLeader => Invalid::new("there is no leader"),
+                Unclear::NoLeader(_) => Invalid::new("there is no leader"),
             })?;
             match &instruction {
                 Instruction::Wait(condition, _) => check_condition(condition, engine, &clients)?,
@@ -347,7 +356,15 @@ impl Scenario {
                 }
                 _ => {}
             }
-            script.begin(instruction, &view);
+            evaluated += 1;
+            match instruction {
+                Instruction::End if evaluated < REHEARSED_STEPS && script.repeat() => {}
+                Instruction::Loop(name, mut values) => {
+                    values.truncate(REHEARSED_ROUNDS);
+                    script.begin(Instruction::Loop(name, values), &view);
+                }
+                other => script.begin(other, &view),
+            }
             for action in std::mem::take(&mut script.actions) {
                 accepts(&action)?;
                 let size = view.nodes.len() as u64;
@@ -361,7 +378,7 @@ impl Scenario {
                     }
                     _ => size,
                 };
-                view = View::of_idle(size, view.leader.unwrap_or(1));
+                view = View::of_idle(size.min(REHEARSED_NODES), view.leader.unwrap_or(1));
             }
             Ok(())
         };
@@ -369,7 +386,9 @@ impl Scenario {
             line: self.at("available_within", Invalid::new("")).line,
             text: "wait 1 write".to_owned(),
         });
-        for Step { line, text } in script.steps.clone().into_iter().chain(last) {
+        script.steps.extend(last);
+        while let Some(Step { line, text }) = script.steps.get(script.begun).cloned() {
+            script.begun += 1;
             script.expansion.push_back(text);
             while let Some(text) = script.expansion.pop_front() {
                 rehearse(&mut script, &text).map_err(|why: Invalid| why.at(line))?;

@@ -90,8 +90,8 @@ pub(crate) enum Instruction {
 
 /// Why a step has no meaning.
 pub(crate) enum Unclear {
-    /// It depends on the leader, and there is none now.
-    NoLeader,
+    /// It depends on the leader, and there is none now. It may wait this long for one.
+    NoLeader(Duration),
     Invalid(Invalid),
 }
 
@@ -158,7 +158,10 @@ impl Context<'_> {
         let texts = |ids: Vec<u64>| ids.iter().map(u64::to_string).collect();
         Ok(match words[..] {
             ["wait", ref condition @ .., "--timeout", limit] => {
-                Instruction::Wait(self.condition(condition)?, duration(limit)?)
+                match (duration(limit)?, self.condition(condition)) {
+                    (limit, Err(Unclear::NoLeader(_))) => return Err(Unclear::NoLeader(limit)),
+                    (limit, condition) => Instruction::Wait(condition?, limit),
+                }
             }
             ["wait", ref condition @ ..] => Instruction::Wait(self.condition(condition)?, STEP_TIMEOUT),
             ["at", time] => Instruction::Wait(Condition::Time(duration(time)?), STEP_TIMEOUT),
@@ -192,9 +195,10 @@ impl Context<'_> {
             ["expect", "served", ref nodes @ ..] => act(Action::ExpectServed(self.nodes(nodes)?)),
             ["expect", "refused", ref nodes @ ..] => act(Action::ExpectRefused(self.nodes(nodes)?)),
             ["expect", ..] => return usage("expect served NODES` or `expect refused NODES"),
-            ["member", "replace", node] => {
-                Instruction::Do(self.nodes(&[node])?.into_iter().map(Action::Replace).collect())
-            }
+            ["member", "replace", node] => match self.nodes(&[node])?[..] {
+                [id] => act(Action::Replace(id)),
+                _ => return Err(Invalid::new("only one node can be replaced at a time").into()),
+            },
             ["member", ..] => return usage("member replace NODE"),
             ["run", ref routine @ ..] => {
                 act(Action::Run(routine.iter().map(|word| (*word).to_owned()).collect()))
@@ -249,7 +253,7 @@ impl Context<'_> {
 
     fn condition(&mut self, words: &[&str]) -> Result<Condition, Unclear> {
         let view = self.view;
-        let reference = view.reference.and_then(|id| view.status(id)).ok_or(Unclear::NoLeader);
+        let reference = view.reference.and_then(|id| view.status(id)).ok_or(Unclear::NoLeader(STEP_TIMEOUT));
         Ok(match *words.strip_prefix(&["--until"]).unwrap_or(words) {
             [count, "write" | "writes"] => Condition::Writes(view.writes.count, number(count)?),
             [count, "lock" | "locks"] => Condition::Locks(view.locks, number(count)?),
@@ -312,7 +316,7 @@ impl Context<'_> {
             view.nodes.iter().map(|node| (node.id, node.process == Process::Running)).collect();
         let ids = Target::resolve(targets, &nodes, view.leader).map_err(|target| match target {
             Target::Id(id) => Invalid::no_such_node(id, view.ids()).into(),
-            _ if view.leader.is_none() => Unclear::NoLeader,
+            _ if view.leader.is_none() => Unclear::NoLeader(STEP_TIMEOUT),
             _ => Invalid::new("no follower is running").into(),
         })?;
         if targets.contains(&Target::Leader) {
@@ -370,6 +374,8 @@ pub(crate) enum Condition {
     Locks(u64, u64),
     /// A leader other than these nodes.
     Leader(Vec<u64>),
+    /// A leader, and a node with whose progress the others can be compared.
+    Reference,
     Candidate,
     Agreement,
     Healthy,
@@ -390,6 +396,7 @@ impl Condition {
             Self::Writes(before, more) => view.writes.count >= before + more,
             Self::Locks(before, more) => view.locks >= before + more,
             Self::Leader(except) => view.leader.is_some_and(|id| !except.contains(&id)),
+            Self::Reference => view.leader.and(view.reference).and_then(|id| view.status(id)).is_some(),
             Self::Candidate => in_role(Role::Candidate) > 0,
             Self::Agreement => view.leader.and_then(|id| view.status(id)).is_some_and(|leader| {
                 in_role(Role::Leader) == 1
@@ -433,6 +440,7 @@ impl fmt::Display for Condition {
             }
             Self::Leader(except) if except.is_empty() => f.write_str("a node leads"),
             Self::Leader(except) => write!(f, "a node other than {} leads", joined(except)),
+            Self::Reference => f.write_str("a node leads, and reports its progress"),
             Self::Candidate => f.write_str("a node tries to replace the leader"),
             Self::Agreement => f.write_str("exactly one node leads, and all follow it in the same epoch"),
             Self::Healthy => f.write_str("the cluster is healthy"),

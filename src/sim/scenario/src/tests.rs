@@ -118,6 +118,8 @@ fn mistakes_are_reported_with_their_lines() {
     for (steps, sections, expected) in [
         ("wait 1s\n\nkil leader", "", "line 4: there is no step `kil`"),
         ("kill 4", "", "line 2: there is no node 4"),
+        ("repeat 4\nkill $round\nend", "", "line 3: there is no node 4"),
+        ("member replace all", "", "line 2: only one node"),
         ("kill $old", "", "line 2: `$old` has no value"),
         ("kill 1 --signal hup", "", "line 2: invalid value 'hup' for '--signal <SIGNAL>'"),
         ("link", "", "line 2: "),
@@ -146,4 +148,12 @@ fn mistakes_are_reported_with_their_lines() {
     let misplaced = Scenario::parse("test", "[workload]\nsteps = 'heal'").unwrap_err();
     assert_eq!(misplaced.to_string(), "line 2: `steps` must come before the first [section]");
     scenario("partition leader 1", "").unwrap();
+}
+
+#[test]
+fn a_leader_that_reports_nothing_does_not_make_a_step_wait_for_ever() {
+    let mut script = Script::new(&scenario("wait caught-up 1 --timeout 2s", "").unwrap(), engine(), 1);
+    let view = |seconds| View { now: Duration::from_secs(seconds), reference: None, ..View::of_idle(3, 2) };
+    assert_eq!([0, 1, 2].map(|seconds| script.next(&view(seconds))), [const { Ok(Next::Wait) }; 3]);
+    assert_eq!(script.next(&view(3)).unwrap_err().expected, "a node leads, and reports its progress");
 }

@@ -100,11 +100,13 @@ pub(crate) fn options_for<P: Simulated>(scenario: &Scenario) -> Result<RunOption
     if malicious.len() == nodes {
         return Err(scenario.at("steps", Invalid::new("in the simulator, at least one node must never lie")));
     }
+    let clients = scenario.workload.key_value_clients().max(1);
     Ok(RunOptions {
         nodes: Some(nodes),
         malicious: Some(malicious.into_iter().map(|(id, attack)| (NodeId(id), attack)).collect()),
-        clients: scenario.workload.key_value_clients().max(1) as usize,
-        rate: scenario.workload.rate.unwrap_or(DEFAULT_RATE),
+        clients: clients as usize,
+        // Each client must be served soon after the faults end, so it must not pause for long.
+        rate: scenario.workload.rate.unwrap_or(DEFAULT_RATE).max(clients),
         faults: FaultMix::none(),
         scenario: Some(Arc::new(scenario.clone())),
         ..RunOptions::default()
@@ -295,11 +297,12 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 }
             }
             SetAttack { ids, attack } => {
-                for n in positions(ids)
-                    .into_iter()
-                    .filter(|n| self.plan.participants.adversaries().contains(&self.nodes[*n].id))
-                    .collect::<Vec<_>>()
-                {
+                for n in positions(ids) {
+                    if attack.is_some() && !self.nodes[n].byzantine {
+                        let failure =
+                            Failure::new("it is known beforehand which nodes lie", "this loop is too long");
+                        return Err(scripted.violation(failure));
+                    }
                     let attack =
                         attack.as_ref().map(|attack| attack.complete(P::ATTACKS[0].name, scripted.rng.any()));
                     let node = &mut self.nodes[n];

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -35,6 +37,8 @@ pub(super) struct Relay {
     links: watch::Sender<Links>,
     /// The process group of each node.
     groups: watch::Sender<BTreeMap<u64, Pid>>,
+    /// Whether any node has connected.
+    is_used: Arc<AtomicBool>,
     tasks: JoinSet<()>,
 }
 
@@ -45,6 +49,7 @@ impl Relay {
             .await
             .map_err(|error| Error::io(format!("cannot listen on {address}"), &error))?;
         let (links, groups, target) = (self.links.subscribe(), self.groups.subscribe(), target.to_owned());
+        let is_used = Arc::clone(&self.is_used);
         self.tasks.spawn(async move {
             let mut connections = JoinSet::new();
             loop {
@@ -59,6 +64,7 @@ impl Relay {
                     // There may be no file descriptor.
                     Err(_) => sleep(crate::scenario::POLL).await,
                 }
+                is_used.store(true, Ordering::Relaxed);
                 while connections.try_join_next().is_some() {}
             }
         });
@@ -69,8 +75,15 @@ impl Relay {
         self.groups.send_modify(|groups| groups.extend([(id, group)]));
     }
 
-    pub(super) fn set(&self, links: Links) {
+    /// Fails if the nodes connect to each other directly, so that the faults would have no effect.
+    pub(super) fn set(&self, links: Links) -> Result<(), Error> {
+        if !self.is_used.load(Ordering::Relaxed) && self.groups.borrow().len() > 1 {
+            return Err(Error::failed(
+                "no node has connected to a relay: the nodes must reach each other at {relay}",
+            ));
+        }
         self.links.send_replace(links);
+        Ok(())
     }
 }
 

@@ -7,20 +7,22 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use consensusctl_client::Options;
+use consensusctl_client::{Client, Options};
 use consensusctl_cluster::{Access, Error};
 use consensusctl_core::text::shell_word;
 use consensusctl_kv::{DeleteRangeRequest, KeyRange};
 use consensusctl_load::PrefixWatch;
 use consensusctl_scenario::{
-    Action, ClientKind, Engine, Fault, Invalid, KillSignal, LinkEffect, Mistake, Process, Scenario,
+    Action, ClientKind, Engine, Failure, Fault, Invalid, KillSignal, LinkEffect, Mistake, Process, Scenario,
 };
 use serde::Deserialize;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 use toml::Spanned;
 
 use super::{Control, Foreign, Links, NodeFault, System, shell};
-use crate::scenario::run::{Ended, Keep, Run};
-use crate::scenario::{Diagnostics, RunError};
+use crate::scenario::run::{Ended, Keep, Recorded, Run};
+use crate::scenario::{Diagnostics, POLL, RunError, STEP_TIMEOUT};
 
 /// The endpoints of a cluster, and how to cause faults in it.
 #[derive(Clone, Debug)]
@@ -104,12 +106,14 @@ struct HookControl<'a> {
     cluster: &'a RunningCluster,
     /// The links that may be cut.
     cut: BTreeSet<(u64, u64)>,
+    /// The hook that is running. It outlives an interrupted step, so that its fault cannot begin after the healing.
+    running: JoinSet<Result<(), Error>>,
 }
 
 impl HookControl<'_> {
     /// Runs a hook for a node, or for its link to another.
     async fn run(
-        &self,
+        &mut self,
         hook: Option<&Spanned<String>>,
         (node, to): (u64, u64),
         signal: &str,
@@ -128,7 +132,14 @@ impl HookControl<'_> {
             .into_iter()
             .zip(values(node).into_iter().chain(values(to)).chain([signal.to_owned()]))
             .collect();
-        shell::run(&shell::fill(hook, &values)).await
+        let command = shell::fill(hook, &values);
+        self.running.join_next().await;
+        self.running.spawn(async move { shell::run(&command).await });
+        self.running
+            .join_next()
+            .await
+            .and_then(Result::ok)
+            .unwrap_or_else(|| Err(Error::failed("a hook was aborted")))
     }
 }
 
@@ -147,19 +158,22 @@ impl Control for HookControl<'_> {
 
     async fn set_links(&mut self, links: &Links) -> Result<(), Error> {
         let (Hooks { cut, heal, .. }, ids) = (&self.cluster.hooks, 1..=self.cluster.endpoints.len() as u64);
+        // A hook that fails must not keep the other nodes from being healed.
+        let mut result = Ok(());
         for from in ids.clone() {
             // A hook heals all links from a node at once.
             if self.cut.iter().any(|link| link.0 == from && !links.is_cut(from, link.1)) {
-                self.run(heal.as_ref(), (from, from), "").await?;
-                self.cut.retain(|link| link.0 != from);
+                let healed = self.run(heal.as_ref(), (from, from), "").await;
+                self.cut.retain(|link| link.0 != from || healed.is_err());
+                result = result.and(healed);
             }
             for to in ids.clone().filter(|to| links.is_cut(from, *to)) {
                 if self.cut.insert((from, to)) {
-                    self.run(cut.as_ref(), (from, to), "").await?;
+                    result = result.and(self.run(cut.as_ref(), (from, to), "").await);
                 }
             }
         }
-        Ok(())
+        result
     }
 }
 
@@ -168,7 +182,7 @@ pub(crate) async fn run_on(running: &RunningCluster, run: &Run<'_>) -> Result<(E
     let temp = tempfile::Builder::new().prefix("consensusctl-test-").tempdir();
     let temp = temp.map_err(|error| Error::io("cannot create a temporary directory", &error))?;
     let mut cluster = Foreign::new(
-        HookControl { cluster: running, cut: BTreeSet::new() },
+        HookControl { cluster: running, cut: BTreeSet::new(), running: JoinSet::new() },
         &running.endpoints,
         &running.access,
     )?;
@@ -186,25 +200,47 @@ pub(crate) async fn run_on(running: &RunningCluster, run: &Run<'_>) -> Result<(E
     let driven = run.drive(&mut cluster, &mut clients).await;
     let healed = heal(&mut cluster).await;
     let ours = run.until_interrupted(watch.finish()).await;
-    let KeyRange { key, range_end } = journal.keys("");
-    let delete = DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() };
-    let deleted = if run.setup.keep { Ok(()) } else { client.delete(delete).await.map(drop) };
-    healed.map_err(|error| error.hint("the cluster still has a fault: end it by hand"))?;
-    let (failure, ours) = (driven?, ours?);
-    let left = deleted.err().map(|error| {
-        consensusctl_scenario::Failure::new(format!("the keys under {prefix} can be deleted"), error)
-    });
+    let deleted = if run.setup.keep { Ok(()) } else { delete(&client, journal.keys("")).await };
+    let left = [
+        healed.err().map(|error| format!("a fault has not ended: {error}")),
+        deleted.err().map(|error| format!("the keys under {prefix} are not deleted: {error}")),
+    ];
+    let left = left.into_iter().flatten().reduce(|one, other| format!("{one}; {other}"));
+    let (failure, ours) = match (driven, ours, &left) {
+        (Ok(failure), Ok(ours), _) => (failure, ours),
+        (.., Some(left)) => return Err(Error::failed(format!("interrupted, and {left}")).into()),
+        _ => return Err(RunError::Interrupted),
+    };
+    let failure = match (failure, left) {
+        (Some(failure), Some(left)) => {
+            Some(Failure { found: format!("{}; also, {left}", failure.found), ..failure })
+        }
+        (failure, left) => failure.or(left.map(|left| Failure::new("nothing is left behind", left))),
+    };
     let diagnostics =
         failure.as_ref().map(|_| Diagnostics::collect([], None, journal.observations().last_error.clone()));
     drop(clients);
-    let history = journal.finish().and_then(|mut history| {
-        history.rebase(&ours.map_err(consensusctl_client::Error::of_one_node)?);
-        Ok(history)
-    });
-    Ok((
-        Ended { failure: failure.or(left), history, diagnostics, outside_the_fault_model: None },
-        Box::new(|| temp.keep()),
-    ))
+    let mut history = Recorded::of(journal);
+    match ours {
+        Ok(revisions) => history.history.rebase(&revisions),
+        Err(error) => history.flaw = Some(error.of_one_node()),
+    }
+    Ok((Ended { failure, history, diagnostics, outside_the_fault_model: None }, Box::new(|| temp.keep())))
+}
+
+/// Deletes keys, once the cluster is back.
+async fn delete(
+    client: &Client,
+    KeyRange { key, range_end }: KeyRange,
+) -> Result<(), consensusctl_client::Error> {
+    let (request, began) =
+        (DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() }, Instant::now());
+    loop {
+        match client.delete(request.clone()).await {
+            Err(_) if began.elapsed() < STEP_TIMEOUT / 2 => sleep(POLL).await,
+            result => return result.map(drop),
+        }
+    }
 }
 
 /// Tries to end every fault, and returns the first error.

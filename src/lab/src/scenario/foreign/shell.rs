@@ -5,6 +5,8 @@ use std::process::Stdio;
 use consensusctl_cluster::Error;
 use consensusctl_core::text::{joined, one_line};
 use consensusctl_scenario::{Invalid, Mistake, STEP_TIMEOUT, line_at};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 use tokio::process::Command;
 use tokio::time::timeout;
 use toml::Spanned;
@@ -43,12 +45,13 @@ pub(super) async fn run(command: &str) -> Result<(), Error> {
         .stdout(Stdio::null())
         .process_group(0)
         .kill_on_drop(true);
-    let status =
-        timeout(STEP_TIMEOUT, shell.stderr(errors.reopen().map_err(|error| failed(&error))?).status()).await;
-    match status
-        .map_err(|_| failed(&format!("no end within {STEP_TIMEOUT:?}")))?
-        .map_err(|error| failed(&error))?
-    {
+    let mut child =
+        errors.reopen().and_then(|errors| shell.stderr(errors).spawn()).map_err(|error| failed(&error))?;
+    let Ok(status) = timeout(STEP_TIMEOUT, child.wait()).await else {
+        child.id().map(|group| killpg(Pid::from_raw(group as i32), Signal::SIGKILL));
+        return Err(failed(&format!("no end within {STEP_TIMEOUT:?}")));
+    };
+    match status.map_err(|error| failed(&error))? {
         status if status.success() => Ok(()),
         status => Err(failed(&format!("{status}{}", last_line(errors.path())))),
     }

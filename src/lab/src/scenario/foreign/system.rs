@@ -20,13 +20,13 @@ use toml::Spanned;
 
 use super::relay::Relay;
 use super::{Control, Foreign, Links, NodeFault, shell};
-use crate::scenario::run::{Ended, Keep, Run};
+use crate::scenario::run::{Ended, Keep, Recorded, Run};
 use crate::scenario::{Diagnostics, POLL, RunError, STEP_TIMEOUT, StepResult};
 
 /// Runs the command in `$1`, beside a process that kills their whole group once its standard input is closed. So no
 /// node outlives this program, however that ends. If the group is paused then, the kernel sends it SIGHUP and SIGCONT.
-const WRAPPER: &str =
-    r#"exec 3<&0 </dev/null; (trap "" HUP TERM; read -r _ <&3; kill -KILL 0) & exec sh -c "$1" 3<&-"#;
+/// After SIGTERM, the shell waits until the command has ended.
+const WRAPPER: &str = r#"exec 3<&0 </dev/null; (trap "" HUP TERM; read -r _ <&3; kill -KILL 0) & exec sh -c "trap : TERM; $1" 3<&-"#;
 
 /// The placeholders for a node.
 const OF_NODE: [&str; 6] = ["node", "dir", "client", "peer", "relay", "members"];
@@ -144,8 +144,7 @@ impl Control for Processes {
     }
 
     async fn set_links(&mut self, links: &Links) -> Result<(), Error> {
-        self.relay.set(links.clone());
-        Ok(())
+        self.relay.set(links.clone())
     }
 
     fn check(&mut self) -> StepResult {
@@ -248,5 +247,5 @@ async fn drive(
     let logs = cluster.nodes.keys().map(|id| cluster.control.log(*id));
     let diagnostics =
         failure.as_ref().map(|_| Diagnostics::collect(logs, None, journal.observations().last_error.clone()));
-    Ok(Ended { failure, history: journal.finish(), diagnostics, outside_the_fault_model: None })
+    Ok(Ended { failure, history: Recorded::of(journal), diagnostics, outside_the_fault_model: None })
 }

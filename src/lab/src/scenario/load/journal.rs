@@ -1,7 +1,7 @@
 //! [`Journal`]: records what the clients observe, as a history for the checker and as a few sums for the final audit.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -155,8 +155,8 @@ impl Journal {
         let _ = self.writes.subscribe().wait_for(|writes| writes.count >= total).await;
     }
 
-    /// Ends the recording, and returns the history. All clients must be gone.
-    pub(crate) fn finish(self: Arc<Self>) -> Result<History, String> {
-        Ok(Arc::into_inner(self).ok_or("a client did not stop")?.recorder.finish())
+    /// Ends the recording, and returns the history.
+    pub(crate) fn finish(self) -> History {
+        self.recorder.finish()
     }
 }

@@ -39,7 +39,7 @@ use clients::{
 pub(crate) use clients::{one, put};
 use consensusctl_client::{Consistency, Error, NodeClient, Options};
 use consensusctl_cluster::Connector;
-use consensusctl_scenario::{ClientKind, Failure};
+use consensusctl_scenario::{ClientKind, Failure, MAX_CLIENTS};
 use futures_util::future::join_all;
 pub(crate) use journal::Journal;
 use leases::{LeaseHolder, LockUser};
@@ -131,6 +131,12 @@ impl Clients {
     pub(crate) async fn start(&mut self, kind: ClientKind, count: u64) -> StepResult {
         for _ in 0..count {
             let number = *self.started.entry(kind).and_modify(|number| *number += 1).or_default();
+            if number >= MAX_CLIENTS {
+                return Err(Failure::new(
+                    format!("there are at most {MAX_CLIENTS} clients of a kind"),
+                    "there would be more",
+                ));
+            }
             let paced = self.interval;
             match kind {
                 ClientKind::Reads if number % 2 == 1 => {

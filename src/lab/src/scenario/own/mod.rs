@@ -23,7 +23,7 @@ use consensusctl_server::registry::Entry;
 use routines::{Routine, RoutineState};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::run::{Ended, Keep, Run};
+use super::run::{Ended, Keep, Recorded, Run};
 use super::{Clients, Diagnostics, Harness, POLL, RunError, STEP_TIMEOUT, StepResult, step_failed};
 use crate::ui::picture::{Caption, html};
 
@@ -119,7 +119,7 @@ async fn drive(protocol: &'static Entry, cluster: Cluster, run: &Run<'_>) -> Res
         own.draw(run.scenario, failure).await;
     }
     let outside_the_fault_model = own.outside_the_fault_model;
-    Ok(Ended { failure, history: journal.finish(), diagnostics, outside_the_fault_model })
+    Ok(Ended { failure, history: Recorded::of(journal), diagnostics, outside_the_fault_model })
 }
 
 /// How clients reach the current members: all of them, and each one.
@@ -183,10 +183,16 @@ impl Harness for OwnCluster {
     }
 
     async fn perform(&mut self, action: Action, clients: &mut Clients) -> StepResult {
+        if let Action::Scale(nodes) = action {
+            self.count_adversaries(nodes as usize);
+        }
         match action {
             Action::Fault(fault) => return self.inject(fault, clients.nodes.len()).await,
             Action::Scale(nodes) => members::scale(self.cluster.dir(), nodes).await.map_err(step_failed)?,
-            Action::Replace(old) => members::replace(self.cluster.dir(), old).await.map_err(step_failed)?,
+            Action::Replace(old) => {
+                members::replace(self.cluster.dir(), old).await.map_err(step_failed)?;
+                self.adversaries.remove(&old);
+            }
             Action::Run(words) => {
                 self.run_routine(Routine::parse(&words).map_err(step_failed)?, clients).await?;
             }
@@ -245,6 +251,10 @@ impl OwnCluster {
         }
         self.adversaries.extend(ids);
         self.are_adversaries_shown = false;
+        self.count_adversaries(nodes);
+    }
+
+    fn count_adversaries(&mut self, nodes: usize) {
         let outside = outside_fault_model(self.protocol, nodes, self.adversaries.len());
         self.outside_the_fault_model = outside.or(self.outside_the_fault_model.take());
     }
