@@ -171,7 +171,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }
         }
         let (trusted, empty) = (self.trusted_cluster(), self.workload.machine());
-        let best = engine::salvage::<P, _>(&disk, &survivors, (&trusted, &empty), &mut |_, _| {});
+        let mut examined = 0;
+        let best = engine::salvage::<P, _>(&disk, &survivors, (&trusted, &empty), &mut |_, _| examined += 1);
+        if best.is_none() && examined < survivors.len() {
+            return Ok(false); // The protocol does not implement `salvage`, which is optional.
+        }
         let has_data = |survivor: &Survivor| {
             let node = &self.nodes[survivor.id.prev().0 as usize];
             !node.is_faulty() && node.storage.initialised && !node.storage.rotten
