@@ -311,7 +311,7 @@ fn options_override_variables_which_override_a_local_cluster_and_then_the_file()
     site.run("status")
         .fails(2, "error: CONSENSUSCTL_CLUSTER and CONSENSUSCTL_ENDPOINTS both choose a cluster\nhint: …");
     site.lab.environment.clear();
-    site.run("test all --endpoints a:1").fails(2, "error: --endpoints has no effect: …");
+    site.run("sim --endpoints a:1").fails(2, "error: --endpoints has no effect: …");
 
     site.nodes.clear();
     site.ok("cluster down");

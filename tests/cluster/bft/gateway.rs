@@ -120,7 +120,8 @@ fn each_gateway_has_its_own_key_and_address() {
     let key = |id: &str| lab.state_dir().join(&lab.name).join("keys").join(id).to_string_lossy().into_owned();
     let used = key("client-1003.key");
     let error = format!(
-        "error: another gateway on this machine uses {used}\nhint: each gateway needs its own client key"
+        "error: another gateway on this machine uses {used}\nhint: each gateway needs its own client key; \
+         if that one is stopping, try again in a few seconds"
     );
     refused(&["--key", &used], &error);
     // The error names the process that uses the address.

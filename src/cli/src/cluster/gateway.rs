@@ -137,7 +137,7 @@ impl GatewayArgs {
                 let connector = with_key(&config, key, access)?;
                 let claim = keys::claim(key)?.ok_or_else(|| {
                     CliError::failed(format!("another gateway on this machine uses {}", key.display()))
-                        .hint("each gateway needs its own client key")
+                        .hint("each gateway needs its own client key; if that one is stopping, try again in a few seconds")
                 })?;
                 (connector, Some(claim))
             }

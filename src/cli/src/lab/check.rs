@@ -60,6 +60,12 @@ pub(crate) fn run(args: &CheckArgs, out: &mut Output) -> CliResult {
             CliError::usage("--html: a report shows only one history").hint("check one file at a time")
         );
     }
+    let is_history =
+        |path: &&PathBuf| path.extension().is_some_and(|it| it == "jsonl" || it == "edn" || it == "log");
+    if let Some(path) = args.html.as_ref().filter(is_history) {
+        return Err(CliError::usage(format!("--html would overwrite {}", path.display()))
+            .hint("name the page first: --html report.html history.jsonl"));
+    }
     out.yield_to(&args.html)?;
     let (mut violated, mut unknown) = (0, 0);
     for (done, file) in args.files.iter().enumerate() {

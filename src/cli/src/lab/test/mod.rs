@@ -239,11 +239,17 @@ fn applicable<'a>(
         }
     }
     // The subject that got furthest has found the mistake. The others only lack something.
-    let furthest = refused.iter().rev().max_by_key(|(scenario, subject, found)| {
+    let furthest = refused.iter().max_by_key(|(scenario, subject, found)| {
         (scenario.check_protocol(subject.name()).is_ok(), found.line)
     });
     if let Some((scenario, _, found)) = furthest.filter(|_| cases.is_empty()) {
-        return Err(mistake(&scenario.name, &scenario.text, found.clone()));
+        let error = mistake(&scenario.name, &scenario.text, found.clone());
+        let is_built_in = !select(&scenario.name).is_empty();
+        return Err(if is_built_in {
+            error.hint("list the scenarios of each protocol with: consensusctl test list")
+        } else {
+            error
+        });
     }
     for (scenario, subject, found) in refused {
         // The built-in suites have scenarios for one protocol or the other.

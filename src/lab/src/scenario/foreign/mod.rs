@@ -113,14 +113,18 @@ impl<C: Control> Foreign<C> {
         for &step in steps {
             // A fault counts from before it begins until after it has ended, so that an interrupted run can undo it.
             node.process = match step {
+                // If the kill fails, it is still paused.
+                Kill(_) if node.process == Process::Paused => Process::Paused,
                 Kill(_) => Process::Stopped,
                 Pause => Process::Paused,
                 Start | Resume => node.process,
             };
             self.control.set_node(id, step).await?;
-            if matches!(step, Start | Resume) {
-                node.process = Process::Running;
-            }
+            node.process = match step {
+                Kill(_) => Process::Stopped,
+                Pause => Process::Paused,
+                Start | Resume => Process::Running,
+            };
         }
         Ok(())
     }

@@ -7,21 +7,19 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use consensusctl_cluster::{Error, tcp_sockets};
+use consensusctl_cluster::Error;
 use consensusctl_scenario::LinkEffect;
 use nix::unistd::{Pid, getpgid};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Links;
 
@@ -30,26 +28,51 @@ const CHUNK_BYTES: usize = 16 << 10;
 const CHUNKS: usize = 1024;
 /// Longer delays are cut to this, so that no time overflows.
 const MAX_DELAY: Duration = Duration::from_hours(24);
+/// How long the nodes may take to connect to each other.
+const FIRST_CONNECTION: Duration = Duration::from_secs(10);
+/// How many new connections may wait until their origins are known.
+const MAX_QUESTIONS: usize = 1024;
+
+/// The local and the remote port of a socket, and who wants to know the node that has it.
+type Question = ((u16, u16), oneshot::Sender<u64>);
 
 /// The relays of all nodes. Dropping this closes their connections.
-#[derive(Default)]
 pub(super) struct Relay {
     links: watch::Sender<Links>,
-    /// The process group of each node.
-    groups: watch::Sender<BTreeMap<u64, Pid>>,
+    /// The node of each process group.
+    groups: watch::Sender<BTreeMap<Pid, u64>>,
     /// Whether any node has connected.
-    is_used: Arc<AtomicBool>,
+    is_used: watch::Sender<bool>,
+    questions: mpsc::Sender<Question>,
     tasks: JoinSet<()>,
 }
 
 impl Relay {
+    pub(super) fn new() -> Self {
+        let ((questions, mut asked), (groups, known)) =
+            (mpsc::channel(MAX_QUESTIONS), watch::channel(BTreeMap::new()));
+        let mut tasks = JoinSet::new();
+        // A search takes milliseconds, and nodes that get no answer dial again. So one search serves all who wait.
+        tasks.spawn(async move {
+            let mut waiting = Vec::new();
+            while asked.recv_many(&mut waiting, MAX_QUESTIONS).await > 0 {
+                let groups = known.borrow().clone();
+                let owners = spawn_blocking(move || owners(&groups)).await.unwrap_or_default();
+                for (ports, answer) in waiting.drain(..) {
+                    owners.get(&ports).map(|id| oneshot::Sender::send(answer, *id));
+                }
+            }
+        });
+        Self { links: watch::Sender::default(), groups, is_used: watch::Sender::default(), questions, tasks }
+    }
+
     /// Passes the connections to `address` on to node `to`, which listens at `target`.
     pub(super) async fn listen(&mut self, to: u64, address: &str, target: &str) -> Result<(), Error> {
         let listener = TcpListener::bind(address)
             .await
             .map_err(|error| Error::io(format!("cannot listen on {address}"), &error))?;
-        let (links, groups, target) = (self.links.subscribe(), self.groups.subscribe(), target.to_owned());
-        let is_used = Arc::clone(&self.is_used);
+        let (links, questions, is_used, target) =
+            (self.links.subscribe(), self.questions.clone(), self.is_used.clone(), target.to_owned());
         self.tasks.spawn(async move {
             let mut connections = JoinSet::new();
             loop {
@@ -58,13 +81,13 @@ impl Relay {
                         stream,
                         to,
                         target.clone(),
-                        groups.borrow().clone(),
+                        questions.clone(),
                         links.clone(),
                     ))),
                     // There may be no file descriptor.
                     Err(_) => sleep(crate::scenario::POLL).await,
                 }
-                is_used.store(true, Ordering::Relaxed);
+                is_used.send_replace(true);
                 while connections.try_join_next().is_some() {}
             }
         });
@@ -72,12 +95,16 @@ impl Relay {
     }
 
     pub(super) fn register(&self, id: u64, group: Pid) {
-        self.groups.send_modify(|groups| groups.extend([(id, group)]));
+        self.groups.send_modify(|groups| {
+            groups.retain(|_, other| *other != id);
+            groups.insert(group, id);
+        });
     }
 
     /// Fails if the nodes connect to each other directly, so that the faults would have no effect.
-    pub(super) fn set(&self, links: Links) -> Result<(), Error> {
-        if !self.is_used.load(Ordering::Relaxed) && self.groups.borrow().len() > 1 {
+    pub(super) async fn set(&self, links: Links) -> Result<(), Error> {
+        let (mut is_used, has_links) = (self.is_used.subscribe(), self.groups.borrow().len() > 1);
+        if has_links && timeout(FIRST_CONNECTION, is_used.wait_for(|is_used| *is_used)).await.is_err() {
             return Err(Error::failed(
                 "no node has connected to a relay: the nodes must reach each other at {relay}",
             ));
@@ -91,17 +118,19 @@ async fn relay(
     mut near: TcpStream,
     to: u64,
     target: String,
-    groups: BTreeMap<u64, Pid>,
+    questions: mpsc::Sender<Question>,
     links: watch::Receiver<Links>,
 ) -> io::Result<()> {
-    let ends = (near.peer_addr()?, near.local_addr()?);
-    let from = if cfg!(target_os = "linux") {
-        spawn_blocking(move || owner(ends, &groups)).await?
-    } else {
-        Some(to)
-    };
-    // A connection of unknown origin could lead around a partition.
-    let from = from.ok_or(io::ErrorKind::PermissionDenied)?;
+    let (answer, origin) = oneshot::channel();
+    questions
+        .try_send(((near.peer_addr()?.port(), near.local_addr()?.port()), answer))
+        .map_err(io::Error::other)?;
+    // A connection of unknown origin could lead around a partition. Without Linux, there is none.
+    let from = origin
+        .await
+        .ok()
+        .or((!cfg!(target_os = "linux")).then_some(to))
+        .ok_or(io::ErrorKind::PermissionDenied)?;
     until_connected(&links, from, to).await?;
     let mut far = TcpStream::connect(target).await?;
     near.set_nodelay(true).and(far.set_nodelay(true))?;
@@ -110,19 +139,35 @@ async fn relay(
         .map(drop)
 }
 
-/// The node that has the socket with this local and this remote address.
-fn owner((local, remote): (SocketAddr, SocketAddr), groups: &BTreeMap<u64, Pid>) -> Option<u64> {
-    let socket = tcp_sockets(local.port())
-        .find(|socket| socket.remote_address.port() == remote.port() && socket.inode != 0)?;
-    let name = format!("socket:[{}]", socket.inode);
-    fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
-        let group = getpgid(Some(Pid::from_raw(process.file_name().to_str()?.parse().ok()?))).ok()?;
-        let (id, _) = groups.iter().find(|(_, known)| **known == group)?;
-        let mut files = fs::read_dir(process.path().join("fd")).ok()?.flatten();
-        files
-            .any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == &*name))
-            .then_some(*id)
-    })
+/// The node that has each TCP socket, by its local and its remote port.
+fn owners(groups: &BTreeMap<Pid, u64>) -> BTreeMap<(u16, u16), u64> {
+    let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut inodes = BTreeMap::new();
+    for process in entries("/proc".into()) {
+        let pid = process.file_name().to_str().and_then(|name| name.parse().ok()).map(Pid::from_raw);
+        let Some(&id) = pid.and_then(|pid| groups.get(&getpgid(Some(pid)).ok()?)) else { continue };
+        inodes.extend(entries(process.path().join("fd")).filter_map(|file| {
+            Some((
+                fs::read_link(file.path())
+                    .ok()?
+                    .to_str()?
+                    .strip_prefix("socket:[")?
+                    .strip_suffix(']')?
+                    .to_owned(),
+                id,
+            ))
+        }));
+    }
+    // These tables may have tens of thousands of closed connections, which `procfs_core` would parse in full.
+    let tables = ["/proc/self/net/tcp", "/proc/self/net/tcp6"]
+        .map(|table| fs::read_to_string(table).unwrap_or_default());
+    let socket = |line: &str| {
+        let mut fields = line.split_ascii_whitespace();
+        let (local, remote, id) = (fields.nth(1)?, fields.next()?, inodes.get(fields.nth(6)?)?);
+        let port = |address: &str| u16::from_str_radix(address.rsplit(':').next()?, 16).ok();
+        Some(((port(local)?, port(remote)?), *id))
+    };
+    tables.iter().flat_map(|table| table.lines()).filter_map(socket).collect()
 }
 
 async fn until_connected(links: &watch::Receiver<Links>, from: u64, to: u64) -> io::Result<()> {

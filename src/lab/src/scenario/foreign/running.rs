@@ -6,11 +6,13 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
+use consensusctl_check::{Call, Consistency};
 use consensusctl_client::{Client, Options};
 use consensusctl_cluster::{Access, Error};
 use consensusctl_core::text::shell_word;
-use consensusctl_kv::{DeleteRangeRequest, KeyRange};
+use consensusctl_kv::{CompactionRequest, DeleteRangeRequest, KeyRange, Op};
 use consensusctl_load::PrefixWatch;
 use consensusctl_scenario::{
     Action, ClientKind, Engine, Failure, Fault, Invalid, KillSignal, LinkEffect, Mistake, Process, Scenario,
@@ -197,6 +199,14 @@ pub(crate) async fn run_on(running: &RunningCluster, run: &Run<'_>) -> Result<(E
     let watch =
         run.until_interrupted(PrefixWatch::start(&clients.connector, &prefix)).await?.map_err(unusable)?;
 
+    // Others may compact at any time, after which events lack their previous values.
+    let op = Op::Compact(CompactionRequest { revision: i64::MAX });
+    journal.attempt(Call {
+        client: clients.new_id(),
+        session: None,
+        op,
+        consistency: Consistency::Linearizable,
+    });
     let driven = run.drive(&mut cluster, &mut clients).await;
     let healed = heal(&mut cluster).await;
     let ours = run.until_interrupted(watch.finish()).await;
@@ -221,14 +231,15 @@ pub(crate) async fn run_on(running: &RunningCluster, run: &Run<'_>) -> Result<(E
         failure.as_ref().map(|_| Diagnostics::collect([], None, journal.observations().last_error.clone()));
     drop(clients);
     let mut history = Recorded::of(journal);
-    match ours {
-        Ok(revisions) => history.history.rebase(&revisions),
-        Err(error) => history.flaw = Some(error.of_one_node()),
+    if let Err(error) = &ours {
+        history.history.header.about = format!("a violation in it may be false: {error}");
+        history.flaw = Some(error.clone().of_one_node());
     }
+    history.history.rebase(&ours.unwrap_or_default());
     Ok((Ended { failure, history, diagnostics, outside_the_fault_model: None }, Box::new(|| temp.keep())))
 }
 
-/// Deletes keys, once the cluster is back.
+/// Deletes keys, once the cluster is back, and again until no write that was under way has brought one back.
 async fn delete(
     client: &Client,
     KeyRange { key, range_end }: KeyRange,
@@ -238,6 +249,9 @@ async fn delete(
     loop {
         match client.delete(request.clone()).await {
             Err(_) if began.elapsed() < STEP_TIMEOUT / 2 => sleep(POLL).await,
+            Ok(done) if done.deleted > 0 && began.elapsed() < STEP_TIMEOUT / 2 => {
+                sleep(Duration::from_secs(1)).await
+            }
             result => return result.map(drop),
         }
     }

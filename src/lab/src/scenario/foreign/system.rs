@@ -26,7 +26,7 @@ use crate::scenario::{Diagnostics, POLL, RunError, STEP_TIMEOUT, StepResult};
 /// Runs the command in `$1`, beside a process that kills their whole group once its standard input is closed. So no
 /// node outlives this program, however that ends. If the group is paused then, the kernel sends it SIGHUP and SIGCONT.
 /// After SIGTERM, the shell waits until the command has ended.
-const WRAPPER: &str = r#"exec 3<&0 </dev/null; (trap "" HUP TERM; read -r _ <&3; kill -KILL 0) & exec sh -c "trap : TERM; $1" 3<&-"#;
+const WRAPPER: &str = r#"exec 3<&0 </dev/null; (trap "" HUP TERM; read -r _ <&3; kill -KILL 0) & exec sh -c "trap 'exit 143' TERM; $1" 3<&-"#;
 
 /// The placeholders for a node.
 const OF_NODE: [&str; 6] = ["node", "dir", "client", "peer", "relay", "members"];
@@ -144,7 +144,7 @@ impl Control for Processes {
     }
 
     async fn set_links(&mut self, links: &Links) -> Result<(), Error> {
-        self.relay.set(links.clone())
+        self.relay.set(links.clone()).await
     }
 
     fn check(&mut self) -> StepResult {
@@ -164,7 +164,7 @@ pub(crate) async fn run_system(system: &System, run: &Run<'_>) -> Result<(Ended,
     let count = run.scenario.cluster.nodes(consensusctl_core::FaultModel::Crash);
     let ports = free_ports(3 * count as u16)?;
     let addresses: Vec<String> = ports.ports().map(|port| format!("127.0.0.1:{port}")).collect();
-    let (mut relay, mut nodes) = (Relay::default(), Vec::new());
+    let (mut relay, mut nodes) = (Relay::new(), Vec::new());
     for (id, [client, peer, relayed]) in (1..=count).zip(addresses.as_chunks().0.iter().cloned()) {
         let dir = temp.path().join(format!("node-{id}"));
         fs::create_dir(&dir).map_err(|error| Error::at("cannot create", &dir, &error))?;

@@ -189,16 +189,14 @@ impl Harness for OwnCluster {
         match action {
             Action::Fault(fault) => return self.inject(fault, clients.nodes.len()).await,
             Action::Scale(nodes) => members::scale(self.cluster.dir(), nodes).await.map_err(step_failed)?,
-            Action::Replace(old) => {
-                members::replace(self.cluster.dir(), old).await.map_err(step_failed)?;
-                self.adversaries.remove(&old);
-            }
+            Action::Replace(old) => members::replace(self.cluster.dir(), old).await.map_err(step_failed)?,
             Action::Run(words) => {
                 self.run_routine(Routine::parse(&words).map_err(step_failed)?, clients).await?;
             }
             Action::Start(..) | Action::ExpectServed(_) | Action::ExpectRefused(_) => {}
         }
         (clients.connector, clients.nodes) = addresses(&self.cluster).await.map_err(step_failed)?;
+        self.adversaries.retain(|id| clients.nodes.contains_key(id));
         Ok(())
     }
 
