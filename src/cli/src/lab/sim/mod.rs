@@ -312,6 +312,8 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
     let simulated = outcome.stats.simulated_us as f64 / 1e6;
     let unreached =
         simulator.probes().into_iter().filter(|probe| !outcome.stats.probes.contains_key(probe.name));
+    // Probes are a goal for the random faults, not for the few of a scenario.
+    let unreached = unreached.filter(|_| scenario.is_none());
     let summary = SweepSummary {
         protocol: entry.name,
         first_seed: sweep.options.seed,

@@ -103,6 +103,11 @@ type TestCase<'a> = (&'a Scenario, &'a Subject);
 /// Runs the chosen scenarios; the exit code is that of the worst outcome.
 pub(crate) async fn run(context: &mut Context<'_>, args: TestArgs) -> CliResult {
     let subjects = subjects(context, &args)?;
+    if context.select.cluster.is_some() {
+        context
+            .out
+            .warn("--cluster has no effect: to test a running cluster, name its nodes with --endpoints");
+    }
     let mut selections = Vec::new();
     match args.what.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["list"] => return list(context, &subjects),
@@ -244,8 +249,8 @@ fn applicable<'a>(
     });
     if let Some((scenario, _, found)) = furthest.filter(|_| cases.is_empty()) {
         let error = mistake(&scenario.name, &scenario.text, found.clone());
-        let is_built_in = !select(&scenario.name).is_empty();
-        return Err(if is_built_in {
+        let needs_hint = !select(&scenario.name).is_empty() && found.why.hint.is_none();
+        return Err(if needs_hint {
             error.hint("list the scenarios of each protocol with: consensusctl test list")
         } else {
             error

@@ -78,6 +78,8 @@ struct Node {
     address: String,
     client: NodeClient,
     process: Process,
+    /// It stays paused if a kill fails.
+    may_be_paused: bool,
     /// The id that it has in its own cluster, once it has told.
     member: Option<u64>,
 }
@@ -87,7 +89,16 @@ impl<C: Control> Foreign<C> {
         let node = |(id, address): (u64, &String)| {
             let client = NodeClient::new(address, access.store.as_ref(), STATUS_TIMEOUT);
             let client = client.map_err(|error| Error::usage(error.of_one_node()))?;
-            Ok((id, Node { address: address.clone(), client, process: Process::Running, member: None }))
+            Ok((
+                id,
+                Node {
+                    address: address.clone(),
+                    client,
+                    process: Process::Running,
+                    may_be_paused: false,
+                    member: None,
+                },
+            ))
         };
         let nodes = (1..).zip(addresses).map(node).collect::<Result<_, Error>>()?;
         Ok(Self { control, nodes, links: Links::default() })
@@ -113,18 +124,16 @@ impl<C: Control> Foreign<C> {
         for &step in steps {
             // A fault counts from before it begins until after it has ended, so that an interrupted run can undo it.
             node.process = match step {
-                // If the kill fails, it is still paused.
-                Kill(_) if node.process == Process::Paused => Process::Paused,
                 Kill(_) => Process::Stopped,
                 Pause => Process::Paused,
                 Start | Resume => node.process,
             };
+            node.may_be_paused |= step == Pause;
             self.control.set_node(id, step).await?;
-            node.process = match step {
-                Kill(_) => Process::Stopped,
-                Pause => Process::Paused,
-                Start | Resume => Process::Running,
-            };
+            node.may_be_paused = step == Pause;
+            if matches!(step, Start | Resume) {
+                node.process = Process::Running;
+            }
         }
         Ok(())
     }

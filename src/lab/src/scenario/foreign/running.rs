@@ -97,7 +97,7 @@ impl RunningCluster {
             };
             let missing = || {
                 Invalid::new(format!("this needs the hooks {names}"))
-                    .hint("name a file with them: --hooks FILE")
+                    .hint("they belong in the file that --hooks names")
             };
             hooks.iter().all(|hook| hook.is_some()).then_some(()).ok_or_else(missing)
         })
@@ -232,7 +232,7 @@ pub(crate) async fn run_on(running: &RunningCluster, run: &Run<'_>) -> Result<(E
     drop(clients);
     let mut history = Recorded::of(journal);
     if let Err(error) = &ours {
-        history.history.header.about = format!("a violation in it may be false: {error}");
+        history.history.header.about.extend(["; a violation in it may be false: ", &error.to_string()]);
         history.flaw = Some(error.clone().of_one_node());
     }
     history.history.rebase(&ours.unwrap_or_default());
@@ -246,10 +246,12 @@ async fn delete(
 ) -> Result<(), consensusctl_client::Error> {
     let (request, began) =
         (DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() }, Instant::now());
+    let mut is_first = true;
     loop {
+        let has_time = began.elapsed() < STEP_TIMEOUT / 2;
         match client.delete(request.clone()).await {
-            Err(_) if began.elapsed() < STEP_TIMEOUT / 2 => sleep(POLL).await,
-            Ok(done) if done.deleted > 0 && began.elapsed() < STEP_TIMEOUT / 2 => {
+            Err(_) if has_time => sleep(POLL).await,
+            Ok(done) if std::mem::take(&mut is_first) || done.deleted > 0 && has_time => {
                 sleep(Duration::from_secs(1)).await
             }
             result => return result.map(drop),
@@ -260,11 +262,16 @@ async fn delete(
 /// Tries to end every fault, and returns the first error.
 async fn heal(cluster: &mut Foreign<HookControl<'_>>) -> Result<(), Error> {
     let mut healed = cluster.control.set_links(&Links::default()).await;
-    for (id, process) in cluster.nodes.iter().map(|(id, node)| (*id, node.process)).collect::<Vec<_>>() {
-        let fault = if process == Process::Paused { NodeFault::Resume } else { NodeFault::Start };
-        if process != Process::Running {
-            healed = healed.and(cluster.set_node(id, fault).await);
-        }
+    for (id, node) in &cluster.nodes {
+        let resumed =
+            if node.may_be_paused { cluster.control.set_node(*id, NodeFault::Resume).await } else { Ok(()) };
+        // A node that is dead after all cannot be resumed.
+        let is_stopped = node.process == Process::Stopped;
+        healed = healed.and(if is_stopped {
+            cluster.control.set_node(*id, NodeFault::Start).await
+        } else {
+            resumed
+        });
     }
     healed
 }
