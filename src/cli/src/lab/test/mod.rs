@@ -58,7 +58,7 @@ pub(crate) struct TestArgs {
     /// With --endpoints: a file with the shell commands that cause and end faults
     #[arg(long, value_name = "FILE")]
     hooks: Option<String>,
-    /// Change the scenarios' [workload], for example `watches=0,rate=100`
+    /// Change the scenarios' workload, for example `watches=0,rate=100`
     #[arg(long, value_name = "NAME=N", value_delimiter = ',', value_parser = parse_setting)]
     workload: Vec<(String, u64)>,
     /// Run all nodes of a cluster in a single process, instead of one process for each

@@ -252,7 +252,7 @@ async fn delete(
         match client.delete(request.clone()).await {
             Err(_) if has_time => sleep(POLL).await,
             Ok(done) if std::mem::take(&mut is_first) || done.deleted > 0 && has_time => {
-                sleep(Duration::from_secs(1)).await
+                sleep(Duration::from_secs(1)).await;
             }
             result => return result.map(drop),
         }
