@@ -262,6 +262,13 @@ fn on_a_running_cluster_only_own_keys_are_touched_and_all_faults_end() {
         assert_eq!(lab.run(&["kv", "get", "", "--prefix", "--keys-only"]).ok().stdout, "mine\nother\n");
         assert!(lab.status()["nodes"].as_array().unwrap().iter().all(|node| node["state"] == "running"));
     }
+
+    // A node that can be neither killed nor resumed is left paused, and the result says so.
+    let hooks =
+        file(temp.path(), "hooks.toml", "pause = 'true'\nkill = 'false'\nresume = 'false'\nstart = 'true'");
+    let mine = file(temp.path(), "my.toml", "steps = \"\"\"\npause 2\nkill 2\n\"\"\"");
+    let ran = run(temp.path(), &["test", &mine, "--endpoints", &endpoints, "--hooks", &hooks]);
+    assert!(ran.code == 1 && ran.stdout.contains("node 2 may still be paused"), "{ran:#?}");
 }
 
 #[test]

@@ -263,15 +263,14 @@ async fn delete(
 async fn heal(cluster: &mut Foreign<HookControl<'_>>) -> Result<(), Error> {
     let mut healed = cluster.control.set_links(&Links::default()).await;
     for (id, node) in &cluster.nodes {
-        let resumed =
-            if node.may_be_paused { cluster.control.set_node(*id, NodeFault::Resume).await } else { Ok(()) };
-        // A node that is dead after all cannot be resumed.
-        let is_stopped = node.process == Process::Stopped;
-        healed = healed.and(if is_stopped {
-            cluster.control.set_node(*id, NodeFault::Start).await
-        } else {
-            resumed
-        });
+        if node.may_be_paused {
+            // If its kill has failed too, the node may be dead instead, but nothing here can tell.
+            let unsure = |error| Error::failed(format!("node {id} may still be paused: {error}"));
+            healed = healed.and(cluster.control.set_node(*id, NodeFault::Resume).await.map_err(unsure));
+        }
+        if node.process == Process::Stopped {
+            healed = healed.and(cluster.control.set_node(*id, NodeFault::Start).await);
+        }
     }
     healed
 }
