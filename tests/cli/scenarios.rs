@@ -266,9 +266,13 @@ fn on_a_running_cluster_only_own_keys_are_touched_and_all_faults_end() {
     // A node that can be neither killed nor resumed is left paused, and the result says so.
     let hooks =
         file(temp.path(), "hooks.toml", "pause = 'true'\nkill = 'false'\nresume = 'false'\nstart = 'true'");
-    let mine = file(temp.path(), "my.toml", "steps = \"\"\"\npause 2\nkill 2\n\"\"\"");
+    let mine = file(temp.path(), "my.toml", "steps = \"\"\"\npause 2,3\nkill 2\n\"\"\"");
     let ran = run(temp.path(), &["test", &mine, "--endpoints", &endpoints, "--hooks", &hooks]);
-    assert!(ran.code == 1 && ran.stdout.contains("node 2 may still be paused"), "{ran:#?}");
+    assert!(
+        ran.code == 1
+            && [2, 3].iter().all(|id| ran.stdout.contains(&format!("node {id} may still be paused"))),
+        "{ran:#?}"
+    );
 }
 
 #[test]

@@ -259,18 +259,22 @@ async fn delete(
     }
 }
 
-/// Tries to end every fault, and returns the first error.
-async fn heal(cluster: &mut Foreign<HookControl<'_>>) -> Result<(), Error> {
-    let mut healed = cluster.control.set_links(&Links::default()).await;
+/// Tries to end every fault. The error names all that may not have ended.
+async fn heal(cluster: &mut Foreign<HookControl<'_>>) -> Result<(), String> {
+    let mut errors =
+        Vec::from_iter(cluster.control.set_links(&Links::default()).await.err().map(|it| it.to_string()));
     for (id, node) in &cluster.nodes {
-        if node.may_be_paused {
-            // If its kill has failed too, the node may be dead instead, but nothing here can tell.
-            let unsure = |error| Error::failed(format!("node {id} may still be paused: {error}"));
-            healed = healed.and(cluster.control.set_node(*id, NodeFault::Resume).await.map_err(unsure));
+        // If its kill has failed too, the node may be dead instead, but nothing here can tell.
+        if node.may_be_paused
+            && let Err(error) = cluster.control.set_node(*id, NodeFault::Resume).await
+        {
+            errors.push(format!("node {id} may still be paused: {error}"));
         }
-        if node.process == Process::Stopped {
-            healed = healed.and(cluster.control.set_node(*id, NodeFault::Start).await);
+        if node.process == Process::Stopped
+            && let Err(error) = cluster.control.set_node(*id, NodeFault::Start).await
+        {
+            errors.push(format!("node {id} may still be down: {error}"));
         }
     }
-    healed
+    if errors.is_empty() { Ok(()) } else { Err(errors.join("; ")) }
 }
