@@ -8,6 +8,7 @@ use consensusctl_core::{
 use consensusctl_engine::Attestation;
 use consensusctl_net::tls::ClientTls;
 use consensusctl_net::transport::Rule;
+use consensusctl_telemetry::scene::NodeInspection;
 use consensusctl_telemetry::{ConfigurationReport, NodeStatus, Position, Recorded};
 use consensusctl_wal::DiskFault;
 use pb::control_service_client::ControlServiceClient;
@@ -126,6 +127,14 @@ impl ControlClient {
         let events = answer.events.into_iter().filter_map(|event| event_of(node, event)).collect();
         let next = Position { run: answer.run, next: answer.next };
         Ok(Recorded { events, next, skipped: answer.skipped })
+    }
+
+    /// Returns the end of the node's log, and the samples of its counters after this time, in microseconds since the Unix
+    /// epoch.
+    pub async fn inspect(&self, after_us: u64) -> Result<NodeInspection, Error> {
+        let answer = self.call(self.client().inspect(pb::InspectRequest { after_us })).await?;
+        serde_json::from_str(&answer.json)
+            .map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) })
     }
 
     /// Returns the evidence that the node holds against others, unchecked.

@@ -155,6 +155,7 @@ pub use membership::request::{DesiredMember, InvalidMembershipRequest, Membershi
 pub use membership::trust::{Distrust, TrustedCheckpoint};
 pub use protocol::client::{ClientOutput, ClientSetup, MessageOf, VotingClient};
 pub use protocol::fault_model::FaultModel;
+pub use protocol::inspection::{InspectedSlot, InspectedTimer, Inspection};
 pub use protocol::log::{ReadRecords, RecordRequest, Recovered, SnapshotSize};
 pub use protocol::message::*;
 pub use protocol::pressure::{Pressure, Shortage};
@@ -163,7 +164,7 @@ pub use protocol::snapshot::{
     Install, InstallProgress, PieceRequest, Release, SnapshotMeta, SnapshotPiece, StoredAction,
 };
 pub use protocol::status::{
-    Conviction, LostCommit, PeerStatus, Receiving, Role, Status, Suspicion, TraceEvent,
+    Conviction, LostCommit, PeerStatus, QuorumReached, Receiving, Role, Status, Suspicion, TraceEvent,
 };
 pub use protocol::vocabulary::Vocabulary;
 pub use protocol::*;

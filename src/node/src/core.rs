@@ -1,19 +1,21 @@
 //! The core task: takes what has arrived, gives it to the sequencer, and dispatches the effects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_coordination::Removals;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Attack, Committed, Configuration, Epoch, FaultModel, Index, Input, LostCommit, Message as _, NodeId,
-    Pressure, Protocol, RequestId, Role, Shortage, StateMachine, Ticket, TraceEvent,
+    Pressure, Protocol, RequestId, Role, Shortage, StateMachine, Ticket, Time, TraceEvent,
 };
 use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer};
 use consensusctl_net::transport::{Gate, Inbox, InboxSender, Links, Received};
+use consensusctl_telemetry::scene::{LogView, NodeInspection, Sample};
 use consensusctl_telemetry::{EventKind, MessageId, MessageRecord, NodeStatus, RawEvent, Recorder};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
@@ -23,7 +25,7 @@ use crate::batches::answer_all;
 use crate::failure::NodeFailure;
 use crate::messages::{Call, Proposer, QuietProgress, Request, ToApply, ToLog, ToSegments, ToSnapshotStore};
 use crate::reply::Responder;
-use crate::runtime::clock::Clock;
+use crate::runtime::clock::{Clock, unix_micros};
 use crate::runtime::counters::Counters;
 use crate::tasks::rollback_markers::SharedCommits;
 
@@ -33,6 +35,10 @@ const MAX_BATCH: usize = 1024;
 /// How many requests of one pass are recorded. Under load, this shows the whole path of a few instead of only the start
 /// of many.
 const MAX_RECORDED: usize = 2;
+
+/// How often the counters are sampled, and how many samples are kept: the ten minutes that the web UI's charts show.
+const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+const SAMPLES: usize = 600;
 
 /// The core's inputs.
 pub(crate) struct Inputs<P: Protocol, M: StateMachine> {
@@ -74,6 +80,8 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) leader: Option<(NodeId, Epoch)>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) recorder: Recorder,
+    pub(crate) samples: VecDeque<Sample>,
+    pub(crate) next_sample: Time,
     pub(crate) proposer: Proposer,
     /// The reply channels of requests that the protocol is working on.
     pub(crate) waiting: BTreeMap<Ticket, Responder<M::Reply>>,
@@ -108,6 +116,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             self.process(&mut batch);
             self.follow_configuration();
             self.follow_removals();
+            self.sample();
             if self.dispatch_effects().is_err() {
                 return; // A thread has ended and logged why; the node is stopping.
             }
@@ -138,6 +147,20 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             tracing::warn!("the node is stopping: {}", NodeFailure::Removed);
             self.failed.send_replace(Some(NodeFailure::Removed));
         }
+    }
+
+    /// Samples the counters if that is due. Heartbeats wake the core often enough, so this needs no timer.
+    fn sample(&mut self) {
+        let now = self.clock.now();
+        if now < self.next_sample {
+            return;
+        }
+        self.next_sample = now + SAMPLE_EVERY;
+        if self.samples.len() == SAMPLES {
+            self.samples.pop_front();
+        }
+        self.samples
+            .push_back(Sample { at_us: unix_micros(), totals: self.counters.totals(self.links.counters()) });
     }
 
     /// The sequencer's next deadline.
@@ -199,6 +222,13 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 Request::Links(reply) => {
                     let _ = reply
                         .send(self.configuration.ids().filter_map(|id| self.links.measure(id)).collect());
+                }
+                Request::Inspect(after_us, reply) => {
+                    let inspection = self.sequencer.protocol().inspect(self.clock.now());
+                    let _ = reply.send(NodeInspection {
+                        log: LogView::new(inspection, P::show_epoch, M::describe_command),
+                        samples: self.samples.iter().filter(|it| it.at_us > after_us).copied().collect(),
+                    });
                 }
                 Request::Evidence(reply) => {
                     let _ = reply.send(self.sequencer.protocol().evidence());
@@ -368,7 +398,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     }
 
     fn trace(&mut self) {
-        for event in self.effects.trace.drain(..) {
+        // Quorums are too frequent for the log.
+        for event in self.effects.trace.drain(..).filter(|event| !matches!(event, TraceEvent::Quorum(_))) {
             if let TraceEvent::Became { epoch, .. } | TraceEvent::Follows { epoch, .. } = event {
                 self.epoch.store(epoch.0, Ordering::Relaxed);
             }

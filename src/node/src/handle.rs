@@ -16,6 +16,7 @@ use consensusctl_engine::{Attestation, ExecutorWork};
 use consensusctl_net::tls::Credentials;
 use consensusctl_net::tls::is_due;
 use consensusctl_net::transport::{LinkFaults, Rule};
+use consensusctl_telemetry::scene::NodeInspection;
 use consensusctl_telemetry::{
     Advertised, DiskReport, EventKind, Histogram, Measurements, NodeStatus, Position, RawEvent, Recorded,
     Recorder,
@@ -378,6 +379,12 @@ impl<M: StateMachine> Handle<M> {
     /// What has happened at this node: the events from this position on, but only the last `limit` of them.
     pub fn events(&self, from: Position, limit: usize) -> Recorded {
         self.shared.parts.recorder.read(from, limit)
+    }
+
+    /// The end of its log, and the samples of its counters after this time, in microseconds since the Unix epoch. It
+    /// takes one each second, and keeps those of the last ten minutes.
+    pub async fn inspection(&self, after_us: u64) -> Result<NodeInspection, NodeError> {
+        self.ask(|reply| Request::Inspect(after_us, reply)).await
     }
 
     /// Records that a fault was injected, or if there is no text for it, that it was removed.

@@ -9,6 +9,7 @@ use consensusctl_core::{
     StateMachine, Ticket,
 };
 use consensusctl_engine::{Executor, ExecutorWork, LogWork, Query, SnapshotWork};
+use consensusctl_telemetry::scene::NodeInspection;
 use consensusctl_telemetry::{Histogram, LinkReport, NodeStatus};
 use consensusctl_wal::{Preparation, Prepared};
 use tokio::sync::oneshot;
@@ -31,6 +32,8 @@ pub(crate) enum Request<M: StateMachine> {
     Status(oneshot::Sender<NodeStatus>),
     RoundTrips(oneshot::Sender<Vec<(NodeId, Arc<Histogram>)>>),
     Links(oneshot::Sender<Vec<LinkReport>>),
+    /// Asks for the end of the log, and for the samples after this time, in microseconds since the Unix epoch.
+    Inspect(u64, oneshot::Sender<NodeInspection>),
     Evidence(oneshot::Sender<Proofs>),
     /// The alarm for lost writes is committed.
     LossReported,

@@ -1,6 +1,6 @@
 //! [`Node`]: starts a node's tasks and threads, and stops or kills them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
@@ -168,6 +168,8 @@ impl<M: StateMachine> Node<M> {
             epoch: context.epoch.clone(),
             counters: counters.clone(),
             recorder: recorder.clone(),
+            samples: VecDeque::new(),
+            next_sample: clock.now(),
             proposer: proposer.clone(),
             leader: None,
             waiting: BTreeMap::new(),

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    Attack, AttackKind, BootstrapMember, Configuration, Digest, Encode, FaultModel, Input, InvalidOption,
-    Judgement, NodeId, Output, Proofs, Protocol, ProvenMembers, RecoverError, Recovered, Refused, Remains,
-    Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster, Vocabulary,
+    Attack, AttackKind, BootstrapMember, Configuration, Digest, Encode, FaultModel, Input, Inspection,
+    InvalidOption, Judgement, NodeId, Output, Proofs, Protocol, ProvenMembers, RecoverError, Recovered,
+    Refused, Remains, Role, Salvaged, Setup, SnapshotMeta, Status, Time, TraceEvent, TrustedCluster,
+    Vocabulary,
 };
 
 use crate::adversary;
@@ -152,6 +153,9 @@ impl Protocol for Pbft {
             TraceEvent::Follows { leader, epoch } => {
                 format!("the primary of view {} is node {leader}", View::from(*epoch))
             }
+            TraceEvent::Quorum(quorum) => {
+                quorum.describe(&format!("view {}", View::from(quorum.epoch)), "sequence number")
+            }
             other => other.describe(Self::VOCABULARY.epoch, "sequence number"),
         }
     }
@@ -178,6 +182,10 @@ impl Protocol for Pbft {
 
     fn status(&self) -> Status {
         self.replica.status()
+    }
+
+    fn inspect(&self, now: Time) -> Inspection {
+        self.replica.inspection(now)
     }
 
     fn evidence(&self) -> Proofs {

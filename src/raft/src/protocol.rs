@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::{
-    CommitPoint, Configuration, Input, InvalidOption, Lsn, Message as _, NodeId, Pressure, Protocol,
-    RecoverError, Recovered, Refused, Release, Remains, Salvaged, Setup, Shortage, Status, Time,
+    CommitPoint, Configuration, Input, Inspection, InvalidOption, Lsn, Message as _, NodeId, Pressure,
+    Protocol, RecoverError, Recovered, Refused, Release, Remains, Salvaged, Setup, Shortage, Status, Time,
     TrustedCluster, Vocabulary,
 };
 
@@ -169,6 +169,10 @@ impl Protocol for Raft {
 
     fn status(&self) -> Status {
         self.describe()
+    }
+
+    fn inspect(&self, now: Time) -> Inspection {
+        self.inspection(now)
     }
 }
 

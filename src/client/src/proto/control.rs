@@ -1,7 +1,8 @@
 //! Conversions of a node's status, attack and events to and from the messages of `ControlService`.
 
 use consensusctl_core::{Attack, NodeId};
-use consensusctl_telemetry::{ConfigurationReport, Event, MemberReport, MessageId, NodeStatus};
+use consensusctl_telemetry::scene::NodeInspection;
+use consensusctl_telemetry::{ConfigurationReport, Event, EventDetails, MemberReport, MessageId, NodeStatus};
 
 use super::pb::control as pb;
 
@@ -15,6 +16,12 @@ impl From<&NodeStatus> for pb::GetStatusResponse {
 pub fn status_of(response: &pb::GetStatusResponse) -> Result<NodeStatus, String> {
     serde_json::from_str(&response.json)
         .map_err(|error| format!("its status cannot be read, so it may run another version ({error})"))
+}
+
+impl From<&NodeInspection> for pb::InspectResponse {
+    fn from(inspection: &NodeInspection) -> Self {
+        Self { json: serde_json::to_string(inspection).expect("all maps in it have numbers as keys") }
+    }
 }
 
 impl From<ConfigurationReport> for pb::Configuration {
@@ -68,6 +75,10 @@ impl From<Event> for pb::Event {
             last: event.slots.map(|(_, last)| last),
             commands: event.commands,
             role: event.role.unwrap_or_default().into_owned(),
+            details: Some(event.details)
+                .filter(|details| *details != EventDetails::default())
+                .and_then(|details| serde_json::to_string(&details).ok())
+                .unwrap_or_default(),
         }
     }
 }
@@ -84,6 +95,7 @@ pub(crate) fn event_of(node: NodeId, event: pb::Event) -> Option<Event> {
         slots: event.first.zip(event.last),
         commands: event.commands,
         role: some(event.role).map(Into::into),
+        details: some(event.details).and_then(|json| serde_json::from_str(&json).ok()).unwrap_or_default(),
         ..Event::new(event.at_us, Event::place_of(node), event.kind.parse().ok()?, event.text)
     })
 }
@@ -113,6 +125,7 @@ mod tests {
             peer: Some("n1".to_owned()),
             slots: Some((0, 7)),
             commands: vec!["1.1.1".to_owned()],
+            details: EventDetails { epoch: Some(2), declines: true, ..EventDetails::default() },
             ..Event::new(5, "n3", EventKind::Receive, "text")
         };
         assert_eq!(event_of(NodeId(3), event.clone().into()), Some(event));

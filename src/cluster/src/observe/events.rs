@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use consensusctl_client::ControlClient;
 use consensusctl_core::NodeId;
+use consensusctl_telemetry::scene::NodeInspection;
 use consensusctl_telemetry::{Clocks, Event, EventKind, Position, Recorded};
 use tokio::task::JoinSet;
 
@@ -31,6 +32,8 @@ struct Source {
     /// Whether it has events from before the collector.
     has_older: bool,
     state: NodeState,
+    /// The time of its last sample that was returned.
+    sampled_us: u64,
 }
 
 /// The most events to fetch from a node at once. Under load there may be more: then these are the latest, from about
@@ -80,6 +83,22 @@ impl EventCollector {
         (all, left_out)
     }
 
+    /// The logs of the nodes that answer, and their samples since the last call. It asks those that
+    /// [`collect`](Self::collect) has asked last.
+    pub async fn inspect(&mut self) -> BTreeMap<u64, NodeInspection> {
+        let mut asked = JoinSet::new();
+        for (id, source) in self.sources.iter().filter(|(_, source)| source.state.may_answer()) {
+            let (id, client, after_us) = (*id, source.client.clone(), source.sampled_us);
+            asked.spawn(async move { Some((id, client.inspect(after_us).await.ok()?)) });
+        }
+        let answers: BTreeMap<_, _> = asked.join_all().await.into_iter().flatten().collect();
+        for (id, source) in &mut self.sources {
+            let newest = answers.get(id).and_then(|answer| answer.samples.last());
+            source.sampled_us = newest.map_or(source.sampled_us, |sample| sample.at_us);
+        }
+        answers
+    }
+
     /// Keeps one source per member. Returns the events that nodes cannot report themselves: that they are down, paused
     /// or resumed.
     fn follow(&mut self, roster: &Roster) -> Vec<Event> {
@@ -98,7 +117,7 @@ impl EventCollector {
                     !self.has_begun && (node.state.may_answer() || node.state == NodeState::Paused);
                 let (address, client) = (node.address.clone(), client.with_timeout(TIMEOUT));
                 let (position, state) = (Position::default(), node.state);
-                let source = Source { address, client, position, has_older, state };
+                let source = Source { address, client, position, has_older, state, sampled_us: 0 };
                 self.sources.insert(node.id, source);
             }
         }

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::types::Digest;
 
@@ -31,6 +31,8 @@ pub trait Message: Clone + Debug + Send + 'static {
 pub struct MessageKind {
     /// As in [`Message::kind`].
     pub name: &'static str,
+    /// As the paper writes it, such as `PRE-PREPARE`.
+    pub title: &'static str,
     /// Decides the colour of its arrows, and the filter that hides them.
     pub phase: MessagePhase,
     /// When such a message belongs to [`MessagePhase::Heartbeat`] instead.
@@ -39,12 +41,10 @@ pub struct MessageKind {
     pub forwards_commands: bool,
     /// Whether a linearizable read waits for it.
     pub serves_reads: bool,
-    /// Whether its sender has prepared the slot. Only in protocols whose slots are prepared before they are committed.
-    pub shows_prepared: bool,
 }
 
 /// The part of a protocol that a message belongs to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MessagePhase {
     /// Elections, view changes, and the recovery of a node.
@@ -80,11 +80,11 @@ impl MessageKind {
     pub const fn new(name: &'static str, phase: MessagePhase) -> Self {
         Self {
             name,
+            title: name,
             phase,
             heartbeat: Heartbeat::Never,
             forwards_commands: false,
             serves_reads: false,
-            shows_prepared: false,
         }
     }
 
@@ -106,10 +106,10 @@ impl MessageKind {
         Self { serves_reads: true, ..self }
     }
 
-    /// Says that its sender has prepared the slot.
+    /// Says how the paper writes its name.
     #[must_use]
-    pub const fn showing_prepared(self) -> Self {
-        Self { shows_prepared: true, ..self }
+    pub const fn titled(self, title: &'static str) -> Self {
+        Self { title, ..self }
     }
 }
 
@@ -126,6 +126,8 @@ pub struct Outline {
     pub number: Option<u64>,
     /// The first bytes of the digest of what it is about, where replicas may contradict themselves.
     pub digest: Option<[u8; 4]>,
+    /// Whether it answers a request with no, such as a vote that is not granted.
+    pub declines: bool,
 }
 
 /// The positions in the order that a message is about.
@@ -143,7 +145,12 @@ pub enum Scope {
 impl Outline {
     /// The outline of a message that says only `what`.
     pub const fn new(what: &'static str) -> Self {
-        Self { epoch: None, scope: Scope::None, what, number: None, digest: None }
+        Self { epoch: None, scope: Scope::None, what, number: None, digest: None, declines: false }
+    }
+
+    /// The outline of an answer that says no, in these words.
+    pub const fn declining(what: &'static str) -> Self {
+        Self { declines: true, ..Self::new(what) }
     }
 
     /// Adds the epoch.

@@ -2,6 +2,7 @@
 
 pub(crate) mod client;
 pub(crate) mod fault_model;
+pub(crate) mod inspection;
 pub(crate) mod log;
 pub(crate) mod message;
 pub(crate) mod pressure;
@@ -16,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fault_model::FaultModel;
+use inspection::Inspection;
 use log::{ReadRecords, RecordRequest, Recovered, SnapshotSize};
 use message::{Message, Refused};
 use pressure::Pressure;
@@ -143,6 +145,11 @@ pub trait Protocol: Sized + Send + 'static {
     /// Describes an event in the protocol's own terms, for logs and traces.
     fn describe_event(event: &TraceEvent) -> String {
         event.describe(Self::VOCABULARY.epoch, Self::VOCABULARY.index)
+    }
+
+    /// The end of its log and its timer, for the web UI. Without it, the web UI shows only which slots are committed.
+    fn inspect(&self, _now: Time) -> Inspection {
+        Inspection::default()
     }
 
     // Optional: membership changes and leadership transfer.
@@ -454,7 +461,7 @@ pub struct Output<M, R> {
     pub install: Vec<Install>,
     /// What to do with the pieces that were stored before this output.
     pub stored: Option<StoredAction>,
-    /// Events for traces. Only rare ones, such as role changes and refusals.
+    /// Events for traces: quorums, and rare ones such as role changes and refusals.
     pub trace: Vec<TraceEvent>,
 }
 

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::message::MessagePhase;
+use crate::text::joined;
 use crate::types::{Epoch, Index, NodeId};
 
 /// How a replica sees itself and the cluster, in neutral terms.
@@ -151,7 +153,7 @@ pub struct PeerStatus {
     pub why: Option<String>,
 }
 
-/// A rare event that is worth recording.
+/// A decision of a replica that is worth recording.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum TraceEvent {
@@ -159,6 +161,8 @@ pub enum TraceEvent {
     Became { role: Role, epoch: Epoch, why: &'static str },
     /// The replica learned who the leader is.
     Follows { leader: NodeId, epoch: Epoch },
+    /// The replica has counted the last vote that it needed. The only event that is not rare.
+    Quorum(QuorumReached),
     /// A message of this `kind` had no effect.
     Ignored { from: NodeId, kind: &'static str, why: &'static str },
     /// The replica obtained proof that `accused` signed `what`, such as `two PREPAREs for view 0, sequence 7`. `from`
@@ -166,6 +170,34 @@ pub enum TraceEvent {
     Convicted { accused: NodeId, from: NodeId, what: String },
     /// Any other event at an index, such as `took a snapshot`.
     Noted { what: &'static str, index: Index },
+}
+
+/// A quorum that has just become complete at a replica.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QuorumReached {
+    /// The phase of the messages that were counted.
+    pub phase: MessagePhase,
+    /// What was counted, in the plural, such as `votes`.
+    pub votes: &'static str,
+    /// Whose, in ascending order.
+    pub voters: Vec<NodeId>,
+    /// The number of all voters.
+    pub of: usize,
+    /// What the replica does with the index, or else with the epoch, such as `commits` or `becomes leader of`.
+    pub effect: &'static str,
+    /// The epoch that the votes are for.
+    pub epoch: Epoch,
+    /// The slot that they are for, if any.
+    pub index: Option<Index>,
+}
+
+impl QuorumReached {
+    /// Describes it, given the protocol's own words for its epoch, such as `term 2`, and its term for an index.
+    pub fn describe(&self, epoch: &str, index_word: &str) -> String {
+        let Self { votes, voters, of, effect, index, .. } = self;
+        let subject = index.map_or_else(|| epoch.to_owned(), |index| format!("{index_word} {index}"));
+        format!("has {} of {of} {votes} (from {}) and {effect} {subject}", voters.len(), joined(voters))
+    }
 }
 
 impl TraceEvent {
@@ -184,6 +216,7 @@ impl TraceEvent {
                 format!("became {} in {epoch_word} {epoch}: {why}", role.name())
             }
             Self::Follows { leader, epoch } => format!("follows node {leader} in {epoch_word} {epoch}"),
+            Self::Quorum(quorum) => quorum.describe(&format!("{epoch_word} {}", quorum.epoch), index_word),
             Self::Ignored { from, kind, why } => format!("ignored {kind} from node {from}: {why}"),
             Self::Convicted { accused, from, what } => {
                 format!("node {accused} is convicted: it signed {what} (proof from node {from})")

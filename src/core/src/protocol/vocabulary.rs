@@ -18,8 +18,6 @@ pub struct Vocabulary {
     /// A position in the agreed order.
     pub index: &'static str,
     /// The names in [`Status::details`](crate::Status::details) that `status` shows, each with a short column title.
-    /// The web UI's table of slots shows `stable_checkpoint`, `low_water_mark` and `high_water_mark` if they are among
-    /// them.
     pub details: &'static [(&'static str, &'static str)],
 }
 

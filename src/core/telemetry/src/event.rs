@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
-use consensusctl_core::NodeId;
+use consensusctl_core::{MessagePhase, NodeId, Outline, TraceEvent};
 use serde::{Deserialize, Serialize};
 
 /// Something that happened in a cluster.
@@ -43,6 +43,44 @@ pub struct Event {
     pub role: Option<Cow<'static, str>>,
     /// One line for people to read.
     pub text: String,
+    /// What a diagram needs beyond that.
+    #[serde(flatten)]
+    pub details: EventDetails,
+}
+
+/// The fields of an [`Event`] that explain a run. In JSON, those with their default value are left out.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EventDetails {
+    /// The epoch of the message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<u64>,
+    /// The first eight hexadecimal digits of the digest that the message is about.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub digest: Option<String>,
+    /// Whether the message answers with no.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub declines: bool,
+    /// The check that the message has failed, so that the protocol never sees it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refused: Option<String>,
+    /// The quorum that has become complete.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quorum: Option<EventQuorum>,
+    /// The node that is convicted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub accused: Option<u64>,
+}
+
+/// A quorum that has become complete.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventQuorum {
+    /// The phase of the messages that were counted.
+    pub phase: MessagePhase,
+    /// The ids of the nodes in it, in ascending order.
+    pub voters: Vec<u64>,
+    /// The number of all voters.
+    pub of: usize,
 }
 
 impl Event {
@@ -62,7 +100,34 @@ impl Event {
             commands: Vec::new(),
             role: None,
             text: text.into(),
+            details: EventDetails::default(),
         }
+    }
+
+    /// Adds the message that is sent or received.
+    #[must_use]
+    pub fn with_message(mut self, kind: &'static str, outline: &Outline) -> Self {
+        (self.message, self.slots) = (Some(kind.into()), outline.slots());
+        (self.details.epoch, self.details.declines) = (outline.epoch, outline.declines);
+        self.details.digest = outline.digest.map(|digest| format!("{:08x}", u32::from_be_bytes(digest)));
+        self
+    }
+
+    /// Adds what a protocol has decided.
+    #[must_use]
+    pub fn with_decision(mut self, decision: &TraceEvent) -> Self {
+        self.role = decision.role().map(|role| role.name().into());
+        match decision {
+            TraceEvent::Ignored { kind, .. } => self.message = Some((*kind).into()),
+            TraceEvent::Convicted { accused, .. } => self.details.accused = Some(accused.0),
+            TraceEvent::Quorum(quorum) => {
+                let voters = quorum.voters.iter().map(|id| id.0).collect();
+                self.details.quorum = Some(EventQuorum { phase: quorum.phase, voters, of: quorum.of });
+                self.slots = quorum.index.map(|index| (index.0, index.0));
+            }
+            TraceEvent::Became { .. } | TraceEvent::Follows { .. } | TraceEvent::Noted { .. } => {}
+        }
+        self
     }
 
     /// The place of a node, or of a client that signs its requests.

@@ -11,8 +11,10 @@
 //! ```
 //!
 //! A node records its events all the time, so that recent ones are always available. That must cost next to nothing:
-//! recording copies a few numbers into a [`Recorder`], without a lock or an allocation. They become text only when
+//! recording copies a few numbers into a [`Recorder`], without a lock. They become text only when
 //! someone reads them.
+//!
+//! Events say what happened. A [`scene`] says how things are, and real clusters and the simulator share that, too.
 //!
 //! Each node has its own clock. [`Clocks`] moves their events until no message arrives before it was sent.
 //!
@@ -30,11 +32,12 @@ mod health;
 mod histogram;
 mod raw_event;
 mod recorder;
+pub mod scene;
 mod status;
 mod version;
 
 pub use clocks::Clocks;
-pub use event::{Event, EventKind, MessageId};
+pub use event::{Event, EventDetails, EventKind, EventQuorum, MessageId};
 pub use export::{jsonl, mermaid, perfetto, read_jsonl, svg};
 pub use health::{
     ActivityReport, Advertised, AlarmReport, DiskReport, Latency, LinkReport, Measurements, Problem,

@@ -11,10 +11,12 @@ use super::event::{Event, EventKind, MessageId};
 #[derive(Clone, Debug)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum RawEvent {
-    /// A message was passed to the connection.
-    Sent(MessageRecord),
+    /// A message was passed to the connection, after a link fault had `held` it back for some time.
+    Sent { message: MessageRecord, held: Duration },
     /// The protocol handles a message.
     Received(MessageRecord),
+    /// A message has arrived, and has failed a check.
+    Refused { message: MessageRecord, why: &'static str },
     /// An injected fault dropped a message, before it was sent or after it `arrived`.
     Lost { message: MessageRecord, arrived: bool },
     /// A decision of the protocol, and the message that caused it, if any.
@@ -83,19 +85,28 @@ impl Terms {
             let MessageRecord { peer, id, kind: name, outline } = message;
             let peer = Event::place_of(peer);
             Event {
-                message: Some(name.into()),
                 id: Some(id),
-                slots: outline.slots(),
                 peer: Some(peer.clone()),
                 ..event(kind, format!("{arrow} {peer} {name}{}", self.details(&outline)))
             }
+            .with_message(name, &outline)
         };
         let index = |first: Index, last: Index| {
             let word = self.index;
             if first == last { format!("{word} {first}") } else { format!("{word} {first}–{last}") }
         };
         match raw {
-            RawEvent::Sent(record) => message(EventKind::Send, "→", record),
+            // The delay belongs to the link, not to the sender.
+            RawEvent::Sent { message: record, held } => Event {
+                at_us: at_us.saturating_sub(held.as_micros() as u64),
+                ..message(EventKind::Send, "→", record)
+            },
+            RawEvent::Refused { message: record, why } => {
+                let mut event = message(EventKind::Receive, "←", record);
+                event.text = format!("{}, refused: {why}", event.text);
+                event.details.refused = Some(why.to_owned());
+                event
+            }
             RawEvent::Received(record) => message(EventKind::Receive, "←", record),
             RawEvent::Lost { message: record, arrived } => {
                 let (kind, arrow) =
@@ -109,15 +120,11 @@ impl Terms {
                 }
             }
             RawEvent::Decided { event: decided, cause } => Event {
-                message: match &decided {
-                    TraceEvent::Ignored { kind, .. } => Some((*kind).into()),
-                    _ => None,
-                },
-                role: decided.role().map(|role| role.name().into()),
                 id: cause.map(|(_, id)| id),
                 peer: cause.map(|(from, _)| Event::place_of(from)),
                 ..event(EventKind::Protocol, (self.describe)(&decided))
-            },
+            }
+            .with_decision(&decided),
             RawEvent::Proposed { id, command } => {
                 let text = match (self.describe_command)(command) {
                     Some(command) => format!("accepts command {id}: {command}"),
@@ -218,7 +225,9 @@ pub(super) mod tests {
             outline(Outline::new("").about(Scope::Slots(5, 5)).with(&digest)),
             MessageRecord::of(NodeId(1001), MessageId(8), &ToyMessage::ask(1)),
         ]
-        .map(|record| terms().event(NodeId(1), 0, RawEvent::Sent(record)).text)
+        .map(|record| {
+            terms().event(NodeId(1), 0, RawEvent::Sent { message: record, held: Duration::ZERO }).text
+        })
         .into();
         assert_eq!(
             texts,

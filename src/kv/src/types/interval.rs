@@ -145,6 +145,17 @@ impl KeyRange {
         Self { key: key.clone(), range_end: range_end.clone() }
     }
 
+    /// The keys that begin with `key`; all keys if it is empty.
+    pub fn prefix(key: Bytes) -> Self {
+        // The first key after them: increment the last byte that is not 0xff, and drop the bytes after it.
+        let Some(last) = key.iter().rposition(|&byte| byte < u8::MAX) else {
+            return if key.is_empty() { Self::ALL } else { Self { key, ..Self::ALL } };
+        };
+        let mut end = key[..=last].to_vec();
+        end[last] += 1;
+        Self { key, range_end: end.into() }
+    }
+
     /// The key, if the range is a single key.
     pub fn single_key(&self) -> Option<&Bytes> {
         self.range_end.is_empty().then_some(&self.key)

@@ -1,6 +1,6 @@
 //! How the replica sees itself and the cluster, in neutral terms.
 
-use consensusctl_core::{Index, NodeId, PeerStatus, Pressure, Status};
+use consensusctl_core::{Index, InspectedTimer, Inspection, NodeId, PeerStatus, Pressure, Status, Time};
 
 use super::Replica;
 
@@ -37,6 +37,22 @@ impl Replica {
             needs_key: self.ctx.is_recovering(),
             ..Status::default()
         }
+    }
+
+    /// The last slots with their votes, and the timer that leads to a view change.
+    pub(crate) fn inspection(&self, now: Time) -> Inspection {
+        let newest =
+            self.ordering.slots().iter().rev().filter_map(|(sequence, slot)| slot.inspect(*sequence));
+        let mut slots: Vec<_> = newest.take(Inspection::SLOTS).collect();
+        slots.reverse();
+        let request = self.request_deadline().map(|due| ("request timer", due, self.request_timeout()));
+        let view_change =
+            || Some(("view-change timer", self.views.deadline()?, self.ctx.options.view_change_timer()));
+        let timer = request.or_else(view_change).map(|(name, due, of)| {
+            let left = due.since(now);
+            InspectedTimer { name, left, of: of.max(left) }
+        });
+        Inspection { slots, timer, ..Inspection::default() }
     }
 
     /// The primary, while this replica hears a quorum in an active view. One that is silent is replaced only once there is a

@@ -289,9 +289,13 @@ impl consensusctl_core::Message for Message {
         let outline = match &self.body {
             Body::RequestVote(request) => Outline::new("last entry").number(request.last_index.0),
             Body::RequestVoteResponse(response) => {
-                Outline::new(if response.granted { "granted" } else { "refused" })
+                if response.granted {
+                    Outline::new("granted")
+                } else {
+                    Outline::declining("refused")
+                }
             }
-            Body::Removed(index) => Outline::new("not a member since").number(index.0),
+            Body::Removed(index) => Outline::declining("not a member since").number(index.0),
             Body::AppendEntries(append) => match (append.entries.first(), append.entries.last()) {
                 (Some(first), Some(last)) => Outline::new("commit")
                     .number(append.commit.0)
@@ -301,9 +305,9 @@ impl consensusctl_core::Message for Message {
             Body::AppendEntriesResponse(response) => match response.outcome {
                 AppendOutcome::Matched(index) => Outline::new("stored").about(Scope::UpTo(index.0)),
                 AppendOutcome::Conflict { prev_index, .. } => {
-                    Outline::new("conflict at").number(prev_index.0)
+                    Outline::declining("conflict at").number(prev_index.0)
                 }
-                AppendOutcome::Full => Outline::new("the disk is full"),
+                AppendOutcome::Full => Outline::declining("the disk is full"),
             },
             Body::InstallSnapshot(piece) => {
                 Outline::new("piece").number(piece.number.into()).about(Scope::UpTo(piece.meta.index.0))
@@ -311,14 +315,14 @@ impl consensusctl_core::Message for Message {
             Body::InstallSnapshotResponse(response) => match response.outcome {
                 InstallOutcome::Next(piece) => Outline::new("needs piece").number(piece.into()),
                 InstallOutcome::Done => Outline::new("stored").about(Scope::UpTo(response.index.0)),
-                InstallOutcome::Failed => Outline::new("could not be stored"),
+                InstallOutcome::Failed => Outline::declining("could not be stored"),
             },
             Body::TimeoutNow => Outline::new("start an election now"),
             Body::Forward(forward) => Outline::new("commands:").number(forward.proposals.len() as u64),
-            Body::ForwardRejected(_) => Outline::new("the leader refuses commands"),
+            Body::ForwardRejected(_) => Outline::declining("the leader refuses commands"),
             Body::ReadIndex(_) => Outline::new("asks for a read point"),
             Body::ReadIndexResponse(response) => Outline::new("read point").number(response.index.0),
-            Body::TermOver(_) => Outline::new("the request's term is over"),
+            Body::TermOver(_) => Outline::declining("the request's term is over"),
             Body::Recovery(_) => Outline::new("asks what it may have forgotten"),
             Body::RecoveryResponse(response) => Outline::new("last entry").number(response.last_index.0),
         };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use consensusctl_core::{Lsn, NodeId, Role, Time, TraceEvent, probe};
+use consensusctl_core::{Lsn, MessagePhase, NodeId, QuorumReached, Role, Time, TraceEvent, probe};
 
 use super::{Out, Raft, RoleState, Server, ignore_kind};
 use crate::message::{Body, RequestVote, RequestVoteResponse};
@@ -342,10 +342,25 @@ impl Raft {
 
     /// Changes the role if a quorum has granted its votes.
     fn follow_up(&mut self, won: Option<Won>, out: &mut Out) {
+        let (Some(won), RoleState::Candidate(campaign)) = (won, &self.state) else { return };
+        let (voters, of) = self.server.voters_that(|id| campaign.granted.contains(&id));
+        let (what, effect, epoch) = match won {
+            Won::PreVote => ("pre-votes", "starts an election for", self.server.term.next()),
+            Won::Election(_) => ("votes", "becomes leader of", self.server.term),
+        };
+        let (phase, index) = (MessagePhase::Election, None);
+        out.trace.push(TraceEvent::Quorum(QuorumReached {
+            phase,
+            votes: what,
+            voters,
+            of,
+            effect,
+            epoch,
+            index,
+        }));
         match won {
-            None => {}
-            Some(Won::PreVote) => self.become_candidate(false, "a quorum would vote for it", out),
-            Some(Won::Election(elected)) => self.become_leader(&elected, out),
+            Won::PreVote => self.become_candidate(false, "a quorum would vote for it", out),
+            Won::Election(elected) => self.become_leader(&elected, out),
         }
     }
 }

@@ -1,6 +1,9 @@
 //! Replication from the leader's side, and commitment (§5.3, §5.4.2, Diss. §10.2).
 
-use consensusctl_core::{Decode as _, Index, Lsn, NodeId, ReadRecords, RecordRequest, probe};
+use consensusctl_core::{
+    Decode as _, Index, Lsn, MessagePhase, NodeId, QuorumReached, ReadRecords, RecordRequest, TraceEvent,
+    probe,
+};
 
 use super::leader::Leading;
 use super::progress::{Mode, Progress};
@@ -170,14 +173,25 @@ impl Leading<'_> {
     pub(crate) fn advance_commit(&mut self, out: &mut Out) {
         let server = &mut *self.server;
         let peers = &self.leader.peers;
-        let held_by_quorum = server.configuration().quorum_index(|id| match peers.get(&id) {
+        let held_by = |id| match peers.get(&id) {
             Some(peer) if server.counts(id, peer) => peer.match_index,
             None if id == server.id => server.log.durable_index(),
             _ => Index::ZERO,
-        });
+        };
+        let held_by_quorum = server.configuration().quorum_index(held_by);
         if held_by_quorum <= server.commit_index || server.log.term_at(held_by_quorum) != Some(server.term) {
             return;
         }
+        let (voters, of) = server.voters_that(|id| held_by(id) >= held_by_quorum);
+        out.trace.push(TraceEvent::Quorum(QuorumReached {
+            phase: MessagePhase::Accept,
+            votes: "durable copies",
+            voters,
+            of,
+            effect: "commits",
+            epoch: server.term,
+            index: Some(held_by_quorum),
+        }));
         let first_new = out.committed.len();
         server.commit_to(held_by_quorum, out);
         for proposal in out.committed[first_new..].iter().flat_map(|slot| &slot.proposals) {

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use consensusctl_core::text::counted;
-use consensusctl_core::{DataId, Index, MemberRole, NodeId, PeerStatus, Pressure, Status};
+use consensusctl_core::{
+    DataId, Index, InspectedSlot, InspectedTimer, Inspection, MemberRole, NodeId, PeerStatus, Pressure,
+    Status, Time,
+};
 
 use super::election::Campaign;
 use super::leader::Leader;
@@ -30,6 +33,30 @@ impl Raft {
             abstains: !server.may_campaign() || server.why_not_counted().is_some(),
             lost: server.lost,
             ..Status::default()
+        }
+    }
+
+    /// The state that Figures 6 to 8 draw.
+    pub(crate) fn inspection(&self, now: Time) -> Inspection {
+        let Server { log, election, options, .. } = &self.server;
+        let slot = |index| {
+            let entry = log.entry(index);
+            InspectedSlot {
+                index,
+                epoch: log.term_at(index),
+                commands: entry.and_then(|entry| Some((entry.proposal()?.command.clone(), 1))),
+                what: entry.map_or("", |entry| entry.configuration().map_or("no-op", |_| "configuration")),
+                ..InspectedSlot::default()
+            }
+        };
+        let last = log.last_index().0;
+        let before = last.saturating_sub(Inspection::SLOTS as u64).max(log.base_index().0);
+        let (left, of) = (election.deadline.since(now), options.election_timeout_max());
+        Inspection {
+            slots: (before + 1..=last).map(Index).map(slot).collect(),
+            timer: (!self.server.is_leader()).then_some(InspectedTimer { name: "election timer", left, of }),
+            next: self.progress().map(|(id, .., next)| (id, next)).collect(),
+            voted_for: election.voted_for,
         }
     }
 
@@ -73,6 +100,12 @@ impl Raft {
 }
 
 impl Server {
+    /// The voters that agree, and the number of all voters; under joint consensus, of both groups together.
+    pub(super) fn voters_that(&self, agree: impl Fn(NodeId) -> bool) -> (Vec<NodeId>, usize) {
+        let all = || self.configuration().members().filter(|(_, member)| member.votes()).map(|(id, _)| id);
+        (all().filter(|id| agree(*id)).collect(), all().count())
+    }
+
     fn describe_peers(&self, leader: &Leader) -> Vec<PeerStatus> {
         let describe = |(id, peer): (&NodeId, &Progress)| PeerStatus {
             id: id.0,

@@ -603,6 +603,7 @@ fn describe_event(event: &TraceEvent) -> String {
         TraceEvent::Became { role, epoch, why } => format!("{} in term {epoch}: {why}", role.name()),
         TraceEvent::Follows { leader, epoch } => format!("follows n{leader} in term {epoch}"),
         TraceEvent::Ignored { from, kind, why } => format!("ignores {kind} from n{from}: {why}"),
+        TraceEvent::Quorum(_) => event.describe("term", "index"),
         TraceEvent::Noted { what, index } => format!("{what}, at {index}"),
         TraceEvent::Convicted { .. } => unreachable!("Raft has no convictions"),
     }

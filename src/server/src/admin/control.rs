@@ -171,6 +171,15 @@ impl ControlService for Control {
         Ok(Response::new(pb::GetEventsResponse { events, next: next.next, skipped, run: next.run }))
     }
 
+    async fn inspect(
+        &self,
+        request: Request<pb::InspectRequest>,
+    ) -> Result<Response<pb::InspectResponse>, Status> {
+        admit_operator(&request)?;
+        let inspection = self.node.inspection(request.into_inner().after_us).await.map_err(node_error)?;
+        Ok(Response::new((&inspection).into()))
+    }
+
     async fn get_evidence(
         &self,
         request: Request<pb::GetEvidenceRequest>,

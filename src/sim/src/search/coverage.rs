@@ -45,6 +45,7 @@ fn words(reported: &TraceEvent) -> [&str; 2] {
         TraceEvent::Became { role, why, .. } => [role.name(), why],
         TraceEvent::Follows { .. } => ["follows", ""],
         TraceEvent::Ignored { kind, why, .. } => [kind, why],
+        TraceEvent::Quorum(quorum) => [quorum.votes, ""],
         TraceEvent::Convicted { .. } => ["convicted", ""],
         TraceEvent::Noted { what, .. } => [what, ""],
     }

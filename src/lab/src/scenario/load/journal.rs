@@ -79,12 +79,7 @@ impl Journal {
 
     /// The keys of all names that begin with `folder`, which is empty or ends with `/`.
     pub(crate) fn keys(&self, folder: &str) -> KeyRange {
-        let key = self.key(folder);
-        // `0` comes right after `/`.
-        key.strip_suffix(b"/").map_or(KeyRange::ALL, |stem| KeyRange {
-            key: key.clone(),
-            range_end: [stem, b"0"].concat().into(),
-        })
+        KeyRange::prefix(self.key(folder))
     }
 
     /// A read of these keys.

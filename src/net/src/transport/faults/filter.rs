@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use consensusctl_core::{Message, NodeId};
 use consensusctl_telemetry::{MessageId, MessageRecord, RawEvent, Recorder};
@@ -113,14 +114,22 @@ impl<S, M> Filtered<S, M> {
 }
 
 impl<S, M: Message> Filtered<S, M> {
-    /// Lets a message through. `arrived` is its id if it came from the connection.
-    fn pass(&mut self, message: M, arrived: Option<MessageId>) -> Poll<Option<Result<M, Status>>> {
+    /// Lets a message through. `arrived` is its id if it came from the connection, and `held` is how long faults have
+    /// delayed it.
+    fn pass(
+        &mut self,
+        message: M,
+        arrived: Option<MessageId>,
+        held: Duration,
+    ) -> Poll<Option<Result<M, Status>>> {
         self.last = arrived.unwrap_or_else(|| self.next_id());
         match self.direction {
             Direction::Out => {
                 self.context.counters.sent(message.size());
                 let (peer, id) = (self.context.peer, self.last);
-                self.context.recorder.record(|| RawEvent::Sent(MessageRecord::of(peer, id, &message)));
+                self.context
+                    .recorder
+                    .record(|| RawEvent::Sent { message: MessageRecord::of(peer, id, &message), held });
             }
             Direction::In => self.context.counters.received(message.size()),
         }
@@ -146,16 +155,16 @@ impl<S, M: Message> Filtered<S, M> {
             return self.drop_message(&message, id);
         }
         for _ in 1..delivery.copies {
-            self.delayed.push(delivery.at, (message.clone(), id));
+            self.delayed.push(delivery.at, (message.clone(), id, now));
         }
-        self.delayed.push(delivery.at, (message, id));
+        self.delayed.push(delivery.at, (message, id, now));
     }
 
     /// The next delayed message that is due. Messages whose peer was cut off in the meantime are dropped.
-    fn next_due(&mut self) -> Option<(M, Option<MessageId>)> {
-        while let Some((message, id)) = self.delayed.pop_due() {
+    fn next_due(&mut self) -> Option<Delayed<M>> {
+        while let Some((message, id, since)) = self.delayed.pop_due() {
             if !self.context.faults.is_blocked(self.context.peer) {
-                return Some((message, id));
+                return Some((message, id, since));
             }
             self.drop_message(&message, id);
         }
@@ -176,8 +185,8 @@ where
             if !ready!(this.poll_gate(cx)) {
                 return Poll::Ready(Some(Err(Status::unavailable("the replica has stopped"))));
             }
-            if let Some((message, id)) = this.next_due() {
-                return this.pass(message, id);
+            if let Some((message, id, since)) = this.next_due() {
+                return this.pass(message, id, since.elapsed());
             }
             if this.delayed.is_full() {
                 ready!(this.delayed.poll_due(cx));
@@ -187,7 +196,7 @@ where
                 Poll::Ready(Some(Ok(message))) => {
                     let id = (this.direction == Direction::In).then(|| this.next_id());
                     if this.context.faults.are_clear() {
-                        return this.pass(message, id);
+                        return this.pass(message, id, Duration::ZERO);
                     }
                     this.apply_faults(message, id, Instant::now());
                 }
@@ -198,9 +207,12 @@ where
     }
 }
 
-/// Delayed messages, with their ids if they have arrived, ordered by when they are due and then by arrival.
+/// A message, its id if it has arrived, and since when it is delayed.
+type Delayed<M> = (M, Option<MessageId>, Instant);
+
+/// Delayed messages, ordered by when they are due and then by arrival.
 struct DelayedMessages<M> {
-    messages: BTreeMap<(Instant, u64), (M, Option<MessageId>)>,
+    messages: BTreeMap<(Instant, u64), Delayed<M>>,
     bytes: usize,
     pushed: u64,
     timer: Option<Pin<Box<Sleep>>>,
@@ -213,13 +225,13 @@ impl<M> Default for DelayedMessages<M> {
 }
 
 impl<M: Message> DelayedMessages<M> {
-    fn push(&mut self, at: Instant, message: (M, Option<MessageId>)) {
+    fn push(&mut self, at: Instant, message: Delayed<M>) {
         self.bytes += message.0.size();
         self.pushed += 1;
         self.messages.insert((at, self.pushed), message);
     }
 
-    fn pop_due(&mut self) -> Option<(M, Option<MessageId>)> {
+    fn pop_due(&mut self) -> Option<Delayed<M>> {
         let first = self.messages.first_entry()?;
         if first.key().0 > Instant::now() {
             return None;

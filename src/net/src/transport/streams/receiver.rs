@@ -2,7 +2,7 @@
 
 use consensusctl_core::Checked;
 use consensusctl_core::transport::{Lane, Wire};
-use consensusctl_telemetry::MessageId;
+use consensusctl_telemetry::{MessageId, MessageRecord, RawEvent};
 use tokio::sync::Mutex;
 use tokio_stream::{Stream, StreamExt};
 use tonic::Status;
@@ -60,11 +60,13 @@ impl<P: Wire> MessageReceiver<P> {
     async fn deliver(&self, message: P::Message, id: MessageId) -> Result<(), Closed> {
         let from = self.context.peer;
         let _checking = self.checking.lock().await;
+        let record = MessageRecord::of(from, id, &message);
         match Checked::new::<P>(&self.checker, from, message) {
             Ok(message) => self.inbox.send(Received { from, id, message }).await,
             Err(refused) => {
                 self.context.counters.refused();
                 self.inbox.refused(from);
+                self.context.recorder.record(|| RawEvent::Refused { message: record, why: refused.why });
                 tracing::debug!(target: crate::transport::LOG, peer = %from, %refused, "message refused");
                 Ok(())
             }

@@ -8,7 +8,9 @@
 //!
 //! Methods that may accept a PRE-PREPARE return its sequence number if they did, and if the slot has not been executed.
 
-use consensusctl_core::{Committed, Digest, Index, NodeId, Pressure, Proposal, RequestId, TraceEvent};
+use consensusctl_core::{
+    Committed, Digest, Index, MessagePhase, NodeId, Pressure, Proposal, QuorumReached, RequestId, TraceEvent,
+};
 
 use super::log::Ordering;
 use super::slot::{Accepted, Slot};
@@ -274,6 +276,18 @@ impl Ordering {
     /// A slot has prepared: sends this replica's COMMIT once the certificate is durable.
     pub(crate) fn commit(&mut self, prepared: Prepared, ctx: &mut Context, out: &mut Out) {
         let (view, sequence, digest) = (prepared.view(), prepared.sequence(), prepared.digest());
+        let backups = prepared.prepares.iter().map(|prepare| prepare.body.replica);
+        let mut voters: Vec<_> = backups.chain([prepared.pre_prepare.body.replica]).collect();
+        voters.sort();
+        out.trace.push(TraceEvent::Quorum(QuorumReached {
+            phase: MessagePhase::Accept,
+            votes: "matching votes",
+            voters,
+            of: ctx.quorum.n(),
+            effect: "prepares",
+            epoch: view.into(),
+            index: Some(Index(sequence.0)),
+        }));
         let lsn = ctx.write(Record::Prepared(prepared.clone()), out);
         let slot = self.slots.entry(sequence).or_default();
         (slot.prepared, slot.prepared_lsn) = (Some(prepared), lsn);
@@ -323,7 +337,17 @@ impl Ordering {
         out: &mut Out,
     ) -> Option<Vec<NodeId>> {
         let slot = self.slots.get_mut(&sequence).filter(|slot| slot.decided.is_none())?;
-        let digest = slot.decision(&ctx.configurations.of_slot(sequence).quorum)?;
+        let quorum = &ctx.configurations.of_slot(sequence).quorum;
+        let digest = slot.decision(quorum)?;
+        out.trace.push(TraceEvent::Quorum(QuorumReached {
+            phase: MessagePhase::Commit,
+            votes: "COMMITs",
+            voters: slot.committers(digest).collect(),
+            of: quorum.n(),
+            effect: "commits",
+            epoch: at.view.into(),
+            index: Some(Index(sequence.0)),
+        }));
         if slot.batch(&digest).is_none() && digest == Batch::default().digest() {
             slot.keep_batch(digest, Batch::default());
         }

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consensusctl_core::{Digest, Lsn, NodeId, Time};
+use consensusctl_core::{Digest, Index, InspectedSlot, Lsn, NodeId, Time};
 
-use crate::message::{Batch, Commit, PrePrepare, Prepare, Prepared, Signed, View};
+use crate::message::{Batch, Commit, PrePrepare, Prepare, Prepared, Sequence, Signed, View};
 use crate::proof::Quorum;
 
 /// How many batches that this replica accepted in earlier views a slot remembers, in addition to the one that prepared
@@ -144,6 +144,36 @@ impl Slot {
             *votes.entry((commit.body.view, commit.body.digest)).or_default() += 1;
         }
         votes.into_iter().find(|(_, count)| *count >= quorum.quorum()).map(|((_, digest), _)| digest)
+    }
+
+    /// The replicas whose COMMIT is for this digest, in ascending order.
+    pub(super) fn committers(&self, digest: Digest) -> impl Iterator<Item = NodeId> {
+        self.commits.values().filter(move |commit| commit.body.digest == digest).map(|it| it.body.replica)
+    }
+
+    /// The batch that is decided, or else accepted, with its votes; `None` if there is neither.
+    pub(crate) fn inspect(&self, sequence: Sequence) -> Option<InspectedSlot> {
+        let accepted = self.accepted.map(|accepted| accepted.pre_prepare.body);
+        let digest = self.decided.or(accepted.map(|body| body.digest))?;
+        let accepted = accepted.filter(|body| body.digest == digest);
+        let view = accepted.map(|body| body.view);
+        let prepares = self.prepares.values().map(|prepare| prepare.body);
+        let backups = prepares.filter(|it| it.digest == digest && view.is_none_or(|view| it.view == view));
+        // The PRE-PREPARE is the primary's vote.
+        let prepared_by = backups.map(|it| it.replica).chain(accepted.map(|body| body.replica)).collect();
+        let batch = self.batch(&digest);
+        let first = |batch: &Batch| {
+            let (_, command) = batch.0.iter().find_map(|request| request.body.commands.first())?;
+            Some((command.clone(), batch.commands()))
+        };
+        Some(InspectedSlot {
+            index: Index(sequence.0),
+            epoch: view.map(Into::into),
+            commands: batch.and_then(first),
+            what: if batch.is_some() { "null request" } else { "" },
+            digest: Some(digest),
+            votes: vec![("PREPARE", prepared_by), ("COMMIT", self.committers(digest).collect())],
+        })
     }
 
     pub(crate) fn batch(&self, digest: &Digest) -> Option<&Batch> {

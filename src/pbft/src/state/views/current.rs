@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use consensusctl_core::{Lsn, NodeId, Role, Time, TraceEvent};
+use consensusctl_core::{Lsn, MessagePhase, NodeId, QuorumReached, Role, Time, TraceEvent};
 
 use super::lone_view_changes::LoneViewChanges;
 use super::new_view::Plan;
@@ -258,6 +258,15 @@ impl Views {
         }
         let (view, replica) = (self.view, ctx.id);
         let view_changes = self.quorum_of_view_changes(ctx)?;
+        out.trace.push(TraceEvent::Quorum(QuorumReached {
+            phase: MessagePhase::Election,
+            votes: "VIEW-CHANGEs",
+            voters: view_changes.iter().map(|signed| signed.body.replica).collect(),
+            of: ctx.quorum.n(),
+            effect: "becomes the primary of",
+            epoch: view.into(),
+            index: None,
+        }));
         let plan = Plan::of(&view_changes);
         let sign = |(sequence, digest): &(Sequence, _)| {
             ctx.signer.sign(PrePrepare { view, sequence: *sequence, digest: *digest, replica })

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{
-    Checked, Decode as _, Index, Input, Message as _, NodeId, Proposal, ReadId, RequestId, Ticket,
+    Checked, Decode as _, Index, Input, Message as _, NodeId, Proposal, ReadId, RequestId, Ticket, TraceEvent,
 };
 use consensusctl_engine::{Effects, Event, ExecutorWork};
 use consensusctl_telemetry::EventKind;
@@ -31,6 +31,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let verified = self.plan.keys[&receiver].uses().verifications;
         let are_honest = !self.nodes[from].byzantine && !self.nodes[to].byzantine;
         let varied = (are_honest && self.is_varied(&message, false)).then(|| message.clone());
+        let traced = (self.trace.is_on() && self.nodes[from].byzantine).then(|| message.clone());
         let checked = Checked::new::<P>(&self.replica(to).checker, sender, message);
         let cost = self.costs.of_signatures(self.plan.keys[&receiver].uses().verifications - verified);
         if let Some(message) = varied.filter(|sent| checked.as_ref().is_ok_and(|it| it.get() == sent)) {
@@ -48,7 +49,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
                 Ok(())
             }
             Ok(message) => self.arrived(to, sender, sent, message),
-            Err(_) if self.nodes[from].byzantine => {
+            Err(refused) if self.nodes[from].byzantine => {
+                if let Some(message) = traced {
+                    self.trace_refused(to, sent, &message, refused.why);
+                }
                 self.observed.stats.lies_refused += 1;
                 self.note_refused(to, sender);
                 Ok(())
@@ -227,7 +231,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         if self.plan.options.coverage && !self.nodes[n].byzantine {
             let before = self.observed.reported.entry(n).or_default();
-            effects.trace.iter().for_each(|reported| self.observed.coverage.reached(cause, before, reported));
+            // Quorums are so common that they would hide which rare event follows which.
+            let rare = effects.trace.iter().filter(|event| !matches!(event, TraceEvent::Quorum(_)));
+            rare.for_each(|reported| self.observed.coverage.reached(cause, before, reported));
         }
         self.follow_configuration(n);
         self.pull_triggers(n)?;

@@ -11,6 +11,7 @@ use crate::nemesis::faults::Fault;
 use crate::trace::marked;
 use crate::workload::Workload;
 use crate::world::World;
+use crate::world::event::Sent;
 use crate::world::network::Delivery;
 
 impl<P: Simulated, W: Workload> World<P, W> {
@@ -69,14 +70,24 @@ impl<P: Simulated, W: Workload> World<P, W> {
         };
         let (name, byzantine) = (self.nodes[to].name().to_owned(), self.nodes[to].byzantine);
         let text = format!("→ {} {}{end}", marked(&name, byzantine), P::describe(message));
+        let event =
+            self.event_at(from, EventKind::Send, text).with_message(message.kind(), &message.outline());
         self.trace.push(telemetry::Event {
-            message: Some(message.kind().into()),
             id: Some(id),
             peer: Some(name),
             lost: lost.map(Into::into),
-            slots: message.outline().slots(),
-            ..self.event_at(from, EventKind::Send, text)
+            ..event
         });
+    }
+
+    /// Adds a trace line for a message that has failed a check.
+    pub(super) fn trace_refused(&mut self, n: usize, sent: Sent, message: &P::Message, why: &str) {
+        let peer = self.nodes[sent.by].name().to_owned();
+        let text = format!("← {} {}, refused: {why}", marked(&peer, true), P::describe(message));
+        let mut event =
+            self.event_at(n, EventKind::Receive, text).with_message(message.kind(), &message.outline());
+        event.details.refused = Some(why.to_owned());
+        self.trace.push(telemetry::Event { id: Some(sent.id), peer: Some(peer), ..event });
     }
 
     /// Adds a trace line for slots that a node commits.
@@ -99,9 +110,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn trace_decision(&mut self, n: usize, event: &TraceEvent) {
         if self.trace.is_on() {
             let (id, peer) = self.trace.cause.clone().unzip();
-            let role = event.role().map(|role| role.name().into());
-            let event = self.event_at(n, EventKind::Protocol, P::describe_event(event));
-            self.trace.push(telemetry::Event { id, peer, role, ..event });
+            let event = self.event_at(n, EventKind::Protocol, P::describe_event(event)).with_decision(event);
+            self.trace.push(telemetry::Event { id, peer, ..event });
         }
     }
 
@@ -166,8 +176,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         match input {
             Input::Message { message, .. } => {
                 (line.id, line.peer) = self.trace.cause.clone().unzip();
-                line.message = Some(message.get().kind().into());
-                line.slots = message.get().outline().slots();
+                line = line.with_message(message.get().kind(), &message.get().outline());
             }
             Input::Propose(proposals) => {
                 line.commands = proposals.iter().map(|proposal| proposal.id.to_string()).collect();

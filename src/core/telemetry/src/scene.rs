@@ -1,0 +1,287 @@
+//! What the web UI draws besides events: a cluster at one moment, its evidence and its keys.
+//!
+//! A real cluster and the simulator both fill in these types, so the same page shows a live cluster, the playground,
+//! and the picture of a failed run. They reach the page as JSON.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use consensusctl_core::{
+    AttackKind, InspectedSlot, InspectedTimer, Inspection, Judgement, Message as _, MessageKind, Protocol,
+    Status, Vocabulary,
+};
+use serde::{Deserialize, Serialize};
+
+use super::status::Totals;
+
+/// What the page needs to know about a protocol.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ProtocolInfo {
+    /// As in [`Protocol::NAME`].
+    pub name: &'static str,
+    /// Its own terms.
+    #[serde(flatten)]
+    pub words: Vocabulary,
+    /// As in [`Protocol::CHOOSES_SUCCESSOR`].
+    pub chooses_successor: bool,
+    /// Its kinds of messages.
+    pub messages: &'static [MessageKind],
+    /// The names and summaries of its attacks.
+    pub attacks: Vec<(&'static str, &'static str)>,
+}
+
+impl ProtocolInfo {
+    /// Describes `P`.
+    pub fn of<P: Protocol>() -> Self {
+        Self::new(P::NAME, P::VOCABULARY, P::CHOOSES_SUCCESSOR, P::Message::KINDS, P::ATTACKS)
+    }
+
+    /// Describes a protocol that is known only at run time.
+    pub fn new(
+        name: &'static str,
+        words: Vocabulary,
+        chooses_successor: bool,
+        messages: &'static [MessageKind],
+        attacks: &[AttackKind],
+    ) -> Self {
+        let attacks = attacks.iter().map(|attack| (attack.name, attack.summary)).collect();
+        Self { name, words, chooses_successor, messages, attacks }
+    }
+}
+
+/// A cluster at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Scene {
+    /// The name of its protocol.
+    pub protocol: String,
+    /// `healthy`, `degraded`, `unavailable` or `unknown`.
+    pub health: &'static str,
+    /// Its status in one line, such as `leader 1, healthy`.
+    pub headline: String,
+    /// What is wrong, and why: one sentence each.
+    pub problems: Vec<String>,
+    /// The node that a quorum follows.
+    pub leader: Option<u64>,
+    /// The groups of the injected partition; empty if there is none. A node in several groups is a bridge.
+    pub partition: Vec<BTreeSet<u64>>,
+    /// The injected link faults.
+    pub links: Vec<SceneLink>,
+    /// The convicted nodes, each with the number of pieces of evidence against it.
+    pub convicted: BTreeMap<u64, u64>,
+    /// The nodes, sorted by id.
+    pub nodes: Vec<SceneNode>,
+}
+
+/// A fault of the links from some nodes to others.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct SceneLink {
+    /// The senders.
+    pub from: BTreeSet<u64>,
+    /// The receivers.
+    pub to: BTreeSet<u64>,
+    /// Whether no message of any kind arrives.
+    pub is_cut: bool,
+    /// The fault in words, such as `from 1 to 2: delayed by 50ms`.
+    pub text: String,
+}
+
+/// A node at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct SceneNode {
+    /// Its member id.
+    pub id: u64,
+    /// `running`, `paused`, `stopped`, `failed`, or `silent` if it should answer and does not.
+    pub state: &'static str,
+    /// `voter`, another name of a [`MemberRole`](consensusctl_core::MemberRole), or `none`; `None` if unknown.
+    pub member_role: Option<String>,
+    /// The name of its attack, if it is an injected adversary.
+    pub attack: Option<String>,
+    /// Its disk fault, such as `slow:500`, if it has one.
+    pub disk: Option<String>,
+    /// What it says about itself, if it answers.
+    pub status: Option<Status>,
+    /// Its epoch, as its protocol writes it.
+    pub epoch: Option<String>,
+    /// The end of its log, if it answers.
+    pub log: Option<LogView>,
+    /// The revision of its store.
+    pub revision: Option<i64>,
+    /// Further rows for its details, such as its address: names and values.
+    pub facts: Vec<(&'static str, String)>,
+}
+
+/// An [`Inspection`] in words.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LogView {
+    /// The last slots, in ascending order.
+    pub slots: Vec<SlotView>,
+    /// The timer's name, the milliseconds until it expires, and the most that it is set to.
+    pub timer: Option<(String, u64, u64)>,
+    /// On a leader, the next index for each peer.
+    pub next: BTreeMap<u64, u64>,
+    /// The node that it has voted for in its epoch.
+    pub voted_for: Option<u64>,
+}
+
+/// An [`InspectedSlot`] in words.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SlotView {
+    /// Its position in the log.
+    pub index: u64,
+    /// Its epoch, as its protocol writes it.
+    pub epoch: Option<String>,
+    /// Its first command, or what else it is.
+    pub text: String,
+    /// The number of its commands.
+    pub commands: usize,
+    /// The first eight hexadecimal digits of its digest.
+    pub digest: Option<String>,
+    /// For each round of votes, its name and the voters.
+    pub votes: Vec<(String, BTreeSet<u64>)>,
+}
+
+impl LogView {
+    /// Describes an inspection. The functions are those of the protocol and of the state machine.
+    pub fn new(
+        inspection: Inspection,
+        show_epoch: fn(u64) -> String,
+        describe_command: fn(Bytes) -> Option<String>,
+    ) -> Self {
+        let slot = |InspectedSlot { index, epoch, commands, what, digest, votes }| SlotView {
+            index: index.0,
+            epoch: epoch.map(|epoch| show_epoch(epoch.0)),
+            commands: commands.as_ref().map_or(0, |(_, count)| *count),
+            text: match commands {
+                None => what.to_owned(),
+                Some((command, _)) if command.is_empty() => "barrier".to_owned(),
+                Some((command, _)) => describe_command(command).unwrap_or_else(|| "command".to_owned()),
+            },
+            digest: digest.map(|digest| digest.to_string().chars().take(8).collect()),
+            votes: votes
+                .into_iter()
+                .map(|(name, ids)| (name.to_owned(), ids.iter().map(|id| id.0).collect()))
+                .collect(),
+        };
+        let timer = |InspectedTimer { name, left, of }| {
+            (name.to_owned(), left.as_millis() as u64, of.as_millis() as u64)
+        };
+        Self {
+            slots: inspection.slots.into_iter().map(slot).collect(),
+            timer: inspection.timer.map(timer),
+            next: inspection.next.into_iter().map(|(id, index)| (id.0, index.0)).collect(),
+            voted_for: inspection.voted_for.map(|id| id.0),
+        }
+    }
+}
+
+/// A node's counters at one moment, for charts.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sample {
+    /// When, in microseconds, by the clock of its events.
+    pub at_us: u64,
+    /// What it had done until then.
+    #[serde(flatten)]
+    pub totals: Totals,
+}
+
+/// What a node answers when it is inspected.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeInspection {
+    /// The end of its log.
+    pub log: LogView,
+    /// The samples that were asked for, oldest first.
+    pub samples: Vec<Sample>,
+}
+
+/// A verified piece of evidence.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Charge {
+    /// The node that signed the messages.
+    pub accused: u64,
+    /// What it signed, such as `two PREPAREs for view 0, sequence 7`.
+    pub charge: String,
+    /// The nodes that hold this piece.
+    pub held_by: Vec<u64>,
+    /// The messages that contradict each other: the kind of each, and the names and values of its fields.
+    pub messages: Vec<(&'static str, Vec<(&'static str, String)>)>,
+}
+
+impl Charge {
+    /// Describes what a piece of evidence proves.
+    pub fn new(judgement: Judgement, held_by: Vec<u64>) -> Self {
+        let messages = judgement.statements.into_iter().map(|statement| {
+            let fields = statement.fields.into_iter().map(|(name, value)| (name, value.to_string()));
+            (statement.title, fields.collect())
+        });
+        Self { accused: judgement.accused.0, charge: judgement.charge, held_by, messages: messages.collect() }
+    }
+}
+
+/// What the key browser asks for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct KeyQuery {
+    /// The node whose own store is read, without asking the others.
+    pub node: u64,
+    /// Lists only the keys that begin with this.
+    pub prefix: String,
+    /// The position in that list of the key whose history is wanted.
+    pub history_of: Option<usize>,
+}
+
+/// The answer to a [`KeyQuery`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct KeyListing {
+    /// The revision of the store.
+    pub revision: i64,
+    /// The number of keys with the prefix.
+    pub count: i64,
+    /// The first of them, at most [`Self::KEYS`].
+    pub keys: Vec<KeyVersion>,
+    /// The versions of one key since it was last created, newest first, at most [`Self::VERSIONS`].
+    pub history: Vec<KeyVersion>,
+    /// The first leases, at most [`Self::VERSIONS`]: each one's id in hexadecimal, its time to live in seconds, and the
+    /// number of its keys.
+    pub leases: Vec<(String, i64, usize)>,
+}
+
+impl KeyListing {
+    /// Enough to scroll through; a longer prefix finds the others.
+    pub const KEYS: usize = 50;
+    /// Each version, and each lease, takes a read of its own.
+    pub const VERSIONS: usize = 20;
+}
+
+/// A version of a key.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct KeyVersion {
+    /// The key, with invalid UTF-8 replaced.
+    pub key: String,
+    /// The beginning of the value, likewise.
+    pub value: String,
+    /// The revision that wrote it.
+    pub revision: i64,
+    /// Counts the writes since the key was created, from 1.
+    pub version: i64,
+    /// Its lease in hexadecimal, if it has one.
+    pub lease: Option<String>,
+}
+
+impl KeyVersion {
+    /// How many bytes of a key or a value are shown.
+    const SHOWN_BYTES: usize = 200;
+
+    /// Describes a version. Lease 0 is none.
+    pub fn new(key: &[u8], value: &[u8], (revision, version): (i64, i64), lease: i64) -> Self {
+        let text = |bytes: &[u8]| match bytes.get(..Self::SHOWN_BYTES).filter(|part| part.len() < bytes.len())
+        {
+            Some(part) => format!("{}…", String::from_utf8_lossy(part)),
+            None => String::from_utf8_lossy(bytes).into_owned(),
+        };
+        let lease = (lease != 0).then(|| format!("{lease:x}"));
+        Self { key: text(key), value: text(value), revision, version, lease }
+    }
+}
