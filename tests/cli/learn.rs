@@ -12,7 +12,7 @@ fn all_lessons_can_be_carried_out() {
     for (name, lesson) in built_in() {
         let shown = lab.run(&["learn", name, "--demo"]).ok().stdout;
         let questions = lesson.steps.iter().filter(|step| step.question.is_some()).count();
-        assert_eq!(shown.matches("The answer is ").count(), questions, "{shown}");
+        assert_eq!(shown.matches("The answer is: ").count(), questions, "{shown}");
         assert!(!lab.state_dir().join("lesson").exists(), "{name} leaves its cluster behind");
     }
 }
@@ -57,7 +57,7 @@ fn answers_are_compared_with_what_happened() {
         crate::support::CommandOutput::from(output).ok().stdout
     };
     assert!(answered("1\n").contains("\nRight.\nThere is no other."));
-    assert!(answered("2\n").contains("\nNo, the answer is 1.\n"));
+    assert!(answered("2\n").contains("\nNo, the answer is: 1\n"));
     assert!(other.exists(), "a cluster that only has the name belongs to the user");
     assert!(!lab.state_dir().join("lesson-2").exists());
     lab.run(&["learn", "nonsense"]).fails(

@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::Args;
 use consensusctl_cluster::{Cluster, this_program};
 use consensusctl_core::text::joined;
-use consensusctl_lab::lessons::{Lesson, LessonRun, Question, Ran, Step, built_in};
+use consensusctl_lab::lessons::{Lesson, LessonRun, Question, Ran, Step, built_in, judge, letters};
 
 use crate::inspect::ui;
 use crate::shell::files;
@@ -121,18 +121,30 @@ async fn take(context: &mut Context<'_>, class: &LessonRun, step: &Step, is_demo
 
 async fn ask(context: &mut Context<'_>, class: &LessonRun, question: &Question, is_demo: bool) -> CliResult {
     say(context, &format!("\n{}", question.ask), Tone::Warning)?;
-    for (number, choice) in question.choices.iter().enumerate() {
-        say(context, &format!("  {}. {choice}", number + 1), Tone::Plain)?;
+    for (letter, choice) in letters().zip(&question.choices) {
+        say(context, &format!("  {letter}) {choice}"), Tone::Plain)?;
     }
     // Determine the right answer first, because the cluster keeps changing.
     let right = class.answer(question).await?;
-    let given = if is_demo { None } else { read_line(context, "your answer").await? };
-    match given {
-        Some(given) if given.trim().eq_ignore_ascii_case(&right) => say(context, "Right.", Tone::Good)?,
-        Some(_) => say(context, &format!("No, the answer is {right}."), Tone::Bad)?,
-        None => say(context, &format!("The answer is {right}."), Tone::Good)?,
+    let verdict = if is_demo { None } else { read_answer(context, question, &right).await? };
+    match verdict {
+        Some(true) => say(context, "Right.", Tone::Good)?,
+        Some(false) => say(context, &format!("No, the answer is: {right}"), Tone::Bad)?,
+        None => say(context, &format!("The answer is: {right}"), Tone::Good)?,
     }
     say(context, question.because.trim(), Tone::Plain)
+}
+
+/// Reads answers until one is understood, and returns whether it is right; `None` at the end of the input.
+async fn read_answer(context: &mut Context<'_>, question: &Question, right: &str) -> CliResult<Option<bool>> {
+    while let Some(given) = read_line(context, "your answer").await? {
+        if let Some(is_right) = judge(&question.choices, right, &given) {
+            return Ok(Some(is_right));
+        }
+        let how = if question.choices.is_empty() { "Try again" } else { "Type a choice, or its letter" };
+        say(context, &format!("That answer was not understood. {how}."), Tone::Warning)?;
+    }
+    Ok(None)
 }
 
 fn say(context: &mut Context<'_>, text: &str, tone: Tone) -> CliResult {

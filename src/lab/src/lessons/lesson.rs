@@ -139,8 +139,8 @@ pub struct Question {
     /// The answers to choose from, if there are any.
     #[serde(default)]
     pub choices: Vec<String>,
-    /// The right choice, from 1.
-    pub answer: Option<usize>,
+    /// The text of the right choice.
+    pub answer: Option<String>,
     /// Where to find the answer otherwise.
     pub from: Option<Answer>,
     /// Why this is so. Shown after the answer.
@@ -188,9 +188,9 @@ impl Step {
     fn check(&self, nodes: usize) -> Result<(), String> {
         self.run.iter().try_for_each(|command| check_command(command, nodes))?;
         let Some(question) = &self.question else { return Ok(()) };
-        match (question.answer, &question.from) {
-            (Some(answer), None) if (1..=question.choices.len()).contains(&answer) => Ok(()),
-            (Some(answer), None) => Err(format!("there is no choice {answer}")),
+        match (&question.answer, &question.from) {
+            (Some(answer), None) if question.choices.contains(answer) => Ok(()),
+            (Some(answer), None) => Err(format!("there is no choice `{answer}`")),
             (None, Some(answer)) if question.choices.is_empty() => check_command(&answer.run, nodes),
             _ => Err("a question has either `choices` and `answer`, or `from`".to_owned()),
         }
@@ -286,7 +286,7 @@ mod tests {
     fn a_question_has_exactly_one_kind_of_answer() {
         let question =
             |fields: &str| lesson(&format!("[step.question]\nask = \"?\"\nbecause = \"!\"\n{fields}"));
-        assert!(question("choices = [\"a\", \"b\"]\nanswer = 2").is_ok());
+        assert!(question("choices = [\"a\", \"b\"]\nanswer = \"b\"").is_ok());
         assert!(question("from = { run = \"status\", field = \"/leader\" }").is_ok());
         for wrong in [
             "",

@@ -10,8 +10,10 @@
 //!    file from elsewhere can do no harm.
 //! 2. A question is compared with what happened: if the answer depends on the run, it is read from the cluster.
 
+mod answers;
 mod lesson;
 mod run;
 
+pub use answers::{judge, letters};
 pub use lesson::{Answer, Lesson, Question, Step, built_in};
 pub use run::{LessonRun, Ran};

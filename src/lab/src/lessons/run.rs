@@ -109,8 +109,8 @@ impl LessonRun {
 
     /// The right answer to a question.
     pub async fn answer(&self, question: &Question) -> Result<String> {
-        match (question.answer, &question.from) {
-            (Some(choice), _) => Ok(choice.to_string()),
+        match (&question.answer, &question.from) {
+            (Some(choice), _) => Ok(choice.clone()),
             (None, Some(Answer { run, field })) => {
                 let ran = self.run_words(&self.words(run).await?, &["--output", "json"]).await?;
                 // What it prints to standard error follows the document.
