@@ -37,6 +37,7 @@
 //! | `supervisor.log`, `node-N.log` | logs |
 //! | `children.json` | the processes started by the supervisor, by pid and start time |
 //! | `served` | exists once the cluster has served; after that, an empty node directory means lost data |
+//! | `lesson` | exists if the cluster belongs to a lesson; contains the lesson's settings |
 //! | `node-N/` | a node's data |
 //! | `keys/` | the nodes' [certificates](certify); private keys of nodes and clients, if the protocol [signs](keys) |
 //! | `malicious.json` | the [adversaries](Adversaries), if any |
@@ -114,6 +115,6 @@ pub use pki::renewal::{follow_live_members, hand_out_certificates};
 pub use supervisor::boot::{Boot, run};
 pub use supervisor::plan::{LaunchOptions, reap, remove, wipe};
 pub use supervisor::rpc::{Info, NodeInfo, NodeState, Phase, Reply, Request};
-pub use supervisor::up::{UpOutcome, up};
+pub use supervisor::up::{Tether, UpOutcome, up};
 pub use supervisor::{ServeWebUi, rpc};
 use supervisor::{Supervisor, SupervisorSetup};

@@ -80,7 +80,7 @@ pub(crate) fn boot(context: &Context<'_>, options: LaunchOptions) -> CliResult<B
         None => options.default_name()?,
     };
     let (dir, log) = (context.state()?.cluster(&name)?, context.log.clone());
-    Ok(Boot { dir, options, in_process: false, fresh: false, backup: None, program, log })
+    Ok(Boot { log, ..Boot::new(dir, options, program) })
 }
 
 /// Starts a cluster if it is not running, and prints notes about it.

@@ -337,7 +337,7 @@ async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
     let is_any = context.selection()? == Selection::Local(None);
     let dir = match context.dir() {
         Ok(dir) => dir,
-        Err(error) if is_any && context.state()?.clusters()?.is_empty() => {
+        Err(error) if is_any && context.state()?.own_clusters()?.is_empty() => {
             context.out.note(&format!("nothing to stop: {}", error.message));
             return Ok(());
         }

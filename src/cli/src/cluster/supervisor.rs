@@ -34,11 +34,20 @@ pub(crate) async fn run(boot: Boot) -> CliResult {
         let _ = writeln!(std::io::stdout(), "{text}");
     };
     let progress = |text: String| report(&Reply::Progress { text });
+    let (dir, tethered) = (boot.dir.clone(), boot.tethered);
+    let ended = async {
+        tokio::select! {
+            () = interrupted => {}
+            () = input_closed(), if tethered => {}
+        }
+    };
     let result =
-        cluster::run(boot, ui::serve_page, interrupted, &progress, |info| report(&Reply::Done { info }))
-            .await;
+        cluster::run(boot, ui::serve_page, ended, &progress, |info| report(&Reply::Done { info })).await;
     if let Err(error) = &result {
         report(&Reply::Failed { error: error.clone() });
+    }
+    if tethered {
+        cluster::remove(&dir).await?;
     }
     Ok(result?)
 }
@@ -57,8 +66,14 @@ pub(crate) async fn run_node(context: &mut Context<'_>, node: SupervisedNode) ->
 }
 
 /// Completes when the supervisor that started this node is gone, for whatever reason: its end of our standard input is
-/// then closed. A separate thread reads it, because a blocking read cannot be cancelled.
+/// then closed.
 async fn abandoned() {
+    input_closed().await;
+    tracing::warn!("the supervisor is gone; stopping");
+}
+
+/// Completes at the end of standard input. A separate thread reads it, because a blocking read cannot be cancelled.
+async fn input_closed() {
     let (gone, is_gone) = oneshot::channel::<()>();
     thread::spawn(move || {
         let mut byte = [0];
@@ -66,5 +81,4 @@ async fn abandoned() {
         drop(gone);
     });
     let _ = is_gone.await;
-    tracing::warn!("the supervisor is gone; stopping");
 }

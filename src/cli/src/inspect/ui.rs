@@ -62,7 +62,7 @@ fn announce(context: &mut Context<'_>, address: &str, in_browser: bool) -> CliRe
 /// The chosen cluster. Without a choice, any running one will do, because the web UI shows all of them.
 async fn choose(context: &mut Context<'_>) -> CliResult<AnyCluster> {
     if context.selection()? == Selection::Local(None) {
-        for dir in context.state()?.clusters()? {
+        for dir in context.state()?.own_clusters()? {
             if dir.is_running()
                 && let Ok(cluster) = Cluster::open(dir).await
             {

@@ -41,12 +41,12 @@ pub(crate) async fn run(context: &mut Context<'_>, args: LearnArgs) -> CliResult
     let lesson = find(name)?;
     let program = this_program()?;
     let interrupted = interrupted()?;
-    let class = LessonRun::new(program, context.state()?)?;
+    let mut lesson_run = LessonRun::new(lesson, &program, context.state()?)?;
     let taught = tokio::select! {
-        taught = teach(context, &class, &lesson, &args) => taught,
+        taught = teach(context, &mut lesson_run, &args) => taught,
         () = interrupted => Ok(()),
     };
-    class.end().await?;
+    lesson_run.end().await?;
     taught
 }
 
@@ -56,7 +56,8 @@ fn list(context: &mut Context<'_>) -> CliResult {
             built_in().map(|(name, lesson)| serde_json::json!({"name": name, "lesson": lesson})).collect();
         return context.out.document(&lessons);
     }
-    let row = |(name, lesson): (&str, Lesson)| vec![name.to_owned(), lesson.protocol, lesson.summary];
+    let row =
+        |(name, lesson): (&str, Lesson)| vec![name.to_owned(), lesson.protocols().join(", "), lesson.summary];
     context.out.table(&["lesson", "protocol", "what it shows"], built_in().map(row).collect())
 }
 
@@ -75,32 +76,35 @@ fn find(name: &str) -> CliResult<Lesson> {
     Lesson::parse(&text).map_err(|why| CliError::usage(format!("{name}: {why}")))
 }
 
-async fn teach(context: &mut Context<'_>, class: &LessonRun, lesson: &Lesson, args: &LearnArgs) -> CliResult {
+async fn teach(context: &mut Context<'_>, lesson_run: &mut LessonRun, args: &LearnArgs) -> CliResult {
+    let lesson = lesson_run.lesson().clone();
     say(context, &format!("{} ({})", lesson.title, lesson.length()), Tone::Good)?;
     say(context, &lesson.summary, Tone::Plain)?;
     let spinner = context.out.spinner("starting a cluster for the lesson");
-    let begun = class.begin(lesson).await;
+    let begun = lesson_run.begin().await;
     spinner.finish_and_clear();
     begun?;
-    if args.ui {
-        let cluster = Cluster::open(class.cluster().clone()).await?;
-        ui::show(context, &cluster, 0, true).await?;
+    for (dir, protocol) in lesson_run.clusters().zip(lesson.protocols()) {
+        context.out.note(&format!("look at its {protocol} cluster with: {}", dir.command("status")));
+        if args.ui {
+            ui::show(context, &Cluster::open(dir.clone()).await?, 0, true).await?;
+        }
     }
     for (number, step) in lesson.steps.iter().enumerate() {
         context.out.line(&format!("\n{}/{}", number + 1, lesson.steps.len()))?;
-        take(context, class, step, args.demo).await?;
+        take(context, lesson_run, step, args.demo).await?;
         // Redirected input contains only answers.
         if !args.demo && stdin().is_terminal() && number + 1 < lesson.steps.len() {
             read_line(context, "press Enter to continue").await?;
         }
     }
-    say(context, "\nThe lesson is over. Its cluster will now be removed.", Tone::Good)
+    say(context, "\nThe lesson is over.", Tone::Good)
 }
 
-async fn take(context: &mut Context<'_>, class: &LessonRun, step: &Step, is_demo: bool) -> CliResult {
+async fn take(context: &mut Context<'_>, lesson_run: &LessonRun, step: &Step, is_demo: bool) -> CliResult {
     say(context, step.say.trim(), Tone::Plain)?;
     let mut printed = Ok(());
-    let shown = class.run(step, |Ran { command, output, .. }| {
+    let shown = lesson_run.run(step, |Ran { command, output, .. }| {
         let mut page = Page::default();
         page.prose("\n", Tone::Plain, COLUMNS);
         page.line(Span::new(&format!("$ {command}"), Tone::Faint));
@@ -114,19 +118,21 @@ async fn take(context: &mut Context<'_>, class: &LessonRun, step: &Step, is_demo
     shown.await?;
     printed?;
     match &step.question {
-        Some(question) => ask(context, class, question, is_demo).await,
+        Some(question) => {
+            // Determine the right answer first, because the cluster keeps changing.
+            let right = lesson_run.answer(step).await?;
+            ask(context, question, &right, is_demo).await
+        }
         None => Ok(()),
     }
 }
 
-async fn ask(context: &mut Context<'_>, class: &LessonRun, question: &Question, is_demo: bool) -> CliResult {
+async fn ask(context: &mut Context<'_>, question: &Question, right: &str, is_demo: bool) -> CliResult {
     say(context, &format!("\n{}", question.ask), Tone::Warning)?;
     for (letter, choice) in letters().zip(&question.choices) {
         say(context, &format!("  {letter}) {choice}"), Tone::Plain)?;
     }
-    // Determine the right answer first, because the cluster keeps changing.
-    let right = class.answer(question).await?;
-    let verdict = if is_demo { None } else { read_answer(context, question, &right).await? };
+    let verdict = if is_demo { None } else { read_answer(context, question, right).await? };
     match verdict {
         Some(true) => say(context, "Right.", Tone::Good)?,
         Some(false) => say(context, &format!("No, the answer is: {right}"), Tone::Bad)?,

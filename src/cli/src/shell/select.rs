@@ -6,7 +6,8 @@
 //! 4. `./cluster.toml`, if it has a cluster id;
 //! 5. a cluster on this machine that is down.
 //!
-//! So an experiment in the directory of a production cluster does not reach that cluster before `cluster down`.
+//! So an experiment in the directory of a production cluster does not reach that cluster before `cluster down`. The
+//! cluster of a lesson is chosen only by its name.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -203,7 +204,7 @@ impl Context<'_> {
     }
 
     fn local_clusters(&self) -> Vec<ClusterDir> {
-        self.state().ok().and_then(|state| state.clusters().ok()).unwrap_or_default()
+        self.state().ok().and_then(|state| state.own_clusters().ok()).unwrap_or_default()
     }
 
     /// The cluster in the state directory that this file describes. A rehearsal with `cluster up --config FILE --port N`

@@ -47,7 +47,7 @@ impl Cluster {
         if let Some(name) = name {
             return Self::open(state.cluster(name)?).await;
         }
-        let dirs = state.clusters()?;
+        let dirs = state.own_clusters()?;
         let running: Vec<&ClusterDir> = dirs.iter().filter(|dir| dir.is_running()).collect();
         match running.as_slice() {
             [dir] => Self::open((*dir).clone()).await,
@@ -267,7 +267,7 @@ impl StateDir {
     /// The directory of the cluster with this name, or else of the only running cluster, or else of the only existing
     /// one.
     pub fn choose(&self, name: Option<&str>) -> Result<ClusterDir> {
-        let dirs = self.clusters()?;
+        let dirs = if name.is_some() { self.clusters()? } else { self.own_clusters()? };
         if let Some(name) = name {
             let dir = self.cluster(name)?;
             if dirs.contains(&dir) {

@@ -38,15 +38,8 @@ impl TemporaryCluster {
 
     /// The default parameters of its supervisor.
     pub fn boot(&self, program: &Path, in_process: bool) -> Boot {
-        Boot {
-            dir: self.dir.clone(),
-            options: LaunchOptions { config: Some(self.config.clone()), ..LaunchOptions::default() },
-            in_process,
-            fresh: false,
-            backup: None,
-            program: program.to_owned(),
-            log: None,
-        }
+        let options = LaunchOptions { config: Some(self.config.clone()), ..LaunchOptions::default() };
+        Boot { in_process, ..Boot::new(self.dir.clone(), options, program.to_owned()) }
     }
 
     /// Brings the cluster up. If `interrupted` becomes true first, everything that was started is stopped again.

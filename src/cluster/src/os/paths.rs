@@ -51,6 +51,11 @@ impl StateDir {
         Ok(dirs.filter(|dir| dir.config().exists() || dir.lock().exists()).collect())
     }
 
+    /// The clusters that a command may choose by default: all but those of lessons.
+    pub fn own_clusters(&self) -> Result<Vec<ClusterDir>> {
+        Ok(self.clusters()?.into_iter().filter(|dir| !dir.lesson().exists()).collect())
+    }
+
     /// An error for the first cluster in this state directory that this user cannot read, if there is one.
     pub fn inaccessible_cluster(&self) -> Result<Option<Error>> {
         let denied = |dir: &ClusterDir| {
@@ -150,7 +155,7 @@ impl ClusterDir {
         self.path.join("restoring")
     }
 
-    /// A file that exists if the cluster belongs to a lesson, and may be deleted after it.
+    /// A file that exists if the cluster belongs to a lesson. It contains the lesson's settings.
     pub fn lesson(&self) -> PathBuf {
         self.path.join("lesson")
     }

@@ -46,6 +46,9 @@ pub struct Boot {
     pub program: PathBuf,
     /// The log filter, if it overrides the configuration's.
     pub log: Option<String>,
+    /// Whether the cluster is removed when the supervisor's standard input closes; see [`Tether`](crate::Tether).
+    #[serde(default)]
+    pub tethered: bool,
 }
 
 /// Brings a cluster up, calls `served`, and supervises it until a shutdown is requested or `interrupted` completes.
@@ -104,6 +107,20 @@ pub async fn run(
 }
 
 impl Boot {
+    /// A cluster whose nodes are processes, and which keeps any existing data.
+    pub fn new(dir: ClusterDir, options: LaunchOptions, program: PathBuf) -> Self {
+        Self {
+            dir,
+            options,
+            in_process: false,
+            fresh: false,
+            backup: None,
+            program,
+            log: None,
+            tethered: false,
+        }
+    }
+
     /// Creates the cluster's directory. Fails before that if the options are invalid or a port is taken, so that
     /// nothing is left behind.
     pub fn create_dir(&self) -> Result<()> {

@@ -12,7 +12,7 @@ use super::node_handle::last_error;
 use crate::handle::supervised::connect;
 use crate::os::files::open_log;
 use crate::os::process::keep_inherited_files;
-use crate::{Boot, Cluster, Error, Lock, Phase, ProcessId, Reply, Result};
+use crate::{Boot, Cluster, Error, Lock, Phase, ProcessId, Reply, Result, remove};
 
 /// How long `up` waits for a cluster that is already starting or stopping.
 const BUSY: Duration = Duration::from_mins(1);
@@ -57,6 +57,38 @@ pub async fn up(
     Ok(UpOutcome::Started(Cluster::open(boot.dir.clone()).await?))
 }
 
+/// Ties a new cluster to this process by a pipe. When the tether is dropped, or this process ends in any way, the
+/// supervisor finds the pipe closed, stops the nodes, and removes the cluster with its data.
+#[derive(Debug)]
+pub struct Tether {
+    boot: Boot,
+    supervisor: Child,
+}
+
+impl Tether {
+    /// Starts the supervisor, without waiting for it.
+    pub fn launch(boot: Boot) -> Result<Self> {
+        let boot = Boot { tethered: true, ..boot };
+        boot.create_dir()?;
+        Ok(Self { supervisor: spawn(&boot)?, boot })
+    }
+
+    /// Waits until the cluster serves.
+    pub async fn served(&mut self) -> Result<()> {
+        follow(&self.boot, &mut self.supervisor, &mut |_| {}).await
+    }
+
+    /// Ends the cluster, and waits until it is removed.
+    pub async fn cut(mut self) -> Result<()> {
+        drop(self.supervisor.stdin.take());
+        match self.supervisor.wait().await {
+            // It has removed the cluster, whose name another one may have by now.
+            Ok(status) if status.code().is_some() => Ok(()),
+            _ => remove(&self.boot.dir).await,
+        }
+    }
+}
+
 /// The cluster, if it is already running. Waits if it is just starting or stopping.
 async fn running(boot: &Boot) -> Result<Option<Cluster>> {
     let looked = async {
@@ -96,7 +128,7 @@ fn spawn(boot: &Boot) -> Result<Child> {
         .map_err(|error| Error::failed(format!("cannot pass the options to the supervisor: {error}")))?;
     Command::new(&boot.program)
         .args(["supervisor", &parameters])
-        .stdin(Stdio::null())
+        .stdin(if boot.tethered { Stdio::piped() } else { Stdio::null() })
         .stdout(Stdio::piped())
         .stderr(file)
         .spawn()

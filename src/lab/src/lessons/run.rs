@@ -1,24 +1,36 @@
 //! [`LessonRun`]: carries out a lesson.
 
-use std::path::PathBuf;
+use std::net::SocketAddr;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::time::Duration;
 use std::{fs, io};
 
-use consensusctl_cluster::{Cluster, ClusterDir, Error, Result, StateDir, free_ports, remove};
-use consensusctl_core::text::counted;
+use consensusctl_cluster::{
+    Boot, Cluster, ClusterDir, Error, FreePorts, LaunchOptions, Result, StateDir, Tether, free_ports,
+};
+use futures_util::future::join_all;
 use serde::Serialize;
-use tokio::process::Command;
+use serde_json::Value;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 
-use super::lesson::{Answer, Lesson, Question, Step, place_of};
+use super::command::{Command, LIAR, place_of};
+use super::lesson::{AnswerSource, ClusterSpec, Lesson, Question, Step};
 
-/// How many lessons can be carried out at once.
-const MAX: usize = 20;
+/// How many clusters of lessons a state directory can hold.
+const MAX_CLUSTERS: usize = 20;
+/// How long a lesson waits for something to happen. An idle machine needs a few seconds at most.
+const PATIENCE: Duration = Duration::from_secs(30);
+/// How often it checks.
+const POLL: Duration = Duration::from_millis(50);
 
-/// A lesson in progress, with its cluster.
-#[derive(Clone, Debug)]
+/// A lesson in progress. Dropping it ends its clusters in the background.
+#[derive(Debug)]
 pub struct LessonRun {
-    program: PathBuf,
-    dir: ClusterDir,
+    lesson: Lesson,
+    clusters: Vec<LessonCluster>,
 }
 
 /// A command that was carried out.
@@ -33,126 +45,151 @@ pub struct Ran {
 }
 
 impl LessonRun {
-    /// A lesson run whose cluster does not exist yet. It gets a name that no cluster has: `lesson`, or else `lesson-2`
-    /// and so on. Lessons are carried out with this program.
-    pub fn new(program: PathBuf, state: &StateDir) -> Result<Self> {
-        fs::create_dir_all(state.path())
-            .map_err(|error| Error::io(format!("cannot create {}", state.path().display()), &error))?;
-        for number in 1..=MAX {
-            let name = if number == 1 { "lesson".to_owned() } else { format!("lesson-{number}") };
-            let dir = state.cluster(&name)?;
-            let reserved = fs::create_dir(dir.path()).and_then(|()| fs::write(dir.lesson(), ""));
-            match reserved {
-                Ok(()) => return Ok(Self { program, dir }),
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                Err(error) => {
-                    return Err(Error::io(format!("cannot create {}", dir.path().display()), &error));
-                }
+    /// Launches the clusters of a lesson with this program; [`begin`](Self::begin) waits for them.
+    pub fn new(lesson: Lesson, program: &Path, state: &StateDir) -> Result<Self> {
+        let clusters = lesson.clusters.iter().map(|spec| LessonCluster::launch(spec, program, state));
+        Ok(Self { clusters: clusters.collect::<Result<_>>()?, lesson })
+    }
+
+    /// Waits until the clusters are ready for the first step.
+    pub async fn begin(&mut self) -> Result<()> {
+        for (cluster, spec) in self.clusters.iter_mut().zip(&self.lesson.clusters) {
+            cluster.prepare(spec).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the clusters and their data are gone.
+    pub async fn end(self) -> Result<()> {
+        join_all(self.clusters.into_iter().map(|cluster| cluster.tether.cut())).await.into_iter().collect()
+    }
+
+    /// What is being carried out.
+    pub fn lesson(&self) -> &Lesson {
+        &self.lesson
+    }
+
+    /// The clusters, in the order of [`Lesson::protocols`].
+    pub fn clusters(&self) -> impl Iterator<Item = &ClusterDir> {
+        self.clusters.iter().map(|cluster| &cluster.dir)
+    }
+
+    /// Runs the commands of a step. Stops at one that does not do what the lesson says; the error names it.
+    pub async fn run(&self, step: &Step, on_command: impl FnMut(&Ran)) -> Result<()> {
+        self.clusters[self.lesson.cluster_of(step)].run_all(&step.run, on_command).await
+    }
+
+    /// The right answer to the question of a step, as text.
+    pub async fn answer(&self, step: &Step) -> Result<String> {
+        match &step.question {
+            Some(Question { answer: Some(answer), .. }) => Ok(answer.clone()),
+            Some(Question { from: Some(AnswerSource { run, field }), .. }) => {
+                let read = |document: &Value| match document.pointer(field) {
+                    None | Some(Value::Null) => Err(format!("`{run}` does not show the answer, {field}")),
+                    Some(Value::String(text)) => Ok(text.clone()),
+                    Some(value) => Ok(value.to_string()),
+                };
+                self.clusters[self.lesson.cluster_of(step)].poll(run, read).await
             }
-        }
-        Err(Error::failed("too many lessons are in progress")
-            .hint(format!("`{}` shows their clusters", state.command("cluster list"))))
-    }
-
-    /// The lesson run that owns this cluster. Fails if the cluster belongs to no lesson.
-    pub fn find(program: PathBuf, dir: ClusterDir) -> Result<Self> {
-        if dir.lesson().exists() {
-            Ok(Self { program, dir })
-        } else {
-            Err(Error::usage(format!("the lesson with the cluster {} has ended", dir.name())))
+            _ => Err(Error::usage("this step asks nothing")),
         }
     }
+}
 
-    /// The lesson's cluster.
-    pub fn cluster(&self) -> &ClusterDir {
-        &self.dir
+/// A cluster that exists only for a lesson.
+#[derive(Debug)]
+struct LessonCluster {
+    program: PathBuf,
+    dir: ClusterDir,
+    tether: Tether,
+    /// The address of the liar's proxy, which runs in `tasks`.
+    liar: Option<SocketAddr>,
+    tasks: JoinSet<()>,
+    _ports: FreePorts,
+}
+
+impl LessonCluster {
+    fn launch(spec: &ClusterSpec, program: &Path, state: &StateDir) -> Result<Self> {
+        let ports = free_ports(spec.nodes as u16)?;
+        let settings = toml::Table::from_iter([(spec.protocol.clone(), spec.settings.clone().into())]);
+        let dir = reserve(state, &settings.to_string())?;
+        let options = LaunchOptions {
+            protocol: Some(spec.protocol.clone()),
+            nodes: Some(spec.nodes),
+            port: Some(ports.first()),
+            config: Some(dir.lesson()),
+            ..LaunchOptions::default()
+        };
+        let tether = Tether::launch(Boot::new(dir.clone(), options, program.to_owned()))
+            // No supervisor has started that would remove the directory.
+            .inspect_err(|_| drop(fs::remove_dir_all(dir.path())))?;
+        Ok(Self {
+            program: program.to_owned(),
+            dir,
+            tether,
+            liar: None,
+            tasks: JoinSet::new(),
+            _ports: ports,
+        })
     }
 
-    /// Starts the cluster.
-    pub async fn begin(&self, lesson: &Lesson) -> Result<()> {
-        let ports = free_ports(lesson.nodes as u16)?;
-        let (nodes, port) = (lesson.nodes.to_string(), ports.first().to_string());
-        self.must(&["cluster", "up", "--protocol", &lesson.protocol, "--nodes", &nodes, "--port", &port])
-            .await
-    }
-
-    /// Removes the cluster and its data.
-    pub async fn end(&self) -> Result<()> {
-        if self.dir.config().exists() {
-            self.must(&["cluster", "down", "--wipe"]).await
-        } else {
-            remove(&self.dir).await
+    async fn prepare(&mut self, spec: &ClusterSpec) -> Result<()> {
+        self.tether.served().await?;
+        if let Some(liar) = spec.liar.clone() {
+            let node = self.addresses().await?.into_iter().find(|(id, _)| *id == liar.node);
+            let (_, node) = node.ok_or_else(|| Error::usage(format!("there is no node {}", liar.node)))?;
+            let started = liar.start(node, &mut self.tasks).await;
+            self.liar = Some(started.map_err(|error| Error::io("cannot start the liar", &error))?);
         }
+        self.run_all(&spec.prepare, |_| {}).await
     }
 
-    async fn must(&self, words: &[&str]) -> Result<()> {
-        let ran = self.run_words(words, &[]).await?;
-        let why = ran.output.trim();
-        if ran.succeeded { Ok(()) } else { Err(Error::failed(why.strip_prefix("error: ").unwrap_or(why))) }
-    }
-
-    /// Runs the commands of a step. Stops at one that fails, unless it may. The error says which one did not do what
-    /// the lesson expects.
-    pub async fn run(&self, step: &Step, mut on_command: impl FnMut(&Ran)) -> Result<()> {
-        for (number, command) in step.run.iter().enumerate() {
-            let ran = self.run_words(&self.words(command).await?, &[]).await?;
+    async fn run_all(&self, commands: &[Command], mut on_command: impl FnMut(&Ran)) -> Result<()> {
+        for Command { run, fails, may_fail, prints, until, .. } in commands {
+            let ran = self.run(run).await?;
             on_command(&ran);
-            let should_fail = step.fails && number + 1 == step.run.len();
-            if ran.succeeded == should_fail && !step.may_fail {
-                let what = if should_fail { "succeeded, although it should have failed" } else { "failed" };
-                return Err(Error::failed(format!("`{}` {what}", ran.command))
-                    .hint("the cluster may need more time on this machine: begin the lesson again"));
+            if ran.succeeded == *fails && !may_fail {
+                let what = if *fails { "succeeded, although it should have failed" } else { "failed" };
+                return Err(unexpected(format!("`{}` {what}", ran.command)));
+            }
+            if !ran.output.contains(prints) {
+                return Err(unexpected(format!("`{}` did not print `{prints}`", ran.command)));
+            }
+            if !until.is_empty() {
+                self.poll("status", |status| until.iter().try_for_each(|it| it.check(status))).await?;
             }
         }
         Ok(())
     }
 
-    /// The right answer to a question.
-    pub async fn answer(&self, question: &Question) -> Result<String> {
-        match (&question.answer, &question.from) {
-            (Some(choice), _) => Ok(choice.clone()),
-            (None, Some(Answer { run, field })) => {
-                let ran = self.run_words(&self.words(run).await?, &["--output", "json"]).await?;
-                // What it prints to standard error follows the document.
-                let mut documents =
-                    serde_json::Deserializer::from_str(&ran.output).into_iter::<serde_json::Value>();
-                let document = documents.next().and_then(std::result::Result::ok).unwrap_or_default();
-                match document.pointer(field) {
-                    Some(serde_json::Value::String(text)) => Ok(text.clone()),
-                    Some(value) if !value.is_null() => Ok(value.to_string()),
-                    _ => Err(Error::failed(format!(
-                        "`{run}` did not show the answer, {field}: {}",
-                        ran.output.trim()
-                    ))),
-                }
+    /// Repeats a command until `read` accepts its JSON output.
+    async fn poll<T>(
+        &self,
+        line: &str,
+        read: impl Fn(&Value) -> std::result::Result<T, String>,
+    ) -> Result<T> {
+        let (line, limit) = (format!("{line} --output json"), Instant::now() + PATIENCE);
+        loop {
+            let output = self.run(&line).await?.output;
+            // What it prints to standard error follows the document.
+            let document = serde_json::Deserializer::from_str(&output).into_iter().next();
+            match read(&document.and_then(std::result::Result::ok).unwrap_or_default()) {
+                Ok(found) => return Ok(found),
+                Err(why) if Instant::now() >= limit => return Err(unexpected(why)),
+                Err(_) => sleep(POLL).await,
             }
-            (None, None) => Err(Error::failed("the question has no answer")),
         }
     }
 
-    /// The words of a command, with the addresses of the nodes that it names.
-    async fn words(&self, command: &str) -> Result<Vec<String>> {
-        let mut command = command.to_owned();
-        if command.contains("{node ") {
-            let info = Cluster::open(self.dir.clone()).await?.info().await?;
-            for node in info.nodes {
-                command = command.replace(&place_of(node.id as usize), &node.address);
-            }
-        }
-        Ok(command.split_whitespace().map(str::to_owned).collect())
-    }
-
-    async fn run_words(&self, words: &[impl AsRef<str>], more: &[&str]) -> Result<Ran> {
-        let words: Vec<&str> = words.iter().map(AsRef::as_ref).collect();
+    async fn run(&self, line: &str) -> Result<Ran> {
+        let line = self.fill_in(line).await?;
+        let mut command = tokio::process::Command::new(&self.program);
+        command.args(line.split_whitespace()).arg("--state-dir").arg(self.dir.state_dir().path());
         // A client that is told where to go does not choose a cluster.
-        let is_told = words.contains(&"--endpoints");
-        let name = if is_told { &[][..] } else { &["--cluster", self.dir.name()] };
-        let output = Command::new(&self.program)
-            .args(&words)
-            .args(name)
-            .args(more)
-            .arg("--state-dir")
-            .arg(self.dir.state_dir().path())
+        if !line.split_whitespace().any(|word| word == "--endpoints") {
+            command.args(["--cluster", self.dir.name()]);
+        }
+        let output = command
             .env_remove("CONSENSUSCTL_CACERT")
             .env_remove("CONSENSUSCTL_CERT")
             .stdin(Stdio::null())
@@ -160,20 +197,52 @@ impl LessonRun {
             .output()
             .await
             .map_err(|error| Error::io(format!("cannot run {}", self.program.display()), &error))?;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         Ok(Ran {
-            command: format!("consensusctl {}", words.join(" ")),
-            output: text(&output.stdout) + &text(&output.stderr),
+            command: format!("consensusctl {line}"),
             // The exit code of `status` is a verdict on the cluster, which a lesson breaks on purpose.
-            succeeded: output.status.success()
-                || words.first() == Some(&"status") && !output.stdout.is_empty(),
+            succeeded: output.status.success() || line.starts_with("status") && !output.stdout.is_empty(),
+            output: String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
         })
+    }
+
+    /// Replaces the placeholders in a command line with addresses.
+    async fn fill_in(&self, line: &str) -> Result<String> {
+        if !line.contains('{') {
+            return Ok(line.to_owned());
+        }
+        let nodes = self.addresses().await?.into_iter().map(|(id, address)| (place_of(id), address));
+        let liar = self.liar.map(|address| (LIAR.to_owned(), address.to_string()));
+        Ok(nodes.chain(liar).fold(line.to_owned(), |line, (place, address)| line.replace(&place, &address)))
+    }
+
+    async fn addresses(&self) -> Result<Vec<(u64, String)>> {
+        let info = Cluster::open(self.dir.clone()).await?.info().await?;
+        Ok(info.nodes.into_iter().map(|node| (node.id, node.address)).collect())
     }
 }
 
-impl Lesson {
-    /// Its length for display, such as `5 steps`.
-    pub fn length(&self) -> String {
-        counted(self.steps.len() as u64, "step", "steps")
+/// Creates the directory for a cluster with these settings, under a name that no cluster has: `lesson`, or else
+/// `lesson-2` and so on.
+fn reserve(state: &StateDir, settings: &str) -> Result<ClusterDir> {
+    fs::create_dir_all(state.path()).map_err(|error| Error::at("cannot create", state.path(), &error))?;
+    for number in 1..=MAX_CLUSTERS {
+        let name = if number == 1 { "lesson".to_owned() } else { format!("lesson-{number}") };
+        let dir = state.cluster(&name)?;
+        match fs::DirBuilder::new()
+            .mode(0o700)
+            .create(dir.path())
+            .and_then(|()| fs::write(dir.lesson(), settings))
+        {
+            Ok(()) => return Ok(dir),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(Error::at("cannot create", dir.path(), &error)),
+        }
     }
+    Err(Error::failed("too many lessons are in progress")
+        .hint(format!("`{}` shows their clusters", state.command("cluster list"))))
+}
+
+/// The error for a cluster that has not done what the lesson says.
+fn unexpected(what: String) -> Error {
+    Error::failed(what).hint("the cluster may need more time on this machine: begin the lesson again")
 }

@@ -1,0 +1,142 @@
+//! [`Command`]: a command line of a lesson, and what it must do.
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::condition::Condition;
+
+/// The commands that lessons may use.
+const COMMANDS: &[&str] = &[
+    "byzantine clear",
+    "byzantine list",
+    "byzantine set",
+    "cluster restart",
+    "disk",
+    "evidence list",
+    "kill",
+    "kv del",
+    "kv get",
+    "kv put",
+    "link",
+    "logs",
+    "member add",
+    "member list",
+    "member promote",
+    "member recover",
+    "member remove",
+    "member replace",
+    "member set",
+    "partition",
+    "pause",
+    "resume",
+    "status",
+    "wait",
+];
+
+/// The options that lessons may use. None of them names a file, a program or another cluster.
+const OPTIONS: &[&str] = &[
+    "--aim",
+    "--both",
+    "--bridge",
+    "--by",
+    "--count-only",
+    "--cut",
+    "--delay",
+    "--duplicate",
+    "--fail",
+    "--from-view",
+    "--full",
+    "--heal",
+    "--isolate",
+    "--jitter",
+    "--keys-only",
+    "--kinds",
+    "--learner",
+    "--limit",
+    "--lines",
+    "--lose",
+    "--prefix",
+    "--probability",
+    "--reorder",
+    "--revision",
+    "--ring",
+    "--rolling",
+    "--seed",
+    "--sees-all",
+    "--serializable",
+    "--signal",
+    "--slow",
+    "--stall",
+    "--throttle",
+    "--timeout",
+    "--until",
+    "--wide",
+    ENDPOINTS,
+];
+
+/// Its value must be the address of a node.
+const ENDPOINTS: &str = "--endpoints";
+
+/// The placeholder for the address at which the cluster's [liar](super::liar) answers.
+pub(super) const LIAR: &str = "{liar}";
+
+/// The placeholder for the address of a node.
+pub(super) fn place_of(id: u64) -> String {
+    format!("{{node {id}}}")
+}
+
+/// A command of a lesson. Unless it does what its fields say, the lesson fails.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Command {
+    /// The command line, without the name of the program. `{node 3}` stands for the address of node 3.
+    pub run: String,
+    /// Whether it must fail, because this is what the lesson shows.
+    #[serde(default)]
+    pub(super) fails: bool,
+    /// Whether it may succeed or fail.
+    #[serde(default)]
+    pub(super) may_fail: bool,
+    /// A text that its output must contain.
+    #[serde(default)]
+    pub(super) prints: String,
+    /// What the lesson waits for afterwards. All of it must hold at the same time.
+    #[serde(default)]
+    pub(super) until: Vec<Condition>,
+    /// The choices that all this proves wrong, of the question of this step or of the previous one.
+    #[serde(default)]
+    pub(super) refutes: Vec<String>,
+}
+
+/// Reads a list of commands, each of which is a table, or only a command line.
+pub(super) fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Command>, D::Error> {
+    let command = |value| match value {
+        toml::Value::String(run) => Ok(Command { run, ..Command::default() }),
+        table => table.try_into().map_err(D::Error::custom),
+    };
+    Vec::deserialize(deserializer)?.into_iter().map(command).collect()
+}
+
+/// Checks that a command line reaches only the lesson's cluster, whose addresses have these placeholders.
+pub(super) fn check(line: &str, placeholders: &[String]) -> Result<(), String> {
+    /// Any placeholder, as a single word.
+    const ADDRESS: &str = "{address}";
+    let is = |known: &&str| line == *known || line.starts_with(&format!("{known} "));
+    if !COMMANDS.iter().any(is) {
+        return Err(format!("`{line}` cannot be part of a lesson: use {}", COMMANDS.join(", ")));
+    }
+    let text = placeholders.iter().fold(line.to_owned(), |text, place| text.replace(place, ADDRESS));
+    let words: Vec<&str> = text.split_whitespace().collect();
+    for (place, word) in words.iter().enumerate() {
+        if word.starts_with('-') && !OPTIONS.contains(word) {
+            return Err(format!("`{line}`: a lesson cannot use {word}; it can use {}", OPTIONS.join(", ")));
+        }
+        if *word == ENDPOINTS && words.get(place + 1) != Some(&ADDRESS) {
+            return Err(format!("`{line}`: write the address of a node as {}", place_of(1)));
+        }
+    }
+    if line.starts_with("member") && line.contains(':') {
+        return Err(format!("`{line}`: name members by id, without an address"));
+    }
+    Ok(())
+}

@@ -1,0 +1,72 @@
+//! [`Liar`]: makes a node of any protocol lie to a client.
+//!
+//! Only BFT protocols have attacks. So this lie is told from outside, by a proxy in front of the node that changes its
+//! answers. A client cannot tell the two from a node that lies.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+/// Far more than the answers in a lesson. A word that is split between two reads is passed on unchanged.
+const READ_BYTES: usize = 64 << 10;
+
+/// A node that answers with one word in place of another.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Liar {
+    pub(super) node: u64,
+    says: String,
+    instead_of: String,
+}
+
+impl Liar {
+    /// The words must be equally long, because messages state their length.
+    pub(super) fn check(&self) -> Result<(), String> {
+        if self.says.is_empty() || self.says.len() != self.instead_of.len() {
+            return Err("the two words of a liar must have the same length, greater than 0".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Starts the proxy for the node at this address, among `tasks`. Returns the proxy's address.
+    pub(super) async fn start(self, node: String, tasks: &mut JoinSet<()>) -> io::Result<SocketAddr> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let address = listener.local_addr()?;
+        tasks.spawn(async move {
+            let mut relays = JoinSet::new();
+            while let Ok((client, _)) = listener.accept().await {
+                relays.spawn(relay(self.clone(), client, node.clone()));
+            }
+        });
+        Ok(address)
+    }
+
+    fn falsify(&self, bytes: &mut [u8]) {
+        for at in 0..bytes.len() {
+            if bytes[at..].starts_with(self.instead_of.as_bytes()) {
+                bytes[at..][..self.says.len()].copy_from_slice(self.says.as_bytes());
+            }
+        }
+    }
+}
+
+async fn relay(liar: Liar, client: TcpStream, node: String) -> io::Result<()> {
+    let (mut from_client, mut to_client) = client.into_split();
+    let (mut from_node, mut to_node) = TcpStream::connect(node).await?.into_split();
+    let answers = async {
+        let mut buffer = vec![0; READ_BYTES];
+        while let length @ 1.. = from_node.read(&mut buffer).await? {
+            liar.falsify(&mut buffer[..length]);
+            to_client.write_all(&buffer[..length]).await?;
+        }
+        Ok(())
+    };
+    tokio::select! {
+        ended = answers => ended,
+        ended = copy(&mut from_client, &mut to_node) => ended.map(drop),
+    }
+}
