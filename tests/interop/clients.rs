@@ -18,7 +18,7 @@ etcd3.client = functools.partial(etcd3.client, port=int(os.environ['PORT']))
 sys.exit(pytest.main(['-q', '-k', 'TestAlarms', 'tests/test_etcd3.py']))";
 
 /// A file of the installed libraries. `None` if they are not installed.
-fn installed(file: &str) -> Option<PathBuf> {
+pub(crate) fn installed(file: &str) -> Option<PathBuf> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("target/clients").join(file);
     crate::support::has_tool(path.exists(), "a client library", "run tests/clients/install").then_some(path)
 }

@@ -3,10 +3,12 @@
 #![expect(clippy::unwrap_used, reason = "tests panic on anything unexpected")]
 
 mod as_etcd;
+mod browser;
 mod clients;
 mod compare_with_etcd;
 mod etcdctl;
 mod patroni;
+mod playground;
 mod prometheus;
 mod spans;
 #[path = "../support/mod.rs"]

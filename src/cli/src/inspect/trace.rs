@@ -217,7 +217,7 @@ fn write(
     format: TraceFormat,
     caption: &Caption,
     events: &[Event],
-    kinds: &[MessageKind],
+    kinds: &'static [MessageKind],
 ) -> CliResult {
     let spinner = context.out.spinner("writing the events");
     let text = match format {

@@ -9,6 +9,7 @@ use consensusctl_cluster::{AnyCluster, Connector, Error, HeldEvidence, Request, 
 use consensusctl_core::NodeId;
 use consensusctl_core::text::shell_word;
 use consensusctl_kv::{DeleteRangeRequest, PutRequest, RangeRequest};
+use consensusctl_telemetry::scene::Charge;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::Instant;
@@ -130,12 +131,16 @@ fn done(cluster: &AnyCluster, (command, words): (&str, Vec<String>), began: Inst
     Done { commands: vec![command], text: Some(format!("{text} ({took:.1} ms)")) }
 }
 
-/// A client that asks only this node, so that one can see what it does.
-async fn client(cluster: &mut AnyCluster, node: u64) -> Result<consensusctl_client::Client> {
+/// A client that asks only this node, so that one can see what it does. It opens no session, which would be a write of
+/// its own.
+pub(super) async fn client(cluster: &mut AnyCluster, node: u64) -> Result<consensusctl_client::Client> {
     let status = cluster.status(false).await?;
     let node = status.node(node).ok_or_else(|| Error::usage("there is no such node"))?;
     let connector = Connector::to_any_node(vec![node.client_address().to_owned()], cluster.access().clone());
-    connector.connect(Options { timeout: TIMEOUT, ..Options::default() }).await.map_err(failed)
+    connector
+        .connect(Options { timeout: TIMEOUT, sessions: false, ..Options::default() })
+        .await
+        .map_err(failed)
 }
 
 /// Says whether a failed request had an effect, and how the cluster is.
@@ -158,7 +163,7 @@ async fn explained<T>(
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "the signature that map_err expects")]
-fn failed(error: consensusctl_client::Error) -> Error {
+pub(super) fn failed(error: consensusctl_client::Error) -> Error {
     Error::failed(error.to_string())
 }
 
@@ -168,37 +173,12 @@ async fn heal(cluster: &mut AnyCluster) -> Result<Done> {
     Ok(Done { commands, text })
 }
 
-/// A conviction, with the messages that contradict each other.
-#[derive(Serialize)]
-pub(super) struct EvidenceRow {
-    accused: u64,
-    charge: String,
-    held_by: Vec<u64>,
-    messages: Vec<StatementRow>,
-}
-
-#[derive(Serialize)]
-struct StatementRow {
-    title: &'static str,
-    fields: Vec<(&'static str, String)>,
-}
-
 /// The evidence that the nodes hold, verified.
-pub(super) async fn evidence(mut cluster: AnyCluster) -> Result<Vec<EvidenceRow>> {
+pub(super) async fn evidence(mut cluster: AnyCluster) -> Result<Vec<Charge>> {
     let config = ClusterConfig::load(&cluster.required_file()?)?;
     let held = collect_evidence(&config, &mut cluster, |_| {}).await?;
-    let conviction = |HeldEvidence { evidence, nodes }: HeldEvidence| {
-        let judgement = evidence.judgement;
-        let message = |statement: consensusctl_core::Statement| StatementRow {
-            title: statement.title,
-            fields: statement.fields.into_iter().map(|(name, value)| (name, value.to_string())).collect(),
-        };
-        EvidenceRow {
-            accused: judgement.accused.0,
-            charge: judgement.charge,
-            held_by: nodes,
-            messages: judgement.statements.into_iter().map(message).collect(),
-        }
-    };
-    Ok(held.into_iter().map(conviction).collect())
+    Ok(held
+        .into_iter()
+        .map(|HeldEvidence { evidence, nodes }| Charge::new(evidence.judgement, nodes))
+        .collect())
 }

@@ -6,27 +6,27 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 
 macro_rules! files {
-    ($($name:literal),+ $(,)?) => {
-        /// All files, by name.
-        const FILES: &[(&str, &str)] = &[$(($name, include_str!(concat!("page/", $name)))),+];
-    };
+    ($($name:literal),+ $(,)?) => { &[$(($name, include_str!(concat!("page/", $name)))),+] };
 }
 
-files!(
-    "index.html",
-    "style.css",
-    "app.js",
-    "charts.js",
-    "diagram.js",
+/// The modules that every source needs, by name, each after those that it imports.
+pub(super) const MODULES: &[(&str, &str)] = files!(
     "dom.js",
-    "lessons.js",
-    "links.js",
-    "members.js",
-    "panels.js",
-    "ring.js",
-    "slots.js",
     "timeline.js",
+    "layout.js",
+    "story.js",
+    "diagram.js",
+    "ring.js",
+    "logs.js",
+    "details.js",
+    "evidence.js",
+    "keys.js",
+    "charts.js",
+    "app.js",
 );
+
+/// The other files of the live web UI.
+const FILES: &[(&str, &str)] = files!("index.html", "style.css", "live.js", "lessons.js");
 
 /// Serves the HTML document.
 pub(super) async fn index() -> Response {
@@ -35,7 +35,7 @@ pub(super) async fn index() -> Response {
 
 /// Serves one of its files.
 pub(super) async fn file(Path(name): Path<String>) -> Response {
-    let Some((_, text)) = FILES.iter().find(|(known, _)| *known == name) else {
+    let Some((_, text)) = MODULES.iter().chain(FILES).find(|(known, _)| *known == name) else {
         return (StatusCode::NOT_FOUND, "the web UI has no such file\n").into_response();
     };
     let kind = match name.rsplit_once('.').map(|(_, extension)| extension) {

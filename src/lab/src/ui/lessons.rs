@@ -1,41 +1,49 @@
-//! Lessons on the web UI.
+//! Lessons in the web UI.
+//!
+//! The response to the request that begins a lesson stays open, and owns the [`LessonRun`]. So a lesson ends with that
+//! connection, whatever becomes of the tab.
 
-use axum::body::Bytes;
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use axum::Extension;
+use axum::body::{Body, Bytes};
 use axum::extract::{Path, State};
-use axum::response::Response;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
 use consensusctl_cluster::{Error, Result, StateDir, this_program};
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use futures_util::stream::{self, StreamExt};
+use serde::Deserialize;
+use serde_json::{Value, json};
 
 use super::respond::respond;
-use crate::lessons::{Lesson, LessonRun, Ran, Step, built_in};
+use crate::lessons::{Lesson, LessonRun, Step, built_in, judge};
 
-/// What the web UI may know of a lesson before it is carried out: everything but the answers.
-#[derive(Serialize)]
-struct LessonRow {
-    name: &'static str,
-    title: String,
-    summary: String,
-    protocol: String,
-    steps: Vec<StepRow>,
-}
+/// How often an empty line is sent. Writing it reveals a connection that is gone.
+const KEEP_ALIVE: Duration = Duration::from_secs(1);
 
-#[derive(Serialize)]
-struct StepRow {
-    say: String,
-    run: Vec<String>,
-    ask: Option<String>,
-    choices: Vec<String>,
-}
+/// The lessons in progress, by id. Ids are not reused, so a tab cannot reach the successor of its lesson.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Runs(Arc<Mutex<BTreeMap<u64, Weak<LessonRun>>>>);
 
-impl From<(&'static str, Lesson)> for LessonRow {
-    fn from((name, lesson): (&'static str, Lesson)) -> Self {
-        let step = |Step { say, run, question, .. }| {
-            let (ask, choices) = question.map(|question| (question.ask, question.choices)).unzip();
-            StepRow { say, run, ask, choices: choices.unwrap_or_default() }
-        };
-        let Lesson { title, summary, protocol, steps, .. } = lesson;
-        Self { name, title, summary, protocol, steps: steps.into_iter().map(step).collect() }
+impl Runs {
+    fn add(&self, run: &Arc<LessonRun>) -> u64 {
+        let mut runs = self.lock();
+        let id = runs.last_key_value().map_or(1, |(last, _)| last + 1);
+        runs.retain(|_, run| run.strong_count() > 0);
+        runs.insert(id, Arc::downgrade(run));
+        id
+    }
+
+    fn get(&self, id: u64) -> Result<Arc<LessonRun>> {
+        let run = self.lock().get(&id).and_then(Weak::upgrade);
+        run.ok_or_else(|| Error::usage("the lesson has ended").hint("begin it again"))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Weak<LessonRun>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -47,72 +55,93 @@ struct GivenAnswer {
 
 /// Lists the lessons. The web UI of a lesson's own cluster has none, because it ends with the lesson.
 pub(super) fn list(is_lesson: bool) -> Response {
-    let lessons = built_in().filter(|_| !is_lesson).map(LessonRow::from);
+    let lessons = built_in().filter(|_| !is_lesson).map(|(name, lesson)| describe(name, &lesson));
     respond(Ok(lessons.collect::<Vec<_>>()))
 }
 
-/// Starts a cluster for a lesson, and returns its name.
-pub(super) async fn begin(State(state): State<StateDir>, Path(name): Path<String>) -> Response {
-    let begun = async {
-        let lesson = find(&name)?;
-        let lesson_run = LessonRun::new(this_program()?, &state)?;
-        if let Err(error) = lesson_run.begin(&lesson).await {
-            lesson_run.end().await?;
-            return Err(error);
-        }
-        Ok(json!({"cluster": lesson_run.cluster().name()}))
+/// What the web UI may know of a lesson before it is carried out: everything but the answers.
+fn describe(name: &str, lesson: &Lesson) -> Value {
+    let step = |step: &Step| {
+        json!({
+            "say": step.say,
+            "run": step.run.iter().map(|command| &command.run).collect::<Vec<_>>(),
+            "ask": step.question.as_ref().map(|question| &question.ask),
+            "choices": step.question.iter().flat_map(|question| &question.choices).collect::<Vec<_>>(),
+            "cluster": lesson.cluster_of(step),
+        })
     };
-    respond(begun.await)
+    json!({
+        "name": name,
+        "title": lesson.title,
+        "summary": lesson.summary,
+        "protocols": lesson.protocols(),
+        "steps": lesson.steps.iter().map(step).collect::<Vec<_>>(),
+    })
 }
 
-/// Runs the commands of a step.
-pub(super) async fn run(
+/// Begins a lesson. The first line of the response names the run and its clusters, or else an error.
+pub(super) async fn begin(
     State(state): State<StateDir>,
-    Path((cluster, name, step)): Path<(String, String, usize)>,
+    Extension(runs): Extension<Runs>,
+    Path(name): Path<String>,
 ) -> Response {
+    let (first, run) = match start(&name, &state).await {
+        Ok(run) => {
+            let clusters = run.clusters().zip(run.lesson().protocols());
+            let clusters: Vec<_> =
+                clusters.map(|(dir, protocol)| json!({"name": dir.name(), "protocol": protocol})).collect();
+            (json!({"run": runs.add(&run), "clusters": clusters}), Some(run))
+        }
+        Err(Error { message, hint, .. }) => (json!({"error": message, "hint": hint}), None),
+    };
+    let keep_alives = stream::unfold(run, |run| async {
+        let run = run?;
+        tokio::time::sleep(KEEP_ALIVE).await;
+        Some((String::new(), Some(run)))
+    });
+    let lines = stream::iter([first.to_string()]).chain(keep_alives);
+    let body = Body::from_stream(lines.map(|line| Ok::<_, Infallible>(line + "\n")));
+    ([(CONTENT_TYPE, "application/x-ndjson")], body).into_response()
+}
+
+async fn start(name: &str, state: &StateDir) -> Result<Arc<LessonRun>> {
+    let found = built_in().find(|(known, _)| *known == name);
+    let (_, lesson) = found.ok_or_else(|| Error::usage(format!("there is no lesson {name}")))?;
+    let mut run = LessonRun::new(lesson, &this_program()?, state)?;
+    run.begin().await?;
+    Ok(Arc::new(run))
+}
+
+/// Runs the commands of the step at a position, from 0.
+pub(super) async fn run(Extension(runs): Extension<Runs>, Path((id, step)): Path<(u64, usize)>) -> Response {
     let ran = async {
-        let (lesson, mut all) = (find(&name)?, Vec::<Ran>::new());
-        let lesson_run = lesson_run(&state, &cluster)?;
-        let ran = lesson_run.run(step_of(&lesson, step)?, |ran| all.push(ran.clone())).await;
-        Ok(json!({"commands": all, "problem": ran.err().map(|error| error.message)}))
+        let (run, mut commands) = (runs.get(id)?, Vec::new());
+        let ran = run.run(step_of(&run, step)?, |ran| commands.push(ran.clone())).await;
+        Ok(json!({"commands": commands, "problem": ran.err().map(|error| error.message)}))
     };
     respond(ran.await)
 }
 
-/// Compares an answer with what happened.
+/// Judges an answer. One that is not understood reveals nothing, because the reader is asked again.
 pub(super) async fn answer(
-    State(state): State<StateDir>,
-    Path((cluster, name, step)): Path<(String, String, usize)>,
+    Extension(runs): Extension<Runs>,
+    Path((id, step)): Path<(u64, usize)>,
     body: Bytes,
 ) -> Response {
     let judged = async {
-        let lesson = find(&name)?;
-        let question = step_of(&lesson, step)?.question.as_ref();
-        let question = question.ok_or_else(|| Error::usage("this step asks nothing"))?;
+        let run = runs.get(id)?;
+        let step = step_of(&run, step)?;
+        let question = step.question.as_ref().ok_or_else(|| Error::usage("this step asks nothing"))?;
         let given: GivenAnswer =
             serde_json::from_slice(&body).map_err(|error| Error::usage(error.to_string()))?;
-        let right = lesson_run(&state, &cluster)?.answer(question).await?;
-        let is_right = given.answer.trim().eq_ignore_ascii_case(&right);
-        Ok(json!({"right": is_right, "answer": right, "because": question.because}))
+        let answer = run.answer(step).await?;
+        let right = judge(&question.choices, &answer, &given.answer);
+        let (answer, because) = right.map(|_| (answer, &question.because)).unzip();
+        Ok(json!({"right": right, "answer": answer, "because": because}))
     };
     respond(judged.await)
 }
 
-/// Removes the cluster of a lesson.
-pub(super) async fn end(State(state): State<StateDir>, Path(cluster): Path<String>) -> Response {
-    let ended = async { lesson_run(&state, &cluster)?.end().await };
-    respond(ended.await)
-}
-
-fn lesson_run(state: &StateDir, cluster: &str) -> Result<LessonRun> {
-    LessonRun::find(this_program()?, state.cluster(cluster)?)
-}
-
-fn find(name: &str) -> Result<Lesson> {
-    let found = built_in().find(|(known, _)| *known == name);
-    found.map(|(_, lesson)| lesson).ok_or_else(|| Error::usage(format!("there is no lesson {name}")))
-}
-
-fn step_of(lesson: &Lesson, number: usize) -> Result<&Step> {
-    lesson.steps.get(number).ok_or_else(|| Error::usage("the lesson has no such step"))
+fn step_of(run: &LessonRun, position: usize) -> Result<&Step> {
+    run.lesson().steps.get(position).ok_or_else(|| Error::usage("the lesson has no such step"))
 }

@@ -5,20 +5,25 @@ use std::time::Duration;
 
 use axum::response::sse;
 use consensusctl_cluster::{AnyCluster, ClusterStatus, EventCollector, EventLimits, Result, Roster};
+use consensusctl_telemetry::scene::NodeInspection;
 use serde_json::{Value, json};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::clusters::Clusters;
-use super::sample::sample;
+use super::sample::{drop_noise, sample};
+use super::scene::scene;
 
 /// How often the web UI gets new events.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// The web UI gets a status after this many intervals.
+/// The status is fetched again after this many intervals; logs and timers after each.
 const STATUS_EVERY: u64 = 2;
 
-/// How many events of a node the web UI gets at once: as many as a browser can draw.
-const EVENTS: EventLimits = EventLimits { first: 1500, later: 100 };
+/// How many events of a node the web UI gets at once: at first all that fit into a response.
+const EVENTS: EventLimits = EventLimits { first: 4096, later: 300 };
+
+/// More events at once than the web UI keeps, so it gets a [`sample`].
+const TOO_MANY: usize = 4000;
 
 /// If nodes had more events than that in this many intervals in a row, the web UI gets only a [`sample`]. Short bursts
 /// stay as they are.
@@ -47,19 +52,20 @@ pub(super) struct Live {
 struct Followed {
     cluster: AnyCluster,
     events: EventCollector,
-    /// As of the last status.
-    roster: Option<Roster>,
+    /// The last status, and the nodes at that time.
+    known: Option<(ClusterStatus, Roster)>,
 }
 
 impl Followed {
     fn new(cluster: AnyCluster) -> Self {
         let events = EventCollector::new(cluster.access().clone());
-        Self { cluster, events, roster: None }
+        Self { cluster, events, known: None }
     }
 
-    async fn status(&mut self) -> Result<(Roster, ClusterStatus)> {
+    async fn refresh(&mut self) -> Result<()> {
         let status = self.cluster.status(false).await?;
-        Ok((self.roster.insert(self.cluster.roster().await?).clone(), status))
+        self.known = Some((status, self.cluster.roster().await?));
+        Ok(())
     }
 }
 
@@ -73,42 +79,42 @@ impl Live {
     /// Waits for the next interval, and returns what is new.
     pub(super) async fn next(&mut self) -> Vec<sse::Event> {
         self.interval.tick().await;
-        let mut updates = Vec::new();
-        if self.ticks.is_multiple_of(STATUS_EVERY) {
-            updates.push(match self.status().await {
-                Ok((info, status)) => {
-                    let leads = self.cluster.as_ref().map(|cluster| cluster.events.clocks().leads());
-                    let update = json!({"status": status, "info": info, "clock_leads_us": leads, "epochs": epochs(&status)});
-                    message("status", &update)
-                }
-                Err(error) => {
-                    self.cluster = None;
-                    message("down", &json!({"error": error.message, "hint": error.hint}))
-                }
-            });
-        }
+        let is_due = self.ticks.is_multiple_of(STATUS_EVERY);
         self.ticks += 1;
-        if let Some(Followed { events, roster: Some(roster), .. }) = &mut self.cluster {
-            let (events, skipped) = events.collect(roster, EVENTS).await;
-            self.busy = if skipped > 0 { self.busy.saturating_add(1) } else { 0 };
-            let shown = if self.busy < BUSY_INTERVALS { events.iter().collect() } else { sample(&events) };
-            for part in shown.chunks(MESSAGE_EVENTS) {
-                updates.push(message("events", &json!({"events": part, "incomplete": skipped > 0})));
-            }
+        if is_due && let Err(error) = self.refresh().await {
+            self.cluster = None;
+            return vec![message("down", &json!({"error": error.message, "hint": error.hint}))];
+        }
+        let Some(Followed { events: collector, known: Some((status, roster)), .. }) = &mut self.cluster
+        else {
+            return Vec::new();
+        };
+        let (mut events, skipped) = collector.collect(roster, EVENTS).await;
+        drop_noise(&mut events, status.entry().message_kinds);
+        let (mut logs, mut samples) = (BTreeMap::new(), BTreeMap::new());
+        for (id, NodeInspection { log, samples: new }) in collector.inspect().await {
+            logs.insert(id, log);
+            samples.extend((!new.is_empty()).then_some((id, new)));
+        }
+        // The scene comes first, because it names the protocol of the events.
+        let scene = scene(status, roster, logs, &collector.clocks().leads());
+        let mut updates = vec![message("scene", &json!({"scene": scene, "samples": samples}))];
+        self.busy = if skipped > 0 { self.busy.saturating_add(1) } else { 0 };
+        let shown = if self.busy < BUSY_INTERVALS && events.len() < TOO_MANY {
+            events.iter().collect()
+        } else {
+            sample(&events)
+        };
+        for part in shown.chunks(MESSAGE_EVENTS) {
+            updates.push(message("events", &json!({"events": part, "incomplete": skipped > 0})));
         }
         updates
     }
 
-    async fn status(&mut self) -> Result<(Roster, ClusterStatus)> {
+    async fn refresh(&mut self) -> Result<()> {
         match &mut self.cluster {
-            Some(cluster) => cluster.status().await,
-            none => none.insert(Followed::new(self.all.open(&self.name).await?)).status().await,
+            Some(cluster) => cluster.refresh().await,
+            none => none.insert(Followed::new(self.all.open(&self.name).await?)).refresh().await,
         }
     }
-}
-
-/// The epoch of each node that has answered, as its protocol writes it.
-fn epochs(status: &ClusterStatus) -> BTreeMap<u64, String> {
-    let show = status.entry().show_epoch;
-    status.nodes.iter().filter_map(|node| Some((node.id, show(node.epoch()?)))).collect()
 }

@@ -11,7 +11,8 @@
 //! ```
 //!
 //! The front end is plain HTML, CSS and ES modules in `page/`, which are part of the binary. It needs no other host.
-//! `page/diagram.js` also draws the [pictures](picture) of finished runs.
+//! `page/app.js` draws whatever a *source* gives it: `live.js` is this server, `picture.js` a [finished run](picture),
+//! and the playground has a third.
 //!
 //! # Invariants
 //!
@@ -27,12 +28,14 @@ mod assets;
 mod clusters;
 mod commands;
 mod guard;
+mod keys;
 mod lessons;
 mod live;
 mod peer;
 pub mod picture;
 mod respond;
 mod sample;
+mod scene;
 mod server;
 
 pub use server::{serve, serve_unsupervised};

@@ -1,18 +1,13 @@
 //! A finished run as one page that needs nothing else.
 
-use std::fmt::Write as _;
-
-use consensusctl_core::MessageKind;
+use consensusctl_core::{MessageKind, Vocabulary};
+use consensusctl_server::registry::protocols;
 use consensusctl_telemetry::Event;
+use consensusctl_telemetry::scene::{Charge, ProtocolInfo, Scene};
 use serde_json::json;
 
-/// The modules of the web UI, in the order in which they use each other.
-const MODULES: [&str; 4] = [
-    include_str!("page/dom.js"),
-    include_str!("page/timeline.js"),
-    include_str!("page/diagram.js"),
-    include_str!("page/picture.js"),
-];
+use super::assets::MODULES;
+use super::scene::protocol_info;
 
 /// What a picture says besides the diagram.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -23,27 +18,32 @@ pub struct Caption {
     pub notes: Vec<String>,
     /// The time to focus on, in the events' own time.
     pub moment: Option<u64>,
+    /// The cluster at the end of the run, if that is known.
+    pub scene: Option<Scene>,
+    /// The evidence that its nodes held then.
+    pub evidence: Vec<Charge>,
 }
 
-/// Draws the events as a page with the same diagram as the live one. `kinds` are those of the run's protocol.
-pub fn html(caption: &Caption, events: &[Event], kinds: &[MessageKind]) -> String {
-    let Caption { title, notes, moment } = caption;
-    let data = json!({"title": title, "notes": notes, "moment": moment, "events": events, "kinds": kinds});
+/// Draws the events as a page with the views of the live one. `kinds` are those of the run's protocol.
+pub fn html(caption: &Caption, events: &[Event], kinds: &'static [MessageKind]) -> String {
+    let Caption { title, notes, moment, scene, evidence } = caption;
+    let protocol = protocols().find(|entry| entry.message_kinds == kinds);
+    let protocol =
+        protocol.map_or_else(|| ProtocolInfo::new("", Vocabulary::NEUTRAL, false, kinds, &[]), protocol_info);
+    let data = json!({
+        "title": title, "notes": notes, "moment": moment, "scene": scene, "evidence": evidence,
+        "protocol": protocol, "events": events,
+    });
     // `<` does not occur in the page's data, so nothing there can end the element.
     let data = data.to_string().replace('<', "\\u003c");
-    let title = title.replace('&', "&amp;").replace('<', "&lt;");
-    let mut page = format!(
-        "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
-         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n<title>{title}</title>\n<style>\n{}</style>\n\
-         </head>\n<body>\n<script type=\"application/json\" id=\"data\">{data}</script>\n<script type=\"module\">\n",
-        include_str!("page/style.css")
+    let modules = MODULES.iter().map(|(_, text)| *text).chain([include_str!("page/picture.js")]);
+    let code: String = modules.map(inline).collect();
+    let style = format!("<style>\n{}</style>", include_str!("page/style.css"));
+    let scripts = format!(
+        "<script type=\"application/json\" id=\"data\">{data}</script>\n<script type=\"module\">\n{code}</script>"
     );
-    for module in MODULES {
-        page.push_str(&inline(module));
-    }
-    // Writing to a string cannot fail.
-    let _ = write!(page, "</script>\n</body>\n</html>\n");
-    page
+    let page = include_str!("page/index.html").replace(r#"<link rel="stylesheet" href="style.css">"#, &style);
+    page.replace(r#"<script type="module" src="live.js"></script>"#, &scripts)
 }
 
 /// A module's code without imports and exports, so that all modules fit into one.
@@ -60,6 +60,7 @@ mod tests {
 
     #[test]
     fn text_of_nodes_and_clients_cannot_become_markup() {
+        consensusctl_protocols::register();
         let evil = "</script><script>alert(1)</script>";
         let caption = Caption { title: evil.to_owned(), ..Caption::default() };
         let page = html(&caption, &[Event::new(1, evil, EventKind::Fault, evil)], &[]);
@@ -69,8 +70,9 @@ mod tests {
 
     #[test]
     fn a_picture_is_one_file() {
+        consensusctl_protocols::register();
         let page = html(&Caption::default(), &[], &[]);
         assert!(!page.contains("\nimport ") && !page.contains("\nexport "), "all modules are in the page");
-        assert!(!page.contains("src=") && !page.contains("href="), "nothing is loaded");
+        assert!(!page.contains(" src=") && !page.contains("style.css"), "nothing is loaded");
     }
 }

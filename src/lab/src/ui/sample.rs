@@ -1,14 +1,36 @@
-//! What the web UI gets of a cluster that is too busy to be shown in full.
+//! Which events the web UI gets: not the heartbeats of the past, and only a sample of a busy cluster.
 
 use std::collections::BTreeSet;
 
+use consensusctl_core::{Heartbeat, MessageKind, MessagePhase};
 use consensusctl_telemetry::{Event, EventKind, MessageId};
 
 /// How many delivered messages, and how many other common events, remain of a batch: about as many as the diagram
 /// draws.
 const KEPT: usize = 50;
 
-/// Keeps the latest messages that have both ends, the latest other events, and all changes of roles and faults.
+/// Heartbeats are kept if they are at most this much older than the newest event, in microseconds.
+const HEARTBEATS_US: u64 = 1_000_000;
+
+/// Drops what the web UI does not draw, and old heartbeats. So a page that opens can get all else that the nodes remember.
+pub(super) fn drop_noise(events: &mut Vec<Event>, kinds: &[MessageKind]) {
+    let since = events.last().map_or(0, |newest| newest.at_us.saturating_sub(HEARTBEATS_US));
+    let mut acknowledged = BTreeSet::new();
+    events.retain(|event| {
+        let kind = message_of(event)
+            .and_then(|_| kinds.iter().find(|kind| event.message.as_deref() == Some(kind.name)));
+        let is_heartbeat = kind.is_some_and(|kind| match (kind.heartbeat, event.slots) {
+            (Heartbeat::IfNoSlots, None) => true,
+            (Heartbeat::IfOldSlots, Some(slots)) => {
+                !acknowledged.insert((event.place.clone(), event.peer.clone(), event.kind, slots))
+            }
+            _ => kind.phase == MessagePhase::Heartbeat,
+        });
+        !matches!(event.kind, EventKind::Disk | EventKind::Store) && (!is_heartbeat || event.at_us >= since)
+    });
+}
+
+/// Keeps the latest messages that have both ends, the latest other events, and all elections, convictions and faults.
 pub(super) fn sample(events: &[Event]) -> Vec<&Event> {
     let ends = |kind| events.iter().rev().filter(move |event| event.kind == kind).filter_map(message_of);
     let received: BTreeSet<_> = ends(EventKind::Receive).collect();
@@ -24,6 +46,8 @@ pub(super) fn sample(events: &[Event]) -> Vec<&Event> {
         others += 1;
         others <= KEPT
             || event.role.is_some()
+            || event.details.accused.is_some()
+            || event.details.quorum.is_some() && event.slots.is_none()
             || matches!(event.kind, EventKind::Lifecycle | EventKind::Fault | EventKind::Heal)
     };
     let mut kept: Vec<_> = events.iter().rev().filter(is_kept).collect();
@@ -44,6 +68,30 @@ fn message_of(event: &Event) -> Option<(&str, &str, MessageId)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn old_heartbeats_are_dropped_and_other_messages_stay() {
+        let sent = |at_us, name: &'static str, slots| Event {
+            message: Some(name.into()),
+            id: Some(MessageId(at_us)),
+            peer: Some("n2".to_owned()),
+            slots,
+            ..Event::new(at_us, "n1", EventKind::Send, "")
+        };
+        let kinds = [
+            MessageKind::new("Append", MessagePhase::Order).heartbeat(Heartbeat::IfNoSlots),
+            MessageKind::new("Ack", MessagePhase::Accept).heartbeat(Heartbeat::IfOldSlots),
+        ];
+        let mut events = vec![
+            sent(1, "Append", None),
+            sent(2, "Append", Some((1, 1))),
+            sent(3, "Ack", Some((0, 1))),
+            sent(4, "Ack", Some((0, 1))),
+            sent(2 * HEARTBEATS_US, "Append", None),
+        ];
+        drop_noise(&mut events, &kinds);
+        assert_eq!(events.iter().map(|event| event.at_us).collect::<Vec<_>>(), [2, 3, 2 * HEARTBEATS_US]);
+    }
 
     #[test]
     fn a_sample_has_whole_messages_and_every_change_of_a_role() {

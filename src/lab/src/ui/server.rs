@@ -3,17 +3,16 @@
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
 
-use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::middleware::from_fn;
 use axum::response::sse::{self, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use axum::{Extension, Router};
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{AnyCluster, ClusterDir, Error, Result, StateDir};
-use consensusctl_core::{MessageKind, Vocabulary};
-use consensusctl_server::registry::{Entry, protocols};
+use consensusctl_server::registry::protocols;
 use futures_util::stream::{self, Stream, StreamExt};
 use serde::Serialize;
 use serde_json::json;
@@ -23,7 +22,7 @@ use super::clusters::Clusters;
 use super::live::Live;
 use super::peer::PeerUser;
 use super::respond::respond;
-use super::{actions, assets, guard, lessons};
+use super::{actions, assets, guard, keys, lessons, scene};
 
 /// Serves the web UI until the runtime ends, on behalf of this cluster but for all in its state directory. Port 0 picks
 /// a free one. Returns the address to open, which contains the token.
@@ -52,11 +51,12 @@ async fn serve_all(all: Clusters, is_lesson: bool, port: u16) -> Result<String> 
         .route(&path("api/clusters/{name}/live"), get(live))
         .route(&path("api/clusters/{name}/do"), post(act))
         .route(&path("api/clusters/{name}/evidence"), get(evidence))
+        .route(&path("api/clusters/{name}/keys"), post(list_keys))
         .route(&path("api/lessons"), get(move || async move { lessons::list(is_lesson) }))
         .route(&path("api/lessons/{name}"), post(lessons::begin))
-        .route(&path("api/classes/{cluster}/end"), post(lessons::end))
-        .route(&path("api/classes/{cluster}/{name}/{step}"), post(lessons::run))
-        .route(&path("api/classes/{cluster}/{name}/{step}/answer"), post(lessons::answer))
+        .route(&path("api/lesson-runs/{id}/{step}"), post(lessons::run))
+        .route(&path("api/lesson-runs/{id}/{step}/answer"), post(lessons::answer))
+        .layer(Extension(lessons::Runs::default()))
         .with_state(all)
         .fallback(guard::without_token)
         .layer(from_fn(move |request, next| guard::guard(port, request, next)));
@@ -77,30 +77,6 @@ struct ClusterListing {
     running: bool,
 }
 
-/// What the web UI needs to know about a protocol.
-#[derive(Serialize)]
-struct ProtocolRow {
-    name: &'static str,
-    #[serde(flatten)]
-    words: Vocabulary,
-    chooses_successor: bool,
-    messages: &'static [MessageKind],
-    /// Names and summaries.
-    attacks: Vec<(&'static str, &'static str)>,
-}
-
-impl From<&'static Entry> for ProtocolRow {
-    fn from(entry: &'static Entry) -> Self {
-        Self {
-            name: entry.name,
-            words: entry.vocabulary,
-            chooses_successor: entry.chooses_successor,
-            messages: entry.message_kinds,
-            attacks: entry.attacks.iter().map(|one| (one.name, one.summary)).collect(),
-        }
-    }
-}
-
 async fn clusters(State(Clusters { state, other }): State<Clusters>) -> Response {
     let row = |dir: ClusterDir| ClusterListing {
         name: dir.name().to_owned(),
@@ -108,7 +84,7 @@ async fn clusters(State(Clusters { state, other }): State<Clusters>) -> Response
             .map_or_else(|_| String::new(), |config| config.protocol.to_owned()),
         running: dir.is_running(),
     };
-    let protocols: Vec<ProtocolRow> = protocols().map(Into::into).collect();
+    let protocols: Vec<_> = protocols().map(scene::protocol_info).collect();
     let listed = async {
         let mut clusters: Vec<_> = state.clusters()?.into_iter().map(row).collect();
         if let Some(other) = other {
@@ -145,4 +121,9 @@ async fn act(State(all): State<Clusters>, Path(name): Path<String>, body: Bytes)
 async fn evidence(State(all): State<Clusters>, Path(name): Path<String>) -> Response {
     let found = async { actions::evidence(all.open(&name).await?).await }.await;
     respond(found)
+}
+
+async fn list_keys(State(all): State<Clusters>, Path(name): Path<String>, body: Bytes) -> Response {
+    let listed = async { keys::list(&mut all.open(&name).await?, &body).await }.await;
+    respond(listed)
 }

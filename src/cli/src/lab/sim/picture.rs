@@ -40,6 +40,7 @@ pub(super) fn write(
         title: format!("{protocol}, seed {}", report.seed),
         notes,
         moment: report.failure.as_ref().map(|failure| failure.at),
+        ..Caption::default()
     };
     let events = last(report);
     files::write(file, &html(&caption, &events, entry.message_kinds))?;

@@ -307,7 +307,7 @@ impl OwnCluster {
         let (events, _) =
             EventCollector::new(self.cluster.access().clone()).collect(&info.into(), EVENTS).await;
         let title = format!("{} on {}", scenario.name, self.protocol.name);
-        let caption = Caption { title, notes: vec![failure.to_string()], moment: None };
+        let caption = Caption { title, notes: vec![failure.to_string()], ..Caption::default() };
         let file = self.cluster.dir().path().with_file_name("events.html");
         if let Err(error) = std::fs::write(&file, html(&caption, &events, self.protocol.message_kinds)) {
             tracing::debug!(%error, "cannot write {}", file.display());

@@ -1,369 +1,312 @@
-// The web UI: connects the parts, and decides which time they show.
+// The page. It draws what a *source* gives it: a live cluster, the playground, or a finished run.
+//
+// A source calls `reset` for each new cluster, and then `showScene`, `addEvents` and `addSamples`. It has
+//
+//   features       the parts of the page that it supports, by their `data-needs`
+//   act(request)   carries out a request, and returns its `text` and the `commands` that do the same, or throws
+//   evidence()     returns the charges
+//   keys(query)    returns a listing
 
 import { Charts } from "./charts.js";
+import { Details, isolateRequest, lieRequest } from "./details.js";
 import { Diagram } from "./diagram.js";
-import { byId, counted, el, offer, watchVisibility, write } from "./dom.js";
-import { loadLessons } from "./lessons.js";
-import { LinkForm } from "./links.js";
-import { Members } from "./members.js";
-import { convictions, eventDetails, show, showControls, showInspector, showReasons } from "./panels.js";
+import { button, byId, el, offer, render, write } from "./dom.js";
+import { drawEvidence } from "./evidence.js";
+import { Keys } from "./keys.js";
+import { Logs } from "./logs.js";
 import { Ring } from "./ring.js";
-import { Slots } from "./slots.js";
-import { GROUP_NAMES, Timeline } from "./timeline.js";
+import { CLIENT, Timeline, aboutSlot } from "./timeline.js";
 
-// Live, the web UI shows what happened this long ago, because the nodes report a little later.
-const LAG_US = 600000;
-const SLOW = 0.01;
-const CLUSTERS_MS = 2000;
-const EVENTS = 10000;
-// The shortest time between two frames, and the share of the time that the web UI may spend on them. The browser takes
-// about twice as much for the rest of the work, and a page that is open for hours must not keep a processor busy.
-const FRAME_MS = 33;
-const BUSY_SHARE = 0.08;
-// Live, each arrow or mark delays the next frame by this long. Single ones cannot be followed among hundreds.
-const ITEM_MS = 0.2;
-const REPLAY_US = 1e7;
-// In slow motion, longer times in which nothing happens are skipped.
-const SKIPPED_US = 3000;
+// Under load, an episode stays for this long before the diagram moves on; one with a fault or an election stays longer.
+const [STAY_MS, STAY_MAJOR_MS] = [3000, 20000];
+// With heartbeats, the diagram shows at most this many events.
+const MOST_EVENTS = 600;
+const COLOURS = ["green", "red", "blue", "amber", "violet", "teal"];
 
-const timeline = new Timeline(EVENTS);
-// `span` is how much time was shown before something else was shown closely. `gap` is the last time at which events
-// were left out, and `newest` that of the last event that was reported.
-const state = { name: null, protocols: [], latest: null, node: null, mode: "live", now: 0, heard: 0, drawn: 0, source: null, evidence: 0, span: null, cost: 0,
-  gap: 0, newest: 0 };
-
-const diagram = new Diagram(byId("diagram"), timeline, {
-  onSelect: (event) => show(byId("event"), eventDetails(event, follow)),
-  onMove: () => play("paused"),
-});
-const ring = new Ring(byId("ring"), {
-  onSelect: (id) => {
-    state.node = state.node === id ? null : id;
-    ring.selected = state.node;
-    refresh();
-  },
-  onLink: (one, other) => links.choose(one, other),
-  onPartition: (groups) => act({ do: "partition", groups }),
-});
-const [isDiagramVisible, isRingVisible] = [byId("diagram"), byId("ring")].map(watchVisibility);
-const charts = new Charts(byId("chart-list"));
-const slots = new Slots(byId("slots"));
-const members = new Members(byId("member-rows"), act);
-const links = new LinkForm(byId("link-form"), act);
-
-function protocol() {
-  return state.protocols.find((one) => one.name === state.latest?.status.protocol) ?? state.protocols[0];
-}
-
-// The protocol's own words for roles and numbers.
-function words() {
-  const own = protocol();
-  const showEpoch = (node) => state.latest.epochs[node.id] ?? "–";
-  return { leader: own.leader, follower: own.follower, candidate: own.candidate, epochWord: own.epoch, indexWord: own.index, showEpoch };
-}
-
-// Sends a request, and lists the commands that do the same.
-async function act(request, answer = byId("answer")) {
-  answer.className = "";
-  answer.textContent = "…";
-  const response = await fetch(`api/clusters/${encodeURIComponent(state.name)}/do`, {
-    method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(request),
-  }).catch(() => ({ ok: false, json: async () => ({ error: "the web UI has lost its connection" }) }));
-  const done = await response.json();
-  answer.className = response.ok ? "" : "bad";
-  answer.textContent = response.ok ? done.text ?? "done" : [done.error, done.hint].filter(Boolean).join(" – ");
-  for (const command of done.commands ?? []) byId("commands").prepend(el("li", {}, el("code", {}, command)));
-  return response.ok;
-}
-
-// Shows only what belongs to a command.
-function follow(command) {
-  const { events, slot } = timeline.follow(command);
-  if (events.size === 0) return;
-  diagram.marked = events;
-  const times = [...events].map((event) => event.at_us);
-  const [from, to] = [Math.min(...times), Math.max(...times)];
-  const margin = Math.max(200, (to - from) * 0.1);
-  play("paused");
-  state.span ??= diagram.span;
-  diagram.show(from - margin, to + margin);
-  const index = slot == null ? "" : `, ${words().indexWord} ${slot}`;
-  show(byId("event"), [
-    el("p", {}, `The way of command ${command}${index}: ${counted(events.size, "event", "events")} in ${((to - from) / 1000).toFixed(2)} ms`),
-    el("div", { class: "buttons" }, el("button", { type: "button", onclick: () => play("live") }, "show everything again")),
-  ]);
-}
-
-function play(mode) {
-  if (mode === "live" && diagram.marked) {
-    diagram.marked = null;
-    show(byId("event"), eventDetails(null, follow));
+export class App {
+  constructor(source) {
+    Object.assign(this, { source, scene: null, tab: "details", busyUntil: 0 });
+    for (const element of document.querySelectorAll("[data-needs]")) element.classList.toggle("absent", !source.features.includes(element.dataset.needs));
+    this.diagram = new Diagram({ frame: byId("diagram"), story: byId("story"), summary: byId("summary") }, (text, slot) => this.showEvent(text, slot));
+    this.details = new Details((...requests) => this.act(...requests));
+    this.keys = new Keys((query) => source.keys(query));
+    this.ring = new Ring(byId("ring"), {
+      onSelect: (id) => this.select(this.selected === id ? null : id),
+      onLink: (one, other) => {
+        this.showTab("details");
+        this.details.chooseLink(one, other);
+      },
+      onPartition: (groups) => source.features.includes("act") && this.act({ do: "partition", groups }),
+    });
+    this.listen();
   }
-  if (mode === "live" && state.span) {
-    diagram.show(diagram.view.to - state.span, diagram.view.to);
-    state.span = null;
+
+  // Forgets the last cluster. A finished run brings a timeline without a limit.
+  reset(protocol, timeline = new Timeline(protocol)) {
+    Object.assign(this, { protocol, timeline, scene: null, selected: null, convicted: "{}", episode: null, view: null, isFollowing: true, drawn: null, movedAt: 0 });
+    this.logs = new Logs(byId("slots"), byId("log-note"));
+    this.charts = new Charts(byId("chart-list"));
+    this.keys.loaded = null;
+    this.showEvidence([]);
+    this.say("");
+    byId("event").hidden = true;
   }
-  if (mode === "slow" && state.mode !== "slow") {
-    const request = timeline.events.findLast((event) => event.kind === "request" && diagram.passes(event));
-    const recent = timeline.end - REPLAY_US;
-    state.now = Math.max(timeline.start, request?.at_us > recent ? request.at_us - SKIPPED_US : recent);
-    state.span ??= diagram.span;
-    diagram.show(state.now - 8000, state.now + 2000);
+
+  showScene(scene) {
+    this.scene = scene;
+    this.timeline.addScene(scene);
+    document.body.classList.remove("stale");
+    document.body.classList.toggle("few-nodes", scene.nodes.length < 5);
+    this.showHeadline(scene.headline, scene.health);
+    this.ring.update(scene, this.protocol, this.selected);
+    this.logs.update(scene, this.protocol);
+    offer(byId("store-form").elements.node, [["", "any node"], ...scene.nodes.filter(({ state }) => state === "running").map(({ id }) => [id, `node ${id}`])]);
+    this.suggest();
+    this.updateTab();
+    this.updateDiagram();
+    const convicted = JSON.stringify(scene.convicted);
+    if (convicted === this.convicted) return;
+    this.convicted = convicted;
+    // The next change tries again.
+    this.source.evidence().then((charges) => convicted === this.convicted && this.showEvidence(charges), (error) => this.say(error.message, false));
   }
-  state.mode = mode;
-  byId("live").textContent = mode === "live" ? "pause" : "live";
-  byId("slow").setAttribute("aria-pressed", String(mode === "slow"));
-}
 
-function follower() {
-  const source = new EventSource(`api/clusters/${encodeURIComponent(state.name)}/live`);
-  const listen = (name, handle) => source.addEventListener(name, (message) => handle(JSON.parse(message.data)));
-  source.addEventListener("open", () => {
-    timeline.clear();
-    charts.clear();
-  });
-  source.addEventListener("error", () => isDown("the web UI has lost its connection: run `consensusctl ui` again if the cluster was down"));
-  listen("status", (latest) => {
-    state.latest = latest;
-    // The first status arrives before the first events.
-    timeline.setKinds(protocol().messages);
-    correctTimeline(latest.status);
-    charts.add(latest.status);
-    refresh();
-  });
-  listen("events", ({ events, incomplete }) => {
-    // New events must not push out those that somebody is looking at.
-    const isFull = state.mode !== "live" && timeline.events.length + events.length - EVENTS > timeline.position(diagram.view.from);
-    const wasFull = timeline.events.length > 0 && state.newest > timeline.end;
-    if (!isFull && (incomplete || wasFull)) state.gap = events.at(-1).at_us;
-    state.newest = events.at(-1).at_us;
-    if (isFull) return;
-    timeline.add(events);
-    state.heard = performance.now();
-  });
-  listen("down", ({ error, hint }) => isDown([error, hint].filter(Boolean).join(" – ")));
-  return source;
-}
+  // `isIncomplete` says that there were too many to report all.
+  addEvents(events, isIncomplete = false) {
+    this.timeline.add(events);
+    if (isIncomplete) this.busyUntil = performance.now() + STAY_MS;
+    this.updateDiagram();
+  }
 
-// Adds what the status knows better than the events.
-function correctTimeline({ leader, nodes }) {
-  if (leader) timeline.suppose(`n${leader}`);
-  const removed = [...timeline.roles.keys()].filter((place) => !nodes.some(({ id }) => place === `n${id}`));
-  for (const place of removed) timeline.confirmRole(place, "down", state.newest);
-  for (const { id, role, malicious, state: lifecycle } of nodes) {
-    const known = lifecycle === "stopped" || lifecycle === "failed" ? "down" : role;
-    if (known) timeline.confirmRole(`n${id}`, known, state.newest);
-    if (!malicious) timeline.adversaries.delete(`n${id}`);
+  addSamples(samples) {
+    this.charts.add(samples);
+  }
+
+  // The last known state stays, but looks old.
+  showDown(text) {
+    document.body.classList.add("stale");
+    this.showHeadline(text, "unknown");
+  }
+
+  showHeadline(text, health) {
+    write(byId("headline"), text);
+    byId("headline").className = health;
+    byId("headline").title = text;
+  }
+
+  showEvidence(charges) {
+    const isFirst = charges.length > 0 && byId("evidence-count").hidden;
+    render(byId("convictions"), charges, () => drawEvidence(charges, this.timeline));
+    write(byId("evidence-count"), byId("convictions").querySelectorAll(".charge").length);
+    byId("evidence-count").hidden = charges.length === 0;
+    if (isFirst && this.tab === "details") this.showTab("evidence");
+  }
+
+  say(text, isGood = true) {
+    write(byId("answer"), text);
+    byId("answer").className = isGood ? "" : "bad";
+    byId("answer").title = text;
+  }
+
+  // Runs something that the user has asked for, and moves the diagram to what follows from it.
+  async watching(work) {
+    Object.assign(this, { isFollowing: true, view: null, movedAt: 0 });
+    const end = this.timeline.beginEpisode();
+    return work().finally(end);
+  }
+
+  // Carries out requests in order, and lists the commands that do the same. Returns whether all have succeeded.
+  act(...requests) {
+    return this.watching(async () => {
+      for (const request of requests) {
+        this.say("…");
+        const { text, commands } = await this.source.act(request);
+        this.say(text ?? "done");
+        byId("commands").prepend(...commands.map((command) => el("li", {}, el("code", {}, command))).reverse());
+      }
+      return true;
+    }).catch((error) => this.say(error.message, false) ?? false);
+  }
+
+  // A request of the form for keys. By default it goes through the leader, unless that lies.
+  call(kind, node = null) {
+    const { key, value, node: chosen } = byId("store-form").elements;
+    const usable = this.scene.nodes.filter(({ state, attack }) => state === "running" && !attack).map(({ id }) => id);
+    const request = { do: kind, key: key.value, node: node ?? (Number(chosen.value) || (usable.includes(this.scene.leader) ? this.scene.leader : usable[0] ?? this.scene.nodes[0].id)) };
+    if (kind !== "put") return request;
+    request.value = value.value;
+    // Entries that differ are easier to tell apart.
+    if (COLOURS.includes(value.value)) value.value = COLOURS[(COLOURS.indexOf(value.value) + 1) % COLOURS.length];
+    return request;
+  }
+
+  // Offers the experiments that show most.
+  suggest() {
+    const { scene: { leader, nodes }, protocol: { leader: title, attacks, epoch } } = this;
+    const other = nodes.find(({ id, state, attack }) => id !== leader && state === "running" && !attack)?.id;
+    const attack = (attacks.find(([name]) => name === "equivocate") ?? attacks[0])?.[0];
+    const kill = { do: "kill", ids: [leader], signal: "kill" };
+    const suggestions = [
+      ["Write a key", "Follow one put to a quorum and back.", true, () => [this.call("put")]],
+      attack && [`Make the ${title} lie`, "It tells the others different things. See it convicted and replaced.", leader && other, () => [lieRequest(leader, attack), this.call("put", other)]],
+      // A leader that may lie is judged by whether it orders requests.
+      [`Kill the ${title}`, `See who takes over in the next ${epoch}, and with whose votes.`, leader && other, () => (attack ? [kill, this.call("put", other)] : [kill])],
+      !attack && [`Cut off the ${title} mid-write`, "It keeps an entry that can never be committed.", leader && other, () => [isolateRequest(leader, this.scene), this.call("put", leader)]],
+      ["Slow down a link", "A quorum does not wait for it.", leader && other, () => [{ do: "link", from: [leader], to: [other], kinds: [], effect: { delay: { by_ms: 150, jitter_ms: 0 } } }, this.call("put")]],
+    ].filter(Boolean);
+    const card = ([text, help, isPossible, requests]) => button([el("b", {}, text), el("span", {}, help)], () => this.act(...requests()), { class: "card", disabled: !isPossible });
+    render(byId("cards"), [this.protocol.name, leader, other], () => suggestions.map(card));
+    render(byId("first-cards"), [this.protocol.name, leader, other], () => suggestions.slice(0, 2).map(card));
+  }
+
+  select(id) {
+    this.selected = id;
+    this.showTab("details");
+    this.showScene(this.scene);
+  }
+
+  showTab(name) {
+    this.tab = name;
+    for (const tab of document.querySelectorAll("[role=tab]")) {
+      const isShown = tab.getAttribute("aria-controls") === name;
+      tab.setAttribute("aria-selected", isShown);
+      tab.tabIndex = isShown ? 0 : -1;
+      byId(tab.getAttribute("aria-controls")).hidden = !isShown;
+    }
+    if (this.scene) this.updateTab();
+  }
+
+  updateTab() {
+    if (this.tab === "details") this.details.update(this.scene, this.protocol, this.selected);
+    if (this.tab === "keys") this.keys.update(this.scene);
+    if (this.tab === "charts") this.charts.draw();
+  }
+
+  // Shows events that are no episode, until the user moves on. `view` has `events`, and may have a `title` and a
+  // `culprit`.
+  showView(view) {
+    Object.assign(this, { view, isFollowing: false });
+    this.updateDiagram();
+  }
+
+  // Moves by some episodes. At the newest, the diagram follows again.
+  move(by) {
+    const all = this.timeline.episodes();
+    const now = this.view ? all.findLastIndex(({ events }) => events[0].at_us <= this.view.events.at(-1)?.at_us) + (by < 0) : this.position(all);
+    const next = Math.max(0, Math.min(all.length - 1, now + by));
+    Object.assign(this, { episode: all[next], view: null, isFollowing: next >= all.length - 1, movedAt: 0, drawn: null });
+    this.updateDiagram();
+  }
+
+  position(all) {
+    return all.findIndex(({ events }) => events.includes(this.episode?.events[0]));
+  }
+
+  // The episode to show: the newest, unless the user has chosen one or they follow each other too quickly.
+  choose(all) {
+    const current = all[this.position(all)] ?? this.episode;
+    if (!this.isFollowing) return current;
+    const isBusy = performance.now() < this.busyUntil || this.timeline.end - all.at(-5)?.events[0].at_us < 2e6;
+    if (!isBusy || !current) return all.at(-1);
+    const major = all.findLast(({ isMajor, events }) => isMajor && events[0].at_us > current.events.at(-1).at_us);
+    return major ?? (performance.now() - this.movedAt < (current.isMajor ? STAY_MAJOR_MS : STAY_MS) ? current : all.at(-2) ?? all.at(-1));
+  }
+
+  updateDiagram() {
+    const { timeline, scene } = this;
+    const withHeartbeats = byId("heartbeats").checked;
+    const ids = scene?.nodes.map(({ id }) => String(id)) ?? [];
+    const lying = scene?.nodes.filter(({ attack }) => attack).map(({ id }) => String(id)) ?? [...timeline.liars];
+    const basis = [timeline.version, this.view, this.isFollowing, withHeartbeats && Math.floor(timeline.end / 5e5), `${ids} ${lying} ${timeline.liars.size} ${timeline.firstRoles.size} ${scene?.links.length}`];
+    if (basis.every((part, n) => part === this.drawn?.basis[n])) return;
+    const all = timeline.episodes();
+    const episode = this.choose(all);
+    if (episode?.events[0] !== this.episode?.events[0]) this.movedAt = performance.now();
+    this.episode = episode;
+    const position = this.position(all);
+    write(byId("position"), this.view || position < 0 ? "" : `${position + 1} of ${all.length}`);
+    byId("earlier").disabled = all.length === 0 || position === 0 && !this.view;
+    byId("later").disabled = byId("latest").disabled = this.isFollowing;
+    byId("sampled").hidden = performance.now() >= this.busyUntil;
+
+    let { events = [] } = this.view ?? episode ?? {};
+    if (withHeartbeats) {
+      const [from, to] = [events[0]?.at_us ?? 0, this.isFollowing ? Infinity : events.at(-1)?.at_us];
+      const notable = new Set(events);
+      const others = timeline.events.filter((event) => event.arrow && !notable.has(event) && from <= event.at_us && event.at_us <= to);
+      events = [...events, ...others].sort((a, b) => a.at_us - b.at_us).slice(this.isFollowing ? -MOST_EVENTS / 6 : -MOST_EVENTS);
+    }
+    const content = [events[0], events.at(-1), events.length, this.view, basis.at(-1)];
+    const isSame = content.every((part, n) => part === this.drawn?.content[n]);
+    this.drawn = { basis, content };
+    if (isSame) return;
+    byId("invitation").hidden = events.length > 0;
+    for (const { arrow } of events) {
+      if (arrow) arrow.isDelayed ||= scene?.links.some(({ from, to }) => from.includes(Number(arrow.from)) && to.includes(Number(arrow.to)));
+    }
+    const seen = events.flatMap(({ lane, arrow }) => (arrow ? [arrow.from, arrow.to] : [lane]));
+    const nodes = [...new Set([...ids, ...seen])].filter((lane) => lane != null && lane !== CLIENT).sort((a, b) => parseInt(a, 10) - parseInt(b, 10));
+    const lanes = seen.includes(CLIENT) ? [CLIENT, ...nodes] : nodes;
+    const roleAtStart = (lane) => timeline.roleBefore(lane, events[0]?.at_us ?? Infinity);
+    this.diagram.show({ ...this.view, events, lanes, lying, liars: timeline.liars, contents: timeline.contents, words: this.protocol, roleAtStart });
+  }
+
+  showEvent(text, slot) {
+    const only = () => this.showView({ events: aboutSlot(this.timeline.notable, slot).slice(0, MOST_EVENTS / 2) });
+    byId("event").replaceChildren(el("span", {}, text), slot ? button(`Only ${this.protocol.index} ${slot}`, only) : "",
+      button("✕", () => { byId("event").hidden = true; }, { "aria-label": "Close" }));
+    byId("event").hidden = false;
+  }
+
+  // Shows the messages that are on their way at a time of the run. Each takes at least `least_us`, to be visible.
+  fly(now_us, least_us, events = this.timeline.events) {
+    const flights = [];
+    for (let n = events.length - 1; n >= 0 && events[n].at_us > now_us - least_us - 1e6; n -= 1) {
+      const { kind, arrow, at_us } = events[n];
+      const share = kind === "send" && arrow ? (now_us - at_us) / Math.max(least_us, (arrow.received?.at_us ?? 0) - at_us) : -1;
+      if (share >= 0 && share <= 1) flights.push([arrow, 0.15 + 0.7 * share]);
+    }
+    this.ring.fly(flights);
+  }
+
+  listen() {
+    const on = (id, name, handle) => byId(id).addEventListener(name, handle);
+    on("earlier", "click", () => this.move(-1));
+    on("later", "click", () => this.move(1));
+    on("latest", "click", () => this.move(Infinity));
+    on("heartbeats", "change", () => this.updateDiagram());
+    on("heal", "click", () => this.act({ do: "heal" }));
+    on("deselect", "click", () => this.select(null));
+    const setAxis = (factor) => {
+      const { diagram } = this;
+      const middle = (diagram.frame.scrollLeft + diagram.frame.clientWidth / 2) / diagram.frame.scrollWidth;
+      Object.assign(diagram, { isCausal: byId("axis").value === "causal", zoom: Math.max(1, Math.min(256, diagram.zoom * factor)) });
+      byId("zoom").hidden = diagram.isCausal;
+      diagram.draw();
+      if (factor) diagram.frame.scrollLeft = middle * diagram.frame.scrollWidth - diagram.frame.clientWidth / 2;
+    };
+    on("axis", "change", () => setAxis(0));
+    on("zoom-in", "click", () => setAxis(2));
+    on("zoom-out", "click", () => setAxis(0.5));
+    on("store-form", "submit", (event) => {
+      event.preventDefault();
+      if (this.scene) this.act(this.call(event.submitter?.value ?? "put"));
+    });
+    on("theme", "click", () => {
+      const { dataset } = document.documentElement;
+      dataset.theme = (dataset.theme ?? (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light")) === "dark" ? "light" : "dark";
+    });
+    on("tabs", "click", ({ target }) => target.closest("[role=tab]") && this.showTab(target.closest("[role=tab]").getAttribute("aria-controls")));
+    on("tabs", "keydown", ({ key, target }) => {
+      const tabs = [...byId("tabs").querySelectorAll("[role=tab]:not(.absent)")];
+      const next = tabs.at((tabs.indexOf(target) + ({ ArrowLeft: -1, ArrowRight: 1 }[key] ?? 0)) % tabs.length);
+      if (next === target) return;
+      next.focus();
+      next.click();
+    });
+    document.addEventListener("keydown", ({ key, target }) => {
+      if (!target.closest("input, select") && (key === "[" || key === "]")) this.move(key === "[" ? -1 : 1);
+    });
+    window.addEventListener("resize", () => this.scene && this.logs.update(this.scene, this.protocol));
   }
 }
-
-// The last known state stays, but looks old.
-function isDown(text) {
-  document.body.classList.add("stale");
-  headline(text, "unknown");
-}
-
-function headline(text, health) {
-  const element = byId("headline");
-  if (element.textContent !== text) element.textContent = text;
-  element.className = { healthy: "good", degraded: "degraded" }[health] ?? "bad";
-}
-
-function refresh() {
-  if (!state.latest) return;
-  const { status } = state.latest;
-  document.body.classList.remove("stale");
-  headline(status.headline, status.health);
-  ring.update(state.latest, words());
-  diagram.roleOf = (place) => (place === `n${status.leader}` ? "leader" : null);
-  showInspector(byId("inspector"), state.latest, state.node, words());
-  showControls(byId("controls"), state.latest, state.node, protocol(), act);
-  showReasons(byId("reasons"), status);
-  slots.update(status, timeline, protocol());
-  diagram.offerPlaces(byId("place"));
-  members.update(status);
-  links.update(state.latest, protocol());
-  offer(byId("store-form").elements.node, status.nodes.filter((node) => node.state === "running").map(({ id }) => [id, `node ${id}`]));
-  const proofs = status.convicted.reduce((sum, one) => sum + one.pieces, 0);
-  if (proofs !== state.evidence) loadEvidence(proofs);
-}
-
-async function loadEvidence(count) {
-  state.evidence = count;
-  byId("evidence").hidden = count === 0;
-  if (count === 0) return;
-  const response = await fetch(`api/clusters/${encodeURIComponent(state.name)}/evidence`);
-  if (response.ok) show(byId("convictions"), convictions(await response.json()));
-}
-
-// The next event that the filters let through.
-function nextShown(at) {
-  for (let n = timeline.position(at); n < timeline.events.length; n += 1) {
-    if (diagram.passes(timeline.events[n])) return timeline.events[n];
-  }
-  return null;
-}
-
-// The choice always says how much time is shown, also after zooming.
-function showSpan() {
-  const [choice, own, span] = [byId("span"), byId("own-span"), String(Math.round(diagram.span))];
-  if (choice.value === span) return;
-  if (![...choice.options].some((option) => option !== own && option.value === span)) {
-    own.value = span;
-    own.textContent = span >= 1e6 ? `${Number((span / 1e6).toPrecision(2))} s` : `${Number((span / 1000).toPrecision(2))} ms`;
-  }
-  choice.value = span;
-}
-
-// Draws at most 30 times a second, and less often if there is much to draw. Browsers ask only while the page is
-// visible.
-function frame(at) {
-  const passed = at - state.drawn;
-  state.drawn = at;
-  const began = performance.now();
-  move(passed, at);
-  // Zoomed in, or stopped, one looks at single messages.
-  diagram.most = state.mode === "live" ? 600 : 2500;
-  if (isDiagramVisible()) diagram.draw();
-  if (isRingVisible()) ring.fly(timeline, state.now, state.mode === "slow" ? SLOW : 1, diagram.hidden);
-  showSpan();
-  write(byId("left-out"), leftOut());
-  state.cost = 0.8 * state.cost + 0.2 * (performance.now() - began);
-  const crowded = state.mode === "live" ? diagram.drawn * ITEM_MS : 0;
-  setTimeout(() => requestAnimationFrame(frame), Math.max(FRAME_MS, crowded, state.cost / BUSY_SHARE) - 8);
-}
-
-// Says what the diagram omits.
-function leftOut() {
-  const crowded = diagram.leftOut ? "Not all messages are drawn: zoom in. " : "";
-  return crowded + (state.gap && state.gap >= diagram.view.from ? "Events are missing: there were more than the web UI can take." : "");
-}
-
-// Moves the view with the time.
-function move(passed, at) {
-  if (state.mode === "live") {
-    state.now = timeline.end - LAG_US + Math.min(1000, at - state.heard) * 1000;
-    const span = diagram.span;
-    diagram.show(state.now - span, state.now);
-    diagram.cursor = null;
-  } else if (state.mode === "slow") {
-    state.now += passed * 1000 * SLOW;
-    const next = nextShown(state.now);
-    if (!next) return play("live");
-    if (next.at_us > state.now + 2 * SKIPPED_US) state.now = next.at_us - SKIPPED_US;
-    const span = diagram.span;
-    diagram.show(state.now - span * 0.8, state.now + span * 0.2);
-    diagram.cursor = state.now;
-  } else diagram.cursor = null;
-}
-
-function open(name) {
-  state.source?.close();
-  Object.assign(state, { name, latest: null, node: null, evidence: 0, gap: 0 });
-  for (const id of ["commands", "answer", "link-answer", "member-answer", "convictions"]) byId(id).replaceChildren();
-  byId("evidence").hidden = true;
-  show(byId("event"), eventDetails(null, follow));
-  ring.selected = null;
-  diagram.only = byId("place").value = "";
-  timeline.clear();
-  charts.clear();
-  location.hash = name;
-  play("live");
-  state.source = document.hidden ? null : follower();
-}
-
-// Offers the clusters that exist now, and returns them. The one that is shown stays in the list.
-async function listClusters() {
-  const { clusters, protocols } = await (await fetch("api/clusters", { signal: AbortSignal.timeout(5 * CLUSTERS_MS) })).json();
-  const options = clusters.map(({ name, running }) => [name, running ? name : `${name} (down)`]);
-  if (state.name && !clusters.some(({ name }) => name === state.name)) options.push([state.name, `${state.name} (deleted)`]);
-  offer(byId("cluster"), options);
-  state.protocols = protocols;
-  return clusters;
-}
-
-// Opens a cluster: this one, or else that of the address, or else any.
-async function choose(name) {
-  const clusters = await listClusters();
-  const running = clusters.filter((cluster) => cluster.running);
-  const wanted = name ?? decodeURIComponent(location.hash.slice(1));
-  const choice = byId("cluster");
-  choice.value = (clusters.find((cluster) => cluster.name === wanted) ?? running[0] ?? clusters[0]).name;
-  open(choice.value);
-}
-
-async function start() {
-  byId("cluster").addEventListener("change", (event) => open(event.target.value));
-  await choose(null);
-  requestAnimationFrame(frame);
-  // If the connection is lost, the headline says so.
-  setInterval(() => document.hidden || listClusters().catch(() => {}), CLUSTERS_MS);
-  await loadLessons(choose);
-}
-
-for (const [group, name] of Object.entries(GROUP_NAMES)) {
-  const box = el("input", { type: "checkbox", checked: !diagram.hidden.has(group), onchange: (event) => {
-    if (event.target.checked) diagram.hidden.delete(group);
-    else diagram.hidden.add(group);
-  } });
-  const label = el("label", {}, box, ` ${name}`);
-  label.style.setProperty("--group", `var(--${group})`);
-  byId("groups").append(label);
-}
-byId("live").addEventListener("click", () => play(state.mode === "live" ? "paused" : "live"));
-byId("slow").addEventListener("click", () => play(state.mode === "slow" ? "paused" : "slow"));
-byId("back").addEventListener("click", () => diagram.step(-1));
-byId("next").addEventListener("click", () => diagram.step(1));
-byId("backup").addEventListener("click", () => act({ do: "save-backup" }));
-byId("heal").addEventListener("click", () => act({ do: "heal" }));
-byId("span").addEventListener("change", (event) => {
-  const to = diagram.view.to;
-  diagram.show(to - Number(event.target.value), to);
-});
-byId("place").addEventListener("change", (event) => { diagram.only = event.target.value; });
-byId("find").addEventListener("input", (event) => {
-  diagram.text = event.target.value.toLowerCase();
-  const count = timeline.events.filter((one) => diagram.passes(one)).length;
-  byId("found").textContent = diagram.text ? counted(count, "event", "events") : "";
-});
-byId("find").addEventListener("keydown", (event) => {
-  if (event.key === "Enter") diagram.step(1);
-});
-byId("theme").addEventListener("click", () => {
-  const dark = getComputedStyle(document.documentElement).colorScheme.includes("light dark")
-    ? matchMedia("(prefers-color-scheme: dark)").matches : document.documentElement.dataset.theme === "dark";
-  document.documentElement.dataset.theme = dark ? "light" : "dark";
-});
-byId("store-form").addEventListener("submit", async (event) => {
-  event.preventDefault();
-  const form = event.target.elements;
-  const kind = event.submitter?.value ?? "put";
-  const request = { do: kind, node: Number(form.node.value), key: form.key.value };
-  if (kind === "put") request.value = form.value.value;
-  // A diagram that was paused for long takes no more events, and would miss this request.
-  if (state.mode !== "live" && state.newest > timeline.end) play("live");
-  const before = timeline.end;
-  if (!(await act(request))) return;
-  // The nodes report a moment later.
-  const own = (event) => event.kind === "request" && event.at_us > before && event.place === `n${request.node}`
-    && event.text.includes(request.key);
-  for (let tries = 0; tries < 20; tries += 1) {
-    await new Promise((resolve) => setTimeout(resolve, 100));
-    const found = timeline.events.findLast(own);
-    if (found) return void show(byId("event"), eventDetails(found, follow));
-  }
-});
-// Browsers allow only six connections to a host, so hidden pages must not hold theirs.
-document.addEventListener("visibilitychange", () => {
-  if (!state.name) return;
-  state.source?.close();
-  state.source = document.hidden ? null : follower();
-});
-document.addEventListener("keydown", (event) => {
-  if (event.key !== " " || event.target.closest("input, button, select, summary, .node")) return;
-  event.preventDefault();
-  play(state.mode === "live" ? "paused" : "live");
-});
-diagram.show(0, 2e6);
-show(byId("event"), eventDetails(null, follow));
-start().catch((error) => headline(`the web UI could not be loaded: ${error.message}`, "unknown"));

@@ -1,111 +1,73 @@
-// Small charts of the last minutes.
+// Charts of the last ten minutes. The nodes keep the samples, so they begin before the page was opened.
 
-import { byId, colour, el, fill, grouped, hasChanged, watchVisibility, write } from "./dom.js";
+import { el, render } from "./dom.js";
 
-const POINTS = 300;
-const HEIGHT = 56;
-const COLOURS = ["order", "client", "commit", "state", "election", "heartbeat", "accept", "bad"];
+const HISTORY_US = 6e8;
+const [CHART_WIDTH, CHART_HEIGHT, CHART_LEFT, CHART_TOP, CHART_BOTTOM] = [320, 112, 44, 8, 20];
+// Colours and dashes of the nodes' lines repeat after this many.
+const SERIES_STYLES = 6;
 
+const rate = (name) => (now, before) => ((now[name] - before[name]) * 1e6) / (now.at_us - before.at_us);
 const CHARTS = [
-  { id: "commands", title: "commands per second", value: (now, before, seconds) => (now.applied_commands - before.applied_commands) / seconds },
-  { id: "latency", title: "mean latency of requests, ms",
-    value: (now, before) => (now.answered > before.answered ? (now.answered_us - before.answered_us) / (now.answered - before.answered) / 1000 : NaN) },
-  { id: "elections", title: "new leaders seen since the start", value: (now) => now.leader_changes },
-  { id: "fsync", title: "latest fsync, ms", value: (now) => now.fsync_last_us / 1000 },
-  { id: "fsyncs", title: "fsyncs per second", value: (now, before, seconds) => (now.fsyncs - before.fsyncs) / seconds },
-  { id: "messages", title: "messages sent per second", value: (now, before, seconds) => (now.messages_sent - before.messages_sent) / seconds },
+  { id: "commands", title: "Commands executed", unit: "per second", value: rate("applied_commands") },
+  { id: "latency", title: "Mean latency of requests", unit: "ms", value: (now, before) => (now.answered_us - before.answered_us) / (now.answered - before.answered) / 1000 },
+  { id: "fsync", title: "Latest fsync", unit: "ms", value: (now) => now.fsync_last_us / 1000 },
+  { id: "messages", title: "Messages sent", unit: "per second", value: rate("messages_sent") },
+  { id: "elections", title: "Leaders seen", unit: "since the node started", value: (now) => now.leader_changes },
 ];
 
 export class Charts {
   constructor(element) {
-    // For each chart and node, the values from the oldest to the newest; NaN where none is known.
-    this.series = new Map();
-    this.isVisible = watchVisibility(element);
-    this.before = new Map();
-    this.legend = el("p", { class: "help legend" });
-    element.replaceChildren(this.legend, ...CHARTS.map(({ id, title }) => el("figure", {},
-      el("figcaption", {}, title, " ", el("output", { id: `${id}-now`, "aria-live": "off" })),
-      el("canvas", { id: `${id}-chart`, role: "img", "aria-label": title }))));
+    // For each node: its last sample, and points that each have a time and a value for each chart.
+    Object.assign(this, { element, series: new Map(), newest: 0 });
   }
 
-  clear() {
-    this.series.clear();
-    this.before.clear();
-  }
-
-  add(status) {
-    const at = performance.now();
-    for (const node of status.nodes) {
-      const before = this.before.get(node.id);
-      this.before.set(node.id, { at, counters: node.counters });
-      const restarted = before?.counters && node.counters && node.counters.fsyncs < before.counters.fsyncs;
-      for (const chart of CHARTS) {
-        const key = `${chart.id} ${node.id}`;
-        const points = this.series.get(key) ?? new Float32Array(POINTS).fill(NaN);
-        const known = node.counters && before?.counters && !restarted;
-        points.copyWithin(0, 1);
-        points[POINTS - 1] = known ? chart.value(node.counters, before.counters, (at - before.at) / 1000) : NaN;
-        this.series.set(key, points);
+  // `samples` has the new ones of each node, by its id.
+  add(samples) {
+    for (const [id, list] of Object.entries(samples)) {
+      const series = this.series.get(id) ?? this.series.set(id, { before: null, points: [] }).get(id);
+      for (const now of list) {
+        // The counters of a node that has restarted begin again, which leaves a gap.
+        const follows = series.before && now.messages_sent >= series.before.messages_sent && now.at_us - series.before.at_us < 3e6;
+        series.points.push([now.at_us, ...CHARTS.map(({ value }) => (follows ? value(now, series.before) : NaN))]);
+        series.before = now;
+        this.newest = Math.max(this.newest, now.at_us);
       }
-    }
-    this.draw(status.nodes.map((node) => node.id));
-  }
-
-  draw(ids) {
-    if (hasChanged(this.legend, ids)) fill(this.legend, ...ids.map(legendOf));
-    const charts = CHARTS.map(({ id }) => [id, ids.map((node) => this.series.get(`${id} ${node}`))]);
-    // All drawing comes before all writing: a canvas that is measured after a change of text causes another layout.
-    if (this.isVisible()) for (const [id, all] of charts) drawChart(byId(`${id}-chart`), all);
-    for (const [id, all] of charts) {
-      const latest = all.map((points) => points[POINTS - 1]).filter(Number.isFinite);
-      write(byId(`${id}-now`), latest.length ? `up to ${short(Math.max(...latest))}` : "–");
+      while (series.points[0]?.[0] < this.newest - HISTORY_US) series.points.shift();
     }
   }
-}
 
-function legendOf(id, n) {
-  const name = el("span", {}, `node ${id}`);
-  name.style.setProperty("--group", `var(--${COLOURS[n % COLOURS.length]})`);
-  return name;
-}
+  draw() {
+    const all = [...this.series].sort(([a], [b]) => a - b);
+    const known = (this.newest - Math.min(...all.map(([, { points }]) => points[0]?.[0] ?? Infinity))) / 1e6;
+    const seconds = [60, 120, 240].find((span) => span >= known) ?? HISTORY_US / 1e6;
+    render(this.element, [Math.floor(this.newest / 1e6), all.length], () => [
+      el("p", { class: "legend" }, all.map(([id]) => el("span", {},
+        el("svg", { viewBox: "0 0 22 8", "aria-hidden": "true" }, el("path", { class: `series series-${id % SERIES_STYLES}`, d: "M0 4h22" })), `node ${id}`))),
+      CHARTS.map((chart, n) => this.drawChart(chart, n + 1, all, seconds)),
+    ]);
+  }
 
-function drawChart(canvas, all) {
-  const [scale, width] = [window.devicePixelRatio || 1, canvas.clientWidth || 200];
-  const [wide, high] = [Math.round(width * scale), Math.round(HEIGHT * scale)];
-  if (canvas.width !== wide || canvas.height !== high) [canvas.width, canvas.height] = [wide, high];
-  const pen = canvas.getContext("2d");
-  pen.setTransform(scale, 0, 0, scale, 0, 0);
-  pen.clearRect(0, 0, width, HEIGHT);
-  const highest = Math.max(...all.map(highestOf));
-  pen.lineWidth = 1;
-  all.forEach((points, n) => {
-    pen.strokeStyle = colour(COLOURS[n % COLOURS.length]);
-    drawLine(pen, points, width, highest);
-  });
-  pen.fillStyle = colour("faint");
-  pen.font = "10px system-ui, sans-serif";
-  pen.fillText(short(highest), 2, 10);
-}
-
-function highestOf(points) {
-  let highest = 1;
-  for (let at = 0; at < POINTS; at += 1) if (points[at] > highest) highest = points[at];
-  return highest;
-}
-
-function drawLine(pen, points, width, highest) {
-  pen.beginPath();
-  for (let at = 0; at < POINTS; at += 1) {
-    if (Number.isNaN(points[at])) continue;
-    const x = (at * width) / POINTS;
-    const y = HEIGHT - 2 - (points[at] / highest) * (HEIGHT - 6);
+  drawChart({ id, title, unit }, column, all, seconds) {
+    const highest = all.reduce((most, [, { points }]) => points.reduce((own, point) => (point[column] > own ? point[column] : own), most), 1);
+    const power = 10 ** Math.floor(Math.log10(highest));
+    const top = [2, 4, 6, 10].map((digit) => digit * power).find((limit) => limit >= highest);
+    const x = (ago) => Math.round(CHART_LEFT + (1 - ago / seconds) * (CHART_WIDTH - CHART_LEFT - 16));
+    const y = (value) => Math.round(CHART_TOP + (1 - value / top) * (CHART_HEIGHT - CHART_TOP - CHART_BOTTOM));
     // A single value is a short dash.
-    if (at === 0 || Number.isNaN(points[at - 1])) pen.moveTo(x - 2, y);
-    pen.lineTo(x, y);
+    const path = (points) => points.map((point, n) => (!Number.isFinite(point[column]) ? ""
+      : `${Number.isFinite(points[n - 1]?.[column]) ? "L" : "M"}${x((this.newest - point[0]) / 1e6)} ${y(point[column])}${Number.isFinite(points[n + 1]?.[column]) ? "" : "h2"}`)).join("");
+    const latest = all.map(([, { points }]) => points.at(-1)?.[column]).filter(Number.isFinite);
+    const now = latest.length ? shortNumber(Math.max(...latest)) : "–";
+    return el("figure", {},
+      el("figcaption", {}, el("b", {}, title), `, ${unit} `, el("span", { id: `${id}-now`, title: "The highest current value" }, now)),
+      el("svg", { viewBox: `0 0 ${CHART_WIDTH} ${CHART_HEIGHT}`, role: "img", "aria-label": `${title}: now ${now} ${unit}` },
+        [0, top / 2, top].map((value) => [el("line", { x1: CHART_LEFT, x2: x(0), y1: y(value), y2: y(value) }), el("text", { class: "value", x: CHART_LEFT - 5, y: y(value) }, shortNumber(value))]),
+        [seconds, seconds / 2, 0].map((ago) => el("text", { x: x(ago), y: CHART_HEIGHT - 8 }, ago === 0 ? "now" : ago % 60 ? `−${ago} s` : `−${ago / 60} min`)),
+        all.map(([node, { points }]) => el("path", { class: `series series-${node % SERIES_STYLES}`, d: path(points) }))));
   }
-  pen.stroke();
 }
 
-function short(value) {
-  return value < 10 ? String(Number(value.toFixed(2))) : grouped(value);
+function shortNumber(value) {
+  return value >= 1e4 ? `${Math.round(value / 1e3)}k` : String(Number(value.toFixed(value < 10 ? 2 : 0)));
 }

@@ -1,441 +1,217 @@
-// The space-time diagram: a lane for each place, time from left to right, an arrow for each message.
-//
-// What runs for each event of each frame creates no objects: browsers give a page that allocates fast a much larger
-// heap.
+// The space-time diagram: a lane for each node, an arrow for each message, and the same in sentences below.
 
-import { colour, offer } from "./dom.js";
-import { RANKS } from "./timeline.js";
+import { counted, duration, el, grouped } from "./dom.js";
+import { layOut } from "./layout.js";
+import { isVictory, summaryOf, tell } from "./story.js";
+import { CLIENT, isFault } from "./timeline.js";
 
-const LABEL = 92;
-const AXIS = 22;
-const SHORTEST = 100;
-// The length of an arrow whose other end is not known, or not shown.
-const STUB = 16;
-// The possible times between two lines of the grid, in microseconds.
-const STEPS = [...Array(10).keys()].flatMap((power) => [1, 2, 5].map((digit) => digit * 10 ** power));
-const MARK_COLOURS = new Map(Object.entries({ fault: "bad", heal: "good", life: "text", protocol: "election", store: "commit",
-  snapshot: "state", request: "client", client: "client" }));
+// Lengths are in units of the drawing: pixels at the font size `FONT`, which they grow with.
+const FONT = 14;
+const [LEFT, RIGHT, TOP, BOTTOM] = [92, 30, 38, 22];
+const [SILENCE_WIDTH, NARROWEST, WIDEST, LOWEST_LANE, SMALLEST_FONT] = [32, 40, 230, 20, 8.5];
+// Each phase has its own arrowhead, so that colour is not the only difference. They point right, and end at the origin.
+const HEADS = {
+  election: "M0 0l-5.5 -4l-5.5 4l5.5 4z",
+  order: "M0 0l-11 -4.5v9z",
+  accept: "M-9 -5l9 5l-9 5",
+  commit: "M0 0l-7 -4.5v9zM-7 0l-7 -4.5v9z",
+  client: "M0 0a3.5 3.5 0 1 0 0 .01z",
+  state: "M0 -3h-6v6h6z",
+  heartbeat: "M0 0l-6 -2.5v5z",
+};
+const CROSS = "M-4.5 -4.5l9 9m0 -9l-9 9";
 
 export class Diagram {
-  // `onSelect` is called with an event, and `onMove` when the user moves the view.
-  constructor(canvas, timeline, { onSelect = () => {}, onMove = () => {} } = {}) {
-    Object.assign(this, { canvas, timeline, onSelect, onMove });
-    this.view = { from: 0, to: 1e6 };
-    this.hidden = new Set(["heartbeat"]);
-    // The only place whose events and messages are shown; empty for all.
-    this.only = "";
-    this.text = "";
-    this.marked = null;
-    this.selected = null;
-    this.hovered = null;
-    this.cursor = null;
-    this.roleOf = () => null;
-    // Where each event was drawn.
-    this.items = [];
-    this.drawn = 0;
-    // How many arrows are drawn at once.
-    this.most = 2500;
-    this.listen();
+  // `onSelect` is called with the text of the arrow or mark that the user chooses, and its slot if it has one.
+  constructor({ frame, story, summary }, onSelect) {
+    Object.assign(this, { frame, story, summary, onSelect, view: null, isCausal: true, zoom: 1, elements: new Map() });
+    new ResizeObserver(() => requestAnimationFrame(() => this.draw())).observe(frame);
+    frame.addEventListener("scroll", () => this.placeNames());
   }
 
-  get span() {
-    return this.view.to - this.view.from;
+  // Shows a view: its `events`, the `lanes`, the `roleAtStart` of each, those that are `lying` now, the `liars` that
+  // ever did, the protocol's `words`, the `contents` of digests, and for a failed run a `title` and the `culprit` slot.
+  show(view) {
+    const before = this.view?.events[0] === view.events[0] ? this.summary.textContent : null;
+    this.view = view;
+    this.layout = layOut(view.events, view.liars, view.culprit);
+    this.steps = tell(this.layout, view);
+    const best = summaryOf(this.steps);
+    this.summary.textContent = view.title ?? best?.text ?? (view.events.length ? counted(this.layout.arrows.length, "message", "messages") : "Only heartbeats so far");
+    this.summary.title = this.summary.textContent;
+    this.summary.className = view.title ? "conflict" : best?.kind ?? "";
+    this.story.replaceChildren(...this.steps.map((step, n) => {
+      const [on, off] = [() => this.light(step), () => this.light(null)];
+      return el("li", { class: step.kind, tabindex: 0, onpointerenter: on, onfocus: on, onpointerleave: off, onblur: off },
+        el("b", {}, n + 1), el("span", {}, step.text));
+    }));
+    this.draw();
+    if (this.summary.textContent === before || !this.frame.firstChild) return;
+    // If it does not all fit, what matters most is in view.
+    const left = (element) => element?.getBoundingClientRect().left ?? 0;
+    this.frame.scrollLeft = view.title ? this.frame.scrollWidth : left(this.elements.get(best?.parts[0])) - left(this.frame.firstChild) - 0.75 * this.frame.clientWidth;
   }
 
-  // Shows a part of the run, in microseconds.
-  show(from, to) {
-    const span = Math.max(SHORTEST, to - from);
-    this.view = { from, to: from + span };
-  }
-
-  showAll() {
-    const { start, end } = this.timeline;
-    const margin = Math.max(50, (end - start) * 0.02);
-    this.show(start - margin, end + margin);
-  }
-
-  zoom(factor, at = (this.view.from + this.view.to) / 2) {
-    const { from, to } = this.view;
-    if ((to - from) * factor > 3600e6) return;
-    this.show(at - (at - from) * factor, at + (to - at) * factor);
-    this.onMove();
-  }
-
-  pan(share) {
-    const by = this.span * share;
-    this.show(this.view.from + by, this.view.to + by);
-    this.onMove();
-  }
-
-  lanes() {
-    return this.timeline.places.slice(0, 24);
-  }
-
-  // Lets a `select` offer the places for the filter `only`.
-  offerPlaces(select) {
-    const places = new Set([...this.lanes(), this.only].filter(Boolean));
-    offer(select, [["", "all nodes"], ...[...places].map((place) => [place, shortPlace(place)])]);
-  }
-
-  x(at) {
-    return LABEL + ((at - this.view.from) / this.span) * (this.width - LABEL - 8);
-  }
-
-  at(x) {
-    return this.view.from + ((x - LABEL) / (this.width - LABEL - 8)) * this.span;
-  }
-
-  // Whether the filters let an event through.
-  passes(event) {
-    if (this.marked) return this.marked.has(event);
-    if (event.arrow && this.hidden.has(event.arrow.group)) return false;
-    if (this.only && event.place !== this.only && !(event.arrow && event.peer === this.only)) return false;
-    return !this.text || event.text.toLowerCase().includes(this.text);
+  // Dims all but the parts of a step.
+  light(step) {
+    this.frame.classList.toggle("dimmed", step != null);
+    for (const [part, element] of this.elements) element.classList.toggle("lit", step?.parts.includes(part) ?? false);
   }
 
   draw() {
-    const { canvas } = this;
-    const scale = window.devicePixelRatio || 1;
-    const lanes = this.lanes();
-    const height = AXIS + Math.max(3, lanes.length) * this.laneHeight(lanes.length) + 8;
-    canvas.style.height = `${height}px`;
-    this.width = canvas.clientWidth || 800;
-    const [wide, high] = [Math.round(this.width * scale), Math.round(height * scale)];
-    if (canvas.width !== wide || canvas.height !== high) [canvas.width, canvas.height] = [wide, high];
-    const pen = canvas.getContext("2d");
-    pen.setTransform(scale, 0, 0, scale, 0, 0);
-    pen.clearRect(0, 0, this.width, height);
-    pen.font = "12px system-ui, sans-serif";
-    pen.textBaseline = "middle";
-    const y = new Map(lanes.map((place, n) => [place, AXIS + (n + 0.5) * this.laneHeight(lanes.length)]));
-    this.drawAxis(pen, height);
-    this.drawLanes(pen, lanes, y);
-    this.drawn = 0;
-    this.drawEvents(pen, y);
-    this.items.length = this.drawn;
-    if (this.cursor != null) this.drawCursor(pen, height);
-  }
-
-  laneHeight(count) {
-    return count > 10 ? 30 : 44;
-  }
-
-  drawAxis(pen, height) {
-    const step = STEPS.find((one) => this.span / one <= (this.width - LABEL) / 90) ?? 1e9;
-    pen.fillStyle = colour("faint");
-    pen.strokeStyle = colour("line");
-    pen.lineWidth = 1;
-    pen.textAlign = "center";
-    for (let at = Math.ceil(this.view.from / step) * step; at < this.view.to; at += step) {
-      const x = this.x(at);
-      if (x < LABEL) continue;
-      pen.beginPath();
-      pen.moveTo(x, AXIS - 4);
-      pen.lineTo(x, height);
-      pen.globalAlpha = 0.4;
-      pen.stroke();
-      pen.globalAlpha = 1;
-      pen.fillText(timeText(at, step, this.timeline.isReal), x, AXIS / 2);
-    }
-    pen.textAlign = "left";
-    if (this.timeline.isReal) pen.fillText(clockText(this.view.from), 6, AXIS / 2);
-  }
-
-  drawLanes(pen, lanes, y) {
-    for (const place of lanes) {
-      this.drawRoles(pen, place, y.get(place));
-      pen.strokeStyle = colour("line");
-      pen.lineWidth = 1.5;
-      pen.beginPath();
-      pen.moveTo(LABEL, y.get(place));
-      pen.lineTo(this.width - 8, y.get(place));
-      pen.stroke();
-      const role = this.timeline.roleAt(place, this.view.to) ?? this.roleOf(place);
-      pen.fillStyle = role === "leader" ? colour("leader") : colour("text");
-      pen.font = `${role === "leader" ? "bold " : ""}13px system-ui, sans-serif`;
-      const lies = this.timeline.adversaries.has(place);
-      if (lies) pen.fillStyle = colour("bad");
-      pen.fillText(shortPlace(place) + (lies ? ", lies" : ""), 6, y.get(place));
-      pen.font = "12px system-ui, sans-serif";
-    }
-  }
-
-  // A band behind the lane shows while a node leads.
-  drawRoles(pen, place, y) {
-    const changes = this.timeline.roles.get(place) ?? [];
-    let [begin, role] = [this.view.from, this.timeline.roleAt(place, this.view.from)];
-    if (role == null && changes.length === 0) role = this.roleOf(place);
-    const band = (from, to) => {
-      const [left, right] = [Math.max(LABEL, this.x(from)), Math.min(this.width - 8, this.x(to))];
-      if (role !== "leader" || right <= left) return;
-      pen.globalAlpha = 0.16;
-      pen.fillStyle = colour("leader");
-      pen.fillRect(left, y - 11, right - left, 22);
-      pen.globalAlpha = 1;
+    if (!this.view || !this.frame.clientWidth) return;
+    const { lanes } = this.view;
+    const scale = this.scale = parseFloat(getComputedStyle(document.documentElement).fontSize) / FONT;
+    const room = this.frame.clientWidth / scale - LEFT - RIGHT;
+    const axis = this.isCausal ? causalAxis(this.layout, room) : timeAxis(this.view.events, room * this.zoom);
+    // A scroll bar may take some of the height.
+    const high = (this.frame.offsetHeight - (axis.width > room + 1 ? 14 : 2)) / scale;
+    const step = Math.max(LOWEST_LANE, (high - TOP - BOTTOM) / lanes.length);
+    const [width, height] = [LEFT + Math.max(room, axis.width) + RIGHT, TOP + step * lanes.length + BOTTOM];
+    const y = (lane) => TOP + (lanes.indexOf(lane) + 0.5) * step;
+    const arrows = this.layout.arrows.filter(({ arrow }) => lanes.includes(arrow.from) && lanes.includes(arrow.to));
+    // Votes for several slots may fall on the same line.
+    const bundles = grouped(arrows, (placed) => `${placed.arrow.from} ${placed.arrow.to} ${axis.ofArrow(placed)} ${placed.arrow.lost}`);
+    const drawBundle = (bundle) => {
+      const element = this.drawArrow(bundle.find(({ conflicts, arrow }) => conflicts || arrow.refused) ?? bundle.at(-1), axis, y);
+      return bundle.map((placed) => [placed, element]);
     };
-    for (const change of changes) {
-      if (change.at <= this.view.from) continue;
-      if (change.at > this.view.to) break;
-      band(begin, change.at);
-      [begin, role] = [change.at, change.role];
-    }
-    band(begin, this.view.to);
+    const drawn = [...[...bundles.values()].flatMap(drawBundle), ...this.drawMarks(axis, y, height)];
+    this.elements = new Map(drawn);
+    this.frame.classList.remove("dimmed");
+    this.frame.replaceChildren(el("svg", { viewBox: `0 0 ${width} ${height}`, width: Math.floor(width * scale), height: Math.floor(height * scale), role: "img", "aria-label": "Space-time diagram; the list below says the same" },
+      axis.draw(height), lanes.map((lane) => this.drawLane(lane, axis, y(lane), width - 8)), [...new Set(this.elements.values())],
+      this.drawCallouts(axis, y, width), this.isCausal && this.drawStepNumbers(axis, height), this.drawNames(y, height)));
+    this.placeNames();
   }
 
-  drawEvents(pen, y) {
-    const { events } = this.timeline;
-    // A message that is on its way for long may have been sent before this view.
-    const first = this.timeline.position(this.view.from - Math.max(this.span * 0.5, 2000));
-    const end = this.timeline.position(this.view.to);
-    let [arrows, marks] = [0, 0];
-    for (let n = first; n < end; n += 1) {
-      if (this.isArrow(events[n], events[first])) arrows += 1;
-      else if (this.isMark(events[n])) marks += 1;
-    }
-    const [arrowRanks, markRanks] = [arrows, marks].map((count) => Math.ceil(RANKS * Math.min(1, this.most / count)));
-    this.leftOut = 0;
-    for (let n = first; n < end; n += 1) {
-      if (!this.isArrow(events[n], events[first])) continue;
-      if (events[n].rank < arrowRanks) this.drawArrow(pen, y, events[n].arrow);
-      else this.leftOut += 1;
-    }
-    for (let n = first; n < end; n += 1) {
-      const event = events[n];
-      if (!this.isMark(event) || !y.has(event.place)) continue;
-      // Leadership changes and faults are never left out.
-      const matters = event.role || event.kind === "life" || event.kind === "fault" || event.kind === "heal";
-      if (event.rank < markRanks || matters) this.drawMark(pen, y.get(event.place), event);
-    }
+  // A line with a band for as long as its node leads or is down.
+  drawLane(lane, axis, y, right) {
+    const changes = this.layout.marks.filter(({ event }) => event.lane === lane && event.role);
+    const bands = [[LEFT - 14, this.view.roleAtStart(lane)], ...changes.map((mark) => [axis.ofMark(mark), mark.event.role])];
+    return el("g", { class: "lane" },
+      bands.map(([x, role], n) => {
+        const x2 = Math.max(x, bands[n + 1]?.[0] ?? right);
+        return [role === "leader" && el("rect", { class: "leads", x, y: y - 8, width: x2 - x, height: 16, rx: 8 }),
+          el("line", { class: role === "down" ? "down" : null, x1: x, x2, y1: y, y2: y })];
+      }));
   }
 
-  // Whether an event stands for an arrow in the view. Of two ends, the sender's does, unless it is filtered or before
-  // `first`.
-  isArrow(event, first) {
-    if (!event.arrow || !this.passes(event)) return false;
-    const { sent, received } = event.arrow;
-    if ((received ?? sent).at_us < this.view.from) return false;
-    return event === sent || (event === received && !(sent && sent.at_us >= first.at_us && this.passes(sent)));
+  // The names of the lanes stay in view.
+  drawNames(y, height) {
+    const name = (lane, lies) => el("g", { class: lies ? "lies" : null },
+      el("text", { x: 6, y: y(lane) }, lane === CLIENT ? lane : `node ${lane}`), lies && el("text", { class: "note", x: 6, y: y(lane) + 13 }, "lies"));
+    this.names = el("g", { class: "names" }, el("rect", { x: -2, width: LEFT - 22, height }), this.view.lanes.map((lane) => name(lane, this.view.lying.includes(lane))));
+    return this.names;
   }
 
-  isMark(event) {
-    return !event.arrow && event.at_us >= this.view.from && this.passes(event);
+  placeNames() {
+    this.names?.setAttribute("transform", `translate(${this.frame.scrollLeft / this.scale} 0)`);
   }
 
-  drawArrow(pen, y, arrow) {
-    const { sent, received } = arrow;
-    const top = y.get(arrow.from);
-    const bottom = y.get(arrow.to);
-    const hasStart = sent != null && top != null;
-    const hasEnd = received != null && bottom != null;
-    if (!hasStart && !hasEnd) return;
-    const event = sent ?? received;
-    const stub = top != null && bottom != null ? Math.sign(bottom - top) * STUB : STUB;
-    const x1 = hasStart ? this.x(sent.at_us) : this.x(received.at_us) - 5;
-    const x2 = hasEnd ? this.x(received.at_us) : x1 + 5;
-    const y1 = hasStart ? top : bottom - stub;
-    const y2 = hasEnd ? bottom : top + stub;
-    if (x2 < LABEL || x1 > this.width) return;
-    const isLost = arrow.lost != null;
-    const active = event === this.selected || event === this.hovered || (received != null && received === this.selected);
-    pen.strokeStyle = pen.fillStyle = colour(isLost ? "bad" : arrow.group);
-    pen.globalAlpha = sent && (received || isLost) ? 1 : 0.55;
-    pen.lineWidth = active ? 3 : 1.3;
-    if (isLost) pen.setLineDash([4, 3]);
-    pen.beginPath();
-    pen.moveTo(Math.max(LABEL - 4, x1), y1);
-    pen.lineTo(x2, y2);
-    pen.stroke();
-    if (isLost) {
-      pen.setLineDash([]);
-      cross(pen, x2, y2, 4);
-    } else if (received) head(pen, x1, y1, x2, y2);
-    pen.globalAlpha = 1;
-    this.place(event, x1, y1, x2, y2);
+  drawArrow(placed, axis, y) {
+    const { arrow, counts, conflicts, isSlow } = placed;
+    const [[x1, x2], y1, y2] = [axis.ofArrow(placed), y(arrow.from), y(arrow.to)];
+    const along = (share) => `translate(${x1 + (x2 - x1) * share} ${y1 + (y2 - y1) * share})`;
+    // A message that has not arrived ends on its way, and another just before its lane. Clients do not report arrivals.
+    const pending = !arrow.received && arrow.to !== CLIENT;
+    const share = arrow.lost || pending ? 0.55 : arrow.refused ? 0.75 : 1 - 4 / Math.max(8, Math.hypot(x2 - x1, y2 - y1));
+    const d = `M${x1} ${y1}l${(x2 - x1) * share} ${(y2 - y1) * share}`;
+    const label = arrow.lost ? null : conflicts ? arrow.digest?.slice(0, 4) : arrow.declines ? "no" : isSlow && duration(placed.to_us - placed.from_us);
+    const text = [(arrow.sent ?? arrow.received).text.replace(/^[→←] (client )?\S+( \(lies\))? /, ""), `from ${arrow.from} to ${arrow.to}`,
+      arrow.lost && `lost: ${arrow.lost}`, arrow.refused && `refused: ${arrow.refused}`, arrow.ignored].filter(Boolean).join(" · ");
+    const states = { lost: arrow.lost || pending, refused: arrow.refused, conflicts, counts, spare: counts === false || arrow.declines };
+    return el("g", { class: `arrow ${arrow.phase} ${Object.keys(states).filter((name) => states[name]).join(" ")}`,
+      "data-arrow": `${arrow.from} ${arrow.sent?.at_us} ${arrow.to} ${arrow.received?.at_us}`, onclick: () => this.onSelect(text, arrow.slots?.[1]) },
+      el("title", {}, text), el("path", { class: "shaft", d }),
+      arrow.lost || arrow.refused ? el("path", { class: "cross", d: CROSS, transform: along(share) })
+        : el("path", { class: "head", d: HEADS[arrow.phase], transform: `${along(share)} rotate(${(Math.atan2(y2 - y1, x2 - x1) * 180) / Math.PI})` }),
+      label && el("text", { transform: along(isSlow ? 0.5 : 1 - 16 / Math.max(32, Math.abs(y2 - y1))) }, label));
   }
 
-  drawMark(pen, y, event) {
-    const x = this.x(event.at_us);
-    if (x < LABEL || x > this.width) return;
-    const active = event === this.selected || event === this.hovered;
-    const size = active ? 7 : 4.5;
-    pen.lineWidth = 1.6;
-    pen.strokeStyle = pen.fillStyle = colour(MARK_COLOURS.get(event.kind) ?? "faint");
-    pen.beginPath();
-    if (event.kind === "fault" || event.kind === "heal") {
-      cross(pen, x, y, size + 1);
-      return this.place(event, x, y);
-    }
-    if (event.kind === "disk") {
-      pen.fillRect(x - 1, y + 5, 2.5, size + 2);
-      return this.place(event, x, y + 8);
-    }
-    if (event.kind === "store" && event.slots) {
-      pen.moveTo(x - size, y - 8);
-      pen.lineTo(x - 1, y - 4);
-      pen.lineTo(x + size, y - 12);
-      pen.stroke();
-      return this.place(event, x, y - 8);
-    }
-    if (event.kind === "request" || event.kind === "client") {
-      const down = event.kind === "request" ? 1 : -1;
-      pen.moveTo(x - size, y - down * size - 4);
-      pen.lineTo(x + size, y - down * size - 4);
-      pen.lineTo(x, y + down * size - 4);
-      pen.fill();
-      return this.place(event, x, y - 4);
-    }
-    if (event.role || event.kind === "life") {
-      pen.moveTo(x, y - size - 2);
-      pen.lineTo(x + size + 2, y);
-      pen.lineTo(x, y + size + 2);
-      pen.lineTo(x - size - 2, y);
-      pen.closePath();
-      pen.fill();
-    } else {
-      pen.arc(x, y, size - 1.5, 0, 2 * Math.PI);
-      pen.stroke();
-    }
-    this.place(event, x, y);
-  }
-
-  // Notes where an event was drawn, in an item of the last frame if there is one.
-  place(event, x1, y1, x2 = x1, y2 = y1) {
-    const item = (this.items[this.drawn] ??= { event, x1, y1, x2, y2 });
-    this.drawn += 1;
-    item.event = event;
-    item.x1 = x1;
-    item.y1 = y1;
-    item.x2 = x2;
-    item.y2 = y2;
-  }
-
-  drawCursor(pen, height) {
-    const x = this.x(this.cursor);
-    if (x < LABEL || x > this.width) return;
-    pen.strokeStyle = colour("mark");
-    pen.lineWidth = 1.5;
-    pen.beginPath();
-    pen.moveTo(x, 4);
-    pen.lineTo(x, height);
-    pen.stroke();
-  }
-
-  // The event next to a position on the canvas.
-  nearest(x, y) {
-    let [best, distance] = [null, 9];
-    for (const item of this.items) {
-      const away = distanceTo(item, x, y);
-      if (away < distance) [best, distance] = [item.event, away];
-    }
-    return best;
-  }
-
-  select(event) {
-    this.selected = event;
-    if (event && (event.at_us < this.view.from || event.at_us > this.view.to)) {
-      this.show(event.at_us - this.span / 2, event.at_us + this.span / 2);
-    }
-    this.onSelect(event);
-  }
-
-  // The next or the previous event that is shown.
-  step(by) {
-    const { events } = this.timeline;
-    let n = this.selected ? events.indexOf(this.selected) : this.timeline.position(this.view.from) - (by > 0 ? 1 : 0);
-    do n += by;
-    while (events[n] && !this.passes(events[n]));
-    if (events[n]) this.select(events[n]);
-    this.onMove();
-  }
-
-  listen() {
-    const { canvas } = this;
-    let drag = null;
-    canvas.addEventListener("wheel", (event) => {
-      event.preventDefault();
-      if (Math.abs(event.deltaX) > Math.abs(event.deltaY)) this.pan(event.deltaX / 1000);
-      else this.zoom(1.0015 ** event.deltaY, this.at(event.offsetX));
-    }, { passive: false });
-    canvas.addEventListener("pointerdown", (event) => {
-      drag = { x: event.offsetX, view: { ...this.view }, moved: false };
-      canvas.setPointerCapture(event.pointerId);
+  // Where several marks fall on one spot, the most telling one stands for all.
+  drawMarks(axis, y, height) {
+    const weight = ({ event }) => [event.role, event.quorum, isFault(event), event.accused != null].findLastIndex(Boolean);
+    return [...grouped(this.layout.marks, (mark) => `${mark.event.lane} ${Math.round(axis.ofMark(mark))}`).values()].flatMap((marks) => {
+      const { event } = marks.reduce((a, b) => (weight(b) >= weight(a) ? b : a));
+      const [x, text] = [axis.ofMark(marks[0]), marks.map((mark) => mark.event.text).join("\n")];
+      const ends = event.kind === "heal" || event.kind === "life" && event.role !== "down" && !/pause/.test(event.text);
+      const shape = event.lane == null ? el("line", { y1: TOP, y2: height - BOTTOM })
+        : event.accused != null ? [el("circle", { r: 8 }), el("text", {}, "!")]
+          : isFault(event) ? [el("circle", { r: 8 }), el("path", { d: ends ? "M-4.5 0h9M0 -4.5v9" : "M-3.5 -3.5l7 7m0 -7l-7 7" })]
+            : event.quorum ? [el("rect", { x: -17, y: -9, width: 34, height: 18, rx: 9 }), el("text", {}, `${event.quorum.voters.length}/${event.quorum.of}`)]
+              : el("circle", { r: event.role ? 5 : 2.5 });
+      const kind = event.accused != null || isFault(event) ? (ends ? "heal" : "fault") : event.quorum ? `quorum ${event.quorum.phase}` : "decision";
+      const element = el("g", { class: `mark ${kind}`, transform: `translate(${x} ${event.lane == null ? 0 : y(event.lane)})`, onclick: () => this.onSelect(text, event.slots?.[1]) },
+        el("title", {}, text), shape);
+      return marks.map((mark) => [mark, element]);
     });
-    canvas.addEventListener("pointermove", (event) => {
-      if (!drag) {
-        this.hovered = this.nearest(event.offsetX, event.offsetY);
-        canvas.title = this.hovered ? describe(this.hovered) : "";
-        canvas.style.cursor = this.hovered ? "pointer" : "grab";
-        return;
-      }
-      const by = ((drag.x - event.offsetX) / (this.width - LABEL)) * this.span;
-      if (Math.abs(drag.x - event.offsetX) < 4 && !drag.moved) return;
-      drag.moved = true;
-      this.show(drag.view.from + by, drag.view.to + by);
-      this.onMove();
+  }
+
+  // What must be readable without the list: who has won, and why a message was refused.
+  drawCallouts(axis, y, width) {
+    const won = this.layout.marks.filter(({ event }) => isVictory(event))
+      .map((mark) => [axis.ofMark(mark), mark.event.lane, "election", `${this.view.words.leader}: votes of ${mark.event.quorum.voters.join(", ")}`]);
+    const refused = grouped(this.layout.arrows.filter(({ arrow }) => arrow.refused), ({ arrow }) => arrow.refused);
+    const reasons = [...refused].map(([why, [placed]]) => [axis.ofArrow(placed)[1], placed.arrow.to, "refused", `refused: ${why}`]);
+    return [...won, ...reasons].map(([x, lane, kind, text]) => {
+      const half = text.length * 3.5 + 8;
+      // Beside it on its lane if there is room, or else above.
+      const isFree = (middle) => middle - half > LEFT - 20 && middle + half < width
+        && !this.layout.marks.some((mark) => mark.event.lane === lane && Math.abs(axis.ofMark(mark) - middle) < half + 17);
+      const beside = [x + 18 + half, x - 18 - half].find(isFree);
+      return el("g", { class: `callout ${kind}`, transform: `translate(${beside ?? Math.max(half, Math.min(x, width - half))} ${y(lane) - (beside ? 0 : 19)})` },
+        el("rect", { x: -half, y: -9, width: 2 * half, height: 18, rx: 4 }), el("text", {}, text));
     });
-    canvas.addEventListener("pointerup", (event) => {
-      if (drag && !drag.moved) this.select(this.nearest(event.offsetX, event.offsetY));
-      drag = null;
-    });
-    canvas.addEventListener("keydown", (event) => {
-      const keys = {
-        ArrowLeft: () => this.pan(-0.1), ArrowRight: () => this.pan(0.1),
-        "+": () => this.zoom(0.7), "=": () => this.zoom(0.7), "-": () => this.zoom(1.4),
-        n: () => this.step(1), p: () => this.step(-1),
-      };
-      if (!keys[event.key] || event.ctrlKey || event.metaKey) return;
-      event.preventDefault();
-      keys[event.key]();
+  }
+
+  drawStepNumbers(axis, height) {
+    let free = 0;
+    return this.steps.map(({ at, kind }, n) => {
+      const x = Math.max(axis.ofMark({ at }), free);
+      free = x + 19;
+      return el("g", { class: `step ${kind}`, transform: `translate(${x} ${height - 10})` }, el("circle", { r: 8.5 }), el("text", {}, n + 1));
     });
   }
 }
 
-// What an event is, in full: with the time that its message took, and why it was ignored.
-export function describe(event) {
-  const { sent, received } = event.arrow ?? {};
-  let text = `${event.place}${event.lies ? " (lies)" : ""}: ${event.text}`;
-  if (sent && received) text += `\ntook ${((received.at_us - sent.at_us) / 1000).toFixed(2)} ms`;
-  if (event.arrow?.lost) text += `\nlost: ${event.arrow.lost}`;
-  return text;
+// An axis has a `width`, tells where arrows and marks are, and draws itself.
+function causalAxis({ columns }, room) {
+  // Columns are equally wide, except where a heading needs more.
+  const linesOf = (title) => title.split(/(?<=-)|(?<=[a-z])(?=[A-Z][a-z]+$)/, 2);
+  const perFontSize = (lines) => Math.max(...lines.map((line) => line.length)) * (/[a-z]/.test(lines[0]) ? 0.66 : 0.74);
+  const widths = (wide) => columns.map(({ silence, title }) => (silence ? SILENCE_WIDTH : Math.max(wide, 6 + SMALLEST_FONT * perFontSize(linesOf(title)))));
+  let wide = WIDEST;
+  while (wide > NARROWEST && widths(wide).reduce((a, b) => a + b, 0) > room) wide -= 1;
+  const edges = widths(wide).reduce((all, width) => [...all, all.at(-1) + width], [LEFT]);
+  const x = (at) => (edges[Math.floor(at)] + edges[Math.ceil(at)]) / 2;
+  const heading = ({ silence, title, phase }, n, height) => {
+    const fitting = (lines) => (edges[n + 1] - edges[n] - 6) / perFontSize(lines);
+    const lines = silence ? duration(silence).split(" ") : fitting([title]) >= 12 ? [title] : linesOf(title);
+    const size = silence ? 11 : Math.min(lines.length > 1 ? 12 : 14, fitting(lines));
+    return el("g", { class: `column ${silence ? "silence" : phase}` },
+      el("rect", { x: edges[n] + 1, width: edges[n + 1] - edges[n] - 2, y: 1, height: height - BOTTOM - 1, rx: 6 }),
+      el("text", { "font-size": size }, lines.map((line, row) => el("tspan", { x: x(n + 0.5), y: 19 + (row - (lines.length - 1) / 2) * 14 }, line))));
+  };
+  return {
+    width: edges.at(-1) - LEFT,
+    ofMark: ({ at }) => x(at),
+    ofArrow: ({ start, end }) => [x(start), x(end)],
+    draw: (height) => columns.map((column, n) => heading(column, n, height)),
+  };
 }
 
-export function shortPlace(place) {
-  return /^n\d/.test(place) ? `node ${place.slice(1)}` : place;
-}
-
-// A real run has clock times, with fractions of the second between them; a simulated one begins at 0.
-function timeText(us, step, isReal) {
-  const digits = Math.max(0, 6 - Math.floor(Math.log10(step)));
-  if (!isReal) return `${(us / 1e6).toFixed(digits)} s`;
-  return us % 1e6 === 0 ? clockText(us) : ((us % 1e6) / 1e6).toFixed(digits).slice(1);
-}
-
-function clockText(us) {
-  const time = new Date(us / 1000);
-  return [time.getHours(), time.getMinutes(), time.getSeconds()].map((part) => String(part).padStart(2, "0")).join(":");
-}
-
-function head(pen, x1, y1, x2, y2) {
-  const angle = Math.atan2(y2 - y1, x2 - x1);
-  pen.beginPath();
-  pen.moveTo(x2, y2);
-  pen.lineTo(x2 - 7 * Math.cos(angle + 0.4), y2 - 7 * Math.sin(angle + 0.4));
-  pen.lineTo(x2 - 7 * Math.cos(angle - 0.4), y2 - 7 * Math.sin(angle - 0.4));
-  pen.fill();
-}
-
-function cross(pen, x, y, size) {
-  pen.beginPath();
-  pen.moveTo(x - size, y - size);
-  pen.lineTo(x + size, y + size);
-  pen.moveTo(x + size, y - size);
-  pen.lineTo(x - size, y + size);
-  pen.stroke();
-}
-
-function distanceTo({ x1, y1, x2, y2 }, x, y) {
-  const [dx, dy] = [x2 - x1, y2 - y1];
-  const length = dx * dx + dy * dy;
-  const share = length === 0 ? 0 : Math.min(1, Math.max(0, ((x - x1) * dx + (y - y1) * dy) / length));
-  return Math.hypot(x - x1 - share * dx, y - y1 - share * dy);
+function timeAxis(events, width) {
+  const first = events[0]?.at_us ?? 0;
+  const span = Math.max(100, (events.at(-1)?.at_us ?? 0) - first);
+  const x = (at_us) => LEFT + (Math.max(0, at_us - first) / span) * width;
+  const power = 10 ** Math.floor(Math.log10((span * 110) / width));
+  const tick = [1, 2, 5, 10].map((digit) => digit * power).find((one) => (one / span) * width >= 80);
+  return {
+    width,
+    ofMark: ({ event }) => x(event.at_us),
+    ofArrow: ({ from_us, to_us }) => [x(from_us), to_us == null ? x(from_us) + 24 : x(to_us)],
+    draw: (height) => Array.from({ length: Math.floor(span / tick) + 1 }, (_, n) => el("g", { class: "tick", transform: `translate(${x(first + n * tick)} 0)` },
+      el("line", { y1: TOP - 8, y2: height - BOTTOM }), el("text", { y: 19 }, `${(n * tick) / 1000} ms`))),
+  };
 }

@@ -1,64 +1,39 @@
 // Creates elements. Text always becomes a text node, so nothing that nodes or clients write can become markup.
 
+const SVG_TAGS = new Set(["svg", "g", "circle", "line", "text", "tspan", "title", "path", "rect"]);
+
+// Children may be nested in arrays; `null` and `false` are left out.
 export function el(tag, attributes = {}, ...children) {
-  const svg = ["svg", "g", "circle", "line", "text", "title", "path", "rect"].includes(tag);
-  const element = svg ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
+  const element = SVG_TAGS.has(tag) ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
     if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
     else if (value === true) element.setAttribute(name, "");
     else if (value !== false && value != null) element.setAttribute(name, value);
   }
-  element.append(...children.filter((child) => child != null).map((child) => child instanceof Node ? child : String(child)));
+  element.append(...children.flat(Infinity).filter((child) => child != null && child !== false));
   return element;
 }
 
-const resolved = new Map();
-const prefersDark = matchMedia("(prefers-color-scheme: dark)");
-prefersDark.addEventListener("change", () => resolved.clear());
-new MutationObserver(() => resolved.clear()).observe(document.documentElement, { attributeFilter: ["data-theme"] });
-
-// The value of a colour in the style sheet. Canvases do not know `light-dark()`, so an element has to work it out.
-export function colour(name) {
-  if (!resolved.has(name)) {
-    const probe = el("span", { class: "hidden" });
-    probe.style.color = `var(--${name})`;
-    document.body.append(probe);
-    resolved.set(name, getComputedStyle(probe).color);
-    probe.remove();
-  }
-  return resolved.get(name);
-}
-
-// Returns a function that tells whether an element is on the screen, or nearly.
-export function watchVisibility(element) {
-  let isVisible = true;
-  new IntersectionObserver((changes) => { isVisible = changes.at(-1).isIntersecting; }, { rootMargin: "50px" }).observe(element);
-  return () => isVisible;
-}
-
-const shown = new WeakMap();
-
-// Whether what an element shows differs from the last time. Browsers are slow to free elements, so parts of the page
-// are rebuilt only then.
-export function hasChanged(element, data) {
-  const [before, now] = [shown.get(element), JSON.stringify(data)];
-  if (before !== now) shown.set(element, now);
-  return before !== now;
+export function button(text, onclick, attributes = {}) {
+  return el("button", { type: "button", onclick, ...attributes }, text);
 }
 
 export function byId(id) {
   return document.getElementById(id);
 }
 
-// Replaces the content of an element, unless it would be the same: clicks, selections and screen readers notice
-// changes. The focus stays where it was.
-export function fill(element, ...children) {
-  const next = el("div", {}, ...children);
-  if (element.innerHTML === next.innerHTML) return;
-  const controls = () => [...element.querySelectorAll("button, select, input")];
-  const focused = controls().indexOf(document.activeElement);
-  element.replaceChildren(...next.childNodes);
-  if (focused >= 0) controls()[focused]?.focus();
+const shownData = new WeakMap();
+
+// Replaces the content of an element by what `build` returns, but only if `data`, on which that depends, has changed.
+// What is replaced loses clicks and selections, and browsers are slow to free it. The focus stays where it was.
+export function render(element, data, build) {
+  const now = JSON.stringify(data);
+  if (shownData.get(element) === now) return;
+  shownData.set(element, now);
+  const controls = () => [...element.querySelectorAll("button, select, input, [tabindex]")];
+  const focused = element.contains(document.activeElement) ? controls().indexOf(document.activeElement) : -1;
+  element.replaceChildren(...[build()].flat(Infinity).filter(Boolean));
+  if (focused >= 0) controls()[focused]?.focus({ preventScroll: true });
 }
 
 // Sets the text of an element that contains nothing else, and reuses its text node.
@@ -69,17 +44,31 @@ export function write(element, text) {
 
 // Sets the options of a `select`, each a value and a text. The choice stays if it is among them.
 export function offer(select, options) {
-  const isSame = ([value, text], n) => select.options[n].value === String(value) && select.options[n].text === text;
-  if (select.length === options.length && options.every(isSame)) return;
   const before = select.length ? select.value : null;
-  select.replaceChildren(...options.map(([value, text]) => el("option", { value, selected: String(value) === before }, text)));
+  render(select, options, () => options.map(([value, text]) => el("option", { value, selected: String(value) === before }, text)));
 }
 
-// A whole number with commas. `toLocaleString` would load the tables of locales.
-export function grouped(number) {
-  return number.toFixed(0).replace(/\B(?=(\d{3})+$)/g, ",");
+// The values of a list by their keys, in the order of their first occurrence.
+export function grouped(list, keyOf) {
+  const groups = new Map();
+  for (const item of list) {
+    const key = keyOf(item);
+    if (!groups.get(key)?.push(item)) groups.set(key, [item]);
+  }
+  return groups;
 }
 
 export function counted(count, one, many) {
-  return `${grouped(count)} ${count === 1 ? one : many}`;
+  return `${count} ${count === 1 ? one : many}`;
+}
+
+// Such as "node 2" or "nodes 1, 3".
+export function nodesText(ids) {
+  const sorted = [...new Set(ids)].sort((a, b) => parseInt(a, 10) - parseInt(b, 10));
+  return `${sorted.length === 1 ? "node" : "nodes"} ${sorted.join(", ")}`;
+}
+
+export function duration(us) {
+  const [value, unit] = us >= 1e6 ? [us / 1e6, "s"] : [us / 1e3, "ms"];
+  return `${Number(value.toPrecision(value < 10 ? 2 : 3))} ${unit}`;
 }

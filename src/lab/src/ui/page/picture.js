@@ -1,75 +1,40 @@
-// The picture of a finished run: the same diagram as on the web UI, from events that are part of the file.
+// The source for a finished run, whose events are part of the file.
 
-import { el } from "./dom.js";
-import { Diagram, describe } from "./diagram.js";
-import { GROUP_NAMES, Timeline } from "./timeline.js";
+import { App } from "./app.js";
+import { button, byId, el } from "./dom.js";
+import { Timeline, aboutSlot } from "./timeline.js";
 
-const data = JSON.parse(document.getElementById("data").textContent);
-const timeline = new Timeline(Infinity);
-timeline.setKinds(data.kinds);
-timeline.add(data.events);
+// The failure is shown with at most this many of the events that lead to it.
+const EVENTS_BEFORE_FAILURE = 110;
 
-const canvas = el("canvas", { class: "diagram", tabindex: 0, role: "img", "aria-label": "Space-time diagram of the run" });
-const chosen = el("div", { id: "event", role: "status", "aria-live": "polite" });
-const list = el("ol", { class: "events" });
-const groups = el("div", { id: "groups" });
-const place = el("select", { id: "place", onchange: () => change(() => { diagram.only = place.value; }) });
-const find = el("input", { type: "search", placeholder: "text" });
-document.body.append(el("main", { style: "display: block" }, el("section", {},
-  el("h2", {}, data.title),
-  ...data.notes.map((note) => el("p", {}, note)),
-  el("div", { class: "controls" },
-    el("button", { type: "button", onclick: () => change(() => diagram.zoom(0.5)) }, "zoom in"),
-    el("button", { type: "button", onclick: () => change(() => diagram.zoom(2)) }, "zoom out"),
-    el("button", { type: "button", onclick: () => change(() => diagram.showAll()) }, "show all"),
-    el("button", { type: "button", onclick: () => change(() => diagram.step(-1)), "aria-label": "Previous event" }, "◀"),
-    el("button", { type: "button", onclick: () => change(() => diagram.step(1)), "aria-label": "Next event" }, "▶"),
-    el("label", {}, "show ", place), el("label", {}, "find ", find), groups),
-  canvas, chosen, el("details", {}, el("summary", {}, "All events in words"), list))));
+const run = JSON.parse(byId("data").textContent);
+const picture = new App({ features: [], evidence: async () => run.evidence });
+picture.reset(run.protocol, new Timeline(run.protocol, Infinity));
+picture.addEvents(run.events);
+document.title = run.title;
+byId("source").append(el("strong", {}, run.title));
 
-const follow = (command) => change(() => {
-  diagram.marked = diagram.marked ? null : timeline.follow(command).events;
-  if (diagram.marked?.size) {
-    const times = [...diagram.marked].map((event) => event.at_us);
-    const margin = Math.max(50, (Math.max(...times) - Math.min(...times)) * 0.1);
-    diagram.show(Math.min(...times) - margin, Math.max(...times) + margin);
-  }
-});
-
-const diagram = new Diagram(canvas, timeline, {
-  onSelect: (event) => chosen.replaceChildren(...(event ? [el("p", {}, describe(event)),
-    ...(event.commands ?? []).slice(0, 6).map((command) =>
-      el("button", { type: "button", onclick: () => follow(command) }, `follow ${command}`))] : [])),
-  onMove: () => draw(),
-});
-
-function draw() {
-  requestAnimationFrame(() => diagram.draw());
+function showFailure() {
+  const before = picture.timeline.notable.filter(({ at_us }) => at_us <= run.moment);
+  // Invariants name the slot that they are about.
+  const culprit = Number(/\b(?:index|slot|entry|sequence(?: number)?) (\d+)/.exec(run.notes[0])?.[1]) || null;
+  const events = culprit && before.some(({ slots }) => slots?.[0] <= culprit && culprit <= slots[1]) ? aboutSlot(before, culprit) : before;
+  picture.showView({ events: events.slice(-EVENTS_BEFORE_FAILURE), title: run.notes[0], culprit });
 }
 
-function change(how) {
-  how();
-  draw();
-}
+// The list is long, so it is made only when it is opened.
+const inWords = el("details", { ontoggle: () => inWords.lastChild.replaceChildren(...picture.timeline.events.map(({ at_us, place, text }) =>
+  el("li", {}, `${((at_us - (at_us > 1e14 ? run.events[0].at_us : 0)) / 1e6).toFixed(6)} s ${place} ${text}`))) },
+el("summary", {}, "All events in words"), el("ol", { class: "events" }));
+byId("details").prepend(el("div", { id: "notes" }, run.notes.map((note) => el("p", {}, note)), run.moment != null && button("Show the failure", showFailure), inWords));
 
-for (const [group, name] of Object.entries(GROUP_NAMES)) {
-  const label = el("label", {}, el("input", { type: "checkbox", checked: !diagram.hidden.has(group), onchange: (event) => change(() => {
-    if (event.target.checked) diagram.hidden.delete(group);
-    else diagram.hidden.add(group);
-  }) }), ` ${name}`);
-  label.style.setProperty("--group", `var(--${group})`);
-  groups.append(label);
+if (run.scene) {
+  // The notes matter more than the evidence, which would otherwise come to the front.
+  picture.tab = run.moment == null ? "details" : null;
+  picture.showScene(run.scene);
+  setTimeout(() => picture.showTab(picture.tab ?? "details"));
+} else {
+  document.body.classList.add("only-events");
+  picture.showHeadline("", "unknown");
 }
-find.addEventListener("input", () => change(() => { diagram.text = find.value.toLowerCase(); }));
-for (const name of ["pointermove", "pointerup", "keydown"]) canvas.addEventListener(name, draw);
-window.addEventListener("resize", draw);
-list.append(...timeline.events.slice(-2000).map((event) =>
-  el("li", {}, `${((event.at_us - (timeline.isReal ? timeline.start : 0)) / 1e6).toFixed(6)} s  ${describe(event)}`)));
-
-diagram.offerPlaces(place);
-diagram.showAll();
-// What matters is usually at the end, and too small to be seen in the whole run.
-if (data.moment != null && diagram.span > 4e5) diagram.show(data.moment - 3e5, data.moment + 2e4);
-else if (timeline.arrows.size > 2000) diagram.show(timeline.end - 3e5, timeline.end + 1e4);
-diagram.cursor = data.moment;
-draw();
+if (run.moment != null) showFailure();

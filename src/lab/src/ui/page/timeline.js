@@ -1,221 +1,223 @@
-// The events of a run in order of time, and the messages between its places. An event is what `telemetry::Event` in the
-// sources describes; `arrow` and `rank` are added here.
+// The events of a run in order of time, the messages between them, and its episodes. An event is what
+// `telemetry::Event` in the sources describes.
+//
+// Most events of a cluster are heartbeats and retries. The others are *notable*, and are kept for longer. An *episode*
+// is a cause, such as a put or a fault, with the notable events that follow from it.
 
-// Ranks are spread evenly below this number. If there is too much to draw, the lowest are drawn: the same ones in every
-// frame.
-export const RANKS = 1 << 16;
-// RANKS divided by the golden ratio, so that no rhythm of the protocol favours a link.
-const RANK_STEP = 40503;
-// The kind of a message that its protocol does not describe.
-const UNKNOWN_KIND = { phase: "state" };
+// The lane that all clients share.
+export const CLIENT = "client";
+// A message or decision is a retry if the same one occurred within this time, in microseconds like all times here.
+const RETRY_US = 6e6;
+// After this much silence, whatever happens has another cause. It is longer than the protocols' timers.
+const SILENCE_US = 5.5e6;
+// The parts of one fault, such as the two sides of a partition, are reported within this time.
+const ONE_FAULT_US = 3e5;
+// Under load there is no silence, so an episode ends after this many proposals or requests, or else events.
+const [EPISODE_PROPOSALS, EPISODE_EVENTS] = [4, 1200];
+// The reads that nodes and clients make for themselves when they start.
+const HOUSEKEEPING = /^accepts read \S+ (a request about users|probe)/;
+const FAULTS = new Set(["fault", "heal", "life"]);
+
+export function isFault(event) {
+  return FAULTS.has(event.kind);
+}
+
+// The lane of a place: a node's number, such as "3", or `CLIENT`; null for the world.
+export function laneOf(place) {
+  return place.startsWith("n") ? place.slice(1) : place === "world" ? null : CLIENT;
+}
 
 export class Timeline {
-  constructor(limit = 20000) {
-    this.limit = limit;
-    this.rank = 0;
-    this.kinds = new Map();
-    this.clear();
-  }
-
-  // Sets the protocol's kinds of messages, before its events are added. Each is what `MessageKind` in the sources
-  // describes.
-  setKinds(kinds) {
-    this.kinds = new Map(kinds.map((kind) => [kind.name, kind]));
-  }
-
-  kindOf(event) {
-    return this.kinds.get(event.message) ?? UNKNOWN_KIND;
-  }
-
-  clear() {
-    this.events = [];
+  // `limit` applies to all events, and again to the notable ones.
+  constructor(protocol, limit = 5000) {
+    Object.assign(this, { limit, events: [], notable: [], spans: [], reading: null, version: 0 });
+    this.kinds = new Map(protocol.messages.map((kind) => [kind.name, kind]));
+    // The arrows that are on their way, and those that a node may still say something about.
     this.arrows = new Map();
-    this.roles = new Map();
-    // Since when the status of a place has contradicted its events.
-    this.doubted = new Map();
-    this.places = [];
-    this.adversaries = new Set();
+    // For each link, the last index that was acknowledged on it.
     this.acknowledged = new Map();
+    this.lastSeen = new Map();
+    this.housekeeping = new Set();
+    // The lanes that are known to have lied.
+    this.liars = new Set();
+    // For each lane, its changes of role, and its role before them.
+    this.roles = new Map();
+    this.firstRoles = new Map();
+    // What digests stand for, as far as logs have shown it.
+    this.contents = new Map();
   }
 
-  // Whether the times are those of a clock, and not since the start of a simulated run.
-  get isReal() {
-    return this.start > 1e14;
-  }
-
-  // Adds events that are in order among themselves. Those of different nodes may overlap with earlier ones.
-  add(events) {
-    for (const reported of events) {
-      this.rank = (this.rank + RANK_STEP) % RANKS;
-      const event = uniform(reported, this.rank);
-      this.connect(event);
-      this.insert(event);
-      if (!this.places.includes(event.place)) this.addPlace(event.place);
-      if (event.lies) this.adversaries.add(event.place);
-      if (event.role) this.addRole(event.place, event.at_us, event.role);
+  // Learns from a scene what events do not tell.
+  addScene({ nodes, convicted }) {
+    if (this.contents.size > this.limit) this.contents.clear();
+    for (const { id, state, status, attack, log } of nodes) {
+      const lane = String(id);
+      if (attack || id in convicted) this.liars.add(lane);
+      for (const { digest, text } of log?.slots ?? []) if (digest && text) this.contents.set(digest, text);
+      const role = state === "stopped" || state === "failed" ? "down" : status?.role;
+      if (role && !this.roles.has(lane) && !this.firstRoles.has(lane) && this.events.length > 0) this.firstRoles.set(lane, role);
     }
-    if (this.events.length > this.limit) {
-      for (const old of this.events.splice(0, this.events.length - this.limit)) {
-        if (old.arrow) this.arrows.delete(old.arrow.key);
-      }
-    }
-  }
-
-  // An event belongs at the end, or close to it.
-  insert(event) {
-    const { events } = this;
-    let n = events.length;
-    for (; n > 0 && events[n - 1].at_us > event.at_us; n -= 1) events[n] = events[n - 1];
-    events[n] = event;
-  }
-
-  // Nodes come first, by their numbers.
-  addPlace(place) {
-    const rank = (name) => name.startsWith("n") ? [0, parseInt(name.slice(1), 10), name] : [1, 0, name];
-    this.places.push(place);
-    this.places.sort((a, b) => {
-      const [x, y] = [rank(a), rank(b)];
-      return x[0] - y[0] || x[1] - y[1] || (x[2] < y[2] ? -1 : 1);
-    });
-  }
-
-  // Finds the other end of a message.
-  connect(event) {
-    if (event.kind !== "send" && event.kind !== "receive") return;
-    const sends = event.kind === "send";
-    const from = sends ? event.place : event.peer;
-    const to = sends ? event.peer : event.place;
-    const key = event.id == null ? `${from}>${to}@${event.at_us}` : `${from}>${to}:${event.id}`;
-    const arrow = this.arrows.get(key) ?? { key, from, to, sent: null, received: null, group: null, lost: null };
-    if (sends) arrow.sent = event;
-    // A message that the network repeats arrives twice: the first time counts.
-    else arrow.received ??= event;
-    arrow.lost ??= event.lost ?? null;
-    arrow.group ??= this.groupOf(event, arrow);
-    this.arrows.set(key, arrow);
-    event.arrow = arrow;
-  }
-
-  // The group of a message: its phase, unless it is only a heartbeat. The answer to a heartbeat says nothing new.
-  groupOf(event, { from, to }) {
-    const { phase, heartbeat } = this.kindOf(event);
-    if (heartbeat === "if-no-slots" && !event.slots) return "heartbeat";
-    if (heartbeat !== "if-old-slots" || !event.slots) return phase;
-    const link = `${from}>${to}`;
-    const before = this.acknowledged.get(link) ?? -1;
-    this.acknowledged.set(link, Math.max(before, event.slots[1]));
-    return event.slots[1] > before ? phase : "heartbeat";
-  }
-
-  get start() {
-    return this.events[0]?.at_us ?? 0;
   }
 
   get end() {
     return this.events.at(-1)?.at_us ?? 0;
   }
 
-  // The position of the first event at this time or later.
-  position(at) {
-    let [low, high] = [0, this.events.length];
-    while (low < high) {
-      const middle = (low + high) >> 1;
-      if (this.events[middle].at_us < at) low = middle + 1;
-      else high = middle;
+  // Adds events that are in order among themselves. Those of different nodes may overlap with earlier ones.
+  add(events) {
+    for (const reported of events) {
+      const event = uniform(reported);
+      // A real node that starts does not say in which role.
+      if (event.kind === "life" && event.text === "starts") event.role ??= "unknown";
+      if (reported.lies) this.liars.add(event.lane);
+      if (event.role) this.roles.set(event.lane, [...(this.roles.get(event.lane) ?? []), event].slice(-200));
+      if (isFault(event)) this.lastSeen.clear();
+      event.arrow = this.connect(event);
+      insert(this.events, event);
+      if (event.arrow ? event.arrow.isNotable : this.isNotable(event)) {
+        insert(this.notable, event);
+        this.version += 1;
+      }
     }
-    return low;
+    for (const old of this.events.splice(0, this.events.length - this.limit)) this.arrows.delete(old.arrow?.key);
+    this.notable.splice(0, this.notable.length - this.limit);
+    for (const memory of [this.lastSeen, this.housekeeping]) if (memory.size > this.limit) memory.clear();
   }
 
-  // If no event says who leads, this place has led since before the first event.
-  suppose(leader) {
-    const isKnown = [...this.roles.values()].flat().some(({ role }) => role === "leader");
-    if (!isKnown) this.roles.set(leader, [{ at: 0, role: "leader" }, ...(this.roles.get(leader) ?? [])]);
-  }
-
-  addRole(place, at, role) {
-    this.roles.set(place, [...(this.roles.get(place) ?? []), { at, role }].slice(-200));
-  }
-
-  // Compares the role in a status with the events. They may be a moment apart, but if they differ twice in a row about
-  // who leads, the event of the change was left out.
-  confirmRole(place, role, at) {
-    const since = this.doubted.get(place);
-    this.doubted.delete(place);
-    if ((role === "leader") === (this.roleAt(place, Infinity) === "leader")) return;
-    if (since == null) this.doubted.set(place, at);
-    else this.addRole(place, since, role);
-  }
-
-  // The role of a place at a time, as far as events show it.
-  roleAt(place, at) {
-    const roles = this.roles.get(place) ?? [];
-    return roles.findLast((change) => change.at <= at)?.role ?? null;
-  }
-
-  // Everything that happened because of a command, from its caller through every message to the answer. Returns the
-  // events and the index of the command, if it is known.
-  follow(command) {
-    // A node that was restarted counts its reads from the start, so an earlier one can have the same name.
-    const accepted = this.events.findLastIndex((event) => event.kind === "request" && event.commands?.includes(command));
-    const named = this.events.slice(Math.max(0, accepted)).filter((event) => event.commands?.includes(command));
-    const found = new Set(named);
-    const slot = named.map((event) => event.slots).find((slots) => slots && slots[0] > 0)?.[0];
-    const first = named[0];
-    if (!first) return { events: found, slot };
-    const isRead = command.startsWith("read ");
-    const last = isRead ? named.at(-1) : this.events.at(-1);
-    const seen = new Set();
-    const once = (key, event) => {
-      if (seen.has(key)) return;
-      seen.add(key);
-      found.add(event);
-      for (const end of [event.arrow?.sent, event.arrow?.received]) if (end) found.add(end);
-    };
-    for (const event of this.events.slice(this.events.indexOf(first))) {
-      // On its way to the leader, the command has no index yet. A read has none at all: its node asks the leader for
-      // one, or if it leads, asks the others whether it still does.
-      const carries = event.place === first.place && this.kindOf(event)[isRead ? "serves_reads" : "forwards_commands"];
-      if (carries && event.at_us <= last.at_us && (isRead || event.kind === "send")) once(`${event.kind} ${event.message}>${event.peer}`, event);
-      if (slot == null || !event.slots) continue;
-      const covers = event.slots[0] <= slot && slot <= event.slots[1];
-      if (!covers || event.kind === "request") continue;
-      // A slot is committed, and later executed with everything up to it.
-      const what = event.kind === "store" ? event.slots[0] === 0 : `${event.peer} ${event.message}`;
-      once(`${event.kind} ${event.place} ${what}`, event);
+  // The arrow of which an event is an end, if any. A client's request to a node, and the answer, are arrows, too.
+  connect(event) {
+    const { kind, lane, place, peer } = event;
+    if (event.node != null && (kind === "request" || kind === "client")) return this.call(event);
+    if (kind === "protocol") event.cause = this.arrows.get(`${peer}>${place}:${event.id}`);
+    if (event.cause && event.message) event.cause.ignored = event.text;
+    if (kind !== "send" && kind !== "receive" || !peer) return null;
+    const [from, to] = kind === "send" ? [lane, laneOf(peer)] : [laneOf(peer), lane];
+    const key = `${kind === "send" ? `${place}>${peer}` : `${peer}>${place}`}:${event.id ?? `@${event.at_us}`}`;
+    let arrow = this.arrows.get(key);
+    if (!arrow) {
+      const { title = event.message, phase = "state", serves_reads } = this.kinds.get(event.message) ?? {};
+      arrow = newArrow(key, from, to, title, this.isHeartbeat(event, from, to) ? "heartbeat" : phase, event);
+      // Any node can pass on a signed proposal.
+      const what = `${phase === "order" && event.digest ? "" : from}>${to} ${title} ${event.epoch} ${event.slots} ${event.digest} ${event.declines} ${event.lost}`;
+      // Two requests of a client look alike, and what else it asks is no part of them.
+      arrow.isNotable = phase === "client" ? (!serves_reads || this.reading != null) && !(event.lost && this.isRetry(what, event))
+        : arrow.phase !== "heartbeat" && from !== CLIENT && to !== CLIENT && (this.isAwaited(event) || !this.isRetry(what, event));
+      this.arrows.set(key, arrow);
     }
-    // A node learns from a message that a slot is committed.
-    for (const event of [...found].filter((event) => event.kind === "store" && event.slots && !event.commands?.length)) {
-      const cause = this.events.findLast(
-        (other) => other.kind === "receive" && other.place === event.place && other.at_us <= event.at_us,
-      );
-      if (cause && event.at_us - cause.at_us < 5000) once(`cause ${event.place} ${event.text.split(" ")[0]}`, cause);
+    // A message that the network repeats arrives twice: the first time counts.
+    if (kind === "send") arrow.sent = event;
+    else arrow.received ??= event;
+    arrow.lost ??= event.lost;
+    arrow.refused ??= event.refused;
+    return arrow;
+  }
+
+  call(event) {
+    const [asks, name] = [event.kind === "request", event.commands?.[0]];
+    if (asks && HOUSEKEEPING.test(event.text)) this.housekeeping.add(name);
+    const isNotable = asks ? !this.housekeeping.has(name) : !this.housekeeping.delete(name);
+    if (isNotable && name?.startsWith("read ")) this.reading = asks ? event : null;
+    const title = asks ? /: (\S+)/.exec(event.text)?.[1] ?? "request" : event.text.startsWith("rejects") ? "error" : "answer";
+    const [from, to] = asks ? [CLIENT, event.lane] : [event.lane, CLIENT];
+    return { ...newArrow(null, from, to, title, "client", event), sent: event, received: event, isNotable };
+  }
+
+  // Whether a read waits for this message, which would otherwise be a heartbeat.
+  isAwaited(event) {
+    return this.reading != null && event.at_us - this.reading.at_us < 4e4 && this.kinds.get(event.message)?.serves_reads === true;
+  }
+
+  isHeartbeat(event, from, to) {
+    const { heartbeat, phase } = this.kinds.get(event.message) ?? {};
+    if (this.isAwaited(event)) return false;
+    if (!event.slots) return heartbeat === "if-no-slots";
+    // The next acknowledgement is news, even if it is the first one that is seen on its link.
+    if (phase === "order" && !this.acknowledged.has(`${to}>${from}`)) this.acknowledged.set(`${to}>${from}`, -1);
+    if (heartbeat !== "if-old-slots") return false;
+    const before = this.acknowledged.get(`${from}>${to}`);
+    this.acknowledged.set(`${from}>${to}`, Math.max(before ?? 0, event.slots[1]));
+    return before == null || event.slots[1] <= before;
+  }
+
+  isNotable(event) {
+    if (event.kind !== "protocol") return isFault(event) || event.kind === "client";
+    // The arrows show whom a node follows.
+    return !event.message && !/^(follows|the \w+ of) /.test(event.text) && (event.quorum != null || !this.isRetry(`${event.place} ${event.accused ?? event.text}`, event));
+  }
+
+  isRetry(what, { at_us }) {
+    const before = this.lastSeen.get(what);
+    this.lastSeen.set(what, at_us);
+    return at_us - before < RETRY_US;
+  }
+
+  // The role of a lane just before a time, if that is known.
+  roleBefore(lane, at_us) {
+    return this.roles.get(lane)?.findLast((change) => change.at_us < at_us)?.role ?? this.firstRoles.get(lane);
+  }
+
+  // Makes one episode of all that happens from now until the returned function is called: the user causes it.
+  beginEpisode() {
+    const span = { from: this.end, to: Infinity };
+    this.spans = [...this.spans.slice(-100), span];
+    // The nodes report a moment later.
+    return () => { span.to = this.end + 2 * ONE_FAULT_US; };
+  }
+
+  // The episodes, oldest first: each has its `events`, and `isMajor` if it has a fault or an election.
+  episodes() {
+    const all = [];
+    let now = null;
+    for (const event of this.notable) {
+      if (!now || this.begins(event, now)) all.push(now = { events: [], proposals: new Set(), requests: 0, isMajor: false, isSettled: false, faultAt: -Infinity });
+      now.events.push(event);
+      if (event.arrow?.phase === "order") now.proposals.add(event.slots?.[1]);
+      if (event.kind === "request") now.requests += 1;
+      if (isFault(event)) now.faultAt = event.at_us;
+      now.isMajor ||= isFault(event) || event.role != null || event.accused != null;
+      if (isFault(event) || event.arrow?.from === CLIENT) now.isSettled = false;
+      else if (event.arrow?.to === CLIENT || event.quorum && event.slots) now.isSettled = true;
     }
-    if (isRead) return { events: found, slot };
-    // What they had to wait for: the first write to disk after the command arrived.
-    for (const place of new Set([...found].map((event) => event.place))) {
-      const begin = [...found].filter((event) => event.place === place).map((event) => event.at_us);
-      const disk = this.events.find(
-        (event) => event.kind === "disk" && event.place === place && event.at_us >= Math.min(...begin),
-      );
-      if (disk) found.add(disk);
-    }
-    return { events: found, slot };
+    return all;
+  }
+
+  // Whether an event is a new cause, and not a consequence of the episode so far.
+  begins(event, { events, proposals, requests, isMajor, isSettled, faultAt }) {
+    const asks = event.arrow?.from === CLIENT;
+    const suspects = event.role?.endsWith("candidate");
+    const isFull = Math.max(proposals.size, requests) >= EPISODE_PROPOSALS * (isMajor ? 2 : 1);
+    if (events.length >= EPISODE_EVENTS || isFull && (asks || event.arrow?.phase === "order" && !proposals.has(event.slots?.[1]))) return true;
+    if (!asks && !suspects && !isFault(event)) return false;
+    const span = this.spans.findLast(({ from }) => from <= event.at_us);
+    if (span && event.at_us <= span.to && (events[0].at_us >= span.from || !suspects)) return events[0].at_us < span.from;
+    const silence = event.at_us - events.at(-1).at_us;
+    if (isFault(event)) return event.at_us - faultAt > ONE_FAULT_US;
+    // A deposed leader notices that only after the others have moved on.
+    return silence > (!isSettled ? SILENCE_US : asks ? 3e4 : 2e6);
   }
 }
 
-// Reported events have only the fields that they need. Browsers read objects that all have the same fields much faster,
-// and without allocating.
-function uniform({ at_us, place, lies, kind, message, id, peer, lost, slots, commands, role, text }, rank) {
-  return { at_us, place, lies, kind, message, id, peer, lost, slots, commands, role, text, rank, arrow: null };
+// Of some events, those about one slot, and those that change who leads.
+export function aboutSlot(events, slot) {
+  const covers = ({ slots }) => slots[0] <= slot && slot <= slots[1];
+  const first = events.findIndex((event) => event.slots && covers(event));
+  const concerns = (event) => (event.slots ? covers(event) && (event.slots[0] > 0 || event.slots[1] === slot)
+    : isFault(event) || event.role || event.quorum || event.accused != null);
+  return events.slice(Math.max(0, first)).filter(concerns);
 }
 
-// The groups of messages, one for each `MessagePhase`, with their names. Each has a colour.
-export const GROUP_NAMES = {
-  election: "elections",
-  order: "entries",
-  accept: "acknowledgements",
-  commit: "commits",
-  client: "clients' requests",
-  heartbeat: "heartbeats",
-  state: "snapshots and others",
-};
+function newArrow(key, from, to, title, phase, { epoch, slots, digest, declines }) {
+  return { key, from, to, title, phase, epoch, slots, digest, declines, sent: null, received: null, lost: null, refused: null, ignored: null, isDelayed: false, isNotable: false };
+}
+
+// An event belongs at the end, or close to it.
+function insert(events, event) {
+  let n = events.length;
+  for (; n > 0 && events[n - 1].at_us > event.at_us; n -= 1) events[n] = events[n - 1];
+  events[n] = event;
+}
+
+// Reported events have only the fields that they need. Browsers are much faster with objects that all have the same.
+function uniform({ at_us, place, node, kind, message, id, peer, lost, slots, commands, role, text, epoch, digest, declines, refused, quorum, accused }) {
+  return { at_us, place, node, kind, message, id, peer, lost, slots, commands, role, text, epoch, digest, declines, refused, quorum, accused, lane: laneOf(place), arrow: null, cause: null };
+}

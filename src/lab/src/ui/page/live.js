@@ -1,0 +1,107 @@
+// The source for real clusters: the server that has sent this page.
+
+import { App } from "./app.js";
+import { byId, el, offer } from "./dom.js";
+import { Lessons } from "./lessons.js";
+
+const CLUSTERS_MS = 2000;
+// Messages on the ring: how long each flies, how much later than it really did, and the time between two frames.
+const [FLIGHT_US, LAG_US, FRAME_MS] = [35e4, 25e4, 40];
+
+const choice = el("select", { id: "cluster", onchange: () => open(choice.value) });
+const state = { name: null, protocols: [], stream: null, isFresh: true, heardAt: 0, isFlying: false };
+
+// Returns the JSON of a response, or throws its error. With a body, the request is a POST.
+async function ask(path, body) {
+  const options = body && { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
+  const response = await fetch(`api/${path}`, options).catch(() => { throw new Error("the web UI has lost its connection"); });
+  const answer = await response.json();
+  if (!response.ok) throw new Error([answer.error, answer.hint].filter(Boolean).join(" – "));
+  return answer;
+}
+
+const ofCluster = (path) => `clusters/${encodeURIComponent(state.name)}/${path}`;
+const app = new App({
+  features: ["act", "real", "keys", "charts", "lessons"],
+  act: (request) => ask(ofCluster("do"), request),
+  evidence: () => ask(ofCluster("evidence")),
+  keys: (query) => ask(ofCluster("keys"), query),
+});
+
+// Follows the chosen cluster. Browsers allow only six connections to a host, so hidden pages do not hold theirs.
+function follow() {
+  state.stream?.close();
+  if (document.hidden || !state.name) return;
+  const stream = state.stream = new EventSource(`api/${ofCluster("live")}`);
+  const listen = (name, handle) => stream.addEventListener(name, (message) => handle(JSON.parse(message.data)));
+  // Each connection begins with what the nodes remember. What the page has seen before is not added again.
+  let [seenUntil, sampledUntil] = [0, 0];
+  stream.addEventListener("open", () => { [seenUntil, sampledUntil] = state.isFresh ? [0, 0] : [app.timeline.end, app.charts.newest]; });
+  stream.addEventListener("error", () => app.showDown("the web UI has lost its connection: run `consensusctl ui` again if the cluster was down"));
+  listen("scene", ({ scene, samples }) => {
+    if (state.isFresh || scene.protocol !== app.protocol.name) app.reset(state.protocols.find(({ name }) => name === scene.protocol));
+    state.isFresh = false;
+    app.addSamples(Object.fromEntries(Object.entries(samples).map(([id, list]) => [id, list.filter(({ at_us }) => at_us > sampledUntil)])));
+    app.showScene(scene);
+    state.onScene?.();
+  });
+  listen("events", ({ events, incomplete }) => {
+    app.addEvents(events.filter(({ at_us }) => at_us > seenUntil), incomplete);
+    state.heardAt = performance.now();
+    if (!state.isFlying && !incomplete) fly();
+  });
+  listen("down", ({ error, hint }) => {
+    state.isFresh = true;
+    app.showDown([error, hint].filter(Boolean).join(" – "));
+    state.onScene?.();
+  });
+}
+
+// Moves the notable messages on the ring for as long as there are any. An idle page draws nothing.
+function fly() {
+  const now = app.timeline.end - LAG_US + (performance.now() - state.heardAt) * 1000;
+  state.isFlying = app.timeline.notable.at(-1)?.at_us > now - FLIGHT_US && performance.now() > app.busyUntil && !matchMedia("(prefers-reduced-motion)").matches;
+  app.fly(now, FLIGHT_US, state.isFlying ? app.timeline.notable : []);
+  if (state.isFlying) setTimeout(fly, FRAME_MS);
+}
+
+// Shows a cluster, and returns once it is on the page.
+function open(name) {
+  if (name === state.name && !state.isFresh) return Promise.resolve();
+  Object.assign(state, { name, isFresh: true });
+  choice.value = name;
+  history.replaceState(null, "", `#${encodeURIComponent(name)}`);
+  byId("commands").replaceChildren();
+  follow();
+  return new Promise((resolve) => { state.onScene = resolve; });
+}
+
+// Offers the clusters that exist now, and returns them. The one that is shown stays in the list.
+async function listClusters() {
+  const { clusters, protocols } = await ask("clusters");
+  const options = clusters.map(({ name, running }) => [name, running ? name : `${name} (down)`]);
+  if (state.name && !clusters.some(({ name }) => name === state.name)) options.push([state.name, `${state.name} (deleted)`]);
+  offer(choice, options);
+  state.protocols = protocols;
+  return clusters;
+}
+
+// Shows the cluster with this name, or else any.
+async function choose(wanted) {
+  const clusters = await listClusters();
+  await open((clusters.find(({ name }) => name === wanted) ?? clusters.find(({ running }) => running) ?? clusters[0]).name);
+}
+
+async function start() {
+  byId("source").append(el("label", {}, "cluster ", choice));
+  document.addEventListener("visibilitychange", follow);
+  const lessons = new Lessons(app, { ask, choose, shown: () => state.name });
+  await Promise.all([choose(decodeURIComponent(location.hash.slice(1))), lessons.load()]);
+  // If the connection is lost, the headline says so.
+  for (;;) {
+    await new Promise((resolve) => setTimeout(resolve, CLUSTERS_MS));
+    if (!document.hidden) await listClusters().catch(() => {});
+  }
+}
+
+start().catch((error) => app.showDown(`the web UI could not be loaded: ${error.message}`));
