@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+#[cfg(not(target_family = "wasm"))]
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _};
 use bytes::{BufMut, BytesMut};
 use ed25519_dalek::VerifyingKey;
@@ -40,10 +41,14 @@ enum Secret {
 
 struct SigningKey {
     seed: Zeroizing<[u8; 32]>,
+    #[cfg(not(target_family = "wasm"))]
     pair: Ed25519KeyPair,
+    #[cfg(target_family = "wasm")]
+    pair: ed25519_dalek::SigningKey,
     public: VerifyingKey,
 }
 
+#[cfg(not(target_family = "wasm"))]
 impl SigningKey {
     fn new(seed: [u8; 32]) -> Self {
         let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("any 32 bytes are a seed");
@@ -54,6 +59,19 @@ impl SigningKey {
 
     fn sign(&self, bytes: &[u8]) -> [u8; 64] {
         self.pair.sign(bytes).as_ref().try_into().expect("a signature has 64 bytes")
+    }
+}
+
+/// AWS-LC does not build for WebAssembly. This is slower, and makes the same signatures.
+#[cfg(target_family = "wasm")]
+impl SigningKey {
+    fn new(seed: [u8; 32]) -> Self {
+        let pair = ed25519_dalek::SigningKey::from_bytes(&seed);
+        Self { seed: seed.into(), public: pair.verifying_key(), pair }
+    }
+
+    fn sign(&self, bytes: &[u8]) -> [u8; 64] {
+        ed25519_dalek::Signer::sign(&self.pair, bytes).to_bytes()
     }
 }
 

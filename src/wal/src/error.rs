@@ -5,7 +5,11 @@ use std::path::{Path, PathBuf};
 
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{Index, Lsn, Shortage};
-use nix::errno::Errno;
+
+/// The error numbers for too many open files, in the system and in the process. They have no [`io::ErrorKind`], and are
+/// the same on every Unix.
+const ENFILE: i32 = 23;
+pub(crate) const EMFILE: i32 = 24;
 
 /// What to do if a node's data is lost or unusable.
 const FROM_SCRATCH: &str = "start the whole cluster from scratch: with `cluster up --fresh`, or with `node --create` \
@@ -121,10 +125,10 @@ pub(crate) fn cannot(action: &'static str, path: &Path) -> impl FnOnce(io::Error
 
 fn shortage_of(error: &io::Error) -> Option<Shortage> {
     use io::ErrorKind::{FileTooLarge, OutOfMemory, QuotaExceeded, StorageFull};
-    match (error.kind(), error.raw_os_error().map(Errno::from_raw)) {
+    match (error.kind(), error.raw_os_error()) {
         // A process limit (`ulimit -f`) is reported as `FileTooLarge`.
         (StorageFull | QuotaExceeded | FileTooLarge, _) => Some(Shortage::Disk),
-        (_, Some(Errno::EMFILE | Errno::ENFILE)) => Some(Shortage::Descriptors),
+        (_, Some(EMFILE | ENFILE)) => Some(Shortage::Descriptors),
         (OutOfMemory, _) => Some(Shortage::Memory),
         _ => None,
     }
@@ -132,6 +136,8 @@ fn shortage_of(error: &io::Error) -> Option<Shortage> {
 
 #[cfg(test)]
 mod tests {
+    use nix::errno::Errno;
+
     use super::*;
 
     #[test]

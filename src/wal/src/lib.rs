@@ -72,12 +72,10 @@ pub use directory::identity::Identity;
 pub use directory::peer_markers::{PeerMarkers, SignedMarker};
 pub use directory::restoring::{is_partly_restored, restore_into, restored_from};
 pub use directory::rollback_marker::{Lineage, RollbackMarker, Run};
-pub use directory::small_file::{final_name, replace_file};
+pub use directory::small_file::final_name;
 pub use directory::spent_key::{is_spent, mark_spent};
-pub use directory::{DataDir, bytes_on_disk, read_identity};
-pub use disk::{
-    Crash, Disk, DiskCounters, DiskFault, DiskFaults, DiskFile, DiskLock, FaultyDisk, OpenMode, RealDisk,
-};
+pub use directory::{DataDir, read_identity};
+pub use disk::{Crash, Disk, DiskCounters, DiskFault, DiskFaults, DiskFile, DiskLock, FaultyDisk, OpenMode};
 pub use error::WalError;
 pub use log::prepare::{Preparation, Prepared};
 pub use log::reader::LogReader;
@@ -92,6 +90,8 @@ pub use tools::inspect::{
 };
 pub use tools::repair::{Cut, Damage, Readable, cut_off, read_as_far_as_possible};
 pub use tools::verify::{Report, SnapshotReport, verify};
+#[cfg(unix)]
+pub use {directory::bytes_on_disk, directory::small_file::replace_file, disk::RealDisk};
 
 #[cfg(test)]
 mod tests;

@@ -8,6 +8,7 @@ mod wire;
 use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
 pub use single_node::SingleNode;
 
 use crate::{
@@ -18,12 +19,12 @@ use crate::{
 /// The first 16 hexadecimal digits of the SHA-256 of the samples' encodings, for tests that pin a format. Also checks
 /// that each encoding can be decoded.
 pub fn encoding_digest<T: Encode + Decode>(samples: &[T]) -> String {
-    let mut all = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
+    let mut all = Sha256::new();
     for bytes in samples.iter().map(Encode::to_bytes) {
         assert_eq!(T::from_bytes(bytes.clone()).map(|decoded| decoded.to_bytes()), Ok(bytes.clone()));
         all.update(&bytes);
     }
-    hex::encode(&all.finish().as_ref()[..8])
+    hex::encode(&all.finalize()[..8])
 }
 
 /// The members of a cluster that has none.

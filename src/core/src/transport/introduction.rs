@@ -58,7 +58,8 @@ impl Identity {
             caller: self.me,
             callee,
             instance: self.instance,
-            process: std::process::id(),
+            // WebAssembly has no processes, and asking for the id panics there.
+            process: if cfg!(target_family = "wasm") { 0 } else { std::process::id() },
             signature: None,
         };
         said.signature = self.keys.sign(&said.signed());

@@ -8,6 +8,7 @@ pub(crate) mod small_file;
 pub(crate) mod spent_key;
 
 use std::io;
+#[cfg(unix)]
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -39,6 +40,7 @@ pub(crate) const SNAPSHOTS: &str = "snapshots";
 pub(crate) const SET_ASIDE: &str = ".old";
 
 /// The disk space that everything below `dir` uses, in bytes. Files removed while counting may or may not be included.
+#[cfg(unix)]
 pub fn bytes_on_disk(dir: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
     let bytes = entries.flatten().map(|entry| match entry.metadata() {

@@ -13,6 +13,7 @@ use crate::log::segment::{UNFINISHED, crc32c};
 /// file, renames it, and syncs the directory.
 ///
 /// Several processes may do this at once: the last one wins. A crash may leave a temporary file; see [`final_name`].
+#[cfg(unix)]
 pub fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> Result<(), WalError> {
     let unfinished = with_suffix(path, &format!(".{:016x}{UNFINISHED}", rand::random::<u64>()));
     replace_through(disk, &unfinished, path, content).inspect_err(|_| {

@@ -4,11 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use nix::errno::Errno;
-
 use super::change::FileChange;
 use super::faulty::{DirEntry, FaultyDisk, Inode, NameChange, is_root, lock};
 use super::{Disk, DiskFile, DiskLock, OpenMode};
+use crate::error::EMFILE;
 
 impl Disk for FaultyDisk {
     /// Few operations, so that a power loss within the next few can hit every step of preparing a segment.
@@ -18,7 +17,7 @@ impl Disk for FaultyDisk {
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         if self.state().faults.refuse_opens {
-            return Err(Errno::EMFILE.into());
+            return Err(io::Error::from_raw_os_error(EMFILE));
         }
         let inode = match self.inode(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && mode == OpenMode::Create => {

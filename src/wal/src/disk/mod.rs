@@ -18,6 +18,7 @@ mod change;
 mod crash;
 mod faulty;
 mod faulty_io;
+#[cfg(unix)]
 mod real;
 mod switch;
 
@@ -28,6 +29,7 @@ use std::sync::Arc;
 
 pub use crash::Crash;
 pub use faulty::{DiskCounters, FaultyDisk};
+#[cfg(unix)]
 pub use real::RealDisk;
 pub use switch::{DiskFault, DiskFaults};
 
