@@ -259,6 +259,12 @@ pub trait InvariantChecker<P: Protocol>: Send {
         Ok(())
     }
 
+    /// The node was honest so far, and is an adversary from now on.
+    fn corrupted(&mut self, _node: NodeId) {}
+
+    /// Faults may last for any time in this run, so the work that they cause has no bound. Called before all events.
+    fn allow_lasting_faults(&mut self) {}
+
     /// One digest of the node's own state is about to be wrong. From now on, the node counts as faulty.
     fn memory_error(&mut self, _node: NodeId) {}
 

@@ -54,6 +54,10 @@ impl Accusations {
         Self { adversaries: adversaries.iter().copied().collect(), nodes: BTreeMap::new() }
     }
 
+    pub(super) fn corrupted(&mut self, node: NodeId) {
+        self.adversaries.insert(node);
+    }
+
     pub(super) fn wrote(&mut self, node: NodeId, lsn: Lsn, record: &Record) {
         let Record::Evidence { statement, more: false } = record else { return };
         // A certificate has several signers. The other statement of the piece names the accused.

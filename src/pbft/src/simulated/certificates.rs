@@ -41,6 +41,17 @@ impl Certificates {
         }
     }
 
+    /// A replica becomes an adversary. It may deny its certificates from now on, so they lock no batch any more.
+    pub(super) fn corrupted(&mut self, node: NodeId) {
+        self.adversaries.insert(node);
+        for holders in self.holders.values_mut().flat_map(BTreeMap::values_mut) {
+            holders.remove(&node);
+        }
+        self.locked.retain(|sequence, (view, digest)| {
+            self.holders[&(*sequence, *digest)][view].len() >= self.voter_sets.thresholds(*view).honest()
+        });
+    }
+
     fn is_honest(&self, node: NodeId) -> bool {
         !self.adversaries.contains(&node)
     }

@@ -97,6 +97,13 @@ impl Departures {
         self.voter_sets.begin(configuration);
     }
 
+    pub(super) fn corrupted(&mut self, node: NodeId) {
+        self.adversaries.insert(node);
+        for state in self.nodes.values_mut() {
+            state.reported.remove(&node);
+        }
+    }
+
     fn node(&mut self, node: NodeId) -> &mut NodeState {
         self.nodes.entry(node).or_insert_with(|| NodeState { active: true, ..NodeState::default() })
     }

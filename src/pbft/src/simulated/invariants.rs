@@ -22,8 +22,12 @@ use crate::state::record::Record;
 #[derive(Debug)]
 pub struct PbftInvariants {
     adversaries: BTreeSet<NodeId>,
+    /// The number of adversaries that are tolerated.
+    f: usize,
     /// Whether there are more Byzantine replicas than are tolerated. Then most invariants are not checked.
     beyond_fault_model: bool,
+    /// Whether faults may last for any time. Then replicas have to repeat their messages for as long.
+    faults_may_last: bool,
     promises: Promises,
     certificates: Certificates,
     execution: Execution,
@@ -69,8 +73,11 @@ impl PbftInvariants {
 impl InvariantChecker<Pbft> for PbftInvariants {
     fn new(nodes: &[NodeId], bootstrap: usize, adversaries: &[NodeId]) -> Self {
         let members = &nodes[..bootstrap];
+        let f = Thresholds::of(nodes.len()).f;
         Self {
-            beyond_fault_model: adversaries.len() > Thresholds::of(nodes.len()).f,
+            f,
+            beyond_fault_model: adversaries.len() > f,
+            faults_may_last: false,
             adversaries: adversaries.iter().copied().collect(),
             promises: Promises::default(),
             certificates: Certificates::new(members, adversaries),
@@ -139,7 +146,9 @@ impl InvariantChecker<Pbft> for PbftInvariants {
     }
 
     fn sent(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
-        self.resends.sent(node, to, message)?;
+        if !self.faults_may_last {
+            self.resends.sent(node, to, message)?;
+        }
         if self.beyond_fault_model { Ok(()) } else { self.promises.sent(node, message) }
     }
 
@@ -171,6 +180,18 @@ impl InvariantChecker<Pbft> for PbftInvariants {
 
     fn executed(&mut self, node: NodeId, outcomes: &[(RequestId, Outcome)]) -> CheckResult {
         if self.beyond_fault_model { Ok(()) } else { self.execution.answered(node, outcomes) }
+    }
+
+    fn corrupted(&mut self, node: NodeId) {
+        self.adversaries.insert(node);
+        self.beyond_fault_model = self.adversaries.len() > self.f;
+        self.certificates.corrupted(node);
+        self.accusations.corrupted(node);
+        self.departures.corrupted(node);
+    }
+
+    fn allow_lasting_faults(&mut self) {
+        self.faults_may_last = true;
     }
 
     fn memory_error(&mut self, node: NodeId) {
