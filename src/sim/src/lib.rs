@@ -27,12 +27,13 @@
 //! | module | contents |
 //! |---|---|
 //! | `simulator`, `run`, `stats`, `trace` | a single run, from its options to its report |
-//! | `world` | the event loop, the nodes and their stages and links, the network, the clients with a key, and the phases |
+//! | `world` | the event loop, the nodes and their stages and links, the network, the clients with a key, the phases, and the scene for the web UI |
 //! | `nemesis` | the kinds of faults, a run's schedule or a scenario's steps, and their effects |
 //! | `operator` | membership changes, new keys, backups and recovery |
 //! | `workload` | the state machine, its clients and its invariants: `kv` for the store, `simple` for any other |
 //! | `invariants` | agreement and overhead; each protocol adds its own [`InvariantChecker`] |
 //! | `search` | sweeps, coverage guidance, shrinking, saved runs, and causality analysis |
+//! | `session` | a run whose faults and requests come from a user, and the link that repeats it |
 //! | `exhaustive` | all runs of a few small cases, instead of random ones |
 //!
 //! `world`, `nemesis`, `operator`, `workload` and `invariants` import each other. The cycle stays because they are one event loop:
@@ -75,6 +76,7 @@ mod nemesis;
 mod operator;
 mod run;
 mod search;
+mod session;
 mod simulator;
 mod stats;
 #[cfg(test)]
@@ -92,6 +94,8 @@ pub use search::causality::{Chance, Chances, MOST_RUNS, analyze_causality};
 pub use search::coverage::Coverage;
 pub use search::shrink::{Shrunk, shrink};
 pub use search::sweep::{Sweep, SweepReport, sweep};
+pub use session::link::Link;
+pub use session::{Answer, Session};
 pub use simulator::Simulator;
 pub use stats::Stats;
 pub use trace::Tracing;

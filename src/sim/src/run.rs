@@ -11,11 +11,13 @@ use consensusctl_core::text::shell_word;
 use consensusctl_core::{FaultModel, NodeId, Scheme};
 use consensusctl_scenario::Scenario;
 use consensusctl_telemetry::Event;
+use consensusctl_telemetry::scene::{Charge, Scene};
 use serde::Serialize;
 
 use crate::nemesis::faults::FaultMix;
 use crate::nemesis::schedule::Injection;
 use crate::search::coverage::Coverage;
+use crate::session::link::Link;
 use crate::stats::Stats;
 use crate::trace::{Trace, Tracing};
 use crate::workload::Workload;
@@ -48,6 +50,8 @@ pub struct RunOptions {
     /// The scenario that the options [come from](crate::Simulator::options_for). Without a `schedule`, its steps
     /// determine the faults, and when they end.
     pub scenario: Option<Arc<Scenario>>,
+    /// The session that the options [come from](crate::Simulator::options_for_link). Then only `tracing` matters.
+    pub link: Option<Arc<Link>>,
     /// Inject only the faults with these numbers; `None` for all.
     pub keep: Option<Vec<usize>>,
     /// A time in microseconds, and a number. From that time on, the number reseeds the delays of the network, the disks
@@ -73,6 +77,7 @@ impl Default for RunOptions {
             faults: FaultMix::default(),
             schedule: None,
             scenario: None,
+            link: None,
             keep: None,
             fork: None,
             tracing: Tracing::Off,
@@ -118,6 +123,9 @@ impl RunOptions {
 
     /// The command that repeats the run.
     pub fn command(&self, protocol: &str) -> String {
+        if let Some(link) = &self.link {
+            return format!("consensusctl sim --link {}", shell_word(&link.to_string()));
+        }
         let variant = if self.variant == 0 { String::new() } else { format!(" --variant {}", self.variant) };
         let nodes = self.nodes.map_or_else(String::new, |nodes| format!(" --nodes {nodes}"));
         let malicious =
@@ -188,6 +196,10 @@ pub struct Report {
     pub trace: Vec<Event>,
     /// The last change of each node's role before that part.
     pub earlier_roles: Vec<Event>,
+    /// The cluster at the end, or at the failure. Only if the run is traced.
+    pub scene: Option<Scene>,
+    /// The verified evidence that its nodes hold then. Only if the run is traced.
+    pub evidence: Vec<Charge>,
     /// The clients' history.
     pub history: History,
 }
@@ -218,15 +230,24 @@ pub(crate) fn probes<P: Simulated, W: Workload>() -> Vec<&'static Probe> {
 /// Runs one seed.
 pub(crate) fn run<P: Simulated, W: Workload>(options: &RunOptions) -> Report {
     let mut world = World::<P, W>::new(options.clone(), Trace::new(options.tracing));
-    let mut planned = world.plan.schedule.clone();
+    let planned = world.plan.schedule.clone();
     Probe::set_recording(true);
     let ended = catching(|| world.run());
     Probe::set_recording(false);
     world.count_probes();
+    report(world, planned, ended)
+}
+
+/// Judges a run that has ended. `planned` is the schedule with which it began.
+pub(crate) fn report<P: Simulated, W: Workload>(
+    mut world: World<P, W>,
+    mut planned: Vec<Injection>,
+    ended: CheckResult,
+) -> Report {
     planned.retain(|injection| injection.at <= world.now);
     let mut report = Report {
-        seed: options.seed,
-        variant: options.variant,
+        seed: world.plan.options.seed,
+        variant: world.plan.options.variant,
         participants: world.plan.participants.clone(),
         digest: world.observed.digest.value(),
         stats: world.stats(),
@@ -237,8 +258,17 @@ pub(crate) fn run<P: Simulated, W: Workload>(options: &RunOptions) -> Report {
         coverage: std::mem::take(&mut world.observed.coverage),
         trace: world.trace.take(),
         earlier_roles: world.trace.earlier_roles(),
+        scene: None,
+        evidence: Vec::new(),
         history: History::default(),
     };
+    if world.trace.is_on() {
+        // After a failed assertion, a replica may be in no state to describe itself. The report then has no scene.
+        let _ = catching(|| {
+            (report.scene, report.evidence) = (Some(world.scene()), world.evidence());
+            Ok(())
+        });
+    }
     world.workload.finish(&mut report);
     let violation = ended.and_then(|()| W::judge(&world, &mut report)).err();
     report.failure =
@@ -258,7 +288,7 @@ pub(crate) fn catching(work: impl FnOnce() -> CheckResult) -> CheckResult {
     HOOK.call_once(|| {
         let before = panic::take_hook();
         panic::set_hook(Box::new(move |info| {
-            if CATCHING.with_borrow(|catching| *catching) {
+            if cfg!(panic = "unwind") && CATCHING.with_borrow(|catching| *catching) {
                 CAUGHT.set(Some(info.to_string()));
             } else {
                 before(info);

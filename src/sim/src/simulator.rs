@@ -1,5 +1,7 @@
 //! [`Simulator`]: the simulator of one protocol and one state machine.
 
+use std::sync::Arc;
+
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::{Probe, Simulated};
 use consensusctl_scenario::{Invalid, Mistake, Scenario};
@@ -8,6 +10,7 @@ use crate::exhaustive::{Bounds, Explored, explore};
 use crate::nemesis::script;
 use crate::run::{Report, RunOptions, probes, run};
 use crate::search::replay;
+use crate::session::{self, link::Link};
 use crate::workload::kv::Kv;
 use crate::workload::simple::{Simple, SimulatedMachine};
 use crate::world::participants::check_adversaries;
@@ -26,17 +29,22 @@ pub struct Simulator {
     probes: fn() -> Vec<&'static Probe>,
     check_adversaries: fn(&Adversaries, Option<usize>) -> Result<(), String>,
     options_for: fn(&Scenario, &[&'static Probe]) -> Result<RunOptions, Mistake>,
+    parse_link: fn(&str) -> Result<Link, Invalid>,
 }
 
 impl Simulator {
     /// The simulator of `P` with the key-value store.
     pub const fn of<P: Simulated>() -> Self {
         Self {
-            run: run::<P, Kv>,
+            run: |options| match &options.link {
+                Some(link) => session::replay::<P>(link, options.tracing),
+                None => run::<P, Kv>(options),
+            },
             explore: explore::<P>,
             probes: probes::<P, Kv>,
             check_adversaries: check_adversaries::<P>,
             options_for: options_for::<P>,
+            parse_link: Link::parse::<P>,
         }
     }
 
@@ -48,12 +56,18 @@ impl Simulator {
             probes: probes::<P, Simple<M>>,
             check_adversaries: check_adversaries::<P>,
             options_for: options_for::<P>,
+            parse_link: |_| Err(Invalid::new("a link needs the key-value store")),
         }
     }
 
     /// The options that run a scenario: its `[replay]` if it has one, or else its steps.
     pub fn options_for(self, scenario: &Scenario) -> Result<RunOptions, Mistake> {
         (self.options_for)(scenario, &self.probes())
+    }
+
+    /// The options that replay a [`Link`].
+    pub fn options_for_link(self, link: &str) -> Result<RunOptions, Invalid> {
+        Ok(RunOptions { link: Some(Arc::new((self.parse_link)(link)?)), ..RunOptions::default() })
     }
 
     /// Runs one seed.

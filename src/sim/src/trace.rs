@@ -52,6 +52,26 @@ impl Trace {
         self.lines.push_back(line);
     }
 
+    /// The lines of the last instant, newest first, if that is `now`.
+    pub(crate) fn at(&self, now: u64) -> impl Iterator<Item = &Event> {
+        self.lines.iter().rev().take_while(move |line| line.at_us == now)
+    }
+
+    /// Takes the lines, preceded by the roles that the nodes have when these begin.
+    pub(crate) fn take_with_roles(&mut self) -> Vec<Event> {
+        let begin = self.lines.front().map_or(0, |line| line.at_us);
+        let earlier = |line: Event| Event {
+            at_us: begin,
+            text: format!("earlier, at {:.6} s: {}", line.at_us as f64 / 1e6, line.text),
+            ..line
+        };
+        std::mem::take(&mut self.earlier_roles)
+            .into_values()
+            .map(earlier)
+            .chain(self.lines.drain(..))
+            .collect()
+    }
+
     pub(crate) fn earlier_roles(&self) -> Vec<Event> {
         self.earlier_roles.values().cloned().collect()
     }

@@ -76,7 +76,7 @@ pub struct Terms {
 
 impl Terms {
     /// Describes what happened at `node`. The time is in microseconds since the Unix epoch.
-    pub(super) fn event(&self, node: NodeId, at_us: u64, raw: RawEvent) -> Event {
+    pub fn event(&self, node: NodeId, at_us: u64, raw: RawEvent) -> Event {
         let event = |kind, text: String| Event {
             node: Some(node.0),
             ..Event::new(at_us, Event::place_of(node), kind, text)

@@ -149,6 +149,24 @@ pub(crate) struct Context<'a> {
     pub(crate) last_leader: &'a mut Option<u64>,
 }
 
+impl Engine {
+    /// The faults of a single command such as `kill 1`, in a cluster with the ids 1 to `nodes`. It cannot name nodes by
+    /// their roles.
+    pub fn parse_faults(&self, words: &[&str], nodes: u64) -> Result<Vec<Fault>> {
+        let view = View { leader: None, ..View::of_idle(nodes, 1) };
+        let mut context = Context { view: &view, engine: self, last_leader: &mut None };
+        let command = Command::try_parse_from(words).map_err(|error| of_clap(&error, words))?;
+        let no_fault = || Invalid::new(format!("`{}` is not a fault", words.join(" ")));
+        let fault = |action| if let Action::Fault(fault) = action { Ok(fault) } else { Err(no_fault()) };
+        match context.command(command) {
+            Ok(Instruction::Do(actions)) => actions.into_iter().map(fault).collect(),
+            Ok(_) => Err(no_fault()),
+            Err(Unclear::NoLeader(_)) => Err(Invalid::new("name the nodes by their ids, not by their roles")),
+            Err(Unclear::Invalid(why)) => Err(why),
+        }
+    }
+}
+
 impl Context<'_> {
     /// The meaning of a step whose variables have been replaced.
     pub(crate) fn evaluate(&mut self, text: &str) -> Result<Instruction, Unclear> {

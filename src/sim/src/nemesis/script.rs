@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
-use consensusctl_core::{Message as _, NodeId};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Rng, Simulated, Violation};
+use consensusctl_core::{Attack, Message as _, NodeId};
 use consensusctl_scenario as scenario;
 use consensusctl_scenario::{
     Action, DiskFault, Engine, Failure, Invalid, KillSignal, LinkEffect, LinkFault, Mistake, Next, NodeView,
@@ -18,9 +18,9 @@ use super::faults::{Fault, FaultMix};
 use super::inject::crash_by;
 use crate::RunOptions;
 use crate::workload::Workload;
+use crate::world::World;
 use crate::world::event::SimEvent;
 use crate::world::node::{ClientRequest, ReplyTo};
-use crate::world::{RngStream, World};
 
 /// How often the script looks at the cluster, in microseconds. It also does so after every write.
 const POLL_US: u64 = 10_000;
@@ -39,15 +39,25 @@ const DRAWS: usize = 50;
 /// A script in progress.
 pub(crate) struct Scripted {
     script: Script,
-    rng: Rng,
     /// When it began: as on real clusters, once there was a leader.
     began: Option<u64>,
     writes: Writes,
-    partition: Partition,
-    links: Vec<LinkFault>,
-    /// The nodes that it has killed.
-    stopped: BTreeSet<u64>,
     asking: Option<Asking>,
+}
+
+/// The faults that a script or a user has [caused](World::cause), and that the nodes do not keep track of.
+pub(crate) struct Injected {
+    rng: Rng,
+    pub(crate) partition: Partition,
+    pub(crate) links: Vec<LinkFault>,
+    /// The nodes that were killed.
+    pub(crate) stopped: BTreeSet<u64>,
+}
+
+impl Injected {
+    pub(crate) fn new(rng: Rng) -> Self {
+        Self { rng, partition: Partition::default(), links: Vec::new(), stopped: BTreeSet::new() }
+    }
 }
 
 /// A step `expect` in progress.
@@ -60,13 +70,21 @@ struct Asking {
     must_serve: bool,
 }
 
-fn engine<P: Simulated>() -> Engine {
+pub(crate) fn engine<P: Simulated>() -> Engine {
     Engine {
         attacks: P::ATTACKS,
         message_kinds: P::Message::KINDS,
         has_details: true,
         ..Engine::new(P::NAME, P::FAULT_MODEL)
     }
+}
+
+/// Refuses a fault that the simulator cannot cause.
+pub(crate) fn check_fault(fault: &scenario::Fault) -> Result<(), Invalid> {
+    if let scenario::Fault::Link(LinkFault { effect: LinkEffect::Throttle(_), .. }) = fault {
+        return Err(Invalid::new("the simulator's links have no bandwidth to throttle"));
+    }
+    Ok(())
 }
 
 /// The options that run the steps of a scenario.
@@ -78,9 +96,7 @@ pub(crate) fn options_for<P: Simulated>(scenario: &Scenario) -> Result<RunOption
                 .hint("that is `sim --faults members`, without a scenario"))
         }
         Action::Run(_) => Err(Invalid::new("routines need a real cluster")),
-        Action::Fault(scenario::Fault::Link(LinkFault { effect: LinkEffect::Throttle(_), .. })) => {
-            Err(Invalid::new("the simulator's links have no bandwidth to throttle"))
-        }
+        Action::Fault(fault) => check_fault(fault),
         _ => Ok(()),
     })?;
     let later = scenario.later_adversaries(&engine).ok_or_else(|| {
@@ -124,12 +140,8 @@ impl Scripted {
     pub(crate) fn new<P: Simulated>(scenario: &Scenario, seed: u64) -> Self {
         Self {
             script: Script::new(scenario, engine::<P>(), seed),
-            rng: Rng::new(seed, RngStream::Faults as u64),
             began: None,
             writes: Writes::default(),
-            partition: Partition::default(),
-            links: Vec::new(),
-            stopped: BTreeSet::new(),
             asking: None,
         }
     }
@@ -169,7 +181,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let Some(mut scripted) = self.scripted.take() else { return Ok(()) };
         loop {
             match self.next_of(&mut scripted).map_err(|failure| scripted.violation(failure))? {
-                Next::Do(Action::Fault(fault)) => self.cause(&mut scripted, &fault)?,
+                Next::Do(Action::Fault(fault)) => self.cause_for_script(&scripted, &fault)?,
                 Next::Do(action) => {
                     let must_serve = matches!(action, Action::ExpectServed(_));
                     // The other clients of the simulator are there from the start.
@@ -234,7 +246,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let process = match &node.replica {
                 Some(_) if node.pause.faults > 0 => Process::Paused,
                 Some(_) => Process::Running,
-                None if scripted.stopped.contains(&id) => Process::Stopped,
+                None if self.injected.stopped.contains(&id) => Process::Stopped,
                 None => Process::Failed,
             };
             let replica = node.replica.as_ref().filter(|_| process == Process::Running);
@@ -259,80 +271,95 @@ impl<P: Simulated, W: Workload> World<P, W> {
         view
     }
 
-    fn cause(&mut self, scripted: &mut Scripted, fault: &scenario::Fault) -> CheckResult {
-        use scenario::Fault::{Disk, HealLinks, Kill, Link, Pause, Restart, Resume, SetAttack};
+    fn cause_for_script(&mut self, scripted: &Scripted, fault: &scenario::Fault) -> CheckResult {
         let text = fault.to_string();
         *self.observed.stats.injected.entry("steps").or_default() += 1;
         self.trace_elsewhere("world".to_owned(), EventKind::Fault, format!("✗ {text}"));
         self.workload.on_fault(self.now, text);
-        let positions = |ids: &BTreeSet<u64>| ids.iter().map(|id| *id as usize - 1).collect::<Vec<_>>();
+        // The clients have chosen their nodes among the honest ones.
+        if let scenario::Fault::SetAttack { ids, attack: Some(_) } = fault
+            && positions(ids).any(|n| !self.nodes[n].byzantine)
+        {
+            let failure = Failure::new("it is known beforehand which nodes lie", "this loop is too long");
+            return Err(scripted.violation(failure));
+        }
+        self.cause(fault)
+    }
+
+    /// Begins or ends a fault of the command line's vocabulary.
+    pub(crate) fn cause(&mut self, fault: &scenario::Fault) -> CheckResult {
+        use scenario::Fault::{Disk, HealLinks, Kill, Link, Pause, Restart, Resume, SetAttack};
         match fault {
             Kill { ids, signal } => {
-                scripted.stopped.extend(ids);
+                self.injected.stopped.extend(ids);
                 for n in positions(ids) {
                     // A crash may take the machine with it.
-                    let kind = *scripted.rng.pick(&[Fault::Kill, Fault::PowerLoss, Fault::TornWrites]);
-                    self.stop(
-                        n,
-                        if *signal == KillSignal::Kill { kind } else { Fault::Kill },
-                        &mut scripted.rng,
-                    );
+                    let kind = *self.injected.rng.pick(&[Fault::Kill, Fault::PowerLoss, Fault::TornWrites]);
+                    let is_crash = *signal == KillSignal::Kill && !W::IS_INTERACTIVE;
+                    self.stop(n, if is_crash { kind } else { Fault::Kill });
                 }
             }
             Restart { ids, .. } => {
-                scripted.stopped.retain(|id| !ids.contains(id));
+                self.injected.stopped.retain(|id| !ids.contains(id));
                 for n in positions(ids) {
-                    self.stop(n, Fault::Kill, &mut scripted.rng);
+                    self.stop(n, Fault::Kill);
                     self.start(n)?;
                 }
             }
-            Pause { ids } => positions(ids).into_iter().for_each(|n| self.nodes[n].pause.faults = 1),
-            Resume { ids } => positions(ids).into_iter().for_each(|n| self.resume(n)),
-            scenario::Fault::Partition(partition) => scripted.partition = partition.clone(),
-            Link(link) => link.clone().add_to(&mut scripted.links),
-            HealLinks => scripted.links.clear(),
-            Disk { ids, fault } => {
-                for n in positions(ids) {
-                    self.set_disk(n, *fault, &mut scripted.rng);
-                }
-            }
+            Pause { ids } => positions(ids).for_each(|n| self.nodes[n].pause.faults = 1),
+            Resume { ids } => positions(ids).for_each(|n| self.resume(n)),
+            scenario::Fault::Partition(partition) => self.injected.partition = partition.clone(),
+            Link(link) => link.clone().add_to(&mut self.injected.links),
+            HealLinks => self.injected.links.clear(),
+            Disk { ids, fault } => positions(ids).for_each(|n| self.set_disk(n, *fault)),
             SetAttack { ids, attack } => {
                 for n in positions(ids) {
-                    if attack.is_some() && !self.nodes[n].byzantine {
-                        let failure =
-                            Failure::new("it is known beforehand which nodes lie", "this loop is too long");
-                        return Err(scripted.violation(failure));
-                    }
                     let attack =
-                        attack.as_ref().map(|attack| attack.complete(P::ATTACKS[0].name, scripted.rng.any()));
-                    let node = &mut self.nodes[n];
-                    (node.is_dormant, node.attack) = (attack.is_none(), attack.clone());
-                    let refusal =
-                        node.replica.as_mut().and_then(|replica| replica.sequencer.set_attack(attack).err());
-                    refusal.map_or(Ok(()), |why| {
-                        Err(scripted.violation(Failure::new("the attack begins", why)))
-                    })?;
+                        attack.as_ref().map(|it| it.complete(P::ATTACKS[0].name, self.injected.rng.any()));
+                    self.set_attack(n, attack)?;
                 }
             }
         }
-        self.network.set(&scripted.partition, &scripted.links);
+        self.network.set(&self.injected.partition, &self.injected.links);
         Ok(())
     }
 
-    /// The node stays down until a step restarts it.
-    fn stop(&mut self, n: usize, kind: Fault, rng: &mut Rng) {
+    /// A node that has lied once counts as an adversary until the end of the run: what it has signed stays valid.
+    fn set_attack(&mut self, n: usize, attack: Option<Attack>) -> CheckResult {
+        let node = &mut self.nodes[n];
+        if let Some(attack) = &attack
+            && !std::mem::replace(&mut node.byzantine, true)
+        {
+            self.observed.invariants.corrupted(node.id);
+            self.plan.participants.corrupt::<P>(node.id, &attack.attack_kind);
+        }
+        (node.is_dormant, node.attack) = (attack.is_none(), attack.clone());
+        let Some(replica) = &mut node.replica else { return Ok(()) };
+        let refused = |why| Violation::new("scenario", Failure::new("the attack begins", why).to_string());
+        replica.sequencer.set_attack(attack).map_err(refused)?;
+        // An adversary may have deadlines of its own.
+        if W::IS_INTERACTIVE {
+            self.set_timer(n);
+        }
+        Ok(())
+    }
+
+    /// The node stays down until it is restarted.
+    fn stop(&mut self, n: usize, kind: Fault) {
         self.nodes[n].pause.faults = 0;
         if self.nodes[n].replica.is_some() {
-            self.crash(n, &crash_by(kind, FOREVER, rng));
+            let crash = crash_by(kind, FOREVER, &mut self.injected.rng);
+            self.crash(n, &crash);
         }
         // It may be waiting for space on its disk.
         self.nodes[n].incarnation += 1;
     }
 
-    fn set_disk(&mut self, n: usize, fault: DiskFault, rng: &mut Rng) {
+    fn set_disk(&mut self, n: usize, fault: DiskFault) {
         if self.nodes[n].storage.armed.is_some() {
             // The failure cannot be called off.
-            self.crash(n, &crash_by(Fault::Kill, 0, rng));
+            let crash = crash_by(Fault::Kill, 0, &mut self.injected.rng);
+            self.crash(n, &crash);
         }
         self.release_sync(n);
         let node = &mut self.nodes[n];
@@ -343,9 +370,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
             DiskFault::Stall => node.storage.stalled = 1,
             DiskFault::Fail if node.replica.is_some() => {
                 node.disk.fail_next_sync();
-                node.storage.armed = Some(crash_by(Fault::Kill, FOREVER, rng));
+                node.storage.armed = Some(crash_by(Fault::Kill, FOREVER, &mut self.injected.rng));
             }
             _ => {}
         }
     }
+}
+
+/// The positions of the nodes with these ids.
+pub(crate) fn positions(ids: &BTreeSet<u64>) -> impl Iterator<Item = usize> {
+    ids.iter().map(|id| *id as usize - 1)
 }

@@ -80,7 +80,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// What the operator checks proofs against.
-    pub(super) fn trusted_cluster(&self) -> TrustedCluster {
+    pub(crate) fn trusted_cluster(&self) -> TrustedCluster {
         let keys = self.plan.keys[&NodeId::OPERATOR].trusting(self.operator.checkpoint);
         TrustedCluster { cluster_id: CLUSTER_ID, members: self.plan.participants.bootstrap(), keys }
     }

@@ -39,6 +39,10 @@ pub(crate) trait Workload: Sized {
     /// Whether some of its clients have a key of their own under BFT.
     const HAS_VOTING_CLIENTS: bool = false;
 
+    /// Whether a user is watching. Then the nodes have the settings of real ones, and no delay or fault occurs that the
+    /// user has not asked for.
+    const IS_INTERACTIVE: bool = false;
+
     fn new(setup: &WorkloadSetup<'_>) -> Self;
 
     /// The state machine before its first command.
@@ -88,6 +92,10 @@ pub(crate) trait Workload: Sized {
         None
     }
 
+    /// Any node accepts the request of a caller, under this ticket.
+    fn on_ticket<P: Simulated>(_world: &mut World<P, Self>, _node: usize, _caller: ReplyTo, _ticket: Ticket) {
+    }
+
     /// An honest node accepts a request. `committed` is the last slot that any node has committed.
     fn on_request(
         &mut self,
@@ -124,6 +132,11 @@ pub(crate) trait Workload: Sized {
         _world: &mut World<P, Self>,
         _rng: &mut Rng,
     ) -> Option<State<Self::Machine>> {
+        None
+    }
+
+    /// The revision of a state, if the state machine counts its changes.
+    fn revision(_machine: &Self::Machine) -> Option<i64> {
         None
     }
 

@@ -61,6 +61,11 @@ impl Costs {
         Self { rng, prices, signature, slots: BTreeMap::new(), light: 0 }
     }
 
+    /// The costs of a fast machine.
+    pub(crate) fn lowest(rng: Rng) -> Self {
+        Self { prices: PRICES[0], signature: SIGNATURES[0], ..Self::new(rng) }
+    }
+
     /// How long it takes to verify this number of signatures.
     pub(crate) fn of_signatures(&self, count: u64) -> u64 {
         count * self.signature

@@ -185,6 +185,11 @@ impl<P: Simulated, W: Workload> EventQueue<P, W> {
         self.ready.push_back(what);
     }
 
+    /// The time of the next event.
+    pub(crate) fn next_at(&self, now: u64) -> Option<u64> {
+        if self.ready.is_empty() { self.heap.peek().map(|Reverse((time, ..))| *time) } else { Some(now) }
+    }
+
     /// The next event and its time, which is `now` for immediate events.
     pub(crate) fn pop(&mut self, now: u64) -> Option<(u64, SimEvent<P, W>)> {
         if let Some(what) = self.ready.pop_front() {

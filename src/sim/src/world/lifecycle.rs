@@ -16,7 +16,7 @@ use consensusctl_wal::{Crash, Disk as _, PeerMarkers, RollbackMarker, WalError, 
 use super::event::{AttemptResult, SimEvent, Step};
 use super::links::Links;
 use super::node::{Availability, NodeCrash, Replica, ReplyTo};
-use super::stages::REQUEST_TIMEOUT;
+use super::stages::{REAL_REQUEST_TIMEOUT, REQUEST_TIMEOUT};
 use super::{CLUSTER_ID, DATA_DIR, World};
 use crate::workload::Workload;
 
@@ -79,7 +79,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             started: self.wall_time(n),
             seed: salt.value(),
             now: node.clock.at(self.now),
-            request_timeout: REQUEST_TIMEOUT,
+            request_timeout: if W::IS_INTERACTIVE { REAL_REQUEST_TIMEOUT } else { REQUEST_TIMEOUT },
             wal: WalOptions { salt: salt.value(), ..self.plan.wal },
             piece_bytes: self.plan.piece_bytes,
             options: self.plan.settings.clone(),

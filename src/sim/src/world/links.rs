@@ -275,7 +275,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 
     /// A Byzantine node answers an honest caller.
     fn deceive(&mut self, caller: usize, target: usize) {
-        if !self.nodes[target].is_lying() {
+        if !self.nodes[target].is_lying() || W::IS_INTERACTIVE {
             return;
         }
         let (liar, now) = (self.nodes[target].id, self.nodes[caller].clock.at(self.now));

@@ -11,6 +11,7 @@ pub(crate) mod network;
 pub(crate) mod node;
 pub(crate) mod participants;
 pub(crate) mod phases;
+mod scene;
 pub(crate) mod stages;
 pub(crate) mod voting_clients;
 
@@ -36,7 +37,7 @@ use crate::invariants::overhead::Overhead;
 use crate::nemesis::faults::Fault;
 use crate::nemesis::schedule;
 use crate::nemesis::schedule::Injection;
-use crate::nemesis::script::{self, Scripted};
+use crate::nemesis::script::{self, Injected, Scripted};
 use crate::operator::membership::Members;
 use crate::operator::signed_changes::Operator;
 use crate::run::{RunOptions, probes};
@@ -54,6 +55,10 @@ const STEPS_PER_SECOND: u64 = 200_000;
 /// What a correct wall clock shows at the beginning of a run, in milliseconds since 1970. Incarnations follow it, so a
 /// small number keeps traces readable.
 const WALL_CLOCK_START_MS: u64 = 1_000_000;
+
+/// The size of a log segment in an interactive run, in bytes: enough for any record of nine nodes with small requests.
+/// Real segments are four times as large, but these are in memory.
+const INTERACTIVE_SEGMENT_BYTES: u64 = 2 << 20;
 
 /// The node's data directory on its disk.
 pub(crate) const DATA_DIR: &str = "/data";
@@ -95,6 +100,7 @@ pub(crate) struct World<P: Simulated, W: Workload> {
     pub(crate) waiting: Vec<usize>,
     /// The steps of a scenario, until they are done.
     pub(crate) scripted: Option<Scripted>,
+    pub(crate) injected: Injected,
     pub(crate) nodes: Vec<Node<P, W>>,
     pub(crate) workload: W,
     pub(crate) operator: Operator,
@@ -170,7 +176,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let node = |id: &NodeId| Node::new(*id, clocks.below(1 << 40), adversaries.contains(id));
         let mut nodes: Vec<_> = members.iter().map(node).collect();
         nodes.extend(participants.twins().map(|id| Node::twin(id, clocks.below(1 << 40))));
-        let wal = WalOptions::with_segment_bytes(*settings.pick(P::segments_kib(participants.nodes)) << 10);
+        let wal = WalOptions::with_segment_bytes(if W::IS_INTERACTIVE {
+            INTERACTIVE_SEGMENT_BYTES
+        } else {
+            *settings.pick(P::segments_kib(participants.nodes)) << 10
+        });
         let rate = P::rate(options.rate, participants.nodes).max(1);
         let pause = (1_000_000 * options.clients as u64 / rate).max(1);
         let workload = W::new(&WorkloadSetup {
@@ -181,6 +191,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             pause,
         });
         let protocol = match options.script() {
+            _ if W::IS_INTERACTIVE => P::Options::default(),
             Some(scenario) => script::protocol_options::<P>(scenario, &mut settings),
             None => P::small_options(&mut settings),
         };
@@ -219,23 +230,26 @@ impl<P: Simulated, W: Workload> World<P, W> {
             node.attack = plan.participants.attack(node.id, seed);
         }
         let min_faults = P::FAULT_MODEL.max_byzantine(plan.participants.bootstrap().len());
+        let network = if W::IS_INTERACTIVE { Network::calm } else { Network::new };
+        let costs = if W::IS_INTERACTIVE { Costs::lowest } else { Costs::new };
         Self {
             operator: Operator::new(min_faults, varied(RngStream::Commands)),
             clients: VotingClients::new(varied(RngStream::Processes)),
             scripted: plan.options.script().map(|scenario| Scripted::new::<P>(scenario, seed)),
+            injected: Injected::new(stream(RngStream::Faults)),
             plan,
             progress: RunProgress::default(),
             observed,
             now: 0,
             queue: EventQueue::new(),
-            network: Network::new(nodes.len(), varied(RngStream::Network)),
+            network: network(nodes.len(), varied(RngStream::Network)),
             waiting: Vec::new(),
             nodes,
             workload,
             trace,
             handover: varied(RngStream::Handover),
             unauthenticated: varied(RngStream::Unauthenticated),
-            costs: Costs::new(varied(RngStream::Execution)),
+            costs: costs(varied(RngStream::Execution)),
         }
     }
 
@@ -302,21 +316,24 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         while !self.progress.done {
             let Some((time, what)) = self.queue.pop(self.now) else { break };
-            self.now = time;
-            if let Some((_, number)) = self.plan.options.fork.take_if(|(at, _)| *at <= time) {
-                self.fork(number);
-            }
-            self.observed.stats.steps += 1;
-            if self.observed.stats.steps > (time / 1_000_000 + 10) * STEPS_PER_SECOND {
-                let detail = format!(
-                    "the nodes do more and more while hardly any time passes; {}",
-                    self.busiest_link()
-                );
-                return Err(Violation::new("time-moves-on", detail));
-            }
-            self.dispatch(what)?;
+            self.handle(time, what)?;
         }
         Ok(())
+    }
+
+    /// Moves the clock to an event, and handles it.
+    pub(crate) fn handle(&mut self, time: u64, what: SimEvent<P, W>) -> CheckResult {
+        self.now = time;
+        if let Some((_, number)) = self.plan.options.fork.take_if(|(at, _)| *at <= time) {
+            self.fork(number);
+        }
+        self.observed.stats.steps += 1;
+        if self.observed.stats.steps > (time / 1_000_000 + 10) * STEPS_PER_SECOND {
+            let detail =
+                format!("the nodes do more and more while hardly any time passes; {}", self.busiest_link());
+            return Err(Violation::new("time-moves-on", detail));
+        }
+        self.dispatch(what)
     }
 
     pub(crate) fn schedule_phases(&mut self) {
@@ -371,15 +388,17 @@ impl<P: Simulated, W: Workload> World<P, W> {
             SimEvent::AttemptResult { caller, node, answer } => W::on_answer(self, caller, node, answer)?,
             SimEvent::GiveUp { client, attempt } => W::on_give_up(self, client, attempt),
             SimEvent::Client(client) => W::on_client(self, client),
-            SimEvent::Script { polls } => self.on_script(polls)?,
-            SimEvent::Due(position) => self.on_due(position)?,
-            SimEvent::Triggered(position) => self.inject(position)?,
-            SimEvent::Heal(position) => self.heal(position),
             SimEvent::Restart { node, incarnation } => {
                 if self.nodes[node].incarnation == incarnation && self.nodes[node].replica.is_none() {
                     self.start(node)?;
                 }
             }
+            // An interactive run has none of the other events, so their code is not compiled for it.
+            _ if W::IS_INTERACTIVE => {}
+            SimEvent::Script { polls } => self.on_script(polls)?,
+            SimEvent::Due(position) => self.on_due(position)?,
+            SimEvent::Triggered(position) => self.inject(position)?,
+            SimEvent::Heal(position) => self.heal(position),
             SimEvent::Recover(node) => self.recover_member(node),
             SimEvent::RecoveryDrill(seed) => drop(self.recover_cluster(&mut Rng::new(seed, 0))?),
             SimEvent::Operator => self.on_operator()?,
@@ -416,6 +435,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         } else {
             Delivery::Unconnected
         };
+        self.replica(from).totals.links.messages_sent += 1;
         self.network.sent += 1;
         let id = MessageId(self.network.sent);
         self.trace_sent(from, to, id, &message, delivery);

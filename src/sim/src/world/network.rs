@@ -72,6 +72,11 @@ impl Network {
         }
     }
 
+    /// A network whose delays are long enough to be seen next to a heartbeat interval, and vary little.
+    pub(crate) fn calm(nodes: usize, rng: Rng) -> Self {
+        Self { delay: (3_000, 5_000), ..Self::new(nodes, rng) }
+    }
+
     /// Continues with other random delays.
     pub(crate) fn fork(&mut self, rng: Rng) {
         self.rng = rng;

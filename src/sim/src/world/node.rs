@@ -6,11 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_core::simulation::Simulated;
 use consensusctl_core::{
-    Attack, DataId, Index, Lsn, NodeId, Pressure, ReadId, RequestId, StateMachine, Ticket, Time,
+    Attack, DataId, Epoch, Index, Lsn, NodeId, Pressure, ReadId, RequestId, StateMachine, Ticket, Time,
 };
 use consensusctl_engine::{
     Effects, Executed, Executor, ExecutorWork, Logger, Opened, Sequencer, SnapshotStore,
 };
+use consensusctl_scenario::DiskFault;
+use consensusctl_telemetry::Totals;
 use consensusctl_wal::{DataDir, FaultyDisk, Prepared, RollbackMarker};
 
 use super::event::SimEvent;
@@ -217,6 +219,17 @@ pub(crate) struct Storage {
 }
 
 impl Storage {
+    /// Its most severe fault.
+    pub(crate) fn fault(&self) -> Option<DiskFault> {
+        let faults = [
+            (self.armed.is_some(), DiskFault::Fail),
+            (self.stalled > 0, DiskFault::Stall),
+            (self.full, DiskFault::Full),
+            (self.slow_sync > 0, DiskFault::Slow(self.slow_sync / 1000)),
+        ];
+        faults.into_iter().find_map(|(has, fault)| has.then_some(fault))
+    }
+
     /// The node's durable position, as recorded outside its disk.
     pub(crate) fn known(&self) -> Option<RollbackMarker> {
         self.marker.map(|marker| RollbackMarker { last_lsn: self.highest_lsn, ..marker })
@@ -300,6 +313,8 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
     pub(crate) core: CoreThread<P, W>,
     pub(crate) log: LogThread,
     pub(crate) apply: ApplyThread<W::Machine>,
+    /// What it has done since it started, for charts.
+    pub(crate) totals: Totals,
     /// Keeps the directory locked.
     _data_dir: DataDir,
 }
@@ -319,6 +334,7 @@ impl<P: Simulated, W: Workload> Replica<P, W> {
             // It is busy at first, because it prepares the next segment.
             log: LogThread { last_lsn: recovery.last_lsn, old_segments, busy: true, ..LogThread::default() },
             apply: ApplyThread::default(),
+            totals: Totals::default(),
             _data_dir: data_dir,
         }
     }
@@ -344,6 +360,8 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     /// requested.
     pub(crate) asked_at: BTreeMap<ReadId, Index>,
     pub(crate) contact: Contact,
+    /// The last leader that it has seen, and its epoch.
+    pub(crate) leader: Option<(NodeId, Epoch)>,
 }
 
 /// A node's contact with the others.
@@ -372,6 +390,7 @@ impl<P: Simulated, W: Workload> CoreThread<P, W> {
             reads: 0,
             asked_at: BTreeMap::new(),
             contact: Contact::default(),
+            leader: None,
         }
     }
 }

@@ -104,6 +104,13 @@ impl Participants {
         }
     }
 
+    /// An honest node becomes an adversary.
+    pub(crate) fn corrupt<P: Simulated>(&mut self, id: NodeId, attack_kind: &str) {
+        self.malicious.push((id, attack_kind.to_owned()));
+        self.malicious.sort();
+        self.outside_the_fault_model = self.malicious.len() > P::FAULT_MODEL.max_faulty(self.nodes);
+    }
+
     /// The ids of the members that the cluster starts with.
     pub(crate) fn bootstrap(&self) -> Vec<NodeId> {
         (1..=(self.nodes - self.late) as u64).map(NodeId).collect()

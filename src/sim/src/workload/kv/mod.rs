@@ -302,6 +302,10 @@ impl Workload for Kv {
         report.stats.locks_taken = self.locks_taken();
     }
 
+    fn revision(store: &Store) -> Option<i64> {
+        Some(store.revision())
+    }
+
     fn locks_taken(&self) -> u64 {
         self.programs.iter().map(|programs| programs.locker.taken).sum()
     }

@@ -50,7 +50,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let node = &mut self.nodes[n];
         let replica = node.replica.as_mut().expect("steps reach only running nodes");
         let mut cost = match &work {
-            ExecutorWork::Commit(slots) => self.costs.of_slots::<W>(slots, replica.executor.state()),
+            ExecutorWork::Commit(slots) => {
+                replica.totals.applied_commands +=
+                    slots.iter().map(|slot| slot.proposals.len() as u64).sum::<u64>();
+                self.costs.of_slots::<W>(slots, replica.executor.state())
+            }
             ExecutorWork::Continue => STEP,
             _ => 0,
         };

@@ -5,11 +5,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 use consensusctl_core::{
-    Checked, Decode as _, Index, Input, Message as _, NodeId, Proposal, ReadId, RequestId, Ticket, TraceEvent,
+    Checked, Decode as _, Index, Input, Message as _, NodeId, Proposal, ReadId, RequestId, Role, Ticket,
+    TraceEvent,
 };
 use consensusctl_engine::{Effects, Event, ExecutorWork};
 use consensusctl_telemetry::EventKind;
 
+use super::traces::is_traced;
 use crate::invariants::agreement::Agreement;
 use crate::search::coverage;
 use crate::workload::Workload;
@@ -30,7 +32,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let (sender, receiver) = (self.nodes[from].id, self.nodes[to].id);
         let verified = self.plan.keys[&receiver].uses().verifications;
         let are_honest = !self.nodes[from].byzantine && !self.nodes[to].byzantine;
-        let varied = (are_honest && self.is_varied(&message, false)).then(|| message.clone());
+        let varied =
+            (!W::IS_INTERACTIVE && are_honest && self.is_varied(&message, false)).then(|| message.clone());
         let traced = (self.trace.is_on() && self.nodes[from].byzantine).then(|| message.clone());
         let checked = Checked::new::<P>(&self.replica(to).checker, sender, message);
         let cost = self.costs.of_signatures(self.plan.keys[&receiver].uses().verifications - verified);
@@ -134,7 +137,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let node = &mut self.nodes[n];
         let (id, core) = (node.id, &mut node.replica.as_mut().expect("steps reach only running nodes").core);
         core.waking = false;
-        let (mut proposals, mut reads, mut work) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut proposals, mut reads, mut work, mut tickets) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (caller, request) in std::mem::take(&mut core.requests) {
             let is_command = matches!(request, ClientRequest::Command(_));
             (core.commands, core.reads) =
@@ -143,6 +147,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let read_id = ReadId(core.reads);
             let ticket = if is_command { Ticket::Command(request_id) } else { Ticket::Read(read_id) };
             core.waiting.insert(ticket, caller);
+            tickets.push((caller, ticket));
             if !node.byzantine {
                 self.workload.on_request(n, ticket, &request, committed)?;
             }
@@ -159,6 +164,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     work.push(ExecutorWork::Read { id: read_id, read, at: Index::ZERO });
                 }
             }
+        }
+        for (caller, ticket) in tickets {
+            W::on_ticket(self, n, caller, ticket);
         }
         for work in work {
             self.give_executor(n, work);
@@ -274,7 +282,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let record = P::Record::from_bytes(bytes.clone()).map_err(|error| {
                 Violation::new("records-decode", format!("node {}, record {lsn}: {error}", node.id))
             })?;
-            if self.trace.is_on() {
+            if self.trace.is_on() && is_traced::<W>(EventKind::Disk) {
                 told.push(format!("writes {lsn}: {}", P::describe_record(&record)));
             }
             if !node.byzantine {
@@ -373,6 +381,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         for event in &effects.trace {
             self.trace_decision(n, event);
+            self.count_leaders(n, event);
         }
         effects.trace.clear();
         let (pending, most) =
@@ -384,6 +393,16 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Err(Violation::new("pending-is-bounded", detail));
         }
         Ok(())
+    }
+
+    fn count_leaders(&mut self, n: usize, event: &TraceEvent) {
+        let leader = match *event {
+            TraceEvent::Follows { leader, epoch } => (leader, epoch),
+            TraceEvent::Became { role: Role::Leader, epoch, .. } => (self.nodes[n].id, epoch),
+            _ => return,
+        };
+        let replica = self.replica(n);
+        replica.totals.leader_changes += u64::from(replica.core.leader.replace(leader) != Some(leader));
     }
 
     fn no_longer_pending(&mut self, n: usize, ticket: Ticket) {
@@ -411,6 +430,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }),
             ExecutorWork::Read { id, at, .. } => {
                 let committed = self.replica(n).core.asked_at.remove(id).unwrap_or_default();
+                if byzantine {
+                    return Ok(());
+                }
                 Agreement::read_point(node, *at, committed)?;
                 self.observed.invariants.read_granted(node, *id)
             }
@@ -451,3 +473,6 @@ pub(crate) const RECORD_OVERHEAD: usize = 64;
 
 /// How long a node waits before it rejects an unanswered request.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// The same for a real node, and in an interactive run.
+pub(crate) const REAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

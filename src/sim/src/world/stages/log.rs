@@ -33,6 +33,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Ok(true) => {
                 self.replica(n).log.syncing = true;
                 let delay = self.sync_delay(n);
+                self.replica(n).totals.fsync_last_us = delay;
                 self.later(n, delay, Step::LogSynced);
                 Ok(())
             }
@@ -45,7 +46,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     pub(super) fn sync_delay(&mut self, n: usize) -> u64 {
-        let rare = if self.handover.chance(10) { self.handover.between(1000, 30_000) } else { 0 };
+        let is_rare = !W::IS_INTERACTIVE && self.handover.chance(10);
+        let rare = if is_rare { self.handover.between(1000, 30_000) } else { 0 };
         self.handover.between(100, 600) + rare + self.nodes[n].storage.slow_sync
     }
 
@@ -68,6 +70,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.syncs += u64::from(!self.nodes[n].byzantine);
         self.nodes[n].storage.highest_lsn = logged.durable;
         let replica = self.replica(n);
+        replica.totals.fsyncs += 1;
         while let Some((_, bytes)) = replica.log.undurable.pop_front_if(|(lsn, _)| *lsn <= logged.durable) {
             replica.log.undurable_bytes -= bytes;
         }

@@ -9,7 +9,7 @@ mod log;
 mod snapshots;
 mod traces;
 
-pub(crate) use core::{RECORD_OVERHEAD, REQUEST_TIMEOUT};
+pub(crate) use core::{REAL_REQUEST_TIMEOUT, RECORD_OVERHEAD, REQUEST_TIMEOUT};
 
 use consensusctl_core::simulation::{CheckResult, Simulated};
 
@@ -61,7 +61,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if self.handover.chance(700) {
             self.queue.immediately(what);
         } else {
-            let most = if self.handover.chance(20) { 20_000 } else { 300 };
+            let most = if !W::IS_INTERACTIVE && self.handover.chance(20) { 20_000 } else { 300 };
             let delay = self.handover.between(1, most);
             self.queue.at(self.now + delay, what);
         }

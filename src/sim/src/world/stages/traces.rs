@@ -17,7 +17,7 @@ use crate::world::network::Delivery;
 impl<P: Simulated, W: Workload> World<P, W> {
     /// Adds a trace line for an event at a node.
     pub(crate) fn trace_at(&mut self, n: usize, kind: EventKind, what: impl FnOnce() -> String) {
-        if self.trace.is_on() {
+        if self.trace.is_on() && is_traced::<W>(kind) {
             let event = self.event_at(n, kind, what());
             self.trace.push(event);
         }
@@ -39,7 +39,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let node = &self.nodes[n];
         telemetry::Event {
             node: Some(node.id.0),
-            lies: node.byzantine,
+            lies: node.is_lying(),
             ..telemetry::Event::new(self.now, node.name(), kind, text)
         }
     }
@@ -68,8 +68,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Delivery::At(_) => (None, ""),
             Delivery::Twice(..) => (None, ", twice"),
         };
-        let (name, byzantine) = (self.nodes[to].name().to_owned(), self.nodes[to].byzantine);
-        let text = format!("→ {} {}{end}", marked(&name, byzantine), P::describe(message));
+        let (name, lies) = (self.nodes[to].name().to_owned(), self.nodes[to].is_lying());
+        let text = format!("→ {} {}{end}", marked(&name, lies), P::describe(message));
         let event =
             self.event_at(from, EventKind::Send, text).with_message(message.kind(), &message.outline());
         self.trace.push(telemetry::Event {
@@ -115,10 +115,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// A node's name, with a mark if it is Byzantine.
+    /// A node's name, with a mark if it lies.
     fn called(&self, id: NodeId) -> String {
-        let byzantine = self.nodes.iter().any(|node| node.id == id && node.byzantine);
-        marked(&format!("n{id}"), byzantine)
+        let lies = self.nodes.iter().any(|node| node.id == id && node.is_lying());
+        marked(&format!("n{id}"), lies)
     }
 
     pub(super) fn trace_event(&mut self, n: usize, event: &Event<P::Message>) {
@@ -126,6 +126,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Event::Input(input) => input,
             Event::Installed(installed) => &Input::Install(InstallProgress::Done(installed.meta.clone())),
         };
+        if !is_traced::<W>(kind_of(input)) {
+            return;
+        }
         let repairs = matches!(event, Event::Installed(installed) if installed.repair);
         let text = match input {
             Input::Message { from, message } => {
@@ -186,6 +189,11 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
         self.trace.push(line);
     }
+}
+
+/// An interactive run does without the most frequent details, and its workload reports the user's requests itself.
+pub(super) fn is_traced<W: Workload>(kind: EventKind) -> bool {
+    !W::IS_INTERACTIVE || !matches!(kind, EventKind::Timer | EventKind::Disk | EventKind::Request)
 }
 
 fn kind_of<M>(input: &Input<M>) -> EventKind {

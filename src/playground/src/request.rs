@@ -1,0 +1,120 @@
+//! [`Request`]: what the web UI asks a cluster to do.
+
+use std::collections::BTreeSet;
+
+use consensusctl_core::Attack;
+use consensusctl_core::text::shell_word;
+use consensusctl_scenario::{AttackSpec, DiskFault, Fault, Invalid, KillSignal, LinkFault, Partition};
+use serde::Deserialize;
+
+/// The same JSON as for a real cluster.
+#[derive(Clone, Deserialize)]
+#[serde(tag = "do", rename_all = "kebab-case")]
+pub(crate) enum Request {
+    Kill {
+        ids: BTreeSet<u64>,
+        signal: KillSignal,
+    },
+    Pause {
+        ids: BTreeSet<u64>,
+    },
+    Resume {
+        ids: BTreeSet<u64>,
+    },
+    Restart {
+        ids: BTreeSet<u64>,
+        rolling: bool,
+    },
+    Partition(Partition),
+    Link(LinkFault),
+    HealLinks,
+    Disk {
+        ids: BTreeSet<u64>,
+        fault: DiskFault,
+    },
+    Lie {
+        ids: BTreeSet<u64>,
+        lie: Option<AttackSpec>,
+    },
+    Heal,
+    Lead {
+        id: u64,
+    },
+    Put {
+        node: u64,
+        key: String,
+        value: String,
+    },
+    Get {
+        node: u64,
+        key: String,
+    },
+    Delete {
+        node: u64,
+        key: String,
+    },
+    /// Such as a membership change.
+    #[serde(other)]
+    Other,
+}
+
+impl Request {
+    /// The words of the action. The session parses them as it parses a link, so the two cannot differ.
+    pub(crate) fn words(&self) -> Result<Vec<String>, Invalid> {
+        let owned = |words: &[&str]| Ok(words.iter().map(|word| (*word).to_owned()).collect());
+        let fault = match self.clone() {
+            Self::Kill { ids, signal } => Fault::Kill { ids, signal },
+            Self::Pause { ids } => Fault::Pause { ids },
+            Self::Resume { ids } => Fault::Resume { ids },
+            Self::Restart { ids, rolling } => Fault::Restart { ids, rolling },
+            Self::Partition(partition) => Fault::Partition(partition),
+            Self::Link(fault) => Fault::Link(fault),
+            Self::HealLinks => Fault::HealLinks,
+            Self::Disk { ids, fault } => Fault::Disk { ids, fault },
+            Self::Lie { ids, lie } => Fault::SetAttack { ids, attack: lie },
+            Self::Heal => return owned(&["heal"]),
+            Self::Lead { id } => return owned(&["lead", &id.to_string()]),
+            Self::Put { node, key, value } => {
+                return owned(&["kv", "put", &key, &value, "--node", &node.to_string()]);
+            }
+            Self::Get { node, key } => return owned(&["kv", "get", &key, "--node", &node.to_string()]),
+            Self::Delete { node, key } => return owned(&["kv", "del", &key, "--node", &node.to_string()]),
+            Self::Other => {
+                return Err(Invalid::new("the playground cannot do this").hint("it needs a real cluster"));
+            }
+        };
+        let mut words: Vec<String> = fault.to_string().split_whitespace().map(str::to_owned).collect();
+        if let Fault::SetAttack { attack: Some(attack), .. } = fault {
+            words.extend(options_of(attack));
+        }
+        Ok(words)
+    }
+
+    /// The words of the command that sends the same request to a real cluster, if this is a read or a write.
+    pub(crate) fn kv_command(&self) -> Option<String> {
+        let (verb, operands) = match self {
+            Self::Put { key, value, .. } => ("put", vec![key, value]),
+            Self::Get { key, .. } => ("get", vec![key]),
+            Self::Delete { key, .. } => ("del", vec![key]),
+            _ => return None,
+        };
+        // What begins with a dash is not an option, if it follows two dashes.
+        let dashes = if operands.iter().any(|word| word.starts_with('-')) { " --" } else { "" };
+        let operands: Vec<String> = operands.into_iter().map(|word| shell_word(word)).collect();
+        Some(format!("kv {verb}{dashes} {}", operands.join(" ")))
+    }
+}
+
+/// The options of an attack that differ from their defaults.
+fn options_of(
+    AttackSpec { aim, per_mille, from_epoch, seed, .. }: AttackSpec,
+) -> impl Iterator<Item = String> {
+    let probability = f64::from(per_mille) / f64::from(Attack::ALWAYS);
+    let options = [
+        aim.map(|aim| format!("--aim={aim}")),
+        (per_mille != Attack::ALWAYS).then(|| format!("--probability={probability}")),
+        (from_epoch > 0).then(|| format!("--from-view={from_epoch}")),
+        seed.map(|seed| format!("--seed={seed}")),
+    ];
+    options.into_iter().flatten()
+}

@@ -1,0 +1,177 @@
+//! What a user can do to a session.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated};
+use consensusctl_core::text::shell_word;
+use consensusctl_core::{Input, NodeId};
+use consensusctl_kv::{DeleteRangeRequest, Op, PutRequest, RangeRequest};
+use consensusctl_scenario::{DiskFault, Fault, Invalid, Partition};
+use consensusctl_telemetry::EventKind;
+
+use super::link::{encode, number};
+use super::user::{Answer, User};
+use crate::nemesis::script::{check_fault, engine, positions};
+use crate::world::World;
+use crate::world::node::Node;
+
+const ACTIONS: &str = "the actions are kill, pause, resume, cluster restart, partition, link, disk, byzantine, heal, \
+                       lead ID, kv put KEY VALUE --node ID, kv get KEY --node ID and kv del KEY --node ID";
+
+/// Something that the user does at a certain time.
+#[derive(Clone, Debug)]
+pub(super) struct Action {
+    pub(super) at_us: u64,
+    /// Its words as in a shell.
+    pub(super) text: String,
+    /// Its time and its words as in a link.
+    pub(super) encoded: String,
+    pub(super) effect: Effect,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Effect {
+    Faults(Vec<Fault>),
+    Heal,
+    Lead(NodeId),
+    /// A request to the node at this position.
+    Request(usize, Op),
+}
+
+impl Action {
+    pub(super) fn parse<P: Simulated>(at_us: u64, words: &[&str], nodes: u64) -> Result<Self, Invalid> {
+        let node = |id| number("the node", id, 1..=nodes);
+        let request = |id, op| Ok::<_, Invalid>(Effect::Request(node(id)? as usize - 1, op));
+        let bytes = |word: &str| Bytes::copy_from_slice(word.as_bytes());
+        let text = words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ");
+        let effect = match *words {
+            ["heal"] => Effect::Heal,
+            ["lead", id] if P::CHOOSES_SUCCESSOR => Effect::Lead(NodeId(node(id)?)),
+            ["lead", _] => {
+                return Err(Invalid::new(format!(
+                    "{} cannot choose its next {}",
+                    P::NAME,
+                    P::VOCABULARY.leader
+                )));
+            }
+            ["kv", _, "", ..] => return Err(Invalid::new("the key is empty")),
+            ["kv", "put", key, value, "--node", id] => request(
+                id,
+                Op::Put(PutRequest { key: bytes(key), value: bytes(value), ..PutRequest::default() }),
+            )?,
+            ["kv", "get", key, "--node", id] => {
+                request(id, Op::Range(RangeRequest { key: bytes(key), ..RangeRequest::default() }))?
+            }
+            ["kv", "del", key, "--node", id] => request(
+                id,
+                Op::DeleteRange(DeleteRangeRequest { key: bytes(key), ..DeleteRangeRequest::default() }),
+            )?,
+            ["kill" | "pause" | "resume" | "partition" | "link" | "disk" | "byzantine", ..]
+            | ["cluster", "restart", ..] => {
+                let faults = engine::<P>().parse_faults(words, nodes)?;
+                faults.iter().try_for_each(check::<P>)?;
+                Effect::Faults(faults)
+            }
+            _ => return Err(Invalid::new(format!("there is no action `{text}`")).hint(ACTIONS)),
+        };
+        Ok(Self { at_us, text, encoded: encode(at_us, words), effect })
+    }
+}
+
+/// Refuses a fault that a session cannot cause.
+fn check<P: Simulated>(fault: &Fault) -> Result<(), Invalid> {
+    match fault {
+        Fault::Restart { rolling: true, .. } => {
+            Err(Invalid::new("the simulator has no rolling restart").hint("restart one node after another"))
+        }
+        Fault::SetAttack { attack: Some(attack), .. } => {
+            P::check_attack(&attack.complete(P::ATTACKS[0].name, 0)).map_err(Invalid::new)
+        }
+        _ => check_fault(fault),
+    }
+}
+
+impl<P: Simulated> World<P, User> {
+    pub(super) fn perform(&mut self, action: &Action) -> CheckResult {
+        match &action.effect {
+            Effect::Faults(faults) => faults.iter().try_for_each(|fault| self.cause_visibly(fault.clone())),
+            Effect::Heal => self.healing().into_iter().try_for_each(|fault| self.cause_visibly(fault)),
+            Effect::Lead(id) => self.hand_over_to(*id),
+            Effect::Request(n, op) => {
+                self.call(*n, op.clone());
+                Ok(())
+            }
+        }
+    }
+
+    /// Causes a fault, and reports it as real nodes do.
+    fn cause_visibly(&mut self, mut fault: Fault) -> CheckResult {
+        let text = fault.to_string();
+        match &mut fault {
+            // The node reports its crash and its start.
+            Fault::Kill { .. } | Fault::Restart { .. } => {}
+            Fault::Pause { ids } => {
+                ids.retain(|id| self.nodes[*id as usize - 1].replica.is_some());
+                positions(ids)
+                    .for_each(|n| self.trace_at(n, EventKind::Lifecycle, || "is paused".to_owned()));
+            }
+            Fault::Resume { ids } => {
+                ids.retain(|id| self.nodes[*id as usize - 1].pause.faults > 0);
+                positions(ids).for_each(|n| self.trace_at(n, EventKind::Lifecycle, || "resumes".to_owned()));
+            }
+            Fault::Disk { ids, fault: DiskFault::Ok } | Fault::SetAttack { ids, attack: None } => {
+                positions(ids).for_each(|n| self.trace_at(n, EventKind::Heal, || text.clone()));
+            }
+            Fault::Disk { ids, .. } | Fault::SetAttack { ids, .. } => {
+                positions(ids).for_each(|n| self.trace_at(n, EventKind::Fault, || text.clone()));
+            }
+            Fault::Partition(partition) if partition.is_healed() => {
+                self.trace_in_world(EventKind::Heal, text);
+            }
+            Fault::HealLinks => self.trace_in_world(EventKind::Heal, text),
+            Fault::Partition(_) | Fault::Link(_) => self.trace_in_world(EventKind::Fault, text),
+        }
+        if let Fault::SetAttack { attack: Some(attack), .. } = &mut fault {
+            // As in other runs, adversaries with the same attack make the same choices, so they collude.
+            attack.seed.get_or_insert(self.plan.options.seed);
+        }
+        self.cause(&fault)
+    }
+
+    fn trace_in_world(&mut self, kind: EventKind, text: String) {
+        if self.trace.is_on() {
+            self.trace_elsewhere("world".to_owned(), kind, text);
+        }
+    }
+
+    /// What ends all faults and attacks, and lets all nodes run.
+    pub(super) fn healing(&self) -> Vec<Fault> {
+        let those = |is_affected: fn(&Node<P, User>) -> bool| {
+            let ids: BTreeSet<u64> =
+                self.nodes.iter().filter(|it| is_affected(it)).map(|it| it.id.0).collect();
+            (!ids.is_empty()).then_some(ids)
+        };
+        let faults = [
+            (!self.injected.partition.is_healed()).then(|| Fault::Partition(Partition::default())),
+            (!self.injected.links.is_empty()).then_some(Fault::HealLinks),
+            those(|node| node.storage.fault().is_some()).map(|ids| Fault::Disk { ids, fault: DiskFault::Ok }),
+            those(Node::is_lying).map(|ids| Fault::SetAttack { ids, attack: None }),
+            those(|node| node.pause.faults > 0).map(|ids| Fault::Resume { ids }),
+            those(|node| node.replica.is_none()).map(|ids| Fault::Restart { ids, rolling: false }),
+        ];
+        faults.into_iter().flatten().collect()
+    }
+
+    fn hand_over_to(&mut self, id: NodeId) -> CheckResult {
+        let Some(leader) = self.leader().filter(|leader| self.nodes[*leader].pause.faults == 0) else {
+            self.workload
+                .answers
+                .push(Answer { ok: false, text: "no node leads that could hand over".to_owned() });
+            return Ok(());
+        };
+        self.trace_at(leader, EventKind::Protocol, || format!("is asked to hand over to n{id}"));
+        self.observed.invariants.dismissed(self.nodes[leader].id);
+        self.core(leader, Input::TransferLeadership(Some(id)))
+    }
+}

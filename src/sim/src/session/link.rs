@@ -1,0 +1,148 @@
+//! [`Link`]: a session as the fragment of a URL.
+
+use std::fmt;
+
+use consensusctl_core::FaultModel;
+use consensusctl_core::simulation::Simulated;
+use consensusctl_scenario::Invalid;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+use super::action::Action;
+
+/// The longest session, in microseconds. Rewinding replays it from the start.
+pub(super) const MAX_TIME_US: u64 = 3_600_000_000;
+/// More nodes do not fit on a screen.
+const MAX_NODES: u64 = 9;
+/// More than anyone does by hand, and few enough to replay quickly.
+const MAX_ACTIONS: usize = 1000;
+/// The longest link, in bytes. All browsers take it, and it fits into one argument of a command.
+const MAX_BYTES: usize = 64 << 10;
+/// How much of that is reserved for the parameters other than `do`.
+const RESERVED_BYTES: usize = 256;
+
+/// The characters of a word that are percent-encoded.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b',').remove(b'/');
+
+const EXAMPLE: &str = "a link looks like `nodes=5&seed=1&until=2500000&do=1200000:kill+1;1900000:heal`";
+
+/// Everything that determines a [`Session`](crate::Session), in the form of a URL's fragment:
+///
+/// ```text
+/// protocol=raft&nodes=5&seed=1&until=2500000&do=1200000:kill+1;1900000:kv+put+colour+green+--node+2
+/// ```
+///
+/// All parameters are optional, and times are in microseconds. `do` lists the actions in order, separated by `;`. Each
+/// is a time, `:`, and percent-encoded words that are separated by `+`. The words are those of a fault on the command
+/// line, with nodes named by their ids, or one of these:
+///
+/// | words | effect |
+/// |---|---|
+/// | `kv put KEY VALUE --node ID`, `kv get KEY --node ID`, `kv del KEY --node ID` | a request to one node |
+/// | `lead ID` | the leader hands over to this node |
+/// | `heal` | all faults and attacks end |
+#[derive(Clone, Debug)]
+pub struct Link {
+    protocol: &'static str,
+    pub(super) nodes: u64,
+    pub(super) seed: u64,
+    /// The time up to which the session has run. Actions may be later.
+    pub(super) until_us: u64,
+    pub(super) actions: Vec<Action>,
+}
+
+impl Link {
+    /// The protocol that a link names. The text is a whole URL, or only its fragment.
+    pub fn protocol_of(text: &str) -> Option<&str> {
+        parameters(text).find_map(|parameter| parameter.strip_prefix("protocol="))
+    }
+
+    /// Parses a link for the protocol `P`. The text is a whole URL, or only its fragment.
+    pub fn parse<P: Simulated>(text: &str) -> Result<Self, Invalid> {
+        if parameters(text).map(str::len).sum::<usize>() > MAX_BYTES {
+            return Err(Invalid::new(format!("a link can have at most {MAX_BYTES} bytes")));
+        }
+        let nodes = match P::FAULT_MODEL {
+            FaultModel::Crash => 5,
+            FaultModel::Byzantine => 4,
+        };
+        let mut link = Self { protocol: P::NAME, nodes, seed: 1, until_us: 0, actions: Vec::new() };
+        let mut actions = Vec::new();
+        for parameter in parameters(text) {
+            match parameter.split_once('=') {
+                Some(("protocol", name)) if name == P::NAME => {}
+                Some(("nodes", nodes)) => link.nodes = number("nodes", nodes, 1..=MAX_NODES)?,
+                Some(("seed", seed)) => link.seed = number("seed", seed, 0..=u64::MAX)?,
+                Some(("until", time)) => link.until_us = number("until", time, 0..=MAX_TIME_US)?,
+                Some(("do", list)) => actions.extend(list.split(';').filter(|action| !action.is_empty())),
+                _ => return Err(Invalid::new(format!("unexpected parameter `{parameter}`")).hint(EXAMPLE)),
+            }
+        }
+        for (text, number) in actions.into_iter().zip(1..) {
+            let within = |why: Invalid| Invalid { message: format!("action {number}: {why}"), ..why };
+            let action = link.parse_action::<P>(text).map_err(within)?;
+            link.replace_from(link.actions.len(), action)?;
+        }
+        Ok(link)
+    }
+
+    fn parse_action<P: Simulated>(&self, text: &str) -> Result<Action, Invalid> {
+        let (time, words) = text.split_once(':').ok_or(Invalid::new("expected TIME:WORDS").hint(EXAMPLE))?;
+        let earliest = self.actions.last().map_or(0, |action| action.at_us);
+        let at_us = number("its time", time, earliest..=MAX_TIME_US)?;
+        let words = words.split('+').map(|word| percent_decode_str(word).decode_utf8());
+        let words: Vec<_> = words.collect::<Result<_, _>>().map_err(|_| Invalid::new("it is not UTF-8"))?;
+        Action::parse::<P>(at_us, &words.iter().map(AsRef::as_ref).collect::<Vec<_>>(), self.nodes)
+    }
+
+    /// Replaces the actions from this position on by one action, unless the link would exceed its limits.
+    pub(super) fn replace_from(&mut self, position: usize, action: Action) -> Result<(), Invalid> {
+        let bytes: usize =
+            self.actions[..position].iter().chain([&action]).map(|it| it.encoded.len() + 1).sum();
+        if position >= MAX_ACTIONS || bytes > MAX_BYTES - RESERVED_BYTES {
+            let why = format!("a link can have at most {MAX_ACTIONS} actions and {MAX_BYTES} bytes");
+            return Err(Invalid::new(why).hint("rewind, or start a new cluster"));
+        }
+        self.actions.truncate(position);
+        self.actions.push(action);
+        Ok(())
+    }
+
+    /// The time of each action in microseconds, and its words as in a shell.
+    pub fn actions(&self) -> impl Iterator<Item = (u64, &str)> {
+        self.actions.iter().map(|action| (action.at_us, action.text.as_str()))
+    }
+}
+
+impl fmt::Display for Link {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { protocol, nodes, seed, until_us, actions } = self;
+        write!(f, "protocol={protocol}&nodes={nodes}&seed={seed}&until={until_us}")?;
+        for (position, action) in actions.iter().enumerate() {
+            write!(f, "{}{}", if position == 0 { "&do=" } else { ";" }, action.encoded)?;
+        }
+        Ok(())
+    }
+}
+
+/// An action as it is written in a link.
+pub(super) fn encode(at_us: u64, words: &[&str]) -> String {
+    let words: Vec<String> = words.iter().map(|word| utf8_percent_encode(word, ENCODED).collect()).collect();
+    format!("{at_us}:{}", words.join("+"))
+}
+
+/// The parameters in the fragment of a URL, or else in its query.
+fn parameters(text: &str) -> impl Iterator<Item = &str> {
+    let part = text.split_once('#').or(text.split_once('?')).map(|(_, part)| part);
+    let part = part.unwrap_or(if text.contains("://") && !text.contains('=') { "" } else { text });
+    part.trim().split('&').filter(|parameter| !parameter.is_empty())
+}
+
+pub(super) fn number(name: &str, text: &str, range: std::ops::RangeInclusive<u64>) -> Result<u64, Invalid> {
+    text.parse().ok().filter(|number| range.contains(number)).ok_or_else(|| {
+        Invalid::new(format!(
+            "{name} must be a number from {} to {}, not `{text}`",
+            range.start(),
+            range.end()
+        ))
+    })
+}

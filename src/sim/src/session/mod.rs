@@ -1,0 +1,277 @@
+//! [`Session`]: a run whose faults and requests come from a user.
+//!
+//! The nodes have the default settings of real ones, the network is calm, the disks are fast, and there are no other
+//! clients. The invariants are checked as in any run, except those that need the faults to end.
+//!
+//! # Invariants
+//!
+//! 1. A session stops only between two instants: every event and every action up to its time has happened. Within an
+//!    instant, each action comes after all events that are due.
+//! 2. So its [`Link`] determines its state, however it got there: by large or small advances, by steps, or by a replay.
+//! 3. An action has no effect on anything before it, so a session that is rewound repeats its past exactly.
+
+mod action;
+mod keys;
+pub(crate) mod link;
+mod user;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use action::{Action, Effect};
+use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
+use consensusctl_core::{Heartbeat, Message as _, MessagePhase};
+use consensusctl_scenario::Invalid;
+use consensusctl_telemetry::scene::{Charge, KeyListing, KeyQuery, Sample, Scene};
+use consensusctl_telemetry::{Event, EventKind};
+use link::{Link, MAX_TIME_US};
+pub use user::Answer;
+use user::User;
+
+use crate::run::{catching, report};
+use crate::trace::Trace;
+use crate::world::World;
+use crate::{Failure, FaultMix, Report, RunOptions, Tracing};
+
+const SECOND_US: u64 = 1_000_000;
+
+/// After this many events, a session goes no further. That bounds the time and the memory of a replay, also under an
+/// attack that floods the cluster. Nine idle nodes need fewer in an hour.
+const MAX_STEPS: u64 = 5_000_000;
+
+/// How many samples of a node wait to be taken: ten minutes, which is more than a chart shows.
+const MAX_SAMPLES: usize = 600;
+
+/// A simulated cluster that a user can break, write to and look at, at any virtual time.
+pub struct Session<P: Simulated> {
+    world: World<P, User>,
+    link: Link,
+    /// How many of the link's actions have happened.
+    performed: usize,
+    /// A violation ends the session.
+    checked: CheckResult,
+    samples: BTreeMap<u64, VecDeque<Sample>>,
+}
+
+impl<P: Simulated> Session<P> {
+    /// Replays a link up to its time, or up to a violation. Its later actions happen as the session advances.
+    pub fn open(link: Link, tracing: Tracing) -> Result<Self, Invalid> {
+        let until_us = link.until_us;
+        let mut session = Self::new(link, tracing);
+        session.advance(until_us)?;
+        // The user has seen them before.
+        session.take_answers();
+        Ok(session)
+    }
+
+    fn new(link: Link, tracing: Tracing) -> Self {
+        let options = RunOptions {
+            seed: link.seed,
+            nodes: Some(link.nodes as usize),
+            malicious: Some(Vec::new()),
+            clients: 0,
+            faults: FaultMix::none(),
+            schedule: Some(Vec::new()),
+            tracing,
+            ..RunOptions::default()
+        };
+        let mut world = World::<P, User>::new(options, Trace::new(tracing));
+        world.observed.invariants.allow_lasting_faults();
+        let checked = catching(|| (0..world.nodes.len()).try_for_each(|n| world.start(n)));
+        Self { world, link, performed: 0, checked, samples: BTreeMap::new() }
+    }
+
+    /// The same session at another time, in microseconds. Later actions stay scheduled until the user acts.
+    pub fn rewound(&self, to_us: u64) -> Result<Self, Invalid> {
+        let mut link = self.link.clone();
+        link.until_us = to_us.min(MAX_TIME_US);
+        Self::open(link, self.world.plan.options.tracing)
+    }
+
+    /// Runs up to a time in microseconds, or up to a violation. Fails if the session has reached its limit.
+    pub fn advance(&mut self, to_us: u64) -> Result<(), Invalid> {
+        self.run_until(to_us, |_| false)
+    }
+
+    /// Runs until something happens that is worth a look: a message is delivered, a role changes, a request is answered
+    /// or an action is due. Heartbeats count only if the cluster has a leader and no request waits. A step takes at
+    /// most a second. It sees only what is traced.
+    pub fn step(&mut self) -> Result<(), Invalid> {
+        let (began, scene) = (self.now_us(), self.scene());
+        let is_idle = scene.leader.is_some() && !self.world.workload.is_waiting();
+        let committed = scene.nodes.iter().filter_map(|node| Some(node.status.as_ref()?.committed)).max();
+        let is_notable = |event: &Event| match event.kind {
+            EventKind::Receive => is_idle || !is_heartbeat::<P>(event, committed.unwrap_or(0)),
+            EventKind::Protocol => event.role.is_some(),
+            EventKind::Send | EventKind::Timer | EventKind::Disk | EventKind::Store | EventKind::Snapshot => {
+                false
+            }
+            EventKind::Request
+            | EventKind::Client
+            | EventKind::Lifecycle
+            | EventKind::Fault
+            | EventKind::Heal => true,
+        };
+        self.run_until(began + SECOND_US, |world| {
+            world.now > began && world.trace.at(world.now).any(is_notable)
+        })
+    }
+
+    /// Carries out an action now, and drops those that were scheduled for later. [`Link`] lists the words. Returns the
+    /// words of the commands that have the same effect on a real cluster, if it is a fault or ends faults.
+    pub fn act(&mut self, words: &[&str]) -> Result<Vec<String>, Invalid> {
+        if self.checked.is_err() {
+            return Err(Invalid::new("the run has ended with a violation").hint("rewind it"));
+        }
+        let action = Action::parse::<P>(self.now_us(), words, self.link.nodes)?;
+        let commands = match action.effect {
+            Effect::Faults(_) => vec![action.text.clone()],
+            Effect::Heal => self.world.healing().iter().map(ToString::to_string).collect(),
+            Effect::Lead(_) | Effect::Request(..) => Vec::new(),
+        };
+        self.link.replace_from(self.performed, action)?;
+        self.advance(self.now_us())?;
+        Ok(commands)
+    }
+
+    /// Runs instant by instant up to a time, or until `is_enough`.
+    fn run_until(&mut self, to_us: u64, is_enough: impl Fn(&World<P, User>) -> bool) -> Result<(), Invalid> {
+        if self.checked.is_ok() {
+            self.checked = catching(|| {
+                self.finish_instant()?;
+                while self.now_us() < to_us && !self.is_at_limit() && !is_enough(&self.world) {
+                    self.world.now = self.next_instant().min(to_us);
+                    self.finish_instant()?;
+                    if self.now_us().is_multiple_of(SECOND_US) {
+                        self.sample();
+                    }
+                }
+                Ok(())
+            });
+        }
+        self.link.until_us = self.now_us();
+        if self.checked.is_ok() && self.now_us() < to_us && self.is_at_limit() {
+            let (seconds, steps) = (MAX_TIME_US / SECOND_US, MAX_STEPS / 1_000_000);
+            let why = format!("a run can have at most {seconds} seconds and {steps} million steps");
+            return Err(Invalid::new(why).hint("rewind, or start a new cluster"));
+        }
+        Ok(())
+    }
+
+    fn is_at_limit(&self) -> bool {
+        self.now_us() >= MAX_TIME_US || self.world.observed.stats.steps >= MAX_STEPS
+    }
+
+    /// The time of the next event, action or sample.
+    fn next_instant(&self) -> u64 {
+        let now = self.now_us();
+        let action = self.link.actions.get(self.performed).map(|action| action.at_us);
+        self.world
+            .queue
+            .next_at(now)
+            .into_iter()
+            .chain(action)
+            .fold((now + 1).next_multiple_of(SECOND_US), u64::min)
+    }
+
+    /// Handles the events and the actions that are due (invariant 1).
+    fn finish_instant(&mut self) -> CheckResult {
+        let (now, world) = (self.now_us(), &mut self.world);
+        loop {
+            while world.queue.next_at(now).is_some_and(|at| at <= now)
+                && let Some((at, what)) = world.queue.pop(now)
+            {
+                world.handle(at, what)?;
+            }
+            let Some(action) = self.link.actions.get(self.performed).filter(|action| action.at_us <= now)
+            else {
+                return Ok(());
+            };
+            self.performed += 1;
+            world.perform(action)?;
+        }
+    }
+
+    fn sample(&mut self) {
+        for node in self.world.nodes.iter().filter(|node| node.pause.faults == 0) {
+            let Some(replica) = &node.replica else { continue };
+            let samples = self.samples.entry(node.id.0).or_default();
+            if samples.len() == MAX_SAMPLES {
+                samples.pop_front();
+            }
+            samples.push_back(Sample { at_us: self.world.now, totals: replica.totals });
+        }
+    }
+
+    /// The virtual time, in microseconds.
+    pub fn now_us(&self) -> u64 {
+        self.world.now
+    }
+
+    /// The link that repeats the session up to now.
+    pub fn link(&self) -> &Link {
+        &self.link
+    }
+
+    /// A digest of everything that has happened: equal for equal links, on any machine.
+    pub fn digest(&self) -> u64 {
+        self.world.observed.digest.value()
+    }
+
+    /// The violation that has ended the session, if any.
+    pub fn failure(&self) -> Option<Failure> {
+        let Violation { invariant, detail } = self.checked.clone().err()?;
+        Some(Failure { invariant, detail, at: self.now_us() })
+    }
+
+    /// The cluster at this moment.
+    pub fn scene(&self) -> Scene {
+        self.world.scene()
+    }
+
+    /// The verified evidence that the nodes hold.
+    pub fn evidence(&self) -> Vec<Charge> {
+        self.world.evidence()
+    }
+
+    /// Lists keys in the store of one node.
+    pub fn keys(&self, query: &KeyQuery) -> Result<KeyListing, Invalid> {
+        let id = query.node;
+        let node = self.world.nodes.iter().find(|node| node.id.0 == id);
+        let node = node.ok_or_else(|| Invalid::no_such_node(id, 1..=self.link.nodes))?;
+        let replica =
+            node.replica.as_ref().ok_or_else(|| Invalid::new(format!("node {id} is not running")))?;
+        keys::list(replica.executor.state(), query).map_err(|error| Invalid::new(error.to_string()))
+    }
+
+    /// The events since the last call. If the trace has dropped some, the roles of the nodes come first.
+    pub fn take_events(&mut self) -> Vec<Event> {
+        self.world.trace.take_with_roles()
+    }
+
+    /// The samples since the last call, by node: one for each second in which it was running.
+    pub fn take_samples(&mut self) -> BTreeMap<u64, VecDeque<Sample>> {
+        std::mem::take(&mut self.samples)
+    }
+
+    /// The results of requests since the last call.
+    pub fn take_answers(&mut self) -> Vec<Answer> {
+        std::mem::take(&mut self.world.workload.answers)
+    }
+}
+
+/// Whether a message says nothing new, if the slots up to `committed` are decided.
+fn is_heartbeat<P: Simulated>(event: &Event, committed: u64) -> bool {
+    let kind = P::Message::KINDS.iter().find(|kind| event.message.as_deref() == Some(kind.name));
+    kind.is_some_and(|kind| match kind.heartbeat {
+        Heartbeat::Never => kind.phase == MessagePhase::Heartbeat,
+        Heartbeat::IfNoSlots => event.slots.is_none(),
+        Heartbeat::IfOldSlots => event.slots.is_some_and(|(_, last)| last <= committed),
+    })
+}
+
+/// Runs a link up to its time. There is no verdict if the session reaches its limit before that.
+pub(crate) fn replay<P: Simulated>(link: &Link, tracing: Tracing) -> Report {
+    let mut session = Session::<P>::new(link.clone(), tracing);
+    let unknown = session.advance(link.until_us).err().map(|why| why.message);
+    Report { unknown, ..report(session.world, Vec::new(), session.checked) }
+}

@@ -1,0 +1,126 @@
+//! The world as the web UI shows it. Looking at it changes nothing.
+
+use std::collections::BTreeMap;
+
+use consensusctl_core::simulation::Simulated;
+use consensusctl_core::{NodeId, Proofs, Role, StateMachine as _};
+use consensusctl_scenario::{LinkEffect, LinkFault, Partition};
+use consensusctl_telemetry::scene::{Charge, LogView, Scene, SceneLink, SceneNode};
+
+use super::World;
+use super::node::Node;
+use super::participants::TWIN;
+use crate::workload::Workload;
+
+impl<P: Simulated, W: Workload> World<P, W> {
+    /// The cluster at this moment. Of two twins, it shows the first.
+    pub(crate) fn scene(&self) -> Scene {
+        let nodes = &self.nodes[..self.plan.participants.nodes];
+        let nodes: Vec<SceneNode> = nodes.iter().map(|node| self.scene_node(node)).collect();
+        let (mut problems, mut convicted) = (Vec::new(), BTreeMap::new());
+        for SceneNode { id, state, status, attack, .. } in &nodes {
+            match status {
+                None if *state == "failed" => problems.push(format!("node {id} has failed")),
+                None => problems.push(format!("node {id} is {state}")),
+                Some(_) if attack.is_some() => {}
+                Some(status) => {
+                    problems.extend(status.why.iter().map(|why| format!("node {id}: {why}")));
+                    for conviction in &status.convicted {
+                        let pieces = convicted.entry(conviction.id).or_default();
+                        *pieces = conviction.pieces.max(*pieces);
+                    }
+                }
+            }
+        }
+        problems.extend(convicted.keys().map(|id| format!("node {id} is convicted")));
+        let (leader, word) = (self.followed_leader(&nodes), P::VOCABULARY.leader);
+        let health = match leader {
+            None => "unavailable",
+            Some(_) if problems.is_empty() => "healthy",
+            Some(_) => "degraded",
+        };
+        Scene {
+            protocol: P::NAME.to_owned(),
+            health,
+            headline: leader.map_or_else(|| format!("no {word}"), |id| format!("{word} {id}, {health}")),
+            problems,
+            leader,
+            partition: self.partition().groups,
+            links: self.injected.links.iter().map(scene_link).collect(),
+            convicted,
+            nodes,
+        }
+    }
+
+    /// Like a real node, one that is paused does not answer.
+    fn scene_node(&self, node: &Node<P, W>) -> SceneNode {
+        let replica = node.replica.as_ref().filter(|_| node.pause.faults == 0);
+        let status = replica.map(|replica| replica.sequencer.status());
+        let inspection = replica.map(|replica| replica.sequencer.protocol().inspect(node.clock.at(self.now)));
+        let member = self.observed.members.committed.get(node.id);
+        let attack = node.attack.as_ref().map_or(TWIN, |attack| &attack.attack_kind);
+        SceneNode {
+            id: node.id.0,
+            state: match node.replica {
+                Some(_) if node.pause.faults > 0 => "paused",
+                Some(_) => "running",
+                None if W::IS_INTERACTIVE && !self.injected.stopped.contains(&node.id.0) => "failed",
+                None => "stopped",
+            },
+            member_role: Some(member.map_or("none", |member| member.role().name()).to_owned()),
+            attack: node.is_lying().then(|| attack.to_owned()),
+            disk: node.storage.fault().map(|fault| fault.to_string()),
+            epoch: status.as_ref().map(|status| P::show_epoch(status.epoch)),
+            status,
+            log: inspection.map(|it| LogView::new(it, P::show_epoch, W::Machine::describe_command)),
+            revision: replica.and_then(|replica| W::revision(replica.executor.state())),
+            facts: Vec::new(),
+        }
+    }
+
+    /// The node that says that it leads, and that a quorum follows in its epoch.
+    fn followed_leader(&self, nodes: &[SceneNode]) -> Option<u64> {
+        let is_followed = |node: &&SceneNode| {
+            node.status.as_ref().filter(|own| own.role == Role::Leader).is_some_and(|own| {
+                self.observed.members.committed.has_quorum(|id: NodeId| {
+                    let status = nodes.iter().find(|it| it.id == id.0).and_then(|it| it.status.as_ref());
+                    status.is_some_and(|it| (it.leader, it.epoch) == (Some(node.id), own.epoch))
+                })
+            })
+        };
+        nodes.iter().find(is_followed).map(|node| node.id)
+    }
+
+    /// The partition that was asked for, or else the one that random faults have made.
+    fn partition(&self) -> Partition {
+        if W::IS_INTERACTIVE || self.scripted.is_some() {
+            return self.injected.partition.clone();
+        }
+        let ids = (1..=self.plan.participants.nodes as u64).collect();
+        Partition::of_blocked(&ids, |from, to| !self.network.connects(from as usize - 1, to as usize - 1))
+    }
+
+    /// The evidence that the nodes hold, without the pieces that prove nothing.
+    pub(crate) fn evidence(&self) -> Vec<Charge> {
+        let (trusted, mut charges) = (self.trusted_cluster(), BTreeMap::new());
+        for node in &self.nodes[..self.plan.participants.nodes] {
+            let Some(replica) = &node.replica else { continue };
+            let Proofs { pieces, members } = replica.sequencer.protocol().evidence();
+            for piece in pieces {
+                let Ok(judgement) = P::judge_evidence(&trusted, &members, &piece) else { continue };
+                let charge = charges.entry((judgement.accused, piece));
+                charge.or_insert_with(|| Charge::new(judgement, Vec::new())).held_by.push(node.id.0);
+            }
+        }
+        charges.into_values().collect()
+    }
+}
+
+fn scene_link(fault: &LinkFault) -> SceneLink {
+    SceneLink {
+        from: fault.from.clone(),
+        to: fault.to.clone(),
+        is_cut: fault.effect == LinkEffect::CUT && fault.kinds.is_empty(),
+        text: fault.to_string(),
+    }
+}
