@@ -141,3 +141,40 @@ fn options_that_would_select_nothing_are_reported() {
         assert!(status == Some(code) && stderr.contains(words), "{args:?}: {status:?} {stderr}");
     }
 }
+
+/// Runs `consensusctl sim --link`, and returns its exit code, standard output and standard error.
+fn replay(link: &str, more: &[&str]) -> (Option<i32>, String, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_consensusctl"));
+    let output = command.args(["sim", "--link", link]).args(more).output().unwrap();
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    (output.status.code(), text(output.stdout), text(output.stderr))
+}
+
+#[test]
+fn a_link_of_the_playground_is_replayed_with_or_without_its_address_and_a_trace() {
+    let link = "protocol=pbft&until=3000000&do=1000000:kill+1;1100000:kv+put+colour+green+--node+2";
+    let (code, stdout, stderr) = replay(link, &["--output", "json"]);
+    assert_eq!(code, Some(0), "{stderr}");
+    let digest = objects(&stdout).pop().unwrap()["digest"].as_str().unwrap().to_owned();
+    let (code, stdout, stderr) = replay(&format!("https://example.org/playground/#{link}"), &["--trace"]);
+    assert_eq!(code, Some(0), "{stderr}");
+    assert!(stderr.contains(&format!("digest {digest}")), "{stderr}");
+    assert!(stdout.contains("put colour=green") && stdout.contains("answers command"), "{stdout}");
+}
+
+#[test]
+fn a_link_fails_on_a_violation_a_mistake_or_another_option_of_a_run() {
+    let two_liars = "protocol=pbft&until=3000000&do=1000000:byzantine+set+1+equivocate;1000000:byzantine+set+2+accomplice;\
+                     1100000:kv+put+a+b+--node+3;1100000:kv+put+a+c+--node+4";
+    for (link, more, expected, words) in [
+        (two_liars, &[][..], 3, "outside the fault model"),
+        ("do=5:kill+7", &[], 2, "action 1: there is no node 7"),
+        ("protocol=paxos", &[], 2, "unknown protocol paxos"),
+        ("seed=1", &["--nodes", "3"], 2, "cannot be used with"),
+        ("seed=1", &["--seed", "3"], 2, "cannot be used with"),
+    ] {
+        let (code, _, stderr) = replay(link, more);
+        assert_eq!(code, Some(expected), "{link}: {stderr}");
+        assert!(stderr.contains(words), "{link}: {stderr}");
+    }
+}

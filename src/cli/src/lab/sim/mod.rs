@@ -14,10 +14,10 @@ use consensusctl_core::simulation::ProbeKind;
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{NodeId, Scheme};
 use consensusctl_lab::scenario::Subject;
-use consensusctl_scenario::Scenario;
+use consensusctl_scenario::{Invalid, Scenario};
 use consensusctl_server::registry;
 use consensusctl_sim::{
-    Failure, FaultMix, Participants, Report, RunOptions, Shrunk, Simulator, Stats, Sweep, SweepReport,
+    Failure, FaultMix, Link, Participants, Report, RunOptions, Shrunk, Simulator, Stats, Sweep, SweepReport,
     Tracing, parse_adversary,
 };
 use consensusctl_telemetry::{Event, EventKind};
@@ -37,6 +37,7 @@ Examples:
   consensusctl sim --seeds 10000 --shard 0/4      a quarter of the sweep, for one of four machines
   consensusctl sim --seed 42 --html run.html      the messages of the run as a diagram
   consensusctl sim --scenario my.toml             the steps of a scenario, instead of random faults
+  consensusctl sim --link 'seed=1&until=2000000'  a run of the playground, from its address
   consensusctl sim --exhaustive 2                 all runs of a few small cases, instead of random ones
 
 Each seed determines one run of a whole cluster, in one thread and on a virtual clock. First, faults occur, which also \
@@ -53,7 +54,7 @@ const DEFAULT_SEEDS: u64 = 100;
 
 #[derive(Debug, clap::Args)]
 #[expect(clippy::struct_excessive_bools, reason = "they are flags")]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, group(clap::ArgGroup::new("one_run").args(["seed", "link"])))]
 pub(crate) struct SimArgs {
     /// The protocol to simulate [default: that of the scenario, or else the first]
     #[arg(long)]
@@ -61,6 +62,12 @@ pub(crate) struct SimArgs {
     /// Run this scenario, a file or a built-in one, instead of random faults; see docs/scenarios.md
     #[arg(long, value_name = "FILE", conflicts_with_all = ["nodes", "malicious", "clients", "rate", "faults", "time", "exhaustive", "require_probes", "save"])]
     scenario: Option<String>,
+    /// Replay a run of the playground: its address, or the part after `#`
+    #[arg(long, value_name = "LINK", conflicts_with_all = [
+        "protocol", "scenario", "save", "seeds", "shard", "variant", "guided", "require_probes", "nodes", "malicious",
+        "signatures", "clients", "rate", "faults", "time", "jobs", "keep", "when", "exhaustive", "history",
+    ])]
+    link: Option<String>,
     /// Save a run that fails as a scenario file, with only the faults that cause it
     #[arg(long, value_name = "FILE", conflicts_with_all = ["trace", "history", "when", "exhaustive"])]
     save: Option<PathBuf>,
@@ -110,8 +117,8 @@ pub(crate) struct SimArgs {
     /// The number of threads [default: one per core]
     #[arg(long)]
     jobs: Option<usize>,
-    /// Print everything that happens in the run of `--seed`; with `--output json`, one object per line
-    #[arg(long, requires = "seed")]
+    /// Print everything that happens in the run of `--seed` or `--link`; with `--output json`, one object per line
+    #[arg(long, requires = "one_run")]
     trace: bool,
     /// Trace only these nodes, by id
     #[arg(long, value_name = "IDS", requires = "trace", value_delimiter = ',')]
@@ -123,7 +130,7 @@ pub(crate) struct SimArgs {
     /// Inject only these faults in the run of `--seed`, by their numbers in the report of a failure; or `none`
     #[arg(long, value_name = "NUMBERS", requires = "seed")]
     keep: Option<Keep>,
-    /// Write a page with a diagram of the run of `--seed`, or of the run that failed
+    /// Write a page with a diagram of the run of `--seed` or `--link`, or of the run that failed
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
     /// Find out when the failure of `--seed` became inevitable, and by which event: replays the run up to various
@@ -261,6 +268,7 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
     out.yield_to(args.html.iter().chain(&args.history).chain(&args.save))?;
     let scenario = args.scenario.as_deref().map(test::one).transpose()?;
     let named = args.protocol.as_deref().or(scenario.as_ref().and_then(|it| it.cluster.protocol.as_deref()));
+    let named = named.or(args.link.as_deref().and_then(Link::protocol_of));
     let protocol = named.unwrap_or(registry::default_protocol().name);
     let simulated = program.protocols.iter().filter_map(|(entry, simulator)| Some((*entry, (*simulator)?)));
     let (entry, simulator) =
@@ -270,6 +278,12 @@ pub(crate) fn run(args: &SimArgs, program: Program, out: &mut Output) -> CliResu
         })?;
     if let Some(deviations) = args.exhaustive {
         return exhaustive::run(entry.name, simulator, deviations, out);
+    }
+    if let Some(link) = &args.link {
+        let options = simulator.options_for_link(link).map_err(|Invalid { message, hint }| {
+            hint.into_iter().fold(CliError::usage(format!("--link: {message}")), CliError::hint)
+        })?;
+        return run_one(args, &options, (entry, simulator), out);
     }
     let options = match &scenario {
         Some(scenario) => options_for(scenario, (entry, simulator), options(args), args.seed)?,
