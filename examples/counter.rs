@@ -82,7 +82,7 @@ async fn demonstrate<P: Wire>(size: usize) -> Result<()> {
     let addresses =
         ports.iter().map(|port| Ok(port.local_addr()?.to_string())).collect::<Result<Vec<_>>>()?;
     // Generates the cluster's id, certificates and keys, but does not save them. A node needs the same ones at every
-    // start, so a program that outlives its process stores its own: see docs/embedding.md.
+    // start, so a program that outlives its process stores its own: see docs/tutorials/state-machine.md.
     let configs = NodeConfig::bootstrap::<P>(&addresses, data.path())?;
     let start_all = || configs.iter().zip(&ports).map(|(config, port)| start::<P>(config, port)).collect();
 

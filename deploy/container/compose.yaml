@@ -1,4 +1,4 @@
-# Three Raft nodes on one machine. docs/deployment.md describes how to start them.
+# Three Raft nodes on one machine. docs/how-to/deployment.md describes how to start them.
 name: consensusctl
 
 x-node: &node

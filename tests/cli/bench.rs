@@ -356,7 +356,8 @@ fn ctrl_c_prints_the_results_so_far_and_leaves_nothing_behind() {
 #[test]
 fn the_commands_in_the_documents_are_valid() {
     consensusctl_protocols::register();
-    let text = ["docs/raft-vs-pbft.md", "docs/performance.md"].map(|file| fs::read_to_string(file).unwrap());
+    let text = ["docs/explanation/raft-vs-pbft.md", "docs/explanation/performance.md"]
+        .map(|file| fs::read_to_string(file).unwrap());
     let commands = text.iter().flat_map(|text| text.lines()).filter_map(|line| line.strip_prefix("$ "));
     let commands: Vec<&str> = commands.filter(|command| command.starts_with("consensusctl bench")).collect();
     assert_eq!(commands.len(), 18, "one for each table of figures: {commands:?}");

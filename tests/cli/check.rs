@@ -134,7 +134,7 @@ fn a_file_that_is_not_a_history_is_a_usage_error() {
     assert_eq!(exit, 2);
     let expected = format!(
         "error: {}: line 1, column 1: this is not a consensusctl history\n\
-         hint: docs/history-format.md describes the format of histories\n",
+         hint: docs/reference/history-format.md describes the format of histories\n",
         file.path().display()
     );
     assert_eq!(stderr, expected);

@@ -1,4 +1,4 @@
-//! The first steps in the README, with nodes as processes and as tasks.
+//! The first steps in `docs/tutorials/first-cluster.md`, with nodes as processes and as tasks.
 
 use crate::support::{Lab, Mode, files};
 

@@ -109,9 +109,9 @@ fn file(temp: &Path, name: &str, text: &str) -> String {
     temp.join(name).to_str().unwrap().to_owned()
 }
 
-/// The code block of `docs/scenarios.md` that begins with these words.
+/// The code block of `docs/tutorials/scenario.md` that begins with these words.
 fn documented(words: &str) -> &'static str {
-    let mut blocks = include_str!("../../docs/scenarios.md")
+    let mut blocks = include_str!("../../docs/tutorials/scenario.md")
         .split("```toml\n")
         .filter_map(|rest| rest.split("```").next());
     blocks.find(|block| block.starts_with(words)).unwrap()

@@ -1,4 +1,4 @@
-"""A store and a Kubernetes control plane on this machine, set up as docs/kubernetes.md describes."""
+"""A store and a Kubernetes control plane on this machine, set up as docs/how-to/kubernetes.md describes."""
 
 import argparse
 import contextlib

@@ -1,4 +1,4 @@
-"""A cluster with one node on each host, set up as docs/hosts.md describes."""
+"""A cluster with one node on each host, set up as docs/how-to/hosts.md describes."""
 
 import glob
 import json

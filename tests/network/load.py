@@ -1,6 +1,6 @@
 """Clients that read and write a few keys through etcd's JSON API, and record what they see.
 
-docs/history-format.md describes the file that they write, and docs/clients.md the API.
+docs/reference/history-format.md describes the file that they write, and docs/reference/etcd-api.md the API.
 """
 
 import base64

@@ -40,7 +40,7 @@ SERVICES = {
 
 
 def metadata(cluster, caller, receiver):
-    """What a node sends when it opens a stream: see docs/wire-format.md."""
+    """What a node sends when it opens a stream: see docs/reference/wire-format.md."""
     return (
         ("cluster-id", cluster.id), ("protocol", cluster.protocol), ("node-id", caller), ("peer-id", receiver),
         ("instance", random.getrandbits(63)), ("process-id", 1), ("signature-bin", "A" * 86), ("wire-version", 1),

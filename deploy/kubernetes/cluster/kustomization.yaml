@@ -1,4 +1,5 @@
-# A cluster whose nodes have their data. Start a new cluster with ../first-start; docs/deployment.md shows all commands.
+# A cluster whose nodes have their data. Start a new cluster with ../first-start; docs/how-to/deployment.md shows all
+# commands.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,4 +1,4 @@
-# Nodes do not ask clients who they are: see docs/security.md. So only nodes, and pods with the label
+# Nodes do not ask clients who they are: see docs/explanation/security.md. So only nodes, and pods with the label
 # `consensusctl-client: "true"`, can reach them. This needs a network plugin that enforces policies.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

@@ -41,8 +41,8 @@ pub fn gateway_connector(
             keys::owner(FIRST_CLIENT)
         ))
         .hint(
-            "name a key file with --key FILE, or with `key_file` in a [[client]] section; docs/hosts.md shows how to add a \
-             client",
+            "name a key file with --key FILE, or with `key_file` in a [[client]] section; docs/how-to/gateway.md shows \
+             how to add a client",
         ));
     }
     Err(Error::failed(format!(

@@ -1,6 +1,6 @@
 //! [`Backup`]: the state of a replica in one file, from which a new cluster can start.
 //!
-//! `docs/wal-format.md` describes the format.
+//! `docs/reference/wal-format.md` describes the format.
 
 use std::io::{self, Read, Write};
 use std::iter;

@@ -1,6 +1,6 @@
 //! PBFT as in Castro and Liskov, "Practical Byzantine Fault Tolerance" (OSDI'99) and "Practical Byzantine Fault
 //! Tolerance and Proactive Recovery" (TOCS 2002), in the variant with public-key signatures, with the same names.
-//! `docs/pbft.md` describes the protocol for users and shows it on a running cluster.
+//! `docs/explanation/pbft.md` describes the protocol for users and shows it on a running cluster.
 //!
 //! A cluster of one replica takes a command through the three phases. The caller plays the clock, the store and the
 //! disk:

@@ -61,7 +61,7 @@
 //! 5. No assertion fails.
 //!
 //! Each protocol's own invariants are documented in its `simulated` module, and all of them, with their names, in
-//! `docs/simulator.md`.
+//! `docs/reference/simulator.md`.
 //!
 //! # Limits
 //!

@@ -40,7 +40,8 @@
 //!   the error names file, offset and batch. Cutting the log there would forget promises, and a quorum of nodes that
 //!   forget the same ones overwrites what the cluster acknowledged (PAR and CTRL, FAST'18, made the distinction known).
 //!
-//! The file formats, byte by byte, and what a crash leaves behind are described at the end, from `docs/wal-format.md`.
+//! The file formats, byte by byte, and what a crash leaves behind are described at the end, from
+//! `docs/reference/wal-format.md`.
 //!
 //! # Invariants
 //!
@@ -58,7 +59,7 @@
 //!   outside the fault model; telling the two apart would take a second sync for each batch.
 //! - Encryption and compression.
 //!
-#![doc = include_str!("../../../docs/wal-format.md")]
+#![doc = include_str!("../../../docs/reference/wal-format.md")]
 
 mod directory;
 mod disk;

@@ -183,8 +183,8 @@ fn invalid_options_are_refused_with_a_hint() {
     lab.run(&["gateway", "--config", &file("cluster.toml")]).fails(
         2,
         "error: a gateway needs the key of a client, but the only one is that of client 1001, which `kv` uses\n\
-         hint: name a key file with --key FILE, or with `key_file` in a [[client]] section; docs/hosts.md shows \
-         how to add a client",
+         hint: name a key file with --key FILE, or with `key_file` in a [[client]] section; docs/how-to/gateway.md \
+         shows how to add a client",
     );
 }
 

@@ -1,4 +1,4 @@
-//! Who can call what, compared with the table in `docs/security.md`.
+//! Who can call what, compared with the table in `docs/reference/permissions.md`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -35,7 +35,7 @@ const MEMBER: [(&str, &str); 7] = [
 
 /// The table: who can use a service or a single call.
 fn table() -> BTreeMap<String, String> {
-    let page = fs::read_to_string("docs/security.md").unwrap();
+    let page = fs::read_to_string("docs/reference/permissions.md").unwrap();
     let row = |line: &str| {
         let (name, who) = line.strip_prefix("| `")?.strip_suffix(" |")?.split_once("` | ")?;
         Some((name.to_owned(), who.to_owned()))

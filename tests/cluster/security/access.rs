@@ -1,5 +1,5 @@
 //! Authorization while auth is enabled: each call, by each principal, on each path and protocol, compared with the
-//! table in `docs/security.md`.
+//! table in `docs/reference/permissions.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -102,7 +102,7 @@ fn text(bytes: &str) -> String {
 
 /// The rows of the table by call: which users may make it, and who else.
 fn table() -> BTreeMap<String, (String, String)> {
-    let page = fs::read_to_string("docs/security.md").unwrap();
+    let page = fs::read_to_string("docs/reference/permissions.md").unwrap();
     let section = page.split("\n## ").find(|section| section.starts_with("Who may do what")).unwrap();
     let mut table = BTreeMap::new();
     for line in section.lines().filter(|line| line.starts_with("| `")) {

@@ -48,8 +48,8 @@ fn write(disk: &FaultyDisk, path: &str, content: &[u8]) {
     disk.open(&path, OpenMode::Create).unwrap().write_at(0, content).unwrap();
 }
 
-/// Repairs the checksums of a segment's header and batches (`docs/wal-format.md`). `skipped` has a bit for each, which
-/// repeat: if it is set, the checksum stays as it is.
+/// Repairs the checksums of a segment's header and batches (`docs/reference/wal-format.md`). `skipped` has a bit for
+/// each, which repeat: if it is set, the checksum stays as it is.
 fn seal(segment: &mut [u8], mut skipped: u8) {
     let mut set = |field: &mut [u8], covered: &[&[u8]]| {
         if skipped & 1 == 0 {

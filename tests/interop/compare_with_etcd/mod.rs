@@ -1,5 +1,5 @@
 //! Makes the same calls to etcd, to a node and to a gateway: all answers must be equal, including codes and messages,
-//! except for the differences listed in docs/clients.md.
+//! except for the differences listed in docs/reference/etcd-api.md.
 //!
 //! Calls are random; a failure prints their seed.
 //! `COMPARE_WITH_ETCD_SEEDS=100 cargo test --test interop compare_with_etcd` runs more seeds.

@@ -1,4 +1,4 @@
-//! Writes and reads histories as JSON lines. `docs/history-format.md` describes the format.
+//! Writes and reads histories as JSON lines. `docs/reference/history-format.md` describes the format.
 
 use std::io::{self, BufRead, Read as _, Write};
 

@@ -21,7 +21,7 @@ Examples:
   consensusctl config set keep_minutes 60 --user root   while auth is enabled
 
 The cluster-wide settings are quota_bytes, keep_revisions and keep_minutes. All others are in the file of each node; see \
-docs/hosts.md for those that SIGHUP reloads.")]
+docs/how-to/hosts.md for those that SIGHUP reloads.")]
 pub(crate) enum ConfigCommand {
     /// Print the settings that the nodes use, and where each comes from
     Show,

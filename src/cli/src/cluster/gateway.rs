@@ -35,7 +35,7 @@ Examples:
 Under BFT, the gateway signs each request with a client's key and returns only answers that f + 1 \
 nodes agree on, where f is the number of faults that the cluster tolerates. Callers trust the gateway instead of a \
 node. Concurrent calls share a signed request. Reads are always linearizable. Each gateway needs its own key: `cluster \
-up` makes four for this machine, and docs/hosts.md shows how to make one for a cluster on several hosts.
+up` makes four for this machine, and docs/how-to/gateway.md shows how to make one for a cluster on several hosts.
 
 The gateway can start before the cluster, and works as soon as the cluster does. If the outcome of a write is \
 unknown, it says so, and never repeats the write in a way that could execute it twice. Anyone who can reach its port \

@@ -23,7 +23,7 @@ Examples:
   consensusctl member set 1,4,5       make exactly these nodes the voters
   consensusctl member recover 3       node 3 has lost its data, or its data is damaged
   consensusctl member add 4=host4:5001 --config cluster.toml
-                                      a cluster on several hosts: see docs/hosts.md
+                                      a cluster on several hosts: see docs/how-to/members.md
 
 New nodes catch up before they vote, and the cluster keeps serving clients. If a command is interrupted, repeat \
 it. On Raft, the cluster completes the change by itself.";

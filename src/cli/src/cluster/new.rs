@@ -27,7 +27,7 @@ Examples:
   consensusctl cluster new cluster.toml --member 10.0.0.1:5001,10.0.0.2:5001,10.0.0.3:5001
   consensusctl cluster new cluster.toml --protocol pbft --nodes 4   with keys, but no addresses yet
   consensusctl cluster new cluster.toml                             add an id to an existing file
-  consensusctl cluster new cluster.toml --replace-id                to start over: see docs/hosts.md
+  consensusctl cluster new cluster.toml --replace-id                to start over: see docs/how-to/hosts.md
 
 The id distinguishes this cluster from all others, even from one with the same members: nodes refuse data, links and \
 signatures with a different id. Every host needs the same file, and the files keys/node-N.* of its own node, with which the nodes authenticate each other; the folder hosts/node-N has links to them. For a cluster on a \
@@ -50,7 +50,7 @@ pub(crate) struct NewArgs {
     /// The number of members, if you want to fill in their addresses afterwards [default: 5 for raft, 4 for pbft]
     #[arg(long, value_name = "N", conflicts_with = "member")]
     nodes: Option<u64>,
-    /// A file with a section `[pki]`, to use certificates from an external CA; see docs/pki.md
+    /// A file with a section `[pki]`, to use certificates from an external CA; see docs/how-to/pki.md
     #[arg(long, value_name = "FILE")]
     pki: Option<PathBuf>,
     /// Replace the cluster's id; nodes then refuse their old data

@@ -23,7 +23,7 @@ Examples:
   consensusctl cluster recover              use the data of all nodes
   consensusctl cluster recover --from 2 --as rescued --port 7001
   consensusctl cluster recover --config cluster.toml --data-dir /var/lib/consensusctl/node-1
-                                            on a surviving host: see docs/hosts.md
+                                            on a surviving host: see docs/how-to/backup.md
 
 The new cluster has its own id. The old one is not changed. Use this only if a quorum of the old nodes is lost: \
 otherwise, start them again, and use `member recover` for the others.";

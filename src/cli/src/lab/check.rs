@@ -20,8 +20,8 @@ Examples:
   consensusctl check store/latest/history.edn      a history of Jepsen
 
 A history records what clients asked a store and what it replied. It passes if a correct store could have given all \
-these replies. `test`, `sim` and `bench --history` write histories, as files of JSON lines; docs/history-format.md \
-describes the format. Jepsen's logs and EDN histories of registers are read, too.
+these replies. `test`, `sim` and `bench --history` write histories, as files of JSON lines; \
+docs/reference/history-format.md describes the format. Jepsen's logs and EDN histories of registers are read, too.
 
 Exit codes: 0 all passed, 1 a file cannot be read, 2 a file is not a history, 3 a history violates a guarantee, 4 no \
 verdict.";
@@ -101,7 +101,7 @@ fn read(file: &Path, out: &Output) -> CliResult<History> {
     let open = files::open(file).map_err(|error| CliError::failed(format!("{}: {error}", file.display())))?;
     History::read(BufReader::new(out.reading(open))).map_err(|error| {
         CliError::usage(format!("{}: {error}", file.display()))
-            .hint("docs/history-format.md describes the format of histories")
+            .hint("docs/reference/history-format.md describes the format of histories")
     })
 }
 

@@ -70,7 +70,7 @@ impl IssueArgs {
                 "{} has a section [pki], so its certificates come from an external CA",
                 file.display()
             ))
-            .hint("issue or revoke them there, and replace the files on the hosts: see docs/pki.md"));
+            .hint("issue or revoke them there, and replace the files on the hosts: see docs/how-to/pki.md"));
         }
         cluster::refuse_foreign_ca(dir_of(&file))?;
         Ok((config, file))

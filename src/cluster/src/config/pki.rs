@@ -1,4 +1,4 @@
-//! The section `[pki]`: certificates from a CA that is not the cluster's own. See `docs/pki.md`.
+//! The section `[pki]`: certificates from a CA that is not the cluster's own. See `docs/how-to/pki.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

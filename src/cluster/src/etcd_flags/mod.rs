@@ -1,4 +1,4 @@
-//! Translates etcd's flags to a configuration. `docs/etcd.md` says who is trusted with what.
+//! Translates etcd's flags to a configuration. `docs/reference/etcd-flags.md` says who is trusted with what.
 //!
 //! | in `--data-dir` | contents |
 //! |---|---|

@@ -127,7 +127,7 @@ pub fn refuse_foreign_ca(dir: &Path) -> Result<()> {
             "{} has the certificate of an external CA; nothing was changed",
             ca_file(dir).display()
         ))
-        .hint("to use that CA, name it in a section [pki]: see docs/pki.md; otherwise, move the file aside")),
+        .hint("to use that CA, name it in a section [pki]: see docs/how-to/pki.md; otherwise, move the file aside")),
         _ => Ok(()),
     }
 }
@@ -318,7 +318,7 @@ impl CredentialSource {
     pub(super) fn invalid(&self, why: impl std::fmt::Display) -> Error {
         let error = Error::failed(format!("{}: {why}", self.file.display()));
         let hint = "it must be followed by its intermediates, chain to the `ca` in [pki.members], have the member's subject as a DNS \
-                    name, and allow client authentication; see docs/pki.md";
+                    name, and allow client authentication; see docs/how-to/pki.md";
         Error { hint: self.pki.is_some().then(|| hint.to_owned()), ..error }
     }
 }

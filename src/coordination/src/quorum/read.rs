@@ -2,7 +2,7 @@
 //!
 //! The client first orders a barrier that returns the store's revision. Replicas then read the range at that revision,
 //! beside their executors, and return a [`Summary`] of the result. This is the digest reply of PBFT (TOCS §5.1.1).
-//! `docs/pbft.md` has the argument.
+//! `docs/explanation/pbft.md` has the argument.
 //!
 //! # Invariants
 //!

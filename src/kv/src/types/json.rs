@@ -1,4 +1,5 @@
-//! Helpers for the JSON form of requests and responses in a history, which `docs/history-format.md` describes.
+//! Helpers for the JSON form of requests and responses in a history, which `docs/reference/history-format.md`
+//! describes.
 //!
 //! Fields that have their default value are left out. Histories contain no alarms, no users, and no operations on
 //! leases, only the keys that are attached to them, so serde skips those variants.

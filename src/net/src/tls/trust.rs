@@ -1,4 +1,4 @@
-//! [`Trust`]: decides who the holder of a certificate is. `docs/pki.md` says who is trusted with what.
+//! [`Trust`]: decides who the holder of a certificate is. `docs/how-to/pki.md` says who is trusted with what.
 //!
 //! The same decision is made at both ends of a link, and again for open connections whenever its result may have changed.
 

@@ -51,7 +51,7 @@ const CONSTRUCTORS: [Constructor; ATTACKS.len()] = [
 /// Creates an attack from its aim, which is `None` if it has none. Refuses an invalid aim.
 type Constructor = fn(Option<&str>) -> Result<Box<dyn AttackStrategy>, String>;
 
-/// The supported attacks, and whether each leaves proof. `docs/pbft.md` has the same summaries.
+/// The supported attacks, and whether each leaves proof. `docs/reference/faults.md` has the same summaries.
 ///
 /// Proof is due for:
 ///

@@ -23,7 +23,7 @@ pub enum SignedStatement {
     Certificate(Prepared),
 }
 
-/// One or two signed statements that no honest replica signs. `docs/evidence.md` lists them.
+/// One or two signed statements that no honest replica signs. `docs/reference/evidence.md` lists them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evidence {
     statements: Vec<SignedStatement>,

@@ -1,7 +1,7 @@
 //! [`Reads`]: the linearizable reads of this node's callers that wait for a read point.
 //!
 //! The papers order reads, or compare the results of a quorum (TOCS §5.1.3). A replica trusts its own state, so it only
-//! has to know that this is recent enough. `docs/pbft.md` has the argument.
+//! has to know that this is recent enough. `docs/explanation/pbft.md` has the argument.
 //!
 //! # Invariants
 //!

@@ -1,4 +1,4 @@
-//! Scenario files, and their interpreter. `docs/scenarios.md` describes the format.
+//! Scenario files, and their interpreter. `docs/reference/scenarios.md` describes the format.
 //!
 //! A [`Scenario`] has a cluster, a workload, steps and expectations. A [`Script`] decides what its steps do next, and
 //! performs no I/O: an *engine* shows it a [`View`] of the cluster, and carries out the [`Action`] that it returns. So

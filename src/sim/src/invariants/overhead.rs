@@ -1,6 +1,6 @@
 //! Limits on overhead in the calm phase. A cluster that does far more than necessary can still give the right answers.
 //!
-//! The limits are about twice the highest values that were measured; `docs/simulator.md` lists these.
+//! The limits are about twice the highest values that were measured; `docs/reference/simulator.md` lists these.
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 

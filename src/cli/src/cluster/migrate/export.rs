@@ -20,7 +20,7 @@ Examples:
   consensusctl export --to-etcd 10.0.0.1:2379 --to-cacert ca.crt --to-cert client.crt --to-key client.key
 
 etcd must have no keys. It gets the current values and the leases, but no history, users or roles. It numbers its own \
-revisions, so stop all clients first, and start them afresh: see docs/etcd.md.";
+revisions, so stop all clients first, and start them afresh: see docs/how-to/etcd.md.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

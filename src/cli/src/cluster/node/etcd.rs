@@ -20,8 +20,8 @@ Run a node with etcd's flags and ETCD_* variables. The program also does this if
 
 Usage: consensusctl etcd [FLAGS]";
 
-const OTHERS: &str =
-    "Other flags of etcd cause a warning, or an error if it is unsafe to ignore them. See docs/etcd.md.";
+const OTHERS: &str = "Other flags of etcd cause a warning, or an error if it is unsafe to ignore them.\n\
+                      See docs/reference/etcd-flags.md.";
 
 #[derive(Debug, Args)]
 #[command(after_help = format!("Flags:\n{}\n{OTHERS}", EtcdFlags::help()))]

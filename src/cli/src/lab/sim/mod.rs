@@ -58,7 +58,7 @@ pub(crate) struct SimArgs {
     /// The protocol to simulate [default: that of the scenario, or else the first]
     #[arg(long)]
     protocol: Option<String>,
-    /// Run this scenario, a file or a built-in one, instead of random faults; see docs/scenarios.md
+    /// Run this scenario, a file or a built-in one, instead of random faults; see docs/reference/scenarios.md
     #[arg(long, value_name = "FILE", conflicts_with_all = ["nodes", "malicious", "clients", "rate", "faults", "time", "exhaustive", "require_probes", "save"])]
     scenario: Option<String>,
     /// Save a run that fails as a scenario file, with only the faults that cause it
@@ -101,7 +101,7 @@ pub(crate) struct SimArgs {
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     rate: u64,
     /// The faults to inject: `all`, `none`, or a list of groups (links, partitions, crashes, nodes, disks) and single
-    /// faults. `NAME=WEIGHT` sets how often a fault occurs, `-NAME` excludes it; see docs/simulator.md
+    /// faults. `NAME=WEIGHT` sets how often a fault occurs, `-NAME` excludes it; see docs/reference/simulator.md
     #[arg(long, value_name = "LIST", default_value = "all", value_parser = FaultMix::parse, allow_hyphen_values = true)]
     faults: FaultMix,
     /// How long clients send requests in each run, in simulated time

@@ -38,7 +38,8 @@ Examples:
   consensusctl test my.toml --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 --hooks hooks.toml
 
 Each scenario starts its own cluster, on free ports and in a temporary directory. With --endpoints, it uses that running \
-cluster instead, and only keys under a random prefix. docs/scenarios.md describes scenarios, systems and hooks.
+cluster instead, and only keys under a random prefix. docs/reference/scenarios.md describes scenarios, systems and \
+hooks.
 
 Exit codes: 0 all passed, 1 a scenario failed, 2 wrong usage or a mistake in a file, 3 a history violates a guarantee, \
 4 no verdict on a history.";

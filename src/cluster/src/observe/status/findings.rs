@@ -40,7 +40,7 @@ pub enum Severity {
     Advice,
 }
 
-/// The kinds of findings, in order of urgency. `docs/health.md` defines them.
+/// The kinds of findings, in order of urgency. `docs/reference/health.md` defines them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "the documentation has a table")]

@@ -13,7 +13,7 @@ use crate::scenario::load::{Clients, RecordingClient, one, put};
 /// How often a client in a new incarnation writes.
 const RENEWED_WRITES: u64 = 5;
 
-/// `docs/scenarios.md` describes them.
+/// `docs/reference/scenarios.md` describes them.
 pub(super) enum Routine {
     ReplaceWhileKilling { old: u64, victim: u64 },
     LoseData(u64),
@@ -69,7 +69,9 @@ impl Routine {
             ["expect-warning"] => Self::ExpectWarning,
             _ => {
                 let unknown = Invalid::new(format!("there is no routine `{}`", words.join(" ")));
-                return Err(unknown.hint("docs/scenarios.md lists the routines and their arguments"));
+                return Err(
+                    unknown.hint("docs/reference/scenarios.md lists the routines and their arguments")
+                );
             }
         })
     }
