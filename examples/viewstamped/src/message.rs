@@ -82,7 +82,7 @@ impl Message {
 
 impl consensusctl_core::Message for Message {
     const KINDS: &[MessageKind] = &[
-        MessageKind::new("Request", MessagePhase::Client).forwarding_commands(),
+        MessageKind::new("Request", MessagePhase::Client),
         MessageKind::new("Prepare", MessagePhase::Order),
         MessageKind::new("PrepareOk", MessagePhase::Accept).heartbeat(Heartbeat::IfOldSlots),
         MessageKind::new("Commit", MessagePhase::Commit).heartbeat(Heartbeat::IfOldSlots),

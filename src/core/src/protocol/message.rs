@@ -20,7 +20,7 @@ pub trait Message: Clone + Debug + Send + 'static {
         size_of::<Self>()
     }
 
-    /// What the message says, in a few numbers. Traces show them, and the web UI follows a command by them.
+    /// What the message says, in a few numbers. Traces show them, and the web UI lays messages out by them.
     fn outline(&self) -> Outline {
         Outline::default()
     }
@@ -33,12 +33,10 @@ pub struct MessageKind {
     pub name: &'static str,
     /// As the paper writes it, such as `PRE-PREPARE`.
     pub title: &'static str,
-    /// Decides the colour of its arrows, and the filter that hides them.
+    /// Decides the colour and shape of its arrows, and which messages can be their cause.
     pub phase: MessagePhase,
     /// When such a message belongs to [`MessagePhase::Heartbeat`] instead.
     pub heartbeat: Heartbeat,
-    /// Whether it takes commands to the leader, before they have a slot.
-    pub forwards_commands: bool,
     /// Whether a linearizable read waits for it.
     pub serves_reads: bool,
 }
@@ -78,26 +76,13 @@ pub enum Heartbeat {
 impl MessageKind {
     /// A kind of message that has no special role within its phase.
     pub const fn new(name: &'static str, phase: MessagePhase) -> Self {
-        Self {
-            name,
-            title: name,
-            phase,
-            heartbeat: Heartbeat::Never,
-            forwards_commands: false,
-            serves_reads: false,
-        }
+        Self { name, title: name, phase, heartbeat: Heartbeat::Never, serves_reads: false }
     }
 
     /// Says when it is only a heartbeat.
     #[must_use]
     pub const fn heartbeat(self, heartbeat: Heartbeat) -> Self {
         Self { heartbeat, ..self }
-    }
-
-    /// Says that it takes commands to the leader.
-    #[must_use]
-    pub const fn forwarding_commands(self) -> Self {
-        Self { forwards_commands: true, ..self }
     }
 
     /// Says that linearizable reads wait for it.

@@ -16,6 +16,8 @@ const SHOWN: usize = 40;
 impl fmt::Display for Op {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            // Programs read this key only to get an answer.
+            Self::Range(range) if range.range_end.is_empty() && *range.key == [0] => f.write_str("probe")?,
             Self::Range(range) if range.range_end.is_empty() => write!(f, "get {}", Short(&range.key))?,
             Self::Range(range) => write!(f, "range from {}", Short(&range.key))?,
             Self::Put(put) => write!(f, "put {}={}", Short(&put.key), Short(&put.value))?,

@@ -98,7 +98,7 @@ pub(crate) fn reply_size(reply: &Reply) -> usize {
 
 impl consensusctl_core::Message for Message {
     const KINDS: &'static [MessageKind] = &[
-        MessageKind::new("Request", MessagePhase::Client).titled("REQUEST").forwarding_commands(),
+        MessageKind::new("Request", MessagePhase::Client).titled("REQUEST"),
         MessageKind::new("PrePrepare", MessagePhase::Order).titled("PRE-PREPARE"),
         MessageKind::new("Prepare", MessagePhase::Accept).titled("PREPARE"),
         MessageKind::new("Commit", MessagePhase::Commit).titled("COMMIT"),

@@ -241,7 +241,7 @@ impl consensusctl_core::Message for Message {
         MessageKind::new("InstallSnapshot", MessagePhase::State),
         MessageKind::new("InstallSnapshotResponse", MessagePhase::State),
         MessageKind::new("TimeoutNow", MessagePhase::Election),
-        MessageKind::new("Forward", MessagePhase::Client).forwarding_commands(),
+        MessageKind::new("Forward", MessagePhase::Client),
         MessageKind::new("ForwardRejected", MessagePhase::Client),
         MessageKind::new("ReadIndex", MessagePhase::Client).serving_reads(),
         MessageKind::new("ReadIndexResponse", MessagePhase::Client).serving_reads(),

@@ -107,36 +107,49 @@ impl<P: Simulated> World<P, User> {
 
     /// Causes a fault, and reports it as real nodes do.
     fn cause_visibly(&mut self, mut fault: Fault) -> CheckResult {
-        let text = fault.to_string();
+        use EventKind::{Fault as Begin, Heal, Lifecycle};
         match &mut fault {
             // The node reports its crash and its start.
             Fault::Kill { .. } | Fault::Restart { .. } => {}
             Fault::Pause { ids } => {
                 ids.retain(|id| self.nodes[*id as usize - 1].replica.is_some());
-                positions(ids)
-                    .for_each(|n| self.trace_at(n, EventKind::Lifecycle, || "is paused".to_owned()));
+                self.trace_at_each(ids, Lifecycle, "is paused");
             }
             Fault::Resume { ids } => {
                 ids.retain(|id| self.nodes[*id as usize - 1].pause.faults > 0);
-                positions(ids).for_each(|n| self.trace_at(n, EventKind::Lifecycle, || "resumes".to_owned()));
+                self.trace_at_each(ids, Lifecycle, "resumes");
             }
-            Fault::Disk { ids, fault: DiskFault::Ok } | Fault::SetAttack { ids, attack: None } => {
-                positions(ids).for_each(|n| self.trace_at(n, EventKind::Heal, || text.clone()));
+            Fault::Disk { ids, fault: DiskFault::Ok } => {
+                self.trace_at_each(ids, Heal, "its disk works again")
             }
-            Fault::Disk { ids, .. } | Fault::SetAttack { ids, .. } => {
-                positions(ids).for_each(|n| self.trace_at(n, EventKind::Fault, || text.clone()));
+            Fault::Disk { ids, fault } => {
+                self.trace_at_each(ids, Begin, &format!("its disk is faulty: {fault}"))
+            }
+            Fault::SetAttack { ids, attack: None } => {
+                self.trace_at_each(ids, Heal, "stops lying to the other nodes")
+            }
+            Fault::SetAttack { ids, attack: Some(attack) } => {
+                let name = attack.complete(P::ATTACKS[0].name, 0).attack_kind;
+                self.trace_at_each(ids, Begin, &format!("starts lying to the other nodes: {name}"));
             }
             Fault::Partition(partition) if partition.is_healed() => {
-                self.trace_in_world(EventKind::Heal, text);
+                self.trace_in_world(Heal, "the network is whole again".to_owned());
             }
-            Fault::HealLinks => self.trace_in_world(EventKind::Heal, text),
-            Fault::Partition(_) | Fault::Link(_) => self.trace_in_world(EventKind::Fault, text),
+            Fault::Partition(partition) => {
+                self.trace_in_world(Begin, format!("the network is split: {partition}"))
+            }
+            Fault::HealLinks => self.trace_in_world(Heal, "all links work again".to_owned()),
+            Fault::Link(link) => self.trace_in_world(Begin, format!("a link is faulty {link}")),
         }
         if let Fault::SetAttack { attack: Some(attack), .. } = &mut fault {
             // As in other runs, adversaries with the same attack make the same choices, so they collude.
             attack.seed.get_or_insert(self.plan.options.seed);
         }
         self.cause(&fault)
+    }
+
+    fn trace_at_each(&mut self, ids: &BTreeSet<u64>, kind: EventKind, text: &str) {
+        positions(ids).for_each(|n| self.trace_at(n, kind, || text.to_owned()));
     }
 
     fn trace_in_world(&mut self, kind: EventKind, text: String) {
