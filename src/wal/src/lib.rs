@@ -40,7 +40,8 @@
 //!   the error names file, offset and batch. Cutting the log there would forget promises, and a quorum of nodes that
 //!   forget the same ones overwrites what the cluster acknowledged (PAR and CTRL, FAST'18, made the distinction known).
 //!
-//! The file formats, byte by byte, and what a crash leaves behind are described at the end, from `docs/wal-format.md`.
+//! The file formats, byte by byte, and what a crash leaves behind are described at the end, from
+//! `docs/reference/wal-format.md`.
 //!
 //! # Invariants
 //!
@@ -58,7 +59,7 @@
 //!   outside the fault model; telling the two apart would take a second sync for each batch.
 //! - Encryption and compression.
 //!
-#![doc = include_str!("../../../docs/wal-format.md")]
+#![doc = include_str!("../../../docs/reference/wal-format.md")]
 
 mod directory;
 mod disk;
@@ -72,12 +73,10 @@ pub use directory::identity::Identity;
 pub use directory::peer_markers::{PeerMarkers, SignedMarker};
 pub use directory::restoring::{is_partly_restored, restore_into, restored_from};
 pub use directory::rollback_marker::{Lineage, RollbackMarker, Run};
-pub use directory::small_file::{final_name, replace_file};
+pub use directory::small_file::final_name;
 pub use directory::spent_key::{is_spent, mark_spent};
-pub use directory::{DataDir, bytes_on_disk, read_identity};
-pub use disk::{
-    Crash, Disk, DiskCounters, DiskFault, DiskFaults, DiskFile, DiskLock, FaultyDisk, OpenMode, RealDisk,
-};
+pub use directory::{DataDir, read_identity};
+pub use disk::{Crash, Disk, DiskCounters, DiskFault, DiskFaults, DiskFile, DiskLock, FaultyDisk, OpenMode};
 pub use error::WalError;
 pub use log::prepare::{Preparation, Prepared};
 pub use log::reader::LogReader;
@@ -92,6 +91,8 @@ pub use tools::inspect::{
 };
 pub use tools::repair::{Cut, Damage, Readable, cut_off, read_as_far_as_possible};
 pub use tools::verify::{Report, SnapshotReport, verify};
+#[cfg(unix)]
+pub use {directory::bytes_on_disk, directory::small_file::replace_file, disk::RealDisk};
 
 #[cfg(test)]
 mod tests;
