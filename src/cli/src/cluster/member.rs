@@ -304,9 +304,7 @@ fn quorums(entry: &Entry, now: &ConfigurationReport, desired: &BTreeSet<u64>) ->
     }
     if before.len() == desired.len() {
         let size = size(before.len());
-        return format!(
-            "a quorum stays {size}; for a moment, one of the old and one of the new voters are needed"
-        );
+        return format!("a quorum stays {size}; for a moment, the old and the new voters must each form one");
     }
     format!(
         "a quorum is {} now, and will be {}; for a moment in between, both are needed",

@@ -1,7 +1,7 @@
 //! Lessons: guided runs on real clusters.
 //!
 //! A [`Lesson`] is a TOML file with words, commands of this program, and questions. The built-in ones are in
-//! `lessons/`; `docs/lessons.md` describes the format for those who want to write their own. A [`LessonRun`] runs a
+//! `lessons/`; `docs/tutorials/lessons.md` describes the format for those who want to write their own. A [`LessonRun`] runs a
 //! lesson on clusters that exist only for it. The terminal (`learn`) and the web UI use the same type.
 //!
 //! # Invariants

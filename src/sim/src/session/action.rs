@@ -120,13 +120,13 @@ impl<P: Simulated> World<P, User> {
                 self.trace_at_each(ids, Lifecycle, "resumes");
             }
             Fault::Disk { ids, fault: DiskFault::Ok } => {
-                self.trace_at_each(ids, Heal, "its disk works again")
+                self.trace_at_each(ids, Heal, "its disk works again");
             }
             Fault::Disk { ids, fault } => {
-                self.trace_at_each(ids, Begin, &format!("its disk is faulty: {fault}"))
+                self.trace_at_each(ids, Begin, &format!("its disk is faulty: {fault}"));
             }
             Fault::SetAttack { ids, attack: None } => {
-                self.trace_at_each(ids, Heal, "stops lying to the other nodes")
+                self.trace_at_each(ids, Heal, "stops lying to the other nodes");
             }
             Fault::SetAttack { ids, attack: Some(attack) } => {
                 let name = attack.complete(P::ATTACKS[0].name, 0).attack_kind;
@@ -136,7 +136,7 @@ impl<P: Simulated> World<P, User> {
                 self.trace_in_world(Heal, "the network is whole again".to_owned());
             }
             Fault::Partition(partition) => {
-                self.trace_in_world(Begin, format!("the network is split: {partition}"))
+                self.trace_in_world(Begin, format!("the network is split: {partition}"));
             }
             Fault::HealLinks => self.trace_in_world(Heal, "all links work again".to_owned()),
             Fault::Link(link) => self.trace_in_world(Begin, format!("a link is faulty {link}")),

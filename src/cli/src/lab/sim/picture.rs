@@ -40,7 +40,8 @@ pub(super) fn write(
         title: format!("{protocol}, seed {}", report.seed),
         notes,
         moment: report.failure.as_ref().map(|failure| failure.at),
-        ..Caption::default()
+        scene: report.scene.clone(),
+        evidence: report.evidence.clone(),
     };
     let events = last(report);
     files::write(file, &html(&caption, &events, entry.message_kinds))?;

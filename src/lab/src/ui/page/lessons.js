@@ -72,7 +72,7 @@ export class Lessons {
     }, { class: "primary" });
     this.panel.replaceChildren(el("div", {},
       el("h3", {}, `${lesson.title}, step ${number + 1} of ${lesson.steps.length}`), el("progress", { value: number + 1, max: lesson.steps.length, "aria-label": "Progress" }),
-      el("p", { class: "say" }, say), output, start, after, el("div", { class: "buttons" }, this.endButton())));
+      el("p", { class: "say" }, say.split("`").map((part, n) => (n % 2 ? el("code", {}, part) : part))), output, start, after, el("div", { class: "buttons" }, this.endButton())));
     (start || after.querySelector("input, button"))?.focus({ preventScroll: true });
     this.panel.parentElement.scrollTop = 0;
   }
