@@ -81,7 +81,8 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) counters: Arc<Counters>,
     pub(crate) recorder: Recorder,
     pub(crate) samples: VecDeque<Sample>,
-    pub(crate) next_sample: Time,
+    /// When the last sample was taken.
+    pub(crate) sampled: Time,
     pub(crate) proposer: Proposer,
     /// The reply channels of requests that the protocol is working on.
     pub(crate) waiting: BTreeMap<Ticket, Responder<M::Reply>>,
@@ -152,15 +153,18 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     /// Samples the counters if that is due. Heartbeats wake the core often enough, so this needs no timer.
     fn sample(&mut self) {
         let now = self.clock.now();
-        if now < self.next_sample {
+        let passed = now.since(self.sampled);
+        if passed < SAMPLE_EVERY {
             return;
         }
-        self.next_sample = now + SAMPLE_EVERY;
+        self.sampled = now;
+        // The wall clock may be set back.
+        let at_us =
+            self.samples.back().map_or_else(unix_micros, |last| last.at_us + passed.as_micros() as u64);
         if self.samples.len() == SAMPLES {
             self.samples.pop_front();
         }
-        self.samples
-            .push_back(Sample { at_us: unix_micros(), totals: self.counters.totals(self.links.counters()) });
+        self.samples.push_back(Sample { at_us, totals: self.counters.totals(self.links.counters()) });
     }
 
     /// The sequencer's next deadline.
@@ -288,11 +292,11 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
         self.sequencer.set_attack(attack.clone())?;
         let (kind, text) = if let Some(attack) = &attack {
-            tracing::warn!("starts lying to the other nodes: {attack}");
-            (EventKind::Fault, format!("starts lying to the other nodes: {attack}"))
+            tracing::warn!("starts lying: {attack}");
+            (EventKind::Fault, format!("starts lying: {attack}"))
         } else {
-            tracing::info!("stops lying to the other nodes");
-            (EventKind::Heal, "stops lying to the other nodes".to_owned())
+            tracing::info!("stops lying");
+            (EventKind::Heal, "stops lying".to_owned())
         };
         self.recorder.record(|| RawEvent::Noted(kind, text));
         self.attack = attack;

@@ -55,7 +55,6 @@
 //! A command only moves forward. The channel for its reply travels with it from the core task to the apply thread, so
 //! no table is shared and no lock is needed. Under BFT, the channel stays with the core task instead: the state
 //! machine's outcome goes back to the protocol, and the reply is sent when enough nodes have returned the same outcome.
-//! Linearizable reads are commands there.
 //!
 //! An [`Observer`](consensusctl_core::machine::Observer) follows the state machine on the apply thread. In the
 //! background, a thread writes the rollback markers, and a task announces the node's address if it has changed.

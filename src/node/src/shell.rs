@@ -169,7 +169,7 @@ impl<M: StateMachine> Node<M> {
             counters: counters.clone(),
             recorder: recorder.clone(),
             samples: VecDeque::new(),
-            next_sample: clock.now(),
+            sampled: clock.now(),
             proposer: proposer.clone(),
             leader: None,
             waiting: BTreeMap::new(),

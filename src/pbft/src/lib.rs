@@ -161,7 +161,7 @@
 //!   them.
 //! - The states at checkpoints are kept in memory. One is saved to disk only when enough has been written since the
 //!   last save. Until then, the executed batches stay in the log, and a restarted replica executes them again.
-//! - A state is transferred completely, including the parts that have not changed, in pieces of bounded size. Each
+//! - A state is transferred in pieces of bounded size, without those that the receiver already has. Each
 //!   piece is checked on arrival, against the pieces before it and the manifest, whose digest is in the certificate. A
 //!   transfer continues while newer checkpoints become stable, within limits.
 //!

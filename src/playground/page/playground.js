@@ -46,7 +46,7 @@ const step = button("Step", () => guarded(() => {
   show(call({ call: "step" }));
   play(false);
 }), { id: "step", title: "To the next message or decision" });
-const slider = el("input", { id: "time", type: "range", min: 0, step: 1000, "aria-label": "Rewind", onpointerdown: () => play(false), onchange: () => guarded(() => {
+const slider = el("input", { id: "time", type: "range", min: 0, step: 10000, "aria-label": "Rewind", onpointerdown: () => play(false), onchange: () => guarded(() => {
   restart(call({ call: "rewind", to_us: slider.valueAsNumber }));
   play(false);
 }) });

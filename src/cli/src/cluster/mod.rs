@@ -347,12 +347,15 @@ async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
         confirm_wipe(context, &dir)?;
     }
     let spinner = context.out.spinner(&format!("stopping the cluster {}", dir.name()));
+    let is_of_lesson = dir.lesson().exists();
     let was_up = dir.down().await;
     spinner.finish_and_clear();
     let was_up = was_up?;
     if wipe {
         remove(&dir).await?;
     }
+    // The supervisor of a lesson removes its cluster.
+    let wipe = wipe || was_up && is_of_lesson;
     if context.out.is_json() {
         return context.out.document(&serde_json::json!({
             "name": dir.name(), "was_up": was_up, "wiped": wipe, "directory": dir.path(),

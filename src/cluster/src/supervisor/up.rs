@@ -46,6 +46,8 @@ pub async fn up(
         return Ok(UpOutcome::AlreadyRunning(cluster));
     }
     boot.create_dir()?;
+    // If a lesson has left it behind, it is an ordinary cluster from now on.
+    let _ = std::fs::remove_file(boot.dir.lesson());
     let mut child = spawn(boot)?;
     tokio::select! {
         done = follow(boot, &mut child, &mut progress) => done?,
@@ -83,7 +85,14 @@ impl Tether {
         drop(self.supervisor.stdin.take());
         match self.supervisor.wait().await {
             // It has removed the cluster, whose name another one may have by now.
-            Ok(status) if status.code().is_some() => Ok(()),
+            Ok(status) if status.success() || status.code().is_some() && !self.boot.dir.path().exists() => {
+                Ok(())
+            }
+            Ok(status) if status.code().is_some() => {
+                let log = self.boot.dir.supervisor_log();
+                Err(Error::failed(format!("the cluster {} was not removed", self.boot.dir.name()))
+                    .hint(format!("see {}", log.display())))
+            }
             _ => remove(&self.boot.dir).await,
         }
     }

@@ -37,6 +37,8 @@ pub struct InspectedSlot {
     pub what: &'static str,
     /// Identifies its content, where a leader may propose several in one epoch.
     pub digest: Option<Digest>,
+    /// Whether it is known not to be on the replica's disk yet.
+    pub is_unsynced: bool,
     /// For each round of votes, its name and the replicas whose matching vote is here.
     pub votes: Vec<(&'static str, Vec<NodeId>)>,
 }

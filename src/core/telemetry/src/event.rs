@@ -58,6 +58,9 @@ pub struct EventDetails {
     /// The first eight hexadecimal digits of the digest that the message is about.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
+    /// What that digest stands for, if the message says so in words, such as `null request`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub content: Option<String>,
     /// Whether the message answers with no.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub declines: bool,
@@ -110,6 +113,8 @@ impl Event {
         (self.message, self.slots) = (Some(kind.into()), outline.slots());
         (self.details.epoch, self.details.declines) = (outline.epoch, outline.declines);
         self.details.digest = outline.digest.map(|digest| format!("{:08x}", u32::from_be_bytes(digest)));
+        let names_content = outline.digest.is_some() && outline.number.is_none() && !outline.what.is_empty();
+        self.details.content = names_content.then(|| outline.what.to_owned());
         self
     }
 

@@ -138,6 +138,8 @@ pub struct SlotView {
     pub commands: usize,
     /// The first eight hexadecimal digits of its digest.
     pub digest: Option<String>,
+    /// Whether it is known not to be on disk yet.
+    pub is_unsynced: bool,
     /// For each round of votes, its name and the voters.
     pub votes: Vec<(String, BTreeSet<u64>)>,
 }
@@ -149,7 +151,8 @@ impl LogView {
         show_epoch: fn(u64) -> String,
         describe_command: fn(Bytes) -> Option<String>,
     ) -> Self {
-        let slot = |InspectedSlot { index, epoch, commands, what, digest, votes }| SlotView {
+        let slot = |InspectedSlot { index, epoch, commands, what, digest, is_unsynced, votes }| SlotView {
+            is_unsynced,
             index: index.0,
             epoch: epoch.map(|epoch| show_epoch(epoch.0)),
             commands: commands.as_ref().map_or(0, |(_, count)| *count),
@@ -179,7 +182,7 @@ impl LogView {
 /// A node's counters at one moment, for charts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
-    /// When, in microseconds, by the clock of its events.
+    /// When, in microseconds: since the Unix epoch, or since the start of a simulated run. It never goes back.
     pub at_us: u64,
     /// What it had done until then.
     #[serde(flatten)]

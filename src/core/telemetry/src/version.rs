@@ -47,7 +47,7 @@ impl std::fmt::Display for WireVersions {
 }
 
 impl Version {
-    /// Describes its storage formats. A program reads only the formats that it writes.
+    /// Describes its storage formats.
     pub fn formats(&self) -> String {
         format!("log format {} and snapshot format {}", self.log_format, self.snapshot_format)
     }

@@ -131,11 +131,14 @@ pub(super) fn check(line: &str, placeholders: &[String]) -> Result<(), String> {
         if word.starts_with('-') && !OPTIONS.contains(word) {
             return Err(format!("`{line}`: a lesson cannot use {word}; it can use {}", OPTIONS.join(", ")));
         }
+        if word.starts_with('@') {
+            return Err(format!("`{line}`: a lesson cannot read a file"));
+        }
         if *word == ENDPOINTS && words.get(place + 1) != Some(&ADDRESS) {
             return Err(format!("`{line}`: write the address of a node as {}", place_of(1)));
         }
     }
-    if line.starts_with("member") && line.contains(':') {
+    if line.starts_with("member") && line.contains([':', '=']) {
         return Err(format!("`{line}`: name members by id, without an address"));
     }
     Ok(())

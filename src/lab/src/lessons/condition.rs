@@ -34,11 +34,14 @@ impl From<Condition> for String {
 }
 
 impl Condition {
-    /// Checks the condition against the output of `status`. It never holds for a field that does not exist.
+    /// Checks the condition against the output of `status`. It never holds for a field that does not exist, nor for
+    /// one that is null, unless that is compared with `null`.
     pub(super) fn check(&self, status: &Value) -> Result<(), String> {
         let value = |text| value(text, status).ok_or_else(|| format!("the status has no {text}"));
         let (left, right) = (value(&self.left)?, value(&self.right)?);
         let holds = match self.operator.as_str() {
+            // The fields of a node that does not answer are null.
+            _ if (left.is_null() || right.is_null()) && self.left != "null" && self.right != "null" => false,
             "=" => left == right,
             "!=" => left != right,
             _ => left.as_u64().zip(right.as_u64()).is_some_and(|(left, right)| left > right),
@@ -72,10 +75,17 @@ mod tests {
             "nodes": [{"id": 2, "last": 10, "role": "follower"}, {"id": 5, "last": 9}, {"id": 6, "last": null}],
         });
         let holds = |text: &str| Condition::try_from(text.to_owned()).unwrap().check(&status).is_ok();
-        for text in ["/leader = null", "/leader != 1", "node2/role = follower", "node2/last > node5/last"] {
+        for text in ["/leader = null", "node2/last != 1", "node2/role = follower", "node2/last > node5/last"]
+        {
             assert!(holds(text), "{text}");
         }
-        for text in ["node5/last > 9", "node2/last > node6/last", "/laeder != 1", "node1/last != 0"] {
+        for text in [
+            "node5/last > 9",
+            "node2/last > node6/last",
+            "/laeder != 1",
+            "node1/last != 0",
+            "/leader = node6/last",
+        ] {
             assert!(!holds(text), "{text}");
         }
         assert!(Condition::try_from("/leader is 1".to_owned()).is_err());

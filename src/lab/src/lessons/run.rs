@@ -23,6 +23,8 @@ use super::lesson::{AnswerSource, ClusterSpec, Lesson, Question, Step};
 const MAX_CLUSTERS: usize = 20;
 /// How long a lesson waits for something to happen. An idle machine needs a few seconds at most.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// The exit code of a command that is used wrongly.
+const USAGE_EXIT_CODE: i32 = 2;
 /// How often it checks.
 const POLL: Duration = Duration::from_millis(50);
 
@@ -197,6 +199,14 @@ impl LessonCluster {
             .output()
             .await
             .map_err(|error| Error::io(format!("cannot run {}", self.program.display()), &error))?;
+        // A mistake in a lesson must not pass for the failure that it wants to show.
+        if output.status.code() == Some(USAGE_EXIT_CODE) {
+            let why = String::from_utf8_lossy(&output.stderr);
+            return Err(Error::usage(format!(
+                "`{line}` is invalid: {}",
+                why.trim().trim_start_matches("error: ")
+            )));
+        }
         Ok(Ran {
             command: format!("consensusctl {line}"),
             // The exit code of `status` is a verdict on the cluster, which a lesson breaks on purpose.
@@ -228,6 +238,14 @@ fn reserve(state: &StateDir, settings: &str) -> Result<ClusterDir> {
     for number in 1..=MAX_CLUSTERS {
         let name = if number == 1 { "lesson".to_owned() } else { format!("lesson-{number}") };
         let dir = state.cluster(&name)?;
+        // A supervisor that was killed has left it behind. One that is starting has not taken its lock yet.
+        let age = fs::metadata(dir.lesson())
+            .and_then(|marker| marker.modified())
+            .ok()
+            .and_then(|at| at.elapsed().ok());
+        if age.is_some_and(|age| age > 2 * PATIENCE) && !dir.is_running() {
+            fs::remove_dir_all(dir.path()).map_err(|error| Error::at("cannot remove", dir.path(), &error))?;
+        }
         match fs::DirBuilder::new()
             .mode(0o700)
             .create(dir.path())

@@ -51,6 +51,8 @@ fn commands_reach_only_the_lessons_own_cluster() {
         "kv get a --endpoints {node 1} -- touch x",
         "logs --file /etc/passwd",
         "kv get a --key private.pem",
+        "kv put a @secret",
+        "member add 2=x{node 1}",
         "kv get a --cluster other",
         "kv get a --state-dir=/",
         "kv get a --endpoints 10.0.0.1:2379",

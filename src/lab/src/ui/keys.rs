@@ -8,29 +8,58 @@ use consensusctl_telemetry::scene::{KeyListing, KeyQuery, KeyVersion};
 
 use super::actions::{client, failed};
 
+/// The page shows only the beginnings of values, and asks again each second while the store changes.
+const MAX_BYTES: usize = 1 << 20;
+
 /// Answers a [`KeyQuery`]. The reads of keys are serializable: they need no quorum, and show what this node has.
 pub(super) async fn list(cluster: &mut AnyCluster, body: &[u8]) -> Result<KeyListing> {
     let KeyQuery { node, prefix, history_of } =
         serde_json::from_slice(body).map_err(|error| Error::usage(format!("invalid request: {error}")))?;
     let client = client(cluster, node).await?;
     let KeyRange { key, range_end } = KeyRange::prefix(Bytes::from(prefix));
-    let range = RangeRequest { key, range_end, limit: KeyListing::KEYS as i64, ..RangeRequest::default() };
-    let range =
-        client.get(range, Consistency::Serializable).await.map_err(|error| failed(error.of_read()))?;
+    let limit = KeyListing::KEYS as i64;
+    let names = RangeRequest { key, range_end, limit, keys_only: true, ..RangeRequest::default() };
+    let range = client.get(names, Consistency::Serializable).await.map_err(|error| {
+        failed(error.of_read())
+            .hint("the web UI does not log in: if auth is enabled, use `kv get --user NAME`")
+    })?;
+    let mut values = Values { client: &client, bytes: 0 };
     let mut history = Vec::new();
-    let mut next = history_of.and_then(|position| range.kvs.get(position).cloned());
-    while let Some(kv) = next.take().filter(|_| history.len() < KeyListing::VERSIONS) {
-        history.push(version(&kv));
-        if kv.version > 1 {
-            let earlier =
-                RangeRequest { key: kv.key, revision: kv.mod_revision - 1, ..RangeRequest::default() };
-            // It fails if that revision is compacted.
-            next = client.get(earlier, Consistency::Serializable).await.ok().and_then(|mut it| it.kvs.pop());
+    if let Some(newest) = history_of.and_then(|position| range.kvs.get(position)) {
+        let mut revision = newest.mod_revision;
+        while history.len() < KeyListing::VERSIONS
+            && let Some(kv) = values.get(&newest.key, revision).await
+        {
+            history.push(version(&kv));
+            revision = kv.mod_revision - 1;
         }
     }
-    let keys = range.kvs.iter().map(version).collect();
+    let mut keys = Vec::new();
+    for name in &range.kvs {
+        let unread = || KeyVersion { value: "…".to_owned(), ..version(name) };
+        keys.push(values.get(&name.key, range.revision).await.as_ref().map_or_else(unread, version));
+    }
     let leases = leases(&client, &range.kvs).await;
     Ok(KeyListing { revision: range.revision, count: range.count, keys, history, leases })
+}
+
+/// Reads values until it has read [`MAX_BYTES`].
+struct Values<'a> {
+    client: &'a Client,
+    bytes: usize,
+}
+
+impl Values<'_> {
+    /// `None` also if the key did not exist then, or that revision is compacted.
+    async fn get(&mut self, key: &Bytes, revision: i64) -> Option<KeyValue> {
+        if self.bytes >= MAX_BYTES {
+            return None;
+        }
+        let range = RangeRequest { key: key.clone(), revision, ..RangeRequest::default() };
+        let kv = self.client.get(range, Consistency::Serializable).await.ok()?.kvs.pop()?;
+        self.bytes += kv.value.len();
+        Some(kv)
+    }
 }
 
 fn version(kv: &KeyValue) -> KeyVersion {

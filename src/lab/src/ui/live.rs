@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use super::clusters::Clusters;
-use super::sample::{drop_noise, sample};
+use super::sample::{drop_incomplete, drop_noise, sample};
 use super::scene::scene;
 
 /// How often the web UI gets new events.
@@ -90,6 +90,7 @@ impl Live {
             return Vec::new();
         };
         let (mut events, skipped) = collector.collect(roster, EVENTS).await;
+        drop_incomplete(&mut events, EVENTS.first as usize);
         drop_noise(&mut events, status.entry().message_kinds);
         let (mut logs, mut samples) = (BTreeMap::new(), BTreeMap::new());
         for (id, NodeInspection { log, samples: new }) in collector.inspect().await {

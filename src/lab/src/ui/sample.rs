@@ -1,6 +1,6 @@
 //! Which events the web UI gets: not the heartbeats of the past, and only a sample of a busy cluster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::{Heartbeat, MessageKind, MessagePhase};
 use consensusctl_telemetry::{Event, EventKind, MessageId};
@@ -11,6 +11,17 @@ const KEPT: usize = 50;
 
 /// Heartbeats are kept if they are at most this much older than the newest event, in microseconds.
 const HEARTBEATS_US: u64 = 1_000_000;
+
+/// Drops the events from before all nodes' reports begin, if some have reached the `limit`. Half of an election would
+/// tell a wrong story.
+pub(super) fn drop_incomplete(events: &mut Vec<Event>, limit: usize) {
+    let mut reports = BTreeMap::new();
+    for event in &*events {
+        reports.entry(event.node).or_insert((event.at_us, 0)).1 += 1;
+    }
+    let begins = reports.into_values().filter(|(_, count)| *count >= limit).map(|(first, _)| first).max();
+    events.retain(|event| Some(event.at_us) >= begins);
+}
 
 /// Drops what the web UI does not draw, and old heartbeats. So a page that opens can get all else that the nodes remember.
 pub(super) fn drop_noise(events: &mut Vec<Event>, kinds: &[MessageKind]) {
@@ -68,6 +79,16 @@ fn message_of(event: &Event) -> Option<(&str, &str, MessageId)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn events_begin_where_the_busiest_node_still_remembers() {
+        let at = |node, at_us| Event { node: Some(node), ..Event::new(at_us, "", EventKind::Protocol, "") };
+        let mut events = vec![at(2, 1), at(1, 5), at(2, 6), at(1, 7), at(1, 8)];
+        drop_incomplete(&mut events, 4);
+        assert_eq!(events.len(), 5);
+        drop_incomplete(&mut events, 3);
+        assert_eq!(events[0], at(1, 5));
+    }
 
     #[test]
     fn old_heartbeats_are_dropped_and_other_messages_stay() {

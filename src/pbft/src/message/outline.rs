@@ -11,7 +11,14 @@ impl Message {
             Self::Request(signed) => Outline::new("from client").number(signed.body.client.0),
             Self::PrePrepare { pre_prepare, batch } => {
                 let body = pre_prepare.body;
-                slot(commands(batch), body.view, body.sequence, &body.digest)
+                // The batch is also left out if the receiver has it.
+                let is_null = batch.is_null() && batch.digest() == body.digest;
+                slot(
+                    if is_null { Outline::new("null request") } else { commands(batch) },
+                    body.view,
+                    body.sequence,
+                    &body.digest,
+                )
             }
             Self::Prepare(Signed { body, .. }) => {
                 slot(Outline::new(""), body.view, body.sequence, &body.digest)
@@ -22,7 +29,9 @@ impl Message {
             Self::Reply(signed) => {
                 Outline::new("to client").number(signed.body.client.0).of(signed.body.view.0)
             }
-            Self::Disputed(signed) => Outline::new("a reply of replica").number(signed.body.replica.0),
+            Self::Disputed(signed) => {
+                Outline::new("disputes the REPLY of node").number(signed.body.replica.0)
+            }
             Self::Checkpoint(signed) => {
                 Outline::new("").about(Scope::UpTo(signed.body.sequence.0)).with(&signed.body.digest)
             }

@@ -28,7 +28,7 @@
 //! | `timers-are-reset` | once a view has served requests in time for a while, the timers have their initial values again | `defences` |
 //! | `views-left-for-a-reason` | a replica asks for another view only because of its primary, because f + 1 others did, or because a single one did a long time ago; slow execution is no reason, nor is a request that was executed while the replica was down | `departures` |
 //! | `former-orders-are-void` | no replica executes what former members have ordered after their last slot | `certificates` |
-//! | `configurations-survive` | after a restart, a replica knows all membership changes up to its last one | `certificates` |
+//! | `generations-survive` | after a restart, a replica knows all membership changes up to its last one | `certificates` |
 //! | `spent-keys-are-unused` | a replica that has lost data does not vote again before the next membership change | `promises` |
 //! | `views-monotonic` | views never go back, even after a restart | `promises` |
 //!

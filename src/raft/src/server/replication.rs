@@ -188,7 +188,11 @@ impl Leading<'_> {
             votes: "durable copies",
             voters,
             of,
-            effect: "commits",
+            effect: if server.configuration().is_joint() {
+                "so, with a majority of both C_old and C_new, commits"
+            } else {
+                "commits"
+            },
             epoch: server.term,
             index: Some(held_by_quorum),
         }));

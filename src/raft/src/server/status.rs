@@ -12,6 +12,7 @@ use super::election::Campaign;
 use super::leader::Leader;
 use super::progress::{Mode, Progress};
 use super::{Raft, RoleState, Server};
+use crate::storage::record::Entry;
 
 impl Raft {
     pub(crate) fn describe(&self) -> Status {
@@ -45,7 +46,13 @@ impl Raft {
                 index,
                 epoch: log.term_at(index),
                 commands: entry.and_then(|entry| Some((entry.proposal()?.command.clone(), 1))),
-                what: entry.map_or("", |entry| entry.configuration().map_or("no-op", |_| "configuration")),
+                what: match entry.map(Entry::configuration) {
+                    None => "",
+                    Some(None) => "no-op",
+                    Some(Some(members)) if members.is_joint() => "C_old,new",
+                    Some(Some(_)) => "configuration",
+                },
+                is_unsynced: index > log.durable_index(),
                 ..InspectedSlot::default()
             }
         };

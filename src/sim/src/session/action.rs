@@ -126,11 +126,11 @@ impl<P: Simulated> World<P, User> {
                 self.trace_at_each(ids, Begin, &format!("its disk is faulty: {fault}"));
             }
             Fault::SetAttack { ids, attack: None } => {
-                self.trace_at_each(ids, Heal, "stops lying to the other nodes");
+                self.trace_at_each(ids, Heal, "stops lying");
             }
             Fault::SetAttack { ids, attack: Some(attack) } => {
                 let name = attack.complete(P::ATTACKS[0].name, 0).attack_kind;
-                self.trace_at_each(ids, Begin, &format!("starts lying to the other nodes: {name}"));
+                self.trace_at_each(ids, Begin, &format!("starts lying: {name}"));
             }
             Fault::Partition(partition) if partition.is_healed() => {
                 self.trace_in_world(Heal, "the network is whole again".to_owned());

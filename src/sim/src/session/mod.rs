@@ -35,8 +35,8 @@ use crate::{Failure, FaultMix, Report, RunOptions, Tracing};
 const SECOND_US: u64 = 1_000_000;
 
 /// After this many events, a session goes no further. That bounds the time and the memory of a replay, also under an
-/// attack that floods the cluster. Nine idle nodes need fewer in an hour.
-const MAX_STEPS: u64 = 5_000_000;
+/// attack that floods the cluster. Nine idle nodes need fewer in ten minutes.
+const MAX_STEPS: u64 = 1_000_000;
 
 /// How many samples of a node wait to be taken: ten minutes, which is more than a chart shows.
 const MAX_SAMPLES: usize = 600;

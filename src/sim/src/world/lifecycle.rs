@@ -46,7 +46,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             Err(error) => return self.did_not_start(n, &error),
         };
         let ahead = opened.recovery.incarnation.saturating_sub(self.wall_time(n).0);
-        if ahead > MAX_AHEAD_MS && node.wall_clock_error.is_none() && !node.byzantine {
+        // A user can restart a node any number of times while the clock stands still.
+        if ahead > MAX_AHEAD_MS && node.wall_clock_error.is_none() && !node.byzantine && !W::IS_INTERACTIVE {
             let detail =
                 format!("node {} starts {ahead} ms ahead of its clock, which was always right", node.id);
             return Err(Violation::new("incarnations-follow-the-clock", detail));

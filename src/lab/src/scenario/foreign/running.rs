@@ -259,7 +259,7 @@ async fn delete(
     }
 }
 
-/// Tries to end every fault. The error names all that may not have ended.
+/// Tries to end every fault. The error names each node that may still be paused or down.
 async fn heal(cluster: &mut Foreign<HookControl<'_>>) -> Result<(), String> {
     let mut errors =
         Vec::from_iter(cluster.control.set_links(&Links::default()).await.err().map(|it| it.to_string()));

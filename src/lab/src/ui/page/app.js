@@ -19,8 +19,9 @@ import { CLIENT, Timeline, aboutSlot } from "./timeline.js";
 
 // Under load, an episode stays for this long before the diagram moves on; one with a fault or an election stays longer.
 const [STAY_MS, STAY_MAJOR_MS] = [3000, 20000];
-// With heartbeats, the diagram shows at most this many events.
-const MOST_EVENTS = 600;
+// The most events that are added to an episode as heartbeats, or selected by a slot, and for how long after an episode
+// its heartbeats are shown.
+const [MOST_EVENTS, AFTER_US] = [400, 15e4];
 const COLOURS = ["green", "red", "blue", "amber", "violet", "teal"];
 
 export class App {
@@ -43,7 +44,7 @@ export class App {
 
   // Forgets the last cluster. A finished run brings a timeline without a limit.
   reset(protocol, timeline = new Timeline(protocol)) {
-    Object.assign(this, { protocol, timeline, scene: null, selected: null, convicted: "{}", episode: null, view: null, isFollowing: true, drawn: null, movedAt: 0 });
+    Object.assign(this, { protocol, timeline, scene: null, selected: null, convicted: "{}", episode: null, view: null, isFollowing: true, drawn: null, movedAt: -Infinity });
     this.logs = new Logs(byId("slots"), byId("log-note"));
     this.charts = new Charts(byId("chart-list"));
     this.keys.loaded = null;
@@ -57,6 +58,7 @@ export class App {
     this.timeline.addScene(scene);
     document.body.classList.remove("stale");
     document.body.classList.toggle("few-nodes", scene.nodes.length < 5);
+    document.body.classList.toggle("many-nodes", scene.nodes.length > 5);
     this.showHeadline(scene.headline, scene.health);
     this.ring.update(scene, this.protocol, this.selected);
     this.logs.update(scene, this.protocol);
@@ -110,22 +112,29 @@ export class App {
 
   // Runs something that the user has asked for, and moves the diagram to what follows from it.
   async watching(work) {
-    Object.assign(this, { isFollowing: true, view: null, movedAt: 0 });
+    Object.assign(this, { isFollowing: true, view: null, movedAt: -Infinity });
     const end = this.timeline.beginEpisode();
     return work().finally(end);
   }
 
   // Carries out requests in order, and lists the commands that do the same. Returns whether all have succeeded.
   act(...requests) {
+    const { timeline } = this;
+    // The page may show another cluster by the time an answer comes.
+    const isCurrent = () => this.timeline === timeline;
     return this.watching(async () => {
       for (const request of requests) {
         this.say("…");
         const { text, commands } = await this.source.act(request);
+        if (!isCurrent()) return false;
         this.say(text ?? "done");
         byId("commands").prepend(...commands.map((command) => el("li", {}, el("code", {}, command))).reverse());
       }
       return true;
-    }).catch((error) => this.say(error.message, false) ?? false);
+    }).catch((error) => {
+      if (isCurrent()) this.say(error.message, false);
+      return false;
+    });
   }
 
   // A request of the form for keys. By default it goes through the leader, unless that lies.
@@ -148,15 +157,15 @@ export class App {
     const kill = { do: "kill", ids: [leader], signal: "kill" };
     const suggestions = [
       ["Write a key", "Follow one put to a quorum and back.", true, () => [this.call("put")]],
-      attack && [`Make the ${title} lie`, "It tells the others different things. See it convicted and replaced.", leader && other, () => [lieRequest(leader, attack), this.call("put", other)]],
+      attack && [`Make the ${title} lie`, "It tells the others different things. See it convicted and replaced.", leader && other && nodes.length > 3, () => [lieRequest(leader, attack), this.call("put", other)]],
       // A leader that may lie is judged by whether it orders requests.
       [`Kill the ${title}`, `See who takes over in the next ${epoch}, and with whose votes.`, leader && other, () => (attack ? [kill, this.call("put", other)] : [kill])],
       !attack && [`Cut off the ${title} mid-write`, "It keeps an entry that can never be committed.", leader && other, () => [isolateRequest(leader, this.scene), this.call("put", leader)]],
       ["Slow down a link", "A quorum does not wait for it.", leader && other, () => [{ do: "link", from: [leader], to: [other], kinds: [], effect: { delay: { by_ms: 150, jitter_ms: 0 } } }, this.call("put")]],
     ].filter(Boolean);
     const card = ([text, help, isPossible, requests]) => button([el("b", {}, text), el("span", {}, help)], () => this.act(...requests()), { class: "card", disabled: !isPossible });
-    render(byId("cards"), [this.protocol.name, leader, other], () => suggestions.map(card));
-    render(byId("first-cards"), [this.protocol.name, leader, other], () => suggestions.slice(0, 2).map(card));
+    render(byId("cards"), [this.protocol.name, leader, other, nodes.length], () => suggestions.map(card));
+    render(byId("first-cards"), [this.protocol.name, leader, other, nodes.length], () => suggestions.slice(0, 2).map(card));
   }
 
   select(id) {
@@ -194,7 +203,7 @@ export class App {
     const all = this.timeline.episodes();
     const now = this.view ? all.findLastIndex(({ events }) => events[0].at_us <= this.view.events.at(-1)?.at_us) + (by < 0) : this.position(all);
     const next = Math.max(0, Math.min(all.length - 1, now + by));
-    Object.assign(this, { episode: all[next], view: null, isFollowing: next >= all.length - 1, movedAt: 0, drawn: null });
+    Object.assign(this, { episode: all[next], view: null, isFollowing: next >= all.length - 1, movedAt: -Infinity, drawn: null });
     this.updateDiagram();
   }
 
@@ -209,7 +218,7 @@ export class App {
     const isBusy = performance.now() < this.busyUntil || this.timeline.end - all.at(-5)?.events[0].at_us < 2e6;
     if (!isBusy || !current) return all.at(-1);
     const major = all.findLast(({ isMajor, events }) => isMajor && events[0].at_us > current.events.at(-1).at_us);
-    return major ?? (performance.now() - this.movedAt < (current.isMajor ? STAY_MAJOR_MS : STAY_MS) ? current : all.at(-2) ?? all.at(-1));
+    return major ?? (performance.now() - this.movedAt < (current.isMajor ? STAY_MAJOR_MS : STAY_MS) ? current : all.at(-1));
   }
 
   updateDiagram() {
@@ -217,7 +226,7 @@ export class App {
     const withHeartbeats = byId("heartbeats").checked;
     const ids = scene?.nodes.map(({ id }) => String(id)) ?? [];
     const lying = scene?.nodes.filter(({ attack }) => attack).map(({ id }) => String(id)) ?? [...timeline.liars];
-    const basis = [timeline.version, this.view, this.isFollowing, withHeartbeats && Math.floor(timeline.end / 5e5), `${ids} ${lying} ${timeline.liars.size} ${timeline.firstRoles.size} ${scene?.links.length}`];
+    const basis = [timeline.version, this.view, this.isFollowing, Math.floor(timeline.end / 5e5), `${ids} ${lying} ${timeline.liars.size} ${scene?.links.length}`];
     if (basis.every((part, n) => part === this.drawn?.basis[n])) return;
     const all = timeline.episodes();
     const episode = this.choose(all);
@@ -226,17 +235,18 @@ export class App {
     const position = this.position(all);
     write(byId("position"), this.view || position < 0 ? "" : `${position + 1} of ${all.length}`);
     byId("earlier").disabled = all.length === 0 || position === 0 && !this.view;
-    byId("later").disabled = byId("latest").disabled = this.isFollowing;
+    byId("later").disabled = byId("latest").disabled = this.isFollowing && position === all.length - 1;
     byId("sampled").hidden = performance.now() >= this.busyUntil;
 
     let { events = [] } = this.view ?? episode ?? {};
     if (withHeartbeats) {
-      const [from, to] = [events[0]?.at_us ?? 0, this.isFollowing ? Infinity : events.at(-1)?.at_us];
+      const [from, to] = [events[0]?.at_us ?? 0, (events.at(-1)?.at_us ?? Infinity) + AFTER_US];
       const notable = new Set(events);
       const others = timeline.events.filter((event) => event.arrow && !notable.has(event) && from <= event.at_us && event.at_us <= to);
-      events = [...events, ...others].sort((a, b) => a.at_us - b.at_us).slice(this.isFollowing ? -MOST_EVENTS / 6 : -MOST_EVENTS);
+      events = [...events, ...others.slice(0, MOST_EVENTS)].sort((a, b) => a.at_us - b.at_us);
     }
-    const content = [events[0], events.at(-1), events.length, this.view, basis.at(-1)];
+    const roleAtStart = (lane) => timeline.roleBefore(lane, events[0]?.at_us ?? Infinity);
+    const content = [events[0], events.at(-1), events.length, this.view, basis.at(-1), `${ids.map(roleAtStart)} ${events.map(({ role }) => role)}`];
     const isSame = content.every((part, n) => part === this.drawn?.content[n]);
     this.drawn = { basis, content };
     if (isSame) return;
@@ -247,12 +257,12 @@ export class App {
     const seen = events.flatMap(({ lane, arrow }) => (arrow ? [arrow.from, arrow.to] : [lane]));
     const nodes = [...new Set([...ids, ...seen])].filter((lane) => lane != null && lane !== CLIENT).sort((a, b) => parseInt(a, 10) - parseInt(b, 10));
     const lanes = seen.includes(CLIENT) ? [CLIENT, ...nodes] : nodes;
-    const roleAtStart = (lane) => timeline.roleBefore(lane, events[0]?.at_us ?? Infinity);
-    this.diagram.show({ ...this.view, events, lanes, lying, liars: timeline.liars, contents: timeline.contents, words: this.protocol, roleAtStart });
+    const liesLater = (lane) => timeline.notable.some((event) => event.lane === lane && event.text.startsWith("starts lying") && event.at_us > events.at(-1)?.at_us);
+    this.diagram.show({ ...this.view, events, lanes, lying: lying.filter((lane) => !liesLater(lane)), liars: timeline.liars, contents: timeline.contents, words: this.protocol, roleAtStart });
   }
 
   showEvent(text, slot) {
-    const only = () => this.showView({ events: aboutSlot(this.timeline.notable, slot).slice(0, MOST_EVENTS / 2) });
+    const only = () => this.showView({ events: aboutSlot(this.timeline.notable, slot).slice(0, MOST_EVENTS) });
     byId("event").replaceChildren(el("span", {}, text), slot ? button(`Only ${this.protocol.index} ${slot}`, only) : "",
       button("✕", () => { byId("event").hidden = true; }, { "aria-label": "Close" }));
     byId("event").hidden = false;

@@ -8,7 +8,7 @@ import { CLIENT, isFault } from "./timeline.js";
 // Lengths are in units of the drawing: pixels at the font size `FONT`, which they grow with.
 const FONT = 14;
 const [LEFT, RIGHT, TOP, BOTTOM] = [92, 30, 38, 22];
-const [SILENCE_WIDTH, NARROWEST, WIDEST, LOWEST_LANE, SMALLEST_FONT] = [32, 40, 230, 20, 8.5];
+const [SILENCE_WIDTH, NARROWEST, WIDEST, LOWEST_LANE, SMALLEST_FONT] = [32, 40, 230, 18, 8.5];
 // Each phase has its own arrowhead, so that colour is not the only difference. They point right, and end at the origin.
 const HEADS = {
   election: "M0 0l-5.5 -4l-5.5 4l5.5 4z",
@@ -19,6 +19,8 @@ const HEADS = {
   state: "M0 -3h-6v6h6z",
   heartbeat: "M0 0l-6 -2.5v5z",
 };
+// The share of its way at which a refused message ends, clear of the marks on the lane.
+const REFUSED_AT = 0.75;
 const CROSS = "M-4.5 -4.5l9 9m0 -9l-9 9";
 
 export class Diagram {
@@ -45,6 +47,10 @@ export class Diagram {
       return el("li", { class: step.kind, tabindex: 0, onpointerenter: on, onfocus: on, onpointerleave: off, onblur: off },
         el("b", {}, n + 1), el("span", {}, step.text));
     }));
+    // If the list scrolls, two columns would hide its middle.
+    const list = this.story.parentElement;
+    this.story.classList.remove("long");
+    this.story.classList.toggle("long", list.scrollHeight > list.clientHeight + 4);
     this.draw();
     if (this.summary.textContent === before || !this.frame.firstChild) return;
     // If it does not all fit, what matters most is in view.
@@ -110,17 +116,17 @@ export class Diagram {
   }
 
   drawArrow(placed, axis, y) {
-    const { arrow, counts, conflicts, isSlow } = placed;
+    const { arrow, counts, conflicts, isSlow, isStale } = placed;
     const [[x1, x2], y1, y2] = [axis.ofArrow(placed), y(arrow.from), y(arrow.to)];
     const along = (share) => `translate(${x1 + (x2 - x1) * share} ${y1 + (y2 - y1) * share})`;
     // A message that has not arrived ends on its way, and another just before its lane. Clients do not report arrivals.
     const pending = !arrow.received && arrow.to !== CLIENT;
-    const share = arrow.lost || pending ? 0.55 : arrow.refused ? 0.75 : 1 - 4 / Math.max(8, Math.hypot(x2 - x1, y2 - y1));
+    const share = arrow.lost || pending ? 0.55 : arrow.refused ? REFUSED_AT : 1 - 4 / Math.max(8, Math.hypot(x2 - x1, y2 - y1));
     const d = `M${x1} ${y1}l${(x2 - x1) * share} ${(y2 - y1) * share}`;
     const label = arrow.lost ? null : conflicts ? arrow.digest?.slice(0, 4) : arrow.declines ? "no" : isSlow && duration(placed.to_us - placed.from_us);
     const text = [(arrow.sent ?? arrow.received).text.replace(/^[→←] (client )?\S+( \(lies\))? /, ""), `from ${arrow.from} to ${arrow.to}`,
       arrow.lost && `lost: ${arrow.lost}`, arrow.refused && `refused: ${arrow.refused}`, arrow.ignored].filter(Boolean).join(" · ");
-    const states = { lost: arrow.lost || pending, refused: arrow.refused, conflicts, counts, spare: counts === false || arrow.declines };
+    const states = { lost: arrow.lost || pending, refused: arrow.refused, conflicts, counts, spare: counts === false || arrow.declines || isStale };
     return el("g", { class: `arrow ${arrow.phase} ${Object.keys(states).filter((name) => states[name]).join(" ")}`,
       "data-arrow": `${arrow.from} ${arrow.sent?.at_us} ${arrow.to} ${arrow.received?.at_us}`, onclick: () => this.onSelect(text, arrow.slots?.[1]) },
       el("title", {}, text), el("path", { class: "shaft", d }),
@@ -150,19 +156,29 @@ export class Diagram {
 
   // What must be readable without the list: who has won, and why a message was refused.
   drawCallouts(axis, y, width) {
-    const won = this.layout.marks.filter(({ event }) => isVictory(event))
-      .map((mark) => [axis.ofMark(mark), mark.event.lane, "election", `${this.view.words.leader}: votes of ${mark.event.quorum.voters.join(", ")}`]);
-    const refused = grouped(this.layout.arrows.filter(({ arrow }) => arrow.refused), ({ arrow }) => arrow.refused);
-    const reasons = [...refused].map(([why, [placed]]) => [axis.ofArrow(placed)[1], placed.arrow.to, "refused", `refused: ${why}`]);
-    return [...won, ...reasons].map(([x, lane, kind, text]) => {
+    const callout = (kind, text, place) => {
       const half = text.length * 3.5 + 8;
-      // Beside it on its lane if there is room, or else above.
+      const [x, middle] = place(half);
+      return el("g", { class: `callout ${kind}`, transform: `translate(${Math.max(LEFT - 20 + half, Math.min(x, width - half))} ${middle})` },
+        el("rect", { x: -half, y: -9, width: 2 * half, height: 18, rx: 4 }), el("text", {}, text));
+    };
+    // Beside the quorum on its lane if there is room, or else above.
+    const beside = (won) => (half) => {
+      const [x, { lane }] = [axis.ofMark(won), won.event];
       const isFree = (middle) => middle - half > LEFT - 20 && middle + half < width
         && !this.layout.marks.some((mark) => mark.event.lane === lane && Math.abs(axis.ofMark(mark) - middle) < half + 17);
-      const beside = [x + 18 + half, x - 18 - half].find(isFree);
-      return el("g", { class: `callout ${kind}`, transform: `translate(${beside ?? Math.max(half, Math.min(x, width - half))} ${y(lane) - (beside ? 0 : 19)})` },
-        el("rect", { x: -half, y: -9, width: 2 * half, height: 18, rx: 4 }), el("text", {}, text));
-    });
+      const free = [x + 18 + half, x - 18 - half].find(isFree);
+      return free ? [free, y(lane)] : [x, y(lane) - 18];
+    };
+    // Right of the cross.
+    const atCross = (placed) => (half) => {
+      const [[x1, x2], y1, y2] = [axis.ofArrow(placed), y(placed.arrow.from), y(placed.arrow.to)];
+      return [x1 + (x2 - x1) * REFUSED_AT + 9 + half, y1 + (y2 - y1) * REFUSED_AT];
+    };
+    const victories = this.layout.marks.filter(({ event }) => isVictory(event));
+    const refused = grouped(this.layout.arrows.filter(({ arrow }) => arrow.refused), ({ arrow }) => arrow.refused);
+    return [victories.map((won) => callout("election", `${this.view.words.leader} ${won.event.lane}: votes of ${won.event.quorum.voters.join(", ")}`, beside(won))),
+      [...refused].map(([why, [placed]]) => callout("refused", `${placed.arrow.title} refused: ${why}`, atCross(placed)))];
   }
 
   drawStepNumbers(axis, height) {

@@ -20,7 +20,7 @@ export function drawEvidence(charges, timeline) {
     // Messages of one kind contradict each other where they differ. Otherwise, a digest is missing from a list, or differs.
     const differs = (name) => name !== "signature" && new Set(values(name)).size > 1
       && (values("digest").every(Boolean) ? name === "digest" : messages[0][0] === messages.at(-1)[0] || name !== "stable" && values(name).includes(undefined) && name !== "sequence");
-    const receivers = messages.map(([title], n) => receiversOf(timeline, accused, title, fields[n].get("digest")));
+    const receivers = messages.map(([title], n) => receiversOf(timeline, accused, title, fields[n]));
     const contents = values("digest").every(Boolean) ? values("digest").map((digest) => timeline.contents.get(digest.slice(0, 8))) : [];
     const row = (name, values, marked) => el("tr", { class: marked ? "differs" : null }, el("th", { scope: "row" }, name),
       values.map((value) => el("td", { title: value }, marked && value ? el("mark", {}, abridged(value)) : abridged(value))));
@@ -40,7 +40,9 @@ function abridged(value) {
   return value.replace(/[0-9a-f]{16,}/g, (digits) => `${digits.slice(0, 8)}…`);
 }
 
-function receiversOf(timeline, accused, title, digest) {
-  const arrows = timeline.notable.map((event) => event.arrow).filter((arrow) => arrow?.from === String(accused) && arrow.title === title && digest?.startsWith(arrow.digest));
+function receiversOf(timeline, accused, title, fields) {
+  const isIt = (arrow) => arrow?.from === String(accused) && arrow.title === title && fields.get("digest")?.startsWith(arrow.digest)
+    && `${arrow.epoch} ${arrow.slots?.[1]}` === `${fields.get("view")} ${fields.get("sequence")}`;
+  const arrows = timeline.notable.map((event) => event.arrow).filter(isIt);
   return arrows.length > 0 ? nodesText(arrows.map((arrow) => arrow.to)) : null;
 }

@@ -63,8 +63,8 @@ export class Lessons {
       await this.choose(clusters[cluster].name);
       const result = await this.app.watching(() => this.ask(`lesson-runs/${id}/${number}`, {})).catch((error) => ({ commands: [], problem: error.message }));
       // The page shows what long outputs say.
-      const ran = ({ command, output: text }) => el("details", { open: text.trim().split("\n").length <= 3 },
-        el("summary", {}, el("code", {}, command)), el("pre", { tabindex: 0 }, text.trim() || "(no output)"));
+      const ran = ({ command, output: text }) => el("details", { open: text.trim().split("\n").length <= 4 },
+        el("summary", {}, el("code", {}, command)), el("pre", {}, text.trim() || "(no output)"));
       output.replaceChildren(...result.commands.map(ran), result.problem ? el("p", { class: "bad" }, result.problem) : "");
       start.remove();
       after.hidden = false;

@@ -5,6 +5,8 @@ import { byId, el, offer } from "./dom.js";
 import { Lessons } from "./lessons.js";
 
 const CLUSTERS_MS = 2000;
+// Browsers allow only six connections to a host, so a page that is hidden for this long gives up its own.
+const HIDDEN_MS = 3e5;
 // Messages on the ring: how long each flies, how much later than it really did, and the time between two frames.
 const [FLIGHT_US, LAG_US, FRAME_MS] = [35e4, 25e4, 40];
 
@@ -28,10 +30,11 @@ const app = new App({
   keys: (query) => ask(ofCluster("keys"), query),
 });
 
-// Follows the chosen cluster. Browsers allow only six connections to a host, so hidden pages do not hold theirs.
+const lessons = new Lessons(app, { ask, choose, shown: () => state.name });
+
+// Follows the chosen cluster.
 function follow() {
   state.stream?.close();
-  if (document.hidden || !state.name) return;
   const stream = state.stream = new EventSource(`api/${ofCluster("live")}`);
   const listen = (name, handle) => stream.addEventListener(name, (message) => handle(JSON.parse(message.data)));
   // Each connection begins with what the nodes remember. What the page has seen before is not added again.
@@ -46,6 +49,7 @@ function follow() {
     state.onScene?.();
   });
   listen("events", ({ events, incomplete }) => {
+    if (seenUntil && app.timeline.end <= seenUntil && events[0].at_us > seenUntil) app.timeline.addGap(events[0].at_us, "the page has missed what happened before this");
     app.addEvents(events.filter(({ at_us }) => at_us > seenUntil), incomplete);
     state.heardAt = performance.now();
     if (!state.isFlying && !incomplete) fly();
@@ -70,7 +74,8 @@ function open(name) {
   if (name === state.name && !state.isFresh) return Promise.resolve();
   Object.assign(state, { name, isFresh: true });
   choice.value = name;
-  history.replaceState(null, "", `#${encodeURIComponent(name)}`);
+  // A lesson's cluster does not survive a reload.
+  if (!lessons.run) history.replaceState(null, "", `#${encodeURIComponent(name)}`);
   byId("commands").replaceChildren();
   follow();
   return new Promise((resolve) => { state.onScene = resolve; });
@@ -94,8 +99,11 @@ async function choose(wanted) {
 
 async function start() {
   byId("source").append(el("label", {}, "cluster ", choice));
-  document.addEventListener("visibilitychange", follow);
-  const lessons = new Lessons(app, { ask, choose, shown: () => state.name });
+  document.addEventListener("visibilitychange", () => {
+    clearTimeout(state.closing);
+    if (document.hidden) state.closing = setTimeout(() => state.stream?.close(), HIDDEN_MS);
+    else if (state.stream?.readyState === EventSource.CLOSED) follow();
+  });
   await Promise.all([choose(decodeURIComponent(location.hash.slice(1))), lessons.load()]);
   // If the connection is lost, the headline says so.
   for (;;) {

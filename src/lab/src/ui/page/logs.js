@@ -17,7 +17,8 @@ export class Logs {
     // A node that is down still has the log that it had.
     const rows = scene.nodes.map((node) => ({ id: node.id, isOld: true, slots: [], committed: 0, last: 0, ...this.known.get(node.id), ...(node.status && (node.log || !this.known.get(node.id)?.slots.length) && rowOf(node)) }));
     this.known = new Map(rows.map((row) => [row.id, { ...row, isOld: true }]));
-    const last = Math.max(0, ...rows.map((row) => row.last));
+    // Liars may claim any position, and fewer than a third of the nodes are liars.
+    const last = rows.map((row) => row.last).sort((a, b) => b - a)[words.attacks.length ? Math.floor((rows.length - 1) / 3) : 0] ?? 0;
     const rem = parseFloat(getComputedStyle(document.documentElement).fontSize);
     const count = Math.max(3, Math.floor((this.table.parentElement.clientWidth / rem - HEADING_REM) / SLOT_REM));
     const isRacing = last - this.last > count;
@@ -26,23 +27,25 @@ export class Logs {
     this.painted = performance.now();
 
     const honest = rows.filter(({ id }) => !scene.nodes.find((node) => node.id === id).attack);
-    for (const row of rows) row.doomed = doomedFrom(row, honest, rows.find(({ id }) => id === scene.leader));
+    for (const row of honest) row.doomed = doomedFrom(row, honest, rows.find(({ id }) => id === scene.leader)) ?? stillDoomed(row);
+    for (const row of rows) this.known.get(row.id).wasDoomed = row.doomed;
+    const split = splitOf(honest);
     // The last column stays free for the next index, unless the place where logs part would not be visible.
-    const first = Math.max(1, Math.min(last - count + 2, ...rows.map((row) => (row.doomed?.index ?? Infinity) - 1)));
+    const first = Math.max(1, Math.min(last - count + 2, split?.index ?? Infinity, ...rows.map((row) => (row.doomed?.index ?? Infinity) - 1)));
     const indices = Array.from({ length: count }, (_, n) => first + n);
     const next = scene.nodes.find(({ id }) => id === scene.leader)?.log?.next ?? {};
     const voters = scene.nodes.filter((node) => node.member_role !== "learner").map(({ id }) => id);
-    render(this.table, [rows, indices, next, scene.leader], () => [
+    render(this.table, [rows, indices, next, scene.leader, split], () => [
       el("thead", {}, el("tr", {}, el("th", { scope: "col" }, words.index), indices.map((index) => el("th", { scope: "col" }, index)))),
       el("tbody", {}, rows.map((row) => el("tr", { class: row.isOld ? "old" : null, "data-log": row.id },
         el("th", { scope: "row", class: row.id === scene.leader ? "leads" : null }, `node ${row.id}`,
-          el("small", {}, row.isOld ? "as last seen" : `committed ${row.committed}`)),
+          el("small", {}, row.isOld ? (row.last ? "as last seen" : "not running") : row.last && row.last < first ? `ends at ${row.last}` : `committed ${row.committed}`)),
         indices.map((index) => el("td", { class: index === row.committed ? "commit-index" : null },
-          drawSlot(row, index, voters, words), next[row.id] === index && el("span", { class: "next" }, "▲ next index")))))),
+          drawSlot(row, index, voters, words, split), next[row.id] === index && el("span", { class: "next" }, "▲ next index")))))),
     ]);
-    const [losses, hasVotes] = [rows.filter((row) => row.doomed), rows.some((row) => row.slots[0]?.votes.length)];
-    render(this.note, [losses.map((row) => [row.id, row.doomed, row.last]), hasVotes, words.epoch], () => (losses.length
-      ? el("strong", {}, lossText(losses, words))
+    const [losses, hasVotes] = [rows.filter((row) => row.doomed), words.attacks.length > 0];
+    const warning = split ? `${nodesText(split.ids)} have committed different commands at ${words.index} ${split.index}` : losses.length > 0 && lossText(losses, words);
+    render(this.note, [warning, words.name], () => (warning ? el("strong", {}, warning)
       : `colour: ${words.epoch} · dashed: not committed · ${hasVotes ? "dots: a vote of each node" : "bar: commit index"}`));
   }
 }
@@ -56,14 +59,38 @@ function rowOf({ status, log }) {
 // Where a log parts from the one that will last: its first uncommitted slot for which another node has committed
 // something else, which is certain, or for which the leader has something else.
 function doomedFrom(row, honest, leader) {
-  const differs = (slot, other) => other?.slots.find(({ index, digest, epoch }) => index === slot.index && (digest ?? epoch) !== (slot.digest ?? slot.epoch));
   for (const slot of row.slots.filter(({ index }) => index > row.committed)) {
-    const committed = honest.map((other) => slot.index <= other.committed && differs(slot, other)).find(Boolean);
-    const rival = committed ?? (!slot.digest && differs(slot, leader));
+    const committed = honest.map((other) => slot.index <= other.committed && rivalOf(slot, other)).find(Boolean);
+    const rival = committed ?? (!slot.digest && rivalOf(slot, leader));
     // Entries that follow a replaced one go with it (Log Matching). Slots with a digest stand alone.
-    if (rival) return { index: slot.index, isCertain: Boolean(committed), isAlone: Boolean(slot.digest), epoch: rival.epoch };
+    if (rival) return { index: slot.index, isCertain: Boolean(committed), isAlone: Boolean(slot.digest), epoch: rival.epoch, own: identity(slot) };
   }
   return null;
+}
+
+// The others show only the ends of their logs, so the rival of a slot may no longer be seen.
+function stillDoomed({ wasDoomed, slots, committed }) {
+  const isThere = (slot) => slot.index === wasDoomed.index && identity(slot) === wasDoomed.own;
+  return wasDoomed?.isCertain && wasDoomed.index > committed && slots.some(isThere) ? wasDoomed : null;
+}
+
+// The first slot at which honest nodes have committed different things, which takes more faults than are tolerated.
+function splitOf(honest) {
+  for (const row of honest) {
+    for (const slot of row.slots.filter(({ index }) => index <= row.committed)) {
+      const other = honest.find((one) => slot.index <= one.committed && rivalOf(slot, one));
+      if (other) return { index: slot.index, ids: [row.id, other.id] };
+    }
+  }
+  return null;
+}
+
+function identity({ digest, epoch }) {
+  return digest ?? epoch;
+}
+
+function rivalOf(slot, row) {
+  return row?.slots.find((other) => other.index === slot.index && identity(other) !== identity(slot));
 }
 
 function lossText(losses, words) {
@@ -74,20 +101,22 @@ function lossText(losses, words) {
   return `${nodesText(ids)} ${isCertain ? "will" : "may"} lose ${words.index} ${range}: ${isCertain ? `${rival} is committed` : `the ${words.leader} has ${rival}`} at ${index}`;
 }
 
-function drawSlot(row, index, voters, words) {
+function drawSlot(row, index, voters, words, split) {
   const slot = row.slots.find((one) => one.index === index);
   if (!slot && index > row.last) return null;
   const isCommitted = index <= row.committed;
   if (!slot) return el("div", { class: `slot unknown ${isCommitted ? "committed" : ""}` }, index <= row.covered ? `in ${row.cover}` : isCommitted ? "committed" : "stored");
   const isDoomed = row.doomed != null && (row.doomed.isAlone ? index === row.doomed.index : index >= row.doomed.index);
-  const text = `${slot.text || "on disk"}${slot.commands > 1 ? ` +${slot.commands - 1}` : ""}`;
-  const state = isDoomed ? "to be overwritten" : isCommitted ? "committed" : "not committed";
+  const text = `${slot.text || "not in memory"}${slot.commands > 1 ? ` +${slot.commands - 1}` : ""}`;
+  const danger = split?.index === index && split.ids.includes(row.id) ? "conflict" : isDoomed ? (row.doomed.isCertain ? "doomed" : "at risk") : null;
+  const state = [isCommitted ? "committed" : "not committed", danger, slot.is_unsynced && "not on disk yet"].filter(Boolean).join(", ");
   const title = [`${words.index} ${index}: ${text}`, slot.epoch && `${words.epoch} ${slot.epoch}`, state, slot.digest && `digest ${slot.digest}`,
     ...slot.votes.map(([name, ids]) => `${name}: ${ids.join(", ") || "none"}`)].filter(Boolean).join("\n");
   const colour = (parseInt(slot.epoch?.split(".").at(-1), 10) || 0) % EPOCH_COLOURS;
   const votes = slot.votes.map(([name, ids]) => el("span", { class: "votes" }, name[0],
     voters.length > 7 ? ` ${ids.length}` : voters.map((id) => el("i", { class: ids.includes(id) ? "cast" : null }))));
-  return el("div", { class: `slot epoch-${colour} ${isCommitted ? "committed" : ""} ${isDoomed ? "doomed" : ""}`, title },
-    el("span", { class: "meta" }, slot.epoch && el("b", {}, votes.length ? `${words.epoch[0]}${slot.epoch}` : `${words.epoch} ${slot.epoch}`), votes, isDoomed && !votes.length && el("em", {}, "✕ lost")),
+  return el("div", { class: `slot epoch-${colour} ${isCommitted ? "committed" : ""} ${danger?.replace(" ", "-") ?? ""} ${slot.is_unsynced ? "unsynced" : ""}`, title },
+    el("span", { class: "meta" }, slot.epoch && el("b", {}, votes.length ? `${words.epoch[0]}${slot.epoch}` : `${words.epoch} ${slot.epoch}`), votes,
+      !votes.length && (danger || slot.is_unsynced) && el("em", {}, { doomed: "✕ lost", "at risk": "at risk", conflict: "≠" }[danger] ?? "no sync")),
     el("span", { class: "command" }, text.replace(/^put /, "")));
 }

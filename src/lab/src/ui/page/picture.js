@@ -37,4 +37,7 @@ if (run.scene) {
   document.body.classList.add("only-events");
   picture.showHeadline("", "unknown");
 }
-if (run.moment != null) showFailure();
+if (run.moment != null) {
+  picture.showHeadline(run.notes[0].split(":")[0], "unavailable");
+  showFailure();
+}

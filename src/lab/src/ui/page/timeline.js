@@ -11,7 +11,9 @@ const RETRY_US = 6e6;
 // After this much silence, whatever happens has another cause. It is longer than the protocols' timers.
 const SILENCE_US = 5.5e6;
 // The parts of one fault, such as the two sides of a partition, are reported within this time.
-const ONE_FAULT_US = 3e5;
+export const ONE_FAULT_US = 3e5;
+// How far a scene may be behind the events.
+const DOUBT_US = 9e5;
 // Under load there is no silence, so an episode ends after this many proposals or requests, or else events.
 const [EPISODE_PROPOSALS, EPISODE_EVENTS] = [4, 1200];
 // The reads that nodes and clients make for themselves when they start.
@@ -30,7 +32,7 @@ export function laneOf(place) {
 export class Timeline {
   // `limit` applies to all events, and again to the notable ones.
   constructor(protocol, limit = 5000) {
-    Object.assign(this, { limit, events: [], notable: [], spans: [], reading: null, version: 0 });
+    Object.assign(this, { limit, events: [], notable: [], spans: [], reading: null, proposed: 0, version: 0 });
     this.kinds = new Map(protocol.messages.map((kind) => [kind.name, kind]));
     // The arrows that are on their way, and those that a node may still say something about.
     this.arrows = new Map();
@@ -40,9 +42,9 @@ export class Timeline {
     this.housekeeping = new Set();
     // The lanes that are known to have lied.
     this.liars = new Set();
-    // For each lane, its changes of role, and its role before them.
+    // For each lane, its changes of role, and since when scenes have contradicted the last one.
     this.roles = new Map();
-    this.firstRoles = new Map();
+    this.doubted = new Map();
     // What digests stand for, as far as logs have shown it.
     this.contents = new Map();
   }
@@ -54,9 +56,32 @@ export class Timeline {
       const lane = String(id);
       if (attack || id in convicted) this.liars.add(lane);
       for (const { digest, text } of log?.slots ?? []) if (digest && text) this.contents.set(digest, text);
-      const role = state === "stopped" || state === "failed" ? "down" : status?.role;
-      if (role && !this.roles.has(lane) && !this.firstRoles.has(lane) && this.events.length > 0) this.firstRoles.set(lane, role);
+      this.confirmRole(lane, state === "stopped" || state === "failed" ? "down" : status?.role);
     }
+    for (const lane of this.roles.keys()) if (lane && !nodes.some(({ id }) => String(id) === lane)) this.confirmRole(lane, "down");
+  }
+
+  // A scene may be a moment behind the events. If it differs for longer, the event of the change was left out.
+  confirmRole(lane, role) {
+    const last = this.roles.get(lane)?.at(-1);
+    const band = (name) => (name === "leader" || name === "down" ? name : null);
+    const since = this.doubted.get(lane) ?? this.end;
+    this.doubted.delete(lane);
+    if (!role || this.events.length === 0 || last && band(last.role) === band(role)) return;
+    if (last && this.end - since < DOUBT_US) return void this.doubted.set(lane, since);
+    if (last?.role === "unknown") last.role = role;
+    else this.addRole({ lane, role, at_us: last ? since : -Infinity });
+    this.version += 1;
+  }
+
+  addRole(change) {
+    this.roles.set(change.lane, [...(this.roles.get(change.lane) ?? []), change].slice(-200));
+  }
+
+  // Notes that the events up to a time are missing.
+  addGap(to_us, text) {
+    for (const lane of this.roles.keys()) this.addRole({ lane, role: "unknown", at_us: this.end });
+    this.add([{ at_us: to_us, place: "world", kind: "life", text }]);
   }
 
   get end() {
@@ -70,7 +95,8 @@ export class Timeline {
       // A real node that starts does not say in which role.
       if (event.kind === "life" && event.text === "starts") event.role ??= "unknown";
       if (reported.lies) this.liars.add(event.lane);
-      if (event.role) this.roles.set(event.lane, [...(this.roles.get(event.lane) ?? []), event].slice(-200));
+      if (event.role) this.addRole(event);
+      if (reported.content && !this.contents.has(event.digest)) this.contents.set(event.digest, reported.content);
       if (isFault(event)) this.lastSeen.clear();
       event.arrow = this.connect(event);
       insert(this.events, event);
@@ -102,6 +128,9 @@ export class Timeline {
       // Two requests of a client look alike, and what else it asks is no part of them.
       arrow.isNotable = phase === "client" ? (!serves_reads || this.reading != null) && !(event.lost && this.isRetry(what, event))
         : arrow.phase !== "heartbeat" && from !== CLIENT && to !== CLIENT && (this.isAwaited(event) || !this.isRetry(what, event));
+      // Old proposals help a node to catch up, and are no new cause.
+      arrow.isNew = phase === "order" && event.slots?.[1] > this.proposed;
+      if (arrow.isNew) this.proposed = event.slots[1];
       this.arrows.set(key, arrow);
     }
     // A message that the network repeats arrives twice: the first time counts.
@@ -115,9 +144,10 @@ export class Timeline {
   call(event) {
     const [asks, name] = [event.kind === "request", event.commands?.[0]];
     if (asks && HOUSEKEEPING.test(event.text)) this.housekeeping.add(name);
-    const isNotable = asks ? !this.housekeeping.has(name) : !this.housekeeping.delete(name);
+    // A node that has died only breaks the connection.
+    const isNotable = asks ? !this.housekeeping.has(name) : !this.housekeeping.delete(name) && this.roles.get(event.lane)?.at(-1).role !== "down";
     if (isNotable && name?.startsWith("read ")) this.reading = asks ? event : null;
-    const title = asks ? /: (\S+)/.exec(event.text)?.[1] ?? "request" : event.text.startsWith("rejects") ? "error" : "answer";
+    const title = asks ? /: (\S+)/.exec(event.text)?.[1] ?? "request" : event.text.startsWith("rejects") ? "failure" : "answer";
     const [from, to] = asks ? [CLIENT, event.lane] : [event.lane, CLIENT];
     return { ...newArrow(null, from, to, title, "client", event), sent: event, received: event, isNotable };
   }
@@ -153,7 +183,7 @@ export class Timeline {
 
   // The role of a lane just before a time, if that is known.
   roleBefore(lane, at_us) {
-    return this.roles.get(lane)?.findLast((change) => change.at_us < at_us)?.role ?? this.firstRoles.get(lane);
+    return this.roles.get(lane)?.findLast((change) => change.at_us < at_us)?.role;
   }
 
   // Makes one episode of all that happens from now until the returned function is called: the user causes it.
@@ -169,9 +199,9 @@ export class Timeline {
     const all = [];
     let now = null;
     for (const event of this.notable) {
-      if (!now || this.begins(event, now)) all.push(now = { events: [], proposals: new Set(), requests: 0, isMajor: false, isSettled: false, faultAt: -Infinity });
+      if (!now || this.begins(event, now)) all.push(now = { events: [], proposals: 0, requests: 0, isMajor: false, isSettled: false, faultAt: -Infinity });
       now.events.push(event);
-      if (event.arrow?.phase === "order") now.proposals.add(event.slots?.[1]);
+      if (proposes(event)) now.proposals += 1;
       if (event.kind === "request") now.requests += 1;
       if (isFault(event)) now.faultAt = event.at_us;
       now.isMajor ||= isFault(event) || event.role != null || event.accused != null;
@@ -185,8 +215,8 @@ export class Timeline {
   begins(event, { events, proposals, requests, isMajor, isSettled, faultAt }) {
     const asks = event.arrow?.from === CLIENT;
     const suspects = event.role?.endsWith("candidate");
-    const isFull = Math.max(proposals.size, requests) >= EPISODE_PROPOSALS * (isMajor ? 2 : 1);
-    if (events.length >= EPISODE_EVENTS || isFull && (asks || event.arrow?.phase === "order" && !proposals.has(event.slots?.[1]))) return true;
+    const isFull = Math.max(proposals, requests) >= EPISODE_PROPOSALS * (isMajor ? 2 : 1);
+    if (events.length >= EPISODE_EVENTS || isFull && (asks || proposes(event))) return true;
     if (!asks && !suspects && !isFault(event)) return false;
     const span = this.spans.findLast(({ from }) => from <= event.at_us);
     if (span && event.at_us <= span.to && (events[0].at_us >= span.from || !suspects)) return events[0].at_us < span.from;
@@ -206,8 +236,12 @@ export function aboutSlot(events, slot) {
   return events.slice(Math.max(0, first)).filter(concerns);
 }
 
+function proposes(event) {
+  return event.arrow?.isNew && event === (event.arrow.sent ?? event.arrow.received);
+}
+
 function newArrow(key, from, to, title, phase, { epoch, slots, digest, declines }) {
-  return { key, from, to, title, phase, epoch, slots, digest, declines, sent: null, received: null, lost: null, refused: null, ignored: null, isDelayed: false, isNotable: false };
+  return { key, from, to, title, phase, epoch, slots, digest, declines, sent: null, received: null, lost: null, refused: null, ignored: null, isDelayed: false, isNew: false, isNotable: false };
 }
 
 // An event belongs at the end, or close to it.

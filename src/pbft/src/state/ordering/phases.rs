@@ -338,14 +338,14 @@ impl Ordering {
     ) -> Option<Vec<NodeId>> {
         let slot = self.slots.get_mut(&sequence).filter(|slot| slot.decided.is_none())?;
         let quorum = &ctx.configurations.of_slot(sequence).quorum;
-        let digest = slot.decision(quorum)?;
+        let (view, digest) = slot.decision(quorum)?;
         out.trace.push(TraceEvent::Quorum(QuorumReached {
             phase: MessagePhase::Commit,
             votes: "COMMITs",
-            voters: slot.committers(digest).collect(),
+            voters: slot.committers((view, digest)),
             of: quorum.n(),
             effect: "commits",
-            epoch: at.view.into(),
+            epoch: view.into(),
             index: Some(Index(sequence.0)),
         }));
         if slot.batch(&digest).is_none() && digest == Batch::default().digest() {

@@ -136,19 +136,20 @@ impl Slot {
         Prepared::of(quorum, *pre_prepare, matching)
     }
 
-    /// The digest for which Q replicas sent COMMITs in one view, if there is one. At least f + 1 honest replicas among
+    /// The view and the digest for which Q replicas sent COMMITs in one view, if there is one. At least f + 1 honest replicas among
     /// them hold a certificate, so nothing else can ever be decided, whatever view this replica is in.
-    pub(crate) fn decision(&self, quorum: &Quorum) -> Option<Digest> {
+    pub(crate) fn decision(&self, quorum: &Quorum) -> Option<(View, Digest)> {
         let mut votes: BTreeMap<(View, Digest), usize> = BTreeMap::new();
         for commit in self.commits.values() {
             *votes.entry((commit.body.view, commit.body.digest)).or_default() += 1;
         }
-        votes.into_iter().find(|(_, count)| *count >= quorum.quorum()).map(|((_, digest), _)| digest)
+        votes.into_iter().find(|(_, count)| *count >= quorum.quorum()).map(|(vote, _)| vote)
     }
 
-    /// The replicas whose COMMIT is for this digest, in ascending order.
-    pub(super) fn committers(&self, digest: Digest) -> impl Iterator<Item = NodeId> {
-        self.commits.values().filter(move |commit| commit.body.digest == digest).map(|it| it.body.replica)
+    /// The replicas whose COMMIT is for this view and digest, in ascending order.
+    pub(super) fn committers(&self, vote: (View, Digest)) -> Vec<NodeId> {
+        let commits = self.commits.values().map(|commit| commit.body);
+        commits.filter(|commit| (commit.view, commit.digest) == vote).map(|commit| commit.replica).collect()
     }
 
     /// The batch that is decided, or else accepted, with its votes; `None` if there is neither.
@@ -161,6 +162,9 @@ impl Slot {
         let backups = prepares.filter(|it| it.digest == digest && view.is_none_or(|view| it.view == view));
         // The PRE-PREPARE is the primary's vote.
         let prepared_by = backups.map(|it| it.replica).chain(accepted.map(|body| body.replica)).collect();
+        // Only COMMITs of one view count together.
+        let committed_by =
+            self.commits.values().map(|it| self.committers((it.body.view, digest))).max_by_key(Vec::len);
         let batch = self.batch(&digest);
         let first = |batch: &Batch| {
             let (_, command) = batch.0.iter().find_map(|request| request.body.commands.first())?;
@@ -172,7 +176,8 @@ impl Slot {
             commands: batch.and_then(first),
             what: if batch.is_some() { "null request" } else { "" },
             digest: Some(digest),
-            votes: vec![("PREPARE", prepared_by), ("COMMIT", self.committers(digest).collect())],
+            votes: vec![("PREPARE", prepared_by), ("COMMIT", committed_by.unwrap_or_default())],
+            is_unsynced: false,
         })
     }
 

@@ -231,6 +231,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let mut effects = std::mem::take(&mut replica.core.effects);
         let cause = coverage::cause(&event);
         replica.sequencer.handle(now, event, &mut effects);
+        // Before any check, so that the trace of a failure has the decision that violates an invariant.
+        effects.trace.iter().for_each(|decision| self.trace_decision(n, decision));
         let logs = !effects.log.is_empty();
         self.check_records(n, &effects)?;
         let replica = self.nodes[n].replica.as_ref().expect("the node is running");
@@ -380,7 +382,6 @@ impl<P: Simulated, W: Workload> World<P, W> {
             self.request(n, ReplyTo::Nobody, ClientRequest::Command(Bytes::new()));
         }
         for event in &effects.trace {
-            self.trace_decision(n, event);
             self.count_leaders(n, event);
         }
         effects.trace.clear();
@@ -430,7 +431,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             }),
             ExecutorWork::Read { id, at, .. } => {
                 let committed = self.replica(n).core.asked_at.remove(id).unwrap_or_default();
-                if byzantine {
+                if byzantine && W::IS_INTERACTIVE {
                     return Ok(());
                 }
                 Agreement::read_point(node, *at, committed)?;
