@@ -74,8 +74,8 @@ async fn a_cluster_can_be_watched_and_broken_in_the_browser() {
 
     // The key browser, with a history and a lease.
     lab.put("colour", "red");
-    let lease = lab.run(&["kv", "lease", "grant", "600", "--output", "json"]).ok().json();
-    lab.run(&["kv", "put", "held", "1", "--lease", lease["id"].as_str().unwrap()]).ok();
+    let lease = lab.run(&["kv", "lease", "grant", "600s"]).ok().stdout;
+    lab.run(&["kv", "put", "held", "1", "--lease", lease.trim()]).ok();
     browser.tab("keys").await;
     browser.sees("#key-list", "600 s").await;
     browser.press("key-list", "colour").await;
@@ -163,7 +163,7 @@ async fn a_lesson_can_be_taken_in_the_browser_and_ends_with_it() {
     browser.click("#lesson .primary").await;
     browser.sees("#story", "PRE-PREPARE").await;
     browser.click("#lesson .choice").await;
-    browser.sees("#lesson output", "No, the answer is: three.").await;
+    browser.sees("#lesson output", "Wrong: the answer is “three”.").await;
     browser.is_accessible().await;
     for (answer, verdict) in [("b", "Right."), ("no idea", "none of the choices"), ("three", "Right.")] {
         let field = browser.client.find(Locator::Css("#lesson input")).await.unwrap();
@@ -205,7 +205,7 @@ async fn links_get_every_fault_that_the_command_line_has() {
         browser.until("#reasons", words, |text| text.contains(&format!("from 1 to 2: {words}"))).await;
         browser.until("#commands", effect, |text| text.contains(&format!("--{effect}"))).await;
     }
-    assert_eq!((browser.count(".fault[data-way='1>2']").await, browser.count(".fault").await), (1, 1));
+    assert_eq!((browser.count(".fault[data-way='1>2']").await, browser.count("#ring .fault").await), (1, 1));
 
     browser.click("[name=both]").await;
     browser.choose("[name=kind]", "AppendEntries").await;

@@ -49,6 +49,7 @@ export class App {
     this.charts = new Charts(byId("chart-list"));
     this.keys.loaded = null;
     this.showEvidence([]);
+    if (this.tab === "evidence") this.showTab("details");
     this.say("");
     byId("event").hidden = true;
   }

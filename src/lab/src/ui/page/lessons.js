@@ -82,7 +82,7 @@ export class Lessons {
     const judge = async (answer) => {
       const judged = await this.ask(path, { answer }).catch((error) => ({ error: error.message }));
       verdict.textContent = judged.error ?? (judged.right == null ? "That is none of the choices: give a letter, or the text of one."
-        : `${judged.right ? "Right." : `No, the answer is: ${judged.answer}.`} ${judged.because}`);
+        : `${judged.right ? "Right." : `Wrong: the answer is “${judged.answer}”.`} ${judged.because}`);
       verdict.className = judged.right ? "good" : "bad";
       verdict.scrollIntoView({ block: "nearest" });
     };

@@ -58,8 +58,9 @@ function markSteps(marks, columns) {
 function partitionText(parts) {
   const sides = [...grouped(parts.map(({ event }) => event), ({ text }) => text.slice(CUT_OFF.length))]
     .map(([peers, events]) => [events.map(({ lane }) => lane), peers.split(", ")]).sort(([, a], [, b]) => b.length - a.length);
-  const [most, named] = [sides[0][1].length, new Set()];
-  if (most > 1 && sides.length > 1 && sides.every(([lanes, peers]) => lanes.length === 1 && peers.length === most) && sides.length > most) return "each node is cut off from all others";
+  const [all, named] = [parts.map(({ event }) => event.lane), new Set()];
+  const isClique = sides.length > 2 && sides.every(([lanes, peers]) => lanes.length === 1 && peers.length === all.length - 1 && peers.every((peer) => all.includes(peer)));
+  if (isClique) return `${nodesText(all)} are cut off from each other`;
   return sides.flatMap(([lanes, peers]) => {
     const fresh = peers.filter((peer) => lanes.some((lane) => !named.has(`${peer} ${lane}`)));
     for (const lane of lanes) for (const peer of peers) named.add(`${lane} ${peer}`);

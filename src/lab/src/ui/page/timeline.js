@@ -38,7 +38,8 @@ export class Timeline {
     this.arrows = new Map();
     // For each link, the last index that was acknowledged on it.
     this.acknowledged = new Map();
-    this.lastSeen = new Map();
+    // When each message was last delivered, and when each was lost or each decision made.
+    [this.lastDelivered, this.lastSeen] = [new Map(), new Map()];
     this.housekeeping = new Set();
     // The lanes that are known to have lied.
     this.liars = new Set();
@@ -97,7 +98,8 @@ export class Timeline {
       if (reported.lies) this.liars.add(event.lane);
       if (event.role) this.addRole(event);
       if (reported.content && !this.contents.has(event.digest)) this.contents.set(event.digest, reported.content);
-      if (isFault(event)) this.lastSeen.clear();
+      // After a fault, what arrives is news again. What is still lost, or still decided, is not.
+      if (isFault(event)) this.lastDelivered.clear();
       event.arrow = this.connect(event);
       insert(this.events, event);
       if (event.arrow ? event.arrow.isNotable : this.isNotable(event)) {
@@ -107,7 +109,7 @@ export class Timeline {
     }
     for (const old of this.events.splice(0, this.events.length - this.limit)) this.arrows.delete(old.arrow?.key);
     this.notable.splice(0, this.notable.length - this.limit);
-    for (const memory of [this.lastSeen, this.housekeeping]) if (memory.size > this.limit) memory.clear();
+    for (const memory of [this.lastDelivered, this.lastSeen, this.housekeeping]) if (memory.size > this.limit) memory.clear();
   }
 
   // The arrow of which an event is an end, if any. A client's request to a node, and the answer, are arrows, too.
@@ -175,9 +177,10 @@ export class Timeline {
     return !event.message && !/^(follows|the \w+ of) /.test(event.text) && (event.quorum != null || !this.isRetry(`${event.place} ${event.accused ?? event.text}`, event));
   }
 
-  isRetry(what, { at_us }) {
-    const before = this.lastSeen.get(what);
-    this.lastSeen.set(what, at_us);
+  isRetry(what, { at_us, kind, lost }) {
+    const memory = kind === "protocol" || lost ? this.lastSeen : this.lastDelivered;
+    const before = memory.get(what);
+    memory.set(what, at_us);
     return at_us - before < RETRY_US;
   }
 
