@@ -117,8 +117,8 @@ impl consensusctl_core::Message for Message {
         MessageKind::new("FetchMembers", MessagePhase::State).titled("FETCH-MEMBERS"),
         MessageKind::new("Members", MessagePhase::State).titled("MEMBERS"),
         MessageKind::new("Successors", MessagePhase::State).titled("SUCCESSORS"),
-        MessageKind::new("Read", MessagePhase::Client).titled("READ"),
-        MessageKind::new("ReadReport", MessagePhase::Client).titled("READ-REPORT"),
+        MessageKind::new("Read", MessagePhase::Client).titled("READ").serving_reads(),
+        MessageKind::new("ReadReport", MessagePhase::Client).titled("READ-REPORT").serving_reads(),
     ];
 
     fn kind(&self) -> &'static str {

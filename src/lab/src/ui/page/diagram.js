@@ -165,10 +165,9 @@ export class Diagram {
     // Beside the quorum on its lane if there is room, or else above.
     const beside = (won) => (half) => {
       const [x, { lane }] = [axis.ofMark(won), won.event];
-      const isFree = (middle) => middle - half > LEFT - 20 && middle + half < width
-        && !this.layout.marks.some((mark) => mark.event.lane === lane && Math.abs(axis.ofMark(mark) - middle) < half + 17);
-      const free = [x + 18 + half, x - 18 - half].find(isFree);
-      return free ? [free, y(lane)] : [x, y(lane) - 18];
+      const middle = x + 18 + half;
+      const isFree = middle + half < width && !this.layout.marks.some((mark) => mark.event.lane === lane && Math.abs(axis.ofMark(mark) - middle) < half + 17);
+      return isFree ? [middle, y(lane)] : [x, y(lane) - 18];
     };
     // Right of the cross.
     const atCross = (placed) => (half) => {

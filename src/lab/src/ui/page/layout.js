@@ -80,8 +80,12 @@ class Layout {
     // It was sent before the episode, for example to a node that was paused.
     const isStale = this.began_us - from_us >= SLOW_US;
     const { title, phase } = isStale ? { title: "delayed", phase: "heartbeat" } : arrow;
+    // Nodes pass requests and evidence on to each other, which is one round however many hops it takes.
+    const isGossip = (column, n) => arrow.key != null && arrow.epoch == null && !arrow.slots && n >= this.barrier
+      && column.arrows.some(({ arrow: first }) => first.to === arrow.from) && !columns.slice(n).some((later) => later.phase === "order");
     const floor = isStale ? this.barrier : this.floorOf(arrow);
-    let start = columns.findIndex((column, n) => n >= floor && column.title === title && at_us - column.at_us < ROUND_US && (isStale || this.fits(arrow, column)));
+    const joins = (column, n) => isGossip(column, n) || n >= floor && (isStale || this.fits(arrow, column));
+    let start = columns.findIndex((column, n) => column.title === title && at_us - column.at_us < ROUND_US && joins(column, n));
     if (start < 0) start = columns.push({ title, phase, at_us, arrows: [] }) - 1;
     const placed = { arrow, start, end: start + 1, from_us, to_us: arrow.received?.at_us, isStale, isSlow: false, conflicts: false, counts: null };
     columns[start].arrows.push(placed);
