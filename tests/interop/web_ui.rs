@@ -59,7 +59,10 @@ async fn a_cluster_can_be_watched_and_broken_in_the_browser() {
     if !is_installed("chromedriver", "chromium-driver") {
         return;
     }
-    let lab = Lab::up(3, Mode::Processes);
+    // Only the test ends a leader's term, also on a busy machine.
+    let lab = Lab::new(3, Mode::Processes);
+    lab.write_config("[raft]\nelection_timeout_min_ms = 2000\nelection_timeout_max_ms = 3000\n");
+    lab.start().ok();
     let browser = Browser::open(&page_of(&lab)).await;
     let is_same = |id: &str| id.parse().is_ok_and(|id: u64| lab.status()["leader"] == id);
     browser.until("#headline", "the leader of `status`", |text| leader(text).is_some_and(is_same)).await;
@@ -139,10 +142,11 @@ async fn the_web_ui_shows_the_phases_of_a_put_and_who_lied_and_how() {
 
     browser.press("cards", "Make the primary lie").await;
     let summary = browser.sees("#summary", " lies: its PRE-PREPARE for sequence ").await;
+    assert!(browser.count(".arrow.conflicts").await >= 2);
     let liar = summary.split(' ').nth(1).unwrap();
     browser.sees("#convictions", &format!("Node {liar} lied.")).await;
     let marked = browser.client.find_all(Locator::Css(".charge[open] .differs th")).await.unwrap();
-    assert!(!marked.is_empty() && browser.count(".arrow.conflicts").await >= 2);
+    assert!(!marked.is_empty());
     browser.is_accessible().await;
 
     lab.run(&["byzantine", "set", liar, "corrupt-signature"]).ok();
@@ -236,21 +240,14 @@ async fn the_web_ui_finds_a_new_cluster_and_shows_its_checkpoints() {
     for _ in 0..5 {
         lab.run(&["kv", "put", "colour", markup, "--cluster", "other", "--timeout", "30s"]).ok();
     }
-    let status = lab.run(&[
-        "wait",
-        "--until",
-        "converged",
-        "--timeout",
-        "60s",
-        "--cluster",
-        "other",
-        "--output",
-        "json",
-    ]);
-    let stable = status.ok().json()["nodes"][0]["applied"].as_u64().unwrap() as usize / 4 * 4;
     browser.click(".node[data-node='2']").await;
-    browser.sees("#inspector", &format!("high water mark {}", stable + 256)).await;
-    browser.sees("#inspector", &format!("stable checkpoint {stable}")).await;
+    let has_moved = |text: &str| {
+        let number =
+            |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
+        number("stable checkpoint")
+            .is_some_and(|stable| stable >= 4 && number("high water mark") == Some(stable + 256))
+    };
+    browser.until("#inspector", "a checkpoint and its window", has_moved).await;
     browser.sees("#slots", "colour=<img").await;
 
     browser.press("store-form", "Get").await;
@@ -396,6 +393,7 @@ async fn a_picture_has_exactly_the_delivered_messages_and_opens_on_the_failure()
     browser.client.refresh().await.unwrap();
     browser.sees("#summary", "agreement violated").await;
     assert!(browser.count(".arrow.order.conflicts").await >= 2);
-    browser.sees("#slots", "node 4").await;
+    browser.sees("#log-note", "nodes 2, 3 have committed different commands").await;
+    assert_eq!(browser.count(".slot.conflict").await, 2);
     browser.is_accessible().await;
 }

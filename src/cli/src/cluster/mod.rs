@@ -347,7 +347,7 @@ async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
         confirm_wipe(context, &dir)?;
     }
     let spinner = context.out.spinner(&format!("stopping the cluster {}", dir.name()));
-    let is_of_lesson = dir.lesson().exists();
+    let is_running_lesson = dir.lesson().exists() && dir.is_running();
     let was_up = dir.down().await;
     spinner.finish_and_clear();
     let was_up = was_up?;
@@ -355,7 +355,7 @@ async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
         remove(&dir).await?;
     }
     // The supervisor of a lesson removes its cluster.
-    let wipe = wipe || was_up && is_of_lesson;
+    let wipe = wipe || is_running_lesson;
     if context.out.is_json() {
         return context.out.document(&serde_json::json!({
             "name": dir.name(), "was_up": was_up, "wiped": wipe, "directory": dir.path(),

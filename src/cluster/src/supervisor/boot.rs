@@ -67,6 +67,10 @@ pub async fn run(
         Attempt::Locked(lock) => lock,
         Attempt::Held(holder) => return Err(held(&boot.dir, holder.map(|holder| holder.pid))),
     };
+    if !boot.tethered {
+        // If a lesson has left it behind, it is an ordinary cluster from now on.
+        let _ = std::fs::remove_file(boot.dir.lesson());
+    }
     // The supervisor listens nearly as long as it holds the lock. So if the socket is missing, it was deleted.
     let socket = Socket::bind(&boot.dir.socket()?)?;
     let listener = boot.options.metrics_port.map(metrics::bind).transpose()?;

@@ -46,8 +46,6 @@ pub async fn up(
         return Ok(UpOutcome::AlreadyRunning(cluster));
     }
     boot.create_dir()?;
-    // If a lesson has left it behind, it is an ordinary cluster from now on.
-    let _ = std::fs::remove_file(boot.dir.lesson());
     let mut child = spawn(boot)?;
     tokio::select! {
         done = follow(boot, &mut child, &mut progress) => done?,

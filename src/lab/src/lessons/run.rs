@@ -238,14 +238,6 @@ fn reserve(state: &StateDir, settings: &str) -> Result<ClusterDir> {
     for number in 1..=MAX_CLUSTERS {
         let name = if number == 1 { "lesson".to_owned() } else { format!("lesson-{number}") };
         let dir = state.cluster(&name)?;
-        // A supervisor that was killed has left it behind. One that is starting has not taken its lock yet.
-        let age = fs::metadata(dir.lesson())
-            .and_then(|marker| marker.modified())
-            .ok()
-            .and_then(|at| at.elapsed().ok());
-        if age.is_some_and(|age| age > 2 * PATIENCE) && !dir.is_running() {
-            fs::remove_dir_all(dir.path()).map_err(|error| Error::at("cannot remove", dir.path(), &error))?;
-        }
         match fs::DirBuilder::new()
             .mode(0o700)
             .create(dir.path())
@@ -256,8 +248,10 @@ fn reserve(state: &StateDir, settings: &str) -> Result<ClusterDir> {
             Err(error) => return Err(Error::at("cannot create", dir.path(), &error)),
         }
     }
-    Err(Error::failed("too many lessons are in progress")
-        .hint(format!("`{}` shows their clusters", state.command("cluster list"))))
+    Err(Error::failed("too many lessons are in progress").hint(format!(
+        "`{}` shows their clusters; remove those that are down with `cluster down --wipe`",
+        state.command("cluster list")
+    )))
 }
 
 /// The error for a cluster that has not done what the lesson says.

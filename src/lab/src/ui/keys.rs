@@ -1,15 +1,20 @@
 //! The key browser.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use consensusctl_client::{Client, Consistency};
 use consensusctl_cluster::{AnyCluster, Error, Result};
 use consensusctl_kv::{KeyRange, KeyValue, LeaseOp, LeaseResult, RangeRequest};
 use consensusctl_telemetry::scene::{KeyListing, KeyQuery, KeyVersion};
+use tokio::time::timeout;
 
 use super::actions::{client, failed};
 
 /// The page shows only the beginnings of values, and asks again each second while the store changes.
 const MAX_BYTES: usize = 1 << 20;
+/// A node that takes longer for one of its own values has probably been paused.
+const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Answers a [`KeyQuery`]. The reads of keys are serializable: they need no quorum, and show what this node has.
 pub(super) async fn list(cluster: &mut AnyCluster, body: &[u8]) -> Result<KeyListing> {
@@ -50,13 +55,17 @@ struct Values<'a> {
 }
 
 impl Values<'_> {
-    /// `None` also if the key did not exist then, or that revision is compacted.
+    /// `None` also if the key did not exist then, or that revision is compacted. A read that takes long is the last one.
     async fn get(&mut self, key: &Bytes, revision: i64) -> Option<KeyValue> {
         if self.bytes >= MAX_BYTES {
             return None;
         }
         let range = RangeRequest { key: key.clone(), revision, ..RangeRequest::default() };
-        let kv = self.client.get(range, Consistency::Serializable).await.ok()?.kvs.pop()?;
+        let Ok(read) = timeout(PATIENCE, self.client.get(range, Consistency::Serializable)).await else {
+            self.bytes = MAX_BYTES;
+            return None;
+        };
+        let kv = read.ok()?.kvs.pop()?;
         self.bytes += kv.value.len();
         Some(kv)
     }

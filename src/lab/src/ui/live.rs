@@ -91,6 +91,7 @@ impl Live {
         };
         let (mut events, skipped) = collector.collect(roster, EVENTS).await;
         drop_incomplete(&mut events, EVENTS.first as usize);
+        let since_us = events.first().map(|event| event.at_us);
         drop_noise(&mut events, status.entry().message_kinds);
         let (mut logs, mut samples) = (BTreeMap::new(), BTreeMap::new());
         for (id, NodeInspection { log, samples: new }) in collector.inspect().await {
@@ -107,7 +108,10 @@ impl Live {
             sample(&events)
         };
         for part in shown.chunks(MESSAGE_EVENTS) {
-            updates.push(message("events", &json!({"events": part, "incomplete": skipped > 0})));
+            updates.push(message(
+                "events",
+                &json!({"events": part, "incomplete": skipped > 0, "since_us": since_us}),
+            ));
         }
         updates
     }

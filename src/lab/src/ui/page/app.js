@@ -26,7 +26,7 @@ const COLOURS = ["green", "red", "blue", "amber", "violet", "teal"];
 
 export class App {
   constructor(source) {
-    Object.assign(this, { source, scene: null, tab: "details", busyUntil: 0 });
+    Object.assign(this, { source, scene: null, tab: "details", busyUntil: 0, generation: 0 });
     for (const element of document.querySelectorAll("[data-needs]")) element.classList.toggle("absent", !source.features.includes(element.dataset.needs));
     this.diagram = new Diagram({ frame: byId("diagram"), story: byId("story"), summary: byId("summary") }, (text, slot) => this.showEvent(text, slot));
     this.details = new Details((...requests) => this.act(...requests));
@@ -42,9 +42,15 @@ export class App {
     this.listen();
   }
 
+  // Drops the answers that are on their way, because another cluster is about to be shown.
+  leave() {
+    this.generation += 1;
+  }
+
   // Forgets the last cluster. A finished run brings a timeline without a limit.
   reset(protocol, timeline = new Timeline(protocol)) {
     Object.assign(this, { protocol, timeline, scene: null, selected: null, convicted: "{}", episode: null, view: null, isFollowing: true, drawn: null, movedAt: -Infinity });
+    this.leave();
     this.logs = new Logs(byId("slots"), byId("log-note"));
     this.charts = new Charts(byId("chart-list"));
     this.keys.loaded = null;
@@ -71,7 +77,8 @@ export class App {
     if (convicted === this.convicted) return;
     this.convicted = convicted;
     // The next change tries again.
-    this.source.evidence().then((charges) => convicted === this.convicted && this.showEvidence(charges), (error) => this.say(error.message, false));
+    const { generation } = this;
+    this.source.evidence().then((charges) => generation === this.generation && convicted === this.convicted && this.showEvidence(charges), (error) => this.say(error.message, false));
   }
 
   // `isIncomplete` says that there were too many to report all.
@@ -120,9 +127,8 @@ export class App {
 
   // Carries out requests in order, and lists the commands that do the same. Returns whether all have succeeded.
   act(...requests) {
-    const { timeline } = this;
-    // The page may show another cluster by the time an answer comes.
-    const isCurrent = () => this.timeline === timeline;
+    const { generation } = this;
+    const isCurrent = () => this.generation === generation;
     return this.watching(async () => {
       for (const request of requests) {
         this.say("…");
@@ -258,8 +264,10 @@ export class App {
     const seen = events.flatMap(({ lane, arrow }) => (arrow ? [arrow.from, arrow.to] : [lane]));
     const nodes = [...new Set([...ids, ...seen])].filter((lane) => lane != null && lane !== CLIENT).sort((a, b) => parseInt(a, 10) - parseInt(b, 10));
     const lanes = seen.includes(CLIENT) ? [CLIENT, ...nodes] : nodes;
-    const liesLater = (lane) => timeline.notable.some((event) => event.lane === lane && event.text.startsWith("starts lying") && event.at_us > events.at(-1)?.at_us);
-    this.diagram.show({ ...this.view, events, lanes, lying: lying.filter((lane) => !liesLater(lane)), liars: timeline.liars, contents: timeline.contents, words: this.protocol, roleAtStart });
+    // An attack may have begun only after the episode.
+    const changes = (lane) => timeline.notable.filter((event) => event.lane === lane && /^(starts|stops) lying/.test(event.text));
+    const liedThen = (own) => own.length === 0 || own.findLast(({ at_us }) => !(at_us > events.at(-1)?.at_us))?.text.startsWith("starts");
+    this.diagram.show({ ...this.view, events, lanes, lying: lying.filter((lane) => liedThen(changes(lane))), liars: timeline.liars, contents: timeline.contents, words: this.protocol, roleAtStart });
   }
 
   showEvent(text, slot) {

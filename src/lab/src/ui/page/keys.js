@@ -41,7 +41,8 @@ export class Keys {
     return [
       el("p", { class: "help" }, `${counted(count, "key", "keys")} at revision ${revision}${count > keys.length ? `; these are the first ${keys.length}` : ""}.`),
       history.length > 0 && [el("h3", {}, `History of ${history[0].key}`),
-        table("History", ["revision", "version", "value"], history.map((one) => [one.revision, one.version, one.value])), el("h3", {}, "Keys")],
+        table("History", ["revision", "version", "value"], history.map((one) => [one.revision, one.version, one.value])),
+        history.at(-1).version > 1 && el("p", { class: "help" }, "Earlier versions are left out."), el("h3", {}, "Keys")],
       keys.length > 0 && table("Keys", ["key", "value", "revision"], keys.map((one) => [name(one.key), [one.value, one.lease && el("small", {}, ` lease ${one.lease}`)], one.revision])),
       leases.length > 0 && [el("h3", {}, "Leases of these keys"), table("Leases", ["lease", "time to live", "keys"], leases.map(([id, ttl, attached]) => [id, `${ttl} s`, attached]))],
     ];

@@ -33,7 +33,7 @@ export function layOut(events, liars, culprit = null) {
 class Layout {
   constructor(began_us) {
     // Nothing joins a column before `barrier`.
-    Object.assign(this, { began_us, columns: [], marks: [], arrows: new Map(), barrier: 0, lanes: new Map() });
+    Object.assign(this, { began_us, columns: [], marks: [], arrows: new Map(), barrier: 0, lanes: new Map(), proposers: new Map() });
   }
 
   // What a lane has seen: how far each kind of message that it has sent or received reaches, the last election message
@@ -77,6 +77,8 @@ class Layout {
   addArrow(arrow, at_us) {
     const { columns } = this;
     const from_us = arrow.sent?.at_us ?? at_us;
+    const slot = `${arrow.epoch} ${arrow.slots}`;
+    if (arrow.phase === "order" && !this.proposers.has(slot)) this.proposers.set(slot, arrow.from);
     // It was sent before the episode, for example to a node that was paused.
     const isStale = this.began_us - from_us >= SLOW_US;
     const { title, phase } = isStale ? { title: "delayed", phase: "heartbeat" } : arrow;
@@ -112,7 +114,8 @@ class Layout {
     // Votes for several slots share a line.
     if (others.some((other) => other.from === arrow.from && other.to === arrow.to && (!RANKS[arrow.phase] || isAbout(other) && other.digest === arrow.digest))) return false;
     // A proposal begins new rounds, unless nothing has happened since the last one.
-    if (arrow.phase === "order" && (others[0].from !== arrow.from || column !== this.columns.at(-1) && !others.some(isAbout))) return false;
+    const isRelayed = (one) => one.digest != null && this.proposers.get(`${one.epoch} ${one.slots}`) !== one.from;
+    if (arrow.phase === "order" && (others[0].from !== arrow.from && !(isRelayed(arrow) && isRelayed(others[0])) || column !== this.columns.at(-1) && !others.some(isAbout))) return false;
     // A node that declines names its own epoch.
     return arrow.declines || others.every((other) => other.declines || other.epoch === arrow.epoch);
   }

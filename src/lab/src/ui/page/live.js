@@ -6,7 +6,7 @@ import { Lessons } from "./lessons.js";
 
 const CLUSTERS_MS = 2000;
 // Browsers allow only six connections to a host, so a page that is hidden for this long gives up its own.
-const HIDDEN_MS = 3e5;
+const HIDDEN_MS = 6e4;
 // Messages on the ring: how long each flies, how much later than it really did, and the time between two frames.
 const [FLIGHT_US, LAG_US, FRAME_MS] = [35e4, 25e4, 40];
 
@@ -48,8 +48,8 @@ function follow() {
     app.showScene(scene);
     state.onScene?.();
   });
-  listen("events", ({ events, incomplete }) => {
-    if (seenUntil && app.timeline.end <= seenUntil && events[0].at_us > seenUntil) app.timeline.addGap(events[0].at_us, "the page has missed what happened before this");
+  listen("events", ({ events, incomplete, since_us }) => {
+    if (seenUntil && app.timeline.end <= seenUntil && since_us > seenUntil) app.timeline.addGap(since_us, "the page has missed what happened before this");
     app.addEvents(events.filter(({ at_us }) => at_us > seenUntil), incomplete);
     state.heardAt = performance.now();
     if (!state.isFlying && !incomplete) fly();
@@ -73,6 +73,7 @@ function fly() {
 function open(name) {
   if (name === state.name && !state.isFresh) return Promise.resolve();
   Object.assign(state, { name, isFresh: true });
+  app.leave();
   choice.value = name;
   // A lesson's cluster does not survive a reload.
   if (!lessons.run) history.replaceState(null, "", `#${encodeURIComponent(name)}`);
@@ -99,11 +100,13 @@ async function choose(wanted) {
 
 async function start() {
   byId("source").append(el("label", {}, "cluster ", choice));
-  document.addEventListener("visibilitychange", () => {
+  const onVisibility = () => {
     clearTimeout(state.closing);
     if (document.hidden) state.closing = setTimeout(() => state.stream?.close(), HIDDEN_MS);
     else if (state.stream?.readyState === EventSource.CLOSED) follow();
-  });
+  };
+  document.addEventListener("visibilitychange", onVisibility);
+  onVisibility();
   await Promise.all([choose(decodeURIComponent(location.hash.slice(1))), lessons.load()]);
   // If the connection is lost, the headline says so.
   for (;;) {

@@ -114,11 +114,12 @@ function roundSteps({ arrows, title, phase }, at, all, { words, contents }) {
       steps.push(step(phase === "order" ? "conflict" : "false-vote", `node ${from} lies: its ${title}${about(lies)} says ${sides}`, lies));
     } else if (phase !== "order" && versions.length && proposals.length && proposals.every(({ arrow }) => arrow.digest !== versions[0][0])) {
       steps.push(step("false-vote", `node ${from} lies: its ${title}${about(lies)} names a digest that was never proposed`, lies));
+    } else if (phase === "order" && digest && proposals[0].arrow.from !== from) {
+      const senders = nodesText(arrows.map(({ arrow }) => arrow.from));
+      if (parts[0] === arrows[0]) steps.push(step("plain", `the ${title} of node ${proposals[0].arrow.from}${about(arrows)} is passed on by ${senders}`, arrows));
     } else if (phase === "order") {
-      const proposer = digest ? proposals[0].arrow.from : from;
-      const what = proposer !== from ? `passes on the ${title} of node ${proposer}${about(parts)}` : `sends ${title}${about(parts)}`;
       const fate = lost.length === parts.length ? ", but none arrives" : lost.length ? `; it is lost on the way to ${receivers(lost)}` : slots ? "" : ", to confirm that it still leads";
-      steps.push(step(lost.length === parts.length ? "lost" : "plain", `node ${from} ${what} to ${receivers(parts)}${fate}`, parts));
+      steps.push(step(lost.length === parts.length ? "lost" : "plain", `node ${from} sends ${title}${about(parts)} to ${receivers(parts)}${fate}`, parts));
     }
     if (slow.length) {
       const took = duration(Math.max(...slow.map((part) => part.to_us - part.from_us)));
