@@ -46,8 +46,8 @@ const step = button("Step", () => guarded(() => {
   show(call({ call: "step" }));
   play(false);
 }), { id: "step", title: "To the next message or decision" });
-const slider = el("input", { id: "time", type: "range", min: 0, step: 10000, "aria-label": "Rewind", onpointerdown: () => play(false), onchange: () => guarded(() => {
-  restart(call({ call: "rewind", to_us: slider.valueAsNumber }));
+const slider = el("input", { id: "time", type: "range", min: 0, step: "any", "aria-label": "Rewind", onpointerdown: () => play(false), onchange: () => guarded(() => {
+  restart(call({ call: "rewind", to_us: Math.round(slider.valueAsNumber) }));
   play(false);
 }) });
 const clock = el("span", { id: "clock" });
@@ -91,8 +91,9 @@ function show(frame) {
 function restart(frame) {
   app.reset(protocols.find(({ name }) => name === frame.scene.protocol));
   [protocol.value, size.value] = [frame.scene.protocol, frame.scene.nodes.length];
-  const done = frame.actions.filter(([at_us]) => at_us <= frame.now_us).reverse();
-  byId("commands").replaceChildren(...done.map(([, command]) => el("li", {}, el("code", {}, `consensusctl ${command}`))));
+  // Only links have these two actions, and the option `--node`.
+  const done = frame.actions.filter(([at_us, action]) => at_us <= frame.now_us && !/^(heal|lead)/.test(action)).reverse();
+  byId("commands").replaceChildren(...done.map(([, command]) => el("li", {}, el("code", {}, `consensusctl ${command.replace(/ --node \d+$/, "")}`))));
   show(frame);
 }
 

@@ -129,6 +129,8 @@ export class App {
   act(...requests) {
     const { generation } = this;
     const isCurrent = () => this.generation === generation;
+    // A request that times out must not report its end over the result of a later one.
+    const latest = this.latestAction = requests;
     return this.watching(async () => {
       for (const request of requests) {
         this.say("…");
@@ -139,7 +141,7 @@ export class App {
       }
       return true;
     }).catch((error) => {
-      if (isCurrent()) this.say(error.message, false);
+      if (isCurrent() && latest === this.latestAction) this.say(error.message, false);
       return false;
     });
   }
@@ -161,18 +163,19 @@ export class App {
     const { scene: { leader, nodes }, protocol: { leader: title, attacks, epoch } } = this;
     const other = nodes.find(({ id, state, attack }) => id !== leader && state === "running" && !attack)?.id;
     const attack = (attacks.find(([name]) => name === "equivocate") ?? attacks[0])?.[0];
+    const hasLiar = nodes.some((node) => node.attack);
     const kill = { do: "kill", ids: [leader], signal: "kill" };
     const suggestions = [
       ["Write a key", "Follow one put to a quorum and back.", true, () => [this.call("put")]],
-      attack && [`Make the ${title} lie`, "It tells the others different things. See it convicted and replaced.", leader && other && nodes.length > 3, () => [lieRequest(leader, attack), this.call("put", other)]],
+      attack && [`Make the ${title} lie`, "It tells the others different things. See it convicted and replaced.", leader && other && nodes.length > 3 && !hasLiar, () => [lieRequest(leader, attack), this.call("put", other)]],
       // A leader that may lie is judged by whether it orders requests.
       [`Kill the ${title}`, `See who takes over in the next ${epoch}, and with whose votes.`, leader && other, () => (attack ? [kill, this.call("put", other)] : [kill])],
       !attack && [`Cut off the ${title} mid-write`, "It keeps an entry that can never be committed.", leader && other, () => [isolateRequest(leader, this.scene), this.call("put", leader)]],
       ["Slow down a link", "A quorum does not wait for it.", leader && other, () => [{ do: "link", from: [leader], to: [other], kinds: [], effect: { delay: { by_ms: 150, jitter_ms: 0 } } }, this.call("put")]],
     ].filter(Boolean);
     const card = ([text, help, isPossible, requests]) => button([el("b", {}, text), el("span", {}, help)], () => this.act(...requests()), { class: "card", disabled: !isPossible });
-    render(byId("cards"), [this.protocol.name, leader, other, nodes.length], () => suggestions.map(card));
-    render(byId("first-cards"), [this.protocol.name, leader, other, nodes.length], () => suggestions.slice(0, 2).map(card));
+    render(byId("cards"), [this.protocol.name, leader, other, nodes.length, hasLiar], () => suggestions.map(card));
+    render(byId("first-cards"), [this.protocol.name, leader, other, nodes.length, hasLiar], () => suggestions.slice(0, 2).map(card));
   }
 
   select(id) {
@@ -257,6 +260,7 @@ export class App {
     const isSame = content.every((part, n) => part === this.drawn?.content[n]);
     this.drawn = { basis, content };
     if (isSame) return;
+    if (events.length > 0 && byId("invitation").contains(document.activeElement)) byId("diagram").focus();
     byId("invitation").hidden = events.length > 0;
     for (const { arrow } of events) {
       if (arrow) arrow.isDelayed ||= scene?.links.some(({ from, to }) => from.includes(Number(arrow.from)) && to.includes(Number(arrow.to)));

@@ -60,7 +60,7 @@ export class Details {
     const [{ from, to, kind, mend }, nodes] = [this.form.elements, this.ids.map((id) => [id, `node ${id}`])];
     offer(from, [...nodes, ["", "all nodes"]]);
     offer(to, [["", "all nodes"], ...nodes]);
-    offer(kind, [["", "all"], ...protocol.messages.map(({ name, title }) => [name, title])]);
+    offer(kind, [["", "all"], ...protocol.messages.map(({ name }) => [name, name])]);
     mend.disabled = scene.links.length === 0;
     const members = scene.nodes.filter(({ member_role }) => member_role && member_role !== "none").map(({ id, member_role }) => [id, member_role]);
     render(byId("member-rows"), members, () => members.map(([id, role]) => this.memberRow(id, role)));

@@ -39,7 +39,7 @@ export class Diagram {
     this.layout = layOut(view.events, view.liars, view.culprit);
     this.steps = tell(this.layout, view);
     const best = summaryOf(this.steps);
-    this.summary.textContent = view.title ?? best?.text ?? (view.events.length ? counted(this.layout.arrows.length, "message", "messages") : "Only heartbeats so far");
+    this.summary.textContent = view.title ?? best?.text ?? (view.events.length ? counted(this.layout.arrows.length, "message", "messages") : "Nothing but heartbeats lately");
     this.summary.title = this.summary.textContent;
     this.summary.className = view.title ? "conflict" : best?.kind ?? "";
     this.story.replaceChildren(...this.steps.map((step, n) => {
@@ -61,7 +61,8 @@ export class Diagram {
   // Dims all but the parts of a step.
   light(step) {
     this.frame.classList.toggle("dimmed", step != null);
-    for (const [part, element] of this.elements) element.classList.toggle("lit", step?.parts.includes(part) ?? false);
+    const lit = new Set(step?.parts.flatMap((part) => [part, ...(part.votes ?? [])]).map((part) => this.elements.get(part)));
+    for (const element of this.elements.values()) element.classList.toggle("lit", lit.has(element));
   }
 
   draw() {
@@ -144,7 +145,7 @@ export class Diagram {
       const ends = event.kind === "heal" || event.kind === "life" && event.role !== "down" && !/pause/.test(event.text);
       const shape = event.lane == null ? el("line", { y1: TOP, y2: height - BOTTOM })
         : event.accused != null ? [el("circle", { r: 8 }), el("text", {}, "!")]
-          : isFault(event) ? [el("circle", { r: 8 }), el("path", { d: ends ? "M-4.5 0h9M0 -4.5v9" : "M-3.5 -3.5l7 7m0 -7l-7 7" })]
+          : isFault(event) ? [el("circle", { r: 8 }), el("path", { d: ends ? "M-4.5 0h9M0 -4.5v9" : event.role === "down" ? "M-3.5 -3.5l7 7m0 -7l-7 7" : "M2 -5.5l-4.5 5.5h5l-4.5 5.5" })]
             : event.quorum ? [el("rect", { x: -17, y: -9, width: 34, height: 18, rx: 9 }), el("text", {}, `${event.quorum.voters.length}/${event.quorum.of}`)]
               : el("circle", { r: event.role ? 5 : 2.5 });
       const kind = event.accused != null || isFault(event) ? (ends ? "heal" : "fault") : event.quorum ? `quorum ${event.quorum.phase}` : "decision";

@@ -134,16 +134,17 @@ class Layout {
     else if (event.at_us - columns[at]?.at_us >= ROUND_US) at = columns.length;
     marks.push({ event, at });
     if (quorum?.phase === "election") seen.quorum = marks.at(-1);
-    if (quorum) noteVotes(columns.slice(0, at), event);
+    if (quorum) marks.at(-1).votes = noteVotes(columns.slice(0, at), event);
     else seen.decided.push(marks.at(-1));
   }
 }
 
-// Tells the votes that a quorum consists of from those that came too late.
+// Tells the votes that a quorum consists of from those that came too late, and returns them.
 function noteVotes(columns, { lane, quorum }) {
   const isVote = ({ arrow }) => arrow.to === lane && arrow.phase === quorum.phase && !arrow.lost;
   const votes = columns.findLast((column) => column.arrows.some(isVote))?.arrows.filter(isVote) ?? [];
   for (const vote of votes) vote.counts ||= !vote.arrow.declines && quorum.voters.includes(parseInt(vote.arrow.from, 10));
+  return votes.filter(({ counts }) => counts);
 }
 
 // A liar contradicts itself if it names different digests for one slot, and the proposal if it votes for a digest that

@@ -57,7 +57,8 @@ export class Lessons {
     if (this.run?.id !== id) return;
     const output = el("div", { "aria-live": "polite" }, commands.map((command) => el("code", { class: "command" }, `$ consensusctl ${command}`)));
     const next = number + 1 < lesson.steps.length && button("Next", () => this.step(number + 1), { class: "primary" });
-    const after = el("div", { hidden: commands.length > 0 }, question && this.question(`lesson-runs/${id}/${number}/answer`, question, choices), next);
+    const after = el("div", { hidden: commands.length > 0 }, question && this.question(`lesson-runs/${id}/${number}/answer`, question, choices),
+      next || el("p", { class: "help" }, "This is the last step. The cluster stays for your own experiments until you end the lesson."));
     const start = commands.length > 0 && button(commands.length === 1 ? "Run this command" : "Run these commands", async () => {
       start.disabled = true;
       await this.choose(clusters[cluster].name);

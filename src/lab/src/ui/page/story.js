@@ -49,7 +49,8 @@ function markSteps(marks, columns) {
   return [...grouped(marks.filter((mark) => !repeats(mark)), alike).values()].map((parts) => {
     const { event } = parts.reduce((a, b) => (b.event.slots?.[1] > a.event.slots?.[1] ? b : a));
     const lanes = parts.filter((part) => general(part.event.text) === general(event.text)).map((part) => part.event.lane);
-    const kind = event.accused != null ? "conviction" : isVictory(event) ? "leader" : event.quorum ? "quorum" : isFault(event) ? "fault" : "plain";
+    const kind = event.accused != null ? "conviction" : isVictory(event) ? "leader" : event.quorum ? "quorum" : isFault(event) ? "fault"
+      : event.text.startsWith("replaced") ? "lost" : "plain";
     return { text: event.text.startsWith(CUT_OFF) ? partitionText(parts) : sentence(event, [...new Set(lanes)]), kind, at: parts[0].at, parts };
   });
 }
@@ -118,8 +119,10 @@ function roundSteps({ arrows, title, phase }, at, all, { words, contents }) {
       const senders = nodesText(arrows.map(({ arrow }) => arrow.from));
       if (parts[0] === arrows[0]) steps.push(step("plain", `the ${title} of node ${proposals[0].arrow.from}${about(arrows)} is passed on by ${senders}`, arrows));
     } else if (phase === "order") {
+      const command = parts.every(({ arrow }) => arrow.digest === digest) && contents.get(digest);
+      const what = !command ? "" : command === "probe" ? " (the probe with which a new client begins)" : ` (${command})`;
       const fate = lost.length === parts.length ? ", but none arrives" : lost.length ? `; it is lost on the way to ${receivers(lost)}` : slots ? "" : ", to confirm that it still leads";
-      steps.push(step(lost.length === parts.length ? "lost" : "plain", `node ${from} sends ${title}${about(parts)} to ${receivers(parts)}${fate}`, parts));
+      steps.push(step(lost.length === parts.length ? "lost" : "plain", `node ${from} sends ${title}${about(parts)}${what} to ${receivers(parts)}${fate}`, parts));
     }
     if (slow.length) {
       const took = duration(Math.max(...slow.map((part) => part.to_us - part.from_us)));
