@@ -92,8 +92,9 @@ function restart(frame) {
   app.reset(protocols.find(({ name }) => name === frame.scene.protocol));
   [protocol.value, size.value] = [frame.scene.protocol, frame.scene.nodes.length];
   // Only links have these two actions, and the option `--node`.
-  const done = frame.actions.filter(([at_us, action]) => at_us <= frame.now_us && !/^(heal|lead)/.test(action)).reverse();
-  byId("commands").replaceChildren(...done.map(([, command]) => el("li", {}, el("code", {}, `consensusctl ${command.replace(/ --node \d+$/, "")}`))));
+  const commandOf = (action) => (/^(heal|lead)/.test(action) ? `# ${action}` : `consensusctl ${action.replace(/ --node \d+$/, "")}`);
+  const done = frame.actions.filter(([at_us]) => at_us <= frame.now_us).reverse();
+  byId("commands").replaceChildren(...done.map(([, action]) => el("li", {}, el("code", {}, commandOf(action)))));
   show(frame);
 }
 
@@ -134,3 +135,5 @@ setInterval(() => state.isPlaying && !document.hidden && guarded(() => {
 window.addEventListener("hashchange", openAddress);
 document.title = "consensusctl playground";
 openAddress();
+// The cluster's clock has run since the page was opened, so the first election does not wait for the download.
+if (state.isPlaying) guarded(() => show(call({ call: "advance", to_us: Math.round(Math.min(1000, performance.now()) * 1000) })));

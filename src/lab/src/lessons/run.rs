@@ -248,10 +248,9 @@ fn reserve(state: &StateDir, settings: &str) -> Result<ClusterDir> {
             Err(error) => return Err(Error::at("cannot create", dir.path(), &error)),
         }
     }
-    Err(Error::failed("too many lessons are in progress").hint(format!(
-        "`{}` shows their clusters; remove those that are down with `cluster down --wipe`",
-        state.command("cluster list")
-    )))
+    let (list, wipe) = (state.command("cluster list"), state.command("cluster down --wipe --cluster NAME"));
+    Err(Error::failed("too many lessons are in progress")
+        .hint(format!("`{list}` shows their clusters; remove one that is down with `{wipe}`")))
 }
 
 /// The error for a cluster that has not done what the lesson says.

@@ -23,11 +23,17 @@ const STATUS_EVERY: u64 = 2;
 const EVENTS: EventLimits = EventLimits { first: 4096, later: 300 };
 
 /// More events at once than the web UI keeps, so it gets a [`sample`].
-const TOO_MANY: usize = 4000;
+const TOO_MANY: usize = 2000;
 
-/// If nodes had more events than that in this many intervals in a row, the web UI gets only a [`sample`]. Short bursts
-/// stay as they are.
+/// If there were more than this many events in this many intervals in a row, the web UI gets only a [`sample`]. Short
+/// bursts stay as they are.
+const BUSY_EVENTS: usize = 250;
 const BUSY_INTERVALS: u32 = 3;
+
+/// A busy cluster's sample has this many messages, once in this many intervals: the diagram moves on no faster. A
+/// browser's memory grows with the rate at which it gets events.
+const SAMPLE_MESSAGES: usize = 40;
+const SAMPLE_EVERY: u64 = 15;
 
 /// The most events in one message. A browser needs several times the size of a message to read it.
 const MESSAGE_EVENTS: usize = 250;
@@ -45,7 +51,7 @@ pub(super) struct Live {
     cluster: Option<Followed>,
     interval: Interval,
     ticks: u64,
-    /// In how many intervals in a row events were left out.
+    /// In how many intervals in a row there were many events.
     busy: u32,
 }
 
@@ -93,24 +99,33 @@ impl Live {
         drop_incomplete(&mut events, EVENTS.first as usize);
         let since_us = events.first().map(|event| event.at_us);
         drop_noise(&mut events, status.entry().message_kinds);
-        let (mut logs, mut samples) = (BTreeMap::new(), BTreeMap::new());
-        for (id, NodeInspection { log, samples: new }) in collector.inspect().await {
-            logs.insert(id, log);
-            samples.extend((!new.is_empty()).then_some((id, new)));
+        let mut updates = Vec::new();
+        // The scene comes first, because it names the protocol of the events. Nobody can read the logs of a busy cluster
+        // five times a second.
+        if is_due || self.busy < BUSY_INTERVALS {
+            let (mut logs, mut samples) = (BTreeMap::new(), BTreeMap::new());
+            for (id, NodeInspection { log, samples: new }) in collector.inspect().await {
+                logs.insert(id, log);
+                samples.extend((!new.is_empty()).then_some((id, new)));
+            }
+            let scene = scene(status, roster, logs, &collector.clocks().leads());
+            updates.push(message("scene", &json!({"scene": scene, "samples": samples})));
         }
-        // The scene comes first, because it names the protocol of the events.
-        let scene = scene(status, roster, logs, &collector.clocks().leads());
-        let mut updates = vec![message("scene", &json!({"scene": scene, "samples": samples}))];
-        self.busy = if skipped > 0 { self.busy.saturating_add(1) } else { 0 };
-        let shown = if self.busy < BUSY_INTERVALS && events.len() < TOO_MANY {
-            events.iter().collect()
+        self.busy = if events.len() > BUSY_EVENTS { self.busy.saturating_add(1) } else { 0 };
+        let is_sampled = self.busy >= BUSY_INTERVALS || events.len() > TOO_MANY;
+        let kept =
+            if self.ticks.is_multiple_of(SAMPLE_EVERY) || self.ticks == 1 { SAMPLE_MESSAGES } else { 0 };
+        let shown = if is_sampled {
+            sample(&events, status.entry().message_kinds, kept)
         } else {
-            sample(&events)
+            events.iter().collect()
         };
-        for part in shown.chunks(MESSAGE_EVENTS) {
+        let incomplete = is_sampled || skipped > 0;
+        // Even without events, it learns that some are left out.
+        for part in shown.chunks(MESSAGE_EVENTS).chain((shown.is_empty() && incomplete).then_some(&[][..])) {
             updates.push(message(
                 "events",
-                &json!({"events": part, "incomplete": skipped > 0, "since_us": since_us}),
+                &json!({"events": part, "incomplete": incomplete, "since_us": since_us}),
             ));
         }
         updates

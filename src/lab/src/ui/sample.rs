@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use consensusctl_core::{Heartbeat, MessageKind, MessagePhase};
 use consensusctl_telemetry::{Event, EventKind, MessageId};
 
-/// How many delivered messages, and how many other common events, remain of a batch: about as many as the diagram
-/// draws.
-const KEPT: usize = 50;
+/// Enough for an election among nine nodes. A liar may send any number of such messages.
+const MAX_ELECTION_EVENTS: usize = 200;
 
 /// Heartbeats are kept if they are at most this much older than the newest event, in microseconds.
 const HEARTBEATS_US: u64 = 1_000_000;
@@ -41,29 +40,34 @@ pub(super) fn drop_noise(events: &mut Vec<Event>, kinds: &[MessageKind]) {
     });
 }
 
-/// Keeps the latest messages that have both ends, the latest other events, and all elections, convictions and faults.
-pub(super) fn sample(events: &[Event]) -> Vec<&Event> {
+/// Keeps the latest `kept` messages that have both ends, as many other events, and all elections, convictions and faults.
+pub(super) fn sample<'a>(events: &'a [Event], kinds: &[MessageKind], kept: usize) -> Vec<&'a Event> {
     let ends = |kind| events.iter().rev().filter(move |event| event.kind == kind).filter_map(message_of);
     let received: BTreeSet<_> = ends(EventKind::Receive).collect();
     let delivered: BTreeSet<_> =
-        ends(EventKind::Send).filter(|sent| received.contains(sent)).take(KEPT).collect();
-    let mut others = 0;
+        ends(EventKind::Send).filter(|sent| received.contains(sent)).take(kept).collect();
+    let (mut others, mut elections) = (0, 0);
     let is_kept = |event: &&Event| {
+        let kind = kinds.iter().find(|kind| event.message.as_deref() == Some(kind.name));
+        if kind.is_some_and(|kind| kind.phase == MessagePhase::Election) && elections < MAX_ELECTION_EVENTS {
+            elections += 1;
+            return true;
+        }
         if let Some(message) =
             message_of(event).filter(|message| event.lost.is_none() || delivered.contains(message))
         {
             return delivered.contains(&message);
         }
         others += 1;
-        others <= KEPT
+        others <= kept
             || event.role.is_some()
             || event.details.accused.is_some()
             || event.details.quorum.is_some() && event.slots.is_none()
             || matches!(event.kind, EventKind::Lifecycle | EventKind::Fault | EventKind::Heal)
     };
-    let mut kept: Vec<_> = events.iter().rev().filter(is_kept).collect();
-    kept.reverse();
-    kept
+    let mut sample: Vec<_> = events.iter().rev().filter(is_kept).collect();
+    sample.reverse();
+    sample
 }
 
 /// The sender, receiver and id of the message of which this is an end.
@@ -79,6 +83,8 @@ fn message_of(event: &Event) -> Option<(&str, &str, MessageId)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const KEPT: usize = 50;
 
     #[test]
     fn events_begin_where_the_busiest_node_still_remembers() {
@@ -130,7 +136,7 @@ mod tests {
             events.push(Event::new(id, "n2", EventKind::Disk, ""));
         }
         events.push(Event { lost: Some("the link is cut".into()), ..end(EventKind::Send, "n1", "n4", 201) });
-        let kept = sample(&events);
+        let kept = sample(&events, &[], KEPT);
         let with = |peer| kept.iter().filter(|event| event.peer.as_deref() == Some(peer)).count();
         assert_eq!(["n1", "n2", "n3", "n4"].map(with), [KEPT, KEPT, 0, 1]);
         assert_eq!((kept[0], kept.len()), (&events[0], 3 * KEPT + 1));

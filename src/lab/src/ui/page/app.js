@@ -30,7 +30,11 @@ export class App {
     for (const element of document.querySelectorAll("[data-needs]")) element.classList.toggle("absent", !source.features.includes(element.dataset.needs));
     this.diagram = new Diagram({ frame: byId("diagram"), story: byId("story"), summary: byId("summary") }, (text, slot) => this.showEvent(text, slot));
     this.details = new Details((...requests) => this.act(...requests));
-    this.keys = new Keys((query) => source.keys(query));
+    this.keys = new Keys(async (query) => {
+      const { generation } = this;
+      const listing = await source.keys(query);
+      return generation === this.generation ? listing : { error: "loading…" };
+    });
     this.ring = new Ring(byId("ring"), {
       onSelect: (id) => this.select(this.selected === id ? null : id),
       onLink: (one, other) => {
@@ -78,14 +82,14 @@ export class App {
     this.convicted = convicted;
     // The next change tries again.
     const { generation } = this;
-    this.source.evidence().then((charges) => generation === this.generation && convicted === this.convicted && this.showEvidence(charges), (error) => this.say(error.message, false));
+    this.source.evidence().then((charges) => generation === this.generation && convicted === this.convicted && this.showEvidence(charges), (error) => generation === this.generation && this.say(error.message, false));
   }
 
   // `isIncomplete` says that there were too many to report all.
   addEvents(events, isIncomplete = false) {
     this.timeline.add(events);
     if (isIncomplete) this.busyUntil = performance.now() + STAY_MS;
-    this.updateDiagram();
+    if (events.length > 0) this.updateDiagram();
   }
 
   addSamples(samples) {
@@ -129,7 +133,7 @@ export class App {
   act(...requests) {
     const { generation } = this;
     const isCurrent = () => this.generation === generation;
-    // A request that times out must not report its end over the result of a later one.
+    // A read or write that times out must not report its end over the result of a later action.
     const latest = this.latestAction = requests;
     return this.watching(async () => {
       for (const request of requests) {
@@ -141,7 +145,7 @@ export class App {
       }
       return true;
     }).catch((error) => {
-      if (isCurrent() && latest === this.latestAction) this.say(error.message, false);
+      if (isCurrent() && (latest === this.latestAction || requests.at(-1).key == null)) this.say(error.message, false);
       return false;
     });
   }
@@ -163,19 +167,21 @@ export class App {
     const { scene: { leader, nodes }, protocol: { leader: title, attacks, epoch } } = this;
     const other = nodes.find(({ id, state, attack }) => id !== leader && state === "running" && !attack)?.id;
     const attack = (attacks.find(([name]) => name === "equivocate") ?? attacks[0])?.[0];
-    const hasLiar = nodes.some((node) => node.attack);
+    // An experiment must not exceed the faults that the cluster tolerates.
+    const faulty = nodes.filter((node) => node.attack || node.state !== "running").length;
+    const canFail = Boolean(leader && other) && faulty < Math.floor((nodes.length - 1) / (attack ? 3 : 2));
     const kill = { do: "kill", ids: [leader], signal: "kill" };
     const suggestions = [
       ["Write a key", "Follow one put to a quorum and back.", true, () => [this.call("put")]],
-      attack && [`Make the ${title} lie`, "It tells the others different things. See it convicted and replaced.", leader && other && nodes.length > 3 && !hasLiar, () => [lieRequest(leader, attack), this.call("put", other)]],
+      attack && [`Make the ${title} lie`, "It tells the others different things. See it convicted and replaced.", canFail, () => [lieRequest(leader, attack), this.call("put", other)]],
       // A leader that may lie is judged by whether it orders requests.
-      [`Kill the ${title}`, `See who takes over in the next ${epoch}, and with whose votes.`, leader && other, () => (attack ? [kill, this.call("put", other)] : [kill])],
-      !attack && [`Cut off the ${title} mid-write`, "It keeps an entry that can never be committed.", leader && other, () => [isolateRequest(leader, this.scene), this.call("put", leader)]],
+      [`Kill the ${title}`, `See who takes over in the next ${epoch}, and with whose votes.`, canFail, () => (attack ? [kill, this.call("put", other)] : [kill])],
+      !attack && [`Cut off the ${title} mid-write`, "It keeps an entry that can never be committed.", canFail, () => [isolateRequest(leader, this.scene), this.call("put", leader)]],
       ["Slow down a link", "A quorum does not wait for it.", leader && other, () => [{ do: "link", from: [leader], to: [other], kinds: [], effect: { delay: { by_ms: 150, jitter_ms: 0 } } }, this.call("put")]],
     ].filter(Boolean);
     const card = ([text, help, isPossible, requests]) => button([el("b", {}, text), el("span", {}, help)], () => this.act(...requests()), { class: "card", disabled: !isPossible });
-    render(byId("cards"), [this.protocol.name, leader, other, nodes.length, hasLiar], () => suggestions.map(card));
-    render(byId("first-cards"), [this.protocol.name, leader, other, nodes.length, hasLiar], () => suggestions.slice(0, 2).map(card));
+    render(byId("cards"), [this.protocol.name, leader, other, canFail], () => suggestions.map(card));
+    render(byId("first-cards"), [this.protocol.name, leader, other, canFail], () => suggestions.slice(0, 2).map(card));
   }
 
   select(id) {

@@ -1,6 +1,6 @@
 // Charts of the last ten minutes. The nodes keep the samples, so they begin before the page was opened.
 
-import { el, render } from "./dom.js";
+import { el, render, write } from "./dom.js";
 
 const HISTORY_US = 6e8;
 const [CHART_WIDTH, CHART_HEIGHT, CHART_LEFT, CHART_TOP, CHART_BOTTOM] = [320, 112, 44, 8, 20];
@@ -41,31 +41,51 @@ export class Charts {
     const all = [...this.series].sort(([a], [b]) => a - b);
     const known = (this.newest - Math.min(...all.map(([, { points }]) => points[0]?.[0] ?? Infinity))) / 1e6;
     const seconds = [60, 120, 240].find((span) => span >= known) ?? HISTORY_US / 1e6;
-    render(this.element, [Math.floor(this.newest / 1e6), all.length], () => [
+    // The lines have moved by about two pixels.
+    const step = `${Math.floor(this.newest / 1e6 / Math.max(1, seconds / 120))} ${all.length}`;
+    if (step === this.step) return;
+    this.step = step;
+    const tops = CHARTS.map((_, n) => topOf(all, n + 1));
+    // Browsers are slow to free elements, so only the lines and the numbers change.
+    render(this.element, [all.map(([id]) => id), seconds, tops], () => [
       el("p", { class: "legend" }, all.map(([id]) => el("span", {},
         el("svg", { viewBox: "0 0 22 8", "aria-hidden": "true" }, el("path", { class: `series series-${id % SERIES_STYLES}`, d: "M0 4h22" })), `node ${id}`))),
-      CHARTS.map((chart, n) => this.drawChart(chart, n + 1, all, seconds)),
+      CHARTS.map((chart, n) => drawAxes(chart, all.map(([id]) => id), seconds, tops[n])),
     ]);
+    this.element.querySelectorAll("figure").forEach((figure, n) => {
+      const latest = all.map(([, { points }]) => points.at(-1)?.[n + 1]).filter(Number.isFinite);
+      write(figure.querySelector("figcaption span"), latest.length ? shortNumber(Math.max(...latest)) : "–");
+      figure.querySelectorAll(".series").forEach((line, node) => line.setAttribute("d", this.pathOf(all[node][1].points, n + 1, seconds, tops[n])));
+    });
   }
 
-  drawChart({ id, title, unit }, column, all, seconds) {
-    const highest = all.reduce((most, [, { points }]) => points.reduce((own, point) => (point[column] > own ? point[column] : own), most), 1);
-    const power = 10 ** Math.floor(Math.log10(highest));
-    const top = [2, 4, 6, 10].map((digit) => digit * power).find((limit) => limit >= highest);
-    const x = (ago) => Math.round(CHART_LEFT + (1 - ago / seconds) * (CHART_WIDTH - CHART_LEFT - 16));
-    const y = (value) => Math.round(CHART_TOP + (1 - value / top) * (CHART_HEIGHT - CHART_TOP - CHART_BOTTOM));
-    // A single value is a short dash.
-    const path = (points) => points.map((point, n) => (!Number.isFinite(point[column]) ? ""
-      : `${Number.isFinite(points[n - 1]?.[column]) ? "L" : "M"}${x((this.newest - point[0]) / 1e6)} ${y(point[column])}${Number.isFinite(points[n + 1]?.[column]) ? "" : "h2"}`)).join("");
-    const latest = all.map(([, { points }]) => points.at(-1)?.[column]).filter(Number.isFinite);
-    const now = latest.length ? shortNumber(Math.max(...latest)) : "–";
-    return el("figure", {},
-      el("figcaption", {}, el("b", {}, title), `, ${unit} `, el("span", { id: `${id}-now`, title: "The highest current value" }, now)),
-      el("svg", { viewBox: `0 0 ${CHART_WIDTH} ${CHART_HEIGHT}`, role: "img", "aria-label": `${title}: now ${now} ${unit}` },
-        [0, top / 2, top].map((value) => [el("line", { x1: CHART_LEFT, x2: x(0), y1: y(value), y2: y(value) }), el("text", { class: "value", x: CHART_LEFT - 5, y: y(value) }, shortNumber(value))]),
-        [seconds, seconds / 2, 0].map((ago) => el("text", { x: x(ago), y: CHART_HEIGHT - 8 }, ago === 0 ? "now" : ago % 60 ? `−${ago} s` : `−${ago / 60} min`)),
-        all.map(([node, { points }]) => el("path", { class: `series series-${node % SERIES_STYLES}`, d: path(points) }))));
+  // A single value is a short dash.
+  pathOf(points, column, seconds, top) {
+    const has = (n) => Number.isFinite(points[n]?.[column]);
+    return points.map((point, n) => (has(n) ? `${has(n - 1) ? "L" : "M"}${chartX((this.newest - point[0]) / 1e6 / seconds)} ${chartY(point[column] / top)}${has(n + 1) ? "" : "h2"}` : "")).join("");
   }
+}
+
+// The positions of a share of the time span, counted back from now, and of a share of the highest value.
+const chartX = (share) => Math.round(CHART_LEFT + (1 - share) * (CHART_WIDTH - CHART_LEFT - 16));
+const chartY = (share) => Math.round(CHART_TOP + (1 - share) * (CHART_HEIGHT - CHART_TOP - CHART_BOTTOM));
+
+// A round number that no value exceeds.
+function topOf(all, column) {
+  const highest = all.reduce((most, [, { points }]) => points.reduce((own, point) => (point[column] > own ? point[column] : own), most), 1);
+  const power = 10 ** Math.floor(Math.log10(highest));
+  return [2, 4, 6, 10].map((digit) => digit * power).find((limit) => limit >= highest);
+}
+
+function drawAxes({ id, title, unit }, nodes, seconds, top) {
+  const ago = (time) => (time === 0 ? "now" : time % 60 ? `−${time} s` : `−${time / 60} min`);
+  return el("figure", {},
+    el("figcaption", {}, el("b", {}, title), `, ${unit} `, el("span", { id: `${id}-now`, title: "The highest current value" })),
+    el("svg", { viewBox: `0 0 ${CHART_WIDTH} ${CHART_HEIGHT}`, role: "img", "aria-label": `${title} over time, for each node` },
+      [0, 0.5, 1].map((share) => [el("line", { x1: CHART_LEFT, x2: chartX(0), y1: chartY(share), y2: chartY(share) }),
+        el("text", { class: "value", x: CHART_LEFT - 5, y: chartY(share) }, shortNumber(share * top)),
+        el("text", { x: chartX(share), y: CHART_HEIGHT - 8 }, ago(share * seconds))]),
+      nodes.map((node) => el("path", { class: `series series-${node % SERIES_STYLES}` }))));
 }
 
 function shortNumber(value) {

@@ -198,7 +198,7 @@ function causalAxis({ columns }, room) {
   const perFontSize = (lines) => Math.max(...lines.map((line) => line.length)) * (/[a-z]/.test(lines[0]) ? 0.66 : 0.74);
   const widths = (wide) => columns.map(({ silence, title }) => (silence ? SILENCE_WIDTH : Math.max(wide, 6 + SMALLEST_FONT * perFontSize(linesOf(title)))));
   let wide = WIDEST;
-  while (wide > NARROWEST && widths(wide).reduce((a, b) => a + b, 0) > room) wide -= 1;
+  while (wide > NARROWEST && widths(wide).reduce((a, b) => a + b, 0) > room) wide -= wide > 100 ? 5 : 1;
   const edges = widths(wide).reduce((all, width) => [...all, all.at(-1) + width], [LEFT]);
   const x = (at) => (edges[Math.floor(at)] + edges[Math.ceil(at)]) / 2;
   const heading = ({ silence, title, phase }, n, height) => {

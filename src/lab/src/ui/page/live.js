@@ -38,18 +38,20 @@ function follow() {
   const stream = state.stream = new EventSource(`api/${ofCluster("live")}`);
   const listen = (name, handle) => stream.addEventListener(name, (message) => handle(JSON.parse(message.data)));
   // Each connection begins with what the nodes remember. What the page has seen before is not added again.
-  let [seenUntil, sampledUntil] = [0, 0];
-  stream.addEventListener("open", () => { [seenUntil, sampledUntil] = state.isFresh ? [0, 0] : [app.timeline.end, app.charts.newest]; });
+  let [seenUntil, sampledUntil, scenes] = [0, 0, 0];
+  stream.addEventListener("open", () => { [seenUntil, sampledUntil, scenes] = state.isFresh ? [0, 0, 0] : [app.timeline.end, app.charts.newest, 0]; });
   stream.addEventListener("error", () => app.showDown("the web UI has lost its connection: run `consensusctl ui` again if the cluster was down"));
   listen("scene", ({ scene, samples }) => {
     if (state.isFresh || scene.protocol !== app.protocol.name) app.reset(state.protocols.find(({ name }) => name === scene.protocol));
     state.isFresh = false;
+    scenes += 1;
     app.addSamples(Object.fromEntries(Object.entries(samples).map(([id, list]) => [id, list.filter(({ at_us }) => at_us > sampledUntil)])));
     app.showScene(scene);
     state.onScene?.();
   });
   listen("events", ({ events, incomplete, since_us }) => {
-    if (seenUntil && app.timeline.end <= seenUntil && since_us > seenUntil) app.timeline.addGap(since_us, "the page has missed what happened before this");
+    // The nodes' memory arrives with the first scene. Later events are simply new.
+    if (scenes === 1 && seenUntil && app.timeline.end <= seenUntil && since_us > seenUntil) app.timeline.addGap(since_us, "the page has missed what happened before this");
     app.addEvents(events.filter(({ at_us }) => at_us > seenUntil), incomplete);
     state.heardAt = performance.now();
     if (!state.isFlying && !incomplete) fly();

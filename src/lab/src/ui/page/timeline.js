@@ -31,7 +31,7 @@ export function laneOf(place) {
 
 export class Timeline {
   // `limit` applies to all events, and again to the notable ones.
-  constructor(protocol, limit = 5000) {
+  constructor(protocol, limit = 2000) {
     Object.assign(this, { limit, events: [], notable: [], spans: [], reading: null, proposed: 0, version: 0 });
     this.kinds = new Map(protocol.messages.map((kind) => [kind.name, kind]));
     // The arrows that are on their way, and those that a node may still say something about.
@@ -199,7 +199,9 @@ export class Timeline {
 
   // The episodes, oldest first: each has its `events`, and `isMajor` if it has a fault or an election.
   episodes() {
+    if (this.cached?.version === this.version) return this.cached.all;
     const all = [];
+    this.cached = { version: this.version, all };
     let now = null;
     for (const event of this.notable) {
       if (!now || this.begins(event, now)) all.push(now = { events: [], proposals: 0, requests: 0, isMajor: false, isSettled: false, faultAt: -Infinity });
