@@ -30,10 +30,10 @@ const TOO_MANY: usize = 2000;
 const BUSY_EVENTS: usize = 250;
 const BUSY_INTERVALS: u32 = 3;
 
-/// A busy cluster's sample has this many messages, once in this many intervals: the diagram moves on no faster. A
+/// A busy cluster's sample has this many messages, once in this many intervals. A
 /// browser's memory grows with the rate at which it gets events.
 const SAMPLE_MESSAGES: usize = 40;
-const SAMPLE_EVERY: u64 = 15;
+const SAMPLE_EVERY: u64 = 25;
 
 /// The most events in one message. A browser needs several times the size of a message to read it.
 const MESSAGE_EVENTS: usize = 250;

@@ -18,7 +18,8 @@ import { Ring } from "./ring.js";
 import { CLIENT, Timeline, aboutSlot } from "./timeline.js";
 
 // Under load, an episode stays for this long before the diagram moves on; one with a fault or an election stays longer.
-const [STAY_MS, STAY_MAJOR_MS] = [3000, 20000];
+// A cluster counts as busy until shortly after its last incomplete report.
+const [STAY_MS, STAY_MAJOR_MS, BUSY_MS] = [15000, 30000, 2000];
 // The most events that are added to an episode as heartbeats, or selected by a slot, and for how long after an episode
 // its heartbeats are shown.
 const [MOST_EVENTS, AFTER_US] = [400, 15e4];
@@ -88,7 +89,7 @@ export class App {
   // `isIncomplete` says that there were too many to report all.
   addEvents(events, isIncomplete = false) {
     this.timeline.add(events);
-    if (isIncomplete) this.busyUntil = performance.now() + STAY_MS;
+    if (isIncomplete) this.busyUntil = performance.now() + BUSY_MS;
     if (events.length > 0) this.updateDiagram();
   }
 
@@ -103,6 +104,7 @@ export class App {
   }
 
   showHeadline(text, health) {
+    if (byId("headline").textContent === text) return;
     write(byId("headline"), text);
     byId("headline").className = health;
     byId("headline").title = text;

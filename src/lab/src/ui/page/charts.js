@@ -41,8 +41,8 @@ export class Charts {
     const all = [...this.series].sort(([a], [b]) => a - b);
     const known = (this.newest - Math.min(...all.map(([, { points }]) => points[0]?.[0] ?? Infinity))) / 1e6;
     const seconds = [60, 120, 240].find((span) => span >= known) ?? HISTORY_US / 1e6;
-    // The lines have moved by about two pixels.
-    const step = `${Math.floor(this.newest / 1e6 / Math.max(1, seconds / 120))} ${all.length}`;
+    // Each redrawing leaves garbage, so the lines move in steps of a few pixels.
+    const step = `${Math.floor(this.newest / 1e6 / (seconds / 60))} ${all.length}`;
     if (step === this.step) return;
     this.step = step;
     const tops = CHARTS.map((_, n) => topOf(all, n + 1));

@@ -5,7 +5,7 @@ import { el, nodesText, render } from "./dom.js";
 // The width of a column and of the row headings, in units of the font size.
 const [SLOT_REM, HEADING_REM] = [6.9, 7.5];
 // If all slots are new in each scene, nobody can read them. The table then stands still for this long.
-const READING_MS = 2000;
+const READING_MS = 6000;
 const EPOCH_COLOURS = 6;
 
 export class Logs {
