@@ -25,7 +25,8 @@ const EVENTS: EventLimits = EventLimits { first: 4096, later: 300 };
 /// More events at once than the web UI keeps, so it gets a [`sample`].
 const TOO_MANY: usize = 2000;
 
-/// If there were more than this many events in this many intervals in a row, the web UI gets only a [`sample`]. Short
+/// If there were more than this many events besides heartbeats in this many intervals in a row,
+/// the web UI gets only a [`sample`]. Short
 /// bursts stay as they are.
 const BUSY_EVENTS: usize = 250;
 const BUSY_INTERVALS: u32 = 3;
@@ -98,7 +99,7 @@ impl Live {
         let (mut events, skipped) = collector.collect(roster, EVENTS).await;
         drop_incomplete(&mut events, EVENTS.first as usize);
         let since_us = events.first().map(|event| event.at_us);
-        drop_noise(&mut events, status.entry().message_kinds);
+        let notable = drop_noise(&mut events, status.entry().message_kinds);
         let mut updates = Vec::new();
         // The scene comes first, because it names the protocol of the events. Nobody can read the logs of a busy cluster
         // five times a second.
@@ -111,10 +112,13 @@ impl Live {
             let scene = scene(status, roster, logs, &collector.clocks().leads());
             updates.push(message("scene", &json!({"scene": scene, "samples": samples})));
         }
-        self.busy = if events.len() > BUSY_EVENTS { self.busy.saturating_add(1) } else { 0 };
-        let is_sampled = self.busy >= BUSY_INTERVALS || events.len() > TOO_MANY;
-        let kept =
-            if self.ticks.is_multiple_of(SAMPLE_EVERY) || self.ticks == 1 { SAMPLE_MESSAGES } else { 0 };
+        self.busy = if notable > BUSY_EVENTS { self.busy.saturating_add(1) } else { 0 };
+        let is_sampled = self.busy >= BUSY_INTERVALS || notable > TOO_MANY;
+        let kept = if self.ticks.is_multiple_of(SAMPLE_EVERY) || self.busy < BUSY_INTERVALS {
+            SAMPLE_MESSAGES
+        } else {
+            0
+        };
         let shown = if is_sampled {
             sample(&events, status.entry().message_kinds, kept)
         } else {

@@ -23,9 +23,10 @@ pub(super) fn drop_incomplete(events: &mut Vec<Event>, limit: usize) {
 }
 
 /// Drops what the web UI does not draw, and old heartbeats. So a page that opens can get all else that the nodes remember.
-pub(super) fn drop_noise(events: &mut Vec<Event>, kinds: &[MessageKind]) {
+/// Returns how many of the remaining events are no heartbeats.
+pub(super) fn drop_noise(events: &mut Vec<Event>, kinds: &[MessageKind]) -> usize {
     let since = events.last().map_or(0, |newest| newest.at_us.saturating_sub(HEARTBEATS_US));
-    let mut acknowledged = BTreeSet::new();
+    let (mut acknowledged, mut heartbeats) = (BTreeSet::new(), 0);
     events.retain(|event| {
         let kind = message_of(event)
             .and_then(|_| kinds.iter().find(|kind| event.message.as_deref() == Some(kind.name)));
@@ -36,8 +37,12 @@ pub(super) fn drop_noise(events: &mut Vec<Event>, kinds: &[MessageKind]) {
             }
             _ => kind.phase == MessagePhase::Heartbeat,
         });
-        !matches!(event.kind, EventKind::Disk | EventKind::Store) && (!is_heartbeat || event.at_us >= since)
+        let is_kept = !matches!(event.kind, EventKind::Disk | EventKind::Store)
+            && (!is_heartbeat || event.at_us >= since);
+        heartbeats += usize::from(is_kept && is_heartbeat);
+        is_kept
     });
+    events.len() - heartbeats
 }
 
 /// Keeps the latest `kept` messages that have both ends, as many other events, and all elections, convictions and faults.
@@ -116,7 +121,7 @@ mod tests {
             sent(4, "Ack", Some((0, 1))),
             sent(2 * HEARTBEATS_US, "Append", None),
         ];
-        drop_noise(&mut events, &kinds);
+        assert_eq!(drop_noise(&mut events, &kinds), 2);
         assert_eq!(events.iter().map(|event| event.at_us).collect::<Vec<_>>(), [2, 3, 2 * HEARTBEATS_US]);
     }
 

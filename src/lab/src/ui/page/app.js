@@ -166,12 +166,14 @@ export class App {
 
   // Offers the experiments that show most.
   suggest() {
-    const { scene: { leader, nodes }, protocol: { leader: title, attacks, epoch } } = this;
+    const { scene: { leader, nodes, partition }, protocol: { leader: title, attacks, epoch } } = this;
     const other = nodes.find(({ id, state, attack }) => id !== leader && state === "running" && !attack)?.id;
     const attack = (attacks.find(([name]) => name === "equivocate") ?? attacks[0])?.[0];
     // An experiment must not exceed the faults that the cluster tolerates.
-    const faulty = nodes.filter((node) => node.attack || node.state !== "running").length;
-    const canFail = Boolean(leader && other) && faulty < Math.floor((nodes.length - 1) / (attack ? 3 : 2));
+    const voters = nodes.filter(({ member_role }) => member_role !== "learner");
+    const reachesLeader = (id) => partition.length === 0 || partition.some((side) => side.includes(id) && side.includes(leader));
+    const faulty = voters.filter((node) => node.attack || node.state !== "running" || !reachesLeader(node.id)).length;
+    const canFail = Boolean(leader && other) && faulty < Math.floor((voters.length - 1) / (attack ? 3 : 2));
     const kill = { do: "kill", ids: [leader], signal: "kill" };
     const suggestions = [
       ["Write a key", "Follow one put to a quorum and back.", true, () => [this.call("put")]],
@@ -241,6 +243,7 @@ export class App {
 
   updateDiagram() {
     const { timeline, scene } = this;
+    byId("sampled").hidden = performance.now() >= this.busyUntil;
     const withHeartbeats = byId("heartbeats").checked;
     const ids = scene?.nodes.map(({ id }) => String(id)) ?? [];
     const lying = scene?.nodes.filter(({ attack }) => attack).map(({ id }) => String(id)) ?? [...timeline.liars];
@@ -254,7 +257,6 @@ export class App {
     write(byId("position"), this.view || position < 0 ? "" : `${position + 1} of ${all.length}`);
     byId("earlier").disabled = all.length === 0 || position === 0 && !this.view;
     byId("later").disabled = byId("latest").disabled = this.isFollowing && position === all.length - 1;
-    byId("sampled").hidden = performance.now() >= this.busyUntil;
 
     let { events = [] } = this.view ?? episode ?? {};
     if (withHeartbeats) {

@@ -80,7 +80,7 @@ function topOf(all, column) {
 function drawAxes({ id, title, unit }, nodes, seconds, top) {
   const ago = (time) => (time === 0 ? "now" : time % 60 ? `−${time} s` : `−${time / 60} min`);
   return el("figure", {},
-    el("figcaption", {}, el("b", {}, title), `, ${unit} `, el("span", { id: `${id}-now`, title: "The highest current value" })),
+    el("figcaption", {}, el("b", {}, title), `, ${unit} `, el("span", { id: `${id}-now`, title: "The highest value at the right edge" })),
     el("svg", { viewBox: `0 0 ${CHART_WIDTH} ${CHART_HEIGHT}`, role: "img", "aria-label": `${title} over time, for each node` },
       [0, 0.5, 1].map((share) => [el("line", { x1: CHART_LEFT, x2: chartX(0), y1: chartY(share), y2: chartY(share) }),
         el("text", { class: "value", x: CHART_LEFT - 5, y: chartY(share) }, shortNumber(share * top)),
