@@ -25,9 +25,8 @@ const EVENTS: EventLimits = EventLimits { first: 4096, later: 300 };
 /// More events at once than the web UI keeps, so it gets a [`sample`].
 const TOO_MANY: usize = 2000;
 
-/// If there were more than this many events besides heartbeats in this many intervals in a row,
-/// the web UI gets only a [`sample`]. Short
-/// bursts stay as they are.
+/// If there were more than this many events besides heartbeats in this many intervals in a row, the web UI gets only a
+/// [`sample`]. Short bursts stay as they are.
 const BUSY_EVENTS: usize = 250;
 const BUSY_INTERVALS: u32 = 3;
 
