@@ -288,7 +288,7 @@ pub(crate) async fn not_served(request: Request) -> Response {
     unimplemented(request.uri())
 }
 
-fn is_grpc(headers: &HeaderMap) -> bool {
+pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
     headers.get(CONTENT_TYPE).is_some_and(|content| content.as_bytes().starts_with(b"application/grpc"))
 }
 

@@ -1,6 +1,7 @@
 //! Serves a port: a node's port, for peers, clients and control, or a gateway's, for clients.
 
 pub(crate) mod connection;
+mod early_response;
 mod fast_path;
 pub(crate) mod h2_authority;
 mod middleware;

@@ -22,6 +22,7 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use super::connection::ConnectionInfo;
+use super::early_response::{may_be_discarded, serve_to_the_end};
 use super::fast_path::{RequestBody, read_message, respond, respond_in_parts};
 use super::middleware::{
     Offers, PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, requires_leader, serve_admitted,
@@ -76,6 +77,24 @@ impl PortRouter {
             policy: PortPolicy { offers, ..self.0.policy },
             ..Services::clone(&self.0)
         }))
+    }
+
+    /// Refuses a request, or chooses its path.
+    fn dispatch(&self, request: Request<RequestBody>) -> Responding {
+        if let Some(refusal) = self.0.policy.refusal(&request) {
+            return Box::pin(std::future::ready(Ok(refusal)));
+        }
+        let path = request.uri().path();
+        if !is_plain_grpc(&request) || self.0.data.forbids(path) {
+            return self.route(request);
+        }
+        match path.strip_prefix("/etcdserverpb.KV/") {
+            Some("Put") => Box::pin(self.clone().take_fast_path::<pb::PutRequest>(request)),
+            Some("Range") => Box::pin(self.clone().take_fast_path::<pb::RangeRequest>(request)),
+            Some("Txn") => Box::pin(self.clone().take_fast_path::<pb::TxnRequest>(request)),
+            Some("DeleteRange") => Box::pin(self.clone().take_fast_path::<pb::DeleteRangeRequest>(request)),
+            _ => self.route(request),
+        }
     }
 
     /// The general path, through the middleware and the gRPC library.
@@ -170,19 +189,11 @@ impl Service<Request<RequestBody>> for PortRouter {
     }
 
     fn call(&mut self, request: Request<RequestBody>) -> Responding {
-        if let Some(refusal) = self.0.policy.refusal(&request) {
-            return Box::pin(std::future::ready(Ok(refusal)));
+        if !may_be_discarded(&request) {
+            return self.dispatch(request);
         }
-        let path = request.uri().path();
-        if !is_plain_grpc(&request) || self.0.data.forbids(path) {
-            return self.route(request);
-        }
-        match path.strip_prefix("/etcdserverpb.KV/") {
-            Some("Put") => Box::pin(self.clone().take_fast_path::<pb::PutRequest>(request)),
-            Some("Range") => Box::pin(self.clone().take_fast_path::<pb::RangeRequest>(request)),
-            Some("Txn") => Box::pin(self.clone().take_fast_path::<pb::TxnRequest>(request)),
-            Some("DeleteRange") => Box::pin(self.clone().take_fast_path::<pb::DeleteRangeRequest>(request)),
-            _ => self.route(request),
-        }
+        let router = self.clone();
+        let serve = move |request| router.dispatch(request).map(|Ok(response)| response);
+        Box::pin(serve_to_the_end(request, serve).map(Ok))
     }
 }
