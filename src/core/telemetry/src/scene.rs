@@ -60,6 +60,8 @@ pub struct Scene {
     pub headline: String,
     /// What is wrong, and why: one sentence each.
     pub problems: Vec<String>,
+    /// Whether it has no supervisor, so that its nodes cannot be killed, paused or started.
+    pub is_unsupervised: bool,
     /// The node that a quorum follows.
     pub leader: Option<u64>,
     /// The groups of the injected partition; empty if there is none. A node in several groups is a bridge.

@@ -7,10 +7,10 @@ use axum::response::sse;
 use consensusctl_cluster::{AnyCluster, ClusterStatus, EventCollector, EventLimits, Result, Roster};
 use consensusctl_telemetry::scene::NodeInspection;
 use serde_json::{Value, json};
-use tokio::time::{Interval, MissedTickBehavior, interval};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 
 use super::clusters::Clusters;
-use super::sample::{drop_incomplete, drop_noise, sample};
+use super::sample::{drop_incomplete, sample, split_off_heartbeats};
 use super::scene::scene;
 
 /// How often the web UI gets new events.
@@ -25,13 +25,13 @@ const EVENTS: EventLimits = EventLimits { first: 4096, later: 300 };
 /// More events at once than the web UI keeps, so it gets a [`sample`].
 const TOO_MANY: usize = 2000;
 
-/// If there were more than this many events besides heartbeats in this many intervals in a row, the web UI gets only a
-/// [`sample`]. Short bursts stay as they are.
-const BUSY_EVENTS: usize = 250;
+/// If there were more events per second than this in so many intervals in a row, the web UI gets only a [`sample`]. Short
+/// bursts stay as they are. Heartbeats do not count, but events that a node has skipped do.
+const BUSY_RATE: f64 = 1250.0;
 const BUSY_INTERVALS: u32 = 3;
 
-/// A busy cluster's sample has this many messages, once in this many intervals. A
-/// browser's memory grows with the rate at which it gets events.
+/// A busy cluster's sample has this many messages, once in this many intervals. A browser's memory grows with the rate at
+/// which it gets events.
 const SAMPLE_MESSAGES: usize = 40;
 const SAMPLE_EVERY: u64 = 25;
 
@@ -51,6 +51,8 @@ pub(super) struct Live {
     cluster: Option<Followed>,
     interval: Interval,
     ticks: u64,
+    /// When events were last collected.
+    collected: Instant,
     /// In how many intervals in a row there were many events.
     busy: u32,
 }
@@ -79,7 +81,7 @@ impl Live {
     pub(super) fn new(all: Clusters, name: String) -> Self {
         let mut interval = interval(INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { all, name, cluster: None, interval, ticks: 0, busy: 0 }
+        Self { all, name, cluster: None, interval, ticks: 0, collected: Instant::now(), busy: 0 }
     }
 
     /// Waits for the next interval, and returns what is new.
@@ -98,7 +100,10 @@ impl Live {
         let (mut events, skipped) = collector.collect(roster, EVENTS).await;
         drop_incomplete(&mut events, EVENTS.first as usize);
         let since_us = events.first().map(|event| event.at_us);
-        let notable = drop_noise(&mut events, status.entry().message_kinds);
+        let (notable, heartbeats) = split_off_heartbeats(events, status.entry().message_kinds);
+        // An interval takes longer if a node does not answer.
+        let took = std::mem::replace(&mut self.collected, Instant::now()).elapsed().max(INTERVAL);
+        let is_busy = (notable.len() as u64 + skipped) as f64 > BUSY_RATE * took.as_secs_f64();
         let mut updates = Vec::new();
         // The scene comes first, because it names the protocol of the events. Nobody can read the logs of a busy cluster
         // five times a second.
@@ -111,18 +116,19 @@ impl Live {
             let scene = scene(status, roster, logs, &collector.clocks().leads());
             updates.push(message("scene", &json!({"scene": scene, "samples": samples})));
         }
-        self.busy = if notable > BUSY_EVENTS { self.busy.saturating_add(1) } else { 0 };
-        let is_sampled = self.busy >= BUSY_INTERVALS || notable > TOO_MANY;
+        self.busy = if is_busy { self.busy.saturating_add(1) } else { 0 };
+        let is_sampled = self.busy >= BUSY_INTERVALS || notable.len() > TOO_MANY;
         let kept = if self.ticks.is_multiple_of(SAMPLE_EVERY) || self.busy < BUSY_INTERVALS {
             SAMPLE_MESSAGES
         } else {
             0
         };
-        let shown = if is_sampled {
-            sample(&events, status.entry().message_kinds, kept)
+        let mut shown = if is_sampled {
+            sample(&notable, status.entry().message_kinds, kept)
         } else {
-            events.iter().collect()
+            notable.iter().chain(&heartbeats).collect()
         };
+        shown.sort_by_key(|event| event.at_us);
         let incomplete = is_sampled || skipped > 0;
         // Even without events, it learns that some are left out.
         for part in shown.chunks(MESSAGE_EVENTS).chain((shown.is_empty() && incomplete).then_some(&[][..])) {

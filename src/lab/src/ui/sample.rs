@@ -8,8 +8,8 @@ use consensusctl_telemetry::{Event, EventKind, MessageId};
 /// Enough for an election among nine nodes. A liar may send any number of such messages.
 const MAX_ELECTION_EVENTS: usize = 200;
 
-/// Heartbeats are kept if they are at most this much older than the newest event, in microseconds.
-const HEARTBEATS_US: u64 = 1_000_000;
+/// Only so many of the newest heartbeats are kept. Raft's reads cause any number of them.
+const MAX_HEARTBEATS: usize = 200;
 
 /// Drops the events from before all nodes' reports begin, if some have reached the `limit`. Half of an election would
 /// tell a wrong story.
@@ -22,27 +22,25 @@ pub(super) fn drop_incomplete(events: &mut Vec<Event>, limit: usize) {
     events.retain(|event| Some(event.at_us) >= begins);
 }
 
-/// Drops what the web UI does not draw, and old heartbeats. So a page that opens can get all else that the nodes remember.
-/// Returns how many of the remaining events are no heartbeats.
-pub(super) fn drop_noise(events: &mut Vec<Event>, kinds: &[MessageKind]) -> usize {
-    let since = events.last().map_or(0, |newest| newest.at_us.saturating_sub(HEARTBEATS_US));
-    let (mut acknowledged, mut heartbeats) = (BTreeSet::new(), 0);
-    events.retain(|event| {
-        let kind = message_of(event)
-            .and_then(|_| kinds.iter().find(|kind| event.message.as_deref() == Some(kind.name)));
-        let is_heartbeat = kind.is_some_and(|kind| match (kind.heartbeat, event.slots) {
+/// Splits the events into notable ones and recent heartbeats, and drops what the web UI does not draw. So a page that
+/// opens can get all else that the nodes remember.
+pub(super) fn split_off_heartbeats(events: Vec<Event>, kinds: &[MessageKind]) -> (Vec<Event>, Vec<Event>) {
+    let mut acknowledged = BTreeSet::new();
+    let is_heartbeat = |event: &Event| {
+        let kind = kinds.iter().find(|kind| event.message.as_deref() == Some(kind.name));
+        let kind = kind.filter(|_| matches!(event.kind, EventKind::Send | EventKind::Receive));
+        kind.is_some_and(|kind| match (kind.heartbeat, event.slots) {
             (Heartbeat::IfNoSlots, None) => true,
             (Heartbeat::IfOldSlots, Some(slots)) => {
                 !acknowledged.insert((event.place.clone(), event.peer.clone(), event.kind, slots))
             }
             _ => kind.phase == MessagePhase::Heartbeat,
-        });
-        let is_kept = !matches!(event.kind, EventKind::Disk | EventKind::Store)
-            && (!is_heartbeat || event.at_us >= since);
-        heartbeats += usize::from(is_kept && is_heartbeat);
-        is_kept
-    });
-    events.len() - heartbeats
+        })
+    };
+    let drawn = events.into_iter().filter(|event| !matches!(event.kind, EventKind::Disk | EventKind::Store));
+    let (mut heartbeats, notable): (Vec<_>, _) = drawn.partition(is_heartbeat);
+    heartbeats.drain(..heartbeats.len().saturating_sub(MAX_HEARTBEATS));
+    (notable, heartbeats)
 }
 
 /// Keeps the latest `kept` messages that have both ends, as many other events, and all elections, convictions and faults.
@@ -115,14 +113,17 @@ mod tests {
             MessageKind::new("Ack", MessagePhase::Accept).heartbeat(Heartbeat::IfOldSlots),
         ];
         let mut events = vec![
+            Event { id: None, lost: Some("the link is cut".into()), ..sent(0, "Append", None) },
             sent(1, "Append", None),
             sent(2, "Append", Some((1, 1))),
             sent(3, "Ack", Some((0, 1))),
             sent(4, "Ack", Some((0, 1))),
-            sent(2 * HEARTBEATS_US, "Append", None),
         ];
-        assert_eq!(drop_noise(&mut events, &kinds), 2);
-        assert_eq!(events.iter().map(|event| event.at_us).collect::<Vec<_>>(), [2, 3, 2 * HEARTBEATS_US]);
+        let newest: Vec<u64> = (5..).take(MAX_HEARTBEATS).collect();
+        events.extend(newest.iter().map(|at_us| sent(*at_us, "Append", None)));
+        let times = |events: Vec<Event>| events.iter().map(|event| event.at_us).collect::<Vec<_>>();
+        let (notable, heartbeats) = split_off_heartbeats(events, &kinds);
+        assert_eq!((times(notable), times(heartbeats)), (vec![2, 3], newest));
     }
 
     #[test]

@@ -65,6 +65,7 @@ pub(super) fn scene(
         },
         headline: status.headline.clone(),
         problems: problems(status),
+        is_unsupervised: roster.nodes.iter().all(|node| node.state == NodeState::Unknown),
         leader: status.leader,
         partition: status.partition.groups.clone(),
         links: roster.links.iter().map(link).collect(),

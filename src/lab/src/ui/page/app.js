@@ -166,26 +166,33 @@ export class App {
 
   // Offers the experiments that show most.
   suggest() {
-    const { scene: { leader, nodes, partition }, protocol: { leader: title, attacks, epoch } } = this;
-    const other = nodes.find(({ id, state, attack }) => id !== leader && state === "running" && !attack)?.id;
+    const { scene: { leader, nodes, partition, links }, protocol: { leader: title, attacks, epoch } } = this;
     const attack = (attacks.find(([name]) => name === "equivocate") ?? attacks[0])?.[0];
+    const isCut = (a, b) => links.some(({ is_cut, from, to }) => is_cut && from.includes(a) && to.includes(b))
+      || partition.length > 0 && !partition.some((side) => side.includes(a) && side.includes(b));
+    const voters = nodes.filter(({ member_role }) => !["learner", "joining", "none"].includes(member_role));
+    // Those that work, and all of which can reach each other.
+    const sound = [];
+    for (const node of voters.toSorted((a, b) => (b.id === leader) - (a.id === leader))) {
+      const works = node.state === "running" && !node.attack && node.member_role !== "recovering" && (node.disk?.startsWith("slow") ?? true);
+      if (works && !sound.some(({ id }) => isCut(id, node.id) || isCut(node.id, id))) sound.push(node);
+    }
+    const other = sound.find(({ id }) => id !== leader)?.id;
     // An experiment must not exceed the faults that the cluster tolerates.
-    const voters = nodes.filter(({ member_role }) => member_role !== "learner");
-    const reachesLeader = (id) => partition.length === 0 || partition.some((side) => side.includes(id) && side.includes(leader));
-    const faulty = voters.filter((node) => node.attack || node.state !== "running" || !reachesLeader(node.id)).length;
+    const faulty = voters.length - sound.length;
     const canFail = Boolean(leader && other) && faulty < Math.floor((voters.length - 1) / (attack ? 3 : 2));
     const kill = { do: "kill", ids: [leader], signal: "kill" };
     const suggestions = [
       ["Write a key", "Follow one put to a quorum and back.", true, () => [this.call("put")]],
       attack && [`Make the ${title} lie`, "It tells the others different things. See it convicted and replaced.", canFail, () => [lieRequest(leader, attack), this.call("put", other)]],
       // A leader that may lie is judged by whether it orders requests.
-      [`Kill the ${title}`, `See who takes over in the next ${epoch}, and with whose votes.`, canFail, () => (attack ? [kill, this.call("put", other)] : [kill])],
+      [`Kill the ${title}`, `See who takes over in the next ${epoch}, and with whose votes.`, canFail && !this.scene.is_unsupervised, () => (attack ? [kill, this.call("put", other)] : [kill])],
       !attack && [`Cut off the ${title} mid-write`, "It keeps an entry that can never be committed.", canFail, () => [isolateRequest(leader, this.scene), this.call("put", leader)]],
       ["Slow down a link", "A quorum does not wait for it.", leader && other, () => [{ do: "link", from: [leader], to: [other], kinds: [], effect: { delay: { by_ms: 150, jitter_ms: 0 } } }, this.call("put")]],
     ].filter(Boolean);
     const card = ([text, help, isPossible, requests]) => button([el("b", {}, text), el("span", {}, help)], () => this.act(...requests()), { class: "card", disabled: !isPossible });
-    render(byId("cards"), [this.protocol.name, leader, other, canFail], () => suggestions.map(card));
-    render(byId("first-cards"), [this.protocol.name, leader, other, canFail], () => suggestions.slice(0, 2).map(card));
+    render(byId("cards"), [this.protocol.name, leader, other, canFail, this.scene.is_unsupervised], () => suggestions.map(card));
+    render(byId("first-cards"), [this.protocol.name, leader, other, canFail, this.scene.is_unsupervised], () => suggestions.slice(0, 2).map(card));
   }
 
   select(id) {

@@ -91,9 +91,10 @@ export class Details {
         options.map(([name, text]) => el("option", { value: name, selected: name === value }, text))));
     return [
       el("div", { class: "buttons" },
-        action("Kill", { do: "kill", ids, signal: "kill" }, "SIGKILL", runs || state === "paused"),
-        state === "paused" ? action("Resume", { do: "resume", ids }, "SIGCONT") : action("Pause", { do: "pause", ids }, "SIGSTOP", runs),
-        action(runs ? "Restart" : "Start", { do: "restart", ids, rolling: false }),
+        !scene.is_unsupervised && [
+          action("Kill", { do: "kill", ids, signal: "kill" }, "SIGKILL", runs || state === "paused"),
+          state === "paused" ? action("Resume", { do: "resume", ids }, "SIGCONT") : action("Pause", { do: "pause", ids }, "SIGSTOP", runs),
+          action(runs ? "Restart" : "Start", { do: "restart", ids, rolling: false })],
         action("Cut off", isolateRequest(id, scene), "Cut all its links", this.ids.length > 1),
         protocol.chooses_successor && action("Let it lead", { do: "lead", id }, "Transfer the leadership", runs && scene.leader !== id)),
       choice("disk", disk?.split(":")[0] ?? "ok", DISK_FAULTS, (value) => ({ do: "disk", ids, fault: value === "slow" ? { slow: 500 } : value })),
