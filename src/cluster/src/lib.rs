@@ -75,7 +75,7 @@ pub use backup::bump::RevisionBump;
 pub use backup::{RestoreTarget, read_backup, refuse_etcd_snapshot, restore, salvage};
 pub use consensusctl_coordination::{DesiredMembers, InvalidEdit};
 pub use consensusctl_scenario::{
-    AttackSpec, DiskFault, KillSignal, LinkEffect, LinkFault, Partition, Target,
+    AttackSpec, DiskFault, Fault, KillSignal, LinkEffect, LinkFault, Partition, Target,
 };
 pub use error::{Error, ErrorKind, Result};
 pub use etcd_flags::{EtcdFlags, EtcdNode};

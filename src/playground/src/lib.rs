@@ -67,7 +67,7 @@ enum Call {
         to_us: f64,
     },
     Act {
-        request: Request,
+        request: serde_json::Value,
     },
     Evidence,
     Keys {
@@ -131,7 +131,8 @@ impl Playground {
             Call::Step => self.session()?.step()?,
             Call::Rewind { to_us } => self.session()?.rewind(to_us as u64)?,
             Call::Act { request } => {
-                let words = request.words()?;
+                let request = Request::parse(&request)?;
+                let words = request.words();
                 commands = self.session()?.act(&words.iter().map(String::as_str).collect::<Vec<_>>())?;
                 commands.extend(request.kv_command());
             }

@@ -1,41 +1,15 @@
 //! [`Request`]: what the web UI asks a cluster to do.
 
-use std::collections::BTreeSet;
-
 use consensusctl_core::Attack;
 use consensusctl_core::text::shell_word;
-use consensusctl_scenario::{AttackSpec, DiskFault, Fault, Invalid, KillSignal, LinkFault, Partition};
+use consensusctl_scenario::{AttackSpec, Fault, Invalid};
 use serde::Deserialize;
+use serde_json::Value;
 
 /// The same JSON as for a real cluster.
 #[derive(Clone, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub(crate) enum Request {
-    Kill {
-        ids: BTreeSet<u64>,
-        signal: KillSignal,
-    },
-    Pause {
-        ids: BTreeSet<u64>,
-    },
-    Resume {
-        ids: BTreeSet<u64>,
-    },
-    Restart {
-        ids: BTreeSet<u64>,
-        rolling: bool,
-    },
-    Partition(Partition),
-    Link(LinkFault),
-    HealLinks,
-    Disk {
-        ids: BTreeSet<u64>,
-        fault: DiskFault,
-    },
-    Lie {
-        ids: BTreeSet<u64>,
-        lie: Option<AttackSpec>,
-    },
     Heal,
     Lead {
         id: u64,
@@ -53,25 +27,24 @@ pub(crate) enum Request {
         node: u64,
         key: String,
     },
-    /// Such as a membership change.
-    #[serde(other)]
-    Other,
+    #[serde(skip)]
+    Fault(Fault),
 }
 
 impl Request {
+    pub(crate) fn parse(json: &Value) -> Result<Self, Invalid> {
+        let request = match json["do"].as_str() {
+            Some("heal" | "lead" | "put" | "get" | "delete") => Self::deserialize(json),
+            _ => Fault::deserialize(json).map(Self::Fault),
+        };
+        request.map_err(|error| Invalid::new(format!("the playground cannot do this: {error}")))
+    }
+
     /// The words of the action. The session parses them as it parses a link, so the two cannot differ.
-    pub(crate) fn words(&self) -> Result<Vec<String>, Invalid> {
-        let owned = |words: &[&str]| Ok(words.iter().map(|word| (*word).to_owned()).collect());
+    pub(crate) fn words(&self) -> Vec<String> {
+        let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
         let fault = match self.clone() {
-            Self::Kill { ids, signal } => Fault::Kill { ids, signal },
-            Self::Pause { ids } => Fault::Pause { ids },
-            Self::Resume { ids } => Fault::Resume { ids },
-            Self::Restart { ids, rolling } => Fault::Restart { ids, rolling },
-            Self::Partition(partition) => Fault::Partition(partition),
-            Self::Link(fault) => Fault::Link(fault),
-            Self::HealLinks => Fault::HealLinks,
-            Self::Disk { ids, fault } => Fault::Disk { ids, fault },
-            Self::Lie { ids, lie } => Fault::SetAttack { ids, attack: lie },
+            Self::Fault(fault) => fault,
             Self::Heal => return owned(&["heal"]),
             Self::Lead { id } => return owned(&["lead", &id.to_string()]),
             Self::Put { node, key, value } => {
@@ -79,15 +52,12 @@ impl Request {
             }
             Self::Get { node, key } => return owned(&["kv", "get", &key, "--node", &node.to_string()]),
             Self::Delete { node, key } => return owned(&["kv", "del", &key, "--node", &node.to_string()]),
-            Self::Other => {
-                return Err(Invalid::new("the playground cannot do this").hint("it needs a real cluster"));
-            }
         };
         let mut words: Vec<String> = fault.to_string().split_whitespace().map(str::to_owned).collect();
         if let Fault::SetAttack { attack: Some(attack), .. } = fault {
             words.extend(options_of(attack));
         }
-        Ok(words)
+        words
     }
 
     /// The words of the command that sends the same request to a real cluster, if this is a read or a write.

@@ -19,7 +19,7 @@ use clap::{Args, Subcommand};
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::{ClusterConfig, LogConfig};
 use consensusctl_cluster::{
-    Adversaries, AdversaryChoice, Boot, Cluster, ClusterDir, ClusterStatus, Info, LaunchOptions, Lock,
+    Adversaries, AdversaryChoice, Boot, Cluster, ClusterDir, ClusterStatus, Fault, Info, LaunchOptions, Lock,
     NodeState, ObservedNode, Request, UpOutcome, remove,
 };
 use consensusctl_core::Role;
@@ -374,7 +374,8 @@ async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
 async fn restart(context: &mut Context<'_>, args: RestartArgs) -> CliResult {
     let mut cluster = context.supervised().await?;
     let ids = cluster.resolve(&args.targets.concat()).await?;
-    upgrade::restart(context, cluster, ids.len(), Request::Restart { ids, rolling: args.rolling }).await
+    let (nodes, restart) = (ids.len(), Fault::Restart { ids, rolling: args.rolling });
+    upgrade::restart(context, cluster, nodes, Request::Fault(restart)).await
 }
 
 /// A cluster in the output of `list`.

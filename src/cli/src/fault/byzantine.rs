@@ -1,7 +1,7 @@
 //! `byzantine`: starts and stops attacks on running replicas.
 
 use clap::Subcommand;
-use consensusctl_cluster::{AttackSpec, ObservedNode, Request, Target, attack_for};
+use consensusctl_cluster::{AttackSpec, Fault, ObservedNode, Target, attack_for};
 use consensusctl_core::Proof;
 use consensusctl_scenario::args::AttackArgs;
 use consensusctl_server::registry;
@@ -104,7 +104,7 @@ async fn apply(context: &mut Context<'_>, targets: Vec<Target>, attack: Option<A
     let mut cluster = context.cluster().await?;
     let ids = cluster.resolve(&targets).await?;
     let before = cluster.roster().await?.nodes;
-    cluster.inject(Request::SetAttack { ids: ids.clone(), attack }).await?;
+    cluster.inject(Fault::SetAttack { ids: ids.clone(), attack }).await?;
     super::warn_of_silent(context, &cluster);
     let status = cluster.status(false).await?;
     for warning in &status.warnings {

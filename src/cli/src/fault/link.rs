@@ -1,7 +1,7 @@
 //! `link`: faults on single links, in one direction.
 
 use clap::Subcommand;
-use consensusctl_cluster::{Request, Roster};
+use consensusctl_cluster::{Fault, Roster};
 use consensusctl_scenario::args::LinkArgs;
 
 use crate::{CliResult, Context};
@@ -33,11 +33,11 @@ pub(crate) async fn run(context: &mut Context<'_>, command: LinkCommand) -> CliR
     let mut cluster = context.cluster().await?;
     let info = match command {
         LinkCommand::Show => cluster.current_roster().await?,
-        LinkCommand::Heal => cluster.inject(Request::HealLinks).await?,
+        LinkCommand::Heal => cluster.inject(Fault::HealLinks).await?,
         LinkCommand::Set(args) => {
             let from = cluster.resolve(&args.from).await?;
             let to = cluster.resolve(&args.to).await?;
-            let mut faults = args.faults(&from, &to).into_iter().map(Request::Link);
+            let mut faults = args.faults(&from, &to).into_iter().map(Fault::Link);
             let info = cluster.inject(faults.next().expect("there is at least one direction")).await?;
             if let Some(opposite) = faults.next() { cluster.inject(opposite).await? } else { info }
         }

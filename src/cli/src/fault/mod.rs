@@ -6,7 +6,7 @@ pub(crate) mod link;
 use std::collections::BTreeSet;
 
 use consensusctl_cluster::{
-    AnyCluster, DiskFault, Error, NodeInfo, NodeState, Request, Roster, Target, node_list,
+    AnyCluster, DiskFault, Error, Fault, NodeInfo, NodeState, Roster, Target, node_list,
 };
 pub(crate) use consensusctl_scenario::args::{DiskArgs, KillArgs, PartitionArgs, TargetArgs};
 
@@ -14,12 +14,12 @@ use crate::{CliResult, Context};
 
 pub(crate) async fn kill(context: &mut Context<'_>, args: KillArgs) -> CliResult {
     let (cluster, ids) = processes(context, &args.nodes).await?;
-    change(context, cluster, ids, "was already down", |ids| Request::Kill { ids, signal: args.signal }).await
+    change(context, cluster, ids, "was already down", |ids| Fault::Kill { ids, signal: args.signal }).await
 }
 
 pub(crate) async fn pause(context: &mut Context<'_>, args: TargetArgs) -> CliResult {
     let (cluster, ids) = processes(context, &args).await?;
-    change(context, cluster, ids, "was already paused", |ids| Request::Pause { ids }).await
+    change(context, cluster, ids, "was already paused", |ids| Fault::Pause { ids }).await
 }
 
 pub(crate) async fn resume(context: &mut Context<'_>, args: TargetArgs) -> CliResult {
@@ -29,13 +29,13 @@ pub(crate) async fn resume(context: &mut Context<'_>, args: TargetArgs) -> CliRe
         let runs = |node: &&NodeInfo| matches!(node.state, NodeState::Running | NodeState::Paused);
         ids = cluster.roster().await?.nodes.iter().filter(runs).map(|node| node.id).collect();
     }
-    change(context, cluster, ids, "was not paused", |ids| Request::Resume { ids }).await
+    change(context, cluster, ids, "was not paused", |ids| Fault::Resume { ids }).await
 }
 
 pub(crate) async fn disk(context: &mut Context<'_>, args: DiskArgs) -> CliResult {
     let (mut cluster, fault) = (context.cluster().await?, args.fault());
     let ids = cluster.resolve(&args.nodes.targets()).await?;
-    change(context, cluster, ids, "is unchanged", |ids| Request::Disk { ids, fault }).await
+    change(context, cluster, ids, "is unchanged", |ids| Fault::Disk { ids, fault }).await
 }
 
 pub(crate) async fn heal(context: &mut Context<'_>) -> CliResult {
@@ -79,7 +79,7 @@ pub(crate) async fn partition(context: &mut Context<'_>, args: PartitionArgs) ->
         groups.push(cluster.resolve(&targets).await?);
     }
     let wanted = args.partition(&before.ids(), groups).map_err(Error::from)?;
-    let info = cluster.inject(Request::Partition(wanted)).await?;
+    let info = cluster.inject(Fault::Partition(wanted)).await?;
     show_partition(context, &info)
 }
 
@@ -99,17 +99,17 @@ fn show_partition(context: &mut Context<'_>, info: &Roster) -> CliResult {
     context.out.line(&format!("partition: {}", info.partition))
 }
 
-/// Carries out a request, and prints the new state of the nodes that it has changed. If there are none, it says of each
+/// Injects a fault, and prints the new state of the nodes that it has changed. If there are none, it says of each
 /// that it was `unchanged`.
 async fn change(
     context: &mut Context<'_>,
     mut cluster: AnyCluster,
     ids: BTreeSet<u64>,
     unchanged: &str,
-    request: impl FnOnce(BTreeSet<u64>) -> Request,
+    fault: impl FnOnce(BTreeSet<u64>) -> Fault,
 ) -> CliResult {
     let before = cluster.roster().await?.nodes;
-    let mut nodes = cluster.inject(request(ids.clone())).await?.nodes;
+    let mut nodes = cluster.inject(fault(ids.clone())).await?.nodes;
     warn_of_silent(context, &cluster);
     let state = |node: &NodeInfo| (node.id, node.state, node.disk);
     nodes.retain(|node| ids.contains(&node.id) && before.iter().all(|old| state(old) != state(node)));

@@ -6,9 +6,8 @@
 use std::fmt::Display;
 
 use consensusctl_core::text::shell_path;
-use consensusctl_scenario::Fault;
 
-use crate::{ClusterDir, Request, StateDir};
+use crate::{ClusterDir, StateDir};
 
 impl StateDir {
     /// A command line of this program with these arguments, for clusters in this state directory.
@@ -26,41 +25,6 @@ impl ClusterDir {
     /// A command line of this program with these arguments, for this cluster.
     pub fn command(&self, args: impl Display) -> String {
         self.state_dir().command(format!("{args} --cluster {}", self.name()))
-    }
-}
-
-impl Request {
-    /// The subcommand and its arguments that do the same; `None` if there is no simple one.
-    pub fn command(&self) -> Option<String> {
-        let fault = match self.clone() {
-            Self::Kill { ids, signal } => Fault::Kill { ids, signal },
-            Self::Pause { ids } => Fault::Pause { ids },
-            Self::Resume { ids } => Fault::Resume { ids },
-            Self::Restart { ids, rolling } => Fault::Restart { ids, rolling },
-            Self::Partition(partition) => Fault::Partition(partition),
-            Self::Link(fault) => Fault::Link(fault),
-            Self::HealLinks => Fault::HealLinks,
-            Self::Disk { ids, fault } => Fault::Disk { ids, fault },
-            Self::SetAttack { ids, attack } => Fault::SetAttack { ids, attack },
-            _ => return None,
-        };
-        Some(fault.to_string())
-    }
-}
-
-impl From<Fault> for Request {
-    fn from(fault: Fault) -> Self {
-        match fault {
-            Fault::Kill { ids, signal } => Self::Kill { ids, signal },
-            Fault::Pause { ids } => Self::Pause { ids },
-            Fault::Resume { ids } => Self::Resume { ids },
-            Fault::Restart { ids, rolling } => Self::Restart { ids, rolling },
-            Fault::Partition(partition) => Self::Partition(partition),
-            Fault::Link(fault) => Self::Link(fault),
-            Fault::HealLinks => Self::HealLinks,
-            Fault::Disk { ids, fault } => Self::Disk { ids, fault },
-            Fault::SetAttack { ids, attack } => Self::SetAttack { ids, attack },
-        }
     }
 }
 

@@ -22,7 +22,7 @@ use consensusctl_telemetry::NodeStatus;
 use crate::config::ClusterConfig;
 use crate::observe::status::until;
 use crate::{
-    Access, Cluster, ClusterStatus, Condition, Error, Request, Result, Roster, Target, UnsupervisedCluster,
+    Access, Cluster, ClusterStatus, Condition, Error, Fault, Result, Roster, Target, UnsupervisedCluster,
 };
 
 /// How long a node may take to list the members of its cluster.
@@ -224,21 +224,21 @@ impl AnyCluster {
     /// Injects or removes a fault, and returns the resulting roster once that has taken effect.
     ///
     /// # Errors
-    /// Without a supervisor, if the request [needs one](crate::needs_supervisor), or if a node that must apply the fault
+    /// Without a supervisor, if the fault [needs one](crate::needs_supervisor), or if a node that must apply the fault
     /// does not answer or refuses faults.
-    pub async fn inject(&mut self, request: Request) -> Result<Roster> {
+    pub async fn inject(&mut self, fault: Fault) -> Result<Roster> {
         match self {
-            Self::Supervised(cluster) => Ok(cluster.call(request, |_| {}).await?.into()),
-            Self::Unsupervised(cluster) => Box::pin(cluster.inject(request)).await,
+            Self::Supervised(cluster) => Ok(cluster.inject(fault).await?.into()),
+            Self::Unsupervised(cluster) => Box::pin(cluster.inject(fault)).await,
         }
     }
 
     /// Ends all injected faults and attacks, and lets all supervised nodes run. Returns the subcommands that do the same.
     pub async fn heal(&mut self) -> Result<Vec<String>> {
         let mut done = Vec::new();
-        for request in self.current_roster().await?.healing() {
-            done.extend(request.command());
-            self.inject(request).await?;
+        for fault in self.current_roster().await?.healing() {
+            done.push(fault.to_string());
+            self.inject(fault).await?;
         }
         Ok(done)
     }

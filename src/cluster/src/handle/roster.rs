@@ -6,7 +6,7 @@ use consensusctl_telemetry::NodeStatus;
 use serde::Serialize;
 
 use crate::config::ClusterConfig;
-use crate::{DiskFault, Info, LinkFault, NodeInfo, NodeState, Partition, Request};
+use crate::{DiskFault, Fault, Info, LinkFault, NodeInfo, NodeState, Partition};
 
 /// The nodes of a cluster, and what is known about them before they are asked. A supervisor knows a lot about its
 /// nodes; of nodes that were started without one, only the addresses are known.
@@ -61,8 +61,8 @@ impl Roster {
         self.nodes.iter().map(|node| node.id).collect()
     }
 
-    /// The requests that end all faults and attacks, and let all nodes run.
-    pub fn healing(&self) -> Vec<Request> {
+    /// What ends all faults and attacks, and lets all nodes run.
+    pub fn healing(&self) -> Vec<Fault> {
         let with = |is: &dyn Fn(&NodeInfo) -> bool| -> BTreeSet<u64> {
             self.nodes.iter().filter(|node| is(node)).map(|node| node.id).collect()
         };
@@ -70,23 +70,21 @@ impl Roster {
         let of_nodes = [
             (
                 with(&|node| node.disk != DiskFault::Ok),
-                (|ids| Request::Disk { ids, fault: DiskFault::Ok }) as fn(_) -> _,
+                (|ids| Fault::Disk { ids, fault: DiskFault::Ok }) as fn(_) -> _,
             ),
-            (with(&|node| node.state == NodeState::Paused), |ids| Request::Resume { ids }),
-            (with(&|node| node.attack.is_some()), |ids| Request::SetAttack { ids, attack: None }),
-            (with(&down), |ids| Request::Restart { ids, rolling: false }),
+            (with(&|node| node.state == NodeState::Paused), |ids| Fault::Resume { ids }),
+            (with(&|node| node.attack.is_some()), |ids| Fault::SetAttack { ids, attack: None }),
+            (with(&down), |ids| Fault::Restart { ids, rolling: false }),
         ];
-        let mut requests = Vec::new();
+        let mut healing = Vec::new();
         if !self.partition.is_healed() {
-            requests.push(Request::Partition(Partition::default()));
+            healing.push(Fault::Partition(Partition::default()));
         }
         if !self.links.is_empty() {
-            requests.push(Request::HealLinks);
+            healing.push(Fault::HealLinks);
         }
-        requests.extend(
-            of_nodes.into_iter().filter(|(ids, _)| !ids.is_empty()).map(|(ids, request)| request(ids)),
-        );
-        requests
+        healing.extend(of_nodes.into_iter().filter(|(ids, _)| !ids.is_empty()).map(|(ids, end)| end(ids)));
+        healing
     }
 
     /// Checks that an answer came from node `id` of this cluster.

@@ -13,8 +13,9 @@ use crate::config::ClusterConfig;
 use crate::observe::status::until;
 use crate::supervisor::rpc::{Call, VERSION};
 use crate::{
-    Access, AnyCluster, AttackSpec, ClusterDir, ClusterStatus, Condition, DiskFault, Error, Info, KillSignal,
-    LinkFault, Lock, Partition, ProcessId, Reply, Request, Result, StateDir, StatusCollector, Target, reap,
+    Access, AnyCluster, AttackSpec, ClusterDir, ClusterStatus, Condition, DiskFault, Error, Fault, Info,
+    KillSignal, LinkFault, Lock, Partition, ProcessId, Reply, Request, Result, StateDir, StatusCollector,
+    Target, reap,
 };
 
 /// How long a supervisor may take to answer a request for information.
@@ -130,19 +131,24 @@ impl Cluster {
         AnyCluster::Supervised(self.clone()).resolve(targets).await
     }
 
+    /// Injects a fault, or ends one.
+    pub async fn inject(&self, fault: Fault) -> Result<Info> {
+        self.call(Request::Fault(fault), |_| {}).await
+    }
+
     /// Kills nodes and leaves them down.
     pub async fn kill(&self, ids: BTreeSet<u64>, signal: KillSignal) -> Result<Info> {
-        self.call(Request::Kill { ids, signal }, |_| {}).await
+        self.inject(Fault::Kill { ids, signal }).await
     }
 
     /// Freezes nodes.
     pub async fn pause(&self, ids: BTreeSet<u64>) -> Result<Info> {
-        self.call(Request::Pause { ids }, |_| {}).await
+        self.inject(Fault::Pause { ids }).await
     }
 
     /// Resumes paused nodes.
     pub async fn resume(&self, ids: BTreeSet<u64>) -> Result<Info> {
-        self.call(Request::Resume { ids }, |_| {}).await
+        self.inject(Fault::Resume { ids }).await
     }
 
     /// Stops nodes that are running, then starts them.
@@ -152,27 +158,27 @@ impl Cluster {
         rolling: bool,
         progress: impl FnMut(&str),
     ) -> Result<Info> {
-        self.call(Request::Restart { ids, rolling }, progress).await
+        self.call(Request::Fault(Fault::Restart { ids, rolling }), progress).await
     }
 
     /// Adds a link fault.
     pub async fn link(&self, fault: LinkFault) -> Result<Info> {
-        self.call(Request::Link(fault), |_| {}).await
+        self.inject(Fault::Link(fault)).await
     }
 
     /// Removes all link faults.
     pub async fn heal_links(&self) -> Result<Info> {
-        self.call(Request::HealLinks, |_| {}).await
+        self.inject(Fault::HealLinks).await
     }
 
     /// Replaces the partition. [`Partition::default`] heals it.
     pub async fn partition(&self, partition: Partition) -> Result<Info> {
-        self.call(Request::Partition(partition), |_| {}).await
+        self.inject(Fault::Partition(partition)).await
     }
 
     /// Replaces the disk fault of nodes.
     pub async fn disk(&self, ids: BTreeSet<u64>, fault: DiskFault) -> Result<Info> {
-        self.call(Request::Disk { ids, fault }, |_| {}).await
+        self.inject(Fault::Disk { ids, fault }).await
     }
 
     /// Restarts a node that has lost its data, with an empty data directory.
@@ -183,7 +189,7 @@ impl Cluster {
     /// Sets the attack of running nodes, or makes nodes honest if `attack` is `None`. This also applies after
     /// restarts.
     pub async fn set_attack(&self, ids: BTreeSet<u64>, attack: Option<AttackSpec>) -> Result<Info> {
-        self.call(Request::SetAttack { ids, attack }, |_| {}).await
+        self.inject(Fault::SetAttack { ids, attack }).await
     }
 
     /// Takes the cluster down, but keeps its data. Returns when its processes, socket and lock are gone.

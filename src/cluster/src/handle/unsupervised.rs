@@ -21,8 +21,8 @@ use crate::config::ClusterConfig;
 use crate::faults::attack::only_crashes;
 use crate::faults::links::{self, rules_of};
 use crate::{
-    Access, ClusterStatus, DiskFault, Error, ErrorKind, LinkFault, NodeInfo, ObservedNode, Partition,
-    Request, Result, Roster, StatusCollector, node_list,
+    Access, ClusterStatus, DiskFault, Error, ErrorKind, Fault, LinkFault, NodeInfo, ObservedNode, Partition,
+    Result, Roster, StatusCollector, node_list,
 };
 
 /// How long a node may take to apply a fault.
@@ -223,11 +223,11 @@ impl UnsupervisedCluster {
         differences
     }
 
-    pub(super) async fn inject(&mut self, request: Request) -> Result<Roster> {
+    pub(super) async fn inject(&mut self, fault: Fault) -> Result<Roster> {
         let status = self.reach().await?;
         let mut wanted = self.roster();
-        let is_partition = matches!(request, Request::Partition(_));
-        let ids = self.plan(request, &status, &mut wanted)?;
+        let is_partition = matches!(fault, Fault::Partition(_));
+        let ids = self.plan(fault, &status, &mut wanted)?;
         // All or nothing, as far as that can be known in advance.
         let refusing = |node: &ObservedNode| node.report.as_ref().is_some_and(|report| !report.laboratory);
         let refusing: Vec<_> = ids.iter().filter(|id| status.node(**id).is_some_and(refusing)).collect();
@@ -264,19 +264,19 @@ impl UnsupervisedCluster {
         Err(Error { kind, ..Error::failed(failed.join("; ")) })
     }
 
-    /// Applies a request to `roster`, and returns the nodes that must carry it out.
-    fn plan(&self, request: Request, status: &ClusterStatus, roster: &mut Roster) -> Result<BTreeSet<u64>> {
+    /// Applies a fault to `roster`, and returns the nodes that must carry it out.
+    fn plan(&self, fault: Fault, status: &ClusterStatus, roster: &mut Roster) -> Result<BTreeSet<u64>> {
         let (entry, all) = (status.entry(), roster.ids());
         // Nodes that are down or refuse faults have none to remove.
         let accepting: BTreeSet<u64> = self.faults.keys().copied().collect();
-        Ok(match request {
-            Request::Partition(partition) => {
+        Ok(match fault {
+            Fault::Partition(partition) => {
                 // One end suffices to cut a link.
                 let running = status.nodes.iter().filter(|node| node.reachable).map(|node| node.id);
                 roster.partition = partition;
                 if roster.partition.is_healed() { accepting } else { running.collect() }
             }
-            Request::Link(fault) => {
+            Fault::Link(fault) => {
                 links::check(&fault, entry, &all)?;
                 for &id in &fault.from {
                     for rule in rules_of(std::slice::from_ref(&fault), id) {
@@ -285,18 +285,18 @@ impl UnsupervisedCluster {
                 }
                 fault.from
             }
-            Request::HealLinks => {
+            Fault::HealLinks => {
                 roster.links.clear();
                 accepting
             }
-            Request::Disk { ids, fault } => {
+            Fault::Disk { ids, fault } => {
                 for node in roster.nodes.iter_mut().filter(|node| ids.contains(&node.id)) {
                     node.disk = fault;
                 }
                 if fault == DiskFault::Ok { &ids & &accepting } else { ids }
             }
-            Request::SetAttack { .. } if entry.attacks.is_empty() => return Err(only_crashes(entry)),
-            Request::SetAttack { ids, attack } => {
+            Fault::SetAttack { .. } if entry.attacks.is_empty() => return Err(only_crashes(entry)),
+            Fault::SetAttack { ids, attack } => {
                 let cluster_id = roster.cluster_id.unwrap_or_default();
                 for node in roster.nodes.iter_mut().filter(|node| ids.contains(&node.id)) {
                     node.attack = attack
@@ -306,17 +306,9 @@ impl UnsupervisedCluster {
                 }
                 if attack.is_none() { &ids & &accepting } else { ids }
             }
-            Request::Info
-            | Request::Page { .. }
-            | Request::Kill { .. }
-            | Request::Pause { .. }
-            | Request::Resume { .. }
-            | Request::Restart { .. }
-            | Request::Upgrade { .. }
-            | Request::AddNodes { .. }
-            | Request::RemoveNodes { .. }
-            | Request::Recover { .. }
-            | Request::Down => return Err(needs_supervisor()),
+            Fault::Kill { .. } | Fault::Pause { .. } | Fault::Resume { .. } | Fault::Restart { .. } => {
+                return Err(needs_supervisor());
+            }
         })
     }
 }

@@ -12,8 +12,8 @@ use crate::faults::attack::only_crashes;
 use crate::faults::{links, node_list};
 use crate::handle::unsupervised::hand_faults;
 use crate::{
-    AttackSpec, DiskFault, Error, KillSignal, LinkFault, NodeInfo, NodeState, Partition, Request, Result,
-    Supervisor,
+    AttackSpec, DiskFault, Error, Fault, KillSignal, LinkFault, NodeInfo, NodeState, Partition, Request,
+    Result, Supervisor,
 };
 
 /// How long a node may take to exit, including the time for a clean shutdown.
@@ -34,21 +34,10 @@ impl Supervisor {
         let work = async {
             let _one_at_a_time = self.changing.lock().await;
             match request {
-                Request::Kill { ids, signal } => self.end(&ids, signal, "stopped by `kill`").await,
-                Request::Pause { ids } => {
-                    self.order_and_wait(&ids, Order::Pause, &RunState::Paused, "paused").await
-                }
-                Request::Resume { ids } => self.resume(&ids).await,
-                Request::Restart { ids, rolling: false } => self.restart(&ids, progress).await,
-                Request::Restart { ids, rolling: true } => self.restart_rolling(&ids, progress).await,
+                Request::Fault(fault) => self.inject(fault, progress).await,
                 Request::Upgrade { ids, program, rolling } => {
                     self.upgrade(&ids, &program, rolling, progress).await
                 }
-                Request::Partition(partition) => self.partition(partition).await,
-                Request::Link(fault) => self.link(fault).await,
-                Request::HealLinks => self.links_healed().await,
-                Request::Disk { ids, fault } => self.disk(&ids, fault).await,
-                Request::SetAttack { ids, attack } => self.set_attack(&ids, attack).await,
                 Request::AddNodes { nodes } => self.add_nodes(nodes.into_iter().collect(), progress).await,
                 Request::RemoveNodes { ids } => self.remove_nodes(&ids).await,
                 Request::Recover { id } => self.recover_node(id, progress).await,
@@ -61,6 +50,23 @@ impl Supervisor {
                 let name = &self.setup.config.name;
                 Err(Error::failed(format!("the cluster {name} is being taken down")))
             }
+        }
+    }
+
+    async fn inject(self: &Arc<Self>, fault: Fault, progress: Progress<'_>) -> Result<()> {
+        match fault {
+            Fault::Kill { ids, signal } => self.end(&ids, signal, "stopped by `kill`").await,
+            Fault::Pause { ids } => {
+                self.order_and_wait(&ids, Order::Pause, &RunState::Paused, "paused").await
+            }
+            Fault::Resume { ids } => self.resume(&ids).await,
+            Fault::Restart { ids, rolling: false } => self.restart(&ids, progress).await,
+            Fault::Restart { ids, rolling: true } => self.restart_rolling(&ids, progress).await,
+            Fault::Partition(partition) => self.partition(partition).await,
+            Fault::Link(fault) => self.link(fault).await,
+            Fault::HealLinks => self.links_healed().await,
+            Fault::Disk { ids, fault } => self.disk(&ids, fault).await,
+            Fault::SetAttack { ids, attack } => self.set_attack(&ids, attack).await,
         }
     }
 

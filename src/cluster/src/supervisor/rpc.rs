@@ -10,8 +10,7 @@ use consensusctl_core::Attack;
 use consensusctl_server::registry::{self, Entry};
 use serde::{Deserialize, Serialize};
 
-use crate::KillSignal;
-use crate::{AttackSpec, DiskFault, Error, LinkFault, Partition};
+use crate::{DiskFault, Error, Fault, LinkFault, Partition};
 
 /// The version of this protocol. A supervisor may outlive an update of the program, so it refuses clients of other
 /// versions.
@@ -35,32 +34,8 @@ pub enum Request {
     Info,
     /// Serve the web UI on `port` (0 for any), unless the supervisor does so already. [`Info::page`] then says where.
     Page { port: u16 },
-    /// Stop these nodes and leave them down.
-    Kill { ids: BTreeSet<u64>, signal: KillSignal },
-    /// Freeze these nodes.
-    Pause { ids: BTreeSet<u64> },
-    /// Resume these paused nodes.
-    Resume { ids: BTreeSet<u64> },
-    /// Stop these nodes if they are running, then start them. If `rolling`, restart one node at a time, each only once
-    /// the previous one is healthy again.
-    Restart { ids: BTreeSet<u64>, rolling: bool },
     /// Restart these nodes with another program, given by its absolute path; one at a time if `rolling`.
     Upgrade { ids: BTreeSet<u64>, program: PathBuf, rolling: bool },
-    /// Replace the partition.
-    Partition(Partition),
-    /// Add a link fault.
-    Link(LinkFault),
-    /// Remove all link faults.
-    HealLinks,
-    /// Replace the disk fault of these nodes.
-    Disk { ids: BTreeSet<u64>, fault: DiskFault },
-    /// Set the attack of these nodes; `None` makes them honest.
-    #[serde(rename = "lie")]
-    SetAttack {
-        ids: BTreeSet<u64>,
-        #[serde(rename = "lie")]
-        attack: Option<AttackSpec>,
-    },
     /// Start new nodes, given by id and address, which wait until the cluster adds them. A node without an address gets
     /// the next free port.
     AddNodes { nodes: Vec<(u64, Option<String>)> },
@@ -70,6 +45,9 @@ pub enum Request {
     Recover { id: u64 },
     /// Stop the cluster and the supervisor. The data is kept.
     Down,
+    /// Inject a fault, or end one.
+    #[serde(untagged)]
+    Fault(Fault),
 }
 
 /// A reply of a supervisor.

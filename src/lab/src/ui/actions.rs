@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use consensusctl_client::{Consistency, Options};
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{AnyCluster, Connector, Error, HeldEvidence, Request, Result, collect_evidence};
+use consensusctl_cluster::{AnyCluster, Connector, Error, Fault, HeldEvidence, Result, collect_evidence};
 use consensusctl_core::NodeId;
 use consensusctl_core::text::shell_word;
 use consensusctl_kv::{DeleteRangeRequest, PutRequest, RangeRequest};
@@ -55,27 +55,12 @@ pub(super) async fn act(cluster: &mut AnyCluster, body: &[u8]) -> Result<Done> {
         let (line, said) = command.run(cluster).await?;
         return Ok(Done { commands: vec![line], text: Some(said) });
     }
-    let request: Request = serde_json::from_str(body.get()).map_err(invalid)?;
-    let words = request.command().filter(|_| is_allowed(&request));
-    let words = words.ok_or_else(|| Error::usage("the web UI cannot do this: use the command line"))?;
-    cluster.inject(request).await?;
-    Ok(Done { commands: vec![cluster.command(words)], text: None })
-}
-
-/// The requests that the web UI may pass to the supervisor: faults, and their repair. Anything else is refused.
-const fn is_allowed(request: &Request) -> bool {
-    matches!(
-        request,
-        Request::Kill { .. }
-            | Request::Pause { .. }
-            | Request::Resume { .. }
-            | Request::Restart { .. }
-            | Request::Partition(_)
-            | Request::Link(_)
-            | Request::HealLinks
-            | Request::Disk { .. }
-            | Request::SetAttack { .. }
-    )
+    // Of all requests to a supervisor, the web UI may send only faults.
+    let fault: Fault = serde_json::from_str(body.get())
+        .map_err(|error| Error::usage(format!("the web UI cannot do this: {error}")))?;
+    let command = cluster.command(fault.to_string());
+    cluster.inject(fault).await?;
+    Ok(Done { commands: vec![command], text: None })
 }
 
 async fn act_alone(cluster: &mut AnyCluster, request: DirectAction) -> Result<Done> {

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use consensusctl_cluster::{
-    AnyCluster, AttackSpec, Error, EventCollector, EventLimits, KillSignal, NodeState, Partition, Request,
+    AnyCluster, AttackSpec, Error, EventCollector, EventLimits, Fault, KillSignal, NodeState, Partition,
 };
 use ratatui::crossterm::event::{self, Event as Input, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use screen::Screen;
@@ -114,10 +114,10 @@ async fn press(cluster: &mut AnyCluster, screen: &mut Screen, key: KeyEvent) -> 
         KeyCode::Up => screen.choose(-1),
         KeyCode::Down => screen.choose(1),
         KeyCode::Char('f') => screen.next_filter(),
-        KeyCode::Char(key) => match request_for(screen, key) {
+        KeyCode::Char(key) => match fault_for(screen, key) {
             None => {}
-            Some(Ok(request)) => {
-                let said = carry_out(cluster, request).await;
+            Some(Ok(fault)) => {
+                let said = carry_out(cluster, fault).await;
                 screen.say(&said.unwrap_or_else(|error| error.to_string()));
             }
             Some(Err(why)) => screen.say(&why.to_string()),
@@ -128,33 +128,33 @@ async fn press(cluster: &mut AnyCluster, screen: &mut Screen, key: KeyEvent) -> 
 }
 
 /// What a key asks for; `None` for an unbound key. `Ok(None)` heals everything.
-fn request_for(screen: &Screen, key: char) -> Option<Result<Option<Request>, Error>> {
+fn fault_for(screen: &Screen, key: char) -> Option<Result<Option<Fault>, Error>> {
     let node = screen.chosen()?;
     let ids = [node.id].into();
-    let request = match key {
+    let fault = match key {
         'h' => return Some(Ok(None)),
-        'k' => Request::Kill { ids, signal: KillSignal::Kill },
-        'r' => Request::Restart { ids, rolling: false },
-        'p' if node.state == NodeState::Paused => Request::Resume { ids },
-        'p' => Request::Pause { ids },
+        'k' => Fault::Kill { ids, signal: KillSignal::Kill },
+        'r' => Fault::Restart { ids, rolling: false },
+        'p' if node.state == NodeState::Paused => Fault::Resume { ids },
+        'p' => Fault::Pause { ids },
         'c' => {
             let members = screen.status.nodes.iter().map(|node| node.id).collect();
             return Some(
                 Partition::isolate(&members, &ids)
-                    .map(|partition| Some(Request::Partition(partition)))
+                    .map(|partition| Some(Fault::Partition(partition)))
                     .map_err(Into::into),
             );
         }
-        'l' => Request::SetAttack { ids, attack: node.is_honest().then(|| AttackSpec::always(None)) },
+        'l' => Fault::SetAttack { ids, attack: node.is_honest().then(|| AttackSpec::always(None)) },
         _ => return None,
     };
-    Some(Ok(Some(request)))
+    Some(Ok(Some(fault)))
 }
 
-/// Carries out a request, and returns the commands that do the same.
-async fn carry_out(cluster: &mut AnyCluster, request: Option<Request>) -> Result<String, Error> {
-    let done = match request {
-        Some(request) => cluster.inject(request.clone()).await.map(|_| Vec::from_iter(request.command()))?,
+/// Injects a fault or heals everything, and returns the commands that do the same.
+async fn carry_out(cluster: &mut AnyCluster, fault: Option<Fault>) -> Result<String, Error> {
+    let done = match fault {
+        Some(fault) => cluster.inject(fault.clone()).await.map(|_| vec![fault.to_string()])?,
         None => cluster.heal().await?,
     };
     let done: Vec<String> = done.iter().map(|words| cluster.command(words)).collect();

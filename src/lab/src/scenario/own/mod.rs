@@ -236,7 +236,7 @@ impl OwnCluster {
             !matches!(fault, Fault::Kill { .. } | Fault::Restart { .. } | Fault::Pause { .. }),
         );
         loop {
-            match self.cluster.call(fault.clone().into(), |_| {}).await {
+            match self.cluster.inject(fault.clone()).await {
                 Err(_) if needs_answer && started.elapsed() < STEP_TIMEOUT => sleep(POLL).await,
                 answer => return answer.map(drop).map_err(step_failed),
             }

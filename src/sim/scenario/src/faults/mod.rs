@@ -16,8 +16,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{AttackSpec, DiskFault, LinkEffect, LinkFault, Partition};
 
-/// A fault, or the end of one. It is displayed as the command that causes it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A fault, or the end of one. It is displayed as the command that causes it. As JSON, it is a request to a supervisor, to
+/// the web UI or to the playground.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "do", rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Fault {
     /// Stop these nodes and leave them down.
@@ -26,7 +28,8 @@ pub enum Fault {
     Pause { ids: BTreeSet<u64> },
     /// Resume these paused nodes.
     Resume { ids: BTreeSet<u64> },
-    /// Stop these nodes if they are running, then start them; one at a time if `rolling`.
+    /// Stop these nodes if they are running, then start them. If `rolling`, restart one node at a time, each only once
+    /// the previous one is healthy again.
     Restart { ids: BTreeSet<u64>, rolling: bool },
     /// Replace the partition.
     Partition(Partition),
@@ -37,7 +40,12 @@ pub enum Fault {
     /// Replace the disk fault of these nodes.
     Disk { ids: BTreeSet<u64>, fault: DiskFault },
     /// Set the attack of these nodes; `None` makes them honest.
-    SetAttack { ids: BTreeSet<u64>, attack: Option<AttackSpec> },
+    #[serde(rename = "lie")]
+    SetAttack {
+        ids: BTreeSet<u64>,
+        #[serde(rename = "lie")]
+        attack: Option<AttackSpec>,
+    },
 }
 
 /// How to stop a node.
