@@ -19,16 +19,18 @@ const INTERVAL: Duration = Duration::from_millis(200);
 /// The status is fetched again after this many intervals; logs and timers after each.
 const STATUS_EVERY: u64 = 2;
 
-/// How many events of a node the web UI gets at once: at first all that fit into a response.
-const EVENTS: EventLimits = EventLimits { first: 4096, later: 300 };
+/// How many events of a node are fetched at once: all that fit into a response, because a view change begins a burst, or only
+/// the newest while the cluster is busy.
+const ALL_EVENTS: u32 = 4096;
+const NEWEST_EVENTS: u32 = 300;
 
 /// More events at once than the web UI keeps, so it gets a [`sample`].
 const TOO_MANY: usize = 2000;
 
 /// If there were more events per second than this in so many intervals in a row, the web UI gets only a [`sample`]. Short
 /// bursts stay as they are. Heartbeats do not count, but events that a node has skipped do.
-const BUSY_RATE: f64 = 1250.0;
-const BUSY_INTERVALS: u32 = 3;
+const BUSY_RATE: f64 = 400.0;
+const BUSY_INTERVALS: u32 = 5;
 
 /// A busy cluster's sample has this many messages, once in this many intervals. A browser's memory grows with the rate at
 /// which it gets events.
@@ -97,8 +99,9 @@ impl Live {
         else {
             return Vec::new();
         };
-        let (mut events, skipped) = collector.collect(roster, EVENTS).await;
-        drop_incomplete(&mut events, EVENTS.first as usize);
+        let later = if self.busy < BUSY_INTERVALS { ALL_EVENTS } else { NEWEST_EVENTS };
+        let (mut events, skipped) = collector.collect(roster, EventLimits { first: ALL_EVENTS, later }).await;
+        drop_incomplete(&mut events, ALL_EVENTS as usize);
         let since_us = events.first().map(|event| event.at_us);
         let (notable, heartbeats) = split_off_heartbeats(events, status.entry().message_kinds);
         // An interval takes longer if a node does not answer.

@@ -166,7 +166,7 @@ export class App {
 
   // Offers the experiments that show most.
   suggest() {
-    const { scene: { leader, nodes, partition, links }, protocol: { leader: title, attacks, epoch } } = this;
+    const { scene: { leader, nodes, partition, links, convicted }, protocol: { leader: title, attacks, epoch } } = this;
     const attack = (attacks.find(([name]) => name === "equivocate") ?? attacks[0])?.[0];
     const isCut = (a, b) => links.some(({ is_cut, from, to }) => is_cut && from.includes(a) && to.includes(b))
       || partition.length > 0 && !partition.some((side) => side.includes(a) && side.includes(b));
@@ -174,7 +174,8 @@ export class App {
     // Those that work, and all of which can reach each other.
     const sound = [];
     for (const node of voters.toSorted((a, b) => (b.id === leader) - (a.id === leader))) {
-      const works = node.state === "running" && !node.attack && node.member_role !== "recovering" && (node.disk?.startsWith("slow") ?? true);
+      const works = node.state === "running" && !node.attack && !(node.id in convicted) && node.member_role !== "recovering"
+        && (node.disk?.startsWith("slow") ?? true);
       if (works && !sound.some(({ id }) => isCut(id, node.id) || isCut(node.id, id))) sound.push(node);
     }
     const other = sound.find(({ id }) => id !== leader)?.id;
@@ -188,7 +189,7 @@ export class App {
       // A leader that may lie is judged by whether it orders requests.
       [`Kill the ${title}`, `See who takes over in the next ${epoch}, and with whose votes.`, canFail && !this.scene.is_unsupervised, () => (attack ? [kill, this.call("put", other)] : [kill])],
       !attack && [`Cut off the ${title} mid-write`, "It keeps an entry that can never be committed.", canFail, () => [isolateRequest(leader, this.scene), this.call("put", leader)]],
-      ["Slow down a link", "A quorum does not wait for it.", leader && other, () => [{ do: "link", from: [leader], to: [other], kinds: [], effect: { delay: { by_ms: 150, jitter_ms: 0 } } }, this.call("put")]],
+      ["Slow down a link", "A quorum does not wait for it.", canFail, () => [{ do: "link", from: [leader], to: [other], kinds: [], effect: { delay: { by_ms: 150, jitter_ms: 0 } } }, this.call("put")]],
     ].filter(Boolean);
     const card = ([text, help, isPossible, requests]) => button([el("b", {}, text), el("span", {}, help)], () => this.act(...requests()), { class: "card", disabled: !isPossible });
     render(byId("cards"), [this.protocol.name, leader, other, canFail, this.scene.is_unsupervised], () => suggestions.map(card));
