@@ -24,11 +24,12 @@ const STATUS_EVERY: u64 = 2;
 const ALL_EVENTS: u32 = 4096;
 const NEWEST_EVENTS: u32 = 300;
 
-/// More events at once than the web UI keeps, so it gets a [`sample`].
+/// The web UI keeps no more events than this, so it gets a [`sample`] of the rest of a larger burst.
 const TOO_MANY: usize = 2000;
 
 /// If there were more events per second than this in so many intervals in a row, the web UI gets only a [`sample`]. Short
-/// bursts stay as they are. Heartbeats do not count, but events that a node has skipped do.
+/// bursts stay as they are. Events that a node has skipped count; heartbeats and lost messages, which a partition
+/// causes without end, do not.
 const BUSY_RATE: f64 = 400.0;
 const BUSY_INTERVALS: u32 = 5;
 
@@ -57,6 +58,8 @@ pub(super) struct Live {
     collected: Instant,
     /// In how many intervals in a row there were many events.
     busy: u32,
+    /// How many events these intervals had together.
+    burst: usize,
 }
 
 struct Followed {
@@ -64,12 +67,14 @@ struct Followed {
     events: EventCollector,
     /// The last status, and the nodes at that time.
     known: Option<(ClusterStatus, Roster)>,
+    /// Whether its past events have yet to be collected.
+    is_new: bool,
 }
 
 impl Followed {
     fn new(cluster: AnyCluster) -> Self {
         let events = EventCollector::new(cluster.access().clone());
-        Self { cluster, events, known: None }
+        Self { cluster, events, known: None, is_new: true }
     }
 
     async fn refresh(&mut self) -> Result<()> {
@@ -83,7 +88,7 @@ impl Live {
     pub(super) fn new(all: Clusters, name: String) -> Self {
         let mut interval = interval(INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { all, name, cluster: None, interval, ticks: 0, collected: Instant::now(), busy: 0 }
+        Self { all, name, cluster: None, interval, ticks: 0, collected: Instant::now(), busy: 0, burst: 0 }
     }
 
     /// Waits for the next interval, and returns what is new.
@@ -95,18 +100,22 @@ impl Live {
             self.cluster = None;
             return vec![message("down", &json!({"error": error.message, "hint": error.hint}))];
         }
-        let Some(Followed { events: collector, known: Some((status, roster)), .. }) = &mut self.cluster
+        let Some(Followed { events: collector, known: Some((status, roster)), is_new, .. }) =
+            &mut self.cluster
         else {
             return Vec::new();
         };
         let later = if self.busy < BUSY_INTERVALS { ALL_EVENTS } else { NEWEST_EVENTS };
         let (mut events, skipped) = collector.collect(roster, EventLimits { first: ALL_EVENTS, later }).await;
-        drop_incomplete(&mut events, ALL_EVENTS as usize);
+        if std::mem::take(is_new) {
+            drop_incomplete(&mut events, ALL_EVENTS as usize);
+        }
         let since_us = events.first().map(|event| event.at_us);
         let (notable, heartbeats) = split_off_heartbeats(events, status.entry().message_kinds);
         // An interval takes longer if a node does not answer.
         let took = std::mem::replace(&mut self.collected, Instant::now()).elapsed().max(INTERVAL);
-        let is_busy = (notable.len() as u64 + skipped) as f64 > BUSY_RATE * took.as_secs_f64();
+        let load = notable.iter().filter(|event| event.lost.is_none()).count() as u64 + skipped;
+        let is_busy = load as f64 > BUSY_RATE * took.as_secs_f64();
         let mut updates = Vec::new();
         // The scene comes first, because it names the protocol of the events. Nobody can read the logs of a busy cluster
         // five times a second.
@@ -119,8 +128,12 @@ impl Live {
             let scene = scene(status, roster, logs, &collector.clocks().leads());
             updates.push(message("scene", &json!({"scene": scene, "samples": samples})));
         }
-        self.busy = if is_busy { self.busy.saturating_add(1) } else { 0 };
-        let is_sampled = self.busy >= BUSY_INTERVALS || notable.len() > TOO_MANY;
+        (self.busy, self.burst) = if is_busy {
+            (self.busy.saturating_add(1), self.burst.saturating_add(notable.len()))
+        } else {
+            (0, 0)
+        };
+        let is_sampled = self.busy >= BUSY_INTERVALS || self.burst.max(notable.len()) > TOO_MANY;
         let kept = if self.ticks.is_multiple_of(SAMPLE_EVERY) || self.busy < BUSY_INTERVALS {
             SAMPLE_MESSAGES
         } else {
