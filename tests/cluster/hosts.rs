@@ -101,7 +101,7 @@ fn a_cluster_without_a_supervisor_is_found_by_its_configuration_or_any_of_its_no
 
 #[test]
 fn invalid_ways_to_choose_a_cluster_are_refused() {
-    let (hosts, others) = {
+    let (hosts, mut others) = {
         let hosts = Hosts::start(1, &[]);
         let others = Hosts::of_authority(Some(&hosts), 1, &[]);
         (hosts, others)
@@ -162,6 +162,7 @@ fn invalid_ways_to_choose_a_cluster_are_refused() {
          hint: find the cause and its fix with: consensusctl doctor --config {wrong}"
     );
     run(&["wait", "--until", "leader", "--config", wrong, "--timeout", "300ms"]).fails(1, &timed_out);
+    others.nodes.clear();
     std::fs::remove_dir_all(others.data(1)).unwrap();
     let no_data = format!(
         "error: no node of lab has its data on this machine\n\
