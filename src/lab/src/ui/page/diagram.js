@@ -19,8 +19,8 @@ const HEADS = {
   state: "M0 -3h-6v6h6z",
   heartbeat: "M0 0l-6 -2.5v5z",
 };
-// The share of its way at which a refused message ends, clear of the marks on the lane.
-const REFUSED_AT = 0.75;
+// How many lanes before its receiver a message ends that is lost, refused or under way. So it is clear whom it was for.
+const SHORT_BY = 0.4;
 const CROSS = "M-4.5 -4.5l9 9m0 -9l-9 9";
 
 export class Diagram {
@@ -73,7 +73,7 @@ export class Diagram {
     const axis = this.isCausal ? causalAxis(this.layout, room) : timeAxis(this.view.events, room * this.zoom);
     // A scroll bar may take some of the height.
     const high = (this.frame.offsetHeight - (axis.width > room + 1 ? 14 : 2)) / scale;
-    const step = Math.max(LOWEST_LANE, (high - TOP - BOTTOM) / lanes.length);
+    const step = this.laneHeight = Math.max(LOWEST_LANE, (high - TOP - BOTTOM) / lanes.length);
     const [width, height] = [LEFT + Math.max(room, axis.width) + RIGHT, TOP + step * lanes.length + BOTTOM];
     const y = (lane) => TOP + (lanes.indexOf(lane) + 0.5) * step;
     const arrows = this.layout.arrows.filter(({ arrow }) => lanes.includes(arrow.from) && lanes.includes(arrow.to));
@@ -116,13 +116,18 @@ export class Diagram {
     this.names?.setAttribute("transform", `translate(${this.frame.scrollLeft / this.scale} 0)`);
   }
 
+  // The share of its way at which a message ends that does not reach its lane.
+  shortShare(y1, y2) {
+    return 1 - SHORT_BY / Math.max(1, Math.abs(y2 - y1) / this.laneHeight);
+  }
+
   drawArrow(placed, axis, y) {
     const { arrow, counts, conflicts, isSlow, isStale } = placed;
     const [[x1, x2], y1, y2] = [axis.ofArrow(placed), y(arrow.from), y(arrow.to)];
     const along = (share) => `translate(${x1 + (x2 - x1) * share} ${y1 + (y2 - y1) * share})`;
     // A message that has not arrived ends on its way, and another just before its lane. Clients do not report arrivals.
     const pending = !arrow.received && arrow.to !== CLIENT;
-    const share = arrow.lost || pending ? 0.55 : arrow.refused ? REFUSED_AT : 1 - 4 / Math.max(8, Math.hypot(x2 - x1, y2 - y1));
+    const share = arrow.lost || pending || arrow.refused ? this.shortShare(y1, y2) : 1 - 4 / Math.max(8, Math.hypot(x2 - x1, y2 - y1));
     const d = `M${x1} ${y1}l${(x2 - x1) * share} ${(y2 - y1) * share}`;
     const label = arrow.lost ? null : conflicts ? arrow.digest?.slice(0, 4) : arrow.declines ? "no" : isSlow && duration(placed.to_us - placed.from_us);
     const text = [(arrow.sent ?? arrow.received).text.replace(/^[→←] (client )?\S+( \(lies\))? /, ""), `from ${arrow.from} to ${arrow.to}`,
@@ -133,7 +138,7 @@ export class Diagram {
       el("title", {}, text), el("path", { class: "shaft", d }),
       arrow.lost || arrow.refused ? el("path", { class: "cross", d: CROSS, transform: along(share) })
         : el("path", { class: "head", d: HEADS[arrow.phase], transform: `${along(share)} rotate(${(Math.atan2(y2 - y1, x2 - x1) * 180) / Math.PI})` }),
-      label && el("text", { transform: along(isSlow ? 0.5 : 1 - 16 / Math.max(32, Math.abs(y2 - y1))) }, label));
+      label && el("text", { transform: along(isSlow ? 0.5 : arrow.declines && !conflicts ? 0.2 : 1 - 16 / Math.max(32, Math.abs(y2 - y1))) }, label));
   }
 
   // Where several marks fall on one spot, the most telling one stands for all.
@@ -173,7 +178,8 @@ export class Diagram {
     // Right of the cross.
     const atCross = (placed) => (half) => {
       const [[x1, x2], y1, y2] = [axis.ofArrow(placed), y(placed.arrow.from), y(placed.arrow.to)];
-      return [x1 + (x2 - x1) * REFUSED_AT + 9 + half, y1 + (y2 - y1) * REFUSED_AT];
+      const share = this.shortShare(y1, y2);
+      return [x1 + (x2 - x1) * share + 9 + half, y1 + (y2 - y1) * share];
     };
     const victories = this.layout.marks.filter(({ event }) => isVictory(event));
     const refused = grouped(this.layout.arrows.filter(({ arrow }) => arrow.refused), ({ arrow }) => arrow.refused);

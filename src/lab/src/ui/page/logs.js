@@ -45,8 +45,8 @@ export class Logs {
     ]);
     const [losses, hasVotes] = [rows.filter((row) => row.doomed), words.attacks.length > 0];
     const warning = split ? `${nodesText(split.ids)} have committed different commands at ${words.index} ${split.index}` : losses.length > 0 && lossText(losses, words);
-    render(this.note, [warning, words.name], () => (warning ? el("strong", {}, warning)
-      : `colour: ${words.epoch} · dashed: not committed · ${hasVotes ? "dots: a vote of each node" : "bar: commit index"}`));
+    const marks = !hasVotes ? "bar: commit index" : voters.length > 5 ? "P, C: its votes so far" : "dots: a vote of each node";
+    render(this.note, [warning, words.name, marks], () => (warning ? el("strong", {}, warning) : `colour: ${words.epoch} · dashed: not committed · ${marks}`));
   }
 }
 
@@ -114,7 +114,7 @@ function drawSlot(row, index, voters, words, split) {
     ...slot.votes.map(([name, ids]) => `${name}: ${ids.join(", ") || "none"}`)].filter(Boolean).join("\n");
   const colour = (parseInt(slot.epoch?.split(".").at(-1), 10) || 0) % EPOCH_COLOURS;
   const votes = slot.votes.map(([name, ids]) => el("span", { class: "votes" }, name[0],
-    voters.length > 7 ? ` ${ids.length}` : voters.map((id) => el("i", { class: ids.includes(id) ? "cast" : null }))));
+    voters.length > 5 ? ` ${ids.length}` : voters.map((id) => el("i", { class: ids.includes(id) ? "cast" : null }))));
   return el("div", { class: `slot epoch-${colour} ${isCommitted ? "committed" : ""} ${danger?.replace(" ", "-") ?? ""} ${slot.is_unsynced ? "unsynced" : ""}`, title },
     el("span", { class: "meta" }, slot.epoch && el("b", {}, votes.length || voters.length > 5 ? `${words.epoch[0]}${slot.epoch}` : `${words.epoch} ${slot.epoch}`), votes,
       !votes.length && (danger || slot.is_unsynced) && el("em", {}, { doomed: "✕ lost", "at risk": "at risk", conflict: "≠" }[danger] ?? "no sync")),

@@ -78,6 +78,8 @@ function sentence({ text, accused, place }, lanes) {
   if (lanes[0] == null) return text.replace(/^[✗✓] /, "");
   if (lanes[0] === CLIENT) return `${place} ${text}`;
   if (accused != null) return general(text);
+  // What a node finds on its disk is in the tooltip of its mark.
+  text = text.replace(/^starts: .*/, "starts");
   const beginsWithVerb = /^(?!its )(\w+(s|ed)|became|took|could)\b/.test(text);
   if (lanes.length === 1) return `${nodesText(lanes)}${beginsWithVerb ? "" : ":"} ${text}`;
   return `${nodesText(lanes)}: ${beginsWithVerb ? "each " : ""}${general(text).replace(/^its /, "each one's ")}`;
