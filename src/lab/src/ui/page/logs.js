@@ -114,7 +114,7 @@ function drawSlot(row, index, voters, words, split) {
     ...slot.votes.map(([name, ids]) => `${name}: ${ids.join(", ") || "none"}`)].filter(Boolean).join("\n");
   const colour = (parseInt(slot.epoch?.split(".").at(-1), 10) || 0) % EPOCH_COLOURS;
   const votes = slot.votes.map(([name, ids]) => el("span", { class: "votes" }, name[0],
-    voters.length > 5 ? ` ${ids.length}` : voters.map((id) => el("i", { class: ids.includes(id) ? "cast" : null }))));
+    voters.length > 5 ? `${ids.length}` : voters.map((id) => el("i", { class: ids.includes(id) ? "cast" : null }))));
   return el("div", { class: `slot epoch-${colour} ${isCommitted ? "committed" : ""} ${danger?.replace(" ", "-") ?? ""} ${slot.is_unsynced ? "unsynced" : ""}`, title },
     el("span", { class: "meta" }, slot.epoch && el("b", {}, votes.length || voters.length > 5 ? `${words.epoch[0]}${slot.epoch}` : `${words.epoch} ${slot.epoch}`), votes,
       !votes.length && (danger || slot.is_unsynced) && el("em", {}, { doomed: "✕ lost", "at risk": "at risk", conflict: "≠" }[danger] ?? "no sync")),
