@@ -20,6 +20,9 @@ import { CLIENT, Timeline, aboutSlot } from "./timeline.js";
 // Under load, an episode stays for this long before the diagram moves on; one with a fault or an election stays longer.
 // A cluster counts as busy until shortly after its last incomplete report.
 const [STAY_MS, STAY_MAJOR_MS, BUSY_MS] = [15000, 30000, 2000];
+// Five episodes within the first time are load. So are five within the second, if that goes on for the third, and the
+// user does nothing.
+const [RAPID_US, STEADY_US, PATIENCE_US] = [2e6, 12e6, 30e6];
 // The most events that are added to an episode as heartbeats, or selected by a slot, and for how long after an episode
 // its heartbeats are shown.
 const [MOST_EVENTS, AFTER_US] = [400, 15e4];
@@ -54,7 +57,7 @@ export class App {
 
   // Forgets the last cluster. A finished run brings a timeline without a limit.
   reset(protocol, timeline = new Timeline(protocol)) {
-    Object.assign(this, { protocol, timeline, scene: null, selected: null, convicted: "{}", episode: null, view: null, isFollowing: true, drawn: null, movedAt: -Infinity });
+    Object.assign(this, { protocol, timeline, scene: null, selected: null, convicted: "{}", episode: null, view: null, isFollowing: true, drawn: null, movedAt: -Infinity, calmAt: null });
     this.leave();
     this.logs = new Logs(byId("slots"), byId("log-note"));
     this.charts = new Charts(byId("chart-list"));
@@ -65,7 +68,8 @@ export class App {
     byId("event").hidden = true;
   }
 
-  showScene(scene) {
+  // With `mayLag`, the logs need not follow, because another scene comes soon.
+  showScene(scene, mayLag = false) {
     this.scene = scene;
     this.timeline.addScene(scene);
     document.body.classList.remove("stale");
@@ -73,7 +77,7 @@ export class App {
     document.body.classList.toggle("many-nodes", scene.nodes.length > 5);
     this.showHeadline(scene.headline, scene.health);
     this.ring.update(scene, this.protocol, this.selected);
-    this.logs.update(scene, this.protocol);
+    this.logs.update(scene, this.protocol, mayLag);
     offer(byId("store-form").elements.node, [["", "any node"], ...scene.nodes.filter(({ state }) => state === "running").map(({ id }) => [id, `node ${id}`])]);
     this.suggest();
     this.updateTab();
@@ -126,7 +130,7 @@ export class App {
 
   // Runs something that the user has asked for, and moves the diagram to what follows from it.
   async watching(work) {
-    Object.assign(this, { isFollowing: true, view: null, movedAt: -Infinity });
+    Object.assign(this, { isFollowing: true, view: null, movedAt: -Infinity, calmAt: null });
     const end = this.timeline.beginEpisode();
     return work().finally(end);
   }
@@ -239,12 +243,20 @@ export class App {
     return all.findIndex(({ events }) => events.includes(this.episode?.events[0]));
   }
 
+  // Whether the cluster is under load. If the page then drew every episode, nobody could read it, and the browser would
+  // never rest for long enough to return its garbage: about 40 MiB.
+  isBusy() {
+    const { end } = this.timeline;
+    const lastFive = end - (this.timeline.episodes().at(-5)?.events[0].at_us ?? -Infinity);
+    if (lastFive > STEADY_US || this.calmAt == null) this.calmAt = end;
+    return performance.now() < this.busyUntil || lastFive < RAPID_US || end - this.calmAt > PATIENCE_US;
+  }
+
   // The episode to show: the newest, unless the user has chosen one or they follow each other too quickly.
   choose(all) {
     const current = all[this.position(all)] ?? this.episode;
     if (!this.isFollowing) return current;
-    const isBusy = performance.now() < this.busyUntil || this.timeline.end - all.at(-5)?.events[0].at_us < 2e6;
-    if (!isBusy || !current) return all.at(-1);
+    if (!this.isBusy() || !current) return all.at(-1);
     const major = all.findLast(({ isMajor, events }) => isMajor && events[0].at_us > current.events.at(-1).at_us);
     return major ?? (performance.now() - this.movedAt < (current.isMajor ? STAY_MAJOR_MS : STAY_MS) ? current : all.at(-1));
   }

@@ -46,7 +46,7 @@ function follow() {
     state.isFresh = false;
     scenes += 1;
     app.addSamples(Object.fromEntries(Object.entries(samples).map(([id, list]) => [id, list.filter(({ at_us }) => at_us > sampledUntil)])));
-    app.showScene(scene);
+    app.showScene(scene, app.isBusy());
     state.onScene?.();
   });
   listen("events", ({ events, incomplete, since_us }) => {
@@ -66,7 +66,7 @@ function follow() {
 // Moves the notable messages on the ring for as long as there are any. An idle page draws nothing.
 function fly() {
   const now = app.timeline.end - LAG_US + (performance.now() - state.heardAt) * 1000;
-  state.isFlying = app.timeline.notable.at(-1)?.at_us > now - FLIGHT_US && performance.now() > app.busyUntil && !matchMedia("(prefers-reduced-motion)").matches;
+  state.isFlying = app.timeline.notable.at(-1)?.at_us > now - FLIGHT_US && !app.isBusy() && !matchMedia("(prefers-reduced-motion)").matches;
   app.fly(now, FLIGHT_US, state.isFlying ? app.timeline.notable : []);
   if (state.isFlying) setTimeout(fly, FRAME_MS);
 }

@@ -4,7 +4,7 @@ import { el, nodesText, render } from "./dom.js";
 
 // The width of a column and of the row headings, in units of the font size.
 const [SLOT_REM, HEADING_REM] = [6.9, 7.5];
-// If all slots are new in each scene, nobody can read them. The table then stands still for this long.
+// If the slots change with each scene, nobody can read them. The table then stands still for this long.
 const READING_MS = 6000;
 const EPOCH_COLOURS = 6;
 
@@ -13,7 +13,7 @@ export class Logs {
     Object.assign(this, { table, note, known: new Map(), last: 0, painted: -Infinity });
   }
 
-  update(scene, words) {
+  update(scene, words, mayLag) {
     // A node that is down still has the log that it had.
     const rows = scene.nodes.map((node) => ({ id: node.id, isOld: true, slots: [], committed: 0, last: 0, ...this.known.get(node.id), ...(node.status && (node.log || !this.known.get(node.id)?.slots.length) && rowOf(node)) }));
     this.known = new Map(rows.map((row) => [row.id, { ...row, isOld: true }]));
@@ -21,7 +21,7 @@ export class Logs {
     const last = rows.map((row) => row.last).sort((a, b) => b - a)[words.attacks.length ? Math.floor((rows.length - 1) / 3) : 0] ?? 0;
     const rem = parseFloat(getComputedStyle(document.documentElement).fontSize);
     const count = Math.max(3, Math.floor((this.table.parentElement.clientWidth / rem - HEADING_REM) / SLOT_REM));
-    const isRacing = last - this.last > count;
+    const isRacing = mayLag || last - this.last > count;
     this.last = last;
     if (isRacing && performance.now() - this.painted < READING_MS) return;
     this.painted = performance.now();
