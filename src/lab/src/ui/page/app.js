@@ -30,7 +30,7 @@ const COLOURS = ["green", "red", "blue", "amber", "violet", "teal"];
 
 export class App {
   constructor(source) {
-    Object.assign(this, { source, scene: null, tab: "details", busyUntil: 0, generation: 0 });
+    Object.assign(this, { source, scene: null, tab: "details", busyUntil: 0, heardAt: -Infinity, generation: 0 });
     for (const element of document.querySelectorAll("[data-needs]")) element.classList.toggle("absent", !source.features.includes(element.dataset.needs));
     this.diagram = new Diagram({ frame: byId("diagram"), story: byId("story"), summary: byId("summary") }, (text, slot) => this.showEvent(text, slot));
     this.details = new Details((...requests) => this.act(...requests));
@@ -68,8 +68,9 @@ export class App {
     byId("event").hidden = true;
   }
 
-  // With `mayLag`, the logs need not follow, because another scene comes soon.
-  showScene(scene, mayLag = false) {
+  // With `isLive`, another scene comes soon. So the logs may lag behind a load, as long as nothing else happens.
+  showScene(scene, isLive = false) {
+    const mayLag = isLive && scene.health === "healthy" && scene.headline === this.scene?.headline && this.isBusy();
     this.scene = scene;
     this.timeline.addScene(scene);
     document.body.classList.remove("stale");
@@ -93,6 +94,7 @@ export class App {
   // `isIncomplete` says that there were too many to report all.
   addEvents(events, isIncomplete = false) {
     this.timeline.add(events);
+    this.heardAt = performance.now();
     if (isIncomplete) this.busyUntil = performance.now() + BUSY_MS;
     if (events.length > 0) this.updateDiagram();
   }
@@ -132,7 +134,7 @@ export class App {
   async watching(work) {
     Object.assign(this, { isFollowing: true, view: null, movedAt: -Infinity, calmAt: null });
     const end = this.timeline.beginEpisode();
-    return work().finally(end);
+    return work().finally(end).finally(() => this.logs.hurry());
   }
 
   // Carries out requests in order, and lists the commands that do the same. Returns whether all have succeeded.
@@ -248,8 +250,9 @@ export class App {
   isBusy() {
     const { end } = this.timeline;
     const lastFive = end - (this.timeline.episodes().at(-5)?.events[0].at_us ?? -Infinity);
-    if (lastFive > STEADY_US || this.calmAt == null) this.calmAt = end;
-    return performance.now() < this.busyUntil || lastFive < RAPID_US || end - this.calmAt > PATIENCE_US;
+    if (lastFive > STEADY_US || !this.calmAt) this.calmAt = end;
+    const now = performance.now();
+    return now < this.busyUntil || now - this.heardAt < BUSY_MS && (lastFive < RAPID_US || end - this.calmAt > PATIENCE_US);
   }
 
   // The episode to show: the newest, unless the user has chosen one or they follow each other too quickly.
@@ -267,7 +270,7 @@ export class App {
     const withHeartbeats = byId("heartbeats").checked;
     const ids = scene?.nodes.map(({ id }) => String(id)) ?? [];
     const lying = scene?.nodes.filter(({ attack }) => attack).map(({ id }) => String(id)) ?? [...timeline.liars];
-    const basis = [timeline.version, this.view, this.isFollowing, Math.floor(timeline.end / 5e5), `${ids} ${lying} ${timeline.liars.size} ${scene?.links.length}`];
+    const basis = [timeline.version, this.view, this.isFollowing, this.isBusy(), Math.floor(timeline.end / 5e5), `${ids} ${lying} ${timeline.liars.size} ${scene?.links.length}`];
     if (basis.every((part, n) => part === this.drawn?.basis[n])) return;
     const all = timeline.episodes();
     const episode = this.choose(all);

@@ -46,14 +46,13 @@ function follow() {
     state.isFresh = false;
     scenes += 1;
     app.addSamples(Object.fromEntries(Object.entries(samples).map(([id, list]) => [id, list.filter(({ at_us }) => at_us > sampledUntil)])));
-    app.showScene(scene, app.isBusy());
+    app.showScene(scene, true);
     state.onScene?.();
   });
   listen("events", ({ events, incomplete, since_us }) => {
     // The nodes' memory arrives with the first scene. Later events are simply new.
     if (scenes === 1 && seenUntil && app.timeline.end <= seenUntil && since_us > seenUntil) app.timeline.addGap(since_us, "the page has missed what happened before this");
     app.addEvents(events.filter(({ at_us }) => at_us > seenUntil), incomplete);
-    state.heardAt = performance.now();
     if (!state.isFlying && !incomplete) fly();
   });
   listen("down", ({ error, hint }) => {
@@ -65,7 +64,7 @@ function follow() {
 
 // Moves the notable messages on the ring for as long as there are any. An idle page draws nothing.
 function fly() {
-  const now = app.timeline.end - LAG_US + (performance.now() - state.heardAt) * 1000;
+  const now = app.timeline.end - LAG_US + (performance.now() - app.heardAt) * 1000;
   state.isFlying = app.timeline.notable.at(-1)?.at_us > now - FLIGHT_US && !app.isBusy() && !matchMedia("(prefers-reduced-motion)").matches;
   app.fly(now, FLIGHT_US, state.isFlying ? app.timeline.notable : []);
   if (state.isFlying) setTimeout(fly, FRAME_MS);

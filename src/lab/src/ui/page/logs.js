@@ -13,6 +13,11 @@ export class Logs {
     Object.assign(this, { table, note, known: new Map(), last: 0, painted: -Infinity });
   }
 
+  // Lets the next scene be drawn in any case.
+  hurry() {
+    this.painted = -Infinity;
+  }
+
   update(scene, words, mayLag) {
     // A node that is down still has the log that it had.
     const rows = scene.nodes.map((node) => ({ id: node.id, isOld: true, slots: [], committed: 0, last: 0, ...this.known.get(node.id), ...(node.status && (node.log || !this.known.get(node.id)?.slots.length) && rowOf(node)) }));
