@@ -70,7 +70,8 @@ export class App {
 
   // With `isLive`, another scene comes soon. So the logs may lag behind a load, as long as nothing else happens.
   showScene(scene, isLive = false) {
-    const mayLag = isLive && scene.health === "healthy" && scene.headline === this.scene?.headline && this.isBusy();
+    const mayLag = isLive && scene.health === "healthy" && this.isBusy();
+    if (scene.headline !== this.scene?.headline) this.logs.hurry();
     this.scene = scene;
     this.timeline.addScene(scene);
     document.body.classList.remove("stale");
@@ -94,7 +95,7 @@ export class App {
   // `isIncomplete` says that there were too many to report all.
   addEvents(events, isIncomplete = false) {
     this.timeline.add(events);
-    this.heardAt = performance.now();
+    if (events.length > 0) this.heardAt = performance.now();
     if (isIncomplete) this.busyUntil = performance.now() + BUSY_MS;
     if (events.length > 0) this.updateDiagram();
   }

@@ -11,7 +11,7 @@ const HIDDEN_MS = 6e4;
 const [FLIGHT_US, LAG_US, FRAME_MS] = [35e4, 25e4, 40];
 
 const choice = el("select", { id: "cluster", onchange: () => open(choice.value) });
-const state = { name: null, protocols: [], stream: null, isFresh: true, heardAt: 0, isFlying: false };
+const state = { name: null, protocols: [], stream: null, isFresh: true, isFlying: false };
 
 // Returns the JSON of a response, or throws its error. With a body, the request is a POST.
 async function ask(path, body) {
