@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_coordination::{Turn, WaitQueue, Waiter};
+use consensusctl_coordination::{QueueCall, QueueReply, QueueStep, WaitQueue};
+use consensusctl_kv::{KeyRange, KvError};
 use tokio::time::{sleep, timeout};
 
 use crate::error::THIS_CLIENT;
@@ -27,36 +28,29 @@ impl HeldLock {
     /// in the queue, it waits through outages. A caller that gives up, or gets an error, should revoke the lease to leave
     /// the queue.
     pub async fn acquire(client: &Client, name: &[u8], lease: i64) -> Result<Self, Error> {
-        let queue = WaitQueue::new(name);
-        let entry = queue.entry(lease, &client.txn(queue.enter(lease, Bytes::new())).await?);
-        let mut waiter = Waiter::new(&queue, &entry);
+        let mut call = QueueCall::acquire(&WaitQueue::new(name), lease, Bytes::new());
+        let mut read_at = 0;
         loop {
-            let read = match client.get(waiter.read(), Consistency::Linearizable).await {
-                Ok(read) => read,
-                Err(error @ Error::Refused { reason: None | Some(Reason::Store(_)), .. }) => {
-                    return Err(error);
+            match call.step() {
+                QueueStep::Enter(txn) | QueueStep::Write(txn) => call.on_executed(&client.txn(txn).await?),
+                QueueStep::Read(range) => match client.get(range, Consistency::Linearizable).await {
+                    Ok(response) => {
+                        read_at = response.revision;
+                        call.on_read(&response);
+                    }
+                    Err(error @ Error::Refused { reason: None | Some(Reason::Store(_)), .. }) => {
+                        return Err(error);
+                    }
+                    Err(_) => sleep(RETRY_PAUSE).await,
+                },
+                QueueStep::Wait(keys) => {
+                    let _ = timeout(RECHECK, changed(client, &keys, read_at)).await;
+                    call.wake();
                 }
-                Err(_) => {
-                    sleep(RETRY_PAUSE).await;
-                    continue;
+                QueueStep::Reply(QueueReply { succeeded: true, key, revision, .. }) => {
+                    return Ok(Self { key, revision });
                 }
-            };
-            let revision = read.revision;
-            match waiter.on_read(read).map_err(|error| Error::refused(THIS_CLIENT, error))? {
-                Turn::First => return Ok(Self { key: entry.key, revision }),
-                Turn::Read => {}
-                Turn::Wait(wakeup) => {
-                    let mut watch = client.watch(wakeup.keys(), revision + 1);
-                    let changed = async {
-                        while let Ok(next) = watch.next().await {
-                            if !next.changes.is_empty() {
-                                return;
-                            }
-                        }
-                        sleep(RETRY_PAUSE).await;
-                    };
-                    let _ = timeout(RECHECK, changed).await;
-                }
+                QueueStep::Reply(_) => return Err(Error::refused(THIS_CLIENT, KvError::LeaseNotFound)),
             }
         }
     }
@@ -70,4 +64,15 @@ impl HeldLock {
     pub fn key(&self) -> &[u8] {
         &self.key
     }
+}
+
+/// Waits until one of the keys has changed after `revision`, or until the watch has failed.
+async fn changed(client: &Client, keys: &KeyRange, revision: i64) {
+    let mut watch = client.watch(keys, revision + 1);
+    while let Ok(next) = watch.next().await {
+        if !next.changes.is_empty() {
+            return;
+        }
+    }
+    sleep(RETRY_PAUSE).await;
 }

@@ -5,23 +5,26 @@
 //! same types, so its verdict covers them.
 //!
 //! ```
-//! use consensusctl_coordination::{Turn, WaitQueue, Waiter};
+//! use consensusctl_coordination::{QueueCall, QueueStep, WaitQueue};
 //! use consensusctl_kv::{LeaseOp, Op, Response, Store};
 //!
-//! let (mut store, queue) = (Store::new(), WaitQueue::new(b"lock"));
-//! let mut turns = Vec::new();
+//! let mut store = Store::new();
+//! let mut last_steps = Vec::new();
 //! for lease in [1, 2] {
 //!     store.execute(&Op::Lease(LeaseOp::Grant { id: lease, ttl: 60 }))?;
-//!     let Response::Txn(entered) = store.execute(&Op::Txn(queue.enter(lease, "".into())))? else { panic!() };
-//!     let mut waiter = Waiter::new(&queue, &queue.entry(lease, &entered));
-//!     turns.push(loop {
-//!         match waiter.on_read(store.range(&waiter.read())?)? {
-//!             Turn::Read => {}
-//!             turn => break turn,
+//!     let mut lock = QueueCall::acquire(&WaitQueue::new(b"lock"), lease, "".into());
+//!     last_steps.push(loop {
+//!         match lock.step() {
+//!             QueueStep::Enter(txn) | QueueStep::Write(txn) => {
+//!                 let Response::Txn(response) = store.execute(&Op::Txn(txn))? else { panic!() };
+//!                 lock.on_executed(&response);
+//!             }
+//!             QueueStep::Read(range) => lock.on_read(&store.range(&range)?),
+//!             step => break step,
 //!         }
 //!     });
 //! }
-//! assert!(matches!(turns[..], [Turn::First, Turn::Wait(_)]));
+//! assert!(matches!(last_steps[..], [QueueStep::Reply(_), QueueStep::Wait(_)]));
 //! # Ok::<(), consensusctl_kv::KvError>(())
 //! ```
 //!
@@ -29,7 +32,7 @@
 //! |---|---|
 //! | [`Attempts`] | whether a client repeats a call, when and where, and what it knows about the outcome |
 //! | [`SequenceNumbers`] | which numbers of a session a client may use |
-//! | [`WaitQueue`], [`Waiter`] | who holds a lock, or wins an election |
+//! | [`WaitQueue`], [`QueueCall`] | who holds a lock or wins an election, and what a cancelled call undoes |
 //! | [`Freshness`], [`WatchAccess`] | which state may decide what a caller can do, and when a stream is checked again |
 //! | [`LeaseKeeper`] | when a member votes to end a lease |
 //! | [`Maintainer`] | when a member votes on compactions, the quota and the time |
@@ -45,10 +48,10 @@ mod access;
 mod attempts;
 mod keepers;
 mod links;
+mod locks;
 mod membership;
 mod quorum;
 mod sequence_numbers;
-mod wait_queue;
 
 pub use access::{Freshness, WatchAccess, WatchCheck};
 pub use attempts::{AfterFailure, AttemptFailure, Attempts, Retry, next_endpoint};
@@ -58,6 +61,8 @@ pub use links::handshake::{Greeting, Handshake, HandshakeSetup};
 pub use links::markers::{Commits, Markers};
 pub use links::monitor::{Heartbeat, LinkMonitor};
 pub use links::removals::Removals;
+pub use locks::queue_call::{QueueCall, QueueReply, QueueStep, Withdrawal};
+pub use locks::wait_queue::{WaitQueue, Wakeup};
 pub use membership::desired::{DesiredMembers, InvalidEdit};
 pub use membership::requested_change::{RequestStep, RequestedChange};
 pub use membership::signed_change::{ChangeStep, Claim, CurrentMembers, ListedNodes, MemberSearch, vouched};
@@ -66,4 +71,3 @@ pub use quorum::incarnations::Incarnations;
 pub use quorum::read::{ReadAgreement, ReadStep, Summary};
 pub use quorum::watch::{ReportEnd, WatchAgreement, WatchProgress};
 pub use sequence_numbers::SequenceNumbers;
-pub use wait_queue::{QueueEntry, Turn, WaitQueue, Waiter, Wakeup};

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use consensusctl_coordination::AttemptFailure;
 use consensusctl_kv::{
     Change, Changes, CompactionRequest, CompactionResponse, KeyRange, PutRequest, PutResponse, RangeRequest,
@@ -23,6 +24,8 @@ use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::pb::etcdserverpb::watch_client::WatchClient;
 use crate::proto::pb::etcdserverpb::watch_create_request::FilterType;
 use crate::proto::pb::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::pb::v3lockpb::LockRequest;
+use crate::proto::pb::v3lockpb::lock_client::LockClient;
 
 /// A client of one node, for measurements. It neither retries calls nor tries other nodes, so the latency and the
 /// errors are those of the node. Clones share the connection, which the first call opens.
@@ -67,6 +70,12 @@ impl NodeClient {
     pub async fn compact(&self, compaction: CompactionRequest) -> Result<CompactionResponse, Error> {
         let mut kv = KvClient::new(self.endpoint.connection());
         self.once(kv.compact(pb::CompactionRequest::from(compaction))).await.map(Into::into)
+    }
+
+    /// Waits for a lock of etcd's `Lock` service. Returns the key that exists for as long as the lock is held.
+    pub async fn lock(&self, name: Bytes, lease: i64) -> Result<Bytes, Error> {
+        let mut locks = LockClient::new(self.endpoint.connection());
+        self.once(locks.lock(LockRequest { name, lease })).await.map(|held| held.key)
     }
 
     /// What the node says about itself and its leader.

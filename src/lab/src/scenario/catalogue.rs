@@ -61,6 +61,7 @@ const FILES: &[(&str, &str)] = files![
     "byzantine/two-liars",
     "random/key-value",
     "random/watches",
+    "random/locks",
 ];
 
 /// The scenario for each attack that has no file of its own.

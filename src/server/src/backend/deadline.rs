@@ -12,7 +12,7 @@ use tonic::metadata::MetadataMap;
 
 use super::Backend;
 use super::upstream::Upstream;
-use crate::etcd::errors::{ExecuteResult, deadline_exceeded};
+use crate::etcd::errors::deadline_exceeded;
 
 /// The header with the caller's timeout: see "Requests" in the specification of gRPC over HTTP/2.
 pub(crate) const TIMEOUT: &str = "grpc-timeout";
@@ -31,12 +31,12 @@ impl Deadline {
 
     /// Waits for the answer until the deadline, and then returns an error that says why there is none. `writes` is
     /// whether the command may still be executed.
-    pub(crate) async fn enforce(
+    pub(crate) async fn enforce<T>(
         self,
         backend: &Backend,
         writes: bool,
-        answer: Pin<&mut impl Future<Output = ExecuteResult>>,
-    ) -> ExecuteResult {
+        answer: Pin<&mut impl Future<Output = Result<T, Status>>>,
+    ) -> Result<T, Status> {
         let Some(time) = self.0 else { return answer.await };
         match tokio::time::timeout(time, answer).await {
             Ok(answer) => answer,

@@ -5,7 +5,7 @@ use consensusctl_client::proto::pb::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
-use consensusctl_coordination::WaitQueue;
+use consensusctl_coordination::{QueueCall, WaitQueue};
 use consensusctl_kv::RangeResponse;
 use futures_util::stream::BoxStream;
 use tokio::sync::mpsc;
@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::errors::too_many_streams;
-use super::wait_queue::{Queue, wait};
+use super::wait_queue::{acquire, lease_for, read, run};
 use crate::admission::stream_limit::{StreamHolder, StreamLimit};
 use crate::backend::Backend;
 use crate::backend::subscription::Subscription;
@@ -42,11 +42,9 @@ impl Election for ElectionService {
     ) -> Result<Response<CampaignResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let queue = Queue::new(&backend, &name);
-        let mut entry = queue.enter(lease, value).await?;
-        let header = queue.wait_until_first(&entry).await?;
-        entry.keep();
-        let leader = LeaderKey { name, key: entry.key.clone(), rev: entry.revision, lease: entry.lease };
+        let lease = lease_for(&backend, lease).await?;
+        let (won, header) = acquire(&backend, &name, lease, value).await?;
+        let leader = LeaderKey { name, key: won.key, rev: won.create_revision, lease };
         Ok(Response::new(CampaignResponse { header: Some(header), leader: Some(leader) }))
     }
 
@@ -56,8 +54,8 @@ impl Election for ElectionService {
     ) -> Result<Response<ProclaimResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let ProclaimRequest { leader, value } = request.into_inner();
-        let LeaderKey { name, key, rev, .. } = leader.ok_or_else(no_key)?;
-        let (replaced, header) = Queue::new(&backend, &name).txn(WaitQueue::replace(key, rev, value)).await?;
+        let LeaderKey { key, rev, .. } = leader.ok_or_else(no_key)?;
+        let (replaced, header) = run(&backend, QueueCall::proclaim(key, rev, value)).await?;
         if !replaced.succeeded {
             return Err(not_leader());
         }
@@ -66,8 +64,8 @@ impl Election for ElectionService {
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
-        let queue = Queue::new(&backend, &request.into_inner().name);
-        let (RangeResponse { kvs, revision, .. }, header) = queue.read(queue.requests.first()).await?;
+        let queue = WaitQueue::new(&request.into_inner().name);
+        let (RangeResponse { kvs, revision, .. }, header) = read(&backend, queue.first()).await?;
         // The code and the text are those of etcd.
         let kv = kvs.into_iter().next().ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(Response::new(LeaderResponse { header: Some(header.at(revision)), kv: Some(kv.into()) }))
@@ -83,12 +81,12 @@ impl Election for ElectionService {
         let holder = StreamHolder::new(backend.flow().await?);
         let permit =
             self.streams.take(&holder, 1).ok_or_else(|| too_many_streams("observer", MAX_STREAMS))?;
-        let queue = Queue::new(&backend, &request.into_inner().name);
+        let queue = WaitQueue::new(&request.into_inner().name);
         let subscription = Subscription::start(&self.backend).await?;
         let (responses, stream) = mpsc::channel(1);
         tokio::spawn(async move {
             tokio::select! {
-                Err(status) = observe(&queue, subscription, &responses) => {
+                Err(status) = observe(&backend, &queue, subscription, &responses) => {
                     // The client may be gone.
                     let _ = responses.send(Err(status)).await;
                 }
@@ -101,21 +99,22 @@ impl Election for ElectionService {
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
-        let LeaderKey { name, key, rev, .. } = request.into_inner().leader.ok_or_else(no_key)?;
-        let (_, header) = Queue::new(&backend, &name).txn(WaitQueue::leave(key, rev)).await?;
+        let LeaderKey { key, rev, .. } = request.into_inner().leader.ok_or_else(no_key)?;
+        let (_, header) = run(&backend, QueueCall::resign(key, rev)).await?;
         Ok(Response::new(ResignResponse { header: Some(header) }))
     }
 }
 
 /// Reports each leader and its values until an error occurs. If they change quickly, some may be left out.
 async fn observe(
-    queue: &Queue,
+    backend: &Backend,
+    queue: &WaitQueue,
     mut subscription: Subscription,
     responses: &mpsc::Sender<Result<LeaderResponse, Status>>,
 ) -> Result<(), Status> {
     let mut reported = 0;
     loop {
-        let (RangeResponse { kvs, revision, .. }, header) = queue.read(queue.requests.first()).await?;
+        let (RangeResponse { kvs, revision, .. }, header) = read(backend, queue.first()).await?;
         if let Some(kv) = kvs.first().filter(|kv| kv.mod_revision != reported) {
             reported = kv.mod_revision;
             let response = LeaderResponse { header: Some(header.at(revision)), kv: Some(kv.clone().into()) };
@@ -123,7 +122,10 @@ async fn observe(
                 return Ok(());
             }
         }
-        wait(queue.requests.after_first(kvs.first(), revision), &mut subscription).await?;
+        let mut wakeup = queue.after_first(kvs.first(), revision);
+        while !wakeup.is_due(&subscription.events()) {
+            subscription.changed().await?;
+        }
     }
 }
 

@@ -1,14 +1,16 @@
 //! etcd's `Lock` service.
 
+use std::pin::pin;
+
 use bytes::Bytes;
 use consensusctl_client::proto::pb::v3lockpb::lock_server::Lock;
 use consensusctl_client::proto::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use consensusctl_kv::{self as kv, DeleteRangeRequest, Op};
+use consensusctl_coordination::QueueCall;
 use tonic::{Request, Response, Status};
 
-use super::errors::mismatch;
-use super::wait_queue::Queue;
+use super::wait_queue::{acquire, lease_for, run};
 use crate::backend::Backend;
+use crate::backend::deadline::Deadline;
 
 /// Serves etcd's `Lock`.
 #[derive(Clone)]
@@ -21,22 +23,16 @@ impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let LockRequest { name, lease } = request.into_inner();
-        let queue = Queue::new(&backend, &name);
-        let mut entry = queue.enter(lease, Bytes::new()).await?;
-        let header = queue.wait_until_first(&entry).await?;
-        entry.keep();
-        Ok(Response::new(LockResponse { header: Some(header), key: entry.key.clone() }))
+        let lease = lease_for(&backend, lease).await?;
+        let (held, header) = acquire(&backend, &name, lease, Bytes::new()).await?;
+        Ok(Response::new(LockResponse { header: Some(header), key: held.key }))
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let (metadata, _, UnlockRequest { key }) = request.into_parts();
-        let delete = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
-        match backend.propose(Op::DeleteRange(delete), 0, &metadata).await? {
-            (kv::Response::DeleteRange(deleted), header) => {
-                Ok(Response::new(UnlockResponse { header: Some(header.at(deleted.revision)) }))
-            }
-            (other, _) => Err(mismatch(&other)),
-        }
+        let unlock = pin!(run(&backend, QueueCall::unlock(key)));
+        let (_, header) = Deadline::of(&metadata).enforce(&backend, true, unlock).await?;
+        Ok(Response::new(UnlockResponse { header: Some(header) }))
     }
 }

@@ -1,145 +1,134 @@
-//! [`Queue`]: carries out the requests of a [`WaitQueue`], for etcd's `Lock` and `Election` services.
-
-use std::ops::Deref;
-use std::time::Duration;
+//! Drives a [`QueueCall`], for etcd's `Lock` and `Election` services. The call makes all decisions.
 
 use bytes::Bytes;
 use consensusctl_client::proto::Header;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
-use consensusctl_coordination::{QueueEntry, Turn, WaitQueue, Waiter, Wakeup};
+use consensusctl_coordination::{QueueCall, QueueReply, QueueStep, WaitQueue, Withdrawal};
 use consensusctl_kv::{
-    Command, LeaseOp, LeaseResult, Op, RangeRequest, RangeResponse, Response, TxnRequest, TxnResponse,
+    Command, KvError, LeaseOp, Op, RangeRequest, RangeResponse, Response, TxnRequest, TxnResponse,
 };
+use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::errors::{mismatch, store_error, too_large};
+use super::errors::{mismatch, stopped, store_error, too_large};
 use crate::backend::Backend;
 use crate::backend::subscription::Subscription;
 
 /// The time to live of leases that are created for callers without one, in seconds; the same as in etcd.
 const LEASE_TTL: i64 = 60;
 
-/// How many times, and at which interval, to try to delete the key of a caller that has given up.
-const ATTEMPTS: usize = 60;
-const ATTEMPT_INTERVAL: Duration = Duration::from_secs(1);
+/// The reply to a call with the header for its response, or the error for the caller.
+type Answer = Result<(QueueReply, pb::ResponseHeader), Status>;
 
-/// A wait queue, as one caller uses it.
-#[derive(Clone)]
-pub(crate) struct Queue {
-    backend: Backend,
-    pub(crate) requests: WaitQueue,
-}
-
-/// A caller's key. When this is dropped, the key is [withdrawn](QueueEntry::withdraw), unless the caller
-/// [keeps](Self::keep) it.
-pub(crate) struct EntryGuard {
-    entry: QueueEntry,
-    /// `None` once the key is to be kept.
-    queue: Option<Queue>,
-}
-
-impl EntryGuard {
-    /// Leaves the key in the queue.
-    pub(crate) fn keep(&mut self) {
-        self.queue = None;
+/// The lease that a caller has named, or a new lease if it has named 0.
+pub(super) async fn lease_for(backend: &Backend, named: i64) -> Result<i64, Status> {
+    if named != 0 {
+        return Ok(named);
     }
+    let id = rand::random_range(1..=i64::MAX);
+    let op = Op::Lease(LeaseOp::Grant { id, ttl: LEASE_TTL });
+    backend.execute(Command { session: None, op }, 0).await?;
+    Ok(id)
 }
 
-impl Deref for EntryGuard {
-    type Target = QueueEntry;
+/// Waits until the key of `lease` is the first in the queue with this name.
+pub(super) async fn acquire(backend: &Backend, name: &[u8], lease: i64, value: Bytes) -> Answer {
+    let (reply, header) = run(backend, QueueCall::acquire(&WaitQueue::new(name), lease, value)).await?;
+    if reply.succeeded { Ok((reply, header)) } else { Err(store_error(KvError::LeaseNotFound)) }
+}
 
-    fn deref(&self) -> &QueueEntry {
-        &self.entry
+/// Runs a call in a task of its own, which cleans up if the caller leaves.
+pub(super) async fn run(backend: &Backend, call: QueueCall) -> Answer {
+    if call.request_bytes() > backend.settings.max_request_bytes {
+        return Err(too_large());
     }
+    let (caller, answer) = oneshot::channel();
+    tokio::spawn(serve(backend.clone(), call, caller));
+    answer.await.map_err(|_| stopped())?
 }
 
-impl Drop for EntryGuard {
-    fn drop(&mut self) {
-        if let Some(queue) = self.queue.take() {
-            let withdraw = self.entry.withdraw();
-            tokio::spawn(async move {
-                for _ in 0..ATTEMPTS {
-                    if queue.txn(withdraw.clone()).await.is_ok() {
-                        return;
-                    }
-                    tokio::time::sleep(ATTEMPT_INTERVAL).await;
-                }
-            });
+async fn serve(backend: Backend, mut call: QueueCall, mut caller: oneshot::Sender<Answer>) {
+    let answer = take_steps(&backend, &mut call, &mut caller).await;
+    let has_reply = answer.is_ok();
+    let is_delivered = caller.send(answer).is_ok();
+    if has_reply && is_delivered {
+        return;
+    }
+    for attempt in call.abandon().into_iter().flatten() {
+        if execute(&backend, attempt).await.is_ok() {
+            return;
         }
+        tokio::time::sleep(Withdrawal::RETRY_PAUSE).await;
     }
 }
 
-impl Queue {
-    pub(crate) fn new(backend: &Backend, name: &[u8]) -> Self {
-        Self { backend: backend.clone(), requests: WaitQueue::new(name) }
-    }
-
-    /// Creates the caller's key, or gives it this value if it exists.
-    pub(crate) async fn enter(&self, lease: i64, value: Bytes) -> Result<EntryGuard, Status> {
-        // The transaction has the key three times.
-        if 3 * self.requests.keys().key.len() + value.len() > self.backend.settings.max_request_bytes {
-            return Err(too_large());
-        }
-        let permit = self.backend.detach().await?;
-        // If the caller gives up in the meantime, its place is dropped with the result of the task.
-        let queue = self.clone();
-        let entered = tokio::spawn(async move {
-            let _permit = permit;
-            let lease = if lease == 0 { queue.grant().await? } else { lease };
-            let (entered, _) = queue.txn(queue.requests.enter(lease, value)).await?;
-            Ok(EntryGuard { entry: queue.requests.entry(lease, &entered), queue: Some(queue) })
-        });
-        entered.await.map_err(|error| Status::internal(error.to_string()))?
-    }
-
-    /// Waits until the caller's key is the oldest one.
-    pub(crate) async fn wait_until_first(&self, entry: &QueueEntry) -> Result<pb::ResponseHeader, Status> {
-        let mut subscription = Subscription::start(&self.backend).await?;
-        let mut waiter = Waiter::new(&self.requests, entry);
-        loop {
-            let (range, header) = self.read(waiter.read()).await?;
-            let header = header.at(range.revision);
-            match waiter.on_read(range).map_err(store_error)? {
-                Turn::Read => {}
-                Turn::Wait(wakeup) => wait(wakeup, &mut subscription).await?,
-                Turn::First => return Ok(header),
+async fn take_steps(backend: &Backend, call: &mut QueueCall, caller: &mut oneshot::Sender<Answer>) -> Answer {
+    let mut last_header = None;
+    let mut subscription = None;
+    loop {
+        match call.step() {
+            QueueStep::Enter(txn) => {
+                let _permit = while_awaited(caller, backend.detach()).await?;
+                let response = execute(backend, txn).await?;
+                call.on_executed(&response);
+            }
+            QueueStep::Write(txn) => {
+                let response = while_awaited(caller, execute(backend, txn)).await?;
+                call.on_executed(&response);
+            }
+            QueueStep::Read(range) => {
+                let (response, header) = while_awaited(caller, read(backend, range)).await?;
+                last_header = Some(header);
+                call.on_read(&response);
+            }
+            QueueStep::Wait(_) => while_awaited(caller, wait(backend, call, &mut subscription)).await?,
+            QueueStep::Reply(reply) => {
+                let header = last_header.expect("every call reads before it replies").at(reply.revision);
+                return Ok((reply, header));
             }
         }
     }
+}
 
-    pub(crate) async fn txn(&self, txn: TxnRequest) -> Result<(TxnResponse, pb::ResponseHeader), Status> {
-        match self.execute(Op::Txn(txn)).await? {
-            (Response::Txn(txn), header) => {
-                let header = header.at(txn.revision);
-                Ok((txn, header))
-            }
-            (other, _) => Err(mismatch(&other)),
-        }
-    }
-
-    pub(crate) async fn read(&self, range: RangeRequest) -> Result<(RangeResponse, Header), Status> {
-        match self.backend.read(Op::Range(range), 0).await? {
-            (Response::Range(range), header) => Ok((range, header)),
-            (other, _) => Err(mismatch(&other)),
-        }
-    }
-
-    async fn grant(&self) -> Result<i64, Status> {
-        let id = rand::random_range(1..=i64::MAX);
-        match self.execute(Op::Lease(LeaseOp::Grant { id, ttl: LEASE_TTL })).await? {
-            (Response::Lease(lease), _) if matches!(lease.result, LeaseResult::Granted { .. }) => Ok(id),
-            (other, _) => Err(mismatch(&other)),
-        }
-    }
-
-    async fn execute(&self, op: Op) -> Result<(Response, Header), Status> {
-        self.backend.execute(Command { session: None, op }, 0).await
+/// Carries out a step, but only for as long as the caller waits.
+async fn while_awaited<T>(
+    caller: &mut oneshot::Sender<Answer>,
+    step: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
+    tokio::select! {
+        biased;
+        () = caller.closed() => Err(Status::cancelled("the caller has left")),
+        result = step => result,
     }
 }
 
-pub(crate) async fn wait(mut wakeup: Wakeup, subscription: &mut Subscription) -> Result<(), Status> {
-    while !wakeup.is_due(&subscription.events()) {
+/// Waits until the call wakes up. The first wait of a call starts its subscription.
+async fn wait(
+    backend: &Backend,
+    call: &mut QueueCall,
+    subscription: &mut Option<Subscription>,
+) -> Result<(), Status> {
+    let subscription = match subscription {
+        Some(started) => started,
+        None => subscription.insert(Subscription::start(backend).await?),
+    };
+    while !call.on_changes(&subscription.events()) {
         subscription.changed().await?;
     }
     Ok(())
+}
+
+async fn execute(backend: &Backend, txn: TxnRequest) -> Result<TxnResponse, Status> {
+    match backend.execute(Command { session: None, op: Op::Txn(txn) }, 0).await? {
+        (Response::Txn(txn), _) => Ok(txn),
+        (other, _) => Err(mismatch(&other)),
+    }
+}
+
+/// Reads linearizably.
+pub(super) async fn read(backend: &Backend, range: RangeRequest) -> Result<(RangeResponse, Header), Status> {
+    match backend.read(Op::Range(range), 0).await? {
+        (Response::Range(range), header) => Ok((range, header)),
+        (other, _) => Err(mismatch(&other)),
+    }
 }

@@ -49,6 +49,12 @@ fn compare(observations: &Observations, store: &[KeyValue]) -> StepResult {
     if let Some(broken) = &observations.broken_lease {
         return Err(Failure::new("a lease ends after its time, not before", broken));
     }
+    if let Some(lease) = observations.robbed_lease {
+        return Err(Failure::new(
+            "a client keeps the lock, or its place in the queue, for as long as its lease lasts",
+            format!("the key of the lease {lease:x} was deleted"),
+        ));
+    }
     let counted = value(COUNTER.as_bytes()).and_then(|kv| number_in(&kv.value)).unwrap_or(0);
     let least = observations.increments;
     let most = least + observations.unknown_increments;

@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_check::{Call, CallOutcome, Header, History, Recorder, WatchRecord};
+use consensusctl_check::{Call, CallOutcome, Header, History, Recorder, Ticket, WatchRecord};
 use consensusctl_client::Error;
 use consensusctl_kv::{KeyRange, RangeRequest, Response};
 use consensusctl_scenario::{Span, Writes};
@@ -36,6 +36,8 @@ pub(crate) struct Observations {
     pub(crate) guarded: Increments,
     /// A lease that ended early, or did not end.
     pub(crate) broken_lease: Option<String>,
+    /// The lease of a client whose key was taken out of the lock's queue although the lease was alive.
+    pub(crate) robbed_lease: Option<i64>,
     /// The revision of the last compaction that was acknowledged.
     pub(crate) compacted: Option<i64>,
     /// The error of the last call that failed.
@@ -112,10 +114,14 @@ impl Journal {
         answer
     }
 
-    /// Records a call whose outcome the client never learns.
-    pub(crate) fn attempt(&self, call: Call) {
-        // A call that never returns is recorded as unknown.
-        let _ = self.recorder.invoke(self.now(), call);
+    /// Records a call that gets no answer. Its outcome stays unknown, unless it is [ruled out](Self::rule_out).
+    pub(crate) fn attempt(&self, call: Call) -> Ticket {
+        self.recorder.invoke(self.now(), call)
+    }
+
+    /// Records that an [attempt](Self::attempt) has had no effect.
+    pub(crate) fn rule_out(&self, attempt: Ticket, reason: &str) {
+        self.recorder.complete(self.now(), attempt, None, CallOutcome::Refused(reason.to_owned()));
     }
 
     /// Records a watch that has ended.

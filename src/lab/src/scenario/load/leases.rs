@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use consensusctl_client::{Consistency, Error};
-use consensusctl_kv::{Compare, CompareResult, CompareTarget, PutRequest, TxnOp, TxnRequest};
+use consensusctl_client::proto::Reason;
+use consensusctl_client::{Consistency, Error, NodeClient};
+use consensusctl_kv::{
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, KvError, PutRequest, TxnOp, TxnRequest,
+};
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 use tokio::time::{Instant, sleep};
@@ -31,42 +34,96 @@ pub(super) struct LockUser {
     pub(super) caller: RecordingClient,
 }
 
-impl LockUser {
-    async fn increment(&self, lease: i64) -> Result<(), Error> {
-        let lock = self.caller.lock(LOCK, lease).await?;
-        let found = self.caller.get(one(self.caller.key(GUARDED)), Consistency::Linearizable).await?;
-        let next = found.kvs.first().and_then(|kv| number_in(&kv.value)).unwrap_or(0) + 1;
-        // The lease may have ended unnoticed. So the write has the condition that the lock's key still exists.
-        let has_lock = Compare {
-            result: CompareResult::Greater,
-            target: CompareTarget::Create(0),
-            key: lock,
-            range_end: Bytes::new(),
-        };
-        let write = TxnOp::Put(put(self.caller.key(GUARDED), next.to_string().into()));
-        let txn = TxnRequest { compare: vec![has_lock], success: vec![write], failure: Vec::new() };
-        // Until there is an answer, the outcome is unknown: this may be interrupted at any time.
-        self.caller.journal().observations().guarded.unknown += 1;
-        let answer = self.caller.txn(txn).await;
-        if !matches!(answer, Err(Error::Unknown { .. })) {
-            let mut observations = self.caller.journal().observations();
-            observations.guarded.unknown -= 1;
-            observations.guarded.increments += i64::from(answer.is_ok_and(|answer| answer.succeeded));
-        }
-        Ok(())
+/// Increments the guarded number. `lock` is the key with which the caller holds the lock.
+async fn increment(caller: &RecordingClient, lock: Bytes) -> Result<(), Error> {
+    let found = caller.get(one(caller.key(GUARDED)), Consistency::Linearizable).await?;
+    let next = found.kvs.first().and_then(|kv| number_in(&kv.value)).unwrap_or(0) + 1;
+    // The lease may have ended unnoticed. So the write has the condition that the lock's key still exists.
+    let has_lock = Compare {
+        result: CompareResult::Greater,
+        target: CompareTarget::Create(0),
+        key: lock,
+        range_end: Bytes::new(),
+    };
+    let write = TxnOp::Put(put(caller.key(GUARDED), next.to_string().into()));
+    let txn = TxnRequest { compare: vec![has_lock], success: vec![write], failure: Vec::new() };
+    // Until there is an answer, the outcome is unknown: this may be interrupted at any time.
+    caller.journal().observations().guarded.unknown += 1;
+    let answer = caller.txn(txn).await;
+    if !matches!(answer, Err(Error::Unknown { .. })) {
+        let mut observations = caller.journal().observations();
+        observations.guarded.unknown -= 1;
+        observations.guarded.increments += i64::from(answer.is_ok_and(|answer| answer.succeeded));
     }
+    Ok(())
 }
 
 impl LoadClient for LockUser {
     async fn step(&mut self, _: &mut ChaCha8Rng) -> Result<(), Error> {
         let lease = self.caller.grant(TTL).await?;
+        let turn = async { increment(&self.caller, self.caller.lock(LOCK, lease).await?).await };
         let done = tokio::select! {
-            done = self.increment(lease) => done,
+            done = turn => done,
             () = until_lost(&self.caller, lease) => Ok(()),
         };
         // This releases the lock. If it fails, the lease ends by itself.
         let _ = self.caller.revoke(lease).await;
         done
+    }
+}
+
+/// Takes the lock of the [`LockUser`]s through the nodes' `Lock` service. After a short timeout, it calls again at the
+/// next node. It keeps its lease from one turn to the next, so late calls meet the key that it relies on.
+pub(super) struct ImpatientLockUser {
+    pub(super) caller: RecordingClient,
+    pub(super) nodes: Vec<NodeClient>,
+    pub(super) lease: Option<i64>,
+}
+
+impl ImpatientLockUser {
+    /// How many calls may fail before the client gives up its lease.
+    const MAX_CALLS: usize = 12;
+
+    /// Takes the lock, uses it and releases it. Returns whether the client's key was there until then.
+    async fn take_turn(&self, lease: i64, first_node: usize) -> Result<bool, Error> {
+        for node in self.nodes.iter().cycle().skip(first_node).take(Self::MAX_CALLS) {
+            match self.caller.lock_at(node, LOCK, lease).await {
+                Ok(key) => {
+                    // The read tells the checker which of the calls have written the key.
+                    self.caller.get(one(key.clone()), Consistency::Linearizable).await?;
+                    increment(&self.caller, key.clone()).await?;
+                    let release = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
+                    return Ok(self.caller.delete(release).await?.deleted > 0);
+                }
+                Err(Error::Refused { reason: Some(Reason::Store(KvError::LeaseNotFound)), .. }) => {
+                    return Ok(false);
+                }
+                Err(_) => {}
+            }
+        }
+        Err(Error::Unknown { message: "no node has granted the lock".to_owned() })
+    }
+}
+
+impl LoadClient for ImpatientLockUser {
+    async fn step(&mut self, rng: &mut ChaCha8Rng) -> Result<(), Error> {
+        let lease = match self.lease.take() {
+            Some(lease) => lease,
+            None => self.caller.grant(TTL).await?,
+        };
+        let first_node = rng.random_range(0..self.nodes.len().max(1));
+        let turn = tokio::select! {
+            turn = self.take_turn(lease, first_node) => turn,
+            () = until_lost(&self.caller, lease) => return Ok(()),
+        };
+        let Ok(has_kept_key) = turn else { return self.caller.revoke(lease).await };
+        if self.caller.keep_alive(lease).await? {
+            self.lease = Some(lease);
+            if !has_kept_key {
+                self.caller.journal().observations().robbed_lease = Some(lease);
+            }
+        }
+        Ok(())
     }
 }
 

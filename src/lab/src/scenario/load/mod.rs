@@ -11,6 +11,7 @@
 //! | recorded watches | watches a random node with random options | any broken guarantee of watches |
 //! | lease holder | keeps a lease alive, and lets it expire | a lease that ends early or never |
 //! | lock user | increments a number while it has a lock | a lock with two holders |
+//! | impatient lock user | gives up calls for the lock, and repeats them at other nodes | a late call that takes a lock from its holder |
 //! | compactor | compacts the history | together with watches, a change that is lost early |
 //!
 //! All of them use [`consensusctl_client::Client`], as the protocol's own clients do: with sessions, or with requests
@@ -42,7 +43,7 @@ use consensusctl_cluster::Connector;
 use consensusctl_scenario::{ClientKind, Failure, MAX_CLIENTS};
 use futures_util::future::join_all;
 pub(crate) use journal::Journal;
-use leases::{LeaseHolder, LockUser};
+use leases::{ImpatientLockUser, LeaseHolder, LockUser};
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 use recorded_watches::RecordedWatches;
@@ -148,10 +149,7 @@ impl Clients {
                     self.spawn(SerializableReader { callers }, paced);
                 }
                 ClientKind::Watches if number % 2 == 1 || !self.keeps_history => {
-                    let tls = self.connector.access().store.as_ref();
-                    let connect = |(id, address)| Ok((id, NodeClient::new(address, tls, BRIEF.timeout)?));
-                    let nodes =
-                        self.trusted().map(connect).collect::<Result<_, _>>().map_err(cannot_connect)?;
+                    let nodes = self.node_clients()?;
                     self.new_id();
                     self.spawn(
                         RecordedWatches { nodes, journal: Arc::clone(&self.journal), revision: 1 },
@@ -169,6 +167,11 @@ impl Clients {
                         ClientKind::Transactions => self.spawn(CounterClient { caller }, paced),
                         ClientKind::Watches => self.watchers.push(caller.watch()),
                         ClientKind::Leases => self.spawn(LeaseHolder { caller }, None),
+                        // Other systems make no promise about calls that were cancelled.
+                        ClientKind::Locks if number % 2 == 1 && !self.is_standard => {
+                            let nodes = self.node_clients()?.into_iter().map(|(_, node)| node).collect();
+                            self.spawn(ImpatientLockUser { caller, nodes, lease: None }, None);
+                        }
                         ClientKind::Locks => self.spawn(LockUser { caller }, None),
                         ClientKind::Compactions => self.spawn(Compactor { caller }, None),
                     }
@@ -176,6 +179,13 @@ impl Clients {
             }
         }
         Ok(())
+    }
+
+    /// A client with a short timeout for each trusted node, after the node's id.
+    fn node_clients(&self) -> Result<Vec<(u64, NodeClient)>, Failure> {
+        let tls = self.connector.access().store.as_ref();
+        let connect = |(id, address)| Ok((id, NodeClient::new(address, tls, BRIEF.timeout)?));
+        self.trusted().map(connect).collect::<Result<_, _>>().map_err(cannot_connect)
     }
 
     fn trusted(&self) -> impl Iterator<Item = (u64, &str)> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consensusctl_check as check;
 use consensusctl_check::Call;
-use consensusctl_client::{Client, Consistency, Error, HeldLock};
+use consensusctl_client::{Client, Consistency, Error, HeldLock, NodeClient};
 use consensusctl_core::text::lease_name;
 use consensusctl_kv::{
     CompactionRequest, DeleteRangeRequest, DeleteRangeResponse, LeaseOp, LeaseResult, Op, PutRequest,
@@ -114,17 +114,38 @@ impl RecordingClient {
 
     /// Waits until this client has the lock, and returns the lock's key, which exists for as long as the lock is held.
     pub(crate) async fn lock(&self, name: &'static str, lease: i64) -> Result<Bytes, Error> {
-        let key = self.key(&format!("{name}/{}", lease_name(lease)));
-        let create = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
-        let linearizable = check::Consistency::Linearizable;
-        self.journal.attempt(Call {
-            client: self.id,
-            session: None,
-            op: Op::Put(create),
-            consistency: linearizable,
-        });
+        let key = self.record_entering(name, lease);
         HeldLock::acquire(&self.client, &self.key(name), lease).await?;
         Ok(key)
+    }
+
+    /// Asks the `Lock` service of one node for the lock, once. Returns the lock's key.
+    pub(crate) async fn lock_at(
+        &self,
+        node: &NodeClient,
+        name: &'static str,
+        lease: i64,
+    ) -> Result<Bytes, Error> {
+        let key = self.record_entering(name, lease);
+        // The node may withdraw the key before this client learns that the call has failed.
+        let withdrawal =
+            self.linearizable(Op::DeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }));
+        let ticket = self.journal.attempt(withdrawal);
+        let key = node.lock(self.key(name), lease).await?;
+        self.journal.rule_out(ticket, "the lock was granted");
+        Ok(key)
+    }
+
+    /// Records the write with which a call enters the queue of a lock. Returns the key.
+    fn record_entering(&self, name: &str, lease: i64) -> Bytes {
+        let key = self.key(&format!("{name}/{}", lease_name(lease)));
+        let write = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
+        let _unknown = self.journal.attempt(self.linearizable(Op::Put(write)));
+        key
+    }
+
+    fn linearizable(&self, op: Op) -> Call {
+        Call { client: self.id, session: None, op, consistency: check::Consistency::Linearizable }
     }
 
     /// Watches all keys.

@@ -123,7 +123,7 @@ impl<P: Simulated> World<P, Kv> {
         self.check_maintenance(n)?;
         if self.progress.quiet.is_none() {
             self.hold_lease(n);
-            self.compete_for_lock(n);
+            self.compete_for_lock(n)?;
             self.eavesdrop(n);
             self.notify_progress(n);
         }

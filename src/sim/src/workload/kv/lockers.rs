@@ -3,69 +3,46 @@
 //!
 //! A program believes only the answers that it gets. It relies on its lease for the lease's time to live, measured from
 //! when it sent the last renewal that was answered.
+//!
+//! A program gives a call up after a timeout, and repeats it at another node with the same lease.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use consensusctl_check::{Call, Consistency, Ticket};
-use consensusctl_coordination::{QueueEntry, Turn, WaitQueue, Waiter, Wakeup};
+use consensusctl_coordination::{QueueCall, QueueReply, WaitQueue};
 use consensusctl_core::NodeId;
 use consensusctl_core::simulation::{CheckResult, Rng, Simulated, Violation};
-use consensusctl_kv::{
-    Change, Command, LeaseOp, LeaseResult, Op, ROOT, RangeRequest, Reply, Response, TxnRequest,
-};
+use consensusctl_kv::{Change, LeaseOp, LeaseResult, Op, RangeResponse};
 
-use super::{Asker, Kv, outcome_of};
+use super::Kv;
+use super::lock_calls::{NodeCall, Purpose};
 use crate::world::World;
-use crate::world::event::SimEvent;
 
 /// The name of the lock. No other client writes keys that are so low.
 const LOCK: &[u8] = b"!lock";
 
-/// The first id in the history of the calls for a lock.
-const LOCKERS: u64 = 1_000_000;
-
 /// How long a program waits for a lease before it requests another one, in microseconds.
 const PATIENCE: u64 = 2_000_000;
 
-/// A program at a node. If the node is down, it waits for the node.
+/// The longest timeout of a call, in microseconds.
+const MAX_TIMEOUT: u64 = 1_500_000;
+
+/// A program on the host of a node. It does nothing while that node is down.
 #[derive(Debug)]
 pub(super) struct Locker {
-    rng: Rng,
+    pub(super) rng: Rng,
     queue: WaitQueue,
-    /// The id of the last lease that it has requested, and when it did.
-    requested: (i64, u64),
+    /// The id of the last lease that the program has requested.
+    lease_id: i64,
+    /// When the program requested that lease.
+    requested: u64,
     lease: Option<HeldLease>,
-    /// The withdrawal of a call that gave up. It is under way until a later call has got the lock.
-    late: Option<TxnRequest>,
-    /// The number of its calls so far.
+    /// The number of calls so far, which is also the number of the last call.
     calls: u64,
-    /// How many times it has got the lock.
+    /// How many times the program has got the lock.
     pub(super) taken: u64,
-    /// What its answers imply about the queue, each at a revision.
+    /// What the answers imply about the queue, each at a revision.
     beliefs: Vec<(i64, Belief)>,
-}
-
-/// A call that waits for its answer.
-#[derive(Debug)]
-pub(super) struct LockerCall {
-    lease: i64,
-    sent: u64,
-    /// Its place in the history, if it concerns keys.
-    ticket: Option<Ticket>,
-    purpose: Purpose,
-}
-
-/// What a program does with the answer to a call.
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Purpose {
-    /// Its [`Stage`] waits for it.
-    Awaited,
-    Aside,
-    /// It learns who leads, as with `Observe` of etcd's `Election` service.
-    Observe,
-    /// It learns whether it could proclaim a value under this key, which it takes to be from this revision.
-    Proclaim(Bytes, i64),
 }
 
 #[derive(Debug)]
@@ -76,39 +53,50 @@ enum Belief {
     Exists(Bytes, i64, bool),
 }
 
-/// The lease of a program, and what it does with it.
+/// The lease of a program, and what the program does with the lease.
 #[derive(Debug)]
 struct HeldLease {
     /// The time to live, in microseconds.
     ttl: u64,
     /// When the last answered renewal was sent.
     renewed: u64,
-    stage: Stage,
+    /// The revision that created the program's key, while the program has the lock.
+    holding: Option<i64>,
+    awaited: Option<AwaitedCall>,
 }
 
-#[derive(Debug, Default)]
-enum Stage {
-    #[default]
-    Idle,
-    Entering,
-    Reading(QueueEntry, Waiter),
-    Sleeping(QueueEntry, Waiter, Wakeup),
-    Holding(QueueEntry),
-    Leaving,
+#[derive(Clone, Copy, Debug)]
+struct AwaitedCall {
+    method: Method,
+    node: usize,
+    deadline: u64,
 }
 
-/// The next call of a program.
-type Next = Option<(Op, Purpose)>;
+/// The calls of a program. Each number is the creation revision that the call names.
+#[derive(Clone, Copy, Debug)]
+enum Method {
+    Acquire,
+    Proclaim(i64),
+    Resign(i64),
+    Unlock,
+}
+
+/// What a program does at a tick.
+enum Action {
+    Lease(LeaseOp),
+    Observe,
+    Call(Method),
+    Retry,
+}
 
 impl Locker {
     pub(super) fn new(node: NodeId, rng: Rng) -> Self {
-        let requested = (1_000_000 + node.0 as i64 * 10_000, 0);
         Self {
             rng,
             queue: WaitQueue::new(LOCK),
-            requested,
+            lease_id: 1_000_000 + node.0 as i64 * 10_000,
+            requested: 0,
             lease: None,
-            late: None,
             calls: 0,
             taken: 0,
             beliefs: Vec::new(),
@@ -117,121 +105,100 @@ impl Locker {
 
     /// Since and until when the program relies on the lock, if it does now.
     fn held(&self, now: u64) -> Option<(u64, u64)> {
-        let lease = self.lease.as_ref().filter(|lease| matches!(lease.stage, Stage::Holding(_)))?;
+        let lease = self.lease.as_ref().filter(|lease| lease.holding.is_some())?;
         Some((lease.renewed, lease.renewed + lease.ttl)).filter(|(_, until)| now < *until)
     }
 
-    /// Its node has restarted, so a call that slept there has ended, and has left its key behind.
-    pub(super) fn on_disconnected(&mut self) {
-        if let Some(HeldLease { stage: stage @ Stage::Sleeping(..), .. }) = &mut self.lease {
-            *stage = Stage::Idle;
-        }
+    /// Whether the program still waits for the reply to the call with this number.
+    pub(super) fn awaits(&self, number: u64) -> bool {
+        number == self.calls && self.lease.as_ref().is_some_and(|lease| lease.awaited.is_some())
     }
 
-    fn on_tick(&mut self, now: u64) -> Next {
-        // It may also stop without unlocking. Then the lock is free when the lease ends.
+    fn stop_waiting(&mut self) -> Option<AwaitedCall> {
+        self.lease.as_mut()?.awaited.take()
+    }
+
+    fn on_tick(&mut self, now: u64) -> Option<Action> {
+        // The program may also stop without unlocking. Then the lock is free when the lease ends.
         self.lease.take_if(|lease| now >= lease.renewed + lease.ttl || self.rng.chance(50));
-        let Some(lease) = &mut self.lease else {
-            if now < self.requested.1 + PATIENCE {
+        let Some(lease) = &self.lease else {
+            if now < self.requested + PATIENCE {
                 return None;
             }
-            self.requested = (self.requested.0 + 1, now);
-            return Some((
-                Op::Lease(LeaseOp::Grant { id: self.requested.0, ttl: self.rng.between(2, 4) as i64 }),
-                Purpose::Aside,
-            ));
+            self.lease_id += 1;
+            self.requested = now;
+            return Some(Action::Lease(LeaseOp::Grant {
+                id: self.lease_id,
+                ttl: self.rng.between(2, 4) as i64,
+            }));
         };
-        let (txn, stage) = match (&lease.stage, self.rng.below(10)) {
-            (Stage::Idle, 0..7) => (self.queue.enter(self.requested.0, Bytes::new()), Stage::Entering),
-            (Stage::Sleeping(entry, ..), 0) => (entry.withdraw(), Stage::Idle),
-            (Stage::Sleeping(entry, ..), 1 | 2) => {
-                (self.late, lease.stage) = (Some(entry.withdraw()), Stage::Idle);
-                return self.on_tick(now);
+        Some(match (lease.awaited, lease.holding, self.rng.below(10)) {
+            (Some(call), _, 0..7) if now >= call.deadline => Action::Retry,
+            (None, None, 0..7) | (None, Some(_), 0) => Action::Call(Method::Acquire),
+            (None, Some(_), 1 | 2) => Action::Call(Method::Unlock),
+            (None, Some(created), 3 | 4) => Action::Call(Method::Resign(created)),
+            (None, Some(created), 5 | 6) => {
+                Action::Call(Method::Proclaim(created - i64::from(self.rng.chance(300))))
             }
-            (Stage::Holding(entry), 0..5) => {
-                (WaitQueue::leave(entry.key.clone(), entry.revision), Stage::Leaving)
-            }
-            (Stage::Holding(entry) | Stage::Sleeping(entry, ..), 5) => {
-                let (key, revision) = (entry.key.clone(), entry.revision - i64::from(self.rng.chance(300)));
-                let txn = WaitQueue::replace(key.clone(), revision, self.calls.to_string().into());
-                return Some((Op::Txn(txn), Purpose::Proclaim(key, revision)));
-            }
-            (_, 9) => return Some((Op::Range(self.queue.first()), Purpose::Observe)),
-            _ => return Some((Op::Lease(LeaseOp::KeepAlive(vec![self.requested.0])), Purpose::Aside)),
-        };
-        lease.stage = stage;
-        Some((
-            Op::Txn(txn),
-            if matches!(lease.stage, Stage::Idle) { Purpose::Aside } else { Purpose::Awaited },
-        ))
+            (_, _, 9) => Action::Observe,
+            _ => Action::Lease(LeaseOp::KeepAlive(vec![self.lease_id])),
+        })
     }
 
-    /// Handles the response to a call; `None` if it has failed.
-    fn on_response(&mut self, call: &LockerCall, response: Option<Response>) -> Next {
-        self.beliefs.extend(match (&call.purpose, &response) {
-            (Purpose::Observe, Some(Response::Range(it))) => {
-                Some((it.revision, Belief::Oldest(it.kvs.first().map(|kv| kv.create_revision))))
+    /// Begins a call at a node, unless the program has lost its lease.
+    fn call(&mut self, method: Method, node: usize, now: u64) -> Option<QueueCall> {
+        let lease = self.lease.as_mut()?;
+        lease.awaited = Some(AwaitedCall { method, node, deadline: now + self.rng.below(MAX_TIMEOUT) });
+        lease.holding.take_if(|_| matches!(method, Method::Resign(_) | Method::Unlock));
+        self.calls += 1;
+        let key = self.queue.key_of(self.lease_id);
+        Some(match method {
+            Method::Acquire => QueueCall::acquire(&self.queue, self.lease_id, Bytes::new()),
+            Method::Proclaim(created) => QueueCall::proclaim(key, created, self.calls.to_string().into()),
+            Method::Resign(created) => QueueCall::resign(key, created),
+            Method::Unlock => QueueCall::unlock(key),
+        })
+    }
+
+    /// Handles the result of a grant or a renewal that was sent at `sent`.
+    pub(super) fn on_lease(&mut self, id: i64, sent: u64, result: &LeaseResult) {
+        match (result, &mut self.lease) {
+            _ if id != self.lease_id => {}
+            (LeaseResult::Granted { ttl, .. }, lease) => {
+                let ttl = ttl.unsigned_abs() * 1_000_000;
+                *lease = Some(HeldLease { ttl, renewed: sent, holding: None, awaited: None });
             }
-            (Purpose::Proclaim(key, created), Some(Response::Txn(it))) => {
-                Some((it.revision, Belief::Exists(key.clone(), *created, it.succeeded)))
-            }
-            _ => None,
-        });
-        if call.lease != self.requested.0 {
-            return None;
+            (LeaseResult::KeptAlive(ttls), lease) if ttls == &[0] => *lease = None,
+            (_, Some(lease)) => lease.renewed = lease.renewed.max(sent),
+            (_, None) => {}
         }
-        if let Some(Response::Lease(response)) = &response {
-            match (&response.result, &mut self.lease) {
-                (LeaseResult::Granted { ttl, .. }, lease) => {
-                    *lease = Some(HeldLease {
-                        ttl: ttl.unsigned_abs() * 1_000_000,
-                        renewed: call.sent,
-                        stage: Stage::Idle,
-                    });
-                }
-                (LeaseResult::KeptAlive(ttls), lease) if ttls == &[0] => *lease = None,
-                (_, lease) => lease.iter_mut().for_each(|lease| lease.renewed = lease.renewed.max(call.sent)),
+    }
+
+    /// Handles a read of the oldest key.
+    pub(super) fn on_observed(&mut self, first: &RangeResponse) {
+        let oldest = first.kvs.first().map(|kv| kv.create_revision);
+        self.beliefs.push((first.revision, Belief::Oldest(oldest)));
+    }
+
+    /// Handles the reply to the awaited call. Returns whether the reply grants the lock.
+    fn on_reply(&mut self, reply: QueueReply) -> bool {
+        let QueueReply { succeeded, revision, key, create_revision } = reply;
+        let Some(AwaitedCall { method, .. }) = self.stop_waiting() else { return false };
+        let is_granted = succeeded && matches!(method, Method::Acquire);
+        let belief = match method {
+            Method::Acquire if is_granted => Belief::Oldest(Some(create_revision)),
+            Method::Proclaim(named) => Belief::Exists(key, named, succeeded),
+            Method::Unlock if create_revision == 0 => return false,
+            Method::Acquire | Method::Resign(_) | Method::Unlock => {
+                Belief::Exists(key, create_revision, false)
             }
-        }
-        let stage = &mut self.lease.as_mut().filter(|_| call.purpose == Purpose::Awaited)?.stage;
-        let (entry, waiter) = match (std::mem::take(stage), response) {
-            (Stage::Entering, Some(Response::Txn(entered))) => {
-                let entry = self.queue.entry(call.lease, &entered);
-                let waiter = Waiter::new(&self.queue, &entry);
-                (entry, waiter)
-            }
-            (Stage::Reading(entry, mut waiter), Some(Response::Range(range))) => {
-                let revision = range.revision;
-                *stage = match waiter.on_read(range) {
-                    Ok(Turn::Read) => Stage::Reading(entry, waiter),
-                    Ok(Turn::Wait(wakeup)) => Stage::Sleeping(entry, waiter, wakeup),
-                    Ok(Turn::First) => {
-                        self.taken += 1;
-                        self.beliefs.push((revision, Belief::Oldest(Some(entry.revision))));
-                        Stage::Holding(entry)
-                    }
-                    Err(_) => {
-                        self.beliefs.push((revision, Belief::Exists(entry.key, entry.revision, false)));
-                        Stage::Idle
-                    }
-                };
-                let Stage::Reading(_, waiter) = stage else {
-                    let late = self.late.take_if(|_| matches!(stage, Stage::Holding(_)));
-                    return late.map(|withdrawal| (Op::Txn(withdrawal), Purpose::Aside));
-                };
-                return Some((Op::Range(waiter.read()), Purpose::Awaited));
-            }
-            (Stage::Reading(entry, _), _) => return Some((Op::Txn(entry.withdraw()), Purpose::Aside)),
-            // The key may still be deleted at any time, so it must not be used again.
-            (Stage::Leaving, None) => {
-                self.lease = None;
-                return None;
-            }
-            _ => return None,
         };
-        let read = waiter.read();
-        *stage = Stage::Reading(entry, waiter);
-        Some((Op::Range(read), Purpose::Awaited))
+        self.beliefs.push((revision, belief));
+        if is_granted && let Some(lease) = &mut self.lease {
+            lease.holding = Some(create_revision);
+            self.taken += 1;
+        }
+        is_granted
     }
 
     /// All that it was told is true. So each time that it got the lock, its key was the oldest one.
@@ -263,45 +230,52 @@ impl Locker {
 }
 
 impl<P: Simulated> World<P, Kv> {
-    pub(super) fn compete_for_lock(&mut self, n: usize) {
-        if self.workload.settings.has_locks {
-            let next = self.workload.programs[n].locker.on_tick(self.now);
-            self.call_for_lock(n, next);
-        }
-    }
-
-    fn call_for_lock(&mut self, n: usize, next: Next) {
-        let Some((op, purpose)) = next else { return };
-        let (credential, consistency) = (self.credential(n, ROOT, None), Consistency::Linearizable);
-        let programs = &mut self.workload.programs[n];
-        programs.locker.calls += 1;
-        // The program may have several calls at a time, so in the history, each has a client of its own.
-        let client = LOCKERS + n as u64 * 10_000 + programs.locker.calls;
-        let call = || Call { client, session: None, op: op.clone(), consistency };
-        let ticket = (!matches!(op, Op::Lease(_))).then(|| self.workload.recorder.invoke(self.now, call()));
-        let call = LockerCall { lease: programs.locker.requested.0, sent: self.now, ticket, purpose };
-        let caller = programs.ask(n, Asker::Locker(call));
-        let request = Self::request_for(credential, Command { session: None, op }, Some(consistency));
-        self.queue.immediately(SimEvent::Request { node: n, caller, request });
-    }
-
-    /// A program gets a reply, or none. While it has the lock, no other program may have it, unless a clock was wrong and
-    /// ended the other one's lease early.
-    pub(super) fn on_lock_reply(
-        &mut self,
-        n: usize,
-        mut call: LockerCall,
-        reply: Option<Reply>,
-    ) -> CheckResult {
-        if let (Some(ticket), Some(reply)) = (call.ticket.take(), reply.clone()) {
-            self.workload.recorder.complete(self.now, ticket, Some(self.nodes[n].id.0), outcome_of(reply));
+    pub(super) fn compete_for_lock(&mut self, n: usize) -> CheckResult {
+        if !self.workload.settings.has_locks {
+            return Ok(());
         }
         let locker = &mut self.workload.programs[n].locker;
-        let taken = locker.taken;
-        let next = locker.on_response(&call, reply.and_then(Result::ok));
-        let got = locker.held(self.now).filter(|_| locker.taken > taken);
-        self.call_for_lock(n, next);
-        self.wake_locker(n);
+        match locker.on_tick(self.now) {
+            Some(Action::Lease(op)) => {
+                let purpose = Purpose::Lease { id: locker.lease_id, sent: self.now };
+                self.request_for_lock(n, n, Op::Lease(op), purpose, 0);
+            }
+            Some(Action::Observe) => {
+                let first = locker.queue.first();
+                self.request_for_lock(n, n, Op::Range(first), Purpose::Observe, 0);
+            }
+            Some(Action::Call(method)) => self.begin_lock_call(n, method, n)?,
+            Some(Action::Retry) => self.retry_lock_call(n)?,
+            None => {}
+        }
+        self.wake_lock_calls(n)
+    }
+
+    fn begin_lock_call(&mut self, program: usize, method: Method, node: usize) -> CheckResult {
+        let locker = &mut self.workload.programs[program].locker;
+        let Some(call) = locker.call(method, node, self.now) else { return Ok(()) };
+        let running = NodeCall { program, number: locker.calls, node, call, read_at: 0 };
+        self.advance_lock_call(running)
+    }
+
+    /// A program gives up its call. In most cases, it repeats the call at the next honest node that is running.
+    pub(super) fn retry_lock_call(&mut self, program: usize) -> CheckResult {
+        let locker = &mut self.workload.programs[program].locker;
+        let Some(AwaitedCall { method, node, .. }) = locker.stop_waiting() else { return Ok(()) };
+        let repeats = locker.rng.chance(800);
+        let mut others = (node + 1..self.nodes.len()).chain(0..=node);
+        match others.find(|other| !self.nodes[*other].byzantine && self.nodes[*other].replica.is_some()) {
+            Some(next) if repeats => self.begin_lock_call(program, method, next),
+            _ => Ok(()),
+        }
+    }
+
+    /// A program gets the reply to its call. While it has the lock, no other program may have it, unless a clock was
+    /// wrong and ended the other one's lease early.
+    pub(super) fn on_queue_reply(&mut self, n: usize, reply: QueueReply) -> CheckResult {
+        let locker = &mut self.workload.programs[n].locker;
+        let is_granted = locker.on_reply(reply);
+        let got = locker.held(self.now).filter(|_| is_granted);
         let Some((_, until)) = got else { return Ok(()) };
         let honest = self.nodes.iter().filter(|node| !node.byzantine);
         let exact_since = honest.map(|node| node.clock.exact_since()).max().unwrap_or_default();
@@ -319,39 +293,5 @@ impl<P: Simulated> World<P, Kv> {
             other_until as f64 / 1e6
         );
         Err(Violation::new("locks-exclude", detail))
-    }
-
-    /// Shows a sleeping program the changes so far.
-    pub(super) fn wake_locker(&mut self, n: usize) {
-        let programs = &mut self.workload.programs[n];
-        let (Some(HeldLease { stage, .. }), Some(stream)) = (&mut programs.locker.lease, &programs.stream)
-        else {
-            return;
-        };
-        if let Stage::Sleeping(entry, waiter, wakeup) = stage
-            && wakeup.is_due(&stream.buffer)
-        {
-            let read = waiter.read();
-            *stage = Stage::Reading(entry.clone(), waiter.clone());
-            self.call_for_lock(n, Some((Op::Range(read), Purpose::Awaited)));
-        }
-    }
-
-    /// After the program has seen all changes of its node, the key that it waits for still exists, or not yet.
-    pub(super) fn check_sleep(&self, n: usize) -> CheckResult {
-        let programs = &self.workload.programs[n];
-        let (Some(HeldLease { stage: Stage::Sleeping(entry, _, wakeup), .. }), Some(_)) =
-            (&programs.locker.lease, &programs.stream)
-        else {
-            return Ok(());
-        };
-        let (store, key) = (self.store(n), wakeup.keys().key.clone());
-        let exists =
-            store.range(&RangeRequest { key, ..RangeRequest::default() }).is_ok_and(|range| range.count > 0);
-        if exists || store.revision() < entry.revision {
-            return Ok(());
-        }
-        let detail = format!("the program at {} waits for a key that is gone", self.nodes[n].name());
-        Err(Violation::new("waiters-wake", detail))
     }
 }

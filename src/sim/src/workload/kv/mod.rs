@@ -6,6 +6,7 @@ mod gateway_reads;
 mod gateway_watch;
 mod keepers;
 mod leases;
+mod lock_calls;
 mod lockers;
 mod logins;
 mod oracle;
@@ -33,7 +34,8 @@ use eavesdroppers::Eavesdropper;
 use gateway_watch::GatewayWatch;
 use keepers::Keepers;
 use leases::LeaseHolder;
-use lockers::{Locker, LockerCall};
+use lock_calls::{LockRequest, NodeCall};
+use lockers::Locker;
 use logins::Logins;
 use oracle::Answers;
 use restores::FormerCluster;
@@ -70,6 +72,8 @@ struct Programs {
     eavesdropper: Eavesdropper,
     holder: LeaseHolder,
     locker: Locker,
+    /// The calls of any program that wait for a lock at this node.
+    sleeping: Vec<NodeCall>,
     keepers: Keepers,
     feed: ChangeFeed,
     /// The watcher's stream, unless the node is Byzantine.
@@ -84,7 +88,7 @@ enum Asker {
     Eavesdropper,
     LeaseKeeper,
     Maintainer,
-    Locker(LockerCall),
+    Locker(LockRequest),
 }
 
 impl Programs {
@@ -189,6 +193,7 @@ impl Workload for Kv {
             eavesdropper: Eavesdropper::new(varied(RngStream::Eavesdroppers, id.0), &settings),
             holder: LeaseHolder::new(id, settings.has_locks, varied(RngStream::Holders, id.0)),
             locker: Locker::new(id, varied(RngStream::Lockers, id.0)),
+            sleeping: Vec::new(),
             keepers: Keepers::new(id, FaultModel::Crash, &settings), // Replaced when the node starts.
             feed: ChangeFeed::default(),
             stream: None,
@@ -316,7 +321,7 @@ impl Workload for Kv {
         programs.keepers = Keepers::new(world.nodes[node].id, P::FAULT_MODEL, &world.workload.settings);
         programs.keepers.times.start_over(world.nodes[node].clock.at(world.now));
         programs.asked.retain(|_, asker| matches!(asker, Asker::Locker(_)));
-        programs.locker.on_disconnected();
+        programs.sleeping.clear();
         programs.eavesdropper.on_start(world.observed.agreement.last());
         world.open_stream(node);
         world.eavesdrop(node);

@@ -46,7 +46,7 @@ impl<P: Simulated> World<P, Kv> {
         let replica = self.nodes[n].replica.as_ref().expect("only a running node has results");
         programs.eavesdropper.check_access(replica.executor.state(), &stream.buffer)?;
         self.wake_stream(n, 0);
-        self.wake_locker(n);
+        self.wake_lock_calls(n)?;
         self.check_sleep(n)
     }
 

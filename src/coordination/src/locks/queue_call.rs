@@ -1,0 +1,278 @@
+//! [`QueueCall`]: the whole life of a `Lock`, `Unlock`, `Campaign`, `Proclaim` or `Resign` call.
+//!
+//! A caller may leave at any point, and call again at another node. All calls with one lease share one key. The last
+//! request of an abandoned call may be executed at any later time, so that request must be harmless by then.
+//!
+//! # Invariants
+//!
+//! 1. A call relies on a key only after it has written the key. If the key exists already, the call *claims* it with a
+//!    write.
+//! 2. Every write has the condition that nobody has written the key since the call last saw it. So a late request
+//!    changes no key that a later call relies on.
+//! 3. An abandoned call withdraws only a key that it has created. A key that it has claimed may stand for a lock that
+//!    the caller holds, so that key is left to its lease.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use consensusctl_core::probe;
+use consensusctl_kv::{
+    Compare, CompareResult, CompareTarget, DeleteRangeRequest, EventBuffer, KeyRange, KeyValue, PutRequest,
+    RangeRequest, RangeResponse, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
+};
+
+use super::wait_queue::{WaitQueue, Wakeup};
+
+/// A call that concerns the caller's key in a [`WaitQueue`].
+///
+/// Its driver carries out one [step](Self::step) after another. If the caller leaves or a request fails, the driver
+/// [abandons](Self::abandon) the call.
+#[derive(Clone, Debug)]
+pub struct QueueCall {
+    key: Bytes,
+    goal: Goal,
+    stage: Stage,
+    /// The revision that created the key, once the call knows which key it means.
+    create_revision: Option<i64>,
+    /// The revision at which this call itself created the key.
+    created_here: Option<i64>,
+}
+
+#[derive(Clone, Debug)]
+enum Goal {
+    Acquire { queue: WaitQueue, lease: i64, value: Bytes },
+    Replace { value: Bytes },
+    Delete,
+}
+
+#[derive(Clone, Debug)]
+enum Stage {
+    /// Reads the key. A call that acquires creates the key if there is none.
+    Looking,
+    /// Claims, replaces or deletes the key, which was last written at this revision.
+    Writing {
+        mod_revision: i64,
+    },
+    /// Reads the key that was created just before the caller's key.
+    FindingPredecessor(WaitQueue),
+    Sleeping(WaitQueue, Wakeup),
+    /// All older keys are gone. Reads whether the caller's key is still there.
+    Confirming,
+    Done(QueueReply),
+}
+
+/// What the driver of a [`QueueCall`] does next.
+#[derive(Clone, Debug)]
+pub enum QueueStep {
+    /// Execute a transaction that may create the key. Pass the response to [`QueueCall::on_executed`] even if the
+    /// caller has left, because the response says whether there is a key to withdraw.
+    Enter(TxnRequest),
+    /// Execute a transaction, and pass the response to [`QueueCall::on_executed`].
+    Write(TxnRequest),
+    /// Read linearizably, and pass the response to [`QueueCall::on_read`].
+    Read(RangeRequest),
+    /// Wait until these keys change: see [`QueueCall::on_changes`].
+    Wait(KeyRange),
+    /// Answer the caller.
+    Reply(QueueReply),
+}
+
+/// The result of a [`QueueCall`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueueReply {
+    /// Whether the call has reached its goal. Otherwise, the caller's key is gone.
+    pub succeeded: bool,
+    /// The store's revision at which that was so.
+    pub revision: i64,
+    /// The caller's key.
+    pub key: Bytes,
+    /// The revision that created the key; 0 if the call has never seen the key.
+    pub create_revision: i64,
+}
+
+impl QueueCall {
+    /// `Lock` or `Campaign`: gives the key of `lease` this value, and waits until that key is the oldest in the queue.
+    pub fn acquire(queue: &WaitQueue, lease: i64, value: Bytes) -> Self {
+        Self::new(queue.key_of(lease), None, Goal::Acquire { queue: queue.clone(), lease, value })
+    }
+
+    /// `Proclaim`: replaces the value of the key that was created at `create_revision`.
+    pub fn proclaim(key: Bytes, create_revision: i64, value: Bytes) -> Self {
+        Self::new(key, Some(create_revision), Goal::Replace { value })
+    }
+
+    /// `Resign`: deletes the key that was created at `create_revision`.
+    pub fn resign(key: Bytes, create_revision: i64) -> Self {
+        Self::new(key, Some(create_revision), Goal::Delete)
+    }
+
+    /// `Unlock`: deletes the key that exists now, but no later key of the same name.
+    pub fn unlock(key: Bytes) -> Self {
+        Self::new(key, None, Goal::Delete)
+    }
+
+    fn new(key: Bytes, create_revision: Option<i64>, goal: Goal) -> Self {
+        Self { key, goal, stage: Stage::Looking, create_revision, created_here: None }
+    }
+
+    /// The bytes of keys and values in the call's largest request.
+    pub fn request_bytes(&self) -> usize {
+        match &self.goal {
+            Goal::Acquire { value, .. } => 3 * self.key.len() + value.len(),
+            Goal::Replace { value } => 2 * self.key.len() + value.len(),
+            Goal::Delete => 2 * self.key.len(),
+        }
+    }
+
+    /// What to do now. The step stays the same until its result is reported.
+    pub fn step(&self) -> QueueStep {
+        match (&self.stage, &self.goal) {
+            (Stage::Looking, Goal::Acquire { lease, value, .. }) => {
+                let create = TxnOp::Put(PutRequest { lease: *lease, ..self.put(value) });
+                let failure = vec![TxnOp::Range(self.read_key())];
+                QueueStep::Enter(TxnRequest { failure, ..self.if_unchanged(0, create) })
+            }
+            (Stage::Looking | Stage::Confirming, _) => QueueStep::Read(self.read_key()),
+            (Stage::Writing { mod_revision }, Goal::Acquire { value, .. } | Goal::Replace { value }) => {
+                let replace = TxnOp::Put(PutRequest { ignore_lease: true, ..self.put(value) });
+                QueueStep::Write(self.if_unchanged(*mod_revision, replace))
+            }
+            (Stage::Writing { mod_revision }, Goal::Delete) => {
+                QueueStep::Write(self.if_unchanged(*mod_revision, self.delete()))
+            }
+            (Stage::FindingPredecessor(queue), _) => {
+                QueueStep::Read(queue.last_before(self.create_revision.unwrap_or_default()))
+            }
+            (Stage::Sleeping(_, wakeup), _) => QueueStep::Wait(wakeup.keys().clone()),
+            (Stage::Done(reply), _) => QueueStep::Reply(reply.clone()),
+        }
+    }
+
+    /// Handles the response to [`QueueStep::Enter`] or [`QueueStep::Write`].
+    pub fn on_executed(&mut self, response: &TxnResponse) {
+        if !response.succeeded {
+            self.stage = self.after_failed_condition(response);
+            return;
+        }
+        if matches!(self.stage, Stage::Looking) {
+            self.create_revision = Some(response.revision);
+            self.created_here = Some(response.revision);
+        }
+        self.stage = match &self.goal {
+            Goal::Acquire { queue, .. } => Stage::FindingPredecessor(queue.clone()),
+            Goal::Replace { .. } | Goal::Delete => self.done(true, response.revision),
+        };
+    }
+
+    fn after_failed_condition(&mut self, response: &TxnResponse) -> Stage {
+        if let Some(TxnOpResponse::Range(range)) = response.responses.first()
+            && let Some(existing) = range.kvs.first()
+        {
+            probe!("a caller enters a queue again");
+            return self.begin_writing(existing);
+        }
+        // Another call has written the key since this call saw it.
+        Stage::Looking
+    }
+
+    /// Handles the response to [`QueueStep::Read`].
+    pub fn on_read(&mut self, response: &RangeResponse) {
+        let found = response.kvs.first();
+        let own = found.filter(|kv| self.create_revision.is_none_or(|meant| meant == kv.create_revision));
+        self.stage = match (&self.stage, own) {
+            (Stage::FindingPredecessor(_), _) if found.is_none() => Stage::Confirming,
+            (Stage::FindingPredecessor(queue), _) => {
+                Stage::Sleeping(queue.clone(), queue.after_first(found, response.revision))
+            }
+            (Stage::Confirming, _) => {
+                probe!("a waiter's key is gone when its turn comes", if own.is_none());
+                self.done(own.is_some(), response.revision)
+            }
+            (_, Some(own)) => self.begin_writing(own),
+            (_, None) => self.done(false, response.revision),
+        };
+    }
+
+    /// Ends a [`QueueStep::Wait`] if the latest changes give a reason, and returns whether they do. Must be called when
+    /// the wait begins, and whenever there are new changes.
+    pub fn on_changes(&mut self, events: &EventBuffer) -> bool {
+        let Stage::Sleeping(_, wakeup) = &mut self.stage else { return false };
+        let is_due = wakeup.is_due(events);
+        if is_due {
+            self.wake();
+        }
+        is_due
+    }
+
+    /// Ends a [`QueueStep::Wait`], for a driver that watches the keys itself. Waking early is harmless.
+    pub fn wake(&mut self) {
+        if let Stage::Sleeping(queue, _) = &self.stage {
+            self.stage = Stage::FindingPredecessor(queue.clone());
+        }
+    }
+
+    /// Ends a call whose caller gets no [`QueueReply`]. Returns the cleanup, if the call has something to undo.
+    pub fn abandon(self) -> Option<Withdrawal> {
+        let created = self.created_here?;
+        let request = self.if_unchanged(created, self.delete());
+        Some(Withdrawal { request, attempts_left: Withdrawal::ATTEMPTS })
+    }
+
+    fn begin_writing(&mut self, existing: &KeyValue) -> Stage {
+        self.create_revision = Some(existing.create_revision);
+        Stage::Writing { mod_revision: existing.mod_revision }
+    }
+
+    fn done(&self, succeeded: bool, revision: i64) -> Stage {
+        let create_revision = self.create_revision.unwrap_or_default();
+        Stage::Done(QueueReply { succeeded, revision, key: self.key.clone(), create_revision })
+    }
+
+    fn read_key(&self) -> RangeRequest {
+        RangeRequest { key: self.key.clone(), keys_only: true, ..RangeRequest::default() }
+    }
+
+    fn put(&self, value: &Bytes) -> PutRequest {
+        PutRequest { key: self.key.clone(), value: value.clone(), ..PutRequest::default() }
+    }
+
+    fn delete(&self) -> TxnOp {
+        TxnOp::DeleteRange(DeleteRangeRequest { key: self.key.clone(), ..DeleteRangeRequest::default() })
+    }
+
+    /// A write with the condition of invariant 2. A key that does not exist has the revision 0.
+    fn if_unchanged(&self, mod_revision: i64, write: TxnOp) -> TxnRequest {
+        let unchanged = Compare {
+            result: CompareResult::Equal,
+            target: CompareTarget::Mod(mod_revision),
+            key: self.key.clone(),
+            range_end: Bytes::new(),
+        };
+        TxnRequest { compare: vec![unchanged], success: vec![write], failure: Vec::new() }
+    }
+}
+
+/// The attempts to delete the key of an abandoned call. The driver executes one after another, until one gets a
+/// response. If none does, the key ends with its lease.
+#[derive(Clone, Debug)]
+pub struct Withdrawal {
+    request: TxnRequest,
+    attempts_left: usize,
+}
+
+impl Withdrawal {
+    /// The pause after an attempt that has failed.
+    pub const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+    /// Enough attempts to outlast the lease that a caller without a lease is given.
+    const ATTEMPTS: usize = 60;
+}
+
+impl Iterator for Withdrawal {
+    type Item = TxnRequest;
+
+    fn next(&mut self) -> Option<TxnRequest> {
+        self.attempts_left = self.attempts_left.checked_sub(1)?;
+        Some(self.request.clone())
+    }
+}

@@ -1,0 +1,183 @@
+//! The [`QueueCall`]s that nodes run for the [`Locker`](super::lockers::Locker)s, as etcd's `Lock` and `Election`
+//! services do. A call may outlive its caller's interest, and its requests may be late.
+
+use consensusctl_check::{Call, Consistency, Ticket};
+use consensusctl_coordination::{QueueCall, QueueStep, Withdrawal};
+use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
+use consensusctl_kv::{Command, Op, ROOT, RangeRequest, Reply, Response};
+
+use super::{Asker, Kv, outcome_of};
+use crate::world::World;
+use crate::world::event::SimEvent;
+
+/// The first id in the history of the requests for a lock.
+const FIRST_CLIENT: u64 = 1_000_000;
+
+/// How often a write is held up on its way, per mille, and for how long at most, in microseconds.
+const LATE_WRITES: u64 = 120;
+const MAX_LATENESS: u64 = 1_500_000;
+
+/// How often a caller leaves during a step although its timeout has not passed, per mille.
+const EARLY_CANCELLATIONS: u64 = 40;
+
+/// A call in progress at a node.
+#[derive(Debug)]
+pub(super) struct NodeCall {
+    /// The position of the program that has called.
+    pub(super) program: usize,
+    /// Counts the calls of that program.
+    pub(super) number: u64,
+    /// The position of the node that serves the call.
+    pub(super) node: usize,
+    pub(super) call: QueueCall,
+    /// The revision of the call's last read.
+    pub(super) read_at: i64,
+}
+
+/// A request that waits for its reply.
+#[derive(Debug)]
+pub(super) struct LockRequest {
+    /// The request's place in the history, if it concerns keys.
+    ticket: Option<Ticket>,
+    node: usize,
+    purpose: Purpose,
+}
+
+/// What the reply to a request is for.
+#[derive(Debug)]
+pub(super) enum Purpose {
+    /// The program grants or renews this lease, at this time.
+    Lease {
+        id: i64,
+        sent: u64,
+    },
+    /// The program learns who leads, as with `Observe` of etcd's `Election` service.
+    Observe,
+    Step(Box<NodeCall>),
+    Withdraw(Withdrawal),
+}
+
+impl<P: Simulated> World<P, Kv> {
+    /// Sends a request to a node on behalf of a program, after `delay` microseconds.
+    pub(super) fn request_for_lock(
+        &mut self,
+        program: usize,
+        node: usize,
+        op: Op,
+        purpose: Purpose,
+        delay: u64,
+    ) {
+        let credential = self.credential(node, ROOT, None);
+        let consistency = Consistency::Linearizable;
+        let programs = &mut self.workload.programs[program];
+        // A program may have several requests at a time, so in the history, each has a client of its own.
+        let client = FIRST_CLIENT * (program as u64 + 1) + programs.last;
+        let call = || Call { client, session: None, op: op.clone(), consistency };
+        let ticket = (!matches!(op, Op::Lease(_))).then(|| self.workload.recorder.invoke(self.now, call()));
+        let caller = programs.ask(program, Asker::Locker(LockRequest { ticket, node, purpose }));
+        let request = Self::request_for(credential, Command { session: None, op }, Some(consistency));
+        self.queue.at(self.now + delay, SimEvent::Request { node, caller, request });
+    }
+
+    /// Takes the next step of a call, or abandons the call if its caller has left.
+    pub(super) fn advance_lock_call(&mut self, mut running: NodeCall) -> CheckResult {
+        let NodeCall { program, node, number, .. } = running;
+        if !self.workload.programs[program].locker.awaits(number) {
+            self.abandon_lock_call(running);
+            return Ok(());
+        }
+        if let Some(stream) = &self.workload.programs[node].stream {
+            running.call.on_changes(&stream.buffer);
+        }
+        let (op, delay) = match running.call.step() {
+            QueueStep::Enter(txn) | QueueStep::Write(txn) => (Op::Txn(txn), self.lateness(program)),
+            QueueStep::Read(range) => (Op::Range(range), 0),
+            QueueStep::Wait(_) => {
+                self.workload.programs[node].sleeping.push(running);
+                return Ok(());
+            }
+            QueueStep::Reply(reply) => return self.on_queue_reply(program, reply),
+        };
+        self.request_for_lock(program, node, op, Purpose::Step(Box::new(running)), delay);
+        if self.workload.programs[program].locker.rng.chance(EARLY_CANCELLATIONS) {
+            return self.retry_lock_call(program);
+        }
+        Ok(())
+    }
+
+    fn lateness(&mut self, program: usize) -> u64 {
+        let rng = &mut self.workload.programs[program].locker.rng;
+        if self.progress.quiet.is_none() && rng.chance(LATE_WRITES) { rng.below(MAX_LATENESS) } else { 0 }
+    }
+
+    fn abandon_lock_call(&mut self, NodeCall { program, node, call, .. }: NodeCall) {
+        if let Some(withdrawal) = call.abandon() {
+            let delay = self.lateness(program);
+            self.withdraw(program, node, withdrawal, delay);
+        }
+    }
+
+    fn withdraw(&mut self, program: usize, node: usize, mut withdrawal: Withdrawal, delay: u64) {
+        if self.nodes[node].replica.is_some()
+            && let Some(attempt) = withdrawal.next()
+        {
+            self.request_for_lock(program, node, Op::Txn(attempt), Purpose::Withdraw(withdrawal), delay);
+        }
+    }
+
+    /// A request on behalf of a program gets a reply, or none.
+    pub(super) fn on_lock_reply(
+        &mut self,
+        program: usize,
+        request: LockRequest,
+        reply: Option<Reply>,
+    ) -> CheckResult {
+        let LockRequest { ticket, node, purpose } = request;
+        if let (Some(ticket), Some(reply)) = (ticket, reply.clone()) {
+            self.workload.recorder.complete(self.now, ticket, Some(self.nodes[node].id.0), outcome_of(reply));
+        }
+        let locker = &mut self.workload.programs[program].locker;
+        match (purpose, reply.and_then(Result::ok)) {
+            (Purpose::Lease { id, sent }, Some(Response::Lease(response))) => {
+                locker.on_lease(id, sent, &response.result)
+            }
+            (Purpose::Observe, Some(Response::Range(first))) => locker.on_observed(&first),
+            (Purpose::Step(mut running), Some(Response::Txn(response))) => {
+                running.call.on_executed(&response);
+                return self.advance_lock_call(*running);
+            }
+            (Purpose::Step(mut running), Some(Response::Range(response))) => {
+                running.read_at = response.revision;
+                running.call.on_read(&response);
+                return self.advance_lock_call(*running);
+            }
+            (Purpose::Step(running), _) => self.abandon_lock_call(*running),
+            (Purpose::Withdraw(withdrawal), None) if self.progress.quiet.is_none() => {
+                self.withdraw(program, node, withdrawal, Withdrawal::RETRY_PAUSE.as_micros() as u64);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Lets the calls that sleep at a node notice new changes, and callers that have left.
+    pub(super) fn wake_lock_calls(&mut self, node: usize) -> CheckResult {
+        let sleeping = std::mem::take(&mut self.workload.programs[node].sleeping);
+        sleeping.into_iter().try_for_each(|running| self.advance_lock_call(running))
+    }
+
+    /// After a call has seen all changes of its node, the key that it waits for still exists, or does not exist yet.
+    pub(super) fn check_sleep(&self, node: usize) -> CheckResult {
+        let store = self.store(node);
+        for running in &self.workload.programs[node].sleeping {
+            let QueueStep::Wait(keys) = running.call.step() else { continue };
+            let read = store.range(&RangeRequest { key: keys.key, ..RangeRequest::default() });
+            let exists = read.is_ok_and(|range| range.count > 0);
+            if !exists && store.revision() >= running.read_at {
+                let detail = format!("a call at {} waits for a key that is gone", self.nodes[node].name());
+                return Err(Violation::new("waiters-wake", detail));
+            }
+        }
+        Ok(())
+    }
+}
