@@ -412,7 +412,7 @@ fn with_a_full_disk_writes_are_refused_until_there_is_space_and_no_data_is_lost(
         (output.code != 0).then_some(output)
     });
     let full = format!(
-        "error: {} refused: etcdserver: mvcc: database space exceeded\n\
+        "error: {} refused: etcdserver: the disk is full\n\
          hint: free some space on the nodes' disks; they then continue by themselves",
         lab.address(1)
     );

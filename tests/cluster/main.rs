@@ -5,6 +5,7 @@
 mod alarms;
 mod backup;
 mod bft;
+mod calls;
 mod crowd;
 mod everywhere;
 mod faults;

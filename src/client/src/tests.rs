@@ -9,6 +9,7 @@ use bytes::Bytes;
 use consensusctl_core::{Decode as _, Encode as _, NodeId};
 use consensusctl_kv as kv;
 use consensusctl_kv::{Command, KvError, Op, PutRequest, PutResponse, Reply, SessionTag};
+use futures_util::stream::{BoxStream, StreamExt as _};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
@@ -60,6 +61,7 @@ impl TestNode {
             .add_service(KvServer::new(node.clone()))
             .add_service(MaintenanceServer::new(node.clone()))
             .add_service(SessionServiceServer::new(node.clone()))
+            .add_service(pb::watch_server::WatchServer::new(node.clone()))
             .serve_with_incoming(TcpListenerStream::new(listener));
         tokio::spawn(server);
         (node, address)
@@ -410,4 +412,32 @@ async fn the_error_for_an_invalid_address_shows_the_format() {
         assert!(matches!(&error, Error::Refused { message, .. } if message.contains("host:port")), "{error}");
     }
     assert!(ControlClient::new("nowhere", None).is_err());
+}
+
+/// A node has every change up to the revision that equals its id, and never gets another.
+#[tonic::async_trait]
+impl pb::watch_server::Watch for TestNode {
+    type WatchStream = BoxStream<'static, Result<pb::WatchResponse, Status>>;
+
+    async fn watch(
+        &self,
+        requests: Request<tonic::Streaming<pb::WatchRequest>>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let header = Some(pb::ResponseHeader { revision: self.id as i64, ..Default::default() });
+        let progress = move |_| Ok(pb::WatchResponse { header, ..Default::default() });
+        Ok(Response::new(requests.into_inner().map(progress).boxed()))
+    }
+}
+
+#[tokio::test]
+async fn a_watch_leaves_a_node_that_stays_behind_what_the_client_has_seen() {
+    let (_, behind) = TestNode::start(1, 1, [Step::Fail(Status::unavailable("full"))]).await;
+    let (_, ahead) = TestNode::start(2, 1, []).await;
+    let client = Client::connect(&[behind, ahead], Options::default()).await.unwrap();
+    client.any_node().nodes.prefer(0);
+    let mut watch = client.watch(&kv::KeyRange::ALL, 1);
+    assert_eq!(watch.next().await.unwrap().through, 1);
+    assert_eq!(client.put(PutRequest::default()).await.unwrap().revision, 2);
+    let next = tokio::time::timeout(Duration::from_mins(1), watch.next()).await.expect("the watch moves on");
+    assert_eq!(next.unwrap().through, 2);
 }

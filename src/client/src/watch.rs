@@ -5,6 +5,8 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -33,7 +35,7 @@ const MAX_RESPONSE_BYTES: usize = 24 << 20;
 /// The limit for the changes of one revision, in bytes.
 const MAX_REVISION_BYTES: usize = 256 << 20;
 
-/// How long a node may leave a request for progress unanswered before it counts as failed.
+/// How long a node may leave a request for progress unanswered, or stay at an old revision, before it counts as failed.
 const SILENCE: Duration = Duration::from_secs(5);
 
 /// How often to ask a node up to which revision it has reported everything.
@@ -44,6 +46,20 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// What a watch, or one node, reports next.
 pub(crate) type WatchReport = Result<Changes, WatchEnd>;
+
+/// The highest revision in the responses that a client has accepted. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SeenRevision(Arc<AtomicI64>);
+
+impl SeenRevision {
+    pub(crate) fn note(&self, revision: i64) {
+        self.0.fetch_max(revision, Ordering::Relaxed);
+    }
+
+    fn get(&self) -> i64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
 
 /// Why a watch has ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -96,15 +112,16 @@ impl Watch {
 }
 
 /// Sends the changes of `keys` from revision `from` on, as reported by one node after another, until the receiver is
-/// dropped or a node refuses.
+/// dropped or a node refuses. Leaves a node that stays behind the revision `seen`.
 pub(crate) async fn follow(
     endpoints: impl Iterator<Item = Endpoint>,
     keys: KeyRange,
     mut from: i64,
+    seen: SeenRevision,
     reports: mpsc::Sender<WatchReport>,
 ) {
     for endpoint in endpoints {
-        let Err(ended) = try_to_follow(&endpoint, &keys, &mut from, &reports).await;
+        let Err(ended) = try_to_follow(&endpoint, &keys, &mut from, &seen, &reports).await;
         let end = match ended {
             Ended::Everywhere(end) => end,
             Ended::Here(why) if why.code() == Code::Unimplemented => {
@@ -145,6 +162,7 @@ async fn try_to_follow(
     endpoint: &Endpoint,
     keys: &KeyRange,
     from: &mut i64,
+    seen: &SeenRevision,
     reports: &mpsc::Sender<WatchReport>,
 ) -> Result<Infallible, Ended> {
     let (requests, stream) = mpsc::channel(2);
@@ -184,6 +202,7 @@ async fn try_to_follow(
         let last = rest.last().map_or(0, Change::revision);
         // More changes of the last revision may follow a part.
         let through = if is_part { last - 1 } else { through };
+        let stays_behind = !is_part && through < *from && *from <= seen.get();
         if through >= *from {
             let later = rest.split_off(rest.partition_point(|change| change.revision() <= through));
             let changes = std::mem::replace(&mut rest, later);
@@ -193,7 +212,9 @@ async fn try_to_follow(
         if is_part && rest.iter().map(Change::bytes).sum::<usize>() > MAX_REVISION_BYTES {
             return Err(Ended::Everywhere(WatchEnd::TooLarge { revision: last }));
         }
-        silence = Instant::now() + SILENCE;
+        if !stays_behind {
+            silence = Instant::now() + SILENCE;
+        }
     }
 }
 

@@ -150,7 +150,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Samples the counters if that is due. Heartbeats wake the core often enough, so this needs no timer.
+    /// Samples the counters and the progress if that is due. Heartbeats wake the core often enough, so this needs no timer.
     fn sample(&mut self) {
         let now = self.clock.now();
         let passed = now.since(self.sampled);
@@ -158,6 +158,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             return;
         }
         self.sampled = now;
+        self.links.announce_applied(self.sequencer.status().applied);
         // The wall clock may be set back.
         let at_us =
             self.samples.back().map_or_else(unix_micros, |last| last.at_us + passed.as_micros() as u64);

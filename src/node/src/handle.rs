@@ -1,6 +1,6 @@
 //! [`Handle`]: the interface of a running node for requests, status and fault injection.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -117,6 +117,12 @@ impl<M: StateMachine> Handle<M> {
         let member =
             |(id, member): (NodeId, &consensus::Member)| Member { id, address: member.address.clone() };
         configuration.members().map(member).collect()
+    }
+
+    /// Where a member may be reached: at its replicated address, or at the address in this node's settings.
+    pub fn addresses_of(&self, id: NodeId) -> BTreeSet<String> {
+        let known = self.members().into_iter().chain(self.shared.config.members.iter().cloned());
+        known.filter(|member| member.id == id).map(|member| member.address).collect()
     }
 
     /// The incarnation of the node, which grows with every start.

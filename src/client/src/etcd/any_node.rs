@@ -31,7 +31,7 @@ use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::pb::session::session_service_client::SessionServiceClient;
 use crate::proto::pb::session::{ExecuteRequest, OpenRequest};
 use crate::proto::{Reason, set_session};
-use crate::watch::{Watch, follow};
+use crate::watch::{SeenRevision, Watch, follow};
 
 /// How long to look for the leader. Knowing it only saves time, so the search must be short.
 const LEADER_SEARCH: Duration = Duration::from_millis(300);
@@ -47,6 +47,8 @@ pub(crate) struct AnyNode {
     session: Mutex<Option<ClientSession>>,
     /// Whether writes belong to a session: unless the options say no, or the server has turned out to have none, as etcd.
     uses_sessions: AtomicBool,
+    /// Shared with the clients of other users.
+    seen: SeenRevision,
 }
 
 impl AnyNode {
@@ -62,14 +64,28 @@ impl AnyNode {
             return Err(Error::Unreachable { message: "no endpoint was given".to_owned() });
         }
         let (nodes, uses_sessions) = (Nodes::new(endpoints, &login), options.sessions.into());
-        Ok(Self { nodes, options, login, session: Mutex::new(None), uses_sessions })
+        Ok(Self {
+            nodes,
+            options,
+            login,
+            session: Mutex::new(None),
+            uses_sessions,
+            seen: SeenRevision::default(),
+        })
     }
 
     /// A client with the same connections, this proof of who makes its calls, and a session of its own.
     pub(crate) fn with_login(&self, login: &Login) -> Self {
         let (nodes, options) = (self.nodes.with_login(login), self.options.clone());
         let uses_sessions = options.sessions.into();
-        Self { nodes, options, login: login.clone(), session: Mutex::new(None), uses_sessions }
+        Self {
+            nodes,
+            options,
+            login: login.clone(),
+            session: Mutex::new(None),
+            uses_sessions,
+            seen: self.seen.clone(),
+        }
     }
 
     /// Executes an operation that etcd's API does not have.
@@ -84,7 +100,10 @@ impl AnyNode {
             let answer = self.call(op, tag, request, send).await?;
             let reply = Reply::from_bytes(answer.reply);
             let unreadable = |error: DecodeError| Error::Unknown { message: error.to_string() };
-            reply.map_err(unreadable)?.map_err(|error| Error::refused("the cluster", error))
+            reply
+                .map_err(unreadable)?
+                .map_err(|error| Error::refused("the cluster", error))
+                .inspect(|response| self.seen.note(response.revision()))
         })
     }
 
@@ -145,7 +164,11 @@ impl AnyNode {
                 let request = limit.mark(Request::new(request.clone()));
                 async move { kv(connection).range(request).await }
             };
-            self.nodes.call(Retry::Always, self.timeouts(), send).await.map(Into::into)
+            self.nodes
+                .call(Retry::Always, self.timeouts(), send)
+                .await
+                .map(RangeResponse::from)
+                .inspect(|response| self.seen.note(response.revision))
         })
     }
 
@@ -167,7 +190,8 @@ impl AnyNode {
         tag: Option<SessionTag>,
     ) -> BoxFuture<'_, Result<PutResponse, Error>> {
         let send = |connection, request| async move { kv(connection).put(request).await };
-        Box::pin(self.call(Op::Put(put.clone()), tag, pb::PutRequest::from(put), send).ok_into())
+        let call = self.call(Op::Put(put.clone()), tag, pb::PutRequest::from(put), send);
+        Box::pin(call.map_ok(PutResponse::from).inspect_ok(|response| self.seen.note(response.revision)))
     }
 
     /// Deletes a key or a range of keys.
@@ -177,9 +201,10 @@ impl AnyNode {
         tag: Option<SessionTag>,
     ) -> BoxFuture<'_, Result<DeleteRangeResponse, Error>> {
         let send = |connection, request| async move { kv(connection).delete_range(request).await };
+        let call =
+            self.call(Op::DeleteRange(delete.clone()), tag, pb::DeleteRangeRequest::from(delete), send);
         Box::pin(
-            self.call(Op::DeleteRange(delete.clone()), tag, pb::DeleteRangeRequest::from(delete), send)
-                .ok_into(),
+            call.map_ok(DeleteRangeResponse::from).inspect_ok(|response| self.seen.note(response.revision)),
         )
     }
 
@@ -195,7 +220,9 @@ impl AnyNode {
             };
             let answer = self.call(Op::Txn(txn.clone()), tag, pb::TxnRequest::from(txn), send).await?;
             // The transaction was executed, but an invalid answer does not show what it did.
-            TxnResponse::try_from(answer).map_err(|error| Error::Unknown { message: error.to_string() })
+            TxnResponse::try_from(answer)
+                .inspect(|response| self.seen.note(response.revision))
+                .map_err(|error| Error::Unknown { message: error.to_string() })
         })
     }
 
@@ -214,7 +241,7 @@ impl AnyNode {
     /// Watches keys from revision `from` on, and returns the changes that a node reports.
     pub(crate) fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
         let (endpoints, keys) = (self.nodes.cycle(), keys.clone());
-        Watch::new(|reports| follow(endpoints, keys, from, reports))
+        Watch::new(|reports| follow(endpoints, keys, from, self.seen.clone(), reports))
     }
 
     /// Also turns to these members from now on.

@@ -15,7 +15,7 @@ use crate::Error;
 use crate::etcd::any_node::AnyNode;
 use crate::login::Login;
 use crate::options::Options;
-use crate::watch::{Watch, WatchEnd, WatchReport, follow};
+use crate::watch::{SeenRevision, Watch, WatchEnd, WatchReport, follow};
 
 /// The current members. The driver updates them, and calls and watches that ask single replicas use them.
 #[derive(Debug)]
@@ -122,7 +122,8 @@ impl MemberEndpoints {
             let (replicas, votes, keys) = (endpoints.len(), current.votes, keys.clone());
             let start = move |replica: usize, from| {
                 let (endpoint, keys) = (std::iter::repeat(endpoints[replica].clone()), keys.clone());
-                Watch::new(|reports| follow(endpoint, keys, from, reports))
+                // All replicas are followed at once, so there is none to leave.
+                Watch::new(|reports| follow(endpoint, keys, from, SeenRevision::default(), reports))
             };
             let mut watch = Watch::new(|reports| agree(start, replicas, votes, from, reports));
             loop {

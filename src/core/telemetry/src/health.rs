@@ -93,6 +93,8 @@ pub struct LinkReport {
     pub loss_per_mille: u64,
     /// How far its clock is at least ahead of this node's, or behind if negative.
     pub clock_offset_ms: i64,
+    /// The highest index that the peer claims to have executed, as of about a second ago.
+    pub applied: u64,
     /// What it says about itself.
     pub advertised: Advertised,
 }

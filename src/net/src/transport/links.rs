@@ -184,6 +184,11 @@ impl<P: Wire> Links<P> {
         self.sender.send_modify(|sender| sender.advertised = advertised);
     }
 
+    /// Tells the peers the highest index that this replica has executed.
+    pub fn announce_applied(&self, index: u64) {
+        self.sender.send_modify(|sender| sender.applied = index);
+    }
+
     /// The links that are currently refused, by a peer or by this replica, and why: one sentence each.
     pub fn refusals(&self) -> Vec<String> {
         self.shared.peers.refusals.descriptions()

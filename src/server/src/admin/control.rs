@@ -11,6 +11,7 @@ use consensusctl_core::transport::Subject;
 use consensusctl_core::{
     Decode as _, DesiredMember, Digest, Encode as _, Index, MembershipRequest, NodeId, Proofs,
 };
+use consensusctl_kv::Renewal;
 use consensusctl_net::tls::{CredentialFiles, Credentials, PeerIdentity, keeping_revocations};
 use consensusctl_net::transport::Rule;
 use consensusctl_telemetry::{ConfigurationReport, Position, Recorded};
@@ -120,6 +121,20 @@ impl ControlService for Control {
         admit_operator(&request)?;
         let status = self.node.full_status(!request.into_inner().brief).await.map_err(node_error)?;
         Ok(Response::new((&status).into()))
+    }
+
+    async fn get_lease_time(
+        &self,
+        request: Request<pb::GetLeaseTimeRequest>,
+    ) -> Result<Response<pb::GetLeaseTimeResponse>, Status> {
+        let caller = request.extensions().get().and_then(PeerIdentity::subject);
+        if !matches!(caller, Some(Subject::Node(id)) if self.node.configuration().get(id).is_some()) {
+            return Err(Status::permission_denied("this call needs the certificate of a member"));
+        }
+        let pb::GetLeaseTimeRequest { lease, renewal, ttl } = request.into_inner();
+        let remaining =
+            self.node.measured_time(Renewal { number: renewal, lease, ttl }).await.map_err(node_error)?;
+        Ok(Response::new(pb::GetLeaseTimeResponse { remaining_ms: remaining.as_millis() as u64 }))
     }
 
     async fn set_certificate(

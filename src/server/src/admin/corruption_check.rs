@@ -1,4 +1,4 @@
-//! [`CorruptionCheck`]: finds nodes whose data differs from that of the others, as etcd does with
+//! [`check_for_corruption`]: finds nodes whose data differs from that of the others, as etcd does with
 //! `--corrupt-check-time`.
 //!
 //! Under BFT, replicas compare their states at every checkpoint, and replace a wrong one. Under crash faults, a node
@@ -9,16 +9,15 @@
 //! reports that committed writes [were lost](consensusctl_core::Status::lost).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use consensusctl_client::proto::pb::etcdserverpb::HashKvRequest;
 use consensusctl_client::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use consensusctl_core::{FaultModel, NodeId, Role};
-use consensusctl_kv::{Alarm, AlarmKind, Maintenance, Store};
+use consensusctl_kv::{Alarm, AlarmKind, Maintenance};
 use consensusctl_net::tls::Credentials;
 use consensusctl_node::{Member, NodeError};
+use consensusctl_telemetry::NodeStatus;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tonic::transport::Endpoint;
@@ -32,7 +31,7 @@ const CHECK_INTERVAL: Duration = Duration::from_hours(1);
 /// The minimum time between two checks, however often nodes come and go. A returning node may have entries from another
 /// leader of the same term, if a third one has forgotten its vote; Raft itself cannot tell.
 const MIN_INTERVAL: Duration = Duration::from_mins(1);
-/// How often a node checks whether it has an alarm.
+/// How often a node checks whether it has to raise an alarm, or to compare the data.
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for the hash of a node, which may have to catch up first.
 const HASH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,66 +40,22 @@ const HASHED_PER_SECOND: u64 = 16 << 20;
 /// How long to wait before a node is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// The services that need the node's data.
-const CLIENT_SERVICES: [&str; 6] = [
-    "/etcdserverpb.KV/",
-    "/etcdserverpb.Watch/",
-    "/etcdserverpb.Lease/",
-    "/v3lockpb.Lock/",
-    "/v3electionpb.Election/",
-    "/consensusctl.session.v1.SessionService/",
-];
-
-/// Checks a node's data until this is dropped. Without a node, there is nothing to check.
-#[derive(Default)]
-pub(crate) struct CorruptionCheck {
-    /// Whether this node's data is known to be wrong.
-    is_wrong: Arc<AtomicBool>,
-    task: JoinSet<()>,
-}
-
-impl CorruptionCheck {
-    /// Starts to check. Must be called within a tokio runtime.
-    pub(crate) fn start(node: &Handle) -> Self {
-        let mut check = Self::default();
-        if node.fault_model() == FaultModel::Crash {
-            let checker = CorruptionChecker {
-                node: node.clone(),
-                is_wrong: Arc::clone(&check.is_wrong),
-                due: None,
-                not_before: Instant::now(),
-                absent: BTreeSet::new(),
-                has_reported_loss: false,
-            };
-            check.task.spawn(checker.run());
-        }
-        check
-    }
-
-    /// What the services need to know about the result.
-    pub(crate) fn verdict(&self) -> CorruptionFlag {
-        CorruptionFlag(Arc::clone(&self.is_wrong))
-    }
-}
-
-/// Whether a node's data is known to be wrong.
-#[derive(Clone)]
-pub(crate) struct CorruptionFlag(Arc<AtomicBool>);
-
-impl CorruptionFlag {
-    pub(crate) fn is_wrong(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
-    }
-
-    /// Whether to refuse a call to this path, because it needs data that is wrong.
-    pub(crate) fn forbids(&self, path: &str) -> bool {
-        self.is_wrong() && CLIENT_SERVICES.iter().any(|service| path.starts_with(service))
+/// Checks a node's data until the node has stopped.
+pub(crate) async fn check_for_corruption(node: Handle) {
+    if node.fault_model() == FaultModel::Crash {
+        let checker = CorruptionChecker {
+            node,
+            due: None,
+            not_before: Instant::now(),
+            absent: BTreeSet::new(),
+            has_reported_loss: false,
+        };
+        checker.run().await;
     }
 }
 
 struct CorruptionChecker {
     node: Handle,
-    is_wrong: Arc<AtomicBool>,
     /// When to compare the data, if this node leads.
     due: Option<Instant>,
     not_before: Instant,
@@ -128,14 +83,8 @@ impl CorruptionChecker {
     }
 
     async fn check(&mut self) -> Result<(), NodeError> {
-        let store = self.node.store().await?;
-        let (me, revision) = (self.node.id(), store.revision());
-        let limit = hash_timeout(store.memory());
-        let has_alarm = has_alarm(&store, me);
-        drop(store);
-        let replica = self.node.status(false).await?.replica;
-        self.is_wrong
-            .store(has_alarm || replica.lost.is_some_and(|lost| lost.is_executed), Ordering::Relaxed);
+        let NodeStatus { replica, revision, store_bytes, .. } = self.node.status(false).await?;
+        let limit = hash_timeout(store_bytes);
         if let Some(lost) = replica.lost.filter(|_| !self.has_reported_loss) {
             tracing::error!(index = lost.index, "the cluster has lost writes that were committed");
             self.raise(Alarm { kind: AlarmKind::Corrupt, member: NodeId::ZERO }).await?;
@@ -187,11 +136,6 @@ impl CorruptionChecker {
 /// compared.
 fn hash_timeout(memory: u64) -> Duration {
     HASH_TIMEOUT + Duration::from_secs(memory / HASHED_PER_SECOND)
-}
-
-/// Whether the data of a node is known to be wrong.
-fn has_alarm(store: &Store, member: NodeId) -> bool {
-    store.alarms().any(|alarm| alarm == Alarm { kind: AlarmKind::Corrupt, member })
 }
 
 /// Asks a node until it responds.

@@ -1,10 +1,13 @@
 //! Health checks for load balancers and supervisors: `/health`, `/livez` and `/readyz` in the formats of etcd 3.6, and gRPC's
 //! standard health service.
 //!
-//! A node is *live* if it can read its own state. It is *ready* if it can also read linearizably, and counts towards a quorum,
-//! so that a rollout may stop the next one. It is *healthy* if there is no alarm, either.
+//! A node is *live* if it can read its own state. It is *ready* if it also [keeps up](Availability) with the cluster, reads
+//! linearizably, and counts towards a quorum, so that a rollout may stop the next one. It is *healthy* if there is no alarm, either.
+//!
+//! Anyone may ask. So each measurement is taken at most once a second, and all callers share it.
 
 use std::fmt::Write as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -12,10 +15,10 @@ use axum::extract::RawQuery;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use consensusctl_coordination::{Availability, Obstacle};
 use consensusctl_telemetry::{NodeStatus, ProblemKind};
+use futures_util::stream::{BoxStream, StreamExt as _, repeat, unfold};
 use serde_json::json;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::codec::CompressionEncoding;
 use tonic::{Request, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -24,15 +27,17 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::exposition::Metrics;
 use super::metrics::{add_node, add_port, add_requests};
+use crate::admission::availability::AvailabilityMonitor;
 use crate::backend::Backend;
 use crate::backend::upstream::Upstream;
 use crate::etcd::json_gateway::document;
 use crate::etcd::version::{CLUSTER_VERSION, VERSION};
+use crate::observe::sampler::{Sample, Sampler};
 
 /// How long the read may take. This is less than health checkers usually wait.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often to check whether the response to a `Watch` has changed.
-const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// For how long a measurement is shared.
+const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A condition for being live or ready. The first four are etcd's.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,6 +49,17 @@ enum Check {
     Disk,
     Certificate,
     Shutdown,
+}
+
+impl Check {
+    /// The check that an obstacle makes fail.
+    fn failed_by(obstacle: Obstacle) -> Self {
+        match obstacle {
+            Obstacle::Corrupt => Self::DataCorruption,
+            Obstacle::FullDisk | Obstacle::StalledDisk => Self::Disk,
+            Obstacle::Behind | Obstacle::NoLeader | Obstacle::StalledFeed => Self::LinearizableRead,
+        }
+    }
 }
 
 const READY: &[(&str, Check)] = &[
@@ -78,21 +94,41 @@ async fn timely<T, E: ToString>(step: impl Future<Output = Result<T, E>>) -> Res
         .map_err(|error| error.to_string())
 }
 
+/// The status of a node that has just read its own state, or the reason why it could not. A gateway has no status.
+type OwnStatus = Result<Option<Arc<NodeStatus>>, String>;
+
+async fn own_status(backend: &Backend) -> OwnStatus {
+    let Upstream::Node(node) = backend.upstream() else { return Ok(None) };
+    timely(node.inspect(|_| ())).await?;
+    Ok(Some(Arc::new(timely(node.status(false)).await?)))
+}
+
+fn shared<T>(value: T) -> Sample<T> {
+    Sample { value, valid_for: INTERVAL, continues: false }
+}
+
 /// Checks whether a port serves requests.
 #[derive(Clone)]
 pub(crate) struct HealthService {
     backend: Backend,
+    monitor: Arc<AvailabilityMonitor>,
+    status: Arc<Sampler<OwnStatus>>,
 }
 
 impl HealthService {
-    pub(crate) fn new(backend: Backend) -> Self {
-        Self { backend }
+    /// Must be called within a tokio runtime.
+    pub(crate) fn new(backend: Backend, monitor: Arc<AvailabilityMonitor>) -> Self {
+        let samples =
+            repeat(backend.clone()).then(|backend| async move { shared(own_status(&backend).await) });
+        Self { backend, monitor, status: Arc::new(Sampler::start(samples.boxed(), false)) }
     }
 
     /// gRPC's standard health service.
-    pub(crate) fn service(self) -> HealthServer<Self> {
+    pub(crate) fn service(&self) -> HealthServer<GrpcHealth> {
+        let samples = repeat(self.clone()).then(|health| async move { shared(health.serving().await) });
+        let service = GrpcHealth(Sampler::start(samples.boxed(), false));
         let gzip = CompressionEncoding::Gzip;
-        HealthServer::new(self).accept_compressed(gzip).send_compressed(gzip)
+        HealthServer::new(service).accept_compressed(gzip).send_compressed(gzip)
     }
 
     /// Adds the endpoints for plain HTTP.
@@ -117,15 +153,8 @@ impl HealthService {
             .route("/metrics", get(async move |headers: HeaderMap| metrics_of(&backend, &headers).await))
     }
 
-    /// The status of the node; `None` for a gateway.
-    async fn status(&self) -> Result<Option<NodeStatus>, String> {
-        let Upstream::Node(node) = self.backend.upstream() else { return Ok(None) };
-        let status = timely(node.status(false)).await?;
-        Ok(Some(NodeStatus { measurements: timely(node.measurements()).await?, ..status }))
-    }
-
     async fn probe(&self, checks: &[(&str, Check)], query: &str) -> (StatusCode, String) {
-        let status = match self.status().await {
+        let status = match self.status.get().await {
             Ok(status) => status,
             Err(why) => {
                 return (StatusCode::SERVICE_UNAVAILABLE, format!("[-]{} failed: {why}\n", checks[0].0));
@@ -134,7 +163,7 @@ impl HealthService {
         let (mut lines, mut is_ok) = (String::new(), true);
         for (name, check) in checks {
             if !is_excluded(query, name) {
-                let _ = match self.run(*check, status.as_ref()).await.inspect_err(|_| is_ok = false) {
+                let _ = match self.run(*check, status.as_deref()).await.inspect_err(|_| is_ok = false) {
                     Ok(()) => writeln!(lines, "[+]{name} ok"),
                     Err(why) => writeln!(lines, "[-]{name} failed: {why}"),
                 };
@@ -160,8 +189,8 @@ impl HealthService {
     /// With `serializable`, `/health` is used as a liveness probe, so it leaves out what a restart would not cure.
     async fn check_health(&self, query: &str) -> Result<(), String> {
         let is_local = values(query, "serializable").next() == Some("true");
-        let status = self.status().await?;
-        if let Some(NodeStatus { id, alarms, replica, .. }) = &status {
+        let status = self.status.get().await?;
+        if let Some(NodeStatus { id, alarms, .. }) = status.as_deref() {
             // Unlike in etcd, the alarm of another member does not affect this one.
             if let Some(alarm) = alarms
                 .iter()
@@ -169,14 +198,14 @@ impl HealthService {
             {
                 return Err(format!("ALARM {}", alarm.name));
             }
-            if !is_local && replica.leader.is_none() {
+            if !is_local && self.monitor.current().await.obstacles().contains(&Obstacle::NoLeader) {
                 return Err("RAFT NO LEADER".to_owned());
             }
         }
         for (name, check) in if is_local { LIVE } else { READY } {
             if !matches!(check, Check::DataCorruption | Check::NonLearner) && !is_excluded(query, name) {
                 let prefix = if name.ends_with("_read") { "RANGE ERROR:" } else { "" };
-                self.run(*check, status.as_ref()).await.map_err(|why| format!("{prefix}{why}"))?;
+                self.run(*check, status.as_deref()).await.map_err(|why| format!("{prefix}{why}"))?;
             }
         }
         Ok(())
@@ -184,26 +213,36 @@ impl HealthService {
 
     async fn run(&self, check: Check, status: Option<&NodeStatus>) -> Result<(), String> {
         if check == Check::LinearizableRead {
-            return timely(async { self.backend.read_point().await.map_err(|why| why.message().to_owned()) })
-                .await
-                .map(drop);
+            return timely(self.read_cluster()).await;
         }
         let (Upstream::Node(node), Some(status)) = (self.backend.upstream(), status) else { return Ok(()) };
-        let problem = |kinds: &[ProblemKind]| {
-            status.problems().into_iter().find(|it| kinds.contains(&it.kind)).map(|it| it.text)
-        };
         let failure = match check {
-            Check::SerializableRead | Check::LinearizableRead => timely(node.inspect(|_| ())).await.err(),
-            Check::DataCorruption => problem(&[ProblemKind::Corrupt, ProblemKind::DataDiffers])
-                .map(|_| "alarm activated: CORRUPT".to_owned()),
+            // A node that has a status has read its own state.
+            Check::SerializableRead | Check::LinearizableRead => None,
+            Check::DataCorruption => {
+                let is_corruption = |kind| matches!(kind, ProblemKind::Corrupt | ProblemKind::DataDiffers);
+                status
+                    .problems()
+                    .iter()
+                    .any(|it| is_corruption(it.kind))
+                    .then(|| "alarm activated: CORRUPT".to_owned())
+            }
             Check::NonLearner => status.replica.abstains.then(|| "this node does not vote".to_owned()),
-            Check::Disk => problem(&[ProblemKind::StalledDisk, ProblemKind::FullDisk]),
+            Check::Disk => obstacle_to(check, &self.monitor.current().await),
             Check::Certificate => {
                 node.credentials().time_left().0.is_zero().then(|| "its certificate has expired".to_owned())
             }
             Check::Shutdown => node.is_stopping().then(|| "this node is stopping".to_owned()),
         };
         failure.map_or(Ok(()), Err)
+    }
+
+    /// A replica can often read although it does not keep up, for example while it is alone in a view change.
+    async fn read_cluster(&self) -> Result<(), String> {
+        if let Some(obstacle) = obstacle_to(Check::LinearizableRead, &self.monitor.current().await) {
+            return Err(obstacle);
+        }
+        self.backend.recent_read_point().await.map(drop).map_err(|error| error.message().to_owned())
     }
 
     async fn serving(&self) -> ServingStatus {
@@ -213,6 +252,11 @@ impl HealthService {
             ServingStatus::NotServing
         }
     }
+}
+
+/// The text of the first obstacle that makes a check fail.
+fn obstacle_to(check: Check, availability: &Availability) -> Option<String> {
+    availability.obstacles().iter().find(|it| Check::failed_by(**it) == check).map(Obstacle::to_string)
 }
 
 async fn metrics_of(backend: &Backend, headers: &HeaderMap) -> Response {
@@ -251,16 +295,19 @@ fn check_name(request: &HealthCheckRequest) -> Result<(), Status> {
     }
 }
 
+/// Serves `grpc.health.v1.Health`.
+pub(crate) struct GrpcHealth(Sampler<ServingStatus>);
+
 #[tonic::async_trait]
-impl Health for HealthService {
-    type WatchStream = ReceiverStream<Result<HealthCheckResponse, Status>>;
+impl Health for GrpcHealth {
+    type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
 
     async fn check(
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<tonic::Response<HealthCheckResponse>, Status> {
         check_name(request.get_ref())?;
-        Ok(tonic::Response::new(answer(self.serving().await)))
+        Ok(tonic::Response::new(answer(self.0.get().await)))
     }
 
     async fn watch(
@@ -268,22 +315,10 @@ impl Health for HealthService {
         request: Request<HealthCheckRequest>,
     ) -> Result<tonic::Response<Self::WatchStream>, Status> {
         check_name(request.get_ref())?;
-        let (changes, stream) = mpsc::channel(1);
-        let health = self.clone();
-        tokio::spawn(async move {
-            let mut last_sent = None;
-            loop {
-                let status = health.serving().await;
-                if last_sent != Some(status) && changes.send(Ok(answer(status))).await.is_err() {
-                    return;
-                }
-                last_sent = Some(status);
-                tokio::select! {
-                    () = tokio::time::sleep(WATCH_INTERVAL) => {}
-                    () = changes.closed() => return,
-                }
-            }
+        let changes = unfold((self.0.subscribe(), None), |(mut latest, sent)| async move {
+            let status = (*latest.wait_for(|it| it.is_some() && *it != sent).await.ok()?)?;
+            Some((Ok(answer(status)), (latest, Some(status))))
         });
-        Ok(tonic::Response::new(ReceiverStream::new(stream)))
+        Ok(tonic::Response::new(changes.boxed()))
     }
 }

@@ -63,6 +63,11 @@ impl Feed {
         subscriber
     }
 
+    /// The revision up to which all changes have arrived; `None` while nobody watches.
+    pub(crate) fn received(&self) -> Option<i64> {
+        self.publisher.has_subscribers().then(|| self.publisher.through())
+    }
+
     fn running(&self) -> std::sync::MutexGuard<'_, bool> {
         self.is_running.lock().unwrap_or_else(PoisonError::into_inner)
     }

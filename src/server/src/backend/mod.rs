@@ -45,7 +45,7 @@ use crate::admission::authenticator::Authenticator;
 use crate::admission::connection_slots::{ConnectionMemory, ConnectionSlots, HeldMemory};
 use crate::admission::fair_queue::{FairQueue, Flow, Permit};
 use crate::admission::result_queue::capacity_for_results;
-use crate::etcd::errors::{ExecuteResult, node_error, store_error, store_error_of};
+use crate::etcd::errors::{ExecuteResult, store_error, store_error_of};
 use crate::listener::connection::ConnectionInfo;
 use crate::observe::activity::Activity;
 use crate::observe::{audit, printable};
@@ -362,6 +362,11 @@ impl Backend {
         self.authenticator.read_points.next().await
     }
 
+    /// The state of the cluster within the last second, for health checks.
+    pub(crate) async fn recent_read_point(&self) -> Result<ReadPoint, Status> {
+        self.authenticator.read_points.recent().await
+    }
+
     /// Waits until a node has executed everything that was acknowledged before this call.
     pub(crate) async fn catch_up(&self) -> Result<(), Status> {
         self.authenticator.read_points.catch_up(Freshness::Current).await
@@ -440,7 +445,7 @@ impl Backend {
     /// The remaining time of a lease.
     pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Status> {
         match &self.upstream {
-            Upstream::Node(node) => node.remaining_time(renewal).await.map_err(node_error),
+            Upstream::Node(node) => node.remaining_time(renewal).await,
             Upstream::Gateway(gateway) => {
                 gateway.remaining_time(self.identify().await?.client.as_deref(), renewal).await
             }

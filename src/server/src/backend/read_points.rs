@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! 1. A caller gets the result of a read that began after its call.
+//! 1. A caller of [`ReadPoints::next`] gets the result of a read that began after its call.
 //! 2. One read is in progress at a time, and at most one begins in each [`INTERVAL`].
 
 use std::sync::{Arc, OnceLock};
@@ -27,6 +27,9 @@ use crate::etcd::errors::{mismatch, node_error, stopped};
 
 /// The minimum time between the starts of two reads.
 const INTERVAL: Duration = Duration::from_millis(10);
+
+/// For how long the result of a read answers health checks. At a PBFT gateway, each read orders a slot.
+const RECENT: Duration = Duration::from_secs(1);
 
 /// How long a port caches whether auth is enabled, and whether a token is valid.
 pub(crate) const RECHECK: Duration = Duration::from_secs(5);
@@ -65,6 +68,8 @@ struct Rounds {
     needs_login: bool,
     /// When the last round began.
     began: Instant,
+    /// When `result` arrived; `None` before the first round has ended.
+    arrived: Option<Instant>,
 }
 
 impl ReadPoints {
@@ -76,6 +81,7 @@ impl ReadPoints {
             result: Err(stopped()),
             needs_login: true,
             began: Instant::now(),
+            arrived: None,
         });
         let shared = Arc::new(Shared { upstream, wanted: Notify::new(), rounds, first: OnceLock::new() });
         let mut task = JoinSet::new();
@@ -88,6 +94,22 @@ impl ReadPoints {
         let mut rounds = self.shared.rounds.subscribe();
         let wanted = rounds.borrow().begun + 1;
         self.shared.wanted.notify_one();
+        rounds.wait_for(|rounds| rounds.ended >= wanted).await.map_err(|_| stopped())?.result.clone()
+    }
+
+    /// The result of the last read if that is [`RECENT`], and otherwise of the next read to end.
+    pub(crate) async fn recent(&self) -> Result<ReadPoint, Status> {
+        let mut rounds = self.shared.rounds.subscribe();
+        let wanted = {
+            let last = rounds.borrow();
+            if last.arrived.is_some_and(|arrived| arrived.elapsed() < RECENT) {
+                return last.result.clone();
+            }
+            if last.begun == last.ended {
+                self.shared.wanted.notify_one();
+            }
+            last.ended + 1
+        };
         rounds.wait_for(|rounds| rounds.ended >= wanted).await.map_err(|_| stopped())?.result.clone()
     }
 
@@ -140,7 +162,9 @@ impl Shared {
                     }
                     rounds.needs_login = point.auth.enabled;
                 }
-                (rounds.ended, rounds.result) = (rounds.begun, result);
+                rounds.ended = rounds.begun;
+                rounds.result = result;
+                rounds.arrived = Some(Instant::now());
             });
             pause.await;
         }

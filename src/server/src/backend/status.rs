@@ -57,9 +57,10 @@ impl Backend {
                 && (node.fault_model() == FaultModel::Crash || node.hears_quorum().await.unwrap_or(false))
             }
             // A gateway that is busy says nothing about the cluster.
-            Upstream::Gateway(_) => {
-                self.header().await.map_or_else(|error| error.code() == Code::ResourceExhausted, |_| true)
-            }
+            Upstream::Gateway(_) => self
+                .recent_read_point()
+                .await
+                .map_or_else(|error| error.code() == Code::ResourceExhausted, |_| true),
         }
     }
 

@@ -4,6 +4,7 @@ use consensusctl_client as client;
 use consensusctl_client::proto::{
     Execution, Header, Malformed, Reason, reason_of, set_leader, set_outcome, set_reason,
 };
+use consensusctl_coordination::Obstacle;
 use consensusctl_core::{MembershipError, RejectReason, Rejection};
 use consensusctl_kv::{ErrorClass, KvError, Response};
 use consensusctl_node::NodeError;
@@ -101,10 +102,21 @@ fn unavailable(message: String, reason: Option<Reason>) -> Status {
     status
 }
 
-/// The status for a request to a node whose data is known to be wrong.
-pub(crate) fn wrong_data() -> Status {
-    let message = "the data of this node differs from that of the others: use another node. Once it is repaired, run `kv alarm disarm`".to_owned();
-    unavailable(message, None)
+/// The status for a call to a server that does not keep up with the cluster.
+pub(crate) fn not_keeping_up(obstacle: Obstacle) -> Status {
+    unavailable(format!("this server cannot serve the call, because {obstacle}: use another one"), None)
+}
+
+/// The status that makes etcd's Go client send a write to its next endpoint. That client repeats a write only after
+/// this text, which tells it that the write was not executed.
+pub(crate) fn no_connection() -> Status {
+    unavailable("there is no connection available".to_owned(), None)
+}
+
+/// Marks the error of a call that may have had an effect.
+pub(crate) fn with_unknown_outcome(mut status: Status) -> Status {
+    set_outcome(&mut status, Execution::Unknown);
+    status
 }
 
 /// The status for a caller whose deadline came before the cluster's own. A write may still be executed.
@@ -173,7 +185,8 @@ const fn etcd_error(reason: RejectReason) -> (Code, &'static str) {
         RejectReason::StorageSlow => {
             (Code::Unavailable, "etcdserver: the disk is too slow: too many writes are waiting")
         }
-        RejectReason::StorageFull => (Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
+        // Unlike the alarm NOSPACE, this concerns one node, so clients must try another. etcd exits in this case.
+        RejectReason::StorageFull => (Code::Unavailable, "etcdserver: the disk is full"),
         RejectReason::Stopping => (Code::Unavailable, "etcdserver: server stopped"),
         // Nodes repeat changes that are refused for one of the first three reasons.
         RejectReason::MembershipChange(
@@ -260,7 +273,7 @@ mod tests {
             (RejectReason::TimedOut, Code::Unavailable, "etcdserver: request timed out"),
             (RejectReason::TooManyRequests, Code::ResourceExhausted, "etcdserver: too many requests"),
             (RejectReason::TooLarge, Code::InvalidArgument, "etcdserver: request is too large"),
-            (RejectReason::StorageFull, Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
+            (RejectReason::StorageFull, Code::Unavailable, "etcdserver: the disk is full"),
             (RejectReason::Stopping, Code::Unavailable, "etcdserver: server stopped"),
         ] {
             let rejection = Rejection { reason, never_executed: false, leader: Some(NodeId(2)) };

@@ -1,6 +1,7 @@
 //! Middleware: the checks before a service, and etcd's form of the response after it. The fast path passes only
 //! through [`PortPolicy`].
 
+use std::future::pending;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use axum::http::header::{CONTENT_TYPE, HOST, HeaderMap, ORIGIN};
 use axum::http::uri::Authority;
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use consensusctl_client::proto::{CLUSTER, REQUIRE_LEADER};
+use consensusctl_client::proto::CLUSTER;
 use consensusctl_core::transport::Subject;
 use consensusctl_net::tls::ClientPolicy;
 use futures_util::stream::poll_fn;
@@ -24,12 +25,11 @@ use tonic::{Code, Status};
 
 use super::connection::ConnectionInfo;
 use super::fast_path::failure;
-use super::require_leader::LeaderCheck;
-use crate::admin::corruption_check::CorruptionFlag;
+use crate::admission::availability::{AvailabilityMonitor, needs_of};
 use crate::admission::cpu_offload::serve_offloaded;
 use crate::admission::memory::{count_request, count_response};
 use crate::backend::Backend;
-use crate::etcd::errors::{invalid_message, no_leader, other_cluster, wrong_data};
+use crate::etcd::errors::{invalid_message, other_cluster};
 use crate::etcd::json_gateway::{is_json, metadata_of};
 use crate::observe::calls::{CountedCall, UNARY};
 
@@ -172,35 +172,32 @@ fn is_from_here(headers: &HeaderMap) -> bool {
     })
 }
 
-/// Whether a call asks to be refused while there is no leader.
-pub(crate) fn requires_leader(headers: &HeaderMap) -> bool {
-    headers.get(REQUIRE_LEADER).is_some_and(|value| value == "true")
-}
-
-/// Follows a client's call to its end, for the metrics. If it requires a leader, it ends without one.
+/// Follows a client's call to its end, for the metrics. Refuses or ends the call if the server does not keep up.
 pub(crate) async fn supervise<F: Future<Output = Response>>(
     call: Option<CountedCall>,
-    leader: Arc<LeaderCheck>,
+    monitor: Arc<AvailabilityMonitor>,
     request: Request,
     serve: impl FnOnce(Request) -> F,
 ) -> Response {
     let Some(call) = call else { return serve(request).await };
-    let (method, is_stream) = (Arc::clone(&call.method), call.method.kind != UNARY);
-    let mut lost = None;
-    if requires_leader(request.headers()) {
-        match leader.admit(is_stream).await {
-            Ok(end) => lost = is_stream.then_some(end),
-            Err(refusal) => {
-                call.end(refusal.code());
-                return refusal.into_http();
-            }
-        }
+    let needs = needs_of(request.uri().path(), request.headers());
+    let (parts, body) = request.into_parts();
+    if let Err(refusal) = monitor.admit(needs, &parts.headers).await {
+        call.end(refusal.code());
+        return refusal.into_http();
     }
+    let method = Arc::clone(&call.method);
     let count = move |frame: Frame<Bytes>| {
         method.received_bytes.fetch_add(frame.data_ref().map_or(0, Bytes::len) as u64, Relaxed);
         frame
     };
-    let response = serve(request.map(|body| Body::new(body.map_frame(count)))).await;
+    let mut end = if needs.kind.is_open_ended() { monitor.end_of(needs) } else { Box::pin(pending()) };
+    let response = tokio::select! {
+        biased;
+        response = serve(Request::from_parts(parts, Body::new(body.map_frame(count)))) => response,
+        error = &mut end => error.into_http(),
+    };
+    let is_stream = call.method.kind != UNARY;
     if let Some(code) = code_in(response.headers()) {
         call.end(code);
         return response;
@@ -210,8 +207,8 @@ pub(crate) async fn supervise<F: Future<Output = Response>>(
         Body::new(StreamBody::new(poll_fn(move |context| {
             let Some(method) = call.as_ref().map(|call| &call.method) else { return Poll::Ready(None) };
             // The library's frames hold whole messages, so the stream can end between any two.
-            let frame = match lost.as_mut().map(|lost| lost.as_mut().poll(context)) {
-                Some(Poll::Ready(())) => Some(Ok(failure(&no_leader()))),
+            let frame = match is_stream.then(|| end.as_mut().poll(context)) {
+                Some(Poll::Ready(error)) => Some(Ok(failure(&error))),
                 _ => ready!(Pin::new(&mut body).poll_frame(context)),
             };
             if let Some(Ok(frame)) = &frame {
@@ -234,15 +231,11 @@ fn code_in(headers: &HeaderMap) -> Option<Code> {
 /// Makes the library respond as etcd does. It compresses responses only if the request is compressed, because many
 /// clients accept compressed responses without their users having asked for it. It also replaces two of the library's
 /// errors: the one for an unknown method, which has no text, and the one for a message that is too large, which has
-/// another code. Refuses calls that need data which is known to be wrong.
+/// another code.
 pub(crate) async fn as_in_etcd<F: Future<Output = Response>>(
-    data: CorruptionFlag,
     mut request: Request,
     serve: impl FnOnce(Request) -> F,
 ) -> Response {
-    if data.forbids(request.uri().path()) {
-        return wrong_data().into_http();
-    }
     if !is_compressed(&request) {
         request.headers_mut().remove(ACCEPT_ENCODING);
     }

@@ -5,7 +5,6 @@ mod early_response;
 mod fast_path;
 pub(crate) mod h2_authority;
 mod middleware;
-mod require_leader;
 mod router;
 
 use std::convert::Infallible;
@@ -47,8 +46,7 @@ use tonic::transport::Server;
 
 use crate::Node;
 use crate::admin::control::Control;
-use crate::admin::corruption_check::CorruptionCheck;
-use crate::admin::health::HealthService;
+use crate::admin::corruption_check::check_for_corruption;
 use crate::admin::reflection::with_reflection;
 use crate::admission::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::admission::cpu_offload::HANDSHAKES;
@@ -150,11 +148,11 @@ pub fn serve(
     let ports =
         kinds.into_iter().flat_map(|(all, offers)| all.into_iter().map(move |it| port(it, offers))).collect();
     let backend = Backend::new(upstream::Upstream::Node(handle.clone()));
-    let corruption_check = CorruptionCheck::start(&handle);
+    let tasks = JoinSet::from_iter([check_for_corruption(handle.clone())]);
     let stop = watch::Sender::new(false);
     let routes = with_clients(node.replica.peer_routes(), &backend, &stop)
         .add_service(ControlServiceServer::new(Control { node: handle }));
-    serve_routes(routes, backend, corruption_check, ports, stop, Box::pin(shutdown), GRACE)
+    serve_routes(routes, backend, tasks, ports, stop, Box::pin(shutdown), GRACE)
 }
 
 /// Serves the clients of a gateway until `shutdown`. Calls in progress then have `grace` to finish. Clients can use TLS
@@ -170,7 +168,6 @@ pub async fn serve_gateway(
     let _following = JoinSet::from_iter([gateway.clone().follow_members()]);
     let backend = Backend::new(upstream::Upstream::Gateway(gateway));
     let stop = watch::Sender::new(false);
-    let corruption_check = CorruptionCheck::default();
     let routes = with_clients(Routes::default(), &backend, &stop);
     let clients = if tls.as_ref().is_some_and(ServerTls::checks_callers) {
         ClientPolicy::Certificate
@@ -179,7 +176,7 @@ pub async fn serve_gateway(
     };
     let acceptor = tls.map(Acceptor::new);
     let ports = vec![Port { listener, acceptor, offers: Offers::All, clients, gate: Gate::default() }];
-    serve_routes(routes, backend, corruption_check, ports, stop, Box::pin(shutdown), grace).await
+    serve_routes(routes, backend, JoinSet::new(), ports, stop, Box::pin(shutdown), grace).await
 }
 
 /// Adds services with etcd's limit for requests, and with gzip for clients that use it.
@@ -210,14 +207,16 @@ fn with_clients(routes: Routes, backend: &Backend, stop: &watch::Sender<bool>) -
         MaintenanceServer(maintenance.clone()),
         ClusterServer(maintenance),
     );
-    with_reflection(routes.add_service(HealthService::new(backend.clone()).service()))
+    with_reflection(routes)
 }
 
+/// Serves the ports, and ends `tasks` when the ports close.
+///
 /// Neither generic nor `async`, so that the HTTP/2 server is compiled once, and with this crate's optimisation level.
 fn serve_routes(
     routes: Routes,
     backend: Backend,
-    corruption_check: CorruptionCheck,
+    tasks: JoinSet<()>,
     ports: Vec<Port>,
     stop: watch::Sender<bool>,
     shutdown: BoxFuture<'static, ()>,
@@ -227,7 +226,7 @@ fn serve_routes(
         let policy =
             PortPolicy { cluster_id: backend.cluster_id(), clients: ports[0].clients, offers: Offers::All };
         let activity = Arc::clone(&backend.activity);
-        let port_router = PortRouter::new(policy, corruption_check.verdict(), routes, backend);
+        let port_router = PortRouter::new(policy, routes, backend);
         // Dropped at the end of this function, or with its future, which closes all connections.
         let (disconnect, disconnected) = watch::channel(false);
         let serve_each = |port: &Port,
@@ -282,7 +281,7 @@ fn serve_routes(
             end = served => end,
             () = accepting => Ok(()),
         };
-        drop((disconnect, corruption_check));
+        drop((disconnect, tasks));
         Ok(end?)
     })
 }

@@ -25,12 +25,10 @@ use super::connection::ConnectionInfo;
 use super::early_response::{may_be_discarded, serve_to_the_end};
 use super::fast_path::{RequestBody, read_message, respond, respond_in_parts};
 use super::middleware::{
-    Offers, PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, requires_leader, serve_admitted,
-    supervise,
+    Offers, PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted, supervise,
 };
-use super::require_leader::LeaderCheck;
-use crate::admin::corruption_check::CorruptionFlag;
 use crate::admin::health::HealthService;
+use crate::admission::availability::{AvailabilityMonitor, needs_of};
 use crate::admission::memory::hold_for_call;
 use crate::admission::result_queue::Room;
 use crate::backend::Backend;
@@ -47,28 +45,28 @@ pub(crate) struct PortRouter(Arc<Services>);
 #[derive(Clone)]
 struct Services {
     policy: PortPolicy,
-    data: CorruptionFlag,
     backend: Backend,
     router: Router,
-    leader: Arc<LeaderCheck>,
+    monitor: Arc<AvailabilityMonitor>,
 }
 
 impl PortRouter {
-    /// Serves `services`, and etcd's API over plain HTTP.
-    pub(crate) fn new(policy: PortPolicy, data: CorruptionFlag, services: Routes, backend: Backend) -> Self {
-        let leader = Arc::new(LeaderCheck::start(backend.clone()));
-        let (verdict, activity, check) = (data.clone(), Arc::clone(&backend.activity), Arc::clone(&leader));
+    /// Serves `services`, the health checks, and etcd's API over plain HTTP.
+    pub(crate) fn new(policy: PortPolicy, services: Routes, backend: Backend) -> Self {
+        let monitor = Arc::new(AvailabilityMonitor::start(backend.clone()));
+        let health = HealthService::new(backend.clone(), Arc::clone(&monitor));
+        let activity = Arc::clone(&backend.activity);
+        let for_calls = Arc::clone(&monitor);
         let answer = move |request: Request<Body>, next: Next| {
-            let (call, verdict) = (activity.calls.begin(request.uri().path()), verdict.clone());
-            supervise(call, Arc::clone(&check), request, |request| {
-                as_in_etcd(verdict, request, |request| next.run(request))
+            let call = activity.calls.begin(request.uri().path());
+            supervise(call, Arc::clone(&for_calls), request, |request| {
+                as_in_etcd(request, |request| next.run(request))
             })
         };
-        let services = services.into_axum_router().layer(from_fn(answer));
-        let router = HealthService::new(backend.clone())
-            .with_http(with_json(&services, backend.settings.max_message_bytes()))
-            .fallback(not_served);
-        Self(Arc::new(Services { policy, data, backend, router, leader }))
+        let services = services.add_service(health.service()).into_axum_router().layer(from_fn(answer));
+        let router =
+            health.with_http(with_json(&services, backend.settings.max_message_bytes())).fallback(not_served);
+        Self(Arc::new(Services { policy, backend, router, monitor }))
     }
 
     /// The same services on a port that offers these.
@@ -85,7 +83,7 @@ impl PortRouter {
             return Box::pin(std::future::ready(Ok(refusal)));
         }
         let path = request.uri().path();
-        if !is_plain_grpc(&request) || self.0.data.forbids(path) {
+        if !is_plain_grpc(&request) {
             return self.route(request);
         }
         match path.strip_prefix("/etcdserverpb.KV/") {
@@ -121,8 +119,9 @@ impl PortRouter {
         let counted =
             self.0.backend.activity.calls.begin(parts.uri.path()).expect("the methods of KV are counted");
         counted.method.received_bytes.fetch_add(call.encoded_len() as u64, Relaxed);
-        if requires_leader(&parts.headers)
-            && let Err(refusal) = Box::pin(self.0.leader.admit(false)).await
+        let needs = needs_of(parts.uri.path(), &parts.headers);
+        if !self.0.monitor.is_open_to(needs)
+            && let Err(refusal) = Box::pin(self.0.monitor.admit(needs, &parts.headers)).await
         {
             counted.end(refusal.code());
             return Ok(refuse(refusal, connection));

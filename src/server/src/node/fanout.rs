@@ -42,6 +42,11 @@ impl Fanout {
         !self.events.is_closed()
     }
 
+    /// The revision up to which all changes were published.
+    pub(crate) fn through(&self) -> i64 {
+        self.events.borrow().through()
+    }
+
     /// Waits until there are no subscribers.
     pub(crate) async fn closed(&self) {
         self.events.closed().await;

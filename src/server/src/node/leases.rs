@@ -11,6 +11,9 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::Handle;
 
+/// How many questions may be queued for the expiry task. Further callers wait, and leave nothing behind if they give up.
+pub(crate) const MAX_QUESTIONS: usize = 256;
+
 /// A request to the expiry task: how much of a renewal's time is left.
 #[derive(Debug)]
 pub(crate) struct RemainingTime {
@@ -21,7 +24,7 @@ pub(crate) struct RemainingTime {
 /// Ends expired leases until the node has stopped.
 pub(crate) async fn run_leases(
     node: Handle,
-    mut questions: mpsc::UnboundedReceiver<RemainingTime>,
+    mut questions: mpsc::Receiver<RemainingTime>,
 ) -> Result<(), NodeError> {
     let (mut keeper, mut proposal) = (
         LeaseKeeper::new(node.fault_model(), Expiry::default().outlasting(node.grace_period())),

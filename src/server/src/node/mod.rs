@@ -7,6 +7,7 @@
 
 mod changes;
 pub(crate) mod fanout;
+mod lease_time;
 mod leases;
 mod maintenance;
 
@@ -28,6 +29,7 @@ use consensusctl_kv::{
 };
 use consensusctl_node::{self as node, CLIENT_THREADS, NodeConfig, NodeError, NodeReply, StartError};
 use consensusctl_telemetry::{ALARM, AlarmReport, NodeStatus, Version};
+use lease_time::LeaseClocks;
 use leases::RemainingTime;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -110,7 +112,7 @@ impl Node {
             leads: Arc::clone(&leads),
         };
         let replica = node::Node::start_observed::<P>(config, Box::new(observer))?;
-        let (leases, questions) = mpsc::unbounded_channel();
+        let (leases, questions) = mpsc::channel(leases::MAX_QUESTIONS);
         let settings = watch::Sender::new(LocalSettings {
             limits,
             slow_request: DEFAULT_SLOW_REQUEST,
@@ -122,6 +124,7 @@ impl Node {
             store_status,
             publisher: publisher.clone(),
             leases,
+            lease_clocks: LeaseClocks::default(),
             settings,
             unusable_files,
             activity,
@@ -230,7 +233,8 @@ pub struct Handle {
 struct Shared {
     store_status: watch::Receiver<StoreStatus>,
     publisher: Publisher,
-    leases: mpsc::UnboundedSender<RemainingTime>,
+    leases: mpsc::Sender<RemainingTime>,
+    lease_clocks: LeaseClocks,
     settings: watch::Sender<LocalSettings>,
     unusable_files: watch::Sender<Option<String>>,
     activity: Arc<Activity>,
@@ -292,10 +296,15 @@ impl Handle {
         self.inspect(State::clone).await
     }
 
+    /// How much of a renewal's time is left, as the nodes measure it that will end the lease.
+    pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, tonic::Status> {
+        self.shared.lease_clocks.remaining_time(self, renewal).await
+    }
+
     /// How much of a renewal's time is left, as this node measures it.
-    pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, NodeError> {
+    pub(crate) async fn measured_time(&self, renewal: Renewal) -> Result<Duration, NodeError> {
         let (reply, remaining) = oneshot::channel();
-        self.shared.leases.send(RemainingTime { renewal, reply }).map_err(|_| NodeError::Stopped)?;
+        self.shared.leases.send(RemainingTime { renewal, reply }).await.map_err(|_| NodeError::Stopped)?;
         remaining.await.map_err(|_| NodeError::Stopped)
     }
 

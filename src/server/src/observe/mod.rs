@@ -7,6 +7,7 @@ pub(crate) mod activity;
 pub(crate) mod audit;
 pub(crate) mod calls;
 pub(crate) mod problem_log;
+pub(crate) mod sampler;
 
 use consensusctl_core::text::one_line;
 

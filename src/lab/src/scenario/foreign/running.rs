@@ -201,7 +201,7 @@ pub(crate) async fn run_on(running: &RunningCluster, run: &Run<'_>) -> Result<(E
 
     // Others may compact at any time, after which events lack their previous values.
     let op = Op::Compact(CompactionRequest { revision: i64::MAX });
-    journal.attempt(Call {
+    let _unknown = journal.attempt(Call {
         client: clients.new_id(),
         session: None,
         op,

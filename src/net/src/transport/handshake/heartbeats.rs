@@ -35,6 +35,7 @@ const BURST: u64 = 64;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sender {
     pub(crate) advertised: Advertised,
+    pub(crate) applied: u64,
     pub(crate) members: u32,
 }
 
@@ -53,6 +54,7 @@ struct State {
     monitor: LinkMonitor,
     dial_error: Option<String>,
     dial_failures: u64,
+    applied: u64,
     advertised: Advertised,
 }
 
@@ -91,6 +93,7 @@ impl Heartbeats {
             peer,
             dial_error: state.dial_error.clone(),
             dial_failures: state.dial_failures,
+            applied: state.applied,
             advertised: state.advertised.clone(),
             ..state.monitor.report(now)
         }
@@ -105,16 +108,17 @@ impl Heartbeats {
     ) -> impl Stream<Item = pb::Heartbeat> + Send + 'static {
         let run_state = link.run_state.clone();
         let heartbeats = stream::unfold((self, 0), move |(this, number)| {
-            let (Sender { advertised, members }, run_state, socket) =
-                (sender.borrow().clone(), run_state.clone(), socket.clone());
+            let sender = sender.borrow().clone();
+            let run_state = run_state.clone();
+            let socket = socket.clone();
             async move {
                 if number > 0 {
-                    sleep((INTERVAL_PER_MEMBER * members).clamp(INTERVAL, MAX_INTERVAL)).await;
+                    sleep((INTERVAL_PER_MEMBER * sender.members).clamp(INTERVAL, MAX_INTERVAL)).await;
                 }
                 run_state
                     .wait_until_running()
                     .await
-                    .then(|| (this.next(number, advertised, &socket), (this, number + 1)))
+                    .then(|| (this.next(number, sender, &socket), (this, number + 1)))
             }
         });
         let deliver = move |heartbeat| {
@@ -124,12 +128,7 @@ impl Heartbeats {
         heartbeats.map(deliver).buffered(MAX_DELAYED).filter_map(std::future::ready)
     }
 
-    fn next(
-        &self,
-        number: u64,
-        Advertised { name, client_address }: Advertised,
-        socket: &SocketStatistics,
-    ) -> pb::Heartbeat {
+    fn next(&self, number: u64, sender: Sender, socket: &SocketStatistics) -> pb::Heartbeat {
         let segments = socket.read().unwrap_or_default();
         let (mut state, now) = self.lock();
         state
@@ -143,8 +142,9 @@ impl Heartbeats {
             echo_us: state.monitor.echo(now).map(micros),
             segments: segments.sent,
             lost_segments: segments.lost,
-            name,
-            client_address,
+            name: sender.advertised.name,
+            client_address: sender.advertised.client_address,
+            applied: sender.applied,
         }
     }
 
@@ -186,6 +186,7 @@ impl Heartbeats {
             lost_segments,
             name,
             client_address,
+            applied,
         } = heartbeat;
         let time = |micros| Time::from_origin(Duration::from_micros(micros));
         let heartbeat = Heartbeat {
@@ -200,6 +201,7 @@ impl Heartbeats {
         if let Some(round_trip) = state.monitor.on_heartbeat(now, wall_time(), heartbeat) {
             self.round_trips.add(round_trip);
         }
+        state.applied = applied;
         state.advertised = Advertised {
             name: name.as_deref().map(one_line),
             client_address: client_address.filter(|it| is_valid_address(it)),

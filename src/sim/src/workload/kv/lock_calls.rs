@@ -139,7 +139,7 @@ impl<P: Simulated> World<P, Kv> {
         let locker = &mut self.workload.programs[program].locker;
         match (purpose, reply.and_then(Result::ok)) {
             (Purpose::Lease { id, sent }, Some(Response::Lease(response))) => {
-                locker.on_lease(id, sent, &response.result)
+                locker.on_lease(id, sent, &response.result);
             }
             (Purpose::Observe, Some(Response::Range(first))) => locker.on_observed(&first),
             (Purpose::Step(mut running), Some(Response::Txn(response))) => {

@@ -1,0 +1,245 @@
+//! [`Availability`]: whether a node or a gateway keeps up with the cluster, and what follows for its callers.
+//!
+//! Clients turn to another server only after a closed stream or the error `Unavailable`. So a server that does not keep
+//! up must produce one of the two. This one verdict decides readiness, calls that require a leader, and open streams.
+//!
+//! # Who is trusted
+//!
+//! A node trusts its own measurements. Its peers say in their heartbeats how far they have executed the log. The node
+//! believes a position only if f + 1 voters have reached it. So f nodes that lie, or whose data is wrong, cannot make
+//! another node refuse its clients. A gateway believes only what its client accepts.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::time::Duration;
+
+use consensusctl_core::{FaultModel, Time};
+use consensusctl_telemetry::{NodeStatus, ProblemKind};
+
+/// How long an obstacle may last before streams end. An election takes less time.
+const GRACE: Duration = Duration::from_secs(3);
+
+/// A server is behind if it lacks what the cluster had this long ago. Its calls would come close to their timeout.
+const MAX_LAG: Duration = Duration::from_secs(4);
+
+/// A reason why a server does not keep up. The most serious reasons come first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Obstacle {
+    /// The node's data differs from that of the other nodes.
+    Corrupt,
+    /// The node has not executed what the cluster executed some seconds ago.
+    Behind,
+    /// The node's log takes no more writes.
+    FullDisk,
+    /// The node's disk does not answer.
+    StalledDisk,
+    /// The node has no leader, or the cluster does not answer the gateway.
+    NoLeader,
+    /// The store changes, but the changes do not reach the gateway.
+    StalledFeed,
+}
+
+impl fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Corrupt => "its data differs from that of the other nodes",
+            Self::Behind => "it has fallen behind the other nodes",
+            Self::FullDisk => "its disk is full",
+            Self::StalledDisk => "its disk has stalled",
+            Self::NoLeader => "it has no leader",
+            Self::StalledFeed => "it does not receive the cluster's changes",
+        })
+    }
+}
+
+/// What a call needs from the server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CallKind {
+    /// Inspects or repairs the server or the cluster.
+    Maintenance,
+    /// Logs in, or manages users.
+    Auth,
+    /// Reads or writes the store, and ends within the request timeout.
+    Store,
+    /// A stream that keeps leases alive.
+    KeepAlive,
+    /// Waits for changes without a time limit: a watch, or a call that waits for a lock.
+    Waiting,
+}
+
+impl CallKind {
+    /// Whether such a call may stay open for any time.
+    pub fn is_open_ended(self) -> bool {
+        matches!(self, Self::KeepAlive | Self::Waiting)
+    }
+}
+
+/// What a call needs, and what its caller demands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CallNeeds {
+    /// The kind of the call's method.
+    pub kind: CallKind,
+    /// Whether the caller prefers an error to a server that does not keep up: etcd's metadata `hasleader`.
+    pub requires_leader: bool,
+}
+
+impl Obstacle {
+    fn affects(self, CallNeeds { kind, requires_leader }: CallNeeds) -> bool {
+        match self {
+            // The operator has to log in to disarm the alarm.
+            Self::Corrupt => !matches!(kind, CallKind::Maintenance | CallKind::Auth),
+            Self::Behind => requires_leader || kind != CallKind::Maintenance,
+            // All nodes may have these obstacles at once. So the node serves what it can, such as serializable reads.
+            Self::FullDisk | Self::StalledDisk | Self::NoLeader => requires_leader || kind.is_open_ended(),
+            Self::StalledFeed => kind == CallKind::Waiting,
+        }
+    }
+
+    /// Whether the obstacle often ends within [`GRACE`].
+    fn may_be_brief(self) -> bool {
+        matches!(self, Self::FullDisk | Self::StalledDisk | Self::NoLeader)
+    }
+
+    /// The obstacle that a node's problem is, if any.
+    fn of(problem: ProblemKind, status: &NodeStatus, fault_model: FaultModel) -> Option<Self> {
+        match problem {
+            // A BFT replica replaces a wrong state by itself.
+            ProblemKind::Corrupt => (fault_model == FaultModel::Crash).then_some(Self::Corrupt),
+            // A disk that is only nearly full still takes the deletions that free it.
+            ProblemKind::FullDisk => status.disk_full.then_some(Self::FullDisk),
+            ProblemKind::StalledDisk => Some(Self::StalledDisk),
+            // These problems either leave the node working, or are the same at every node.
+            ProblemKind::PeerLost(_)
+            | ProblemKind::SlowLink(_)
+            | ProblemKind::LossyLink(_)
+            | ProblemKind::ClockSkew(_)
+            | ProblemKind::SlowDisk
+            | ProblemKind::QuotaReached
+            | ProblemKind::DataDiffers
+            | ProblemKind::CertificateDue
+            | ProblemKind::UnusableFiles
+            | ProblemKind::OutdatedFile => None,
+        }
+    }
+}
+
+/// Whether a server keeps up with the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Availability {
+    obstacles: Vec<Obstacle>,
+    /// Whether there have been obstacles for [`GRACE`].
+    is_lasting: bool,
+}
+
+impl Availability {
+    /// Whether there is no obstacle.
+    pub fn keeps_up(&self) -> bool {
+        self.obstacles.is_empty()
+    }
+
+    /// The reasons why the server does not keep up, the most serious first.
+    pub fn obstacles(&self) -> &[Obstacle] {
+        &self.obstacles
+    }
+
+    /// Why a new call is refused, if it is.
+    pub fn refuses(&self, call: CallNeeds) -> Option<Obstacle> {
+        if call.requires_leader { self.affecting(call).next() } else { self.ends(call) }
+    }
+
+    /// Why a call that is open must end, if it must.
+    pub fn ends(&self, call: CallNeeds) -> Option<Obstacle> {
+        self.affecting(call).find(|obstacle| self.is_lasting || !obstacle.may_be_brief())
+    }
+
+    fn affecting(&self, call: CallNeeds) -> impl Iterator<Item = Obstacle> {
+        self.obstacles.iter().copied().filter(move |obstacle| obstacle.affects(call))
+    }
+}
+
+/// What a gateway has found out with one read of the cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct GatewayObservation {
+    /// When the gateway asked.
+    pub asked: Time,
+    /// The store's revision; `None` if the cluster has not answered.
+    pub revision: Option<u64>,
+    /// The revision up to which the gateway has received all changes; `None` while nobody watches.
+    pub received: Option<u64>,
+}
+
+/// Turns the regular observations of one server into its [`Availability`].
+#[derive(Debug, Default)]
+pub struct AvailabilityJudge {
+    /// Since when there have been obstacles without a break.
+    obstructed_since: Option<Time>,
+    /// The positions that the cluster has reached and this server has not, each after the time when that became known.
+    missing: VecDeque<(Time, u64)>,
+}
+
+impl AvailabilityJudge {
+    /// Judges a node by its status, which must include the measurements.
+    pub fn node(
+        &mut self,
+        now: Time,
+        status: &NodeStatus,
+        fault_model: FaultModel,
+        has_leader: bool,
+    ) -> Availability {
+        let problems = status.problems().into_iter();
+        let mut obstacles: Vec<_> =
+            problems.filter_map(|it| Obstacle::of(it.kind, status, fault_model)).collect();
+        if !has_leader {
+            obstacles.push(Obstacle::NoLeader);
+        }
+        if self.is_behind(now, status.replica.applied, applied_by_cluster(status, fault_model)) {
+            obstacles.push(Obstacle::Behind);
+        }
+        self.conclude(now, now, obstacles)
+    }
+
+    /// Judges a gateway.
+    pub fn gateway(&mut self, now: Time, observation: GatewayObservation) -> Availability {
+        let GatewayObservation { asked, revision, received } = observation;
+        let mut obstacles = Vec::new();
+        if revision.is_none() {
+            obstacles.push(Obstacle::NoLeader);
+        }
+        // Any progress counts: the callers of a busy gateway may have no other server to turn to.
+        let due = revision.zip(received).map_or(0, |(revision, received)| revision.min(received + 1));
+        if self.is_behind(now, received.unwrap_or_default(), due) {
+            obstacles.push(Obstacle::StalledFeed);
+        }
+        self.conclude(asked, now, obstacles)
+    }
+
+    fn is_behind(&mut self, now: Time, own: u64, cluster: u64) -> bool {
+        self.missing.push_back((now, cluster));
+        self.missing.retain(|(_, position)| own < *position && *position <= cluster);
+        let overdue = self.missing.partition_point(|(since, _)| now.since(*since) >= MAX_LAG);
+        // The newest of the overdue positions is the last one that the server will reach.
+        self.missing.drain(..overdue.saturating_sub(1));
+        overdue > 0
+    }
+
+    fn conclude(&mut self, observed_from: Time, now: Time, mut obstacles: Vec<Obstacle>) -> Availability {
+        obstacles.sort_unstable();
+        let since = self.obstructed_since.unwrap_or(observed_from);
+        self.obstructed_since = (!obstacles.is_empty()).then_some(since);
+        let is_lasting = self.obstructed_since.is_some_and(|since| now.since(since) >= GRACE);
+        Availability { obstacles, is_lasting }
+    }
+}
+
+/// The highest index that f + 1 of the voters that a node hears have executed; 0 if the node hears fewer.
+fn applied_by_cluster(status: &NodeStatus, fault_model: FaultModel) -> u64 {
+    let voters: Vec<u64> = status.configuration.voters().collect();
+    let heard =
+        status.measurements.links.iter().filter(|link| link.is_heard() && voters.contains(&link.peer));
+    let mut applied: Vec<u64> = heard.map(|link| link.applied).collect();
+    applied.sort_unstable();
+    applied.into_iter().nth_back(fault_model.max_faulty(voters.len())).unwrap_or_default()
+}

@@ -1,0 +1,72 @@
+use consensusctl_core::{Configuration, NodeId};
+use consensusctl_telemetry::LinkReport;
+
+use super::*;
+
+const WATCH: CallNeeds = CallNeeds { kind: CallKind::Waiting, requires_leader: false };
+const GET: CallNeeds = CallNeeds { kind: CallKind::Store, requires_leader: false };
+
+fn at(seconds: u64) -> Time {
+    Time::from_origin(Duration::from_secs(seconds))
+}
+
+/// The status of node 1 of four, given what each node has executed.
+fn status(own: u64, peers: [u64; 3]) -> NodeStatus {
+    let members = Configuration::without_addresses((1..=4).map(NodeId));
+    let mut status = NodeStatus { id: 1, configuration: (&members).into(), ..NodeStatus::default() };
+    status.replica.applied = own;
+    let link = |(peer, applied)| LinkReport { peer, applied, ..LinkReport::default() };
+    status.measurements.links = (2..).zip(peers).map(link).collect();
+    status
+}
+
+/// The seconds of a minute in which the node does not keep up.
+fn seconds_behind(status_at: impl Fn(u64) -> NodeStatus) -> Vec<u64> {
+    let mut judge = AvailabilityJudge::default();
+    let is_behind =
+        |second: &u64| !judge.node(at(*second), &status_at(*second), FaultModel::Byzantine, true).keeps_up();
+    let seconds = (0..60).filter(is_behind).collect();
+    assert!(judge.missing.len() <= 5, "the judge remembers {} positions", judge.missing.len());
+    seconds
+}
+
+#[test]
+fn one_liar_makes_no_node_believe_that_it_is_behind_or_that_it_is_not() {
+    assert!(seconds_behind(|_| status(7, [u64::MAX, 7, 7])).is_empty());
+    assert_eq!(seconds_behind(|_| status(7, [0, 8, 8])), (4..60).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_node_that_advances_is_behind_only_if_its_lag_is_long() {
+    assert!(seconds_behind(|second| status(second, [second + 3; 3])).is_empty());
+    assert_eq!(seconds_behind(|second| status(second, [second + 9; 3])), (4..60).collect::<Vec<_>>());
+    assert_eq!(seconds_behind(|second| status(second, [6; 3])), [4, 5]);
+}
+
+#[test]
+fn streams_outlast_an_election_but_not_an_outage() {
+    let mut judge = AvailabilityJudge::default();
+    let mut observe =
+        |second, has_leader| judge.node(at(second), &status(7, [7; 3]), FaultModel::Crash, has_leader);
+    let electing = observe(0, false);
+    assert_eq!(electing.refuses(CallNeeds { requires_leader: true, ..GET }), Some(Obstacle::NoLeader));
+    assert_eq!(electing.ends(WATCH), None);
+    assert!(observe(2, true).keeps_up());
+    assert_eq!(observe(3, false).ends(WATCH), None);
+    let cut_off = observe(6, false);
+    assert_eq!(cut_off.ends(WATCH), Some(Obstacle::NoLeader));
+    assert_eq!(cut_off.refuses(GET), None, "a serializable read needs no leader");
+}
+
+#[test]
+fn a_gateway_ends_watches_that_it_cannot_feed() {
+    let mut judge = AvailabilityJudge::default();
+    let mut observe = |second, received| {
+        judge.gateway(at(second), GatewayObservation { asked: at(second), revision: Some(99), received })
+    };
+    assert!((0..10).all(|second| observe(second, Some(second)).keeps_up()));
+    let stalled = observe(13, Some(9));
+    assert_eq!(stalled.ends(WATCH), Some(Obstacle::StalledFeed));
+    assert_eq!(stalled.refuses(GET), None);
+    assert!(observe(14, None).keeps_up());
+}

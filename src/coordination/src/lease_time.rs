@@ -1,0 +1,65 @@
+//! [`LeaseTimePoll`]: whose clocks say how much time a lease has left.
+
+use std::time::Duration;
+
+use consensusctl_core::{Configuration, FaultModel, NodeId};
+
+/// Collects the measurements of the nodes whose votes end a lease.
+///
+/// Under crash faults, that is the leader. Under BFT, the lease ends with the vote of the (f + 1)th replica. Among
+/// 2f + 1 answers or more, the (f + 1)th shortest time lies between the times of two honest replicas.
+#[derive(Clone, Debug)]
+pub struct LeaseTimePoll {
+    deciders: Vec<NodeId>,
+    max_liars: usize,
+    /// In ascending order.
+    answers: Vec<Duration>,
+}
+
+impl LeaseTimePoll {
+    /// A poll without answers, in a cluster with these members and this leader.
+    pub fn new(fault_model: FaultModel, members: &Configuration, leader: Option<NodeId>) -> Self {
+        let deciders: Vec<NodeId> = match fault_model {
+            FaultModel::Crash => leader.into_iter().collect(),
+            FaultModel::Byzantine => members.ids().filter(|id| members.is_voter(*id)).collect(),
+        };
+        Self { max_liars: fault_model.max_byzantine(deciders.len()), deciders, answers: Vec::new() }
+    }
+
+    /// The nodes to ask, once each.
+    pub fn deciders(&self) -> &[NodeId] {
+        &self.deciders
+    }
+
+    /// Counts the time that one of these nodes has measured.
+    pub fn on_answer(&mut self, remaining: Duration) {
+        self.answers.push(remaining);
+        self.answers.sort_unstable();
+    }
+
+    /// The remaining time; `None` while there are too few answers. Further answers can only shorten the time.
+    pub fn remaining(&self) -> Option<Duration> {
+        (self.answers.len() > 2 * self.max_liars).then(|| self.answers[self.max_liars])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn remaining(answers: &[u64]) -> Option<u64> {
+        let members = Configuration::without_addresses((1..=4).map(NodeId));
+        let mut poll = LeaseTimePoll::new(FaultModel::Byzantine, &members, None);
+        for seconds in answers {
+            poll.on_answer(Duration::from_secs(*seconds));
+        }
+        poll.remaining().map(|time| time.as_secs())
+    }
+
+    #[test]
+    fn neither_a_liar_nor_a_restarted_replica_decides_the_time() {
+        assert_eq!(remaining(&[100, 9999]), None);
+        assert_eq!(remaining(&[100, 9999, 80, 81]), Some(81));
+        assert_eq!(remaining(&[100, 0, 80]), Some(80));
+    }
+}

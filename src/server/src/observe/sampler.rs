@@ -1,0 +1,77 @@
+//! [`Sampler`]: measures something at an interval while callers want it, and shares the result among them.
+//!
+//! Anyone may ask a port for its health. With a sampler, the cost does not depend on how many callers ask, or how often.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{BoxStream, StreamExt as _};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+
+/// One measurement.
+pub(crate) struct Sample<T> {
+    pub(crate) value: T,
+    /// The time until the next measurement.
+    pub(crate) valid_for: Duration,
+    /// Whether to take the next measurement even if no caller waits for it.
+    pub(crate) continues: bool,
+}
+
+/// Shares the latest measurement. The measuring ends when this is dropped.
+pub(crate) struct Sampler<T> {
+    /// `None` while the sampler rests, and until its next measurement is complete.
+    latest: watch::Sender<Option<T>>,
+    wanted: Arc<Notify>,
+    _task: JoinSet<()>,
+}
+
+impl<T: Clone + PartialEq + Send + Sync + 'static> Sampler<T> {
+    /// Polls the endless stream `samples` whenever a measurement is due. With `at_once`, the first measurement does not
+    /// wait for a caller. Must be called within a tokio runtime.
+    pub(crate) fn start(samples: BoxStream<'static, Sample<T>>, at_once: bool) -> Self {
+        let latest = watch::Sender::new(None);
+        let wanted = Arc::new(Notify::new());
+        let task = JoinSet::from_iter([Self::run(samples, at_once, latest.clone(), Arc::clone(&wanted))]);
+        Self { latest, wanted, _task: task }
+    }
+
+    async fn run(
+        mut samples: BoxStream<'static, Sample<T>>,
+        mut continues: bool,
+        latest: watch::Sender<Option<T>>,
+        wanted: Arc<Notify>,
+    ) {
+        loop {
+            while !continues && latest.is_closed() {
+                latest.send_replace(None);
+                wanted.notified().await;
+            }
+            let Some(sample) = samples.next().await else { return };
+            if latest.borrow().as_ref() != Some(&sample.value) {
+                latest.send_replace(Some(sample.value));
+            }
+            continues = sample.continues;
+            tokio::time::sleep(sample.valid_for).await;
+        }
+    }
+
+    /// Follows the measurements, which continue for as long as the receiver exists.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<T>> {
+        let receiver = self.latest.subscribe();
+        self.wanted.notify_one();
+        receiver
+    }
+
+    /// The latest measurement. Waits for one if the sampler has been resting.
+    pub(crate) async fn get(&self) -> T {
+        let mut receiver = self.subscribe();
+        let latest = receiver.wait_for(Option::is_some).await;
+        latest.ok().and_then(|latest| latest.clone()).expect("the sampler holds a sender")
+    }
+
+    /// The latest measurement, without causing a new one.
+    pub(crate) fn peek(&self) -> watch::Ref<'_, Option<T>> {
+        self.latest.borrow()
+    }
+}
