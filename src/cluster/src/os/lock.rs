@@ -65,14 +65,11 @@ impl Lock {
                 }
                 Err(TryLockError::Error(error)) => return Err(doing(&error)),
             }
+            let mut lock = Self { file, path: path.to_owned() };
             // If a holder has just removed the file, this lock is on a deleted file that no other process will see.
-            let same = fs::metadata(path).is_ok_and(|at_path| {
-                file.metadata().is_ok_and(|ours| (ours.dev(), ours.ino()) == (at_path.dev(), at_path.ino()))
-            });
-            if !same {
+            if !lock.is_in_place() {
                 continue;
             }
-            let mut lock = Self { file, path: path.to_owned() };
             lock.write_holder().map_err(|error| doing(&error))?;
             return Ok(Attempt::Locked(lock));
         }
@@ -91,6 +88,12 @@ impl Lock {
         })
     }
 
+    /// Whether the locked file is still the file at its path. Otherwise, another process may hold a lock there.
+    pub(crate) fn is_in_place(&self) -> bool {
+        let (Ok(ours), Ok(at_path)) = (self.file.metadata(), fs::metadata(&self.path)) else { return false };
+        ours.dev() == at_path.dev() && ours.ino() == at_path.ino()
+    }
+
     fn write_holder(&mut self) -> io::Result<()> {
         let text = serde_json::to_string(&ProcessId::current())?;
         self.file.set_len(0)?;
@@ -103,7 +106,9 @@ impl Lock {
 impl Drop for Lock {
     fn drop(&mut self) {
         // Removed while still locked, so that no other process can take the lock in between.
-        let _ = fs::remove_file(&self.path);
+        if self.is_in_place() {
+            let _ = fs::remove_file(&self.path);
+        }
     }
 }
 
@@ -116,6 +121,17 @@ fn read_holder(file: &mut File) -> Option<ProcessId> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_holder_whose_file_was_deleted_leaves_the_next_holders_file_alone() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("lock");
+        let first = Lock::try_take(&path).unwrap();
+        fs::remove_file(&path).unwrap();
+        let _second = Lock::try_take(&path).unwrap();
+        drop(first);
+        assert_eq!(Lock::holder(&path).unwrap(), Some(ProcessId::current()));
+    }
 
     #[test]
     fn a_lock_has_one_holder_at_a_time_and_removes_its_file() {

@@ -101,7 +101,9 @@ pub async fn run(
         taken_down = supervisor.take_down() => taken_down,
         () = socket.serve(&supervisor, &is_down) => Ok(()),
     };
-    remove_if_there(&boot.dir.children())?;
+    if lock.is_in_place() {
+        remove_if_there(&boot.dir.children())?;
+    }
     drop(socket);
     tracing::info!(cluster = boot.dir.name(), "the cluster is down");
     down.send_replace(true);

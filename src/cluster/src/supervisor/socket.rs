@@ -1,7 +1,7 @@
 //! The supervisor's socket.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,11 +23,12 @@ const MAX_REQUEST_BYTES: u64 = 64 << 10;
 /// How long to wait after a failure to accept a client.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// A listening socket. Dropping it removes its path.
+/// A listening socket. Dropping it removes its path, unless another supervisor listens there by now.
 #[derive(Debug)]
 pub(crate) struct Socket {
     listener: UnixListener,
     path: PathBuf,
+    inode: u64,
 }
 
 impl Socket {
@@ -37,7 +38,8 @@ impl Socket {
         let doing = |error: std::io::Error| Error::io(format!("cannot listen on {}", path.display()), &error);
         let listener = UnixListener::bind(path).map_err(doing)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o600)).map_err(doing)?;
-        Ok(Self { listener, path: path.to_owned() })
+        let inode = fs::metadata(path).map_err(doing)?.ino();
+        Ok(Self { listener, path: path.to_owned(), inode })
     }
 
     /// Answers clients forever. `down` becomes true when the cluster is down.
@@ -62,7 +64,9 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        let _ = fs::remove_file(&self.path);
+        if fs::metadata(&self.path).is_ok_and(|at_path| at_path.ino() == self.inode) {
+            let _ = fs::remove_file(&self.path);
+        }
     }
 }
 

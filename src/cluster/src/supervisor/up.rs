@@ -91,6 +91,8 @@ impl Tether {
                 Err(Error::failed(format!("the cluster {} was not removed", self.boot.dir.name()))
                     .hint(format!("see {}", log.display())))
             }
+            // The supervisor was killed, and `cluster up` has made the cluster an ordinary one since.
+            _ if !self.boot.dir.lesson().exists() => Ok(()),
             _ => remove(&self.boot.dir).await,
         }
     }
