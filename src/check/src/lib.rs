@@ -91,7 +91,7 @@ pub use search::witness::Witness;
 
 /// Decides whether a history is linearizable, within the limits.
 pub fn check(history: &History, limits: &Limits<'_>) -> Verdict {
-    check_with(history, &Witness::default(), limits)
+    check_with(history, &Witness::of_watches(history), limits)
 }
 
 /// Checks a history. Where the search has a choice, it first tries what the witness suggests.
@@ -102,7 +102,7 @@ pub fn check_with(history: &History, witness: &Witness, limits: &Limits<'_>) -> 
 /// Returns the verdict of [`check`], and further findings: one example for each other rule that watches break. If the
 /// operations themselves violate a guarantee, that is the verdict.
 pub fn check_all(history: &History, limits: &Limits<'_>) -> (Verdict, Vec<Explanation>) {
-    judge(history, &Witness::default(), limits)
+    judge(history, &Witness::of_watches(history), limits)
 }
 
 fn judge(history: &History, witness: &Witness, limits: &Limits<'_>) -> (Verdict, Vec<Explanation>) {

@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consensusctl_kv::{Op, Response};
+use consensusctl_kv::{Change, DeleteRangeRequest, Op, PutRequest, Response};
 
 use super::evidence::wrote;
 use super::knowledge::Knowledge;
 use super::run::Run;
+use crate::history::{History, Notification};
 use crate::passes::leases::end_of;
 
 /// For each revision, the operation that is said to have created it.
@@ -19,6 +20,40 @@ use crate::passes::leases::end_of;
 pub struct Witness(BTreeMap<i64, Op>);
 
 impl Witness {
+    /// Guesses from the recorded watches who has written the keys that have leases. These are the keys of locks, which a
+    /// server writes on behalf of its callers, so that no reply names the revisions.
+    pub(crate) fn of_watches(history: &History) -> Self {
+        let responses = history.watches.iter().flat_map(|watch| &watch.responses);
+        let events = responses.flat_map(|response| match response {
+            Notification::Events(changes) => changes.as_slice(),
+            Notification::Progress(_) => &[],
+        });
+        let lease_of = |change: &Change| {
+            change.prev_kv.as_ref().filter(|_| change.is_deletion).unwrap_or(&change.kv).lease
+        };
+        let changes: BTreeMap<i64, &Change> =
+            events.filter(|it| lease_of(it) != 0).map(|it| (it.revision(), it)).collect();
+        let mut used_later = BTreeSet::new();
+        let mut witness = Self::default();
+        for (revision, change) in changes.into_iter().rev() {
+            let key = change.kv.key.clone();
+            let lease = lease_of(change);
+            let is_last_of_lease = used_later.insert(lease);
+            let op = match (change.is_deletion, is_last_of_lease) {
+                (false, _) => Op::Put(PutRequest {
+                    key,
+                    value: change.kv.value.clone(),
+                    lease,
+                    ..PutRequest::default()
+                }),
+                (true, false) => Op::DeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }),
+                (true, true) => end_of(lease),
+            };
+            witness.0.insert(revision, op);
+        }
+        witness
+    }
+
     /// Records that `op` was executed and returned `response`.
     pub fn executed(&mut self, op: Op, response: &Response) {
         if wrote(response) {

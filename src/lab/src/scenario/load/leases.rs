@@ -24,7 +24,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 const POLL: Duration = Duration::from_millis(100);
 
 /// The lock's name.
-const LOCK: &str = "lock";
+pub(super) const LOCK: &str = "lock";
 /// A number that only the holder of the lock writes.
 pub(super) const GUARDED: &str = "guarded";
 
@@ -89,8 +89,6 @@ impl ImpatientLockUser {
         for node in self.nodes.iter().cycle().skip(first_node).take(Self::MAX_CALLS) {
             match self.caller.lock_at(node, LOCK, lease).await {
                 Ok(key) => {
-                    // The read tells the checker which of the calls have written the key.
-                    self.caller.get(one(key.clone()), Consistency::Linearizable).await?;
                     increment(&self.caller, key.clone()).await?;
                     let release = DeleteRangeRequest { key, ..DeleteRangeRequest::default() };
                     return Ok(self.caller.delete(release).await?.deleted > 0);

@@ -43,17 +43,18 @@ use consensusctl_cluster::Connector;
 use consensusctl_scenario::{ClientKind, Failure, MAX_CLIENTS};
 use futures_util::future::join_all;
 pub(crate) use journal::Journal;
-use leases::{ImpatientLockUser, LeaseHolder, LockUser};
+use leases::{ImpatientLockUser, LOCK, LeaseHolder, LockUser};
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 use recorded_watches::RecordedWatches;
 pub(crate) use recording_client::RecordingClient;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use watcher::Watcher;
 
-use super::StepResult;
 use super::run::Run;
+use super::{STEP_TIMEOUT, StepResult};
 
 /// Long enough to outlast a fault and the election after it, so that few outcomes stay unknown.
 /// Calls are made in a session, so that writes can be repeated safely.
@@ -167,8 +168,8 @@ impl Clients {
                         ClientKind::Transactions => self.spawn(CounterClient { caller }, paced),
                         ClientKind::Watches => self.watchers.push(caller.watch()),
                         ClientKind::Leases => self.spawn(LeaseHolder { caller }, None),
-                        // Other systems make no promise about calls that were cancelled.
-                        ClientKind::Locks if number % 2 == 1 && !self.is_standard => {
+                        // The checker needs the history of the queue to judge calls that were cancelled.
+                        ClientKind::Locks if number % 2 == 1 && self.keeps_history => {
                             let nodes = self.node_clients()?.into_iter().map(|(_, node)| node).collect();
                             self.spawn(ImpatientLockUser { caller, nodes, lease: None }, None);
                         }
@@ -297,7 +298,12 @@ impl Clients {
 
     /// Compares the final state with what the clients and watches observed.
     pub(crate) async fn audit(&mut self) -> StepResult {
-        audit(&self.caller().await?, &mut self.watchers).await
+        let caller = self.caller().await?;
+        if self.keeps_history && self.started.contains_key(&ClientKind::Locks) {
+            // The record only saves the checker time.
+            let _ = timeout(STEP_TIMEOUT, caller.record_queue(LOCK)).await;
+        }
+        audit(&caller, &mut self.watchers).await
     }
 
     /// Aborts all clients and watches immediately.
