@@ -50,7 +50,9 @@ impl HeldLock {
                 QueueStep::Reply(QueueReply { succeeded: true, key, revision, .. }) => {
                     return Ok(Self { key, revision });
                 }
-                QueueStep::Reply(_) => return Err(Error::refused(THIS_CLIENT, KvError::LeaseNotFound)),
+                QueueStep::Reply(_) | QueueStep::Conflict => {
+                    return Err(Error::refused(THIS_CLIENT, KvError::LeaseNotFound));
+                }
             }
         }
     }

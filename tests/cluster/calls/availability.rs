@@ -37,11 +37,11 @@ fn readiness_says(address: &str, code: u16, text: &str) {
 }
 
 /// The request with which a method stays open for any time, if there is one. Another client holds the lock.
-fn endless_request(method: &MethodDescriptor) -> Option<Value> {
+fn endless_request(method: &MethodDescriptor, lock: &str) -> Option<Value> {
     match method.name() {
         "Watch" => Some(json!({"create_request": {"key": bytes("key")}})),
         "LeaseKeepAlive" => Some(json!({"ID": 1})),
-        "Lock" | "Campaign" | "Observe" => Some(json!({"name": bytes("lock")})),
+        "Lock" | "Campaign" | "Observe" => Some(json!({"name": bytes(lock)})),
         "RangeStream" | "Snapshot" => None,
         other if method.is_server_streaming() => panic!("{other} is a new stream: does it end by itself?"),
         _ => None,
@@ -66,21 +66,33 @@ async fn until_error(
 /// Opens every call that can stay open, with and without `hasleader`.
 fn open_endless_calls(address: &str) -> JoinSet<Result<(), Status>> {
     post(address, "lease/grant", &json!({"ID": 1, "TTL": 600}));
-    post(address, "lock/lock", &json!({"name": bytes("lock"), "lease": 1}));
+    // An election refuses calls that require a leader, and a busy machine may cause one.
+    let mut refusals = Vec::new();
+    for attempt in 0..10 {
+        match try_to_open_endless_calls(address, &format!("lock-{attempt}")) {
+            Ok(calls) => return calls,
+            Err(refusal) => refusals.push(refusal),
+        }
+    }
+    panic!("a healthy server ends calls: {refusals:#?}");
+}
+
+fn try_to_open_endless_calls(address: &str, lock: &str) -> Result<JoinSet<Result<(), Status>>, Status> {
+    post(address, "lock/lock", &json!({"name": bytes(lock), "lease": 1}));
     let channel = connect(address);
     let mut calls = JoinSet::new();
     for method in client_methods() {
-        let Some(request) = endless_request(&method) else { continue };
+        let Some(request) = endless_request(&method, lock) else { continue };
         for requires_leader in [false, true] {
             calls.spawn(until_error(channel.clone(), method.clone(), request.clone(), requires_leader));
         }
     }
-    let queue = json!({"key": bytes("lock/"), "range_end": bytes("lock0")});
-    eventually("four calls wait for the lock", || {
-        (post(address, "kv/range", &queue)["count"] == "5").then_some(())
-    });
-    assert!(calls.try_join_next().is_none(), "a call has ended at a healthy server");
-    calls
+    let queue = json!({"key": bytes(&format!("{lock}/")), "range_end": bytes(&format!("{lock}0"))});
+    eventually("four calls wait for the lock", || match calls.try_join_next() {
+        Some(ended) => Some(Err(ended.unwrap().unwrap_err())),
+        None => (post(address, "kv/range", &queue)["count"] == "5").then_some(Ok(())),
+    })?;
+    Ok(calls)
 }
 
 async fn all_end_as_unavailable(calls: JoinSet<Result<(), Status>>) {

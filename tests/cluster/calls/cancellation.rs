@@ -52,7 +52,7 @@ const ONLY_REFUSED: &[&str] = &[
 ];
 
 /// What a call waits for when it is cancelled.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wait {
     /// The caller's message.
     Message,
@@ -195,7 +195,10 @@ async fn begin_and_cancel(lab: &Lab, node: u64, clients: &[Client], wait: Wait) 
     }
     let address = lab.address(node);
     let started = || metric(&address, "grpc_server_started_total");
-    let all_started = started() + clients.len();
+    // A node may count a call of the service `KV` only once the call's message has arrived.
+    let is_counted =
+        |client: &&Client| wait != Wait::Message || client.method.parent_service().name() != "KV";
+    let all_started = started() + clients.iter().filter(is_counted).count();
     let channel = connect(&address);
     let mut calls = JoinSet::new();
     for client in clients {

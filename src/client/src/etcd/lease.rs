@@ -85,8 +85,8 @@ impl AnyNode {
             }
         }
         times.sort_unstable();
-        let median = times.get(times.len() / 2).copied().map(Duration::from_secs);
-        median.ok_or_else(|| Error::Unreachable { message: "no node answered in time".to_owned() })
+        let median = (times.len() == 2 * votes - 1).then(|| Duration::from_secs(times[votes - 1]));
+        median.ok_or_else(|| Error::Unreachable { message: "too few nodes answered in time".to_owned() })
     }
 }
 

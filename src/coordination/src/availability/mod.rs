@@ -5,13 +5,20 @@
 //!
 //! # Who is trusted
 //!
-//! A node trusts its own measurements. Its peers say in their heartbeats how far they have executed the log. The node
-//! believes a position only if f + 1 voters have reached it. So f nodes that lie, or whose data is wrong, cannot make
-//! another node refuse its clients. A gateway believes only what its client accepts.
+//! A node trusts its own measurements. Its peers say in their heartbeats how far they have executed the log. A node is
+//! behind in two cases:
+//!
+//! - It *stands still* below a position that is certain: f + 1 voters claim that position, or under crash faults the
+//!   leader does. So f liars can neither invent this case nor hide it.
+//! - It *trails* a quorum of the voters. Such a quorum has f + 1 honest replicas, which can serve its clients. So liars
+//!   cannot turn the slower half of the honest replicas away from their clients.
+//!
+//! A gateway believes only what its client accepts.
 
 #[cfg(test)]
 mod tests;
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
@@ -22,8 +29,11 @@ use consensusctl_telemetry::{NodeStatus, ProblemKind};
 /// How long an obstacle may last before streams end. An election takes less time.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// A server is behind if it lacks what the cluster had this long ago. Its calls would come close to their timeout.
+/// A node is behind if it lacks what the cluster had this long ago. Its calls would come close to their timeout.
 const MAX_LAG: Duration = Duration::from_secs(4);
+
+/// How long a gateway may stand still. Its client needs some seconds to leave a silent node.
+const MAX_FEED_LAG: Duration = Duration::from_secs(12);
 
 /// A reason why a server does not keep up. The most serious reasons come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -176,8 +186,8 @@ pub struct GatewayObservation {
 pub struct AvailabilityJudge {
     /// Since when there have been obstacles without a break.
     obstructed_since: Option<Time>,
-    /// The positions that the cluster has reached and this server has not, each after the time when that became known.
-    missing: VecDeque<(Time, u64)>,
+    standstill: Lag,
+    trail: Lag,
 }
 
 impl AvailabilityJudge {
@@ -195,7 +205,11 @@ impl AvailabilityJudge {
         if !has_leader {
             obstacles.push(Obstacle::NoLeader);
         }
-        if self.is_behind(now, status.replica.applied, applied_by_cluster(status, fault_model)) {
+        let own = status.replica.applied;
+        let cluster = ClusterProgress::of(status, fault_model);
+        let stands_still = self.standstill.exceeds(MAX_LAG, now, own, cluster.certain.min(own + 1));
+        let trails = self.trail.exceeds(MAX_LAG, now, own, cluster.of_quorum);
+        if stands_still || trails {
             obstacles.push(Obstacle::Behind);
         }
         self.conclude(now, now, obstacles)
@@ -210,19 +224,10 @@ impl AvailabilityJudge {
         }
         // Any progress counts: the callers of a busy gateway may have no other server to turn to.
         let due = revision.zip(received).map_or(0, |(revision, received)| revision.min(received + 1));
-        if self.is_behind(now, received.unwrap_or_default(), due) {
+        if self.standstill.exceeds(MAX_FEED_LAG, now, received.unwrap_or_default(), due) {
             obstacles.push(Obstacle::StalledFeed);
         }
         self.conclude(asked, now, obstacles)
-    }
-
-    fn is_behind(&mut self, now: Time, own: u64, cluster: u64) -> bool {
-        self.missing.push_back((now, cluster));
-        self.missing.retain(|(_, position)| own < *position && *position <= cluster);
-        let overdue = self.missing.partition_point(|(since, _)| now.since(*since) >= MAX_LAG);
-        // The newest of the overdue positions is the last one that the server will reach.
-        self.missing.drain(..overdue.saturating_sub(1));
-        overdue > 0
     }
 
     fn conclude(&mut self, observed_from: Time, now: Time, mut obstacles: Vec<Obstacle>) -> Availability {
@@ -234,12 +239,44 @@ impl AvailabilityJudge {
     }
 }
 
-/// The highest index that f + 1 of the voters that a node hears have executed; 0 if the node hears fewer.
-fn applied_by_cluster(status: &NodeStatus, fault_model: FaultModel) -> u64 {
-    let voters: Vec<u64> = status.configuration.voters().collect();
-    let heard =
-        status.measurements.links.iter().filter(|link| link.is_heard() && voters.contains(&link.peer));
-    let mut applied: Vec<u64> = heard.map(|link| link.applied).collect();
-    applied.sort_unstable();
-    applied.into_iter().nth_back(fault_model.max_faulty(voters.len())).unwrap_or_default()
+/// The positions that a server has yet to reach, each after the time when it became due.
+#[derive(Debug, Default)]
+struct Lag(VecDeque<(Time, u64)>);
+
+impl Lag {
+    /// Notes that the server is at `own`, and should be at `due`. Returns whether a position has been due for `limit`.
+    fn exceeds(&mut self, limit: Duration, now: Time, own: u64, due: u64) -> bool {
+        self.0.push_back((now, due));
+        self.0.retain(|(_, position)| own < *position && *position <= due);
+        let overdue = self.0.partition_point(|(since, _)| now.since(*since) >= limit);
+        // The newest of the overdue positions is the last one that the server will reach.
+        self.0.drain(..overdue.saturating_sub(1));
+        overdue > 0
+    }
+}
+
+/// How far the voters that a node hears have executed the log. An index is 0 if the node hears too few of them.
+struct ClusterProgress {
+    /// The highest index that a trustworthy node has reached.
+    certain: u64,
+    /// The highest index that a quorum has reached.
+    of_quorum: u64,
+}
+
+impl ClusterProgress {
+    fn of(status: &NodeStatus, fault_model: FaultModel) -> Self {
+        let voters: Vec<u64> = status.configuration.voters().collect();
+        let links = status.measurements.links.iter();
+        let mut heard: Vec<_> = links.filter(|link| link.is_heard() && voters.contains(&link.peer)).collect();
+        heard.sort_unstable_by_key(|link| Reverse(link.applied));
+        let witness = match fault_model {
+            FaultModel::Crash => heard.iter().find(|link| Some(link.peer) == status.replica.leader),
+            FaultModel::Byzantine => heard.get(fault_model.max_byzantine(voters.len())),
+        };
+        let last_of_quorum = heard.get(fault_model.quorum(voters.len()) - 1);
+        Self {
+            certain: witness.map_or(0, |link| link.applied),
+            of_quorum: last_of_quorum.map_or(0, |link| link.applied),
+        }
+    }
 }

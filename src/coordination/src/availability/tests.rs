@@ -26,13 +26,14 @@ fn seconds_behind(status_at: impl Fn(u64) -> NodeStatus) -> Vec<u64> {
     let is_behind =
         |second: &u64| !judge.node(at(*second), &status_at(*second), FaultModel::Byzantine, true).keeps_up();
     let seconds = (0..60).filter(is_behind).collect();
-    assert!(judge.missing.len() <= 5, "the judge remembers {} positions", judge.missing.len());
+    assert!(judge.trail.0.len() <= 5, "the judge remembers {} positions", judge.trail.0.len());
     seconds
 }
 
 #[test]
 fn one_liar_makes_no_node_believe_that_it_is_behind_or_that_it_is_not() {
     assert!(seconds_behind(|_| status(7, [u64::MAX, 7, 7])).is_empty());
+    assert!(seconds_behind(|second| status(second, [u64::MAX, second + 9, second])).is_empty());
     assert_eq!(seconds_behind(|_| status(7, [0, 8, 8])), (4..60).collect::<Vec<_>>());
 }
 
@@ -65,8 +66,8 @@ fn a_gateway_ends_watches_that_it_cannot_feed() {
         judge.gateway(at(second), GatewayObservation { asked: at(second), revision: Some(99), received })
     };
     assert!((0..10).all(|second| observe(second, Some(second)).keeps_up()));
-    let stalled = observe(13, Some(9));
+    let stalled = observe(21, Some(9));
     assert_eq!(stalled.ends(WATCH), Some(Obstacle::StalledFeed));
     assert_eq!(stalled.refuses(GET), None);
-    assert!(observe(14, None).keeps_up());
+    assert!(observe(22, None).keeps_up());
 }

@@ -1,7 +1,7 @@
 //! [`QueueCall`]: the whole life of a `Lock`, `Unlock`, `Campaign`, `Proclaim` or `Resign` call.
 //!
 //! A caller may leave at any point, and call again at another node. All calls with one lease share one key. The last
-//! request of an abandoned call may be executed at any later time, so that request must be harmless by then.
+//! request of an abandoned call may be executed at any later time, so that request must not undo later calls.
 //!
 //! # Invariants
 //!
@@ -11,6 +11,13 @@
 //!    changes no key that a later call relies on.
 //! 3. An abandoned call withdraws only a key that it has created. A key that it has claimed may stand for a lock that
 //!    the caller holds, so that key is left to its lease.
+//! 4. A call tries to delete the key only once. A node may not learn that its caller has left, and a second attempt
+//!    could delete the key that the caller has claimed since.
+//!
+//! # What is left out
+//!
+//! etcd's requests have no ids. So a node cannot recognise a call that it first sees after the caller's next call. And
+//! if the request that creates a key gets no response, the key is left to its lease.
 
 use std::time::Duration;
 
@@ -58,6 +65,8 @@ enum Stage {
     Sleeping(WaitQueue, Wakeup),
     /// All older keys are gone. Reads whether the caller's key is still there.
     Confirming,
+    /// The deletion has met a key that was written in the meantime.
+    Overtaken,
     Done(QueueReply),
 }
 
@@ -75,6 +84,8 @@ pub enum QueueStep {
     Wait(KeyRange),
     /// Answer the caller.
     Reply(QueueReply),
+    /// Tell the caller to try again: another call has written the key, so this call has not deleted it.
+    Conflict,
 }
 
 /// The result of a [`QueueCall`].
@@ -120,7 +131,7 @@ impl QueueCall {
         match &self.goal {
             Goal::Acquire { value, .. } => 3 * self.key.len() + value.len(),
             Goal::Replace { value } => 2 * self.key.len() + value.len(),
-            Goal::Delete => 2 * self.key.len(),
+            Goal::Delete => 3 * self.key.len(),
         }
     }
 
@@ -138,12 +149,14 @@ impl QueueCall {
                 QueueStep::Write(self.if_unchanged(*mod_revision, replace))
             }
             (Stage::Writing { mod_revision }, Goal::Delete) => {
-                QueueStep::Write(self.if_unchanged(*mod_revision, self.delete()))
+                let failure = vec![TxnOp::Range(self.read_key())];
+                QueueStep::Write(TxnRequest { failure, ..self.if_unchanged(*mod_revision, self.delete()) })
             }
             (Stage::FindingPredecessor(queue), _) => {
                 QueueStep::Read(queue.last_before(self.create_revision.unwrap_or_default()))
             }
             (Stage::Sleeping(_, wakeup), _) => QueueStep::Wait(wakeup.keys().clone()),
+            (Stage::Overtaken, _) => QueueStep::Conflict,
             (Stage::Done(reply), _) => QueueStep::Reply(reply.clone()),
         }
     }
@@ -165,14 +178,18 @@ impl QueueCall {
     }
 
     fn after_failed_condition(&mut self, response: &TxnResponse) -> Stage {
-        if let Some(TxnOpResponse::Range(range)) = response.responses.first()
-            && let Some(existing) = range.kvs.first()
-        {
-            probe!("a caller enters a queue again");
-            return self.begin_writing(existing);
+        let Some(TxnOpResponse::Range(range)) = response.responses.first() else {
+            // Another call has written the key since this call saw it.
+            return Stage::Looking;
+        };
+        match (&self.goal, range.kvs.first()) {
+            (Goal::Acquire { .. }, Some(existing)) => {
+                probe!("a caller enters a queue again");
+                self.begin_writing(existing)
+            }
+            (_, Some(existing)) if Some(existing.create_revision) == self.create_revision => Stage::Overtaken,
+            _ => self.done(false, response.revision),
         }
-        // Another call has written the key since this call saw it.
-        Stage::Looking
     }
 
     /// Handles the response to [`QueueStep::Read`].

@@ -108,6 +108,7 @@ impl World {
                 self.store.execute(&Op::Lease(LeaseOp::Revoke(RIVAL))).unwrap();
                 call.wake();
             }
+            QueueStep::Conflict => return,
             QueueStep::Reply(reply) if matches!(method, Method::Acquire | Method::Proclaim) => {
                 assert!(reply.succeeded, "the client has lost its key: {:#?}", self.story);
                 self.granted = reply.create_revision;
@@ -130,7 +131,7 @@ impl World {
         match call.step() {
             QueueStep::Enter(txn) => return self.leftovers.push(Leftover::Entering(Box::new(call), txn)),
             QueueStep::Write(txn) => self.leftovers.push(Leftover::Request(txn)),
-            QueueStep::Read(_) | QueueStep::Wait(_) | QueueStep::Reply(_) => {}
+            QueueStep::Read(_) | QueueStep::Wait(_) | QueueStep::Reply(_) | QueueStep::Conflict => {}
         }
         self.abandon(call);
     }
@@ -206,4 +207,24 @@ fn a_cancelled_call_that_is_not_repeated_leaves_the_queue() {
     World::new(true, 1, 1).explore(&mut |end| {
         assert_eq!(end.clients_key().is_some(), end.holds_lock, "{:#?}", end.story);
     });
+}
+
+#[test]
+fn an_unlock_that_does_not_learn_of_its_cancellation_spares_the_next_lock() {
+    let mut world = World::new(false, 3, 0);
+    let finish = |world: &mut World| {
+        while world.current.is_some() {
+            world.advance();
+        }
+    };
+    world.begin(Method::Acquire);
+    finish(&mut world);
+    world.begin(Method::Unlock);
+    world.advance();
+    let unlock = world.current.take();
+    world.begin(Method::Acquire);
+    finish(&mut world);
+    world.current = unlock;
+    finish(&mut world);
+    assert!(world.clients_key().is_some());
 }

@@ -8,7 +8,7 @@ use consensusctl_coordination::{
     Availability, AvailabilityJudge, CallKind, CallNeeds, GatewayObservation, Obstacle,
 };
 use consensusctl_core::Time;
-use consensusctl_telemetry::NodeStatus;
+use consensusctl_telemetry::{NodeStatus, SILENCE};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{StreamExt as _, unfold};
 use tokio::time::{Instant, timeout};
@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 use crate::backend::Backend;
 use crate::backend::upstream::Upstream;
 use crate::etcd::errors::{no_connection, no_leader, not_keeping_up, stopped, with_unknown_outcome};
+use crate::node::fanout::Subscriber;
 use crate::observe::sampler::{Sample, Sampler};
 
 /// How often to observe a server that keeps up.
@@ -33,6 +34,9 @@ const PATIENCE: Duration = Duration::from_secs(1);
 
 /// For how long after the start of a port new streams wait, because the other nodes may be starting, too.
 const FIRST_ELECTION: Duration = Duration::from_secs(10);
+
+/// How long a gateway keeps trying a stalled feed that nobody uses. After that, the next watch tries again.
+const FEED_RETRIES: Duration = Duration::from_mins(1);
 
 /// The metadata by which etcd's Go client can be recognised.
 const GO_CLIENT: &str = "client-api-version";
@@ -64,7 +68,12 @@ impl AvailabilityMonitor {
     pub(crate) fn start(backend: Backend) -> Self {
         let started = Instant::now();
         let is_node = matches!(backend.upstream(), Upstream::Node(_));
-        let observer = Observer { backend: backend.clone(), judge: AvailabilityJudge::default(), started };
+        let observer = Observer {
+            backend: backend.clone(),
+            judge: AvailabilityJudge::default(),
+            started,
+            stalled_feed: None,
+        };
         let samples = unfold(observer, move |mut observer| async move {
             let value = observer.observe().await;
             let valid_for = if value.keeps_up() { INTERVAL } else { RECOVERY_INTERVAL };
@@ -140,6 +149,8 @@ impl AvailabilityMonitor {
 struct Observer {
     backend: Backend,
     judge: AvailabilityJudge,
+    /// Keeps a stalled feed running after its watches have ended, and says until when.
+    stalled_feed: Option<(Subscriber, Instant)>,
     started: Instant,
 }
 
@@ -148,10 +159,13 @@ impl Observer {
         let now = || Time::from_origin(self.started.elapsed());
         match self.backend.upstream() {
             Upstream::Node(node) => {
-                let has_leader = self.backend.has_leader().await;
-                // A node that has stopped has no status, and no leader either.
-                let measurements = node.measurements().await.unwrap_or_default();
-                let status = NodeStatus { measurements, ..node.status(false).await.unwrap_or_default() };
+                let ask = async {
+                    let measurements = node.measurements().await.ok()?;
+                    let status = NodeStatus { measurements, ..node.status(false).await.ok()? };
+                    Some((status, self.backend.has_leader().await))
+                };
+                // A node that has stopped, or whose core does not answer, has no leader.
+                let (status, has_leader) = timeout(SILENCE, ask).await.ok().flatten().unwrap_or_default();
                 self.judge.node(now(), &status, node.fault_model(), has_leader)
             }
             Upstream::Gateway(gateway) => {
@@ -163,7 +177,14 @@ impl Observer {
                     Err(_) => None,
                 };
                 let received = gateway.feed().received().map(i64::unsigned_abs);
-                self.judge.gateway(now(), GatewayObservation { asked, revision, received })
+                let availability =
+                    self.judge.gateway(now(), GatewayObservation { asked, revision, received });
+                let is_stalled = availability.obstacles().contains(&Obstacle::StalledFeed);
+                if is_stalled && self.stalled_feed.is_none() {
+                    self.stalled_feed = Some((gateway.feed().subscribe(), Instant::now() + FEED_RETRIES));
+                }
+                self.stalled_feed.take_if(|(_, until)| !is_stalled || *until <= Instant::now());
+                availability
             }
         }
     }

@@ -82,6 +82,9 @@ async fn take_steps(backend: &Backend, call: &mut QueueCall, caller: &mut onesho
                 call.on_read(&response);
             }
             QueueStep::Wait(_) => while_awaited(caller, wait(backend, call, &mut subscription)).await?,
+            QueueStep::Conflict => {
+                return Err(Status::unavailable("another call has just written this key: try again"));
+            }
             QueueStep::Reply(reply) => {
                 let header = last_header.expect("every call reads before it replies").at(reply.revision);
                 return Ok((reply, header));

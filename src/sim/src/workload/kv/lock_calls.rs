@@ -96,6 +96,7 @@ impl<P: Simulated> World<P, Kv> {
                 self.workload.programs[node].sleeping.push(running);
                 return Ok(());
             }
+            QueueStep::Conflict => return self.retry_lock_call(program),
             QueueStep::Reply(reply) => return self.on_queue_reply(program, reply),
         };
         self.request_for_lock(program, node, op, Purpose::Step(Box::new(running)), delay);
