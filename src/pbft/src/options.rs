@@ -206,6 +206,9 @@ impl Options {
 /// The maximum number of commands in any batch, and so in any message.
 pub(crate) const MAX_BATCH_COMMANDS: usize = 1 << 16;
 
+/// How much memory a piece of evidence or a chain of configurations from another process may take, in bytes.
+pub(crate) const MAX_DECODED_BYTES: usize = 96 * MIB;
+
 /// The largest window. A NEW-VIEW contains Q certificates of Q signatures for each sequence number in the window.
 const MAX_WINDOW: u64 = 4096;
 

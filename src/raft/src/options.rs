@@ -68,6 +68,9 @@ pub enum RollbackProtection {
     Strict,
 }
 
+/// The maximum number of entries or proposals in a message, whatever the settings are.
+pub(crate) const MAX_MESSAGE_ITEMS: usize = 1 << 19;
+
 impl Default for Options {
     fn default() -> Self {
         Self {
@@ -110,6 +113,14 @@ impl Options {
         ];
         if let Some((name, _)) = positive.iter().find(|(_, value)| *value == 0) {
             return Err(InvalidOption::new(*name, "must be greater than 0"));
+        }
+        let counts = [
+            ("max_append_entries", self.max_append_entries),
+            ("max_pending_requests", self.max_pending_requests),
+        ];
+        if let Some((name, count)) = counts.into_iter().find(|(_, count)| *count > MAX_MESSAGE_ITEMS) {
+            let why = format!("({count}) must be at most {MAX_MESSAGE_ITEMS}: no message can hold more");
+            return Err(InvalidOption::new(name, why));
         }
         if self.election_timeout_min_ms < 3 * self.heartbeat_interval_ms {
             let why = format!(

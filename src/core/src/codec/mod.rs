@@ -24,6 +24,10 @@ const MAX_DEPTH: usize = 128;
 /// Larger encodings are not copied.
 const MAX_SCRATCH_BYTES: usize = 16 << 10;
 
+/// For how many items the standard library allocates at least.
+const MIN_LIST_CAPACITY: usize = 4;
+const MIN_MAP_CAPACITY: usize = 11;
+
 thread_local! {
     /// An empty buffer in which values are encoded before their size is known.
     static SCRATCH: Cell<BytesMut> = Cell::new(BytesMut::new());
@@ -88,7 +92,13 @@ pub trait Decode: Sized {
 
     /// Reads a value that must take up all of `bytes`.
     fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(bytes);
+        Self::from_bytes_within(bytes, usize::MAX)
+    }
+
+    /// Like [`from_bytes`](Self::from_bytes), but refuses a value whose lists and maps would take more than about
+    /// `max_memory` bytes. A list of small maps takes dozens of times the size of its encoding.
+    fn from_bytes_within(bytes: Bytes, max_memory: usize) -> Result<Self, DecodeError> {
+        let mut reader = Reader::within(bytes, max_memory);
         let value = Self::decode(&mut reader)?;
         reader.finish()?;
         Ok(value)
@@ -129,13 +139,29 @@ pub struct Reader {
     containers: usize,
     /// The number of open calls of [`recursive`](Self::recursive).
     recursions: usize,
+    /// How many bytes further lists and maps may take.
+    memory_left: usize,
 }
 
 impl Reader {
     /// Starts at the front of `bytes`.
     pub fn new(bytes: Bytes) -> Self {
+        Self::within(bytes, usize::MAX)
+    }
+
+    /// Like [`new`](Self::new), with the limit of [`Decode::from_bytes_within`] for all values together.
+    pub fn within(bytes: Bytes, max_memory: usize) -> Self {
         let total = bytes.len();
-        Self { rest: bytes, total, containers: 0, recursions: 0 }
+        Self { rest: bytes, total, containers: 0, recursions: 0, memory_left: max_memory }
+    }
+
+    /// Counts the memory of a collection with room for `count` items. Unless it is empty, it has room for `min_count`.
+    fn charge<T>(&mut self, count: usize, min_count: usize) -> Result<(), DecodeError> {
+        let capacity = if count == 0 { 0 } else { count.max(min_count) };
+        let left = self.memory_left.checked_sub(capacity.saturating_mul(size_of::<T>()));
+        self.memory_left =
+            left.ok_or(DecodeError::Invalid { what: "the number of items", value: count as u64 })?;
+        Ok(())
     }
 
     fn need(&self, count: usize) -> Result<(), DecodeError> {
@@ -199,6 +225,7 @@ impl Reader {
     pub fn list<T: Decode>(&mut self) -> Result<Vec<T>, DecodeError> {
         let count = self.u32()? as usize;
         self.need(count)?;
+        self.charge::<T>(count, MIN_LIST_CAPACITY)?;
         self.container(|reader| (0..count).map(|_| reader.item()).collect())
     }
 
@@ -217,6 +244,8 @@ impl Reader {
         &mut self,
         count: u32,
     ) -> Result<BTreeMap<K, V>, DecodeError> {
+        // The nodes of a map are about half full.
+        self.charge::<(K, V)>((count as usize).saturating_mul(2), MIN_MAP_CAPACITY)?;
         self.container(|reader| {
             let mut entries = BTreeMap::new();
             for number in 0..count {

@@ -30,7 +30,8 @@ use crate::state::context::{Handled, Out};
 
 /// The approximate maximum size of the changes in one message: thousands of them. They must travel together, because
 /// a receiver with only some of them may know only members that are gone, and could not ask for the rest.
-const CHANGES_BYTES: usize = 32 * 1024 * 1024;
+/// A change takes about ten times its size once it is decoded.
+const CHANGES_BYTES: usize = crate::options::MAX_DECODED_BYTES / 12;
 
 impl Replica {
     /// The current members have ended with a stable checkpoint: the next ones take over.

@@ -2,7 +2,7 @@
 //!
 //! A repeated field may contain empty messages, which have two bytes each but take a hundred bytes once decoded. A
 //! message of the maximum size could take gigabytes this way. So each signed statement must be long enough for its
-//! signature, and the number of commands and results is limited.
+//! signature, and the numbers of statements, commands and results are limited.
 
 use bytes::Buf;
 use consensusctl_core::transport::Malformed;
@@ -12,6 +12,15 @@ use crate::options::MAX_BATCH_COMMANDS;
 
 /// The size of a signature, and so the smallest size of a signed statement.
 const SIGNED_BYTES: u64 = 64;
+
+/// More statements than a replica puts into a message of the maximum size.
+const MAX_STATEMENTS: usize = 1 << 19;
+
+/// How many further messages of each kind are allowed.
+struct Room {
+    signed: usize,
+    small: usize,
+}
 
 /// The fields of a message that contain messages. All other fields are unrestricted.
 #[derive(Debug)]
@@ -43,11 +52,10 @@ pub(super) static BATCH: Shape = Shape(&[(2, Signed(&REQUEST))]);
 impl Shape {
     /// Checks that the encoded message has this shape.
     pub(super) fn check(&self, mut bytes: &[u8]) -> Result<(), Malformed> {
-        self.walk(&mut bytes, &mut { MAX_BATCH_COMMANDS })
+        self.walk(&mut bytes, &mut Room { signed: MAX_STATEMENTS, small: MAX_BATCH_COMMANDS })
     }
 
-    /// `small` is the number of further [`Small`] messages that are allowed.
-    fn walk(&self, bytes: &mut &[u8], small: &mut usize) -> Result<(), Malformed> {
+    fn walk(&self, bytes: &mut &[u8], room: &mut Room) -> Result<(), Malformed> {
         let wrong = |why| Malformed::Value { field: "message", why };
         while bytes.has_remaining() {
             let (tag, kind) = decode_key(bytes)?;
@@ -66,10 +74,17 @@ impl Shape {
                 Signed(_) if length < SIGNED_BYTES => {
                     return Err(wrong("contains a statement without a signature"));
                 }
-                Signed(shape) | Single(shape) => shape.walk(&mut inside, small)?,
+                Signed(shape) => {
+                    room.signed =
+                        room.signed.checked_sub(1).ok_or_else(|| wrong("contains too many statements"))?;
+                    shape.walk(&mut inside, room)?;
+                }
+                Single(shape) => shape.walk(&mut inside, room)?,
                 Small => {
-                    *small =
-                        small.checked_sub(1).ok_or_else(|| wrong("contains more than a batch allows"))?;
+                    room.small = room
+                        .small
+                        .checked_sub(1)
+                        .ok_or_else(|| wrong("contains more than a batch allows"))?;
                 }
             }
         }

@@ -12,6 +12,7 @@ use crate::message::{
     NewView, PrePrepare, Prepare, Prepared, ReadReport, ReadRound, Reply, Request, Sequence, Signed, Stable,
     State, Status, View, ViewChange,
 };
+use crate::options::MAX_DECODED_BYTES;
 
 fn digest(bytes: &Bytes) -> Result<Digest, Malformed> {
     let wrong = Malformed::Value { field: "digest", why: "does not have 32 bytes" };
@@ -187,7 +188,8 @@ pub(super) fn read_report(message: pb::ReadResponse) -> ReadReport {
 }
 
 pub(super) fn successors(bytes: Bytes) -> Result<Vec<ConfigurationCertificate>, Malformed> {
-    Vec::from_bytes(bytes).map_err(|error| Malformed::Field { field: "successors", error })
+    Vec::from_bytes_within(bytes, MAX_DECODED_BYTES)
+        .map_err(|error| Malformed::Field { field: "successors", error })
 }
 
 pub(super) fn members_request(request: pb::MembersRequest) -> Result<Message, Malformed> {
@@ -202,5 +204,5 @@ pub(super) fn members_request(request: pb::MembersRequest) -> Result<Message, Ma
 
 pub(super) fn evidence(request: pb::EvidenceRequest) -> Result<Message, Malformed> {
     let malformed = |_| Malformed::Value { field: "piece", why: "is not a piece of evidence" };
-    Evidence::from_bytes(request.piece).map(Message::Evidence).map_err(malformed)
+    Evidence::from_bytes_within(request.piece, MAX_DECODED_BYTES).map(Message::Evidence).map_err(malformed)
 }

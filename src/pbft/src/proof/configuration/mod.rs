@@ -23,6 +23,7 @@ use super::certificate::{Validated, require};
 use super::quorum::Quorum;
 use super::signing::Verifier;
 use crate::message::{Batch, ConfigurationCertificate, Sequence, Stable, View};
+use crate::options::MAX_DECODED_BYTES;
 
 /// The prefix of the digest of a configuration.
 const CONFIGURATION_DOMAIN: &[u8] = b"consensusctl pbft configuration 1";
@@ -143,7 +144,8 @@ impl ConfigurationChain {
         let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
         let configurations = Self::new(trusted.cluster_id, bootstrap, trusted.keys.clone());
         let TrustedCheckpoint { index: trusted_index, min_faults, .. } = configurations.trusted();
-        let (mut reader, mut weak_link) = (Reader::new(later.clone()), None);
+        let mut reader = Reader::within(later.clone(), MAX_DECODED_BYTES);
+        let mut weak_link = None;
         while reader.remaining() > 0 {
             let next = ConfigurationCertificate::decode(&mut reader).map_err(|error| error.to_string())?;
             let before = configurations.latest();

@@ -14,8 +14,10 @@ mod tests;
 use bytes::{Buf, BufMut};
 use consensusctl_core::transport::{Lane, Malformed, Wire};
 use prost::Message as _;
+use prost::encoding::{DecodeContext, decode_key, skip_field};
 
 use super::{Body, Message, Rpc};
+use crate::options::MAX_MESSAGE_ITEMS;
 use crate::server::Raft;
 
 const REQUEST_VOTE: usize = 0;
@@ -25,6 +27,22 @@ const TIMEOUT_NOW: usize = 3;
 const FORWARD: usize = 4;
 const READ_INDEX: usize = 5;
 const RECOVERY: usize = 6;
+
+/// The longest list, and room for the other fields of a message.
+const MAX_FIELDS: usize = MAX_MESSAGE_ITEMS + 64;
+
+/// Refuses a message with too many fields. An empty item of a list has two bytes, but takes dozens once it is decoded.
+/// The messages have lists only at their top level.
+fn check_field_count(mut encoded: &[u8]) -> Result<(), Malformed> {
+    for room in (0..=MAX_FIELDS).rev() {
+        if encoded.len() <= room {
+            return Ok(());
+        }
+        let (number, wire_type) = decode_key(&mut encoded)?;
+        skip_field(wire_type, number, &mut encoded, DecodeContext::default())?;
+    }
+    Err(Malformed::Value { field: "message", why: "has too many fields" })
+}
 
 impl Wire for Raft {
     const SERVICE: &'static str = "consensusctl.raft.v1.RaftService";
@@ -96,7 +114,9 @@ impl Wire for Raft {
         encoded.expect("the buffer grows as needed");
     }
 
-    fn decode(lane: Lane, buf: impl Buf) -> Result<Message, Malformed> {
+    fn decode(lane: Lane, mut buf: impl Buf) -> Result<Message, Malformed> {
+        let buf = buf.copy_to_bytes(buf.remaining());
+        check_field_count(&buf)?;
         match lane {
             Lane::Request(REQUEST_VOTE) => Ok(unpack::request_vote(&pb::RequestVoteRequest::decode(buf)?)),
             Lane::Response(REQUEST_VOTE) => {
