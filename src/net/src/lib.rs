@@ -13,6 +13,7 @@
 //! ```
 
 mod codec;
+mod framing;
 pub mod log_throttle;
 mod socket;
 pub mod spans;
@@ -20,3 +21,4 @@ pub mod tls;
 pub mod transport;
 
 pub use codec::ProstCodec;
+pub use framing::{MessageReader, Undecoded};

@@ -3,6 +3,8 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use bytes::{Buf as _, Bytes};
+use consensusctl_core::Message as _;
 use consensusctl_core::transport::{Lane, Wire};
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -16,6 +18,9 @@ const COALESCED_BYTES: usize = 64 * 1024;
 /// The steps in which a buffer grows.
 const BUFFER_BYTES: usize = 16 * 1024;
 
+/// How many bytes a message may have beyond twice its size before it counts as padded.
+const PADDING_BYTES: usize = 256;
+
 /// The codec of one stream.
 pub(super) struct LaneCodec<P> {
     incoming: Lane,
@@ -27,6 +32,27 @@ impl<P: Wire> LaneCodec<P> {
     /// A codec for a stream whose incoming messages belong to `incoming`. Malformed messages are counted in `counters`.
     pub(super) fn new(incoming: Lane, counters: Arc<Counters>) -> Self {
         Self { incoming, counters, protocol: PhantomData }
+    }
+
+    /// Decodes a message, so that its size says how much memory it keeps.
+    pub(super) fn decode_message(&self, encoded: Bytes) -> Result<P::Message, Status> {
+        let length = encoded.len();
+        let message = self.decode_shared(encoded)?;
+        if length <= 2 * message.size() + PADDING_BYTES {
+            return Ok(message);
+        }
+        // A command of one byte would keep megabytes of unknown fields in memory, which no queue counts.
+        let mut unpadded = Vec::new();
+        P::encode(message, &mut unpadded);
+        self.decode_shared(unpadded.into())
+    }
+
+    /// Decodes a message whose byte strings are slices of `encoded`.
+    fn decode_shared(&self, encoded: Bytes) -> Result<P::Message, Status> {
+        P::decode(self.incoming, encoded).map_err(|malformed| {
+            self.counters.refused();
+            Status::invalid_argument(format!("{}: {malformed}", P::LANES[self.incoming.number()]))
+        })
     }
 }
 
@@ -64,13 +90,29 @@ impl<P: Wire> Decoder for LaneCodec<P> {
     type Error = Status;
 
     fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<P::Message>, Status> {
-        P::decode(self.incoming, buf).map(Some).map_err(|malformed| {
-            self.counters.refused();
-            Status::invalid_argument(format!("{}: {malformed}", P::LANES[self.incoming.number()]))
-        })
+        self.decode_message(buf.copy_to_bytes(buf.remaining())).map(Some)
     }
 
     fn buffer_settings(&self) -> BufferSettings {
         BufferSettings::new(BUFFER_BYTES, COALESCED_BYTES)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consensusctl_core::testing::{Toy, ToyMessage};
+
+    use super::*;
+
+    #[test]
+    fn a_small_message_does_not_keep_its_padding_in_memory() {
+        let mut padded = Vec::new();
+        Toy::encode(ToyMessage::ask(1), &mut padded);
+        prost::encoding::bytes::encode(99, &vec![0; 1 << 20], &mut padded);
+        let padded = Bytes::from(padded);
+        let codec = LaneCodec::<Toy>::new(Lane::Request(0), Arc::default());
+        let message = codec.decode_message(padded.clone()).unwrap();
+        assert!(padded.is_unique());
+        assert_eq!(message, ToyMessage::ask(1));
     }
 }

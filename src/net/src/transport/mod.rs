@@ -50,6 +50,8 @@
 //! 8. A replica opens streams to a peer only after each has accepted the other's [handshake](SharedHandshake), and closes them when
 //!    this is no longer so.
 //! 9. When [`Links`] is dropped, its tasks end and its streams break, in both directions.
+//! 10. A large message is read only once its sender's budget has room for it. All streams and connections of a sender
+//!     share that budget, and no other sender does.
 //!
 //! # Limits
 //!
@@ -75,7 +77,7 @@ pub use client_links::{ClientLinkSetup, ClientLinks};
 pub use connection::acceptor::{Acceptor, serve_peers};
 pub use connection::coalescing::{CoalescingWriter, Connector};
 pub use connection::dial::BadAddress;
-pub use connection::endpoint::{MAX_MESSAGE_BYTES, is_valid_address, is_wildcard};
+pub use connection::endpoint::{MAX_MEMBER_CALLS, MAX_MESSAGE_BYTES, is_valid_address, is_wildcard};
 pub use faults::gate::Gate;
 pub use faults::{Direction, Effect, LinkFaults, Rule};
 pub use handshake::SharedHandshake;

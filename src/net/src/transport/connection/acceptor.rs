@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
-use super::endpoint::{CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES};
+use super::endpoint::{CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, MAX_MEMBER_CALLS, STREAM_WINDOW_BYTES};
 use crate::log_throttle::RepeatedWarning;
 use crate::tls::{self, HANDSHAKE_TIMEOUT, ServerStream, ServerTls};
 
@@ -51,6 +51,7 @@ pub async fn serve_peers(listener: TcpListener, acceptor: Acceptor, routes: Rout
     let (accepted, connections) = mpsc::channel(1);
     let incoming = ReceiverStream::new(connections).map(Ok::<_, io::Error>);
     let server = Server::builder()
+        .max_concurrent_streams(MAX_MEMBER_CALLS)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .add_routes(routes);

@@ -18,7 +18,8 @@ use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 use tonic::{Code, Request, Status};
 
 use super::coalescing::Connector;
-use super::endpoint::{self, CONNECT_TIMEOUT, MAX_MESSAGE_BYTES};
+use super::endpoint::{self, CONNECT_TIMEOUT};
+use crate::framing::{MessageReader, Undecoded};
 use crate::tls::{self, Credentials};
 use crate::transport::codec::LaneCodec;
 use crate::transport::handshake::heartbeats::Sender;
@@ -222,7 +223,7 @@ async fn run_lane<P: Wire>(
     let path = PathAndQuery::try_from(path).expect("the names of a service and its RPCs make a path");
     let incoming = Lane::Response(number);
     let codec = LaneCodec::<P>::new(incoming, Arc::clone(&peer.context().counters));
-    let mut client = tonic::client::Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let mut client = tonic::client::Grpc::new(Undecoded(channel));
     if let Err(error) = client.ready().await {
         return Status::unavailable(explain(&error));
     }
@@ -230,7 +231,8 @@ async fn run_lane<P: Wire>(
         Ok(response) => {
             peer.refusals.accepted_by(peer.context().peer);
             let _open = peer.count_open_lane();
-            peer.receiver.read_stream(response.into_inner(), incoming, stream).await
+            let arriving = peer.receiver.messages(MessageReader::take(response.extensions()), incoming);
+            peer.receiver.read_stream(arriving, incoming, stream).await
         }
         Err(status) => status,
     }

@@ -8,6 +8,9 @@ use tonic::transport::{ClientTlsConfig, Endpoint, Error};
 /// memory a forged length can make a replica reserve.
 pub const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
+/// How many calls a member may have in progress on a connection. A link needs one for each lane, and two more.
+pub const MAX_MEMBER_CALLS: u32 = 128;
+
 /// How much a peer may send before it is read, on one stream and on the whole connection: a full second on a fast link.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 32 * 1024 * 1024;

@@ -14,7 +14,7 @@ use tonic::codegen::{Service, http};
 use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::endpoint::MAX_MESSAGE_BYTES;
+use crate::framing::{MessageReader, divert};
 use crate::tls;
 use crate::transport::codec::LaneCodec;
 use crate::transport::handshake::metadata::{read_introduction, read_stream_number, refusal, removal};
@@ -129,7 +129,7 @@ impl<P: Wire> PeerServer<P> {
         self.shared.peers.context.run_state.wait_until_running().await;
         let peer = match self.shared.caller(&request)? {
             StreamOrigin::Peer(peer) => peer,
-            StreamOrigin::Client(client) => return self.accept_client(client, lane, request),
+            StreamOrigin::Client(client) => return self.accept_client(client, lane, &request),
         };
         let mut readers = self.readers.lock().expect("no panic while the lock is held");
         if self.shared.peers.context.run_state.is_stopped() {
@@ -142,8 +142,10 @@ impl<P: Wire> PeerServer<P> {
         let stream = read_stream_number(request.metadata());
         let (outgoing, guard) = peer.open(Lane::Response(lane), stream);
         let reader = Arc::clone(&peer);
+        let body = MessageReader::take(request.extensions());
         let task = tokio::spawn(async move {
-            let why = reader.receiver.read_stream(request.into_inner(), Lane::Request(lane), stream).await;
+            let arriving = reader.receiver.messages(body, Lane::Request(lane));
+            let why = reader.receiver.read_stream(arriving, Lane::Request(lane), stream).await;
             tracing::debug!(target: crate::transport::LOG, peer = %reader.context().peer, rpc = P::LANES[lane], reason = why.message(), "stream ended");
             guard.end(why);
         });
@@ -159,7 +161,7 @@ impl<P: Wire> PeerServer<P> {
         &self,
         client: ClientProcess,
         lane: usize,
-        request: Request<Streaming<P::Message>>,
+        request: &Request<Streaming<P::Message>>,
     ) -> Result<Response<OutgoingStream<P::Message>>, Status> {
         if !P::CLIENT_LANES.contains(&lane) {
             self.shared.peers.context.counters.refused();
@@ -175,7 +177,8 @@ impl<P: Wire> PeerServer<P> {
             return Err(Status::unavailable("the replica has stopped"));
         }
         let stream = read_stream_number(request.metadata());
-        Ok(Response::new(self.shared.clients.accept(client, lane, (request.into_inner(), stream))))
+        let body = MessageReader::take(request.extensions());
+        Ok(Response::new(self.shared.clients.accept(client, lane, (body, stream))))
     }
 
     /// Ends the streams of former members, and accepts no new ones from them.
@@ -233,10 +236,10 @@ impl<P: Wire> Service<http::Request<Body>> for PeerServer<P> {
         let server = self.clone();
         let codec =
             LaneCodec::<P>::new(Lane::Request(number), Arc::clone(&server.shared.peers.context.counters));
-        Box::pin(async move {
-            let mut grpc = Grpc::new(codec).max_decoding_message_size(MAX_MESSAGE_BYTES);
-            Ok(grpc.streaming(LaneCall { server, number }, request).await)
-        })
+        let (mut parts, body) = request.into_parts();
+        let empty = divert(body, &mut parts.extensions);
+        let request = http::Request::from_parts(parts, empty);
+        Box::pin(async move { Ok(Grpc::new(codec).streaming(LaneCall { server, number }, request).await) })
     }
 }
 

@@ -15,12 +15,13 @@ use consensusctl_core::transport::{Lane, Wire};
 use consensusctl_core::{KeyChanges, NodeId};
 use tokio::task::AbortHandle;
 use tokio_stream::StreamExt as _;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::inbox::InboxSender;
 use super::peer::OutgoingStream;
 use super::queue::{Queue, QueueLimits};
 use super::receiver::MessageReceiver;
+use crate::MessageReader;
 use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::faults::{Direction, LinkFaults};
 
@@ -148,7 +149,7 @@ impl<P: Wire> Clients<P> {
         self: &Arc<Self>,
         ClientProcess { id: client, instance }: ClientProcess,
         lane: usize,
-        (arriving, stream): (Streaming<P::Message>, u32),
+        (reader, stream): (MessageReader, u32),
     ) -> OutgoingStream<P::Message> {
         let mut streams = self.lock();
         let receiver = Arc::clone(streams.receivers.entry(client).or_insert_with(|| {
@@ -162,14 +163,14 @@ impl<P: Wire> Clients<P> {
         let key = (client, lane, streams.opened);
         let incarnation = Arc::new(AtomicU64::new(0));
         let last = Arc::clone(&incarnation);
-        let arriving = arriving.map(move |message| {
-            if let Some(named) = message.as_ref().ok().and_then(P::incarnation) {
-                last.store(named, Ordering::Relaxed);
-            }
-            message
-        });
         let clients = Arc::clone(self);
         let task = tokio::spawn(async move {
+            let arriving = receiver.messages(reader, Lane::Request(lane)).map(move |message| {
+                if let Some(named) = message.as_ref().ok().and_then(P::incarnation) {
+                    last.store(named, Ordering::Relaxed);
+                }
+                message
+            });
             let why = receiver.read_stream(arriving, Lane::Request(lane), stream).await;
             tracing::debug!(target: crate::transport::LOG, %client, rpc = P::LANES[lane], reason = why.message(), "a client's stream ended");
             guard.end(why);

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use consensusctl_core::Message as _;
 use consensusctl_core::transport::{Lane, Wire};
 use tokio::sync::Notify;
 
@@ -13,6 +14,9 @@ use crate::transport::faults::Direction;
 use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::handshake::heartbeats::Heartbeats;
 use crate::transport::handshake::refusals::Refusals;
+
+/// What each lane may queue once all lanes of its peer have as many bytes as [`PEER_QUEUE`] together.
+const SHARED_QUEUE_BYTES: usize = 1 << 20;
 
 /// One peer: its queues, and what its streams share.
 pub(crate) struct Peer<P: Wire> {
@@ -79,7 +83,14 @@ impl<P: Wire> Peer<P> {
     }
 
     pub(crate) fn send(&self, message: P::Message) {
-        self.queue(P::lane(&message)).push(message);
+        let queue = self.queue(P::lane(&message));
+        let all_queues = self.requests.iter().chain(&self.responses);
+        if queue.bytes() + message.size() > SHARED_QUEUE_BYTES
+            && all_queues.map(Queue::bytes).sum::<usize>() >= PEER_QUEUE.bytes
+        {
+            return self.context().counters.dropped_by_full_queue();
+        }
+        queue.push(message);
     }
 
     /// Whether messages are queued for a stream that is up.
