@@ -18,7 +18,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         "etcd/election.proto",
     ])?;
     let builder = tonic_prost_build::configure().bytes(".").btree_map(".");
-    builder.codec_path("consensusctl_net::ProstCodec").compile_fds(compiler.file_descriptor_set())?;
+    let mut config = tonic_prost_build::Config::new();
+    config.enable_type_names();
+    builder
+        .codec_path("crate::proto::BoundedCodec")
+        .compile_fds_with_config(compiler.file_descriptor_set(), config)?;
 
     // Reflection also describes the services between nodes.
     let mut others: Vec<_> =

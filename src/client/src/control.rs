@@ -39,6 +39,12 @@ const MAX_PIECE_BYTES: usize = 16 << 20;
 /// member.
 const MAX_PIECES: u64 = 1024;
 
+/// No more pieces are fetched from a node once they have this many bytes. One piece is enough to convict a member.
+const MAX_EVIDENCE_BYTES: usize = 2 * MAX_PIECE_BYTES;
+
+/// The size limit for a status. Its JSON takes many times as much once it is parsed.
+const MAX_STATUS_BYTES: usize = 1 << 20;
+
 /// Reads the status of one node, and injects faults into it. The connection is opened by the first call, and reopened
 /// after it was lost, so the client keeps working when its node restarts. Clones share the connection.
 #[derive(Clone, Debug)]
@@ -89,7 +95,8 @@ impl ControlClient {
     /// Returns how the node sees itself and the cluster. A brief report omits the digest, which is expensive to
     /// compute.
     pub async fn status(&self, brief: bool) -> Result<NodeStatus, Error> {
-        let status = self.call(self.client().get_status(pb::GetStatusRequest { brief })).await?;
+        let mut client = self.client().max_decoding_message_size(MAX_STATUS_BYTES);
+        let status = self.call(client.get_status(pb::GetStatusRequest { brief })).await?;
         status_of(&status).map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) })
     }
 
@@ -147,9 +154,11 @@ impl ControlClient {
                 proofs.members = answer.members;
             }
             if !answer.piece.is_empty() {
-                proofs.pieces.push(answer.piece);
+                // A slice would keep the whole answer in memory.
+                proofs.pieces.push(bytes::Bytes::copy_from_slice(&answer.piece));
             }
-            if number + 1 >= answer.total {
+            let fetched: usize = proofs.pieces.iter().map(bytes::Bytes::len).sum();
+            if number + 1 >= answer.total || fetched >= MAX_EVIDENCE_BYTES {
                 break;
             }
         }

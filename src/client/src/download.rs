@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_core::Digest;
+use consensusctl_core::machine::MAX_PIECE_BYTES;
 use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Streaming};
 
 use crate::Error;
-use crate::etcd::endpoint::{Endpoint, MAX_ANSWER_BYTES, text_of};
+use crate::etcd::endpoint::{Endpoint, MAX_BRIEF_ANSWER_BYTES, text_of};
 use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use crate::proto::set_state;
@@ -56,7 +57,7 @@ impl Sources {
         let (endpoints, digest) = self.others.as_mut()?;
         let endpoint = endpoints.pop_front()?;
         let client = MaintenanceClient::new(endpoint.connection());
-        let mut client = client.max_decoding_message_size(MAX_ANSWER_BYTES);
+        let mut client = client.max_decoding_message_size(MAX_PIECE_BYTES + MAX_BRIEF_ANSWER_BYTES);
         let mut request = Request::new(SnapshotRequest {});
         set_state(request.metadata_mut(), digest);
         Some(match timeout(STALL_TIMEOUT, client.snapshot(request)).await {

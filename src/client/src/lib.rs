@@ -73,6 +73,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod watch;
+mod watch_budget;
 
 pub use control::{ControlClient, Ping};
 pub use download::{Download, Sources};

@@ -5,12 +5,16 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use bytes::Bytes;
 use consensusctl_kv::{Change, Changes, Compacted, KeyRange, WatchError};
+use consensusctl_net::{MessageReader, Undecoded};
+use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
@@ -23,7 +27,8 @@ use crate::etcd::endpoint::Endpoint;
 use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::watch_client::WatchClient;
 use crate::proto::pb::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::{REQUIRE_LEADER, UnexpectedResponse};
+use crate::proto::{REQUIRE_LEADER, UnexpectedResponse, check_items};
+use crate::watch_budget::WatchBudget;
 
 /// How many reports may wait for the caller. While there are more, nothing is read from the nodes.
 const WAITING: usize = 1;
@@ -118,10 +123,11 @@ pub(crate) async fn follow(
     keys: KeyRange,
     mut from: i64,
     seen: SeenRevision,
+    budget: WatchBudget,
     reports: mpsc::Sender<WatchReport>,
 ) {
     for endpoint in endpoints {
-        let Err(ended) = try_to_follow(&endpoint, &keys, &mut from, &seen, &reports).await;
+        let Err(ended) = try_to_follow(&endpoint, &keys, &mut from, &seen, &budget, &reports).await;
         let end = match ended {
             Ended::Everywhere(end) => end,
             Ended::Here(why) if why.code() == Code::Unimplemented => {
@@ -163,6 +169,7 @@ async fn try_to_follow(
     keys: &KeyRange,
     from: &mut i64,
     seen: &SeenRevision,
+    budget: &WatchBudget,
     reports: &mpsc::Sender<WatchReport>,
 ) -> Result<Infallible, Ended> {
     let (requests, stream) = mpsc::channel(2);
@@ -178,44 +185,70 @@ async fn try_to_follow(
     let mut request = Request::new(ReceiverStream::new(stream));
     // Without a leader, nothing would ever arrive, although another node may have one.
     request.metadata_mut().insert(REQUIRE_LEADER, MetadataValue::from_static("true"));
-    let mut client = WatchClient::new(endpoint.connection()).max_decoding_message_size(MAX_RESPONSE_BYTES);
+    let mut client = WatchClient::new(Undecoded(endpoint.connection()));
     let opened = timeout(SILENCE, client.watch(request)).await;
-    let mut responses = opened.map_err(|_| silent())??.into_inner();
+    let mut responses = MessageReader::take(opened.map_err(|_| silent())??.extensions());
     let mut progress = interval(PROGRESS_INTERVAL);
     progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut silence = Instant::now() + SILENCE;
     // The changes of a revision that has arrived only in part.
     let mut rest = Vec::new();
+    let mut rest_bytes = 0;
     loop {
-        let response = tokio::select! {
-            response = responses.message() => response?.ok_or_else(|| Status::unavailable("the stream has ended"))?,
-            _ = progress.tick() => {
-                send(&requests, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-                continue;
+        let mut arriving = pin!(next_response(&mut responses, budget, rest_bytes));
+        let response = loop {
+            tokio::select! {
+                response = &mut arriving => break response?,
+                _ = progress.tick() => send(&requests, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
+                () = sleep_until(silence) => return Err(silent().into()),
+                () = reports.closed() => return Err(Ended::Dropped),
             }
-            () = sleep_until(silence) => return Err(silent().into()),
-            () = reports.closed() => return Err(Ended::Dropped),
         };
         let is_part = response.fragment;
         let Changes { through, changes } = changes_of(endpoint, response)?;
-        rest.extend(changes);
+        rest_bytes += changes.iter().map(Change::bytes).sum::<usize>();
+        rest.extend(changes.into_iter().map(detached));
         let last = rest.last().map_or(0, Change::revision);
         // More changes of the last revision may follow a part.
-        let through = if is_part { last - 1 } else { through };
+        let through = if is_part { last.saturating_sub(1) } else { through };
         let stays_behind = !is_part && through < *from && *from <= seen.get();
         if through >= *from {
             let later = rest.split_off(rest.partition_point(|change| change.revision() <= through));
             let changes = std::mem::replace(&mut rest, later);
-            *from = through + 1;
+            rest_bytes -= changes.iter().map(Change::bytes).sum::<usize>();
+            *from = through.saturating_add(1);
             reports.send(Ok(Changes { through, changes })).await.map_err(|_| Ended::Dropped)?;
         }
-        if is_part && rest.iter().map(Change::bytes).sum::<usize>() > MAX_REVISION_BYTES {
+        if rest_bytes > MAX_REVISION_BYTES {
             return Err(Ended::Everywhere(WatchEnd::TooLarge { revision: last }));
         }
         if !stays_behind {
             silence = Instant::now() + SILENCE;
         }
     }
+}
+
+/// Reads and decodes a response, each once the budget has room for it. Earlier responses still take `held` bytes.
+async fn next_response(
+    responses: &mut MessageReader,
+    budget: &WatchBudget,
+    held: usize,
+) -> Result<pb::WatchResponse, Status> {
+    let length = responses.next_length(MAX_RESPONSE_BYTES).await?;
+    budget.wait_for(held + length).await;
+    let encoded = responses.read(length).await?;
+    let events = check_items::<pb::WatchResponse>(&encoded)?;
+    budget.wait_for(held + length + events * size_of::<Change>()).await;
+    pb::WatchResponse::decode(encoded).map_err(|error| Status::internal(error.to_string()))
+}
+
+/// Copies the keys and values of a change. A slice would keep its whole response in memory, including any padding.
+fn detached(mut change: Change) -> Change {
+    for kv in std::iter::once(&mut change.kv).chain(&mut change.prev_kv) {
+        kv.key = Bytes::copy_from_slice(&kv.key);
+        kv.value = Bytes::copy_from_slice(&kv.value);
+    }
+    change
 }
 
 fn silent() -> Status {

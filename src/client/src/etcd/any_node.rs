@@ -7,8 +7,8 @@ use consensusctl_coordination::Retry;
 use consensusctl_core::{Decode, DecodeError, Encode, NodeId};
 use consensusctl_kv::{
     Command, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, KeyRange,
-    KvError, Op, OpenSessionResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, Reply, Response,
-    SessionTag, TxnRequest, TxnResponse,
+    KvError, MAX_RESULT_BYTES, Op, OpenSessionResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    Reply, Response, SessionTag, TxnRequest, TxnResponse,
 };
 use futures_util::future::{BoxFuture, TryFutureExt};
 use tokio::sync::Mutex;
@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Request};
 
 use super::attempt::{MAX_TIMEOUT, Nodes, Timeouts};
-use super::endpoint::{Connection, Endpoint, MAX_ANSWER_BYTES};
+use super::endpoint::{Connection, Endpoint, MAX_ANSWER_BYTES, MAX_BRIEF_ANSWER_BYTES};
 use super::session::{ClientSession, SequenceNumber};
 use crate::Error;
 use crate::download::Download;
@@ -32,6 +32,7 @@ use crate::proto::pb::session::session_service_client::SessionServiceClient;
 use crate::proto::pb::session::{ExecuteRequest, OpenRequest};
 use crate::proto::{Reason, set_session};
 use crate::watch::{SeenRevision, Watch, follow};
+use crate::watch_budget::WatchBudget;
 
 /// How long to look for the leader. Knowing it only saves time, so the search must be short.
 const LEADER_SEARCH: Duration = Duration::from_millis(300);
@@ -49,6 +50,8 @@ pub(crate) struct AnyNode {
     uses_sessions: AtomicBool,
     /// Shared with the clients of other users.
     seen: SeenRevision,
+    /// The size limit for the answer to a read, in bytes.
+    max_read_bytes: usize,
 }
 
 impl AnyNode {
@@ -71,6 +74,7 @@ impl AnyNode {
             session: Mutex::new(None),
             uses_sessions,
             seen: SeenRevision::default(),
+            max_read_bytes: MAX_ANSWER_BYTES,
         })
     }
 
@@ -85,7 +89,13 @@ impl AnyNode {
             session: Mutex::new(None),
             uses_sessions,
             seen: self.seen.clone(),
+            max_read_bytes: self.max_read_bytes,
         }
+    }
+
+    /// The same client for nodes that are known not to be etcd, and so answer a read with one reply of the store.
+    pub(crate) fn of_replicas(self) -> Self {
+        Self { max_read_bytes: MAX_RESULT_BYTES + MAX_BRIEF_ANSWER_BYTES, ..self }
     }
 
     /// Executes an operation that etcd's API does not have.
@@ -162,7 +172,7 @@ impl AnyNode {
             let request = pb::RangeRequest { serializable, ..range.into() };
             let send = |connection| {
                 let request = limit.mark(Request::new(request.clone()));
-                async move { kv(connection).range(request).await }
+                async move { kv(connection).max_decoding_message_size(self.max_read_bytes).range(request).await }
             };
             self.nodes
                 .call(Retry::Always, self.timeouts(), send)
@@ -241,7 +251,9 @@ impl AnyNode {
     /// Watches keys from revision `from` on, and returns the changes that a node reports.
     pub(crate) fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
         let (endpoints, keys) = (self.nodes.cycle(), keys.clone());
-        Watch::new(|reports| follow(endpoints, keys, from, self.seen.clone(), reports))
+        Watch::new(|reports| {
+            follow(endpoints, keys, from, self.seen.clone(), WatchBudget::trusted(), reports)
+        })
     }
 
     /// Also turns to these members from now on.

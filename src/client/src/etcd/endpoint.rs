@@ -20,6 +20,9 @@ use crate::proto::{CLUSTER, TOKEN, reason_of};
 /// The size limit for answers. A range of the whole store can be large.
 pub(crate) const MAX_ANSWER_BYTES: usize = 256 << 20;
 
+/// The size limit for answers without keys. A gateway can wait for many of them from a replica that finishes none.
+pub(crate) const MAX_BRIEF_ANSWER_BYTES: usize = 4 << 10;
+
 /// How long to wait for a connection. On loopback and in a data centre it takes milliseconds, and a node that silently
 /// disappeared should not use up much of a call's time.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -10,7 +10,7 @@ use tokio::time::timeout_at;
 use tonic::{Response, Status};
 
 use super::any_node::AnyNode;
-use super::endpoint::{Connection, MAX_ANSWER_BYTES};
+use super::endpoint::{Connection, MAX_ANSWER_BYTES, MAX_BRIEF_ANSWER_BYTES};
 use crate::Error;
 use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::lease_client::LeaseClient;
@@ -72,7 +72,7 @@ impl AnyNode {
         let request = pb::LeaseTimeToLiveRequest { id: renewal.lease, keys: false };
         let mut asked = JoinSet::new();
         for endpoint in self.endpoints() {
-            let mut client = client(endpoint.connection());
+            let mut client = client(endpoint.connection()).max_decoding_message_size(MAX_BRIEF_ANSWER_BYTES);
             asked.spawn(async move { client.lease_time_to_live(request).await });
         }
         let (mut times, deadline) = (Vec::new(), self.timeouts().deadline);

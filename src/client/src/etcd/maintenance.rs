@@ -13,7 +13,7 @@ use tonic::{Code, Response, Status};
 
 use super::any_node::AnyNode;
 use super::attempt::classify;
-use super::endpoint::{Connection, Endpoint};
+use super::endpoint::{Connection, Endpoint, MAX_BRIEF_ANSWER_BYTES};
 use crate::Error;
 use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::cluster_client::ClusterClient;
@@ -22,6 +22,9 @@ use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 
 /// The pause before a node is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// The size limit for answers that list members or their alarms: room for a hundred members with long names.
+const MAX_LIST_BYTES: usize = 32 << 10;
 
 /// Asks the nodes of a cluster about themselves. Errors have etcd's form.
 #[derive(Debug)]
@@ -46,10 +49,8 @@ impl Maintenance {
     /// The members, read linearizably.
     pub async fn members(&self) -> Result<Vec<pb::Member>, Status> {
         let request = pb::MemberListRequest { linearizable: true };
-        self.agreed(|node| async move {
-            Ok(ClusterClient::new(node).member_list(request).await?.into_inner().members)
-        })
-        .await
+        self.agreed(|node| async move { Ok(cluster(node).member_list(request).await?.into_inner().members) })
+            .await
     }
 
     /// The size of the store and its quota, in bytes. These are medians of 2f + 1 answers, so they lie between honest ones.
@@ -65,8 +66,9 @@ impl Maintenance {
     pub async fn hash_kv(&self, revision: i64) -> Result<pb::HashKvResponse, Status> {
         self.agreed(|node| async move {
             // Otherwise, a node that is behind would refuse the revision.
-            KvClient::new(node.clone()).range(pb::RangeRequest::from(RangeRequest::only_revision())).await?;
-            let response = MaintenanceClient::new(node).hash_kv(pb::HashKvRequest { revision }).await?;
+            let mut kv = KvClient::new(node.clone()).max_decoding_message_size(MAX_BRIEF_ANSWER_BYTES);
+            kv.range(pb::RangeRequest::from(RangeRequest::only_revision())).await?;
+            let response = maintenance(node).hash_kv(pb::HashKvRequest { revision }).await?;
             Ok(pb::HashKvResponse { header: None, ..response.into_inner() })
         })
         .await
@@ -101,8 +103,7 @@ impl Maintenance {
     /// behind names another leader, too.
     async fn transfer(&self, epoch: u64, target_id: u64) -> Result<(u64, u64), Status> {
         self.agreed(|node| async move {
-            match MaintenanceClient::new(node.clone()).move_leader(pb::MoveLeaderRequest { target_id }).await
-            {
+            match maintenance(node.clone()).move_leader(pb::MoveLeaderRequest { target_id }).await {
                 Err(refusal) if refusal.code() == Code::PermissionDenied => {
                     let why = "for this, the gateway needs the operator's certificate";
                     Err(Status::permission_denied(format!("{}: {why}", refusal.message())))
@@ -123,7 +124,7 @@ impl Maintenance {
             ));
         }
         let send = |node| async move {
-            let mut node = ClusterClient::new(node);
+            let mut node = cluster(node);
             let answer = match request {
                 MemberRequest::Add(add) => {
                     node.member_add(add.clone()).await.map(|it| it.into_inner().member.unwrap_or_default().id)
@@ -178,13 +179,20 @@ impl Maintenance {
 impl AnyNode {
     /// Asks one node for the members, and also turns to them from now on.
     pub(crate) async fn follow_members(&self) -> Result<(), Error> {
-        let ask = |node| async {
-            ClusterClient::new(node).member_list(pb::MemberListRequest { linearizable: true }).await
-        };
+        let ask =
+            |node| async { cluster(node).member_list(pb::MemberListRequest { linearizable: true }).await };
         let answer = self.nodes.call(Retry::Always, self.timeouts(), ask).await?;
         self.follow(&answer.members);
         Ok(())
     }
+}
+
+fn maintenance(node: Connection) -> MaintenanceClient<Connection> {
+    MaintenanceClient::new(node).max_decoding_message_size(MAX_LIST_BYTES)
+}
+
+fn cluster(node: Connection) -> ClusterClient<Connection> {
+    ClusterClient::new(node).max_decoding_message_size(MAX_LIST_BYTES)
 }
 
 /// The epoch and its leader.
@@ -194,7 +202,7 @@ async fn leadership_at(node: Connection) -> Result<(u64, u64), Status> {
 }
 
 async fn status(node: Connection) -> Result<pb::StatusResponse, Status> {
-    MaintenanceClient::new(node).status(pb::StatusRequest {}).await.map(Response::into_inner)
+    maintenance(node).status(pb::StatusRequest {}).await.map(Response::into_inner)
 }
 
 #[cfg(test)]

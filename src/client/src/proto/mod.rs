@@ -22,6 +22,7 @@
 //! | [`REASON`] | errors | the [`Reason`], if there is one, such as `no-leader` or `compacted` |
 //! | [`LEADER`] | errors | the leader's id, if the node that responds knows it |
 
+mod codec;
 mod control;
 mod faults;
 mod metadata;
@@ -34,6 +35,7 @@ mod responses;
 mod tests;
 mod users;
 
+pub(crate) use codec::{BoundedCodec, check_items};
 pub(crate) use control::event_of;
 pub use control::status_of;
 pub use metadata::{

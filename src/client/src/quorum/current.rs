@@ -16,6 +16,7 @@ use crate::etcd::any_node::AnyNode;
 use crate::login::Login;
 use crate::options::Options;
 use crate::watch::{SeenRevision, Watch, WatchEnd, WatchReport, follow};
+use crate::watch_budget::WatchBudget;
 
 /// The current members. The driver updates them, and calls and watches that ask single replicas use them.
 #[derive(Debug)]
@@ -120,10 +121,13 @@ impl MemberEndpoints {
             }
             let endpoints = current.any_node.with_login(&login).endpoints();
             let (replicas, votes, keys) = (endpoints.len(), current.votes, keys.clone());
+            let budgets = WatchBudget::for_each(replicas, votes);
             let start = move |replica: usize, from| {
                 let (endpoint, keys) = (std::iter::repeat(endpoints[replica].clone()), keys.clone());
                 // All replicas are followed at once, so there is none to leave.
-                Watch::new(|reports| follow(endpoint, keys, from, SeenRevision::default(), reports))
+                Watch::new(|reports| {
+                    follow(endpoint, keys, from, SeenRevision::default(), budgets[replica].clone(), reports)
+                })
             };
             let mut watch = Watch::new(|reports| agree(start, replicas, votes, from, reports));
             loop {

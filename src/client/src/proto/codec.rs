@@ -1,0 +1,221 @@
+//! [`BoundedCodec`]: refuses messages that would take far more memory than they have bytes.
+//!
+//! An empty item of a repeated field has two bytes, and takes up to 250 once it is decoded. So the items of a message
+//! are counted first, after decompression. The descriptors say which fields are repeated, and a new type of message has
+//! a strict limit until [`max_items`] says otherwise.
+
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+
+use bytes::Buf as _;
+use consensusctl_kv::KvError;
+use consensusctl_net::ProstCodec;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use prost::{Message, Name};
+use prost_reflect::{DescriptorPool, Kind, MessageDescriptor, MethodDescriptor};
+use tonic::Status;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
+use tonic_prost::{ProstDecoder, ProstEncoder};
+
+use super::pb::DESCRIPTORS;
+use super::{Execution, set_outcome, set_reason};
+
+/// How many items any message may have. A message with no more bytes than this needs no check.
+const FEW_ITEMS: usize = 1024;
+
+/// The smallest item that has a key, in bytes.
+const MIN_ITEM_BYTES: usize = 5;
+
+/// More keys than a reply of the store can have.
+const MAX_KEYS: usize = 1 << 20;
+
+/// What a key counts towards the size of a reply at least, in bytes. Only etcd sends more than [`MAX_KEYS`].
+const KEY_BYTES: usize = 64;
+
+/// Room for the 4096 events of a response, with the commands that they name.
+const MAX_EVENT_ITEMS: usize = 1 << 17;
+
+/// The depth at which the protobuf library gives up by itself.
+const MAX_DEPTH: usize = 100;
+
+static POOL: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("the build encodes valid descriptors"));
+
+/// The full names of the messages of which a call can have several.
+static STREAMED: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
+    let streamed = |method: MethodDescriptor| {
+        [
+            method.is_client_streaming().then(|| method.input()),
+            method.is_server_streaming().then(|| method.output()),
+        ]
+    };
+    let methods = POOL.services().flat_map(|service| service.methods().collect::<Vec<_>>());
+    methods.flat_map(streamed).flatten().map(|message| message.full_name().to_owned()).collect()
+});
+
+/// How many items the repeated fields of a message with this name and length may have together.
+fn max_items(name: &str, length: usize) -> usize {
+    let with_keys = FEW_ITEMS + (length / MIN_ITEM_BYTES).min(MAX_KEYS.max(length / KEY_BYTES));
+    match name {
+        "TxnRequest" | "RangeResponse" | "RangeStreamResponse" | "DeleteRangeResponse" | "WatchResponse" => {
+            with_keys
+        }
+        // Their items can be shorter than a key with its revisions.
+        "TxnResponse"
+        | "LeaseTimeToLiveResponse"
+        | "LeaseLeasesResponse"
+        | "AuthUserListResponse"
+        | "AuthUserGetResponse"
+        | "AuthRoleListResponse"
+        | "AuthRoleGetResponse" => with_keys.max(MAX_KEYS),
+        "GetEventsResponse" => MAX_EVENT_ITEMS,
+        _ => FEW_ITEMS,
+    }
+}
+
+/// Refuses an encoded message that has too many items. Otherwise returns their number, or 0 for a short message.
+pub(crate) fn check_items<M: Name>(encoded: &[u8]) -> Result<usize, Status> {
+    if encoded.len() <= FEW_ITEMS {
+        return Ok(0);
+    }
+    let descriptor = POOL.get_message_by_name(&M::full_name()).expect("the message is in the protos");
+    let limit = max_items(M::NAME, encoded.len());
+    let mut room = limit;
+    match count(&descriptor, encoded, 0, &mut room) {
+        Ok(()) => Ok(limit - room),
+        Err(Refusal::Malformed) => {
+            Err(Status::internal(format!("failed to decode Protobuf message: {}", M::NAME)))
+        }
+        Err(Refusal::TooManyItems) if M::NAME == "TxnRequest" => {
+            let mut status = Status::invalid_argument(KvError::TooManyOps.to_string());
+            set_reason(&mut status, KvError::TooManyOps);
+            set_outcome(&mut status, Execution::NeverExecuted);
+            Err(status)
+        }
+        Err(Refusal::TooManyItems) => {
+            Err(Status::out_of_range(format!("the lists in {} have more than {limit} items", M::NAME)))
+        }
+    }
+}
+
+enum Refusal {
+    Malformed,
+    TooManyItems,
+}
+
+impl From<prost::DecodeError> for Refusal {
+    fn from(_: prost::DecodeError) -> Self {
+        Self::Malformed
+    }
+}
+
+/// Subtracts the items of a message, and of the messages in it, from `room`.
+fn count(
+    message: &MessageDescriptor,
+    mut encoded: &[u8],
+    depth: usize,
+    room: &mut usize,
+) -> Result<(), Refusal> {
+    while !encoded.is_empty() {
+        let (number, wire_type) = decode_key(&mut encoded)?;
+        let content = if wire_type == WireType::LengthDelimited {
+            let length = decode_varint(&mut encoded)? as usize;
+            encoded.split_off(..length).ok_or(Refusal::Malformed)?
+        } else {
+            skip_field(wire_type, number, &mut encoded, DecodeContext::default())?;
+            &[]
+        };
+        let Some(field) = message.get_field(number) else { continue };
+        let kind = field.kind();
+        if field.is_list() || field.is_map() {
+            // Each byte of packed numbers can be an item.
+            let is_number = !matches!(kind, Kind::Message(_) | Kind::String | Kind::Bytes);
+            let items = if is_number { content.len().max(1) } else { 1 };
+            *room = room.checked_sub(items).ok_or(Refusal::TooManyItems)?;
+        }
+        if let Kind::Message(inner) = kind
+            && depth <= MAX_DEPTH
+        {
+            count(&inner, content, depth + 1, room)?;
+        }
+    }
+    Ok(())
+}
+
+/// The codec of all generated clients and servers.
+pub(crate) struct BoundedCodec<T, U>(ProstCodec<T, U>);
+
+impl<T, U> Default for BoundedCodec<T, U> {
+    fn default() -> Self {
+        Self(ProstCodec::default())
+    }
+}
+
+impl<T: Message + 'static, U: Name + Default + 'static> Codec for BoundedCodec<T, U> {
+    type Encode = T;
+    type Decode = U;
+    type Encoder = ProstEncoder<T>;
+    type Decoder = BoundedDecoder<U>;
+
+    fn encoder(&mut self) -> ProstEncoder<T> {
+        self.0.encoder()
+    }
+
+    fn decoder(&mut self) -> BoundedDecoder<U> {
+        BoundedDecoder { inner: self.0.decoder(), messages: 0 }
+    }
+}
+
+/// Decodes the messages of one call.
+pub(crate) struct BoundedDecoder<U> {
+    inner: ProstDecoder<U>,
+    messages: u64,
+}
+
+impl<U: Name + Default> Decoder for BoundedDecoder<U> {
+    type Item = U;
+    type Error = Status;
+
+    fn decode(&mut self, buf: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
+        self.messages += 1;
+        // The library would keep the first message, and decode further messages without end.
+        if self.messages == 2 && !STREAMED.contains(&U::full_name()) {
+            return Err(Status::internal(format!("a call has more than one {}", U::NAME)));
+        }
+        assert_eq!(buf.chunk().len(), buf.remaining(), "the library's buffer is contiguous");
+        check_items::<U>(buf.chunk())?;
+        self.inner.decode(buf)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        self.inner.buffer_settings()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proto::pb::etcdserverpb as pb;
+
+    fn items<M: Name>(message: &M) -> Option<usize> {
+        check_items::<M>(&message.encode_to_vec()).ok()
+    }
+
+    #[test]
+    fn nested_items_are_accepted_with_the_shortest_key_but_not_without() {
+        let nested = |key: &'static str| {
+            let compare = vec![pb::Compare { key: key.into(), ..Default::default() }; 10_000];
+            let inner = pb::request_op::Request::RequestTxn(pb::TxnRequest { compare, ..Default::default() });
+            pb::TxnRequest { success: vec![pb::RequestOp { request: Some(inner) }], ..Default::default() }
+        };
+        assert_eq!(items(&nested("k")), Some(10_001));
+        assert_eq!(items(&nested("")), None);
+    }
+
+    #[test]
+    fn packed_numbers_are_items() {
+        let filters = |count| pb::WatchCreateRequest { filters: vec![0; count], ..Default::default() };
+        assert_eq!(items(&filters(FEW_ITEMS)), Some(FEW_ITEMS));
+        assert_eq!(items(&filters(FEW_ITEMS + 1)), None);
+    }
+}
