@@ -4,6 +4,8 @@ use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use consensusctl_client::proto::pb::etcdserverpb::cluster_client::ClusterClient;
 use consensusctl_client::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use futures_util::future::try_join_all;
+use futures_util::stream::{self, StreamExt as _};
 use serde_json::json;
 use tonic::{Code, Request};
 
@@ -107,5 +109,33 @@ async fn unknown_services_and_methods_get_an_explanation() {
         let text = "is not supported: the supported services are KV, Watch, Lease, Lock, Election, Auth, \
                      Maintenance and Cluster";
         assert_eq!(status.message(), format!("{path} {text}"));
+    }
+}
+
+#[tokio::test]
+async fn streams_of_health_and_reflection_are_limited_and_shared_fairly() {
+    let node = start(true).await;
+    for path in ["/grpc.health.v1.Health/Watch", "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"]
+    {
+        let open = async |channel| {
+            let mut client = tonic::client::Grpc::new(channel);
+            client.ready().await.unwrap();
+            let requests =
+                if path.ends_with("Watch") { stream::iter([()]).boxed() } else { stream::pending().boxed() };
+            let codec = tonic_prost::ProstCodec::<(), ()>::default();
+            client.streaming(Request::new(requests), path.parse().unwrap(), codec).await
+        };
+        let greedy = channel(&node.address).await;
+        MaintenanceClient::new(greedy.clone()).status(pb::StatusRequest {}).await.unwrap();
+        let mut held = Vec::new();
+        // Thousands of small frames at once would count as a flood.
+        while held.len() < 4096 {
+            held.extend(try_join_all((0..128).map(|_| open(greedy.clone()))).await.unwrap());
+        }
+        assert_eq!(open(greedy).await.unwrap_err().code(), Code::ResourceExhausted, "{path}");
+        let _other = open(channel(&node.address).await).await.unwrap();
+        let responses = stream::select_all(held.into_iter().map(tonic::Response::into_inner));
+        let evicted = responses.filter_map(|response| std::future::ready(response.err())).next().await;
+        assert_eq!(evicted.unwrap().code(), Code::Unavailable, "{path}");
     }
 }

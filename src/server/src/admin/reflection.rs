@@ -10,6 +10,9 @@ use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic_reflection::server::{Builder, Error};
 
+/// The size limit for a request for reflection or health. It has only a name, which the response may repeat.
+pub(crate) const MAX_QUERY_BYTES: usize = 1024;
+
 /// The services for clients.
 const SERVICES: [&str; 8] = [
     kv_server::SERVICE_NAME,
@@ -26,7 +29,8 @@ const SERVICES: [&str; 8] = [
 pub(crate) fn with_reflection(routes: Routes) -> Routes {
     let add = || -> Result<Routes, Error> {
         let gzip = CompressionEncoding::Gzip;
-        let (new, old) = (builder().build_v1()?, builder().build_v1alpha()?);
+        let new = builder().build_v1()?.max_decoding_message_size(MAX_QUERY_BYTES);
+        let old = builder().build_v1alpha()?.max_decoding_message_size(MAX_QUERY_BYTES);
         Ok(routes.add_service(new.accept_compressed(gzip)).add_service(old.accept_compressed(gzip)))
     };
     add().expect("the build encodes valid descriptors")

@@ -6,12 +6,13 @@
 //! descriptors. When all slots are in use, a new connection is still accepted, and another one is closed instead:
 //! of the address that has the most, the one that has been idle the longest.
 //! This way clients lose connections that they open and do not use, while members, which
-//! have proved who they are, always keep theirs. In addition, a connection that is not yet HTTP/2 must send something
+//! have proved who they are, keep a few. In addition, a connection that is not yet HTTP/2 must send something
 //! every few seconds.
 //!
 //! Connections also share a limit on the memory for their calls. When little is left, those that hold much are read
 //! slowly, and large results of reads [wait for room](ConnectionMemory::reserve). When the limit is exceeded, a connection
-//! is closed: of the address that holds the most, the one that holds the most. Links between members hold none of it.
+//! is closed: of the address that holds the most, the one that holds the most. Members have
+//! [accounts of their own](super::members) instead.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::fair_queue::{Flow, Principal};
+use super::members::MemberAccount;
 use super::result_queue::{ConnectionResults, POLL, ResultQueue, Room};
 use super::throttle::{CpuBudget, Throttle};
 
@@ -90,16 +92,31 @@ struct OpenConnections {
 }
 
 #[derive(Default)]
-struct SlotState {
+pub(super) struct SlotState {
     /// When something was last received, in milliseconds.
     last_active: AtomicU64,
-    /// How much memory the connection holds.
+    /// How much of the shared memory the connection holds.
     held: AtomicUsize,
     results: OnceLock<ConnectionResults>,
     /// Whether the connection is that of a member, which is never closed to free its slot.
     is_kept: AtomicBool,
     flow: Flow,
+    /// The account that pays for the connection's memory, if the caller is a member.
+    account: OnceLock<Arc<MemberAccount>>,
+    is_evicted: AtomicBool,
     evicted: Arc<Notify>,
+}
+
+impl SlotState {
+    pub(super) fn last_active(&self) -> u64 {
+        self.last_active.load(Ordering::Acquire)
+    }
+
+    /// Tells the connection to close.
+    pub(super) fn evict(&self) {
+        self.is_evicted.store(true, Ordering::Relaxed);
+        self.evicted.notify_one();
+    }
 }
 
 /// A connection's slot. Dropping it frees the slot.
@@ -192,7 +209,7 @@ impl OpenConnections {
         }
         let rank = |slot: &SlotState| (Reverse(weights.get(&slot.flow.principal).copied()), key(slot));
         let Some((number, slot)) = clients.min_by_key(|(_, slot)| rank(slot)) else { return false };
-        slot.evicted.notify_one();
+        slot.evict();
         self.closing = Some(*number);
         true
     }
@@ -211,10 +228,8 @@ impl OpenConnections {
     }
 
     fn evict_longest_idle(&mut self, capacity: usize) {
-        if self.evict(
-            |slot| (!slot.is_kept.load(Ordering::Acquire)).into(),
-            |slot| slot.last_active.load(Ordering::Acquire),
-        ) && let Some(evicted) = self.warning.record(Instant::now())
+        if self.evict(|slot| (!slot.is_kept.load(Ordering::Acquire)).into(), SlotState::last_active)
+            && let Some(evicted) = self.warning.record(Instant::now())
         {
             tracing::warn!(
                 "all {capacity} connection slots are in use: closed {evicted} that had been idle the longest (raise the \
@@ -235,6 +250,15 @@ impl ConnectionSlot {
         self.state.is_kept.store(true, Ordering::Release);
         self.throttle.on_answer();
         self.throttle.on_drained();
+    }
+
+    pub(crate) fn is_kept(&self) -> bool {
+        self.state.is_kept.load(Ordering::Acquire)
+    }
+
+    /// Makes the connection count towards a member's account. The connection must not hold memory yet.
+    pub(crate) fn charge_to(&self, account: Arc<MemberAccount>) {
+        self.state.account.get_or_init(|| account).add(&self.state);
     }
 
     pub(crate) fn flow(&self) -> &Flow {
@@ -294,6 +318,11 @@ impl ConnectionMemory {
         held
     }
 
+    /// Counts `bytes` towards a member's account. For clients, this memory has a limit of its own.
+    pub(crate) fn hold_if_member(&self, bytes: usize) -> Option<HeldMemory> {
+        self.state.account.get().map(|_| self.hold(bytes))
+    }
+
     /// Waits for room for a large result, and holds its memory. If other calls leave too little of that for too long,
     /// whoever holds the most loses a connection.
     pub(crate) async fn reserve(&self, bytes: usize) -> (Room, HeldMemory) {
@@ -328,6 +357,11 @@ impl HeldMemory {
         self.memory.slots.0.held.load(Ordering::Relaxed) < self.limit() / 4
     }
 
+    /// Whether the connection has been told to close.
+    pub(crate) fn is_evicted(&self) -> bool {
+        self.memory.state.is_evicted.load(Ordering::Relaxed)
+    }
+
     /// Holds this much more.
     pub(crate) fn add(&mut self, bytes: usize) {
         self.set(self.bytes + bytes);
@@ -336,6 +370,15 @@ impl HeldMemory {
     /// Changes how much is held. If all connections together hold too much, one is closed.
     pub(crate) fn set(&mut self, bytes: usize) {
         let ConnectionMemory { state, slots } = &self.memory;
+        if let Some(account) = state.account.get() {
+            if bytes > self.bytes {
+                account.take(bytes - self.bytes, state);
+            } else {
+                account.release(self.bytes - bytes);
+            }
+            self.bytes = bytes;
+            return;
+        }
         // If less is held than before, the sums wrap around to the right result.
         let change = bytes.wrapping_sub(self.bytes);
         state.held.fetch_add(change, Ordering::Relaxed);
@@ -375,6 +418,27 @@ mod tests {
         assert_eq!(slots.lock().closing, Some(all[1].number));
     }
 
+    #[tokio::test]
+    async fn a_member_that_takes_too_much_loses_only_its_own_connections() {
+        let slots = ConnectionSlots::new(100);
+        let accounts = crate::admission::members::MemberAccounts::default();
+        let connect = async |id| {
+            let slot = slots.take(CALLER).await;
+            slot.charge_to(accounts.of(consensusctl_core::NodeId(id)));
+            slot
+        };
+        let is_open = |slot: &ConnectionSlot| !slot.memory().hold(1).is_evicted();
+        let client = slots.take(CALLER).await;
+        let honest = connect(1).await;
+        let greedy = futures_util::future::join_all((0..20).map(|_| connect(2))).await;
+        assert_eq!(greedy.iter().filter(|slot| is_open(slot)).count(), 8);
+        let too_much = DEFAULT_CALL_MEMORY as usize + 1;
+        let _of_member = greedy[19].memory().hold(too_much);
+        assert_eq!([&greedy[19], &client, &honest].map(is_open), [false, true, true]);
+        let _of_client = client.memory().hold(too_much);
+        assert_eq!([&client, &honest].map(is_open), [false, true]);
+    }
+
     #[test]
     fn some_descriptors_are_left_for_logs_and_links() {
         assert_eq!([1, 128, 512, 1024].map(capacity_of), [1, 64, 256, 768]);
@@ -387,7 +451,7 @@ mod tests {
         let [one, two] = [slots.take(CALLER).await, slots.take(CALLER).await];
         let [third, other] =
             [slots.take([127, 0, 0, 3].into()).await, slots.take([127, 0, 0, 2].into()).await];
-        // A member gets no more memory than others.
+        // The operator gets no more memory than others.
         one.keep();
         let mut held = [&third, &one, &two, &other].map(|slot| slot.memory().hold(0));
         for (held, sixteenths) in held.iter_mut().zip([5, 0, 3, 5]) {

@@ -15,6 +15,7 @@ use std::task::{Context, Poll};
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::HeaderMap;
+use axum::response::Response;
 use flate2::write::GzDecoder;
 use futures_util::stream::{self, StreamExt as _};
 use http_body::{Frame, SizeHint};
@@ -79,7 +80,12 @@ pub(crate) fn count_request(
             let Some(frame) = body.frame().await.transpose()? else { return Ok::<_, axum::BoxError>(None) };
             if let Some(data) = frame.data_ref() {
                 messages.advance(data);
-                held.lock().expect("no panic while the lock is held").set(fixed + messages.largest);
+                let mut held = held.lock().expect("no panic while the lock is held");
+                held.set(fixed + messages.largest);
+                // Otherwise, all compressed messages that have already arrived would still be inflated.
+                if held.is_evicted() {
+                    return Err(Status::unavailable("the connection is being closed to make room").into());
+                }
             }
             if let Some(authenticated) =
                 authenticated.take_if(|_| messages.longest > MAX_UNAUTHENTICATED_BYTES)
@@ -93,6 +99,71 @@ pub(crate) fn count_request(
             Ok(Some((frame, (body, messages, held, authenticated))))
         });
     (Request::from_parts(parts, Body::new(StreamBody::new(frames.fuse()))), held)
+}
+
+/// Serves a call of a member's link, and counts what the transport does not.
+///
+/// The transport bounds the messages of the streams that it reads, which are one for each lane. But a stream that it has
+/// given up stays in memory until the member takes the rest of the response. So that rest counts from then on.
+pub(crate) async fn count_link<F: Future<Output = Response>>(
+    request: Request,
+    memory: &ConnectionMemory,
+    serve: impl FnOnce(Request) -> F,
+) -> Response {
+    let mut held = hold_for_call(request.headers(), memory);
+    held.add(BUFFERS);
+    let call = Arc::new(Mutex::new(LinkCall { fixed: held.bytes(), held, unsent: 0, is_read: true }));
+    let reading = LinkPart::Request(Arc::clone(&call));
+    let keep_reading = move |frame: Frame<Bytes>| {
+        let _dropped_with_the_body = &reading;
+        frame
+    };
+    let response = serve(request.map(|body| Body::new(body.map_frame(keep_reading)))).await;
+    let count = move |frame: Frame<Bytes>| {
+        frame.map_data(|data| {
+            let bytes = data.len();
+            if bytes < SMALL {
+                return data;
+            }
+            LinkCall::update(&call, |call| call.unsent += bytes);
+            holding(data, LinkPart::Unsent(Arc::clone(&call), bytes))
+        })
+    };
+    response.map(|body| Body::new(body.map_frame(count)))
+}
+
+/// The memory of a call of a link.
+struct LinkCall {
+    held: HeldMemory,
+    /// What the call takes apart from its messages.
+    fixed: usize,
+    /// The bytes of the response that wait to be sent.
+    unsent: usize,
+    /// Whether the transport still reads the request.
+    is_read: bool,
+}
+
+impl LinkCall {
+    fn update(call: &Mutex<Self>, change: impl FnOnce(&mut Self)) {
+        let call = &mut *call.lock().expect("no panic while the lock is held");
+        change(call);
+        call.held.set(if call.is_read { call.fixed } else { call.fixed + call.unsent });
+    }
+}
+
+/// Updates a [`LinkCall`] when its request is dropped, or when this many bytes of its response are.
+enum LinkPart {
+    Request(Arc<Mutex<LinkCall>>),
+    Unsent(Arc<Mutex<LinkCall>>, usize),
+}
+
+impl Drop for LinkPart {
+    fn drop(&mut self) {
+        match self {
+            Self::Request(call) => LinkCall::update(call, |call| call.is_read = false),
+            Self::Unsent(call, bytes) => LinkCall::update(call, |call| call.unsent -= *bytes),
+        }
+    }
 }
 
 /// Passes on the body of a response. Its parts count until they have been sent, and `call` is kept until the body has
@@ -248,6 +319,25 @@ impl ArrivingMessages {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admission::connection_slots::ConnectionSlots;
+    use crate::admission::members::MemberAccounts;
+
+    #[tokio::test]
+    async fn the_unsent_response_of_a_link_counts_once_its_stream_is_given_up() {
+        let slot = ConnectionSlots::of_this_process().take([127, 0, 0, 1].into()).await;
+        slot.charge_to(MemberAccounts::default().of(consensusctl_core::NodeId(1)));
+        let memory = slot.memory();
+        let mut reading = None;
+        let serve = |request| {
+            reading = Some(request);
+            std::future::ready(Response::new(Body::from(vec![0; 60 << 20])))
+        };
+        let mut response = count_link(Request::default(), &memory, serve).await;
+        let _unsent = response.frame().await;
+        assert!(!memory.hold(0).is_evicted());
+        drop(reading);
+        assert!(memory.hold(0).is_evicted());
+    }
 
     #[test]
     fn the_largest_message_counts_with_what_it_inflates_to() {

@@ -5,6 +5,7 @@ pub(crate) mod availability;
 pub(crate) mod connection_slots;
 pub(crate) mod cpu_offload;
 pub(crate) mod fair_queue;
+pub(crate) mod members;
 pub(crate) mod memory;
 pub(crate) mod result_queue;
 pub(crate) mod stream_limit;

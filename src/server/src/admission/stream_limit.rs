@@ -123,6 +123,12 @@ impl StreamHolder {
         Self { key: (flow, NEXT.fetch_add(1, Ordering::Relaxed)), evicted: Arc::default() }
     }
 
+    /// Completes when the stream is evicted, with the error for its client.
+    pub(crate) async fn evicted(&self) -> Status {
+        self.evicted.notified().await;
+        Status::unavailable(EVICTED)
+    }
+
     /// Passes on a stream's responses until it is evicted. They are then dropped at once, even if the client does not
     /// read.
     pub(crate) fn serve<T: 'static>(

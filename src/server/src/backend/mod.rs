@@ -247,6 +247,11 @@ impl Backend {
         Some(self.memory.as_ref()?.hold(bytes))
     }
 
+    /// See [`ConnectionMemory::hold_if_member`].
+    pub(crate) fn hold_if_member(&self, bytes: usize) -> Option<HeldMemory> {
+        self.memory.as_ref()?.hold_if_member(bytes)
+    }
+
     /// Memory of the caller's connection, to which a large result can be added. Calls from within this process have none.
     pub(crate) fn hold_nothing(&self) -> Result<HeldMemory, Status> {
         self.memory.as_ref().map(|memory| memory.hold(0)).ok_or_else(|| store_error(KvError::ResultTooLarge))

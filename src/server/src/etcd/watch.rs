@@ -28,6 +28,7 @@ use tokio_stream::wrappers::IntervalStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::errors::{stopped, store_error_of, too_many_streams};
+use crate::admission::connection_slots::HeldMemory;
 use crate::admission::stream_limit::{Share, StreamHolder, StreamLimit};
 use crate::backend::Backend;
 use crate::backend::gateway_feed::PastChanges;
@@ -142,7 +143,7 @@ struct WatchSession {
     watches: Watches,
     /// The memory that all watches of the port may take, and how much of it each watch of this stream takes.
     memory: StreamLimit,
-    permits: BTreeMap<i64, (Share, Arc<()>)>,
+    permits: BTreeMap<i64, (Share, Option<HeldMemory>, Arc<()>)>,
     holder: StreamHolder,
     /// A `SelectAll` polls a stream only when that has woken it. So these two cost nothing while changes are passed on.
     requests: SelectAll<Streaming<pb::WatchRequest>>,
@@ -271,7 +272,8 @@ impl WatchSession {
             return self.watches.refuse(WatchError::NoMemory, &events);
         };
         if let Some(id) = self.watches.create(request, &events) {
-            self.permits.insert(id, (permit, Arc::clone(&self.backend.activity.watches)));
+            let held = self.backend.hold_if_member(units * MEMORY_UNIT);
+            self.permits.insert(id, (permit, held, Arc::clone(&self.backend.activity.watches)));
         }
     }
 }

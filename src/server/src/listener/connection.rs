@@ -111,7 +111,7 @@ impl Connection {
         Poll::Ready(Ok(()))
     }
 
-    /// Notes what was read, and decides whether the next read has to wait. Members may send as much as they like.
+    /// Notes what was read, and decides whether the next read has to wait. Members and the operator never wait.
     fn note_read(&mut self, bytes: usize) {
         self.read_since_yield += bytes;
         self.slot.record_activity();
@@ -122,7 +122,7 @@ impl Connection {
             idle_timer.as_mut().reset(Instant::now() + IDLE_TIMEOUT);
             self.buffered.set((self.buffered.bytes() + bytes).min(HTTP1_BUFFER));
         }
-        if self.stream.get_ref().caller().subject().is_some() {
+        if self.slot.is_kept() {
             return;
         }
         if self.slot.throttle().on_read(frames, bytes) {

@@ -27,7 +27,7 @@ use super::connection::ConnectionInfo;
 use super::fast_path::failure;
 use crate::admission::availability::{AvailabilityMonitor, needs_of};
 use crate::admission::cpu_offload::serve_offloaded;
-use crate::admission::memory::{count_request, count_response};
+use crate::admission::memory::{count_link, count_request, count_response};
 use crate::backend::Backend;
 use crate::etcd::errors::{invalid_message, other_cluster};
 use crate::etcd::json_gateway::{is_json, metadata_of};
@@ -103,33 +103,30 @@ pub(crate) async fn serve_admitted<F>(
 where
     F: Future<Output = Response> + Send + 'static,
 {
-    let mut counted = None;
-    if let Some(connection) = request.extensions().get::<ConnectionInfo>().cloned() {
-        // The library looks for this type when it is asked for the caller's address.
-        request.extensions_mut().insert(connection.caller.addresses.clone());
-        request.extensions_mut().insert(connection.caller.clone());
-        let path = request.uri().path();
-        let (is_json, is_for_peers) = (is_json(path), is_for_peers(path));
-        if connection.caller.subject().is_none_or(|subject| subject != Subject::Operator && !is_for_peers) {
-            let headers = request.headers();
-            let metadata =
-                if is_json { metadata_of(headers) } else { MetadataMap::from_headers(headers.clone()) };
-            let backend = backend.for_caller(&metadata, request.extensions());
-            let max_bytes = backend.settings.max_message_bytes();
-            // A PBFT client proves its key before its stream is read.
-            let authenticated =
-                async move { if is_for_peers { Ok(()) } else { backend.identify().await.map(drop) } };
-            let call;
-            (request, call) = count_request(request, !is_json, max_bytes, &connection.memory, authenticated);
-            if is_compressed(&request) {
-                connection.throttle.on_compressed_call();
-            }
-            counted = Some((call, connection));
-        }
+    let Some(connection) = request.extensions().get::<ConnectionInfo>().cloned() else {
+        return serve(request).await;
+    };
+    // The library looks for this type when it is asked for the caller's address.
+    request.extensions_mut().insert(connection.caller.addresses.clone());
+    request.extensions_mut().insert(connection.caller.clone());
+    let is_json = is_json(request.uri().path());
+    let is_for_peers = is_for_peers(request.uri().path());
+    if is_for_peers && matches!(connection.caller.subject(), Some(Subject::Node(_))) {
+        return count_link(request, &connection.memory, serve).await;
+    }
+    let headers = request.headers();
+    let metadata = if is_json { metadata_of(headers) } else { MetadataMap::from_headers(headers.clone()) };
+    let backend = backend.for_caller(&metadata, request.extensions());
+    let max_bytes = backend.settings.max_message_bytes();
+    // A PBFT client proves its key before its stream is read.
+    let is_known = is_for_peers || connection.caller.is(Subject::Operator);
+    let authenticated = async move { if is_known { Ok(()) } else { backend.identify().await.map(drop) } };
+    let (request, call) = count_request(request, !is_json, max_bytes, &connection.memory, authenticated);
+    if is_compressed(&request) {
+        connection.throttle.on_compressed_call();
     }
     let response =
         if is_compressed(&request) { serve_offloaded(serve(request)).await } else { serve(request).await };
-    let Some((call, connection)) = counted else { return response };
     if is_answer(&response) {
         connection.throttle.on_answer();
     }
@@ -137,7 +134,7 @@ where
 }
 
 /// Whether a path is that of a service of the transport, which has its own checks and limits.
-fn is_for_peers(path: &str) -> bool {
+pub(super) fn is_for_peers(path: &str) -> bool {
     let service = path.strip_prefix("/consensusctl.");
     service.is_some_and(|service| !service.starts_with("session.") && !service.starts_with("control."))
 }
@@ -287,7 +284,7 @@ pub(super) fn is_grpc(headers: &HeaderMap) -> bool {
 
 fn unimplemented(uri: &Uri) -> Response {
     Status::unimplemented(format!(
-        "{} is not supported: the supported services are KV, Watch, Lease, Lock, Election, Auth, Maintenance and \
+        "{:.200} is not supported: the supported services are KV, Watch, Lease, Lock, Election, Auth, Maintenance and \
          Cluster",
         uri.path()
     ))

@@ -6,6 +6,7 @@ mod fast_path;
 pub(crate) mod h2_authority;
 mod middleware;
 mod router;
+mod streams;
 
 use std::convert::Infallible;
 use std::io;
@@ -26,9 +27,10 @@ use consensusctl_client::proto::pb::session::session_service_server::SessionServ
 use consensusctl_client::proto::pb::v3electionpb::election_server::ElectionServer;
 use consensusctl_client::proto::pb::v3lockpb::lock_server::LockServer;
 use consensusctl_core::FaultModel;
+use consensusctl_core::transport::Subject;
 use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::tls::{ClientPolicy, ServerStream, ServerTls};
-use consensusctl_net::transport::{Acceptor, Gate};
+use consensusctl_net::transport::{Acceptor, Gate, MAX_MEMBER_CALLS};
 use consensusctl_node::CLIENT_THREADS;
 use futures_util::future::{BoxFuture, select_all};
 use middleware::{Offers, PortPolicy};
@@ -50,6 +52,7 @@ use crate::admin::corruption_check::check_for_corruption;
 use crate::admin::reflection::with_reflection;
 use crate::admission::connection_slots::{ConnectionSlot, ConnectionSlots};
 use crate::admission::cpu_offload::HANDSHAKES;
+use crate::admission::members::MemberAccounts;
 use crate::backend::gateway::{Gateway, GatewayConfig};
 use crate::backend::session::SessionHandler;
 use crate::backend::{Backend, upstream};
@@ -72,18 +75,21 @@ const QUIET: Duration = Duration::from_millis(250);
 /// limit of 100 or 200 would queue their calls at the client, where they cannot be batched.
 const MAX_CALLS: u32 = 16_384;
 
-/// How much a sender may send ahead on one stream and on one connection.
+/// How much a sender may send ahead on one stream and on one connection, and how many calls it may have there.
 #[derive(Clone, Copy)]
 struct Windows {
     stream: u32,
     connection: u32,
+    calls: u32,
 }
 
 /// A batch of entries or a piece of a snapshot should not need a round trip for every 64 KiB, HTTP/2's default.
-const FOR_MEMBERS: Windows = Windows { stream: 2 << 20, connection: 16 << 20 };
+const FOR_MEMBERS: Windows = Windows { stream: 2 << 20, connection: 8 << 20, calls: MAX_MEMBER_CALLS };
+
+const FOR_OPERATOR: Windows = Windows { calls: MAX_CALLS, ..FOR_MEMBERS };
 
 /// What clients send ahead takes memory until a service reads it, and there can be thousands of clients.
-const FOR_CLIENTS: Windows = Windows { stream: 256 << 10, connection: 1 << 20 };
+const FOR_CLIENTS: Windows = Windows { stream: 256 << 10, connection: 1 << 20, calls: MAX_CALLS };
 
 /// How long a client may be silent before it is pinged, so that connections of vanished clients do not accumulate.
 const KEEPALIVE: Duration = Duration::from_secs(30);
@@ -135,10 +141,14 @@ pub fn serve(
 ) -> BoxFuture<'static, Result<(), ServeError>> {
     let handle = node.handle.clone();
     let listeners = listeners.into();
-    let is_shared = listeners.clients.is_empty() || handle.fault_model() == FaultModel::Byzantine;
+    let is_bft = handle.fault_model() == FaultModel::Byzantine;
+    let is_shared = listeners.clients.is_empty() || is_bft;
+    let accounts = MemberAccounts::default();
     let port = |listener, offers| {
         let acceptor = (offers != Offers::Metrics).then(|| node.replica.acceptor());
-        Port { listener, acceptor, offers, clients, gate: node.replica.gate() }
+        // Installers of etcd often give one certificate to the members and to their applications.
+        let accounts = (offers != Offers::Clients || is_bft).then(|| accounts.clone());
+        Port { listener, acceptor, offers, clients, accounts, gate: node.replica.gate() }
     };
     let kinds = [
         (listeners.member, if is_shared { Offers::All } else { Offers::Peers }),
@@ -175,7 +185,14 @@ pub async fn serve_gateway(
         ClientPolicy::default()
     };
     let acceptor = tls.map(Acceptor::new);
-    let ports = vec![Port { listener, acceptor, offers: Offers::All, clients, gate: Gate::default() }];
+    let ports = vec![Port {
+        listener,
+        acceptor,
+        offers: Offers::All,
+        clients,
+        accounts: None,
+        gate: Gate::default(),
+    }];
     serve_routes(routes, backend, JoinSet::new(), ports, stop, Box::pin(shutdown), grace).await
 }
 
@@ -247,10 +264,12 @@ fn serve_routes(
         let (mut servers, mut acceptors) = (JoinSet::new(), Vec::new());
         for port in ports {
             let (members, from_members) = mpsc::channel(ACCEPT_QUEUE);
+            let (operator, from_operator) = mpsc::channel(ACCEPT_QUEUE);
             let (clients, from_clients) = mpsc::channel(ACCEPT_QUEUE);
             servers.spawn(serve_each(&port, from_members, FOR_MEMBERS));
+            servers.spawn(serve_each(&port, from_operator, FOR_OPERATOR));
             servers.spawn_on(serve_each(&port, from_clients, FOR_CLIENTS), CLIENT_THREADS.handle());
-            acceptors.push(Box::pin(port.accept(AcceptQueues { members, clients })));
+            acceptors.push(Box::pin(port.accept(AcceptQueues { members, operator, clients })));
         }
         let served = async {
             while let Some(end) = servers.join_next().await {
@@ -290,16 +309,17 @@ fn builder(windows: Windows) -> Server {
     Server::builder()
         // For calls over plain HTTP.
         .accept_http1(true)
-        .max_concurrent_streams(MAX_CALLS)
+        .max_concurrent_streams(windows.calls)
         .initial_stream_window_size(windows.stream)
         .initial_connection_window_size(windows.connection)
         .http2_keepalive_interval(Some(KEEPALIVE))
 }
 
-/// Where accepted connections go: members have a server of their own.
+/// Where accepted connections go: members and the operator have servers of their own.
 #[derive(Clone)]
 struct AcceptQueues {
     members: mpsc::Sender<(ServerStream, ConnectionSlot)>,
+    operator: mpsc::Sender<(ServerStream, ConnectionSlot)>,
     clients: mpsc::Sender<(ServerStream, ConnectionSlot)>,
 }
 
@@ -310,6 +330,8 @@ struct Port {
     acceptor: Option<Acceptor>,
     offers: Offers,
     clients: ClientPolicy,
+    /// Without accounts, members are served like any other client.
+    accounts: Option<MemberAccounts>,
     gate: Gate,
 }
 
@@ -327,7 +349,7 @@ impl Port {
                 Ok((stream, caller)) => {
                     let slot = slots.take(caller.ip()).await;
                     let (acceptor, gate) = (self.acceptor.clone(), self.gate.clone());
-                    let opened = open(stream, slot, acceptor, gate, accepted.clone());
+                    let opened = open(stream, slot, acceptor, self.accounts.clone(), gate, accepted.clone());
                     opening.spawn_on(opened, HANDSHAKES.handle());
                 }
                 Err(error) => {
@@ -346,6 +368,7 @@ async fn open(
     stream: TcpStream,
     slot: ConnectionSlot,
     acceptor: Option<Acceptor>,
+    accounts: Option<MemberAccounts>,
     gate: Gate,
     accepted: AcceptQueues,
 ) {
@@ -368,9 +391,15 @@ async fn open(
         () = slot.evicted() => None,
     };
     if let Some(mut stream) = opened {
-        let server = if stream.caller().subject().is_some() {
+        let server = if let Some(Subject::Node(id)) = stream.caller().subject()
+            && let Some(accounts) = accounts
+        {
             slot.keep();
+            slot.charge_to(accounts.of(id));
             accepted.members
+        } else if stream.caller().is(Subject::Operator) {
+            slot.keep();
+            accepted.operator
         } else {
             if let Err(error) = stream.move_to(CLIENT_THREADS.handle()) {
                 tracing::debug!(%error, "the protocol's threads have to wait for a client's connection");

@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use axum::Router;
 use axum::body::Body;
 use axum::http::Request;
-use axum::middleware::{Next, from_fn};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
 use consensusctl_client::proto::LARGE_RESULT;
 use consensusctl_client::proto::pb::etcdserverpb as pb;
@@ -27,7 +27,9 @@ use super::fast_path::{RequestBody, read_message, respond, respond_in_parts};
 use super::middleware::{
     Offers, PortPolicy, as_in_etcd, is_answer, is_plain_grpc, not_served, serve_admitted, supervise,
 };
+use super::streams::{StreamLimits, limit_streams};
 use crate::admin::health::HealthService;
+use crate::admin::reflection::MAX_QUERY_BYTES;
 use crate::admission::availability::{AvailabilityMonitor, needs_of};
 use crate::admission::memory::hold_for_call;
 use crate::admission::result_queue::Room;
@@ -63,7 +65,9 @@ impl PortRouter {
                 as_in_etcd(request, |request| next.run(request))
             })
         };
-        let services = services.add_service(health.service()).into_axum_router().layer(from_fn(answer));
+        let streams = from_fn_with_state(StreamLimits::new(), limit_streams);
+        let services = services.add_service(health.service().max_decoding_message_size(MAX_QUERY_BYTES));
+        let services = services.into_axum_router().layer(streams).layer(from_fn(answer));
         let router =
             health.with_http(with_json(&services, backend.settings.max_message_bytes())).fallback(not_served);
         Self(Arc::new(Services { policy, backend, router, monitor }))

@@ -1,0 +1,80 @@
+//! [`MemberAccounts`]: the limits for callers that have a member's certificate.
+//!
+//! A certificate says who calls, not that the caller is honest or still a member. So each id has an account, with a few
+//! connections and some memory for their calls. An account shares nothing with other accounts or with clients. A caller
+//! that exceeds its account loses a connection of its own, and never the link of another member.
+//!
+//! The messages of the protocol are larger than an account, and the transport has a budget of its own for each member.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use consensusctl_core::NodeId;
+use consensusctl_net::log_throttle::RepeatedWarning;
+use tokio::time::Instant;
+
+use super::connection_slots::SlotState;
+
+/// A member needs one connection for its link and one to compare hashes. The rest is for connections that have broken
+/// unnoticed, and for tools on the member's host.
+const MAX_CONNECTIONS: usize = 8;
+
+/// The memory for the calls of one member, in bytes: room for two of the largest pieces of a backup.
+const MAX_BYTES: usize = 32 << 20;
+
+/// The accounts at one node. Only the CA can create ids, which bounds their number. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct MemberAccounts(Arc<Mutex<BTreeMap<NodeId, Arc<MemberAccount>>>>);
+
+/// What the callers with one member's certificate hold.
+pub(crate) struct MemberAccount {
+    id: NodeId,
+    held: AtomicUsize,
+    connections: Mutex<Vec<Weak<SlotState>>>,
+    warning: Mutex<RepeatedWarning>,
+}
+
+impl MemberAccounts {
+    pub(crate) fn of(&self, id: NodeId) -> Arc<MemberAccount> {
+        let open =
+            || MemberAccount { id, held: 0.into(), connections: Mutex::default(), warning: Mutex::default() };
+        let mut accounts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(accounts.entry(id).or_insert_with(|| Arc::new(open())))
+    }
+}
+
+impl MemberAccount {
+    /// Adds a connection. If there are too many, the connection that has been idle the longest is closed.
+    pub(super) fn add(&self, connection: &Arc<SlotState>) {
+        let mut connections = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open: Vec<_> = connections.iter().filter_map(Weak::upgrade).collect();
+        if open.len() >= MAX_CONNECTIONS {
+            open.sort_by_cached_key(|connection| connection.last_active());
+            self.close(&open.remove(0), format_args!("{MAX_CONNECTIONS} connections"));
+        }
+        *connections = open.iter().chain([connection]).map(Arc::downgrade).collect();
+    }
+
+    /// Counts more memory of a connection, and closes the connection if the account has no room for it.
+    pub(super) fn take(&self, bytes: usize, connection: &SlotState) {
+        if self.held.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_BYTES {
+            self.close(connection, format_args!("{} MiB of memory for its calls", MAX_BYTES >> 20));
+        }
+    }
+
+    pub(super) fn release(&self, bytes: usize) {
+        self.held.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    fn close(&self, connection: &SlotState, limit: std::fmt::Arguments<'_>) {
+        connection.evict();
+        if self.warning.lock().unwrap_or_else(PoisonError::into_inner).record(Instant::now()).is_some() {
+            tracing::warn!(
+                "a caller with the certificate of node {} takes more than {limit}: closed one of its connections (an \
+                 application needs a client's certificate)",
+                self.id
+            );
+        }
+    }
+}
