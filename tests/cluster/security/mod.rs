@@ -4,4 +4,5 @@ mod access;
 mod certificates;
 mod identity;
 mod keys;
+mod memory;
 mod users;

@@ -1,0 +1,184 @@
+//! [`Adversary`]: has a member's certificate and address, and attacks as a caller or as a server.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::future::{pending, poll_fn};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use axum::http::{HeaderMap, Request, Response};
+use consensusctl_core::NodeId;
+use consensusctl_core::transport::Subject;
+use consensusctl_net::tls::{ClientTls, Credentials};
+use consensusctl_net::transport::{Acceptor, serve_peers};
+use consensusctl_telemetry::WireVersions;
+use futures_util::stream;
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use prost_reflect::MethodDescriptor;
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+use tonic::body::Body;
+use tonic::codegen::Service as _;
+use tonic::transport::{Channel, Endpoint};
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_client::HealthClient;
+
+use super::attack::{Attack, framed};
+use super::{Audience, path_of};
+
+/// An attack ends when it has sent this many bytes, which is more than a victim may keep.
+const ENOUGH_BYTES: usize = 384 << 20;
+
+/// An attack also ends when the victims have taken nothing for this long.
+const STALL: Duration = Duration::from_millis(200);
+
+/// The sizes of the responses to successive calls of a method. Each fits under another limit of the clients.
+const RESPONSE_SIZES: [usize; 4] = [20 << 20, 59 << 20, 3 << 20, 250 << 20];
+
+#[derive(Clone)]
+pub(super) struct Adversary {
+    pub(super) id: u64,
+    pub(super) address: String,
+    pub(super) pem: String,
+    pub(super) cluster_id: u64,
+    pub(super) protocol: &'static str,
+}
+
+/// An attack in progress. Dropping it closes all its connections.
+pub(super) struct Round {
+    runtime: Runtime,
+    sent: Arc<AtomicUsize>,
+    /// How many calls of each path the victims have accepted, or made.
+    calls: Arc<Mutex<BTreeMap<String, usize>>>,
+}
+
+impl Round {
+    fn new() -> Self {
+        Self { runtime: Runtime::new().unwrap(), sent: Arc::default(), calls: Arc::default() }
+    }
+
+    pub(super) fn has_reached(&self, path: &str) -> bool {
+        self.calls.lock().unwrap().contains_key(path)
+    }
+
+    /// Goes on until enough was sent, or the victims take nothing more, but for `max_time` at most. Both
+    /// times are multiplied by `patience`.
+    pub(super) fn exhaust(&self, max_time: Duration, patience: u32) {
+        let began = Instant::now();
+        let mut before = None;
+        loop {
+            let sent = self.sent.load(Ordering::Relaxed);
+            if before.replace(sent) == Some(sent)
+                || sent >= ENOUGH_BYTES
+                || began.elapsed() >= max_time * patience
+            {
+                return;
+            }
+            std::thread::sleep(STALL * patience);
+        }
+    }
+}
+
+impl Adversary {
+    /// Calls these methods, which have one audience, at node 1 or at a gateway.
+    pub(super) fn call(&self, url: &str, methods: &[MethodDescriptor], attack: Attack) -> Round {
+        let round = Round::new();
+        let audience = Audience::of(&methods[0]);
+        let (connections, calls) = match (attack, audience) {
+            (Attack::Silent, _) => (12, 1000),
+            // One stream for each lane, because a new stream would replace it.
+            (_, Audience::Protocol) => (methods.len().min(7), methods.len().div_ceil(7)),
+            _ => (8, 100),
+        };
+        let prepare = |method| (path_of(method), attack.payload(&method.input(), audience.request_size()));
+        let payloads: Vec<_> = methods.iter().map(prepare).collect();
+        let mut payloads = payloads.into_iter().cycle();
+        let headers = self.introduced(attack.headers());
+        let channels: Vec<_> = (0..connections).map(|_| round.runtime.block_on(self.connect(url))).collect();
+        for channel in channels {
+            for (path, payload) in payloads.by_ref().take(calls) {
+                let mut request = Request::post(&path).body(payload.body(Arc::clone(&round.sent))).unwrap();
+                *request.headers_mut() = headers.clone();
+                let mut channel = channel.clone();
+                let sent = Arc::clone(&round.sent);
+                let calls = Arc::clone(&round.calls);
+                round.runtime.spawn(async move {
+                    poll_fn(|context| channel.poll_ready(context)).await.ok()?;
+                    sent.fetch_add(path.len(), Ordering::Relaxed);
+                    let unread = channel.call(request).await.ok()?;
+                    if !unread.headers().contains_key("grpc-status") {
+                        *calls.lock().unwrap().entry(path).or_default() += 1;
+                    }
+                    pending::<Option<()>>().await
+                });
+            }
+        }
+        round
+    }
+
+    async fn connect(&self, url: &str) -> Channel {
+        let tls = ClientTls::issued(&self.pem).unwrap().to_host("127.0.0.1");
+        let channel =
+            Endpoint::from_shared(url.to_owned()).unwrap().tls_config(tls).unwrap().connect().await.unwrap();
+        // A connection is read slowly until it has had an answer, such as the error for an unknown name.
+        let request = HealthCheckRequest { service: "unknown".to_owned() };
+        drop(HealthClient::new(channel.clone()).check(request).await);
+        channel
+    }
+
+    /// Adds the metadata with which node 1 accepts a link.
+    fn introduced(&self, mut headers: HeaderMap) -> HeaderMap {
+        headers.insert("cluster-id", self.cluster_id.into());
+        headers.insert("protocol", self.protocol.parse().unwrap());
+        headers.insert("node-id", self.id.into());
+        headers.insert("wire-version", WireVersions::OURS.newest.into());
+        for name in ["peer-id", "instance", "process-id"] {
+            headers.insert(name, 1.into());
+        }
+        headers
+    }
+
+    /// Answers these methods at the member's address. The handshake succeeds, unless it is among them.
+    pub(super) fn serve(&self, methods: &[MethodDescriptor], attack: Attack) -> Round {
+        let round = Round::new();
+        let methods: Arc<BTreeMap<_, _>> =
+            Arc::new(methods.iter().map(|method| (path_of(method), method.clone())).collect());
+        let sent = Arc::clone(&round.sent);
+        let calls = Arc::clone(&round.calls);
+        let respond = async move |request: axum::extract::Request| {
+            let path = request.uri().path().to_owned();
+            let Some(method) = methods.get(&path) else {
+                return if path.ends_with("/Greet") { greeting(request).await } else { pending().await };
+            };
+            tokio::spawn(request.into_body().collect());
+            let earlier = *calls.lock().unwrap().entry(path).and_modify(|count| *count += 1).or_insert(1) - 1;
+            let size = match Audience::of(method) {
+                Audience::Clients => RESPONSE_SIZES[earlier % RESPONSE_SIZES.len()],
+                peers => peers.request_size(),
+            };
+            let mut response = Response::new(attack.payload(&method.output(), size).body(Arc::clone(&sent)));
+            *response.headers_mut() = attack.headers();
+            response
+        };
+        let credentials = Credentials::of(Subject::Node(NodeId(self.id)), &self.pem).unwrap();
+        let listener = round.runtime.block_on(TcpListener::bind(&self.address)).unwrap();
+        let routes = axum::Router::new().fallback(respond).into();
+        round.runtime.spawn(serve_peers(listener, Acceptor::new(credentials.server()), routes));
+        round
+    }
+}
+
+/// Answers a handshake with nothing but the wire versions.
+async fn greeting(request: axum::extract::Request) -> Response<Body> {
+    drop(request.into_body().collect().await);
+    let mut message = Vec::new();
+    prost::encoding::uint32::encode(1, &WireVersions::OURS.oldest, &mut message);
+    prost::encoding::uint32::encode(2, &WireVersions::OURS.newest, &mut message);
+    let mut trailers = HeaderMap::new();
+    trailers.insert("grpc-status", 0.into());
+    let frames =
+        framed(false, vec![message.into()]).into_iter().map(Frame::data).chain([Frame::trailers(trailers)]);
+    Response::new(Body::new(StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>)))))
+}
