@@ -252,6 +252,11 @@ impl ConnectionSlot {
         self.throttle.on_drained();
     }
 
+    /// See [`MemberAccount::pause_after`].
+    pub(crate) fn pause_after(&self, calls: usize) -> Option<Duration> {
+        self.state.account.get().filter(|_| calls > 0)?.pause_after(calls)
+    }
+
     pub(crate) fn is_kept(&self) -> bool {
         self.state.is_kept.load(Ordering::Acquire)
     }

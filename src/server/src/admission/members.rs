@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
 
 use consensusctl_core::NodeId;
 use consensusctl_net::log_throttle::RepeatedWarning;
@@ -23,6 +24,15 @@ const MAX_CONNECTIONS: usize = 8;
 /// The memory for the calls of one member, in bytes: room for two of the largest pieces of a backup.
 const MAX_BYTES: usize = 32 << 20;
 
+/// A member begins one call in this time on average. Its calls share the protocol's threads with the other links.
+const CALL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How far a member may be ahead of that rate: enough to open all lanes a dozen times.
+const BURST: Duration = Duration::from_secs(2);
+
+/// The longest pause before a read, so that a flood is not held against a member after its repair.
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+
 /// The accounts at one node. Only the CA can create ids, which bounds their number. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct MemberAccounts(Arc<Mutex<BTreeMap<NodeId, Arc<MemberAccount>>>>);
@@ -31,14 +41,21 @@ pub(crate) struct MemberAccounts(Arc<Mutex<BTreeMap<NodeId, Arc<MemberAccount>>>
 pub(crate) struct MemberAccount {
     id: NodeId,
     held: AtomicUsize,
+    /// When the calls so far would have been made at the permitted rate.
+    paid_until: Mutex<Instant>,
     connections: Mutex<Vec<Weak<SlotState>>>,
     warning: Mutex<RepeatedWarning>,
 }
 
 impl MemberAccounts {
     pub(crate) fn of(&self, id: NodeId) -> Arc<MemberAccount> {
-        let open =
-            || MemberAccount { id, held: 0.into(), connections: Mutex::default(), warning: Mutex::default() };
+        let open = || MemberAccount {
+            id,
+            held: 0.into(),
+            paid_until: Instant::now().into(),
+            connections: Mutex::default(),
+            warning: Mutex::default(),
+        };
         let mut accounts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(accounts.entry(id).or_insert_with(|| Arc::new(open())))
     }
@@ -63,6 +80,16 @@ impl MemberAccount {
         }
     }
 
+    /// Counts calls that have begun. If they come too fast, returns how long their connection is not read.
+    pub(super) fn pause_after(&self, calls: usize) -> Option<Duration> {
+        let now = Instant::now();
+        let mut paid_until = self.paid_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let debt = paid_until.saturating_duration_since(now) + CALL_INTERVAL * calls as u32;
+        let debt = debt.min(BURST + MAX_PAUSE);
+        *paid_until = now + debt;
+        debt.checked_sub(BURST)
+    }
+
     pub(super) fn release(&self, bytes: usize) {
         self.held.fetch_sub(bytes, Ordering::Relaxed);
     }
@@ -76,5 +103,19 @@ impl MemberAccount {
                 self.id
             );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_calls_delays_only_its_member_and_not_for_long() {
+        let accounts = MemberAccounts::default();
+        assert_eq!(accounts.of(NodeId(1)).pause_after(100_000), Some(MAX_PAUSE));
+        assert_eq!(accounts.of(NodeId(2)).pause_after(100), None);
+        tokio::time::advance(BURST + MAX_PAUSE).await;
+        assert_eq!(accounts.of(NodeId(1)).pause_after(100), None);
     }
 }

@@ -111,7 +111,7 @@ impl Connection {
         Poll::Ready(Ok(()))
     }
 
-    /// Notes what was read, and decides whether the next read has to wait. Members and the operator never wait.
+    /// Notes what was read, and decides whether the next read has to wait. A member waits only after a flood of calls.
     fn note_read(&mut self, bytes: usize) {
         self.read_since_yield += bytes;
         self.slot.record_activity();
@@ -123,6 +123,9 @@ impl Connection {
             self.buffered.set((self.buffered.bytes() + bytes).min(HTTP1_BUFFER));
         }
         if self.slot.is_kept() {
+            if let Some(pause) = self.slot.pause_after(frames.calls) {
+                self.delay = Some(Box::pin(tokio::time::sleep(pause)));
+            }
             return;
         }
         if self.slot.throttle().on_read(frames, bytes) {
