@@ -287,9 +287,9 @@ fn failing_disk(mode: Mode) {
     for number in 0..3 {
         lab.put("a", &number.to_string());
     }
-    let why = eventually("the node stops, because it cannot trust its disk", || {
+    let why = eventually("the node is quarantined, because it cannot trust its disk", || {
         let node = lab.status()["nodes"][0].clone();
-        (node["state"] == "failed").then(|| node["why"].to_string())
+        (node["quarantine"]["kind"] == "io").then(|| node["why"].to_string())
     });
     assert!(why.contains("sync") || why.contains("write"), "the node's last error is missing: {why}");
     // The fault survives a restart of the node, until it is healed.
@@ -299,15 +299,21 @@ fn failing_disk(mode: Mode) {
     lab.run(&["disk", "1", "--heal"]).ok();
     lab.run(&["cluster", "restart", "1"]).ok();
     lab.wait_until("converged");
+
+    lab.run(&["disk", "2", "--fail"]).ok();
+    lab.put("a", "last");
+    eventually("node 2 is quarantined", || lab.status()["nodes"][1]["quarantine"].is_object().then_some(()));
+    lab.run(&["heal"]).ok();
+    lab.wait_until("healthy");
 }
 
 #[test]
-fn a_failing_fsync_stops_the_node_and_loses_nothing() {
+fn a_failing_fsync_quarantines_the_node_and_loses_nothing() {
     failing_disk(Mode::Processes);
 }
 
 #[test]
-fn a_failing_fsync_stops_the_task_and_loses_nothing() {
+fn a_failing_fsync_quarantines_the_task_and_loses_nothing() {
     failing_disk(Mode::InProcess);
 }
 

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{free_ports, host_folder};
-use consensusctl_wal::{PeerMarkers, RealDisk, RollbackMarker};
+use consensusctl_wal::{Identity, PeerMarkers, RealDisk, RollbackMarker};
 
 use crate::support::{CommandOutput, Lab, Mode, Node, Running, eventually};
 
@@ -51,6 +51,10 @@ impl Hosts {
 
     fn path(&self, id: u64, name: &str) -> PathBuf {
         self.lab.dir.path().join(format!("host-{id}")).join(name)
+    }
+
+    fn owner(&self, id: u64) -> Identity {
+        ClusterConfig::load(&self.config).unwrap().identity_of(id)
     }
 
     fn install(&mut self, id: u64, how: &str) {
@@ -328,7 +332,9 @@ fn a_node_whose_clock_was_ahead_writes_again_after_it_has_lost_its_data() {
     let (marker, incarnation) = (hosts.path(3, "anchor"), 4_102_444_800_000);
     hosts.nodes.remove(&3);
     fs::remove_dir_all(hosts.path(3, "data")).unwrap();
-    RollbackMarker { incarnation, ..RollbackMarker::default() }.write(&RealDisk, &marker).unwrap();
+    RollbackMarker { incarnation, ..RollbackMarker::default() }
+        .write(&RealDisk, &marker, &hosts.owner(3))
+        .unwrap();
     hosts.start(3, &["--join", "--anchor", marker.to_str().unwrap()]);
     hosts.put_at(3, "ahead");
     for peers_remember in [true, false] {
@@ -338,7 +344,7 @@ fn a_node_whose_clock_was_ahead_writes_again_after_it_has_lost_its_data() {
         fs::remove_dir_all(hosts.path(3, "data")).unwrap();
         for id in [1, 2].into_iter().filter(|_| !peers_remember) {
             hosts.nodes.remove(&id);
-            fs::remove_file(hosts.path(id, "data/peers")).unwrap();
+            PeerMarkers::default().write(&RealDisk, &hosts.path(id, "data"), &hosts.owner(id)).unwrap();
             hosts.start(id, &[]);
         }
         hosts.start(3, &["--join"]);
@@ -400,7 +406,9 @@ fn an_old_copy_that_nobody_notices_in_time_raises_an_alarm() {
     // It would expose the others, and with two older copies of three there would be no quorum.
     let known = PeerMarkers::read(&RealDisk, &hosts.path(1, "data")).unwrap();
     let epoch = known.committed.unwrap().epoch.0;
-    PeerMarkers { of: BTreeMap::new(), ..known }.write(&RealDisk, &hosts.path(1, "data")).unwrap();
+    PeerMarkers { of: BTreeMap::new(), ..known }
+        .write(&RealDisk, &hosts.path(1, "data"), &hosts.owner(1))
+        .unwrap();
     for id in [2, 3] {
         hosts.put_back(id, "old");
     }

@@ -14,12 +14,13 @@ use consensusctl_wal::DiskFault;
 use pb::control_service_client::ControlServiceClient;
 use tonic::{Response, Status};
 
-use crate::Error;
-use crate::etcd::endpoint::{Connection, Endpoint, connection_failed, text_of};
+use crate::etcd::endpoint::{Connection, Endpoint, MAX_ANSWER_BYTES, connection_failed, text_of};
 use crate::proto::pb::control as pb;
 use crate::proto::pb::etcdserverpb::cluster_client::ClusterClient;
-use crate::proto::pb::etcdserverpb::{Member, MemberListRequest};
+use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::proto::pb::etcdserverpb::{Member, MemberListRequest, SnapshotRequest};
 use crate::proto::{event_of, status_of};
+use crate::{Download, Error};
 
 /// The default timeout. Nodes answer these calls without waiting for their disks or peers, except for a transfer of
 /// leadership.
@@ -112,6 +113,13 @@ impl ControlClient {
         let answer = self.call(client.sign_state(pb::SignStateRequest { digest: state.to_bytes() })).await?;
         Attestation::from_bytes(answer.attestation)
             .map_err(|why| Error::Unreachable { message: format!("{}: {why}", self.address()) })
+    }
+
+    /// Begins to download the state that the node has in its memory. For the operator, this needs no quorum.
+    pub async fn download(&self) -> Result<Download, Error> {
+        let mut etcd =
+            MaintenanceClient::new(self.endpoint.connection()).max_decoding_message_size(MAX_ANSWER_BYTES);
+        self.call(etcd.snapshot(SnapshotRequest {})).await.map(Download::new)
     }
 
     /// Returns the members of the node's cluster with their ids and addresses, as in its configuration.

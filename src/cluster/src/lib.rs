@@ -113,6 +113,7 @@ pub use pki::certificates::{
 pub use pki::keys;
 pub use pki::renewal::{follow_live_members, hand_out_certificates};
 pub use supervisor::boot::{Boot, run};
+pub use supervisor::plan::ownership::foreign_file;
 pub use supervisor::plan::{LaunchOptions, reap, remove, wipe};
 pub use supervisor::rpc::{Info, NodeInfo, NodeState, Phase, Reply, Request};
 pub use supervisor::up::{Tether, UpOutcome, up};

@@ -162,9 +162,10 @@ fn cannot_listen(address: &str, error: &io::Error) -> Error {
 /// A node that has no data does not start, however often it is tried.
 fn cannot_start(error: &StartError) -> Error {
     match error {
-        StartError::Open(OpenError::Wal(WalError::Missing { .. }) | OpenError::PartlyRestored(_)) => {
-            Error::usage(error.to_string())
-        }
+        StartError::Open(
+            OpenError::Wal(WalError::Missing { .. } | WalError::FileMissing { .. })
+            | OpenError::PartlyRestored(_),
+        ) => Error::usage(error.to_string()),
         _ => Error::failed(error.to_string()),
     }
 }

@@ -22,6 +22,9 @@ use crate::{Attestation, KeptState};
 const MAGIC: &[u8; 8] = b"CCTLCOPY";
 /// The version of the format.
 const FORMAT: u32 = 1;
+/// The bit in the format's field that stands for [`BackupOrigin::may_be_behind`]. A version that could not show this
+/// mark refuses the backup.
+const MAY_BE_BEHIND: u32 = 1 << 16;
 
 /// The length of everything before the checksum is a multiple of this. etcd's clients check it.
 const SECTOR: usize = 512;
@@ -55,6 +58,8 @@ pub struct BackupOrigin {
     pub cluster_id: u64,
     /// That cluster's protocol. No other can use the state: protocols need different data about past requests.
     pub protocol: String,
+    /// Whether the state was saved without a quorum, so that it may lack acknowledged writes.
+    pub may_be_behind: bool,
 }
 
 /// Why a file cannot be used as a backup.
@@ -95,7 +100,7 @@ pub fn backup_parts<'a>(
     snapshot: &'a dyn Snapshot,
 ) -> impl Iterator<Item = Bytes> + use<'a> {
     let mut header = BytesMut::from(&MAGIC[..]);
-    header.put_u32_le(FORMAT);
+    header.put_u32_le(if origin.may_be_behind { FORMAT | MAY_BE_BEHIND } else { FORMAT });
     header.put_u64_le(origin.cluster_id);
     header.put_u64_le(snapshot.index().0);
     header.put_slice(&snapshot.digest().0);
@@ -162,7 +167,7 @@ impl<M: StateMachine> Backup<M> {
             return Err(BackupError::NotABackup);
         }
         let found = head.u32().map_err(damaged)?;
-        if found != FORMAT {
+        if found & !MAY_BE_BEHIND != FORMAT {
             return Err(BackupError::OtherFormat { found });
         }
         let cluster_id = head.u64().map_err(damaged)?;
@@ -180,7 +185,7 @@ impl<M: StateMachine> Backup<M> {
         }
         let attestation = input.finish()?;
         Ok(Self {
-            origin: BackupOrigin { cluster_id, protocol },
+            origin: BackupOrigin { cluster_id, protocol, may_be_behind: found & MAY_BE_BEHIND != 0 },
             digest,
             state: restore.finish()?,
             attestation,
@@ -284,7 +289,7 @@ mod tests {
             let put = PutRequest { key: key.to_string().into(), ..PutRequest::default() };
             store.execute(&Op::Put(put)).unwrap();
         }
-        let origin = BackupOrigin { cluster_id: 7, protocol: protocol.to_owned() };
+        let origin = BackupOrigin { cluster_id: 7, protocol: protocol.to_owned(), may_be_behind: false };
         let snapshot = store.snapshot();
         let mut bytes = Vec::new();
         write_backup(&origin, &*snapshot, &mut bytes).unwrap();
@@ -296,7 +301,10 @@ mod tests {
     fn a_backup_has_the_state_and_starts_a_cluster_with_all_its_members() {
         let (digest, bytes) = backup("known");
         let mut backup = Backup::read(&bytes[..], Store::new(), model).unwrap();
-        assert_eq!(backup.origin, BackupOrigin { cluster_id: 7, protocol: "known".to_owned() });
+        assert_eq!(
+            backup.origin,
+            BackupOrigin { cluster_id: 7, protocol: "known".to_owned(), may_be_behind: false }
+        );
         assert_eq!(backup.state.digest(), digest);
         let member = BootstrapMember { id: NodeId(1), cluster_id: 8, keys: Keys::default() };
         let owner = Identity { cluster_id: 8, node: NodeId(1), protocol: Raft::NAME.to_owned() };

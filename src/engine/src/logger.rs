@@ -138,6 +138,11 @@ impl Logger {
         RecordReader(self.wal.reader().clone())
     }
 
+    /// The reader with which a scrubber checks the log.
+    pub fn log_reader(&self) -> LogReader {
+        self.wal.reader().clone()
+    }
+
     /// What the log has done since it was opened.
     pub fn counters(&self) -> Counters {
         self.wal.counters()

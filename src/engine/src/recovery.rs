@@ -147,7 +147,7 @@ pub fn open<P: Protocol, M: StateMachine>(
     // A directory that was just created is no copy: an operator has started over.
     let newer = config.known.filter(|(marker, _)| !run.is_first() && run.lacks(marker));
     if let Some((_, new_id)) = newer {
-        key.iter().try_for_each(|key| mark_spent(data_dir.disk(), &path, key))?;
+        key.iter().try_for_each(|key| mark_spent(data_dir.disk(), &path, data_dir.owner(), key))?;
         probe!("a node notices an older copy of its data");
         data_dir.renew(new_id)?;
     }

@@ -11,7 +11,7 @@ use consensusctl_core::{
     Salvaged, State, StateMachine, TrustedCluster,
 };
 use consensusctl_wal::{
-    Disk, RollbackMarker, Run, SnapshotReader, WalError, is_spent, read_as_far_as_possible,
+    Disk, Identity, RollbackMarker, Run, SnapshotReader, WalError, is_spent, read_as_far_as_possible,
 };
 
 use crate::backup::BackupOrigin;
@@ -108,14 +108,15 @@ fn read<'a, P: Protocol>(
     trusted: &TrustedCluster,
 ) -> Result<(Base<'a>, Remains<P::Record>), OpenError> {
     let found = read_as_far_as_possible(disk, &node.dir)?;
+    let owner = Identity { cluster_id: trusted.cluster_id, node: node.id, protocol: P::NAME.to_owned() };
+    owner.check(&node.dir, &found.identity)?;
     let is_intact = found.damage.is_none()
-        && (found.identity.cluster_id, found.identity.node) == (trusted.cluster_id, node.id)
         && node.key.is_none_or(|key| is_spent(disk, &node.dir, &key).is_ok_and(|spent| !spent));
     let remains = Remains {
         id: node.id,
         intact: found
             .reached
-            .filter(|reached| is_intact && !is_old_copy(disk, &node.marker, *reached))
+            .filter(|reached| is_intact && !is_old_copy(disk, &node.marker, &owner, *reached))
             .map(|it| it.data_id),
         key: node.key,
         snapshot: found.snapshot.as_ref().map(|reader| reader.meta().clone()),
@@ -130,9 +131,9 @@ fn read<'a, P: Protocol>(
 }
 
 /// Whether the node would find at its next start that it once got further than its directory.
-fn is_old_copy(disk: &dyn Disk, marker: &Path, found: RollbackMarker) -> bool {
+fn is_old_copy(disk: &dyn Disk, marker: &Path, owner: &Identity, found: RollbackMarker) -> bool {
     let run = Run { found, ..Run::default() };
-    RollbackMarker::read(disk, marker).ok().flatten().is_some_and(|marker| run.lacks(&marker))
+    RollbackMarker::read(disk, marker, owner).ok().flatten().is_some_and(|marker| run.lacks(&marker))
 }
 
 fn execute<P: Protocol, M: StateMachine>(
@@ -155,7 +156,11 @@ fn execute<P: Protocol, M: StateMachine>(
     }
     Ok(Salvage {
         id: base.node.id,
-        origin: BackupOrigin { cluster_id: base.cluster_id, protocol: P::NAME.to_owned() },
+        origin: BackupOrigin {
+            cluster_id: base.cluster_id,
+            protocol: P::NAME.to_owned(),
+            may_be_behind: incomplete.is_some(),
+        },
         digest: executor.digest(),
         state: executor.state().clone(),
         last: (last_epoch, executor.state().applied),

@@ -11,7 +11,8 @@ use consensusctl_coordination::Removals;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Attack, Committed, Configuration, Epoch, FaultModel, Index, Input, LostCommit, Message as _, NodeId,
-    Pressure, Protocol, RequestId, Role, Shortage, StateMachine, Ticket, Time, TraceEvent,
+    Pressure, Protocol, RejectReason, Rejection, RequestId, Role, Shortage, StateMachine, Status, Ticket,
+    Time, TraceEvent,
 };
 use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer};
 use consensusctl_net::transport::{Gate, Inbox, InboxSender, Links, Received};
@@ -27,6 +28,7 @@ use crate::messages::{Call, Proposer, QuietProgress, Request, ToApply, ToLog, To
 use crate::reply::Responder;
 use crate::runtime::clock::{Clock, unix_micros};
 use crate::runtime::counters::Counters;
+use crate::tasks::quarantine::Quarantine;
 use crate::tasks::rollback_markers::SharedCommits;
 
 /// How many items of one kind are processed in one pass. This limits how long the other kinds wait.
@@ -71,6 +73,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) commits: SharedCommits,
     /// The last command that an earlier incarnation has acknowledged although it had an older copy.
     pub(crate) lost: Option<Index>,
+    pub(crate) quarantine: Arc<Quarantine>,
     /// Ends the node.
     pub(crate) failed: watch::Sender<Option<NodeFailure>>,
     pub(crate) clock: Clock,
@@ -114,11 +117,15 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             }
             take_arrived(&mut inputs, &mut batch);
             self.gate.wait_until_open().await;
+            if self.quarantine.has_begun() {
+                self.process_in_quarantine(&mut batch);
+                continue;
+            }
             self.process(&mut batch);
             self.follow_configuration();
             self.follow_removals();
             self.sample();
-            if self.dispatch_effects().is_err() {
+            if self.dispatch_effects().is_err() && !self.quarantine.has_begun() {
                 return; // A thread has ended and logged why; the node is stopping.
             }
         }
@@ -170,7 +177,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
 
     /// The sequencer's next deadline.
     fn due(&self) -> Option<Instant> {
-        self.sequencer.deadline().map(|time| self.clock.instant(time).into())
+        let deadline = self.sequencer.deadline().filter(|_| !self.quarantine.has_begun());
+        deadline.map(|time| self.clock.instant(time).into())
     }
 
     /// Passes a batch to the sequencer. Reports come first, since other inputs may be waiting for them. Then comes the
@@ -196,25 +204,59 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
             self.recorder.record(|| RawEvent::Received(MessageRecord::of(from, id, message.get())));
             self.handle_caused(Input::Message { from, message }.into(), Some((from, id)));
         }
-        self.process_requests(batch);
+        let calls = self.process_requests(batch);
+        self.process_calls(calls);
         while std::mem::take(&mut self.effects.barrier) {
             self.handle(Input::Propose(vec![self.proposer.propose(Bytes::new())]));
         }
     }
 
-    fn process_requests(&mut self, batch: &mut InputBatch<P, M>) {
+    /// Answers questions about the node, and rejects all calls. No effect of the protocol is dispatched any more.
+    fn process_in_quarantine(&mut self, batch: &mut InputBatch<P, M>) {
+        batch.reports.clear();
+        batch.messages.clear();
+        batch.requests.retain(|request| !matches!(request, Request::TransferLeadership(_)));
+        let rejection =
+            |reason, never_executed| Err(Rejection { reason, never_executed, leader: None }.into());
+        for reply in std::mem::take(&mut self.waiting).into_values() {
+            reply.send(rejection(RejectReason::TimedOut, false));
+        }
+        for Call::Propose(_, reply) | Call::Read(_, _, reply) in self.process_requests(batch) {
+            reply.send(rejection(RejectReason::NoLeader, true));
+        }
+    }
+
+    /// The status of the replica. In quarantine, what the protocol last knew about the others is out of date.
+    fn replica_status(&self) -> Status {
+        let status = self.sequencer.status();
+        let Some(fault) = self.quarantine.fault() else { return status };
+        Status {
+            role: Role::Follower,
+            leader: None,
+            abstains: true,
+            needs_key: false,
+            peers: Vec::new(),
+            suspicions: Vec::new(),
+            why: vec![format!("is quarantined: {fault}")],
+            ..status
+        }
+    }
+
+    /// Handles all requests but the calls of clients, which it returns.
+    fn process_requests(&mut self, batch: &mut InputBatch<P, M>) -> Vec<Call<M>> {
         let mut calls = Vec::new();
         for request in batch.requests.drain(..) {
             match request {
                 Request::Calls(more) => calls.extend(more),
                 Request::Status(reply) => {
-                    let mut status = self.sequencer.status();
+                    let mut status = self.replica_status();
                     status.why.extend(self.links.refusals());
                     let lost = self.lost.map(|index| LostCommit { index: index.0, is_executed: false });
                     status.lost = status.lost.or(lost);
                     // The caller may have stopped waiting.
                     let _ = reply.send(NodeStatus {
                         replica: status,
+                        quarantine: self.quarantine.fault().cloned(),
                         disk_full: self.sequencer.pressure() == Pressure::Full(Shortage::Disk),
                         counters: self.counters.totals(self.links.counters()),
                         attack: self.attack.clone(),
@@ -245,7 +287,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                 }
             }
         }
-        self.process_calls(calls);
+        calls
     }
 
     fn process_calls(&mut self, calls: Vec<Call<M>>) {

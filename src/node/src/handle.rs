@@ -19,7 +19,7 @@ use consensusctl_net::transport::{LinkFaults, Rule};
 use consensusctl_telemetry::scene::NodeInspection;
 use consensusctl_telemetry::{
     Advertised, DiskReport, EventKind, Histogram, Measurements, NodeStatus, Position, RawEvent, Recorded,
-    Recorder,
+    Recorder, StorageFault,
 };
 use consensusctl_wal::{DiskFault, DiskFaults, bytes_on_disk};
 use tokio::sync::{Semaphore, mpsc as async_mpsc, oneshot, watch};
@@ -30,6 +30,7 @@ use crate::messages::{Call, Progress, Proposer, Request, ToApply};
 use crate::reply::{NodeError, NodeReply, ReplyReceiver, RequestGuard, Responder};
 use crate::runtime::clock::Clock;
 use crate::runtime::counters::{Counters, Timings};
+use crate::tasks::quarantine::Quarantine;
 
 /// How many requests a node may have in progress. Further ones are refused immediately instead of queued.
 pub(crate) const MAX_REQUESTS: usize = 16_384;
@@ -77,6 +78,8 @@ pub(crate) struct Parts<M: StateMachine> {
     pub(crate) recorder: Recorder,
     pub(crate) links: LinkFaults,
     pub(crate) disk: DiskFaults,
+    pub(crate) quarantine: Arc<Quarantine>,
+    pub(crate) marker_fault: watch::Receiver<Option<StorageFault>>,
 }
 
 impl<M: StateMachine> Handle<M> {
@@ -148,6 +151,12 @@ impl<M: StateMachine> Handle<M> {
     /// The time by the node's own clock.
     pub fn now(&self) -> Time {
         self.shared.parts.clock.now()
+    }
+
+    /// Whether the node has found a fault in its files. It then rejects commands and linearizable reads, and takes no
+    /// part in the protocol. Its state can still be read, and its [status](Self::status) names the file.
+    pub fn is_quarantined(&self) -> bool {
+        self.shared.parts.quarantine.has_begun()
     }
 
     /// Whether faults may be injected.
@@ -296,6 +305,7 @@ impl<M: StateMachine> Handle<M> {
             revoked,
             revoked_in_lists,
             advertised: config.advertised.get(&config.id).cloned().unwrap_or_default(),
+            marker_fault: parts.marker_fault.borrow().clone(),
             pid: std::process::id(),
             laboratory: config.laboratory,
             digest: digest.map(|(_, digest)| digest.to_string()),

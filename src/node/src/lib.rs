@@ -51,6 +51,8 @@
 //!   thread continues. A read whose caller has given up is not started.
 //! * The **segment thread** prepares the segments of the log, and reads records back for peers that are behind.
 //! * The **snapshot thread** writes and reads snapshots. It rests between the pieces that it saves.
+//! * The **scrub thread** checks the node's files. After a fault of a file, the node is
+//!   [quarantined](Handle::is_quarantined).
 //!
 //! A command only moves forward. The channel for its reply travels with it from the core task to the apply thread, so
 //! no table is shared and no lock is needed. Under BFT, the channel stays with the core task instead: the state
@@ -86,6 +88,7 @@ pub use runtime::counters::{Timings, free_bytes};
 pub use runtime::{CLIENT_THREADS, worker_threads};
 pub use shell::{Node, StartError};
 pub use tasks::membership::MembershipRequestError;
+pub use tasks::quarantine::storage_fault;
 
 #[cfg(test)]
 mod tests;

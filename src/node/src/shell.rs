@@ -15,7 +15,7 @@ use consensusctl_net::transport::{
     self, Acceptor, BadAddress, Gate, InboxSender, LinkFaults, LinkSetup, Links, SharedHandshake,
 };
 use consensusctl_telemetry::{EventKind, RawEvent, Recorder, Terms};
-use consensusctl_wal::{DiskFault, DiskFaults, RealDisk, Run, WalOptions};
+use consensusctl_wal::{Disk, DiskFault, DiskFaults, GuardedDisk, Identity, Run, Scrubber, WalOptions};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc as async_mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -29,6 +29,7 @@ use crate::runtime::clock::{Clock, unix_micros, wall_time};
 use crate::runtime::counters::Counters;
 use crate::runtime::spawn::{Stages, spawn, spawn_core, start_threads};
 use crate::runtime::threads::ThreadContext;
+use crate::tasks::quarantine::Quarantine;
 use crate::tasks::rollback_markers::{MarkerFiles, ToMarkers, watch_incarnation};
 
 /// How many messages of each peer and client may wait for the core. At this limit, its links are not read.
@@ -70,6 +71,7 @@ pub struct Node<M: StateMachine> {
     work: Work<M>,
     threads: Vec<JoinHandle<()>>,
     markers: mpsc::Sender<ToMarkers>,
+    stop_scrubbing: mpsc::Sender<()>,
     failure: watch::Receiver<Option<NodeFailure>>,
 }
 
@@ -92,10 +94,13 @@ impl<M: StateMachine> Node<M> {
         let clock = Clock::start();
         let disk = DiskFaults::default();
         disk.set(config.disk_fault);
-        let (options, mut markers) =
-            (options::<P>(&config)?, MarkerFiles::read(&config).map_err(OpenError::from)?);
+        let owner = Identity { cluster_id: config.cluster_id, node: config.id, protocol: P::NAME.to_owned() };
+        let guarded = GuardedDisk::new(config.data_dir.clone(), owner);
+        let quarantine = Arc::new(Quarantine::new(guarded.clone()));
+        let options = options::<P>(&config)?;
+        let mut markers = MarkerFiles::read(&config, guarded.clone()).map_err(OpenError::from)?;
         let (leader_timeout, grace_period) = (P::leader_timeout(&options), P::grace_period(&options));
-        let opened = open::<P, M>(&config, options, &markers, &disk, &clock)?;
+        let opened = open::<P, M>(&config, options, &markers, disk.wrap(Arc::new(guarded.clone())), &clock)?;
         let gate = Gate::default();
         let killed = Arc::new(AtomicBool::new(false));
         let counters = Arc::new(Counters::new(config.keys.clone()));
@@ -106,6 +111,7 @@ impl<M: StateMachine> Node<M> {
             applied: QuietProgress::default(),
             gate: gate.clone(),
             killed: killed.clone(),
+            quarantine: quarantine.clone(),
             epoch: Arc::new(AtomicU64::new(opened.sequencer.status().epoch)),
             clock,
             counters: counters.clone(),
@@ -129,6 +135,8 @@ impl<M: StateMachine> Node<M> {
                 to_markers.clone(),
             )
             .map_err(OpenError::from)?;
+        guarded.guard().map_err(OpenError::from)?;
+        let scrubber = Scrubber::new(guarded, logger.log_reader(), clock.now());
         let mut links =
             start_links(&config, (checker, handshake.clone()), &faults, (&gate, &recorder), &inbox);
         let configuration = Arc::clone(sequencer.protocol().configuration());
@@ -144,12 +152,27 @@ impl<M: StateMachine> Node<M> {
         observer.on_recovered(Index(sequencer.status().last));
         observer.on_idle(executor.state());
         let (publish_progress, progress) = watch::channel(Progress::of(&executor));
-        let stages = Stages { logger, executor, observer, snapshot_store, data_dir };
+        let data_dir = Arc::new(data_dir);
+        let stages = Stages { logger, executor, observer, snapshot_store, data_dir: data_dir.clone() };
         let (mut threads, work) = start_threads(config.id, &context, stages, publish_progress, &failed)?;
         let lost = commits.lock().lost;
         let shared = commits.clone();
-        let write_markers = move || markers.run(&handshake, run.incarnation, &shared, &for_markers);
+        let marker_fault = markers.own_fault.subscribe();
+        let write_markers = {
+            let quarantine = quarantine.clone();
+            move || markers.run(&handshake, run.incarnation, &shared, &quarantine, &for_markers)
+        };
         threads.push(spawn(format!("markers-{}", config.id), failed.clone(), write_markers)?);
+        let (stop_scrubbing, scrubbing_stopped) = mpsc::channel();
+        let scrub = {
+            let quarantine = quarantine.clone();
+            move || {
+                // Unlike the log thread, this one keeps the directory locked during a quarantine.
+                let _locked = data_dir;
+                quarantine.check_files(scrubber, clock, &scrubbing_stopped)
+            }
+        };
+        threads.push(spawn(format!("scrub-{}", config.id), failed.clone(), scrub)?);
 
         let (requests, from_handle) = async_mpsc::unbounded_channel();
         let proposer = Proposer::new(config.id, recovery.incarnation);
@@ -162,6 +185,7 @@ impl<M: StateMachine> Node<M> {
             removals,
             commits,
             lost,
+            quarantine: quarantine.clone(),
             failed: failed.clone(),
             clock,
             gate: gate.clone(),
@@ -195,6 +219,8 @@ impl<M: StateMachine> Node<M> {
             recorder,
             links: faults,
             disk: disk.clone(),
+            quarantine,
+            marker_fault,
         };
         let handle = Handle::new(config, parts);
         tokio::spawn(watch_incarnation(handle.clone(), to_markers.clone()));
@@ -213,6 +239,7 @@ impl<M: StateMachine> Node<M> {
             work,
             threads,
             markers: to_markers,
+            stop_scrubbing,
             failure,
         })
     }
@@ -298,6 +325,7 @@ impl<M: StateMachine> Node<M> {
     /// Each thread stops when it has finished the work queued so far. A thread that has already ended needs no message.
     fn stop_threads(&self) {
         let _ = self.markers.send(ToMarkers::Stop);
+        let _ = self.stop_scrubbing.send(());
         let _ = self.work.log.send(ToLog::Stop);
         let _ = self.work.segments.send(ToSegments::Stop);
         let _ = self.work.apply.send(ToApply::Stop);
@@ -322,7 +350,7 @@ fn open<P: Wire, M: StateMachine>(
     config: &NodeConfig,
     options: P::Options,
     markers: &MarkerFiles,
-    disk: &DiskFaults,
+    disk: Arc<dyn Disk>,
     clock: &Clock,
 ) -> Result<Opened<P, M>, StartError> {
     config.member().ok_or(StartError::NotAMember(config.id))?;
@@ -349,7 +377,7 @@ fn open<P: Wire, M: StateMachine>(
         attack: config.attack.clone(),
     };
     let settings = markers.on_disk.inform(settings, new_data_id());
-    let opened = engine::open::<P, M>(disk.wrap(Arc::new(RealDisk)), settings, M::default())?;
+    let opened = engine::open::<P, M>(disk, settings, M::default())?;
     let recovery = &opened.recovery;
     if recovery.is_old_copy {
         tracing::warn!(

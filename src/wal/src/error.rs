@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{Index, Lsn, Shortage};
 
+use crate::directory::identity::Identity;
+
 /// The error numbers for too many open files, in the system and in the process. They have no [`io::ErrorKind`], and are
 /// the same on every Unix.
 const ENFILE: i32 = 23;
@@ -57,6 +59,11 @@ pub enum WalError {
     /// A file belongs to another cluster, node or protocol; `what` says which of these differs.
     #[error("{path} belongs to {what} {found}, not {expected}; point the node at its own data directory")]
     OtherOwner { path: PathBuf, what: &'static str, found: String, expected: String },
+    /// The place of a node's rollback marker holds that of another node.
+    #[error(
+        "{path} is the rollback marker of {owner}; give this node another file, or move that marker aside"
+    )]
+    ForeignMarker { path: PathBuf, owner: Identity },
     /// A file was written by a newer version of the program.
     #[error(
         "{path} has format {found}, but this consensusctl reads only format {known}; use a newer version"
@@ -84,6 +91,11 @@ pub enum WalError {
     /// The path to remove is a symbolic link.
     #[error("{path} is a symbolic link, which is not followed: remove its target first, then the link")]
     Link { path: PathBuf },
+    /// A file that the node had is gone.
+    #[error(
+        "{path} is missing; nothing was changed. Put the file back, use `member recover`, or {FROM_SCRATCH}"
+    )]
+    FileMissing { path: PathBuf },
     /// A file other than the log is damaged.
     #[error(
         "{path} is damaged: {why}; nothing was changed. Check the directory with `consensusctl wal verify`, then \

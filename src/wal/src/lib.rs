@@ -64,6 +64,8 @@
 mod directory;
 mod disk;
 mod error;
+#[cfg(unix)]
+mod guard;
 mod log;
 mod options;
 mod snapshot;
@@ -78,6 +80,8 @@ pub use directory::spent_key::{is_spent, mark_spent};
 pub use directory::{DataDir, read_identity};
 pub use disk::{Crash, Disk, DiskCounters, DiskFault, DiskFaults, DiskFile, DiskLock, FaultyDisk, OpenMode};
 pub use error::WalError;
+#[cfg(unix)]
+pub use guard::{GuardedDisk, Scrubber};
 pub use log::prepare::{Preparation, Prepared};
 pub use log::reader::LogReader;
 pub use log::recovery::{Opened, TornTail};
@@ -89,8 +93,9 @@ pub use tools::clean::{DataDirContents, DataDirFile, clean, holds_data, in_use, 
 pub use tools::inspect::{
     BatchReport, BatchState, Entry, Inspection, RecordReport, Render, SegmentReport, inspect,
 };
+pub use tools::owners::{directory_owner, file_owners, small_file_owner};
 pub use tools::repair::{Cut, Damage, Readable, cut_off, read_as_far_as_possible};
-pub use tools::verify::{Report, SnapshotReport, verify};
+pub use tools::verify::{Report, SnapshotReport, verify, verify_as};
 #[cfg(unix)]
 pub use {directory::bytes_on_disk, directory::small_file::replace_file, disk::RealDisk};
 

@@ -199,7 +199,8 @@ pub(crate) fn backup(input: &[u8]) -> bool {
 
 pub(crate) fn backup_seeds() -> Vec<Vec<u8>> {
     let seed = |mut state: State<Store>| {
-        let (origin, mut file) = (BackupOrigin { cluster_id: 1, protocol: "raft".to_owned() }, Vec::new());
+        let (origin, mut file) =
+            (BackupOrigin { cluster_id: 1, protocol: "raft".to_owned(), may_be_behind: false }, Vec::new());
         write_backup(&origin, &*state.snapshot(), &mut file).unwrap();
         file
     };

@@ -12,13 +12,13 @@ use consensusctl_cluster::{
     Connector, RevisionBump, check_attestation, collect_attestation, node_list, read_backup, restore,
 };
 use consensusctl_core::text::counted;
-use consensusctl_engine::{Attestation, Backup, write_attestation};
+use consensusctl_engine::{Attestation, Backup, BackupOrigin, write_attestation};
 use consensusctl_kv::{RangeRequest, Store};
 use indicatif::ProgressBar;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use super::launch::{NewClusterArgs, write_temporary};
+use super::launch::{NewClusterArgs, write_new, write_temporary};
 use super::node::NodeFiles;
 use crate::kv::connect::ConnectArgs;
 use crate::kv::failure::{KvFailure, explained};
@@ -50,6 +50,10 @@ pub(crate) enum BackupCommand {
         /// How long to look for a node that can answer
         #[arg(long, value_name = "TIME", default_value = "5s", value_parser = positive_duration)]
         timeout: Duration,
+        /// Save what this node has in its memory, without a quorum. This needs the operator's certificate, and the backup
+        /// is marked as possibly behind
+        #[arg(long, value_name = "NODE", conflicts_with_all = ["user", "kv_key"])]
+        from: Option<u64>,
         /// The backup file to write; it must not exist yet
         file: PathBuf,
     },
@@ -80,7 +84,10 @@ pub(crate) enum BackupCommand {
 
 pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> CliResult {
     match command {
-        BackupCommand::Save { connect, timeout, file } => {
+        BackupCommand::Save { from: Some(id), timeout, file, .. } => {
+            save_from(context, id, timeout, &file).await
+        }
+        BackupCommand::Save { connect, timeout, file, from: None } => {
             let connector = connect.connector(context).await?;
             save(context, &connector, timeout, &file).await
         }
@@ -125,13 +132,16 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
 
 /// The backup with these changes, and the protocol that it comes from.
 fn prepare(
-    context: &Context<'_>,
+    context: &mut Context<'_>,
     file: &Path,
     anew: bool,
     disable_auth: bool,
 ) -> CliResult<(Box<dyn AsRef<Path>>, String)> {
     let mut file = files::stored(file)?;
     let Backup { origin, mut state, .. } = read_backup((*file).as_ref(), |input| context.out.reading(input))?;
+    if origin.may_be_behind {
+        context.out.warn("the backup was saved without a quorum, so it may lack acknowledged writes");
+    }
     if anew {
         state = state.without_history().into();
     }
@@ -181,6 +191,49 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
     describe(context, "saved ", file, &backup, &signers)
 }
 
+/// Saves the state of one node, which no quorum confirms.
+async fn save_from(context: &mut Context<'_>, id: u64, timeout: Duration, file: &Path) -> CliResult {
+    let interrupted = interrupted()?;
+    let mut cluster = context.cluster().await?;
+    let status = cluster.status(true).await?;
+    let node = status.node(id).ok_or_else(|| CliError::usage(format!("the cluster has no node {id}")))?;
+    let Some(report) = &node.report else {
+        return Err(CliError::unreachable(format!("node {id}: {}", node.why.join(", "))));
+    };
+    let new = NewFile::begin(file, context.out)?;
+    let bar = context.out.byte_progress(0, "saving");
+    let fetched = async {
+        let client = cluster.access().control_client(&node.address)?.with_timeout(timeout);
+        fetch(client.download().await?, None, &new.part, &bar).await
+    };
+    let fetched = tokio::select! {
+        fetched = fetched => fetched.map_err(|error| CliError::failed(error.to_string())),
+        () = interrupted => Err(CliError::failed("interrupted; nothing was saved")),
+    };
+    bar.finish_and_clear();
+    let mut backup = fetched?;
+    backup.origin = BackupOrigin { cluster_id: report.cluster_id, may_be_behind: true, ..backup.origin };
+    truncate(&new.part)?;
+    write_new(&backup.origin, backup.state.clone(), new)?;
+
+    let digest = Some(backup.digest.to_string());
+    let witnesses = status.reports().filter(|other| other.id != id && other.digest == digest).count();
+    if witnesses < status.entry().adversaries(status.nodes.len()) {
+        context.out.warn(&format!(
+            "too few other nodes report the same state, so it is wrong if node {id} has lied"
+        ));
+    }
+    describe(context, "saved ", file, &backup, &BTreeSet::new())
+}
+
+/// Empties a file, so that it can be written again.
+fn truncate(part: &NamedTempFile) -> CliResult {
+    let mut file = part.as_file();
+    file.set_len(0)
+        .and_then(|()| file.rewind())
+        .map_err(|error| CliError::cannot("write", part.path(), error))
+}
+
 /// Downloads the state from the first node that has the right one.
 /// The inner error is that of the last node, if none has sent the state.
 async fn download(
@@ -225,8 +278,8 @@ async fn fetch(
 ) -> Result<Backup<Store>, KvFailure> {
     let cannot = |error| CliError::cannot("write", part.path(), error);
     // It may contain what another node has sent.
+    truncate(part)?;
     let mut output = part.as_file();
-    output.set_len(0).and_then(|()| output.rewind()).map_err(cannot)?;
     bar.reset();
     bar.set_message("saving");
     while let Some((bytes, left)) = download.next().await? {
@@ -241,7 +294,7 @@ async fn fetch(
     bar.reset();
     bar.set_message("checking");
     let backup = read_backup(part.path(), |input| bar.wrap_read(input)).map_err(CliError::from)?;
-    if download.expected.is_some_and(|expected| expected != backup.digest)
+    if download.expected.is_some_and(|expected| expected != backup.digest || backup.origin.may_be_behind)
         || backup.attestation.as_ref() != attestation
     {
         return Err(CliError::failed("the state differs from the one on which the nodes agree").into());
@@ -264,12 +317,14 @@ fn describe(
         return context.out.document(&json!({
             "file": file, "protocol": origin.protocol, "cluster_id": format!("{:#018x}", origin.cluster_id),
             "revision": store.revision(), "keys": keys, "leases": store.leases().len(), "signed_by": signers,
+            "may_be_behind": origin.may_be_behind,
         }));
     }
     let signed =
         if signers.is_empty() { String::new() } else { format!(", signed by {}", node_list(signers)) };
+    let behind = if origin.may_be_behind { "; possibly behind: saved without a quorum" } else { "" };
     context.out.line(&format!(
-        "{done}{}: {} and {} at revision {}, from the {} cluster {:#018x}{signed}",
+        "{done}{}: {} and {} at revision {}, from the {} cluster {:#018x}{signed}{behind}",
         file.display(),
         counted(keys, "key", "keys"),
         counted(store.leases().len() as u64, "lease", "leases"),

@@ -332,6 +332,13 @@ fn confirm_wipe(context: &mut Context<'_>, dir: &ClusterDir) -> CliResult {
     context.out.confirm(&[format!("the data, keys and logs of the cluster {name} in {path} ({bytes})")])
 }
 
+async fn has_last_copy_in_memory(dir: &ClusterDir) -> bool {
+    /// A supervisor that does not answer must still be stopped.
+    const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
+    let status = async { Cluster::open(dir.clone()).await?.status(false).await };
+    matches!(tokio::time::timeout(TIMEOUT, status).await, Ok(Ok(status)) if status.last_copies().next().is_some())
+}
+
 async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
     // Ctrl-C ends only this command; the supervisor finishes what it has begun.
     let is_any = context.selection()? == Selection::Local(None);
@@ -345,6 +352,10 @@ async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
     };
     if wipe {
         confirm_wipe(context, &dir)?;
+    } else if context.out.asks && has_last_copy_in_memory(&dir).await {
+        context.out.confirm(&[
+            "the data in the memory of the quarantined nodes, unless you have saved it".to_owned(),
+        ])?;
     }
     let spinner = context.out.spinner(&format!("stopping the cluster {}", dir.name()));
     let is_running_lesson = dir.lesson().exists() && dir.is_running();
@@ -374,6 +385,7 @@ async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
 async fn restart(context: &mut Context<'_>, args: RestartArgs) -> CliResult {
     let mut cluster = context.supervised().await?;
     let ids = cluster.resolve(&args.targets.concat()).await?;
+    upgrade::keep_last_copy(&mut cluster, &ids).await?;
     let (nodes, restart) = (ids.len(), Fault::Restart { ids, rolling: args.rolling });
     upgrade::restart(context, cluster, nodes, Request::Fault(restart)).await
 }

@@ -11,7 +11,7 @@ use consensusctl_core::text::{counted, joined, shell_path};
 use consensusctl_core::{Incomplete, Tally};
 use consensusctl_engine::Salvage;
 use consensusctl_kv::Store;
-use consensusctl_wal::{RealDisk, in_use, read_identity};
+use consensusctl_wal::{RealDisk, directory_owner, in_use};
 
 use super::launch::{NewClusterArgs, write_new, write_temporary};
 use super::node::default_data_dir;
@@ -170,7 +170,7 @@ fn candidates(
         return Ok(found);
     }
     // Clusters with the same name have the same default directories.
-    found.retain(|_, path| read_identity(&RealDisk, path) != Ok(None));
+    found.retain(|_, path| directory_owner(&RealDisk, path) != Ok(None));
     owners(config, &found.into_values().collect::<Vec<_>>())
 }
 
@@ -179,7 +179,7 @@ fn owners(config: &ClusterConfig, dirs: &[PathBuf]) -> CliResult<BTreeMap<u64, P
     let mut owners = BTreeMap::new();
     for dir in dirs {
         let refuse = |why: String| Err(CliError::usage(format!("{} {why}", dir.display())));
-        let Some(owner) = read_identity(&RealDisk, dir)? else {
+        let Some(owner) = directory_owner(&RealDisk, dir)? else {
             return refuse("is not a data directory".to_owned());
         };
         if owner.cluster_id != config.cluster_id {

@@ -1,5 +1,6 @@
 //! `version` and `cluster upgrade`.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -36,7 +37,18 @@ pub(crate) async fn run(context: &mut Context<'_>, args: UpgradeArgs) -> CliResu
     let program = program.map_err(|error| CliError::usage(format!("{}: {error}", args.program.display())))?;
     let mut cluster = context.supervised().await?;
     let ids = cluster.resolve(&args.targets.concat()).await?;
+    keep_last_copy(&mut cluster, &ids).await?;
     restart(context, cluster, ids.len(), Request::Upgrade { ids, program, rolling: args.rolling }).await
+}
+
+/// Refuses to restart a node that has lost files, unless a quorum still has its own.
+pub(crate) async fn keep_last_copy(cluster: &mut Cluster, ids: &BTreeSet<u64>) -> CliResult {
+    let status = cluster.status(false).await?;
+    let Some(id) = status.last_copies().find(|id| ids.contains(id)) else { return Ok(()) };
+    Err(CliError::failed(format!(
+        "node {id} has lost files, and its memory may hold the last copy of the data; nothing was restarted"
+    ))
+    .hint(format!("`kill` gives that copy up; to save it, see: {}", cluster.dir().command("doctor"))))
 }
 
 /// Has the supervisor restart this many nodes, with the same program or another one, and shows the status.

@@ -21,6 +21,9 @@ const QUORUM: &str = "enough nodes must be running and able to reach each other:
 /// The hint for a full disk.
 const ROOM: &str = "free some space on the nodes' disks; they then continue by themselves";
 
+/// The hint if a node has a fault in its files.
+const QUARANTINE: &str = "a node is quarantined: run `doctor` before you stop it, or save its memory with `backup save --from NODE`";
+
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum KvFailure {
@@ -50,10 +53,16 @@ pub(crate) async fn explained<T>(result: Result<T, KvFailure>, connector: &Conne
         Err(KvFailure::Call(error)) => error,
     };
     let reports = match error {
+        Error::Refused { reason: Some(Reason::Rejected(RejectReason::NoLeader)), .. }
+        | Error::Unknown { .. }
+        | Error::Unreachable { .. } => reports(connector).await,
         Error::Refused { .. } => Vec::new(),
-        Error::Unknown { .. } | Error::Unreachable { .. } => reports(connector).await,
     };
-    Err(explain(&error, &reports, connector.local()))
+    let mut explained = explain(&error, &reports, connector.local());
+    if reports.iter().any(|report| report.quarantine.is_some()) {
+        explained.hint = explained.hint.map(|hint| format!("{QUARANTINE}; {hint}"));
+    }
+    Err(explained)
 }
 
 /// The reports of the nodes that answer.

@@ -105,7 +105,7 @@ pub fn restore(
             key_file.as_ref().map_or_else(|| Ok(Keys::default()), |file| keys::ring(config, *id, file))?;
         let member = BootstrapMember { id: NodeId(*id), cluster_id: config.cluster_id, keys };
         let options = WalOptions::with_segment_bytes(config.segment_bytes);
-        restore_into(&RealDisk, data_dir, backup.digest, || {
+        restore_into(&RealDisk, data_dir, &config.identity_of(*id), backup.digest, || {
             (entry.write_bootstrap)(&mut backup, data_dir, (&member, &bootstrap), options)
         })?;
     }

@@ -35,6 +35,7 @@ use consensusctl_kv::{HistoryLimits, Setting};
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_server::registry::{self, Entry};
 use consensusctl_server::{ApiSettings, DEFAULT_CALL_MEMORY, DEFAULT_SLOW_REQUEST, StoreLimits};
+use consensusctl_wal::Identity;
 use consensusctl_wal::WalOptions;
 pub use draft::{Draft, with_cluster_id};
 pub use edit::{rewrite, write_checkpoint};
@@ -291,6 +292,11 @@ impl ClusterConfig {
         self.bootstrap_members.clear();
         self.first_keys.clear();
         self.checkpoint = None;
+    }
+
+    /// The owner that the files of this member name.
+    pub fn identity_of(&self, id: u64) -> Identity {
+        Identity { cluster_id: self.cluster_id, node: NodeId(id), protocol: self.protocol.to_owned() }
     }
 
     /// The member with this id.

@@ -240,6 +240,18 @@ impl AnyCluster {
             done.push(fault.to_string());
             self.inject(fault).await?;
         }
+        if matches!(self, Self::Supervised(_)) {
+            // Only a restart ends the quarantine that a failing disk has caused.
+            let status = self.status(false).await?;
+            let failed =
+                status.nodes.iter().filter(|node| node.quarantine().is_some() && !node.has_lost_files());
+            let ids: BTreeSet<u64> = failed.map(|node| node.id).collect();
+            if !ids.is_empty() {
+                let restart = Fault::Restart { ids, rolling: false };
+                done.push(restart.to_string());
+                self.inject(restart).await?;
+            }
+        }
         Ok(done)
     }
 }

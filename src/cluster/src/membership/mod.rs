@@ -152,7 +152,11 @@ impl AnyCluster {
     async fn remove_old(&mut self, left: BTreeSet<u64>, progress: OnProgress<'_>) -> Result<()> {
         let nodes = node_list(&left);
         if let Self::Supervised(cluster) = self {
-            cluster.call(Request::RemoveNodes { ids: left }, |_| {}).await?;
+            cluster
+                .call(Request::RemoveNodes { ids: left }, |text| {
+                    progress(ChangeProgress::Done(text.to_owned()));
+                })
+                .await?;
             progress(ChangeProgress::Done(format!("removed {nodes} with all data")));
             return Ok(());
         }

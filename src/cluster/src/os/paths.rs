@@ -150,7 +150,7 @@ impl ClusterDir {
         self.path.join("served")
     }
 
-    /// A file that exists while a backup is being restored. As long as it does, nobody needs the data in the directory.
+    /// A file that exists while a backup is being restored. It has the id of the new cluster, whose data nobody needs yet.
     pub fn restoring(&self) -> PathBuf {
         self.path.join("restoring")
     }
@@ -166,7 +166,7 @@ impl ClusterDir {
     }
 
     /// The file in which a node records its durable position; see [`RollbackMarker`](consensusctl_wal::RollbackMarker).
-    pub(crate) fn node_marker(&self, id: u64) -> PathBuf {
+    pub fn node_marker(&self, id: u64) -> PathBuf {
         self.path.join(format!("node-{id}.anchor"))
     }
 

@@ -182,6 +182,8 @@ async fn prepare(boot: &Boot, serve_web_ui: ServeWebUi, progress: Progress<'_>) 
     }
     if boot.fresh || boot.backup.is_some() {
         wipe(dir)?;
+    } else if !dir.config().exists() {
+        dir.refuse_files_not_of(Some(config.cluster_id))?;
     }
     if !dir.served().exists() && !plan::has_data(dir)? {
         config.start_over(); // `wal clean` has left only the configuration.
@@ -197,7 +199,7 @@ async fn prepare(boot: &Boot, serve_web_ui: ServeWebUi, progress: Progress<'_>) 
     }
     certify(&config, dir.path(), &CertificateTerms::default())?;
     if let Some((backup, bump)) = &boot.backup {
-        replace(&dir.restoring(), "")?;
+        replace(&dir.restoring(), &format!("cluster_id = {}\n", config.cluster_id))?;
         let target = |id| RestoreTarget {
             id,
             data_dir: dir.node_dir(id),

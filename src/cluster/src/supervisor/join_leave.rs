@@ -3,13 +3,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use consensusctl_core::PublicKey;
 use consensusctl_telemetry::ConfigurationReport;
-use consensusctl_wal::{RealDisk, clean, in_use, is_spent, read_as_far_as_possible};
+use consensusctl_wal::{
+    Identity, RealDisk, clean, file_owners, in_use, is_spent, small_file_owner, verify_as,
+};
 use tokio::time::Instant;
 
 use super::operations::{POLL, Progress};
@@ -20,7 +22,7 @@ use crate::os::files::{remove_if_there, replace};
 use crate::os::ports::{check_free, next_free};
 use crate::pki::certificates::{CertificateTerms, certificate_file, certify_node};
 use crate::pki::keys;
-use crate::{ClusterStatus, Error, KillSignal, ObservedNode, Result, Supervisor};
+use crate::{ClusterStatus, Error, KillSignal, ObservedNode, Result, Supervisor, foreign_file};
 
 /// How long to wait until the others have elected a leader.
 const ELECTION: Duration = Duration::from_secs(5);
@@ -74,7 +76,7 @@ impl Supervisor {
     }
 
     /// Stops nodes that are no longer members, and deletes their data.
-    pub(crate) async fn remove_nodes(&self, ids: &BTreeSet<u64>) -> Result<()> {
+    pub(crate) async fn remove_nodes(&self, ids: &BTreeSet<u64>, progress: Progress<'_>) -> Result<()> {
         self.require_reconfigurable()?;
         let members = self.members_now().await?;
         let ids: BTreeSet<u64> = ids.iter().copied().filter(|id| self.ids().contains(id)).collect();
@@ -88,9 +90,14 @@ impl Supervisor {
         self.save(&config)?;
         self.set_members(&config);
         for id in ids {
-            clean_if_there(&self.setup.dir.node_dir(id))?;
+            let dir = self.setup.dir.node_dir(id);
+            if !clean_if_owned(&dir, &config.identity_of(id))? {
+                progress(format!("kept {}, because it has files of another owner", dir.display()));
+            }
             remove_if_there(&certificate_file(self.setup.dir.path(), id))?;
-            remove_if_there(&self.setup.dir.node_marker(id))?;
+            if self.refuse_foreign_marker(id).is_ok() {
+                remove_if_there(&self.setup.dir.node_marker(id))?;
+            }
             remove_if_there(&self.setup.dir.key(id))?;
         }
         Ok(())
@@ -102,17 +109,19 @@ impl Supervisor {
         self.require_reconfigurable()?;
         let one = BTreeSet::from([id]);
         let status = self.require_quorum_without(id).await?;
-        self.end(&one, KillSignal::Term, "stopped by `member recover`").await?;
         let dir = self.setup.dir.node_dir(id);
-        let kept = dir.with_file_name(format!("node-{id}-lost"));
+        let owner = self.setup.config.identity_of(id);
+        refuse_foreign_directory(&dir, &owner)?;
+        self.refuse_foreign_marker(id)?;
+        self.end(&one, KillSignal::Term, "stopped by `member recover`").await?;
         let key = self.config()?.member(id).and_then(|member| member.public_key);
         let keeps_data = status.node(id).is_some_and(ObservedNode::needs_key)
-            || key.is_some_and(|key| is_repaired(&dir, &key));
+            || key.is_some_and(|key| is_repaired(&dir, &owner, &key));
         if dir.exists() && !keeps_data {
             if in_use(&RealDisk, &dir)? {
                 return Err(Error::failed(format!("{} is in use by another process", dir.display())));
             }
-            clean_if_there(&kept)?;
+            let kept = place_for_lost_data(&dir, &owner)?;
             fs::rename(&dir, &kept).map_err(|error| Error::at("cannot rename", &dir, &error))?;
             progress(format!("moved the old data of node {id} to {}", kept.display()));
         }
@@ -137,6 +146,16 @@ impl Supervisor {
         let with = if keeps_data { "its data and a new key" } else { "an empty data directory" };
         progress(format!("started node {id} with {with}"));
         Ok(())
+    }
+
+    fn refuse_foreign_marker(&self, id: u64) -> Result<()> {
+        let marker = self.setup.dir.node_marker(id);
+        match small_file_owner(&RealDisk, &marker) {
+            Some(found) if found != self.setup.config.identity_of(id) => {
+                Err(foreign_file(&marker, &found).hint("move that file away first"))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Replaces the configuration file, unless the new one would not be valid.
@@ -201,11 +220,38 @@ impl Supervisor {
 }
 
 /// Whether a data directory is intact, but must not be used with this key.
-fn is_repaired(dir: &Path, key: &PublicKey) -> bool {
+fn is_repaired(dir: &Path, owner: &Identity, key: &PublicKey) -> bool {
     is_spent(&RealDisk, dir, key).unwrap_or(false)
-        && read_as_far_as_possible(&RealDisk, dir).is_ok_and(|found| found.damage.is_none())
+        && verify_as(&RealDisk, dir, Some(owner)).is_ok_and(|report| report.problems.is_empty())
 }
 
-fn clean_if_there(dir: &Path) -> Result<()> {
-    if dir.exists() { clean(&RealDisk, dir).map(drop).map_err(Error::from) } else { Ok(()) }
+/// Fails if the whole directory belongs to another node, which would not find its data after a move.
+fn refuse_foreign_directory(dir: &Path, owner: &Identity) -> Result<()> {
+    let owners = file_owners(&RealDisk, dir);
+    match owners.values().next() {
+        Some(other) if owners.values().all(|found| found != owner) => {
+            Err(foreign_file(dir, other).hint("move that directory away first"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Frees a name next to the data directory `dir`. Data that the same node has lost earlier makes room.
+fn place_for_lost_data(dir: &Path, owner: &Identity) -> Result<PathBuf> {
+    let mut place = dir.with_file_name(format!("node-{}-lost", owner.node));
+    let mut number = 1;
+    while !clean_if_owned(&place, owner)? {
+        number += 1;
+        place.set_file_name(format!("node-{}-lost-{number}", owner.node));
+    }
+    Ok(place)
+}
+
+/// Removes a data directory, unless a file in it has another owner. Returns whether the data is gone.
+fn clean_if_owned(dir: &Path, owner: &Identity) -> Result<bool> {
+    let is_owned = file_owners(&RealDisk, dir).values().all(|found| found == owner);
+    if is_owned && dir.exists() {
+        clean(&RealDisk, dir)?;
+    }
+    Ok(is_owned)
 }

@@ -39,7 +39,7 @@ impl Supervisor {
                     self.upgrade(&ids, &program, rolling, progress).await
                 }
                 Request::AddNodes { nodes } => self.add_nodes(nodes.into_iter().collect(), progress).await,
-                Request::RemoveNodes { ids } => self.remove_nodes(&ids).await,
+                Request::RemoveNodes { ids } => self.remove_nodes(&ids, progress).await,
                 Request::Recover { id } => self.recover_node(id, progress).await,
                 Request::Info | Request::Page { .. } | Request::Down => Ok(()),
             }

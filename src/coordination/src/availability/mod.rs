@@ -40,6 +40,8 @@ const MAX_FEED_LAG: Duration = Duration::from_secs(12);
 pub enum Obstacle {
     /// The node's data differs from that of the other nodes.
     Corrupt,
+    /// The node has found a fault in its files, and takes no part in the protocol.
+    Quarantined,
     /// The node has not executed what the cluster executed some seconds ago.
     Behind,
     /// The node's log takes no more writes.
@@ -56,6 +58,7 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Corrupt => "its data differs from that of the other nodes",
+            Self::Quarantined => "it is quarantined because of a fault in its files",
             Self::Behind => "it has fallen behind the other nodes",
             Self::FullDisk => "its disk is full",
             Self::StalledDisk => "its disk has stalled",
@@ -101,7 +104,7 @@ impl Obstacle {
         match self {
             // The operator has to log in to disarm the alarm.
             Self::Corrupt => !matches!(kind, CallKind::Maintenance | CallKind::Auth),
-            Self::Behind => requires_leader || kind != CallKind::Maintenance,
+            Self::Quarantined | Self::Behind => requires_leader || kind != CallKind::Maintenance,
             // All nodes may have these obstacles at once. So the node serves what it can, such as serializable reads.
             Self::FullDisk | Self::StalledDisk | Self::NoLeader => requires_leader || kind.is_open_ended(),
             Self::StalledFeed => kind == CallKind::Waiting,
@@ -120,6 +123,7 @@ impl Obstacle {
             ProblemKind::Corrupt => (fault_model == FaultModel::Crash).then_some(Self::Corrupt),
             // A disk that is only nearly full still takes the deletions that free it.
             ProblemKind::FullDisk => status.disk_full.then_some(Self::FullDisk),
+            ProblemKind::Quarantined => Some(Self::Quarantined),
             ProblemKind::StalledDisk => Some(Self::StalledDisk),
             // These problems either leave the node working, or are the same at every node.
             ProblemKind::PeerLost(_)
@@ -131,6 +135,7 @@ impl Obstacle {
             | ProblemKind::DataDiffers
             | ProblemKind::CertificateDue
             | ProblemKind::UnusableFiles
+            | ProblemKind::UnwritableMarker
             | ProblemKind::OutdatedFile => None,
         }
     }

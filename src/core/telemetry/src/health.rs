@@ -135,6 +135,37 @@ pub struct DiskReport {
     pub lacks_space: bool,
 }
 
+/// A file of a node that cannot be relied on.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct StorageFault {
+    /// Decides the remedy.
+    pub kind: StorageFaultKind,
+    /// The path on the node's host.
+    pub file: String,
+    /// What was observed, for people.
+    pub what: String,
+}
+
+/// What is wrong with a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StorageFaultKind {
+    /// The file is gone.
+    Missing,
+    /// The file does not hold what the node has written.
+    Damaged,
+    /// The file names another cluster or node as its owner.
+    Foreign,
+    /// An operation on the file has failed. The data may be intact.
+    Io,
+}
+
+impl std::fmt::Display for StorageFault {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}", self.file, self.what)
+    }
+}
+
 /// Something that a node finds wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
@@ -155,6 +186,8 @@ pub enum ProblemKind {
     SlowDisk,
     StalledDisk,
     FullDisk,
+    Quarantined,
+    UnwritableMarker,
     QuotaReached,
     DataDiffers,
     Corrupt,
@@ -260,7 +293,20 @@ impl NodeStatus {
             ProblemKind::OutdatedFile,
             (!overridden.is_empty()).then(|| format!("its file disagrees with the cluster: {overridden}")),
         );
+        problems.extend(self.storage_problems());
         problems
+    }
+
+    fn storage_problems(&self) -> impl Iterator<Item = Problem> {
+        let quarantine = self.quarantine.iter().map(|fault| Problem {
+            kind: ProblemKind::Quarantined,
+            text: format!("is quarantined: {fault}"),
+        });
+        let marker = self.marker_fault.iter().map(|fault| Problem {
+            kind: ProblemKind::UnwritableMarker,
+            text: format!("cannot write its rollback marker: {fault}"),
+        });
+        quarantine.chain(marker)
     }
 
     /// The settings in its file that the cluster has other values for.

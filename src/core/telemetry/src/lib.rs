@@ -41,7 +41,7 @@ pub use event::{Event, EventDetails, EventKind, EventQuorum, MessageId};
 pub use export::{jsonl, mermaid, perfetto, read_jsonl, svg};
 pub use health::{
     ActivityReport, Advertised, AlarmReport, DiskReport, Latency, LinkReport, Measurements, Problem,
-    ProblemKind, SILENCE,
+    ProblemKind, SILENCE, StorageFault, StorageFaultKind,
 };
 pub use histogram::Histogram;
 pub use raw_event::{MessageRecord, RawEvent, Terms};

@@ -10,7 +10,7 @@ use consensusctl_core::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::health::{ActivityReport, Advertised, AlarmReport, Measurements};
+use super::health::{ActivityReport, Advertised, AlarmReport, Measurements, StorageFault};
 use super::version::Version;
 
 /// The prefix of a reason that only repeats an alarm of the cluster.
@@ -62,6 +62,10 @@ pub struct NodeStatus {
     pub quota_bytes: u64,
     /// Whether its disk is full, so that it refuses writes.
     pub disk_full: bool,
+    /// The fault that has put it into quarantine, where it takes no part in the protocol.
+    pub quarantine: Option<StorageFault>,
+    /// Why it cannot write its rollback marker.
+    pub marker_fault: Option<StorageFault>,
     /// Its name, and its address for clients.
     #[serde(flatten)]
     pub advertised: Advertised,

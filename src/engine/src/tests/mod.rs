@@ -332,12 +332,14 @@ fn after_a_full_disk_no_segment_is_prepared_before_the_retry() {
 #[test]
 fn a_replica_does_not_start_from_an_interrupted_restore() {
     let (disk, dir) = (FaultyDisk::new(), PathBuf::from("/node"));
+    let owner = consensusctl_wal::Identity { cluster_id: 7, node: NodeId(1), protocol: "raft".to_owned() };
     let interrupted =
-        consensusctl_wal::restore_into(&disk, &dir, consensusctl_core::Digest::default(), || {
+        consensusctl_wal::restore_into(&disk, &dir, &owner, consensusctl_core::Digest::default(), || {
             Err(consensusctl_wal::WalError::Unprepared)
         });
     assert!(interrupted.is_err());
     assert!(matches!(Replica::open(&disk), Err(OpenError::PartlyRestored(_))));
-    consensusctl_wal::restore_into(&disk, &dir, consensusctl_core::Digest::default(), || Ok(())).unwrap();
+    consensusctl_wal::restore_into(&disk, &dir, &owner, consensusctl_core::Digest::default(), || Ok(()))
+        .unwrap();
     assert!(Replica::open(&disk).is_ok());
 }

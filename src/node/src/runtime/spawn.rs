@@ -1,5 +1,6 @@
 //! Starts the threads and the core task of a node, and reports if one of them fails.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 
@@ -21,7 +22,7 @@ pub(crate) struct Stages<M: StateMachine> {
     pub(crate) executor: Executor<M>,
     pub(crate) observer: Box<dyn Observer<M> + Send>,
     pub(crate) snapshot_store: SnapshotStore<M>,
-    pub(crate) data_dir: DataDir,
+    pub(crate) data_dir: Arc<DataDir>,
 }
 
 /// Starts the threads. Returns them and the channels for their work.
@@ -41,14 +42,19 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     let work = Work { log: to_log, segments: to_segments, apply: to_apply, snapshot_store: to_snapshots };
     let segment_thread = spawn(format!("segments-{id}"), failed.clone(), {
         let (context, log, reader) = (context.clone(), work.log.clone(), logger.reader());
-        move || threads::run_segments(&context, &reader, &for_segments, &log).map_err(NodeFailure::Broken)
+        move || {
+            threads::run_segments(&context, &reader, &for_segments, &log)
+                .or_else(|error| context.on_storage_error(&error))
+        }
     })?;
     let log_thread = spawn(format!("log-{id}"), failed.clone(), {
         let (context, work) = (context.clone(), work.clone());
         move || {
             // The closure holds the directory's lock for as long as the log may be written.
-            threads::run_log(&context, logger, data_dir.path(), &for_log, &work.segments)
-                .map_err(NodeFailure::Broken)
+            let ended = threads::run_log(&context, logger, data_dir.path(), &for_log, &work.segments);
+            // A sync that has failed must not look like one that has stalled.
+            context.counters.fsync_began_us.store(0, Ordering::Relaxed);
+            ended.or_else(|error| context.on_storage_error(&error))
         }
     })?;
     let apply_thread = spawn(format!("apply-{id}"), failed.clone(), {
@@ -75,7 +81,7 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
         let (context, work) = (context.clone(), work.clone());
         move || {
             threads::run_snapshots(&context, snapshot_store, &for_snapshots, &work.apply)
-                .map_err(NodeFailure::Broken)
+                .or_else(|error| context.on_storage_error(&error))
         }
     })?;
     Ok((vec![log_thread, segment_thread, apply_thread, query_thread, snapshot_thread], work))

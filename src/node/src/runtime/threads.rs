@@ -22,14 +22,17 @@ use consensusctl_engine::{
 use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::transport::Gate;
 use consensusctl_telemetry::{RawEvent, Recorder};
+use consensusctl_wal::WalError;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 
 use super::clock::Clock;
 use super::counters::{Counters, free_bytes};
 use crate::batches::answer_all;
+use crate::failure::NodeFailure;
 use crate::messages::{Progress, QuietProgress, ToApply, ToLog, ToQueries, ToSegments, ToSnapshotStore};
 use crate::reply::{NodeReply, Responder};
+use crate::tasks::quarantine::Quarantine;
 
 /// How long to wait before trying a full disk again. Only background work waits for this, not clients' writes.
 const FULL_DISK_RETRY: Duration = Duration::from_millis(500);
@@ -61,6 +64,7 @@ pub(crate) struct ThreadContext<P: Protocol> {
     pub(crate) gate: Gate,
     /// Set when the node is killed: nothing more is written or sent.
     pub(crate) killed: Arc<AtomicBool>,
+    pub(crate) quarantine: Arc<Quarantine>,
     /// The replica's current epoch, which the core sets.
     pub(crate) epoch: Arc<AtomicU64>,
     pub(crate) clock: Clock,
@@ -79,6 +83,17 @@ impl<P: Protocol> ThreadContext<P> {
         !self.killed.load(Ordering::Acquire)
     }
 
+    /// Like [`may_continue`](Self::may_continue), for the threads that use the data directory.
+    fn may_use_disk(&self) -> bool {
+        self.may_continue() && !self.quarantine.has_begun()
+    }
+
+    /// Handles the error with which a thread has ended.
+    pub(crate) fn on_storage_error(&self, error: &WalError) -> Result<(), NodeFailure> {
+        // Killing a node makes its disk fail.
+        if self.killed.load(Ordering::Acquire) { Ok(()) } else { self.quarantine.begin(error) }
+    }
+
     /// Sends a report to the core. If the core has ended, the report is dropped.
     fn report(&self, report: impl Into<Event<P::Message>>) {
         let _ = self.reports.send(report.into());
@@ -92,7 +107,7 @@ pub(crate) fn run_log<P: Protocol>(
     dir: &Path,
     work: &Receiver<ToLog>,
     segments: &Sender<ToSegments>,
-) -> Result<(), String> {
+) -> Result<(), WalError> {
     let mut pressure = Pressure::Ok;
     let (mut sample_at, mut probe_at, mut warning) = (Time::ZERO, Time::ZERO, RepeatedWarning::default());
     // The first round begins at once, because the first segment must be prepared before the first write.
@@ -102,25 +117,25 @@ pub(crate) fn run_log<P: Protocol>(
             match item {
                 ToLog::Work(work) => logger.push(work),
                 ToLog::Prepared(prepared) => {
-                    let now = logger.prepared(prepared).map_err(|error| error.to_string())?;
+                    let now = logger.prepared(prepared)?;
                     pressure = report_pressure(context, pressure, now);
                 }
                 ToLog::Retry => logger.retry(),
                 ToLog::Stop => last = true,
             }
         }
-        if !context.may_continue() {
+        if !context.may_use_disk() {
             return Ok(());
         }
         // The protocol does not learn of a test that it has not asked for.
         let (is_idle, began) = (logger.is_idle(), context.clock.now());
         logger.push(LogWork { probe: probe_at <= began, ..LogWork::default() });
         context.counters.sync_begins(began);
-        if logger.write().map_err(|error| error.to_string())? {
+        if logger.write()? {
             let (took, result) = context.clock.time(|| logger.sync());
-            let (synced, now) = (result.map_err(|error| error.to_string())?, context.clock.now());
+            let (synced, now) = (result?, context.clock.now());
             context.counters.sync_ended(now, took, &logger.counters());
-            if !context.may_continue() {
+            if !context.may_use_disk() {
                 return Ok(());
             }
             if !is_idle {
@@ -160,7 +175,7 @@ pub(crate) fn run_segments<P: Protocol>(
     reader: &RecordReader,
     work: &Receiver<ToSegments>,
     log: &Sender<ToLog>,
-) -> Result<(), String> {
+) -> Result<(), WalError> {
     // When to try a full disk again.
     let mut retry_at: Option<Time> = None;
     // Reads wait until nothing else does, because the log stops without its next segment.
@@ -168,7 +183,7 @@ pub(crate) fn run_segments<P: Protocol>(
     while let Ok(item) =
         receive(work, if reads.is_empty() { retry_at } else { Some(Time::ZERO) }, context.clock.now())
     {
-        if !context.may_continue() {
+        if !context.may_use_disk() {
             break;
         }
         // If the log thread has ended, it has logged why.
@@ -187,7 +202,7 @@ pub(crate) fn run_segments<P: Protocol>(
             Some(ToSegments::Stop) => break,
             None => {
                 if let Some(request) = reads.pop_front() {
-                    context.report(Input::Records(reader.read(request).map_err(|error| error.to_string())?));
+                    context.report(Input::Records(reader.read(request)?));
                 }
             }
         }
@@ -383,7 +398,7 @@ pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
     mut snapshot_store: SnapshotStore<M>,
     work: &Receiver<ToSnapshotStore>,
     apply: &Sender<ToApply<M>>,
-) -> Result<(), String> {
+) -> Result<(), WalError> {
     // When to try a full disk again, and when to write the next piece of this node's own snapshot.
     let (mut retry_at, mut rested_at): (Option<Time>, Time) = (None, Time::ZERO);
     let mut logged_before = 0;
@@ -395,7 +410,7 @@ pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
             Ok(None) => {}
             Ok(Some(ToSnapshotStore::Stop)) | Err(RecvError) => return Ok(()),
         }
-        if !context.may_continue() {
+        if !context.may_use_disk() {
             return Ok(());
         }
         if retry_at.take_if(|at| *at <= context.clock.now()).is_some() {
@@ -411,7 +426,7 @@ pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
         if is_saving && !is_urgent(saved, logged - logged_before) {
             rested_at = context.clock.now() + (took * REST_PER_STEP).min(LONGEST_REST);
         }
-        if let Some(result) = result.map_err(|error| error.to_string())? {
+        if let Some(result) = result? {
             if let Some(size) = snapshot_store.size_after(&result) {
                 context.report(Input::SnapshotSize(size));
             }

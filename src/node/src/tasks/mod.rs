@@ -1,4 +1,5 @@
 //! Background work: membership changes, the removal of former members, and rollback markers.
 
 pub(crate) mod membership;
+pub(crate) mod quarantine;
 pub(crate) mod rollback_markers;

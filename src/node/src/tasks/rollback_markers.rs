@@ -9,8 +9,11 @@ use std::time::Duration;
 use consensusctl_coordination::{Commits, HandshakeSetup, Markers};
 use consensusctl_core::{DataId, Lsn, NodeId, Protocol, StateMachine};
 use consensusctl_net::transport::SharedHandshake;
-use consensusctl_wal::{PeerMarkers, RealDisk, RollbackMarker, Run, WalError, restored_from};
+use consensusctl_telemetry::StorageFault;
+use consensusctl_wal::{GuardedDisk, PeerMarkers, RealDisk, RollbackMarker, Run, WalError, restored_from};
+use tokio::sync::watch;
 
+use super::quarantine::{Quarantine, storage_fault};
 use crate::config::NodeConfig;
 use crate::failure::NodeFailure;
 use crate::handle::Handle;
@@ -55,22 +58,22 @@ pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers:
 /// The rollback markers on disk.
 pub(crate) struct MarkerFiles {
     own_file: Option<PathBuf>,
-    data_dir: PathBuf,
+    /// Why the last attempt to write `own_file` has failed.
+    pub(crate) own_fault: watch::Sender<Option<StorageFault>>,
+    disk: GuardedDisk,
     pub(crate) on_disk: Markers,
 }
 
 impl MarkerFiles {
-    pub(crate) fn read(config: &NodeConfig) -> Result<Self, WalError> {
-        let own =
-            config.marker.as_ref().map(|path| RollbackMarker::read(&RealDisk, path)).transpose()?.flatten();
-        // The peers will say it again, and any problem with the directory shows when it is opened.
-        let of_peers = PeerMarkers::read(&RealDisk, &config.data_dir).unwrap_or_else(|error| {
-            tracing::warn!("cannot read the peers' rollback markers: {error}");
-            PeerMarkers::default()
-        });
+    pub(crate) fn read(config: &NodeConfig, disk: GuardedDisk) -> Result<Self, WalError> {
+        let read_own = |path: &PathBuf| RollbackMarker::read(&RealDisk, path, disk.owner());
+        let own = config.marker.as_ref().map(read_own).transpose()?.flatten();
+        // If this file is damaged or has another owner, the directory cannot be opened.
+        let of_peers = PeerMarkers::read(&disk, disk.dir()).unwrap_or_default();
         Ok(Self {
             own_file: config.marker.clone(),
-            data_dir: config.data_dir.clone(),
+            own_fault: watch::Sender::default(),
+            disk,
             on_disk: Markers { own, of_peers },
         })
     }
@@ -91,7 +94,8 @@ impl MarkerFiles {
             key: config.keys.secret().cloned(),
             run,
             key_is_spent,
-            first_state: restored_from(&RealDisk, &self.data_dir)?.or(is_bootstrap_member.then(String::new)),
+            first_state: restored_from(&self.disk, self.disk.dir())?
+                .or(is_bootstrap_member.then(String::new)),
             instance: rand::random(),
             process_id: std::process::id(),
             address: config.member().map(|member| member.address.clone()).unwrap_or_default(),
@@ -104,7 +108,7 @@ impl MarkerFiles {
                 .collect(),
         };
         let (handshake, commits) = self.on_disk.begin(setup, replica.commit_point());
-        self.on_disk.of_peers.write(&RealDisk, &self.data_dir)?;
+        self.on_disk.of_peers.write(&self.disk, self.disk.dir(), self.disk.owner())?;
         let durable = move || Lsn(counters.durable.load(Ordering::Relaxed));
         let on_outdated = move |witness| {
             // An error means that the node is stopping already.
@@ -122,21 +126,26 @@ impl MarkerFiles {
         handshake: &SharedHandshake,
         incarnation: u64,
         commits: &SharedCommits,
+        quarantine: &Quarantine,
         end: &Receiver<ToMarkers>,
     ) -> Result<(), NodeFailure> {
         let now = || {
             let known = handshake.with(|it, _| it.remembered().clone());
             commits.lock().add_to(known, incarnation)
         };
-        let mut has_failed = false;
         let (failure, last) = loop {
-            let written = self.write_own(handshake.with(|it, _| it.marker())).and(self.write_peers(now()));
-            if let (Err(error), false) = (&written, has_failed) {
-                tracing::warn!("cannot write the rollback markers: {error}");
+            let own_error = self.write_own(handshake.with(|it, _| it.marker())).err();
+            self.own_fault.send_replace(own_error.as_ref().and_then(storage_fault));
+            // After a shortage, the next round tries again.
+            if let Err(error) = self.write_peers(now())
+                && error.shortage().is_none()
+            {
+                return quarantine.begin(&error);
             }
-            has_failed = written.is_err();
             handshake.with(|it, _| it.on_stored(&self.on_disk.of_peers));
             match end.recv_timeout(INTERVAL) {
+                // A restart would destroy the state in memory.
+                _ if quarantine.has_begun() => return Ok(()),
                 Err(RecvTimeoutError::Timeout) => {}
                 Ok(ToMarkers::Stop) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
                 Ok(ToMarkers::Superseded(floor)) => {
@@ -152,19 +161,19 @@ impl MarkerFiles {
         Err(failure)
     }
 
-    fn write_own(&mut self, marker: Option<RollbackMarker>) -> Result<(), WalError> {
-        if let Some((path, marker)) =
-            self.own_file.as_ref().zip(marker).filter(|_| self.on_disk.own != marker)
-        {
-            marker.write(&RealDisk, path)?;
-            self.on_disk.own = Some(marker);
+    /// Also replaces a marker that was removed or damaged, but not that of another node.
+    fn write_own(&self, marker: Option<RollbackMarker>) -> Result<(), WalError> {
+        let Some((path, marker)) = self.own_file.as_ref().zip(marker) else { return Ok(()) };
+        match RollbackMarker::read(&RealDisk, path, self.disk.owner()) {
+            Ok(found) if found == Some(marker) => Ok(()),
+            Ok(_) | Err(WalError::Damaged { .. }) => marker.write(&RealDisk, path, self.disk.owner()),
+            Err(error) => Err(error),
         }
-        Ok(())
     }
 
     fn write_peers(&mut self, markers: PeerMarkers) -> Result<(), WalError> {
         if markers != self.on_disk.of_peers {
-            markers.write(&RealDisk, &self.data_dir)?;
+            markers.write(&self.disk, self.disk.dir(), self.disk.owner())?;
             self.on_disk.of_peers = markers;
         }
         Ok(())

@@ -56,7 +56,7 @@ impl Check {
     fn failed_by(obstacle: Obstacle) -> Self {
         match obstacle {
             Obstacle::Corrupt => Self::DataCorruption,
-            Obstacle::FullDisk | Obstacle::StalledDisk => Self::Disk,
+            Obstacle::FullDisk | Obstacle::StalledDisk | Obstacle::Quarantined => Self::Disk,
             Obstacle::Behind | Obstacle::NoLeader | Obstacle::StalledFeed => Self::LinearizableRead,
         }
     }

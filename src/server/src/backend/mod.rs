@@ -405,10 +405,17 @@ impl Backend {
         self.upstream.read_own(identity, op, 0).await.map(drop)
     }
 
+    /// Whether this is a node that has found a fault in its files.
+    pub(crate) fn is_quarantined(&self) -> bool {
+        matches!(&self.upstream, Upstream::Node(node) if node.is_quarantined())
+    }
+
     /// Waits until a node has executed its own log. Where a leader says what is committed, that takes a quorum after
-    /// each start.
+    /// each start. A quarantined node executes nothing more.
     pub(crate) async fn await_own_data(&self) -> Result<(), Status> {
-        if !matches!(&self.upstream, Upstream::Node(node) if node.fault_model() == FaultModel::Crash) {
+        if self.is_quarantined()
+            || !matches!(&self.upstream, Upstream::Node(node) if node.fault_model() == FaultModel::Crash)
+        {
             return Ok(());
         }
         self.authenticator.read_points.catch_up(Freshness::SinceStart).await.map_err(|why| {

@@ -106,7 +106,10 @@ impl MaintenanceService {
         action: Action,
     ) -> Result<Server<'_>, Status> {
         let (backend, is_audited) = (self.backend.on_behalf_of(request), action != Action::Hash);
-        backend.check(Freshness::Current, action).await?;
+        // A quarantined node cannot catch up. The state that it sends also decides who may have that state.
+        let is_rescue = action == Action::Snapshot && backend.is_quarantined();
+        let freshness = if is_rescue { Freshness::SinceStart } else { Freshness::Current };
+        backend.check(freshness, action).await?;
         if is_audited {
             audit::allowed(format_args!("{:?}", request.get_ref()), &backend.client());
         }

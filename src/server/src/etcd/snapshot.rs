@@ -46,7 +46,11 @@ pub(crate) async fn send(
         store.pinned_snapshot(&digest).ok_or_else(missing)
     });
     let frozen = frozen.transpose()?;
-    let origin = BackupOrigin { cluster_id: node.cluster_id(), protocol: node.protocol().to_owned() };
+    let origin = BackupOrigin {
+        cluster_id: node.cluster_id(),
+        protocol: node.protocol().to_owned(),
+        may_be_behind: wanted.is_none() && node.is_quarantined(),
+    };
     Ok(respond(permit, move |sink| {
         let frozen = frozen.unwrap_or_else(|| store.snapshot());
         // The responses say how much will follow, so all pieces are made twice: together, they may not fit in memory.
@@ -117,7 +121,7 @@ fn fetch(
     };
     match Backup::read(BufReader::new(&file), Store::new(), fault_model) {
         Ok(Backup { digest, origin, attestation: None, .. })
-            if digest == expected && origin.cluster_id == cluster_id =>
+            if digest == expected && origin.cluster_id == cluster_id && !origin.may_be_behind =>
         {
             Ok(file)
         }

@@ -17,7 +17,7 @@ use consensusctl_engine::{
     self as engine, Backup, BackupOrigin, EngineConfig, Salvage, Survivor, apply_slot,
 };
 use consensusctl_telemetry::EventKind;
-use consensusctl_wal::{Crash, Disk as _, FaultyDisk, OpenMode};
+use consensusctl_wal::{Crash, Disk as _, FaultyDisk, Identity, OpenMode};
 
 use crate::nemesis::faults::Fault;
 use crate::workload::Workload;
@@ -60,7 +60,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return Ok(());
         };
         let snapshot = state.snapshot();
-        let origin = BackupOrigin { cluster_id: CLUSTER_ID + 1, protocol: P::NAME.to_owned() };
+        let origin =
+            BackupOrigin { cluster_id: CLUSTER_ID + 1, protocol: P::NAME.to_owned(), may_be_behind: false };
         let mut backup = Backup { origin, digest: snapshot.digest(), state, attestation: None };
         let (slot, bootstrap) = (
             Committed::new(snapshot.index(), P::FIRST_EPOCH, Vec::new()),
@@ -112,8 +113,10 @@ impl<P: Simulated, W: Workload> World<P, W> {
             W::Machine::snapshot(&mut self.replica(n).executor.state().clone(), self.plan.piece_bytes);
         self.observed.agreement.digest(self.nodes[n].id, snapshot.index(), snapshot.digest())?;
         self.forge_state(&*snapshot, rng)?;
-        let (origin, mut file) =
-            (BackupOrigin { cluster_id: CLUSTER_ID, protocol: P::NAME.to_owned() }, Vec::new());
+        let (origin, mut file) = (
+            BackupOrigin { cluster_id: CLUSTER_ID, protocol: P::NAME.to_owned(), may_be_behind: false },
+            Vec::new(),
+        );
         engine::write_backup(&origin, &*snapshot, &mut file).map_err(|error| fails(&error))?;
         let read = Backup::read(&file[..], self.workload.machine(), |_| Some(P::FAULT_MODEL));
         let mut backup = read.map_err(|error| fails(&error))?;
@@ -165,7 +168,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             if !rng.chance(losses) && copy(&found, Path::new(DATA_DIR), &disk, &dir).is_ok() {
                 let (marker, known) = (dir.with_extension("marker"), node.storage.known());
                 if let Some(known) = known.filter(|_| !self.restarts_in_doubt()) {
-                    known.write(&disk, &marker).expect("the disk for copies has no faults");
+                    let owner = Identity { cluster_id: CLUSTER_ID, node: id, protocol: P::NAME.to_owned() };
+                    known.write(&disk, &marker, &owner).expect("the disk for copies has no faults");
                 }
                 survivors.push(Survivor { id, marker, dir, key: self.key_of(id) });
             }

@@ -182,7 +182,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Err(Violation::new("restart", format!("node {} does not start: {error}", node.id)))
     }
 
-    /// A stage got an error from the disk. The node stops, as in production.
+    /// A stage got an error from the disk. The node stops; to its peers, a quarantined node looks the same.
     pub(crate) fn disk_failed(&mut self, n: usize, error: &WalError) -> CheckResult {
         match self.nodes[n].storage.armed.take() {
             Some(crash) => {

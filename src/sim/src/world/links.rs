@@ -126,7 +126,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let known = commits.add_to(handshake.remembered().clone(), replica.core.incarnation);
         let known = PeerMarkers { floor: floor.or(known.floor), ..known };
         if known != markers.of_peers || *ticks == 0 {
-            known.write(&node.disk, Path::new(DATA_DIR))?;
+            known.write(&node.disk, Path::new(DATA_DIR), replica.data_dir.owner())?;
             markers.of_peers = known;
         }
         Ok(())

@@ -316,7 +316,7 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
     /// What it has done since it started, for charts.
     pub(crate) totals: Totals,
     /// Keeps the directory locked.
-    _data_dir: DataDir,
+    pub(crate) data_dir: DataDir,
 }
 
 impl<P: Simulated, W: Workload> Replica<P, W> {
@@ -335,7 +335,7 @@ impl<P: Simulated, W: Workload> Replica<P, W> {
             log: LogThread { last_lsn: recovery.last_lsn, old_segments, busy: true, ..LogThread::default() },
             apply: ApplyThread::default(),
             totals: Totals::default(),
-            _data_dir: data_dir,
+            data_dir,
         }
     }
 }

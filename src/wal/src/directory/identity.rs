@@ -1,5 +1,6 @@
 //! The owner of a data directory.
 
+use std::fmt;
 use std::path::Path;
 
 use consensusctl_core::{Encode, NodeId};
@@ -31,9 +32,15 @@ fn as_hexadecimal<S: serde::Serializer>(id: &u64, serializer: S) -> Result<S::Ok
     serializer.collect_str(&format_args!("{id:016x}"))
 }
 
+impl fmt::Display for Identity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "node {} of the {} cluster {:016x}", self.node, self.protocol, self.cluster_id)
+    }
+}
+
 impl Identity {
     /// Refuses a file that belongs to another cluster, node or protocol.
-    pub(crate) fn check(&self, path: &Path, found: &Self) -> Result<(), WalError> {
+    pub fn check(&self, path: &Path, found: &Self) -> Result<(), WalError> {
         let differs = |what, found: String, expected: String| {
             Err(WalError::OtherOwner { path: path.to_owned(), what, found, expected })
         };

@@ -1,6 +1,7 @@
 //! A node's data directory: its owner, its lock, and how many times it was opened.
 
 pub(crate) mod identity;
+pub(crate) mod inventory;
 pub(crate) mod peer_markers;
 pub(crate) mod restoring;
 pub(crate) mod rollback_marker;
@@ -13,7 +14,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use consensusctl_core::{DataId, NodeId, WallTime};
+use consensusctl_core::{DataId, WallTime};
 use identity::Identity;
 use small_file::{ChecksummedFile, replace_checksummed};
 
@@ -24,6 +25,7 @@ use crate::log::recovery::{Opened, is_unused};
 use crate::log::segment::{FORMAT, UNFINISHED, check_format};
 use crate::options::WalOptions;
 use crate::snapshot::Snapshots;
+use crate::tools::clean::holds_data;
 
 /// Names of the entries in a data directory.
 pub(crate) const LOCK: &str = "lock";
@@ -35,6 +37,9 @@ pub(crate) const RESTORING: &str = "restoring";
 pub(crate) const RESTORED: &str = "restored";
 pub(crate) const LOG: &str = "wal";
 pub(crate) const SNAPSHOTS: &str = "snapshots";
+
+/// The files that consist of lines with a checksum, apart from the lock.
+pub(crate) const SMALL_FILES: [&str; 6] = [IDENTITY, BOOTS, PEERS, SPENT_KEY, RESTORING, RESTORED];
 
 /// Ends the names of segments and snapshots that were [set aside](DataDir::set_aside).
 pub(crate) const SET_ASIDE: &str = ".old";
@@ -96,11 +101,18 @@ impl DataDir {
             Some(found) => identity.check(&path.join(IDENTITY), &found)?,
             None => match create {
                 Some(data_id) => initialise(&disk, path, &identity, options, data_id)?,
+                None if holds_data(&*disk, path) => {
+                    return Err(WalError::FileMissing { path: path.join(IDENTITY) });
+                }
                 None => return Err(WalError::Missing { dir: path.to_owned() }),
             },
         }
+        check_files(&*disk, path, &identity)?;
+        if inventory::is_outdated(&*disk, path) {
+            inventory::clear(&*disk, path)?;
+        }
         make_private(&*disk, path)?;
-        let (last_incarnation, incarnation, data_id) = count_boot(&*disk, path, now)?;
+        let (last_incarnation, incarnation, data_id) = count_boot(&*disk, path, &identity, now)?;
         let path = path.to_owned();
         Ok(Self { disk, path, identity, options, incarnation, last_incarnation, data_id, _lock: lock })
     }
@@ -124,7 +136,7 @@ impl DataDir {
     /// the others treat the node like one that has lost its data.
     pub fn renew(&mut self, data_id: DataId) -> Result<(), WalError> {
         let data_id = data_id.above(self.last_incarnation);
-        write_boots(&*self.disk, &self.path, 1, data_id)?;
+        write_boots(&*self.disk, &self.path, &self.identity, 1, data_id)?;
         (self.data_id, self.last_incarnation) = (data_id, data_id.first_incarnation());
         self.incarnation = self.last_incarnation + 1;
         Ok(())
@@ -135,6 +147,7 @@ impl DataDir {
     /// log is opened.
     pub fn set_aside(&self) -> Result<(), WalError> {
         let disk = &*self.disk;
+        inventory::clear(disk, &self.path)?;
         for dir in [self.path.join(SNAPSHOTS), self.path.join(LOG)] {
             let names = disk.list(&dir).map_err(cannot("list", &dir))?;
             for name in names.iter().filter(|name| !name.ends_with(SET_ASIDE) && !name.ends_with(UNFINISHED))
@@ -156,6 +169,11 @@ impl DataDir {
     /// Where it is on its disk.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// The node that it belongs to.
+    pub fn owner(&self) -> &Identity {
+        &self.identity
     }
 
     /// The disk that it is on.
@@ -188,10 +206,18 @@ pub fn read_identity(disk: &dyn Disk, dir: &Path) -> Result<Option<Identity>, Wa
     let Some(file) = ChecksummedFile::read(disk, &path)? else { return Ok(None) };
     let found: u32 = file.get("format")?;
     check_format(&path, found)?;
-    let cluster: String = file.get("cluster")?;
-    let cluster_id = u64::from_str_radix(&cluster, 16)
-        .map_err(|_| WalError::Damaged { path: path.clone(), why: "it has no valid `cluster`".to_owned() })?;
-    Ok(Some(Identity { cluster_id, node: NodeId(file.get("node")?), protocol: file.get("protocol")? }))
+    let no_owner = || WalError::Damaged { path: path.clone(), why: "it names no owner".to_owned() };
+    file.owner().map(Some).ok_or_else(no_owner)
+}
+
+/// Fails if a small file is damaged or has another owner, or if any file is missing.
+pub(crate) fn check_files(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(), WalError> {
+    check_small_files(disk, dir, owner)?;
+    inventory::check(disk, dir)
+}
+
+fn check_small_files(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(), WalError> {
+    SMALL_FILES.iter().try_for_each(|name| ChecksummedFile::check(disk, &dir.join(name), owner))
 }
 
 /// Creates a directory and its missing parents, each durable before the next.
@@ -233,18 +259,14 @@ fn initialise(
     data_id: DataId,
 ) -> Result<(), WalError> {
     refuse_foreign(&**disk, dir)?;
+    check_small_files(&**disk, dir, identity)?;
+    inventory::clear(&**disk, dir)?;
     let log = dir.join(LOG);
     create_dir(&**disk, &log)?;
     create_dir(&**disk, &dir.join(SNAPSHOTS))?;
     Wal::create(disk, &log, identity, options)?;
-    write_boots(&**disk, dir, 0, data_id)?;
-    let lines = [
-        ("format", FORMAT.to_string()),
-        ("cluster", format!("{:016x}", identity.cluster_id)),
-        ("node", identity.node.to_string()),
-        ("protocol", identity.protocol.clone()),
-    ];
-    replace_checksummed(&**disk, &dir.join(IDENTITY), &lines)
+    write_boots(&**disk, dir, identity, 0, data_id)?;
+    replace_checksummed(&**disk, &dir.join(IDENTITY), identity, &[("format", FORMAT.to_string())])
 }
 
 /// Refuses to turn a directory into a data directory if it holds anything that an interrupted creation does not leave.
@@ -270,30 +292,40 @@ fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
 /// Whether a data directory may have an entry of this name.
 pub(crate) fn is_known(name: &str) -> bool {
     let small_file = name.strip_suffix(UNFINISHED).unwrap_or(name);
-    [LOCK, LOG, SNAPSHOTS].contains(&name)
-        || [IDENTITY, BOOTS, PEERS, SPENT_KEY, RESTORING, RESTORED].contains(&small_file)
+    [LOCK, LOG, SNAPSHOTS].contains(&name) || SMALL_FILES.contains(&small_file)
 }
 
-pub(crate) fn write_boots(disk: &dyn Disk, dir: &Path, boots: u64, data_id: DataId) -> Result<(), WalError> {
+pub(crate) fn write_boots(
+    disk: &dyn Disk,
+    dir: &Path,
+    owner: &Identity,
+    boots: u64,
+    data_id: DataId,
+) -> Result<(), WalError> {
     let lines = [("boots", boots.to_string()), ("directory", data_id.to_string())];
-    replace_checksummed(disk, &dir.join(BOOTS), &lines)
+    replace_checksummed(disk, &dir.join(BOOTS), owner, &lines)
 }
 
 /// The boot count, and the id of the directory.
 pub(crate) fn read_boots(disk: &dyn Disk, dir: &Path) -> Result<(u64, DataId), WalError> {
     let path = dir.join(BOOTS);
     let Some(file) = ChecksummedFile::read(disk, &path)? else {
-        return Err(WalError::Damaged { path, why: "the file is missing".to_owned() });
+        return Err(WalError::FileMissing { path });
     };
     Ok((file.get("boots")?, DataId(file.get("directory")?)))
 }
 
 /// Increments the boot count. Returns the last incarnation and the new one (invariant 2), and the id of the directory.
-fn count_boot(disk: &dyn Disk, dir: &Path, now: WallTime) -> Result<(u64, u64, DataId), WalError> {
+fn count_boot(
+    disk: &dyn Disk,
+    dir: &Path,
+    owner: &Identity,
+    now: WallTime,
+) -> Result<(u64, u64, DataId), WalError> {
     let (last, data_id) = read_boots(disk, dir)?;
     let first = data_id.first_incarnation();
     // An older copy has an older count, so the count follows the clock.
     let boots = (last + 1).max(now.0.saturating_sub(first));
-    write_boots(disk, dir, boots, data_id)?;
+    write_boots(disk, dir, owner, boots, data_id)?;
     Ok((first + last, first + boots, data_id))
 }

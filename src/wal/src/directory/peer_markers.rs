@@ -7,6 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use consensusctl_core::{CommitPoint, DataId, Epoch, Index, Lsn, NodeId, Signature};
 
 use super::PEERS;
+use super::identity::Identity;
 use super::rollback_marker::{Lineage, RollbackMarker};
 use super::small_file::{ChecksummedFile, replace_checksummed};
 use crate::disk::Disk;
@@ -63,7 +64,7 @@ impl PeerMarkers {
     }
 
     /// Durably replaces the file in a data directory.
-    pub fn write(&self, disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
+    pub fn write(&self, disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(), WalError> {
         let peers = self.of.iter().map(|(id, SignedMarker { marker, signature })| {
             let RollbackMarker { data_id, incarnation, last_lsn } = marker;
             let signature = signature.map_or("-".to_owned(), |signature| BASE64_STANDARD.encode(signature.0));
@@ -82,7 +83,7 @@ impl PeerMarkers {
         let own = own.into_iter().filter_map(|(key, number)| Some((key, number?.to_string())));
         let runs = self.runs.0.iter().map(|(incarnation, found)| ("run", format!("{incarnation} {found}")));
         let lines: Vec<_> = peers.chain(runs).chain(own).collect();
-        replace_checksummed(disk, &dir.join(PEERS), &lines)
+        replace_checksummed(disk, &dir.join(PEERS), owner, &lines)
     }
 }
 

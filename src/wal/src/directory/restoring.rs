@@ -8,26 +8,30 @@ use std::path::Path;
 
 use consensusctl_core::Digest;
 
+use super::identity::Identity;
 use super::small_file::{ChecksummedFile, replace_checksummed};
 use super::{RESTORED, RESTORING, create_with_parents};
 use crate::disk::Disk;
 use crate::error::{WalError, cannot};
 use crate::tools::clean::clean;
+use crate::tools::owners::file_owners;
 
 /// Runs `fill`, which creates a data directory in `dir` from the backup of the state with this digest. What an
-/// [interrupted](is_partly_restored) call has left is removed first.
+/// [interrupted](is_partly_restored) call for the same owner has left is removed first.
 pub fn restore_into(
     disk: &dyn Disk,
     dir: &Path,
+    owner: &Identity,
     state: Digest,
     fill: impl FnOnce() -> Result<(), WalError>,
 ) -> Result<(), WalError> {
     if is_partly_restored(disk, dir)? {
+        file_owners(disk, dir).iter().try_for_each(|(path, found)| owner.check(path, found))?;
         clean(disk, dir)?;
     }
     create_with_parents(disk, dir)?;
     let mark = dir.join(RESTORING);
-    replace_checksummed(disk, &mark, &[("state", state.to_string())])?;
+    replace_checksummed(disk, &mark, owner, &[("state", state.to_string())])?;
     fill()?;
     disk.rename(&mark, &dir.join(RESTORED)).map_err(cannot("rename", &mark))?;
     disk.sync_dir(dir).map_err(cannot("sync", dir))

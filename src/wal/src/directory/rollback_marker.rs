@@ -9,6 +9,7 @@ use std::path::Path;
 use consensusctl_core::{DataId, Lsn};
 
 use super::DataDir;
+use super::identity::Identity;
 use super::small_file::{ChecksummedFile, replace_checksummed};
 use crate::disk::Disk;
 use crate::error::WalError;
@@ -30,9 +31,12 @@ impl RollbackMarker {
         Self { data_id, incarnation: u64::MAX, last_lsn: Lsn::ZERO }
     }
 
-    /// Reads a marker; `None` if there is none yet.
-    pub fn read(disk: &dyn Disk, path: &Path) -> Result<Option<Self>, WalError> {
+    /// Reads the marker of `owner`; `None` if there is none yet.
+    pub fn read(disk: &dyn Disk, path: &Path, owner: &Identity) -> Result<Option<Self>, WalError> {
         let Some(file) = ChecksummedFile::read(disk, path)? else { return Ok(None) };
+        if let Some(other) = file.owner().filter(|found| found != owner) {
+            return Err(WalError::ForeignMarker { path: path.to_owned(), owner: other });
+        }
         Ok(Some(Self {
             data_id: DataId(file.get("directory")?),
             incarnation: file.get("incarnation")?,
@@ -41,13 +45,13 @@ impl RollbackMarker {
     }
 
     /// Durably replaces the marker at `path`.
-    pub fn write(&self, disk: &dyn Disk, path: &Path) -> Result<(), WalError> {
+    pub fn write(&self, disk: &dyn Disk, path: &Path, owner: &Identity) -> Result<(), WalError> {
         let lines = [
             ("directory", self.data_id.to_string()),
             ("incarnation", self.incarnation.to_string()),
             ("record", self.last_lsn.to_string()),
         ];
-        replace_checksummed(disk, path, &lines)
+        replace_checksummed(disk, path, owner, &lines)
     }
 }
 

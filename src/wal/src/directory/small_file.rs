@@ -5,6 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
+use consensusctl_core::NodeId;
+
+use super::identity::Identity;
 use crate::disk::{Disk, read_file, write_file};
 use crate::error::{WalError, cannot};
 use crate::log::segment::{UNFINISHED, crc32c};
@@ -42,15 +45,22 @@ fn replace_through(disk: &dyn Disk, unfinished: &Path, path: &Path, content: &[u
     disk.sync_dir(dir).map_err(cannot("sync", dir))
 }
 
-/// Durably replaces a file with these lines and their checksum. The caller holds the lock of its node.
+/// The content of a small file: its owner, these lines, and the checksum.
+pub(crate) fn checksummed(owner: &Identity, lines: &[(&str, String)]) -> String {
+    let Identity { cluster_id, node, protocol } = owner;
+    let head = format!("cluster = {cluster_id:016x}\nnode = {node}\nprotocol = {protocol}\n");
+    let body = lines.iter().fold(head, |body, (key, value)| body + key + " = " + value + "\n");
+    format!("{body}crc32c = {:08x}\n", crc32c(&[body.as_bytes()]))
+}
+
+/// Durably replaces a small file. The caller holds the lock of its node.
 pub(crate) fn replace_checksummed(
     disk: &dyn Disk,
     path: &Path,
+    owner: &Identity,
     lines: &[(&str, String)],
 ) -> Result<(), WalError> {
-    let body = lines.iter().fold(String::new(), |body, (key, value)| body + key + " = " + value + "\n");
-    let content = format!("{body}crc32c = {:08x}\n", crc32c(&[body.as_bytes()]));
-    replace_through(disk, &with_suffix(path, UNFINISHED), path, content.as_bytes())
+    replace_through(disk, &with_suffix(path, UNFINISHED), path, checksummed(owner, lines).as_bytes())
 }
 
 /// A file of lines whose checksum was verified.
@@ -77,6 +87,21 @@ impl<'a> ChecksummedFile<'a> {
         }
         body.truncate(end);
         Ok(Some(Self { path, body }))
+    }
+
+    /// Fails if the file exists, and is damaged or names another owner.
+    pub(crate) fn check(disk: &dyn Disk, path: &'a Path, owner: &Identity) -> Result<(), WalError> {
+        let found = Self::read(disk, path)?.and_then(|file| file.owner());
+        found.map_or(Ok(()), |found| owner.check(path, &found))
+    }
+
+    /// The node that the file belongs to. Earlier versions named it only in the identity file.
+    pub(crate) fn owner(&self) -> Option<Identity> {
+        Some(Identity {
+            cluster_id: u64::from_str_radix(self.all("cluster").next()?, 16).ok()?,
+            node: NodeId(self.get("node").ok()?),
+            protocol: self.get("protocol").ok()?,
+        })
     }
 
     /// The values of all lines with this key.

@@ -9,13 +9,14 @@ use std::path::Path;
 use consensusctl_core::PublicKey;
 
 use super::SPENT_KEY;
+use super::identity::Identity;
 use super::small_file::{ChecksummedFile, replace_checksummed};
 use crate::disk::Disk;
 use crate::error::WalError;
 
 /// Durably marks a key as spent in a data directory.
-pub fn mark_spent(disk: &dyn Disk, dir: &Path, key: &PublicKey) -> Result<(), WalError> {
-    replace_checksummed(disk, &dir.join(SPENT_KEY), &[("key", key.to_string())])
+pub fn mark_spent(disk: &dyn Disk, dir: &Path, owner: &Identity, key: &PublicKey) -> Result<(), WalError> {
+    replace_checksummed(disk, &dir.join(SPENT_KEY), owner, &[("key", key.to_string())])
 }
 
 /// Whether a data directory has lost records about what was signed with this key.

@@ -24,14 +24,20 @@ fn is_of_the_system(name: &str) -> bool {
     name.starts_with('.') || name == "lost+found"
 }
 
-impl Disk for RealDisk {
-    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
+impl RealDisk {
+    pub(crate) fn open_file(path: &Path, mode: OpenMode) -> io::Result<File> {
         let mut options = OpenOptions::new();
         options.read(true).write(mode != OpenMode::Read);
         if mode == OpenMode::Create {
             options.create(true).truncate(true).mode(0o600).custom_flags(OFlag::O_NOFOLLOW.bits());
         }
-        Ok(Arc::new(options.open(path)?))
+        options.open(path)
+    }
+}
+
+impl Disk for RealDisk {
+    fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
+        Ok(Arc::new(Self::open_file(path, mode)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

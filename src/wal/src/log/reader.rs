@@ -102,6 +102,20 @@ impl LogReader {
         })
     }
 
+    /// Checks the batches of a segment, as far as the log needs them. Each item reads one span, and is its size in bytes.
+    #[cfg(unix)]
+    pub(crate) fn reread(
+        &self,
+        segment: u64,
+    ) -> impl ExactSizeIterator<Item = Result<u64, WalError>> + use<> {
+        let spans = self.spans();
+        let first = spans.partition_point(|span| span.segment < segment);
+        let wanted: Vec<_> =
+            spans.range(first..).take_while(|span| span.segment == segment).cloned().collect();
+        let reader = self.clone();
+        wanted.into_iter().map(move |span| reader.read_span(&span).map(|_| span.bytes.end - span.bytes.start))
+    }
+
     /// The records of the span that has this one; none if it is not in the log.
     fn read_around(&self, lsn: Lsn) -> Result<Vec<(Lsn, Bytes)>, WalError> {
         let Some(span) = self.span_of(lsn) else { return Ok(Vec::new()) };

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use consensusctl_core::{Lsn, NodeId, Reader};
 
 use crate::directory::identity::Identity;
-use crate::error::WalError;
+use crate::disk::{Disk, OpenMode};
+use crate::error::{WalError, cannot};
 
 /// The header fills its own sector, so that a torn first batch cannot damage it.
 pub(crate) const HEADER_BYTES: u64 = 512;
@@ -86,7 +87,15 @@ impl SegmentHeader {
         buf
     }
 
-    /// Reads the header of the segment in file `path`.
+    /// Reads only the header of a segment.
+    pub(crate) fn read(disk: &dyn Disk, path: &Path) -> Result<Self, WalError> {
+        let file = disk.open(path, OpenMode::Read).map_err(cannot("open", path))?;
+        let mut buf = [0; HEADER_BYTES as usize];
+        let read = file.read_at(0, &mut buf).map_err(cannot("read", path))?;
+        Self::decode(path, &buf[..read])
+    }
+
+    /// Parses the header at the start of `buf`, which was read from `path`.
     pub(crate) fn decode(path: &Path, buf: &[u8]) -> Result<Self, WalError> {
         let damaged = |why: &str| WalError::Damaged { path: path.to_owned(), why: why.to_owned() };
         let Some(header) = buf.get(..HEADER_BYTES as usize) else {

@@ -62,7 +62,7 @@ impl Snapshots {
         // A crash between a rename and the sync of its directory may have left the new name visible but not durable.
         disk.sync_dir(dir).map_err(cannot("sync", dir))?;
         if let Some(newest) = &newest {
-            remove_older(&*disk, dir, newest.index)?;
+            remove_older(&*disk, dir, &identity, newest.index)?;
         }
         let (newest, writers) = (Mutex::new(newest), AtomicU64::new(0));
         Ok(Self(Arc::new(Shared { disk, dir: dir.to_owned(), identity, newest, bytes, writers })))
@@ -104,7 +104,7 @@ impl Snapshots {
         shared.disk.sync_dir(&shared.dir).map_err(cannot("sync", &shared.dir))?;
         *newest = Some(meta.clone());
         shared.bytes.store(bytes, Ordering::Relaxed);
-        remove_older(&*shared.disk, &shared.dir, meta.index)
+        remove_older(&*shared.disk, &shared.dir, &shared.identity, meta.index)
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<SnapshotMeta>> {
@@ -139,10 +139,10 @@ fn refuse_stale(meta: &SnapshotMeta, newest: Option<&SnapshotMeta>) -> Result<()
     }
 }
 
-fn remove_older(disk: &dyn Disk, dir: &Path, newest: Index) -> Result<(), WalError> {
+fn remove_older(disk: &dyn Disk, dir: &Path, owner: &Identity, newest: Index) -> Result<(), WalError> {
     for index in snapshot_indices(disk, dir)? {
-        if index < newest {
-            let path = snapshot_path(dir, index);
+        let path = snapshot_path(dir, index);
+        if index < newest && SnapshotReader::owner_of(disk, &path).is_none_or(|found| found == *owner) {
             disk.remove(&path).map_err(cannot("remove", &path))?;
         }
     }

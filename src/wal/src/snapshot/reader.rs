@@ -53,6 +53,14 @@ impl SnapshotReader {
         Ok(Self { path: path.to_owned(), identity, meta, table, end, file })
     }
 
+    /// The owner in the header of a snapshot, which may be unfinished or set aside.
+    pub(crate) fn owner_of(disk: &dyn Disk, path: &Path) -> Option<Identity> {
+        let file = disk.open(path, OpenMode::Read).ok()?;
+        let frame = Frame { path, file: &*file, bytes: file.len().ok()? };
+        let (body, _) = frame.body().ok()?;
+        decode_body(body).ok().map(|(owner, _)| owner)
+    }
+
     /// The size of its file.
     pub(super) fn bytes(&self) -> u64 {
         self.end + 8 * self.table.len() as u64 + FOOTER_BYTES

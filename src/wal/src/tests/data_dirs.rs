@@ -127,7 +127,7 @@ fn a_directory_of_another_cluster_node_protocol_or_format_is_refused() {
     ];
     for (found, error) in expected {
         let lines = [("format", found.to_string())];
-        crate::directory::small_file::replace_checksummed(&disk, &path, &lines).unwrap();
+        crate::directory::small_file::replace_checksummed(&disk, &path, &identity(), &lines).unwrap();
         assert_eq!(open_dir(&disk, true).unwrap_err(), error);
     }
     let message = open_dir(&disk, true).unwrap_err().to_string();
@@ -150,7 +150,7 @@ fn a_missing_boot_count_is_not_restarted_from_zero() {
     let disk = FaultyDisk::new();
     drop(open_dir(&disk, true).unwrap());
     disk.remove(&Path::new(HOME).join("boots")).unwrap();
-    assert!(open_dir(&disk, true).unwrap_err().to_string().contains("boots is damaged: the file is missing"));
+    assert!(open_dir(&disk, true).unwrap_err().to_string().contains("boots is missing"));
 }
 
 #[test]
@@ -246,9 +246,9 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
     assert!(!Run::new(&dir, Lsn(1)).lacks(&of_old_directory), "the node has a new directory");
 
     let path = Path::new("/anchor");
-    assert_eq!(RollbackMarker::read(&disk, path), Ok(None));
-    newer.write(&disk, path).unwrap();
-    assert_eq!(RollbackMarker::read(&disk, path), Ok(Some(newer)));
+    assert_eq!(RollbackMarker::read(&disk, path, &identity()), Ok(None));
+    newer.write(&disk, path, &identity()).unwrap();
+    assert_eq!(RollbackMarker::read(&disk, path, &identity()), Ok(Some(newer)));
 
     let signed = |signature| SignedMarker { marker: newer, signature };
     let of =
@@ -265,7 +265,7 @@ fn an_older_copy_of_a_directory_is_noticed_and_gets_a_new_id() {
         answered: Some((3, Index(6))),
         lost: Some(Index(5)),
     };
-    peers.write(&disk, Path::new(HOME)).unwrap();
+    peers.write(&disk, Path::new(HOME), &identity()).unwrap();
     assert_eq!(PeerMarkers::read(&disk, Path::new(HOME)), Ok(peers));
 }
 

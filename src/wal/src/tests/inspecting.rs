@@ -102,7 +102,7 @@ fn an_intact_directory_has_no_problems() {
     let before = disk.counters();
     let report = verify(&disk, Path::new("/d")).unwrap();
     assert_eq!(disk.counters(), before);
-    assert_eq!(report.problems, [""; 0]);
+    assert_eq!(report.problems, []);
     assert_eq!((report.batches, report.records, report.boots), (9, 9, Some(1)));
     assert_eq!((report.first_lsn, report.next_lsn, report.torn), (Some(1), Some(10), None));
     assert_eq!((report.snapshots.len(), report.snapshots[0].bytes), (1, 100));
@@ -119,6 +119,6 @@ fn damage_in_any_file_is_reported_with_the_file_name() {
         let disk = data_dir();
         disk.rot(&Path::new("/d").join(name), offset, 2);
         let problems = verify(&disk, Path::new("/d")).unwrap().problems;
-        assert!(problems.len() == 1 && problems[0].contains(name), "{name}: {problems:?}");
+        assert!(problems.len() == 1 && problems[0].to_string().contains(name), "{name}: {problems:?}");
     }
 }

@@ -4,6 +4,7 @@ mod crashes;
 mod damage;
 mod data_dirs;
 mod disks;
+mod guarding;
 mod inspecting;
 mod reading;
 mod snapshots;

@@ -2,5 +2,6 @@
 
 pub(crate) mod clean;
 pub(crate) mod inspect;
+pub(crate) mod owners;
 pub(crate) mod repair;
 pub(crate) mod verify;

@@ -9,9 +9,12 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use consensusctl_core::{DataId, Lsn};
 
+use super::owners::directory_owner;
 use crate::directory::identity::Identity;
 use crate::directory::rollback_marker::RollbackMarker;
-use crate::directory::{LOCK, LOG, SNAPSHOTS, lock, read_boots, read_identity, write_boots};
+use crate::directory::{
+    LOCK, LOG, SNAPSHOTS, check_files, inventory, lock, read_boots, read_identity, write_boots,
+};
 use crate::disk::{Disk, OpenMode, read_file, write_file};
 use crate::error::{WalError, cannot};
 use crate::log::scan::{LogEnd, SegmentScan, follow, segment_ids};
@@ -23,8 +26,8 @@ use crate::snapshot::{SnapshotReader, snapshot_indices, snapshot_path};
 pub struct Readable {
     /// The directory's owner.
     pub identity: Identity,
-    /// The directory's durable position, unless the file with its id is damaged, or its node is running and may get
-    /// further.
+    /// The directory's durable position, unless a file is missing, a small file is damaged, or its node is running and
+    /// may get further.
     pub reached: Option<RollbackMarker>,
     /// The newest snapshot. Its pieces were not checked.
     pub snapshot: Option<SnapshotReader>,
@@ -84,19 +87,25 @@ pub fn read_as_far_as_possible(disk: &dyn Disk, dir: &Path) -> Result<Readable, 
 }
 
 fn read(disk: &dyn Disk, dir: &Path) -> Result<Readable, WalError> {
-    let identity = read_identity(disk, dir)?.ok_or_else(|| WalError::Missing { dir: dir.to_owned() })?;
+    let no_data = || WalError::Missing { dir: dir.to_owned() };
+    let identity = directory_owner(disk, dir)?.ok_or_else(no_data)?;
     let snapshots = dir.join(SNAPSHOTS);
     let newest = snapshot_indices(disk, &snapshots)?.last().copied();
     let open = |index| SnapshotReader::open(disk, &snapshot_path(&snapshots, index), &identity);
     let snapshot = newest.map(open).transpose()?;
     let (records, damage) = read_log(disk, &dir.join(LOG), &identity)?;
+    let has_identity_file = matches!(read_identity(disk, dir), Ok(Some(_)));
+    if !has_identity_file && records.is_empty() {
+        return Err(no_data()); // The creation of the directory was interrupted.
+    }
     let last_lsn = records.last().map_or(Lsn::ZERO, |(lsn, _)| *lsn);
     let marker = |(boots, data_id): (u64, DataId)| RollbackMarker {
         data_id,
         incarnation: data_id.first_incarnation().saturating_add(boots),
         last_lsn,
     };
-    let reached = read_boots(disk, dir).ok().map(marker);
+    let is_complete = has_identity_file && check_files(disk, dir, &identity).is_ok();
+    let reached = read_boots(disk, dir).ok().filter(|_| is_complete).map(marker);
     Ok(Readable { identity, reached, snapshot, records, damage })
 }
 
@@ -137,6 +146,7 @@ fn read_log(disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(Records, O
 /// copied to `kept`, which must not exist.
 pub fn cut_off(disk: &dyn Disk, dir: &Path, cut: &Cut, data_id: DataId, kept: &Path) -> Result<(), WalError> {
     let _lock = lock(disk, dir)?;
+    let owner = read_identity(disk, dir)?.ok_or_else(|| WalError::Missing { dir: dir.to_owned() })?;
     disk.create_dir(kept).map_err(cannot("create", kept))?;
     for path in cut.rest.iter().chain([&cut.segment]) {
         write_file(disk, &kept.join(path.file_name().unwrap_or_default()), &read_file(disk, path)?)?;
@@ -147,7 +157,8 @@ pub fn cut_off(disk: &dyn Disk, dir: &Path, cut: &Cut, data_id: DataId, kept: &P
     // From here on, nobody counts on what the log promised. The directory must not look new, or a copy of it would
     // not be recognized as old later.
     let last_incarnation = read_boots(disk, dir).map_or(0, |(boots, id)| id.first_incarnation() + boots);
-    write_boots(disk, dir, 1, data_id.above(last_incarnation))?;
+    write_boots(disk, dir, &owner, 1, data_id.above(last_incarnation))?;
+    inventory::clear(disk, dir)?;
     for path in cut.rest.iter().rev() {
         disk.remove(path).map_err(cannot("remove", path))?;
     }

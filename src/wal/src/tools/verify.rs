@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use super::inspect::log_dir;
+use super::owners::directory_owner;
 use crate::directory::identity::Identity;
-use crate::directory::small_file::ChecksummedFile;
-use crate::directory::{BOOTS, IDENTITY, SNAPSHOTS, read_identity};
+use crate::directory::{IDENTITY, SNAPSHOTS, check_files, read_boots, read_identity};
 use crate::disk::{Disk, read_file};
 use crate::error::{WalError, cannot};
 use crate::log::recovery::{TornTail, torn_tail};
@@ -39,7 +39,12 @@ pub struct Report {
     /// The intact snapshots, oldest first.
     pub snapshots: Vec<SnapshotReport>,
     /// What is wrong, where, and what to do about it.
-    pub problems: Vec<String>,
+    #[serde(serialize_with = "as_messages")]
+    pub problems: Vec<WalError>,
+}
+
+fn as_messages<S: serde::Serializer>(errors: &[WalError], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(errors.iter().map(ToString::to_string))
 }
 
 /// A snapshot whose pieces all match their checksums.
@@ -63,28 +68,28 @@ pub struct SnapshotReport {
 /// damage is in the report. No lock is taken: if the node is running, files may change meanwhile, and a write in
 /// progress may look torn.
 pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Report, WalError> {
+    verify_as(disk, dir, None)
+}
+
+/// Like [`verify`]. If `owner` is given, the directory must belong to that node.
+pub fn verify_as(disk: &dyn Disk, dir: &Path, owner: Option<&Identity>) -> Result<Report, WalError> {
     disk.list(dir).map_err(cannot("list", dir))?;
-    let mut report = Report { dir: dir.to_owned(), ..Report::default() };
-    for check in [check_identity, check_log, check_snapshots] {
+    let identity = owner.cloned().or_else(|| directory_owner(disk, dir).ok().flatten());
+    let mut report = Report { dir: dir.to_owned(), identity, ..Report::default() };
+    for check in [check_directory, check_log, check_snapshots] {
         if let Err(error) = check(disk, dir, &mut report) {
-            report.problems.push(error.to_string());
+            report.problems.push(error);
         }
     }
     Ok(report)
 }
 
-fn check_identity(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(), WalError> {
-    report.identity = read_identity(disk, dir)?;
-    if report.identity.is_none() {
-        let (path, why) = (dir.join(IDENTITY), "the file is missing".to_owned());
-        return Err(WalError::Damaged { path, why });
-    }
-    let path = dir.join(BOOTS);
-    match ChecksummedFile::read(disk, &path)? {
-        Some(boots) => report.boots = Some(boots.get("boots")?),
-        None => return Err(WalError::Damaged { path, why: "the file is missing".to_owned() }),
-    }
-    Ok(())
+fn check_directory(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(), WalError> {
+    let found =
+        read_identity(disk, dir)?.ok_or_else(|| WalError::FileMissing { path: dir.join(IDENTITY) })?;
+    let (boots, _) = read_boots(disk, dir)?;
+    report.boots = Some(boots);
+    check_files(disk, dir, report.identity.as_ref().unwrap_or(&found))
 }
 
 fn check_log(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(), WalError> {
@@ -114,7 +119,7 @@ fn check_snapshots(disk: &dyn Disk, dir: &Path, report: &mut Report) -> Result<(
     for index in snapshot_indices(disk, &dir)? {
         match check_snapshot(disk, &snapshot_path(&dir, index), report.identity.as_ref()) {
             Ok(snapshot) => report.snapshots.push(snapshot),
-            Err(error) => report.problems.push(error.to_string()),
+            Err(error) => report.problems.push(error),
         }
     }
     Ok(())

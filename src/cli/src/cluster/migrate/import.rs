@@ -67,7 +67,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResu
     let without_password = copy_users(&etcd, user.as_ref().filter(|_| has_auth), &mut store).await?;
     let is_open = !store.auth_status().enabled;
     let protocol = registry::default_protocol().name;
-    let origin = BackupOrigin { cluster_id: 0, protocol: protocol.to_owned() };
+    let origin = BackupOrigin { cluster_id: 0, protocol: protocol.to_owned(), may_be_behind: false };
     if let Some((new, out)) = new.zip(out) {
         write_new(&origin, store.into(), new)?;
         spinner.finish_and_clear();

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use clap::{ArgGroup, Args};
 use consensusctl_cluster::config::{ClusterConfig, key_file};
 use consensusctl_cluster::{CredentialSource, RestoreTarget, RevisionBump, restore};
-use consensusctl_core::{DataId, NodeId};
+use consensusctl_core::DataId;
 use consensusctl_node::{new_data_id, wall_time};
-use consensusctl_wal::{DataDir, Identity, RealDisk, WalOptions, mark_spent, read_identity};
+use consensusctl_wal::{DataDir, RealDisk, WalOptions, file_owners, mark_spent, read_identity};
 use serde_json::json;
 
 use super::NodeFiles;
@@ -75,16 +75,19 @@ pub(super) fn has_data(dir: &Path) -> bool {
 /// The id of a directory that replaces a lost one, if there is no data. The node has forgotten what it signed, so its key is
 /// marked as spent before the directory becomes usable.
 pub(super) fn prepare_rejoin(
-    RestoreTarget { data_dir, key_file, .. }: &RestoreTarget,
+    config: &ClusterConfig,
+    RestoreTarget { id, data_dir, key_file }: &RestoreTarget,
 ) -> CliResult<Option<DataId>> {
     if has_data(data_dir) {
         return Ok(None);
     }
+    let owner = config.identity_of(*id);
+    file_owners(&RealDisk, data_dir).iter().try_for_each(|(file, found)| owner.check(file, found))?;
     tracing::warn!("{} holds no data, so this node does not vote until it has recovered", data_dir.display());
     if let Some(file) = key_file {
         let key = key_file::read(file).map_err(consensusctl_cluster::Error::from)?;
         std::fs::create_dir_all(data_dir).map_err(|error| CliError::cannot("create", data_dir, error))?;
-        mark_spent(&RealDisk, data_dir, &key.public())?;
+        mark_spent(&RealDisk, data_dir, &owner, &key.public())?;
     }
     Ok(Some(new_data_id()))
 }
@@ -105,11 +108,7 @@ pub(super) fn run(
             .hint("start the node without `init`; to start over, move the directory aside"));
     }
     if let Some(data_id) = origin.prepare(context, !origin.join, config, &target)? {
-        let identity = Identity {
-            cluster_id: config.cluster_id,
-            node: NodeId(id),
-            protocol: config.protocol.to_owned(),
-        };
+        let identity = config.identity_of(id);
         let options =
             WalOptions { salt: rand::random(), ..WalOptions::with_segment_bytes(config.segment_bytes) };
         // This counts as a start, so that an image of the directory as it is now is later recognized as an older copy.

@@ -15,7 +15,7 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{CredentialSource, certificate_file, host_files};
 use consensusctl_core::machine::Hasher;
 use consensusctl_net::tls::keeping_revocations;
-use consensusctl_wal::{RealDisk, read_identity};
+use consensusctl_wal::{RealDisk, directory_owner, small_file_owner};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{User, geteuid};
 use serde_json::json;
@@ -88,9 +88,10 @@ pub(super) fn run(
             init.args(origin.bump.mark_compacted.map(|marks| format!("--mark-compacted={marks}")));
         }
         execute(&mut init)?;
-        // A marker of an earlier cluster on this host would make the new directory look like an older copy.
+        // A marker of an earlier cluster on this host would keep the node from starting.
         for marker in markers {
-            let _ = fs::remove_file(marker);
+            let cluster_id = small_file_owner(&RealDisk, &marker).map_or(0, |owner| owner.cluster_id);
+            let _ = fs::rename(&marker, marker.with_added_extension(format!("{cluster_id:016x}.old")));
         }
     }
     write(&record, digests.as_bytes(), PRIVATE)?;
@@ -209,7 +210,7 @@ fn check(config: &ClusterConfig, file: &Path, id: u64) -> CliResult {
         .load()?;
     // All nodes on a host share the configuration.
     for entry in fs::read_dir(DATA).into_iter().flatten().flatten() {
-        if let Ok(Some(owner)) = read_identity(&RealDisk, &entry.path())
+        if let Ok(Some(owner)) = directory_owner(&RealDisk, &entry.path())
             && owner.cluster_id != config.cluster_id
             && entry.file_name() == *format!("node-{}", owner.node)
         {

@@ -188,7 +188,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
     };
     let log = logging::start(context.log.as_deref(), &load()?.log)?;
     let create = match args.origin.prepare(context, args.create, &config, &target)? {
-        None if args.rejoin => init::prepare_rejoin(&target)?,
+        None if args.rejoin => init::prepare_rejoin(&config, &target)?,
         create => create,
     };
     let signals = Signals::of_node()?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::status::{Finding, FindingKind};
 use consensusctl_core::text::shell_path;
-use consensusctl_node::{Clock, free_bytes};
+use consensusctl_node::{Clock, free_bytes, storage_fault};
 use consensusctl_server::registry;
 use consensusctl_telemetry::{DiskReport, Latency, Measurements, NodeStatus, ProblemKind};
 use consensusctl_wal::{RealDisk, Report, bytes_on_disk, holds_data, in_use, verify};
@@ -30,19 +30,19 @@ pub(super) fn examine(dir: &Path, file: Option<&Path>) -> CliResult<(Vec<Diagnos
         identity.and_then(|it| registry::find(&it.protocol)).unwrap_or_else(registry::default_protocol);
     let config = file.map_or_else(|| Ok(ClusterConfig::defaults(entry)), ClusterConfig::load)?;
     let id = identity.map(|it| it.node.0);
-    let mut found = Vec::new();
+    let recover = format!(
+        "if the other nodes are too few for a quorum, use `cluster recover`; otherwise, while they run: \
+         consensusctl member recover {} --config {}",
+        id.map_or("ID".to_owned(), |id| id.to_string()),
+        file.map_or("FILE".to_owned(), shell_path)
+    );
+    let faults = report.problems.iter().filter_map(storage_fault);
+    let mut found: Vec<_> = faults
+        .map(|fault| Diagnosis { finding: Finding::of_file(id, fault), fix: recover.clone() })
+        .collect();
     let mut find = |kind, what: String, fix: String| {
         found.push(Diagnosis { finding: Finding::new(kind, id, what), fix });
     };
-    for problem in &report.problems {
-        let (id, file) =
-            (id.map_or("ID".to_owned(), |id| id.to_string()), file.map_or("FILE".to_owned(), shell_path));
-        find(
-            FindingKind::Corrupt,
-            problem.clone(),
-            format!("while the other nodes run: consensusctl member recover {id} --config {file}"),
-        );
-    }
     if file.is_some() && identity.is_some_and(|it| it.cluster_id != config.cluster_id) {
         find(
             FindingKind::NodeUnwell,

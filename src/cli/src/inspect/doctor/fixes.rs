@@ -4,7 +4,13 @@ use consensusctl_cluster::status::{Finding, FindingKind as Kind};
 use consensusctl_cluster::{AnyCluster, ClusterStatus, DiskFault, NodeState, ObservedNode, Roster};
 use consensusctl_telemetry::NodeStatus;
 
+use super::storage;
+
 pub(super) fn of(finding: &Finding, status: &ClusterStatus, roster: &Roster, cluster: &AnyCluster) -> String {
+    let has_failing_disk = roster.nodes.iter().any(|node| node.disk == DiskFault::Fail);
+    if finding.kind == Kind::NoQuorum && !status.has_quorum_of_files() && !has_failing_disk {
+        return storage::rescue(status, cluster);
+    }
     undo(finding, roster).map_or_else(|| repair(finding, status, cluster), |words| cluster.command(words))
 }
 
@@ -29,6 +35,7 @@ fn undo(finding: &Finding, roster: &Roster) -> Option<String> {
             format!("disk {id} --heal")
         }
         Kind::NodeDown if has_disk_fault => "heal".to_owned(),
+        Kind::Storage if node.disk == DiskFault::Fail => "heal".to_owned(),
         Kind::NodeFrozen if node.state == NodeState::Paused => format!("resume {id}"),
         Kind::Byzantine if node.attack.is_some() => format!("byzantine clear {id}"),
         _ if is_of_links && !roster.partition.is_healed() => "partition heal".to_owned(),
@@ -101,6 +108,11 @@ fn repair(finding: &Finding, status: &ClusterStatus, cluster: &AnyCluster) -> St
             run(&format!("member recover {id}")),
             run(&format!("kv alarm disarm --node {id}"))
         ),
+        Kind::Storage => storage::fix(id, finding, status, cluster, &restart),
+        Kind::RollbackMarker => format!(
+            "let node {id} write a file of its own there, which it then does by itself; check with: {}",
+            run("doctor")
+        ),
         Kind::Byzantine => format!(
             "check the proof with `evidence list`, and then: {}",
             run(&format!("member replace {id}{}", if is_local { "" } else { " HOST:PORT" }))
@@ -109,6 +121,9 @@ fn repair(finding: &Finding, status: &ClusterStatus, cluster: &AnyCluster) -> St
             "a slow node can look the same; if it persists, replace the node. Look for proof with: {}",
             run("evidence list")
         ),
+        Kind::NodeDown if !is_local => {
+            format!("if it fails to start, `doctor --data-dir DIR` examines its files; {restart}")
+        }
         Kind::NodeDown | Kind::NodeFrozen => restart,
         Kind::NodeIsolated | Kind::Partition | Kind::LinkCut | Kind::OneWayCut => {
             format!("check the firewalls, routes and any refused links in `status`; {trace}")

@@ -3,6 +3,7 @@
 mod bundle;
 mod directory;
 mod fixes;
+mod storage;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -60,10 +61,16 @@ pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResul
         let (found, report) = directory::examine(dir, context.select.config.as_deref())?;
         page.line(Span::plain(super::wal::describe(&report).lines().next().unwrap_or_default()));
         (None, found, json!(report))
+    } else if let Some(found) = damage_of_stopped_cluster(context) {
+        page.line(Span::plain("the cluster is down"));
+        (None, found, json!({}))
     } else {
         let mut cluster = context.cluster().await?;
         let mut status = settled_status(&mut cluster).await?;
         status.findings.extend(own_certificate(cluster.access()));
+        if let AnyCluster::Supervised(supervised) = &cluster {
+            storage::examine_stopped_nodes(supervised.dir(), &mut status);
+        }
         status.findings.sort();
         let roster = cluster.roster().await?;
         headline(&mut page, &status, width);
@@ -104,6 +111,12 @@ pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResul
     worst.map_or(Ok(()), |it| {
         Err(CliError::new(if it.kind == FindingKind::Unknown { Exit::Unknown } else { Exit::Failed }, ""))
     })
+}
+
+/// `None` unless the chosen cluster is one of `cluster up`, is down, and has a fault in its files.
+fn damage_of_stopped_cluster(context: &mut Context<'_>) -> Option<Vec<Diagnosis>> {
+    let dir = context.local_dir().ok()??;
+    Some(storage::examine_stopped_cluster(&dir)).filter(|found| !found.is_empty())
 }
 
 fn own_certificate(access: &Access) -> Option<Finding> {

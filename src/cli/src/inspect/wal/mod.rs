@@ -9,8 +9,8 @@ use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_core::Lsn;
 use consensusctl_core::text::{counted, shell_path};
 use consensusctl_wal::{
-    BatchState, DataDirContents, Entry, Inspection, RealDisk, Report, clean, holds_data, in_use, inspect,
-    list_data_dir, verify,
+    BatchState, DataDirContents, Entry, Inspection, RealDisk, Report, clean, directory_owner, file_owners,
+    holds_data, in_use, inspect, list_data_dir, verify,
 };
 use serde::Serialize;
 
@@ -140,7 +140,7 @@ fn of_config(context: &Context<'_>, file: &Path) -> CliResult<Vec<PathBuf>> {
             )));
     }
     for dir in &here {
-        let identity = list_data_dir(&RealDisk, dir).ok().and_then(|contents| contents.identity);
+        let identity = directory_owner(&RealDisk, dir).ok().flatten();
         if let Some(other) =
             identity.map(|identity| identity.cluster_id).filter(|id| *id != config.cluster_id)
         {
@@ -263,7 +263,7 @@ pub(super) fn describe(report: &Report) -> String {
     );
     for problem in &report.problems {
         text.push_str("\n  ");
-        text.push_str(problem);
+        text.push_str(&problem.to_string());
     }
     text
 }
@@ -281,12 +281,16 @@ fn clean_all(context: &mut Context<'_>, args: &CleanArgs) -> CliResult {
             .hint(format!("stop it first: {}", cluster.command("cluster down"))));
     }
     // Check all directories before touching the first.
+    if let Some(cluster) = &cluster {
+        cluster.refuse_foreign_files()?;
+    }
     let mut held = Vec::new();
     for dir in &dirs {
         if in_use(&RealDisk, dir)? {
             return Err(CliError::failed(format!("{} is in use by a running node", dir.display()))
                 .hint("stop the node first; nothing was removed"));
         }
+        refuse_mixed_clusters(dir)?;
         held.push(list_data_dir(&RealDisk, dir)?);
     }
     if !args.dry_run {
@@ -300,6 +304,19 @@ fn clean_all(context: &mut Context<'_>, args: &CleanArgs) -> CliResult {
         }
     }
     show_cleaned(context.out, &held, args.dry_run)
+}
+
+/// Whoever names a directory means the data of one cluster.
+fn refuse_mixed_clusters(dir: &Path) -> CliResult {
+    let owners = file_owners(&RealDisk, dir);
+    let named = directory_owner(&RealDisk, dir).ok().flatten();
+    let cluster_id = named.as_ref().or(owners.values().next()).map(|owner| owner.cluster_id);
+    match owners.iter().find(|(_, owner)| Some(owner.cluster_id) != cluster_id) {
+        Some((file, owner)) => Err(cluster::foreign_file(file, owner)
+            .hint("the directory has files of several clusters: move that file away first")
+            .into()),
+        None => Ok(()),
+    }
 }
 
 fn show_cleaned(out: &mut Output, held: &[DataDirContents], dry_run: bool) -> CliResult {

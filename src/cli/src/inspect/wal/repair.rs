@@ -7,9 +7,10 @@ use consensusctl_cluster::AnyCluster;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_core::PublicKey;
 use consensusctl_core::text::counted;
-use consensusctl_node::new_data_id;
+use consensusctl_node::{new_data_id, storage_fault};
 use consensusctl_wal::{
     Damage, Identity, Readable, RealDisk, WalError, cut_off, in_use, mark_spent, read_as_far_as_possible,
+    verify,
 };
 use serde_json::json;
 
@@ -63,7 +64,7 @@ pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResu
         require_quorum_without(&mut cluster, id).await?;
     }
     let kept = keep_in(&dir, id)?;
-    key.iter().try_for_each(|key| mark_spent(&RealDisk, &dir, key))?;
+    key.iter().try_for_each(|key| mark_spent(&RealDisk, &dir, &found.identity, key))?;
     cut_off(&RealDisk, &dir, cut, new_data_id(), &kept)?;
     context
         .out
@@ -145,19 +146,20 @@ async fn check_owner(cluster: &AnyCluster, dir: &Path, id: u64, owner: &Identity
     .hint("name the cluster with --cluster, --config or --endpoints"))
 }
 
-/// Reads the log and the whole snapshot.
+/// Reads the log. Fails if the directory has a fault that cutting off the log would not cure.
 fn read(dir: &Path, start_empty: &str) -> CliResult<Readable> {
     if in_use(&RealDisk, dir)? {
         return Err(WalError::InUse { dir: dir.to_owned() }.into());
     }
     let readable = read_as_far_as_possible(&RealDisk, dir).and_then(|found| {
-        if let Some(snapshot) = &found.snapshot {
-            (0..snapshot.meta().pieces).try_for_each(|number| snapshot.piece(number).map(drop))?;
-        }
-        Ok(found)
+        let is_in_log = |problem: &WalError| {
+            storage_fault(problem).is_some_and(|fault| Path::new(&fault.file).starts_with(dir.join("wal")))
+        };
+        let mut problems = verify(&RealDisk, dir)?.problems.into_iter();
+        problems.find(|problem| found.damage.is_none() || !is_in_log(problem)).map_or(Ok(found), Err)
     });
     readable.map_err(|error| {
-        let is_damaged = matches!(error, WalError::Damaged { .. });
+        let is_damaged = matches!(error, WalError::Damaged { .. } | WalError::FileMissing { .. });
         let error = CliError::from(error);
         if is_damaged {
             return CliError::failed(format!("only a log can be repaired: {}", error.message))

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use consensusctl_core::Suspicion;
 use consensusctl_core::text::joined;
-use consensusctl_telemetry::{NodeStatus, Problem, ProblemKind};
+use consensusctl_telemetry::{NodeStatus, Problem, ProblemKind, StorageFault};
 use serde::Serialize;
 
 use super::types::{ClusterStatus, ObservedNode, Silence};
@@ -24,6 +24,9 @@ pub struct Finding {
     pub nodes: Vec<u64>,
     /// A sentence, with the measurements.
     pub what: String,
+    /// The file that the finding is about.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub storage: Option<StorageFault>,
 }
 
 /// How urgent a finding is.
@@ -51,6 +54,7 @@ pub enum FindingKind {
     QuotaReached,
 
     Corrupt,
+    Storage,
     Byzantine,
     NodeDown,
     NodeFrozen,
@@ -73,6 +77,7 @@ pub enum FindingKind {
     Certificate,
     QuotaNear,
     LowSpace,
+    RollbackMarker,
     ClockSkew,
     SettingsDiffer,
 
@@ -89,7 +94,7 @@ impl FindingKind {
     /// Whether only measurements show it, so that the reasons of the nodes may not.
     pub fn is_measured(self) -> bool {
         (Self::FullDisk..=Self::SlowLink).contains(&self)
-            || matches!(self, Self::NodeIsolated | Self::NodeUntrusted | Self::Corrupt)
+            || matches!(self, Self::NodeIsolated | Self::NodeUntrusted | Self::Corrupt | Self::Storage)
     }
 }
 
@@ -102,7 +107,13 @@ impl Finding {
             _ if kind < FindingKind::NoCompaction => Severity::Warning,
             _ => Severity::Advice,
         };
-        Self { severity, kind, nodes: nodes.into_iter().collect(), what: what.into() }
+        Self { severity, kind, nodes: nodes.into_iter().collect(), what: what.into(), storage: None }
+    }
+
+    /// A fault in the files of a node that does not run. The damage may hide which node that is.
+    pub fn of_file(node: Option<u64>, fault: StorageFault) -> Self {
+        let what = node.map_or_else(|| fault.to_string(), |id| format!("node {id}: {fault}"));
+        Self { storage: Some(fault), ..Self::new(FindingKind::Storage, node, what) }
     }
 }
 
@@ -188,6 +199,12 @@ fn of_report(report: &NodeStatus) -> Vec<Finding> {
             ProblemKind::QuotaReached => Finding::new(FindingKind::QuotaReached, [], text),
             ProblemKind::DataDiffers => Finding::new(FindingKind::DataDiffers, [], text),
             ProblemKind::Corrupt => own(FindingKind::Corrupt, &text),
+            ProblemKind::Quarantined => {
+                Finding { storage: report.quarantine.clone(), ..own(FindingKind::Storage, &text) }
+            }
+            ProblemKind::UnwritableMarker => {
+                Finding { storage: report.marker_fault.clone(), ..own(FindingKind::RollbackMarker, &text) }
+            }
             ProblemKind::SlowDisk => own(FindingKind::SlowDisk, &text),
             ProblemKind::StalledDisk => own(FindingKind::StalledDisk, &text),
             ProblemKind::FullDisk => own(FindingKind::FullDisk, &text),
@@ -248,7 +265,7 @@ fn of_accused(node: &ObservedNode, status: &ClusterStatus) -> Option<Finding> {
     let suspicions = status.suspicions.iter().filter(|it| {
         it.id == node.id
             && it.by.len() > status.adversaries()
-            && (it.what != Suspicion::SILENT || status.is_heard(node.id))
+            && (it.what != Suspicion::SILENT || status.is_heard(node.id) && node.quarantine().is_none())
     });
     let suspected = suspicions.max_by_key(|it| it.by.len()).map(ToString::to_string);
     let observed = convicted.map(ToString::to_string).or(suspected);

@@ -71,7 +71,7 @@ pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
         node.reachable && node.is_member() && (node.id != leader || node.is_honest())
     };
     for node in status.nodes.iter_mut().filter(others) {
-        if node.leader() != Some(leader) && !node.needs_key() {
+        if node.leader() != Some(leader) && !node.needs_key() && node.quarantine().is_none() {
             let follows = node.leader().map_or(format!("no {word}"), |id| format!("node {id}"));
             node.why.push(format!("follows {follows}, although node {leader} leads"));
         }

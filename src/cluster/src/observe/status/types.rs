@@ -5,12 +5,14 @@ use std::path::PathBuf;
 
 use consensusctl_core::{Attack, MemberRole, Role, Status};
 use consensusctl_server::registry::Entry;
-use consensusctl_telemetry::{ConfigurationReport, LinkReport, NodeStatus, is_alarm};
+use consensusctl_telemetry::{
+    ConfigurationReport, LinkReport, NodeStatus, StorageFault, StorageFaultKind, is_alarm,
+};
 use serde::ser::Error as _;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use super::{Finding, Health};
+use super::{Finding, FindingKind, Health};
 use crate::supervisor::rpc;
 use crate::{NodeState, Partition};
 
@@ -238,9 +240,9 @@ impl ClusterStatus {
                 self.leader.is_some() || node.cut_off_from.iter().all(|peer| *peer == id)
             };
             **other != id
-                && self
-                    .node(**other)
-                    .is_some_and(|node| node.reachable && !node.needs_key() && is_connected(node))
+                && self.node(**other).is_some_and(|node| {
+                    node.reachable && !node.needs_key() && node.quarantine().is_none() && is_connected(node)
+                })
         };
         voters.iter().filter(follows).count() as u64 >= entry.quorum(voters.len() as u64)
     }
@@ -255,6 +257,26 @@ impl ClusterStatus {
         } else {
             format!("start {} first", crate::node_list(&down))
         }
+    }
+
+    /// Whether a quorum of the voters has files without a known fault. If so, the others can recover from that quorum.
+    pub fn has_quorum_of_files(&self) -> bool {
+        let has_fault = |node: &ObservedNode| {
+            self.findings
+                .iter()
+                .any(|finding| finding.kind == FindingKind::Storage && finding.nodes == [node.id])
+        };
+        let voters = || self.nodes.iter().filter(|node| node.votes());
+        let sound = voters().filter(|node| !has_fault(node)).count();
+        sound as u64 >= self.entry().quorum(voters().count() as u64)
+    }
+
+    /// The nodes whose memory may hold the last copy of an acknowledged write.
+    pub fn last_copies(&self) -> impl Iterator<Item = u64> {
+        self.nodes
+            .iter()
+            .filter(|node| node.has_lost_files() && !self.has_quorum_of_files())
+            .map(|node| node.id)
     }
 
     /// Whether a repair of this node is complete: it has no problem apart from a conviction and the cluster's alarms.
@@ -348,6 +370,16 @@ impl ObservedNode {
     /// Whether it says that it has forgotten what it signed.
     pub fn needs_key(&self) -> bool {
         self.replica().is_some_and(|replica| replica.needs_key)
+    }
+
+    /// The fault that has put it into quarantine.
+    pub fn quarantine(&self) -> Option<&StorageFault> {
+        self.report.as_ref()?.quarantine.as_ref()
+    }
+
+    /// Whether it still runs, but cannot count on its files for a restart.
+    pub(crate) fn has_lost_files(&self) -> bool {
+        self.quarantine().is_some_and(|fault| fault.kind != StorageFaultKind::Io)
     }
 
     /// Whether it belongs to the cluster, as far as known.

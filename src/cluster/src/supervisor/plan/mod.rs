@@ -1,5 +1,7 @@
 //! Deciding what to start, and cleaning up what an earlier run left behind.
 
+pub(crate) mod ownership;
+
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -248,7 +250,7 @@ fn read_if_there(path: &Path) -> Result<Option<String>> {
 
 /// Removes all files of a cluster except its lock, which the caller holds, and the supervisor's socket and log, as the
 /// supervisor may be the caller. Removes only files that a supervisor creates. If a node directory contains anything
-/// else or is a symbolic link, this fails before it removes the first file.
+/// else, has data of another cluster or is a symbolic link, this fails before it removes the first file.
 pub fn wipe(dir: &ClusterDir) -> Result<()> {
     let entries = match fs::read_dir(dir.path()) {
         Ok(entries) => entries,
@@ -269,6 +271,7 @@ pub fn wipe(dir: &ClusterDir) -> Result<()> {
         file.is_symlink() || !file.file_name().is_some_and(|name| is_node(&name.to_string_lossy()))
     });
     // Check all directories before removing anything.
+    dir.refuse_foreign_files()?;
     for node in &nodes {
         list_data_dir(&RealDisk, node)?;
         if in_use(&RealDisk, node)? {

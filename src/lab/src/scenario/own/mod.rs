@@ -158,6 +158,7 @@ impl Harness for OwnCluster {
         let node = |node: &ObservedNode| NodeView {
             id: node.id,
             process: match node.state {
+                _ if node.quarantine().is_some() => Process::Failed,
                 NodeState::Running | NodeState::Unknown => Process::Running,
                 NodeState::Paused => Process::Paused,
                 NodeState::Stopped => Process::Stopped,

@@ -89,7 +89,7 @@ Examples:
   consensusctl disk 2 --stall          no sync returns until --heal
   consensusctl disk all --heal
 
-To bring a node back after --fail, heal its disk, and then start it with `cluster restart`.")]
+To bring a node back after --fail, heal its disk, and then restart it with `cluster restart`.")]
 pub struct DiskArgs {
     #[command(flatten)]
     pub nodes: TargetArgs,
@@ -107,7 +107,7 @@ struct DiskFaultArgs {
     /// Block every sync until the fault is changed or healed
     #[arg(long)]
     stall: bool,
-    /// Fail writes and syncs; the node then stops, because it can no longer trust its disk
+    /// Fail writes and syncs; the node then takes no further part, because it can no longer trust its disk
     #[arg(long)]
     fail: bool,
     /// Keep files from growing, like a full disk

@@ -1,0 +1,148 @@
+//! [`Scrubber`]: rereads the files of a running node, a small part at a time.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::iter;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use consensusctl_core::Time;
+
+use super::disk::{FileKind, GuardedDisk};
+use crate::directory::small_file::ChecksummedFile;
+use crate::disk::{RealDisk, read_file};
+use crate::error::WalError;
+use crate::log::reader::LogReader;
+use crate::log::scan::SegmentScan;
+use crate::log::segment::SegmentHeader;
+use crate::snapshot::SnapshotReader;
+
+/// How long to leave a file alone that has not changed. Only a fault below the file system can damage such a file.
+const REREAD_AFTER: Duration = Duration::from_mins(10);
+
+/// The remaining checks of a file. Each reads one part, and yields its size in bytes.
+type Parts = Box<dyn Iterator<Item = Result<u64, WalError>> + Send>;
+
+/// When the file system has last seen a change of a file, in seconds and nanoseconds.
+type ChangeTime = Option<(i64, i64)>;
+
+/// The last time that the scrubber began to read a file.
+#[derive(Clone, Copy)]
+struct Visit {
+    at: Time,
+    changed: ChangeTime,
+}
+
+/// Rereads files in rounds. A round covers the files that have changed, and one that has not been read for a long time.
+pub struct Scrubber {
+    disk: GuardedDisk,
+    log: LogReader,
+    visits: BTreeMap<PathBuf, Visit>,
+    /// The files that are left in this round, in reverse order.
+    round: Vec<PathBuf>,
+    current: Option<(PathBuf, Parts)>,
+}
+
+impl Scrubber {
+    /// A scrubber for a node that has just recovered, and so has read all its files.
+    pub fn new(disk: GuardedDisk, log: LogReader, now: Time) -> Self {
+        let mut visits = BTreeMap::new();
+        for path in disk.paths() {
+            let changed = change_time(&path);
+            visits.insert(path, Visit { at: now, changed });
+        }
+        Self { disk, log, visits, round: Vec::new(), current: None }
+    }
+
+    /// Reads until the round ends, or until it has read `budget` bytes. The last part may exceed the budget.
+    pub fn step(&mut self, now: Time, mut budget: u64) -> Result<(), WalError> {
+        if self.current.is_none() && self.round.is_empty() {
+            self.begin_round(now);
+        }
+        while budget > 0
+            && let Some((path, mut parts)) = self.current.take().or_else(|| self.next_file(now))
+        {
+            let checked = parts.next();
+            // The node has removed or recycled the file in the meantime.
+            if !self.disk.has(&path) {
+                continue;
+            }
+            if let Some(bytes) = checked.transpose()? {
+                budget = budget.saturating_sub(bytes);
+                self.current = Some((path, parts));
+            }
+        }
+        Ok(())
+    }
+
+    fn begin_round(&mut self, now: Time) {
+        self.visits.retain(|path, _| self.disk.has(path));
+        let oldest = self.visits.iter().min_by_key(|(_, visit)| visit.at);
+        if let Some((path, _)) = oldest.filter(|(_, visit)| now.since(visit.at) >= REREAD_AFTER) {
+            #[cfg(target_os = "linux")]
+            evict_from_cache(path);
+            self.round.push(path.clone());
+        }
+        let has_changed =
+            |path: &PathBuf| self.visits.get(path).is_none_or(|visit| visit.changed != change_time(path));
+        self.round.extend(self.disk.paths().into_iter().filter(has_changed));
+    }
+
+    fn next_file(&mut self, now: Time) -> Option<(PathBuf, Parts)> {
+        let path = self.round.pop()?;
+        self.visits.insert(path.clone(), Visit { at: now, changed: change_time(&path) });
+        let parts = self.parts_of(&path).unwrap_or_else(|error| Box::new(iter::once(Err(error))));
+        Some((path, parts))
+    }
+
+    fn parts_of(&self, path: &Path) -> Result<Parts, WalError> {
+        match FileKind::of(path) {
+            Some(FileKind::Segment(id)) => self.parts_of_segment(path, id),
+            Some(FileKind::Snapshot) => {
+                let snapshot = SnapshotReader::open(&RealDisk, path, self.disk.owner())?;
+                let numbers = 0..snapshot.meta().pieces;
+                Ok(Box::new(numbers.map(move |number| Ok(snapshot.piece(number)?.len() as u64))))
+            }
+            Some(FileKind::Small) | None => {
+                ChecksummedFile::check(&RealDisk, path, self.disk.owner())?;
+                Ok(Box::new(iter::empty()))
+            }
+        }
+    }
+
+    fn parts_of_segment(&self, path: &Path, id: u64) -> Result<Parts, WalError> {
+        let damaged = |why| Err(WalError::Damaged { path: path.to_owned(), why });
+        let header = SegmentHeader::read(&RealDisk, path)?;
+        self.disk.owner().check(path, &header.identity)?;
+        if header.id != id {
+            return damaged(format!("its header is that of segment {:016x}", header.id));
+        }
+        let spans = self.log.reread(id);
+        if spans.len() > 0 {
+            return Ok(Box::new(spans));
+        }
+        // The log needs no record of this segment, but a gap in it would keep the node from starting.
+        let scan = SegmentScan::of(path, &read_file(&RealDisk, path)?)?;
+        let is_being_written = self.log.reread(id).len() > 0;
+        match scan.gaps.first() {
+            Some(gap) if !is_being_written => {
+                damaged(format!("the batch at offset {} can no longer be read", gap.offset))
+            }
+            _ => Ok(Box::new(iter::once(Ok(header.bytes)))),
+        }
+    }
+}
+
+fn change_time(path: &Path) -> ChangeTime {
+    fs::metadata(path).ok().map(|metadata| (metadata.ctime(), metadata.ctime_nsec()))
+}
+
+/// Asks the kernel to serve the next read of a file from the device. If that fails, the cached content is checked.
+#[cfg(target_os = "linux")]
+fn evict_from_cache(path: &Path) {
+    use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+    if let Ok(file) = fs::File::open(path) {
+        let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED);
+    }
+}
