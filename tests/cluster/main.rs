@@ -21,6 +21,7 @@ mod port;
 mod protocols;
 mod recovery;
 mod security;
+mod storage;
 #[path = "../support/mod.rs"]
 mod support;
 mod watch;
