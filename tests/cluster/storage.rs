@@ -183,7 +183,9 @@ fn a_cluster_without_files_acknowledges_nothing_and_its_memory_can_be_saved() {
         });
         let call = |call| http(&lab.address(1), call, &[], "");
         assert_eq!(call("GET /livez").0, 200);
-        assert!(call("GET /readyz").1.contains("[-]disk failed: is quarantined"));
+        eventually("the node is not ready", || {
+            call("GET /readyz").1.find("[-]disk failed: it is quarantined")
+        });
         let anonymous = http(&lab.address(1), "POST /v3/maintenance/snapshot", &[], "{}");
         assert!(anonymous.1.contains("no leader") && !anonymous.1.contains("blob"), "{anonymous:?}");
         run(&lab, "cluster restart").fails(1, "error: node 1 has lost files, …\nhint: …");

@@ -53,14 +53,18 @@ pub(crate) async fn explained<T>(result: Result<T, KvFailure>, connector: &Conne
         Err(KvFailure::Call(error)) => error,
     };
     let reports = match error {
-        Error::Refused { reason: Some(Reason::Rejected(RejectReason::NoLeader)), .. }
+        Error::Refused {
+            reason: None | Some(Reason::Unreachable | Reason::Rejected(RejectReason::NoLeader)),
+            ..
+        }
         | Error::Unknown { .. }
         | Error::Unreachable { .. } => reports(connector).await,
         Error::Refused { .. } => Vec::new(),
     };
     let mut explained = explain(&error, &reports, connector.local());
     if reports.iter().any(|report| report.quarantine.is_some()) {
-        explained.hint = explained.hint.map(|hint| format!("{QUARANTINE}; {hint}"));
+        let usual = explained.hint.map(|hint| format!("; {hint}")).unwrap_or_default();
+        explained.hint = Some(format!("{QUARANTINE}{usual}"));
     }
     Err(explained)
 }

@@ -101,7 +101,9 @@ impl AvailabilityMonitor {
         let patience = self.patience(call, &self.sampler.get().await);
         match self.wait_for(patience, |it| it.refuses(call).is_none()).await.refuses(call) {
             None => Ok(()),
-            Some(Obstacle::Behind) if !call.kind.is_open_ended() && headers.contains_key(GO_CLIENT) => {
+            Some(Obstacle::Behind | Obstacle::Quarantined)
+                if !call.kind.is_open_ended() && headers.contains_key(GO_CLIENT) =>
+            {
                 Err(no_connection())
             }
             Some(_) if call.requires_leader => Err(no_leader()),
