@@ -14,7 +14,7 @@ use consensusctl_wal::DiskFault;
 use pb::control_service_client::ControlServiceClient;
 use tonic::{Response, Status};
 
-use crate::etcd::endpoint::{Connection, Endpoint, MAX_ANSWER_BYTES, connection_failed, text_of};
+use crate::etcd::endpoint::{Connection, Endpoint, connection_failed, text_of};
 use crate::proto::pb::control as pb;
 use crate::proto::pb::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -34,6 +34,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The size limit for a piece of evidence: two messages that each fit into a log segment of the default size.
+/// A piece of a snapshot is smaller.
 const MAX_PIECE_BYTES: usize = 16 << 20;
 
 /// The maximum number of pieces of evidence to fetch from one node. A node holds a few of each kind against each
@@ -118,7 +119,7 @@ impl ControlClient {
     /// Begins to download the state that the node has in its memory. For the operator, this needs no quorum.
     pub async fn download(&self) -> Result<Download, Error> {
         let mut etcd =
-            MaintenanceClient::new(self.endpoint.connection()).max_decoding_message_size(MAX_ANSWER_BYTES);
+            MaintenanceClient::new(self.endpoint.connection()).max_decoding_message_size(MAX_PIECE_BYTES);
         self.call(etcd.snapshot(SnapshotRequest {})).await.map(Download::new)
     }
 
