@@ -186,7 +186,7 @@ impl Store {
         }
         let reply = match &command.op {
             Op::OpenSession => Ok(self.open_session(owner, session_seed(proposal))),
-            op => self.execute_admitted(op, context),
+            op => self.execute_admitted(op, user, context),
         };
         if let Some(tag) = command.session {
             self.sessions.executed(tag, &reply, &self.config);
@@ -316,10 +316,10 @@ impl Store {
     }
 
     fn execute_unordered(&mut self, op: &Op) -> Reply {
-        self.execute_admitted(op, &mut Context { clients: &mut ClientTable::default(), reply_bytes: 0 })
+        self.execute_admitted(op, None, &mut Context { clients: &mut ClientTable::default(), reply_bytes: 0 })
     }
 
-    fn execute_admitted(&mut self, op: &Op, context: &mut Context<'_>) -> Reply {
+    fn execute_admitted(&mut self, op: &Op, user: Option<&str>, context: &mut Context<'_>) -> Reply {
         check(op, self.config.max_scans)?;
         self.alarms.check(op)?;
         if self.quota().is_some_and(|quota| exceeds(op, &self.mvcc, quota)) {
@@ -339,7 +339,7 @@ impl Store {
             bytes if bytes > room && can_be_refused => Err(KvError::SlotResultsTooLarge),
             _ => Ok(response),
         };
-        let reply = self.execute_checked(op, context.clients).and_then(fitting);
+        let reply = self.execute_checked(op, user, context.clients).and_then(fitting);
         probe!(Cft, "a write is undone because its result is too large", if before.as_ref().is_some_and(|before| before.revision < self.mvcc.revision) && reply.is_err());
         match (&reply, before) {
             (Ok(_), _) => self.settle_own_deletions(was_settled),
@@ -356,7 +356,7 @@ impl Store {
         }
     }
 
-    fn execute_checked(&mut self, op: &Op, clients: &mut ClientTable) -> Reply {
+    fn execute_checked(&mut self, op: &Op, user: Option<&str>, clients: &mut ClientTable) -> Reply {
         match op {
             Op::Range(request) => self.range(request).map(Response::Range),
             Op::Put(request) => {
@@ -378,7 +378,10 @@ impl Store {
             }
             Op::ContinueCompaction => Ok(apply::continue_compaction(&mut self.mvcc, &self.config)),
             Op::OpenSession => Ok(self.open_session(None, 0)),
-            Op::Lease(op) => apply::lease(&mut self.mvcc, &self.config, op),
+            Op::Lease(op) => {
+                let grantee = user.and_then(|user| self.auth.grantee(user));
+                apply::lease(&mut self.mvcc, &self.config, op, grantee)
+            }
             Op::Alarm(op) => self.alarm(*op),
             Op::Auth(op) => {
                 if *op == AuthOp::Disable && self.auth.enabled {

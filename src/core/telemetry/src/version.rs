@@ -27,7 +27,7 @@ pub struct WireVersions {
 
 impl WireVersions {
     /// The versions that this program supports.
-    pub const OURS: Self = Self { oldest: 6, newest: 6 };
+    pub const OURS: Self = Self { oldest: 7, newest: 7 };
 
     /// The newest version that both speak, if there is one.
     pub fn agree(self, other: Self) -> Option<u32> {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use consensusctl_core::probe;
 
 use crate::codec::own;
+use crate::mvcc::lease::Grantee;
 use crate::mvcc::{Mvcc, Writer};
 use crate::types::interval::Interval;
 use crate::types::response::Budget;
@@ -131,10 +132,15 @@ pub(crate) fn delete_range(
     Ok(DeleteRangeResponse { revision: writer.current(), deleted, prev_kvs })
 }
 
-pub(crate) fn lease(mvcc: &mut Mvcc, config: &StoreConfig, op: &LeaseOp) -> Result<Response, KvError> {
+pub(crate) fn lease(
+    mvcc: &mut Mvcc,
+    config: &StoreConfig,
+    op: &LeaseOp,
+    grantee: Option<Grantee>,
+) -> Result<Response, KvError> {
     let result = match op {
         LeaseOp::Grant { id, ttl } => {
-            LeaseResult::Granted { id: *id, ttl: mvcc.leases.grant(*id, *ttl, config.max_leases)? }
+            LeaseResult::Granted { id: *id, ttl: mvcc.leases.grant(*id, *ttl, grantee, config.max_leases)? }
         }
         LeaseOp::Revoke(id) => {
             let mut writer = mvcc.write();

@@ -16,6 +16,7 @@ use request::{
 };
 
 use crate::mvcc::hash::{Domain, Hasher};
+use crate::mvcc::lease::Grantee;
 use crate::types::error::KvError;
 use crate::types::interval::{Interval, KeyRange, KeySet};
 
@@ -72,6 +73,14 @@ impl Auth {
     pub(crate) fn owner(&self, name: &str) -> Digest {
         let salt = self.password_of(name).map_or([0; 16], |password| password.salt);
         Hasher::new(Domain::Owner).bytes(&salt).bytes(name.as_bytes()).finish()
+    }
+
+    /// The share of the leases that a user has. The role `root` needs none, because it may revoke every lease.
+    pub(crate) fn grantee(&self, name: &str) -> Option<Grantee> {
+        let roles = self.roles_of(name).filter(|roles| !roles.contains(ROOT))?;
+        let mut permissions = roles.iter().filter_map(|role| self.roles.get(role)).flatten();
+        let may_write = permissions.any(|(_, access)| access.includes(Access::Write));
+        Some(Grantee::new(name, may_write))
     }
 
     /// Executes an operation that may write.

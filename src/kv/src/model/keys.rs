@@ -8,11 +8,12 @@ use consensusctl_core::NodeId;
 use imbl::OrdMap;
 
 use super::Model;
+use crate::mvcc::lease::MAX_LEASES_WITHOUT_KEYS;
 use crate::{
     Change, Compare, CompareResult, CompareTarget, DeleteRangeRequest, DeleteRangeResponse, ExpiryVote,
     KeyRange, KeyValue, KvError, LeaseInfo, LeaseOp, LeaseResponse, LeaseResult, MAX_LEASE_TTL,
-    MIN_LEASE_TTL, Op, PutRequest, PutResponse, RangeRequest, RangeResponse, Reply, Response, SortOrder,
-    SortTarget, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
+    MIN_LEASE_TTL, Op, PutRequest, PutResponse, ROOT, RangeRequest, RangeResponse, Reply, Response,
+    SortOrder, SortTarget, TxnOp, TxnOpResponse, TxnRequest, TxnResponse,
 };
 
 /// Why an operation of a transaction cannot fail.
@@ -24,6 +25,8 @@ pub(super) type KeySpace = OrdMap<Bytes, KeyValue>;
 pub(super) struct ModelLease {
     ttl: i64,
     renewal: u64,
+    /// The user towards whose share it counts.
+    owner: Option<String>,
     pub(super) voters: BTreeSet<NodeId>,
 }
 
@@ -180,7 +183,7 @@ impl Model {
         Response::Lease(LeaseResponse { revision: self.revision(), result: LeaseResult::Expired(expired) })
     }
 
-    pub(super) fn lease(&mut self, op: &LeaseOp) -> Reply {
+    pub(super) fn lease(&mut self, op: &LeaseOp, user: Option<&str>) -> Reply {
         let mut work = self.begin();
         let result = match op {
             LeaseOp::Grant { id, ttl } => {
@@ -196,9 +199,14 @@ impl Model {
                 if self.leases.len() >= self.config.max_leases {
                     return Err(KvError::TooManyLeases);
                 }
+                let owner = user.filter(|user| !self.users.has_role(user, ROOT));
+                if owner.is_some_and(|owner| self.has_whole_share(owner)) {
+                    return Err(KvError::TooManyLeases);
+                }
+                let owner = owner.map(str::to_owned);
                 let ttl = if *ttl < MIN_LEASE_TTL { MIN_LEASE_TTL } else { *ttl };
                 self.renewals += 1;
-                let lease = ModelLease { ttl, renewal: self.renewals, voters: BTreeSet::new() };
+                let lease = ModelLease { ttl, renewal: self.renewals, owner, voters: BTreeSet::new() };
                 self.leases.insert(*id, lease);
                 LeaseResult::Granted { id: *id, ttl }
             }
@@ -220,6 +228,12 @@ impl Model {
         };
         let revision = self.end(work);
         Ok(Response::Lease(LeaseResponse { revision, result }))
+    }
+
+    fn has_whole_share(&self, user: &str) -> bool {
+        let own = self.leases.values().filter(|lease| lease.owner.as_deref() == Some(user)).count();
+        let left_by_others = self.config.max_leases - (self.leases.len() - own);
+        2 * own >= left_by_others || (own >= MAX_LEASES_WITHOUT_KEYS && !self.users.may_write(user))
     }
 
     fn keep_alive(&mut self, id: i64) -> i64 {

@@ -202,16 +202,17 @@ impl Model {
         command: &Command,
         actual: &Reply,
     ) -> Reply {
-        let owner = self.owner(self.admit(credential, Some(origin), &command.op)?);
+        let user = self.admit(credential, Some(origin), &command.op)?;
+        let owner = self.owner(user);
         if let Some(reply) = command.session.and_then(|tag| self.sessions.answer(tag, owner, &self.config)) {
             return reply;
         }
-        let reply = self.execute_admitted(&command.op, owner, actual);
+        let reply = self.execute_admitted(&command.op, user, actual);
         command.session.inspect(|tag| self.sessions.executed(*tag, &reply, &self.config));
         reply
     }
 
-    fn execute_admitted(&mut self, op: &Op, owner: Owner, actual: &Reply) -> Reply {
+    fn execute_admitted(&mut self, op: &Op, user: Option<&str>, actual: &Reply) -> Reply {
         check(op, self.config.max_scans)?;
         self.check_alarms(op)?;
         self.check_quota(op, actual)?;
@@ -219,7 +220,7 @@ impl Model {
         let fitting = |it: Response| require(it.bytes() <= most, KvError::ResultTooLarge).map(|()| it);
         match (op, actual) {
             (_, Err(KvError::SlotResultsTooLarge)) => {
-                let response = self.clone().execute_admitted(op, owner, &Err(KvError::Malformed))?;
+                let response = self.clone().execute_admitted(op, user, &Err(KvError::Malformed))?;
                 require(response.bytes() <= self.room(), KvError::SlotResultsTooLarge).map(|()| response)
             }
             (Op::Txn(txn), Err(KvError::TooManyOps))
@@ -235,10 +236,10 @@ impl Model {
             (Op::ContinueCompaction, _) => Ok(self.compaction(actual)),
             (Op::OpenSession, _) => {
                 let first = if let Ok(Response::OpenSession(opened)) = actual { opened.session } else { 1 };
-                let session = self.sessions.open(owner, first, &self.config);
+                let session = self.sessions.open(self.owner(user), first, &self.config);
                 Ok(Response::OpenSession(OpenSessionResponse { revision, session }))
             }
-            (Op::Lease(op), _) => self.lease(op).and_then(fitting),
+            (Op::Lease(op), _) => self.lease(op, user).and_then(fitting),
             (Op::Alarm(op), _) => self.alarm(*op).and_then(fitting),
             (Op::Auth(op), _) => fitting(Response::Auth(AuthResponse { revision, result: self.auth(op)? })),
             (Op::Configure(change), _) => {

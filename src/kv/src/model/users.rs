@@ -65,7 +65,13 @@ impl Users {
         self.passwords.get(user).copied().flatten().map_or([0; 16], |password| password.salt)
     }
 
-    fn has_role(&self, user: &str, role: &str) -> bool {
+    pub(super) fn may_write(&self, user: &str) -> bool {
+        self.permissions
+            .iter()
+            .any(|((role, _), access)| self.has_role(user, role) && *access != Access::Read)
+    }
+
+    pub(super) fn has_role(&self, user: &str, role: &str) -> bool {
         self.grants.contains(&(user.to_owned(), role.to_owned()))
     }
 

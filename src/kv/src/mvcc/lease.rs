@@ -5,6 +5,9 @@
 //! commands. A lease ends once [enough](crate::StoreConfig::expiry_votes) replicas have voted that its latest renewal
 //! has expired. So under BFT, no Byzantine replica or fast clock can end a lease alone. An expiry vote that is ordered
 //! after a keep-alive has no effect.
+//!
+//! The number of leases is limited, and no lease may end early to make room. So a user is refused before the table is
+//! full: see [`Grantee`].
 
 use std::collections::BTreeMap;
 
@@ -15,6 +18,7 @@ use imbl::{OrdMap, Vector};
 use super::hash::{Domain, Hasher};
 use super::index::KeyIndex;
 use super::leaf::{Entry, Leaf};
+use crate::codec::invalid;
 use crate::types::interval::Bounds;
 use crate::types::key::Key;
 use crate::{ExpiryVote, KvError};
@@ -30,7 +34,28 @@ pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
 const SECTIONS: u64 = 64;
 
 /// The size of an encoded lease.
-const LEASE_BYTES: usize = 32;
+const LEASE_BYTES: usize = 41;
+
+/// How many leases a user may hold who can attach no key to them. etcd grants such leases, so a few are allowed.
+pub(crate) const MAX_LEASES_WITHOUT_KEYS: usize = 100;
+
+/// A user whose share of the leases is limited: any user without the role `root`.
+///
+/// Such a user gets a lease only while holding fewer than are still free. So the user takes at most half of what the
+/// others have left (Choudhury and Hahne's dynamic thresholds, 1998).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Grantee {
+    /// A hash of the user's name.
+    owner: u64,
+    /// Whether the user may write any key.
+    may_write: bool,
+}
+
+impl Grantee {
+    pub(crate) fn new(name: &str, may_write: bool) -> Self {
+        Self { owner: Hasher::new(Domain::Owner).bytes(name.as_bytes()).number(), may_write }
+    }
+}
 
 /// All leases. A clone shares its data with the original.
 #[derive(Clone, Debug, Default)]
@@ -40,6 +65,8 @@ pub struct Leases {
     table: OrdMap<i64, Lease>,
     /// The leases by their latest renewal.
     by_renewal: OrdMap<u64, i64>,
+    /// The number of leases of each owner that has any.
+    held: OrdMap<u64, usize>,
     /// The digests of sections that have not changed since they were computed.
     digests: OrdMap<u64, Digest>,
     /// Keys that were detached together. Dropping a million at once would hold up other commands.
@@ -54,7 +81,7 @@ struct Lease {
 }
 
 /// The part of a lease that is hashed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode)]
 struct LeaseState {
     /// The time to live, in seconds.
     ttl: i64,
@@ -62,6 +89,8 @@ struct LeaseState {
     renewal: u64,
     /// The replicas that have voted that it has expired: a bit for each position among the members.
     voters: u64,
+    /// The [`Grantee`] towards whose share it counts. The owner has no special rights to it.
+    owner: Option<u64>,
 }
 
 /// The latest renewal of a lease.
@@ -120,8 +149,14 @@ impl Leases {
         Some((Renewal { number: terms.renewal, lease: id, ttl: terms.ttl }, keys))
     }
 
-    /// Creates a lease unless there are `most` already, and returns its time to live.
-    pub(crate) fn grant(&mut self, id: i64, ttl: i64, most: usize) -> Result<i64, KvError> {
+    /// Creates a lease if there is room for it, and returns its time to live.
+    pub(crate) fn grant(
+        &mut self,
+        id: i64,
+        ttl: i64,
+        grantee: Option<Grantee>,
+        max_leases: usize,
+    ) -> Result<i64, KvError> {
         if id == 0 {
             return Err(KvError::LeaseNotFound);
         }
@@ -131,15 +166,29 @@ impl Leases {
         if self.contains(id) {
             return Err(KvError::LeaseExists);
         }
-        if self.table.len() >= most {
+        if !self.has_room(grantee, max_leases) {
             probe!("there are too many leases");
             return Err(KvError::TooManyLeases);
         }
         let ttl = ttl.max(MIN_LEASE_TTL);
-        let terms = LeaseState { ttl, renewal: 0, voters: 0 };
-        self.table.insert(id, Lease { terms, keys: KeyIndex::default() });
+        let owner = grantee.map(|grantee| grantee.owner);
+        self.insert(id, LeaseState { ttl, renewal: 0, voters: 0, owner });
         self.renew(id);
         Ok(ttl)
+    }
+
+    fn has_room(&self, grantee: Option<Grantee>, max_leases: usize) -> bool {
+        let free = max_leases.saturating_sub(self.table.len());
+        let Some(Grantee { owner, may_write }) = grantee else { return free > 0 };
+        let held = self.held.get(&owner).copied().unwrap_or(0);
+        held < free && (may_write || held < MAX_LEASES_WITHOUT_KEYS)
+    }
+
+    fn insert(&mut self, id: i64, terms: LeaseState) {
+        if let Some(owner) = terms.owner {
+            *self.held.entry(owner).or_default() += 1;
+        }
+        self.table.insert(id, Lease { terms, keys: KeyIndex::default() });
     }
 
     /// Renews a lease, and returns its time to live; 0 if it does not exist.
@@ -181,6 +230,11 @@ impl Leases {
     /// Removes a lease, and returns the keys that were attached to it.
     pub(crate) fn remove(&mut self, id: i64) -> Option<KeyIndex> {
         let Lease { terms, keys } = self.table.remove(&id)?;
+        if let Some(owner) = terms.owner
+            && let Some(held @ 2..) = self.held.remove(&owner)
+        {
+            self.held.insert(owner, held - 1);
+        }
         self.by_renewal.remove(&terms.renewal);
         self.digests.remove(&section_of(id));
         self.detached.extend(keys.clone().into_leaves());
@@ -247,10 +301,22 @@ impl Leases {
     }
 
     /// Decodes one section of a snapshot, and returns it with its digest, as in [`Self::section_digests`].
-    pub(crate) fn decode_section(reader: &mut Reader) -> Result<(Section, Digest), DecodeError> {
+    pub(crate) fn decode_section(
+        reader: &mut Reader,
+        has_owners: bool,
+    ) -> Result<(Section, Digest), DecodeError> {
         let (mut leases, mut hasher) = (Vec::new(), Hasher::new(Domain::LeaseSection));
         for _ in 0..reader.u32()? {
-            let (id, terms) = (i64::decode(reader)?, LeaseState::decode(reader)?);
+            let id = i64::decode(reader)?;
+            if id == 0 {
+                return Err(invalid("the id of a lease", 0_u32));
+            }
+            let terms = LeaseState {
+                ttl: i64::decode(reader)?,
+                renewal: reader.u64()?,
+                voters: reader.u64()?,
+                owner: if has_owners { Decode::decode(reader)? } else { None },
+            };
             hasher = terms.hash(id, hasher);
             leases.push((id, terms));
         }
@@ -261,7 +327,7 @@ impl Leases {
     pub(crate) fn restore_section(&mut self, section: Section) {
         for (id, terms) in section.0 {
             self.by_renewal.insert(terms.renewal, id);
-            self.table.insert(id, Lease { terms, keys: KeyIndex::default() });
+            self.insert(id, terms);
         }
     }
 
@@ -284,7 +350,11 @@ fn section_of(id: i64) -> u64 {
 }
 
 impl LeaseState {
-    fn hash(&self, id: i64, hasher: Hasher) -> Hasher {
+    /// A lease without an owner has the same hash as in earlier formats. An owner follows a 0, which is no lease's id.
+    fn hash(&self, id: i64, mut hasher: Hasher) -> Hasher {
+        if let Some(owner) = self.owner {
+            hasher = hasher.u64(0).u64(owner);
+        }
         hasher.u64(id as u64).u64(self.ttl as u64).u64(self.renewal).u64(self.voters)
     }
 }

@@ -73,7 +73,7 @@ impl Store {
         let mut store = Self::new();
         (store.mvcc.revision, store.mvcc.compacted) = (revision, revision);
         for (&id, &ttl) in leases {
-            store.mvcc.leases.grant(id, ttl, store.config.max_leases)?;
+            store.mvcc.leases.grant(id, ttl, None, store.config.max_leases)?;
         }
         // The order of writes within a revision is not known.
         let mut writes: BTreeMap<i64, u32> = BTreeMap::new();

@@ -22,8 +22,9 @@ pub(crate) mod kind {
     pub(crate) const OUTLINE: u8 = 4;
     pub(crate) const FIRST_RUN: u8 = 5;
     pub(crate) const RUN: u8 = 6;
-    pub(crate) const LEASES: u8 = 7;
+    pub(crate) const LEASES_WITHOUT_OWNERS: u8 = 7;
     pub(crate) const SESSIONS: u8 = 8;
+    pub(crate) const LEASES: u8 = 9;
 }
 
 /// A part of the state that is transferred and checked as a whole.

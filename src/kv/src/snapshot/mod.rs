@@ -27,8 +27,9 @@
 //!      4     the same, if it is split: digest of the blocks before | list of chains
 //!      5     the oldest versions of a key in such a block: key | list of versions
 //!      6     later versions of such a key: chain of the versions before | list of versions
-//!      7     a section of leases
+//!      7     a section of leases without owners, up to format 10
 //!      8     a section of sessions
+//!      9     a section of leases
 //! ```
 //!
 //! On its way to a replica that has some of the buckets, a piece may be *abridged*: `u32 0 | list of fragments`, each of
@@ -61,10 +62,10 @@ use crate::store::{StateSummary, Store};
 use crate::{Alarm, Settings, Validity};
 
 /// The version of the piece format.
-pub(crate) const FORMAT: u32 = 10;
+pub(crate) const FORMAT: u32 = 11;
 
-/// The versions that are read, because backups have them. Format 9 lacks the settings, and 8 also the quota.
-/// Format 7 also lacks the validity of
+/// The versions that are read, because backups have them. Format 10 lacks the owners of leases.
+/// Format 9 also lacks the settings, and 8 also the quota. Format 7 also lacks the validity of
 /// tokens, the votes, and the owners of sessions. A state without these has the same digest in all.
 pub(crate) const READABLE_FORMATS: RangeInclusive<u32> = 7..=FORMAT;
 

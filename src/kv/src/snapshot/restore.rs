@@ -249,8 +249,8 @@ fn decode_part(clients: &ClientTable, reader: &mut Reader) -> Result<(Part, Dige
             let (section, digest) = Sessions::decode_section(reader, kind == kind::SESSIONS)?;
             Ok((Part::Sessions(section), digest))
         }
-        kind::LEASES => {
-            let (section, digest) = Leases::decode_section(reader)?;
+        kind @ (kind::LEASES | kind::LEASES_WITHOUT_OWNERS) => {
+            let (section, digest) = Leases::decode_section(reader, kind == kind::LEASES)?;
             Ok((Part::Leases(section), digest))
         }
         kind::BLOCK => {

@@ -415,3 +415,39 @@ fn under_bft_the_commands_of_a_slot_share_the_limit_for_results() {
         assert_eq!(errors.collect::<Vec<_>>(), [None, None, Some(KvError::SlotResultsTooLarge), None]);
     }
 }
+
+/// Grants leases to a user until the store refuses one, and returns their number.
+fn take_all_leases(store: &mut Store, user: &str) -> usize {
+    let credential = Credential::Certificate(user.to_owned());
+    let before = store.leases().len();
+    loop {
+        let id = store.leases().latest_renewal() as i64 + 1;
+        if let Err(error) = by(store, &credential, Op::Lease(LeaseOp::Grant { id, ttl: MAX_LEASE_TTL })) {
+            assert_eq!(error, KvError::TooManyLeases);
+            return store.leases().len() - before;
+        }
+    }
+}
+
+#[test]
+fn a_user_leaves_leases_for_the_others() {
+    let config = StoreConfig { max_leases: 1000, ..StoreConfig::default() };
+    let store = &mut protected(config.clone());
+    let root = login(store, ROOT, 0);
+    by(store, &root, add_user("nobody", 2)).unwrap();
+    assert_eq!(take_all_leases(store, "nobody"), 100);
+    assert_eq!(take_all_leases(store, "alice"), 450);
+
+    let snapshot = store.snapshot();
+    let empty = crate::Store::with_config(config).into();
+    let mut restore = crate::Store::restore(empty, snapshot.index(), snapshot.digest());
+    for number in 0..snapshot.pieces() {
+        restore.add(number, snapshot.piece(number).unwrap()).unwrap();
+    }
+    let store = &mut restore.finish().unwrap();
+    assert_eq!(take_all_leases(store, "alice"), 0, "a snapshot has the owners");
+
+    by(store, &root, Op::Lease(LeaseOp::Revoke(1))).unwrap();
+    assert_eq!(take_all_leases(store, "nobody"), 1);
+    assert_eq!(take_all_leases(store, ROOT), 450);
+}

@@ -51,7 +51,9 @@ pub enum KvError {
     #[error("etcdserver: too large lease TTL")]
     LeaseTtlTooLarge,
     /// There are too many leases.
-    #[error("there are {MAX_LEASES} leases, which is the limit: revoke some, or let them expire")]
+    #[error(
+        "this caller has no room among the {MAX_LEASES} leases that all users share: revoke some, or let them expire"
+    )]
     TooManyLeases,
     /// A transaction has too many comparisons or operations, or is nested too deeply.
     #[error("etcdserver: too many operations in txn request")]

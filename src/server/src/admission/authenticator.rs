@@ -77,6 +77,18 @@ enum TokenStatus {
 }
 
 impl Tokens {
+    /// Forgets a token of the user who has the most. A user can make any number of valid tokens.
+    fn evict(&mut self) {
+        let mut by_user = BTreeMap::new();
+        for (text, (identity, _)) in &self.valid {
+            let (count, _) = by_user.entry(identity.user()).or_insert((0_usize, text));
+            *count += 1;
+        }
+        if let Some(text) = by_user.into_values().max().map(|(_, text)| Arc::clone(text)) {
+            self.valid.remove(&text);
+        }
+    }
+
     fn record(&mut self, text: TokenText, verdict: &TokenStatus) {
         if let TokenStatus::Valid(identity) = verdict {
             if self.valid.len() >= MAX_TOKENS {
@@ -84,7 +96,7 @@ impl Tokens {
                 self.valid.retain(|_, (_, checked)| checked.elapsed() < 2 * RECHECK);
             }
             if self.valid.len() >= MAX_TOKENS {
-                self.valid.pop_first();
+                self.evict();
             }
             self.valid.insert(text, (identity.clone(), Instant::now()));
         } else {
@@ -331,5 +343,23 @@ impl Authenticator {
 
     fn tokens(&self) -> MutexGuard<'_, Tokens> {
         self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_user_with_many_tokens_displaces_only_their_own() {
+        let mut tokens = Tokens::default();
+        let users = std::iter::once("alice").chain(std::iter::repeat_n("eve", MAX_TOKENS));
+        for (number, user) in users.enumerate() {
+            let credential = Credential::Certificate(user.to_owned());
+            let status = TokenStatus::Valid(UserIdentity { credential, ..UserIdentity::default() });
+            tokens.record(format!("{user} {number}").as_bytes().into(), &status);
+        }
+        assert_eq!(tokens.valid.len(), MAX_TOKENS);
+        assert!(tokens.valid.contains_key(b"alice 0".as_slice()));
     }
 }
