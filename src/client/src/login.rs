@@ -1,8 +1,9 @@
 //! Logging in: [`sign_token`] proves who a user is, [`Login`] holds the proof, and [`hash_password`] sets a new
 //! password.
 
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use consensusctl_core::NodeId;
@@ -15,43 +16,71 @@ use crate::proto::{ANONYMOUS, Bearer, key_of_password};
 /// The proof of who makes a client's calls. Clones share it, so that a new token reaches all of its connections. By
 /// default there is none, and a node uses the client's TLS certificate, if it has one.
 #[derive(Clone, Default)]
-pub(crate) struct Login(Arc<RwLock<LoginProofs>>);
+pub(crate) struct Login(Arc<Mutex<LoginProofs>>);
 
-#[derive(Clone, Default)]
-struct LoginProofs {
-    metadata: Option<MetadataValue<Ascii>>,
-    credential: Credential,
+#[derive(Default)]
+enum LoginProofs {
+    #[default]
+    None,
+    /// Every node gets the same text.
+    Bearer(MetadataValue<Ascii>),
+    /// The replicas are not trusted, so each gets a proof that is useless at the others.
+    PerReplica {
+        token: Box<Token>,
+        credential: Credential,
+        /// The proofs that were signed so far.
+        proofs: BTreeMap<NodeId, MetadataValue<Ascii>>,
+    },
+}
+
+fn metadata_of(bearer: &Bearer) -> MetadataValue<Ascii> {
+    bearer.to_text().parse().expect("tokens are ASCII")
 }
 
 impl Login {
     /// Makes the calls as the user of a token, or as nobody, whatever the certificate. `signer` is the id of a client
     /// that signs its requests. Such a client does not trust the replicas, so they never get the token itself.
     pub(crate) fn set(&self, token: Option<&Token>, signer: Option<NodeId>) {
-        let (text, credential) = match (token, signer) {
-            (None, _) => (ANONYMOUS.to_owned(), Credential::Anonymous),
-            (Some(token), None) => (Bearer::Token(token.clone()).to_text(), Credential::Anonymous),
-            (Some(token), Some(id)) => (
-                Bearer::ReadOnly(token.read_only()).to_text(),
-                Credential::Delegation(token.delegate_to(id).into()),
-            ),
+        let proofs = match (token, signer) {
+            (None, _) => LoginProofs::Bearer(MetadataValue::from_static(ANONYMOUS)),
+            (Some(token), None) => LoginProofs::Bearer(metadata_of(&Bearer::Token(token.clone()))),
+            (Some(token), Some(id)) => LoginProofs::PerReplica {
+                token: Box::new(token.clone()),
+                credential: Credential::Delegation(token.delegate_to(id).into()),
+                proofs: BTreeMap::new(),
+            },
         };
-        let metadata = Some(text.parse().expect("tokens are ASCII"));
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = LoginProofs { metadata, credential };
+        *self.lock() = proofs;
     }
 
     /// Makes the calls with a token of etcd itself.
     pub(crate) fn set_foreign(&self, token: &str) {
-        self.0.write().unwrap_or_else(PoisonError::into_inner).metadata = token.parse().ok();
+        *self.lock() = token.parse().map_or(LoginProofs::None, LoginProofs::Bearer);
     }
 
-    /// The proof for calls to a single node.
-    pub(crate) fn metadata(&self) -> Option<MetadataValue<Ascii>> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).metadata.clone()
+    /// The proof for calls to a single node. Under BFT, `replica` is that node's id.
+    pub(crate) fn metadata(&self, replica: Option<NodeId>) -> Option<MetadataValue<Ascii>> {
+        match &mut *self.lock() {
+            LoginProofs::None => None,
+            LoginProofs::Bearer(text) => Some(text.clone()),
+            LoginProofs::PerReplica { token, proofs, .. } => {
+                let replica = replica?;
+                let sign = || metadata_of(&Bearer::ReadOnly(token.read_only_at(replica)));
+                Some(proofs.entry(replica).or_insert_with(sign).clone())
+            }
+        }
     }
 
     /// The proof for signed requests.
     pub(crate) fn credential(&self) -> Credential {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).credential.clone()
+        match &*self.lock() {
+            LoginProofs::None | LoginProofs::Bearer(_) => Credential::Anonymous,
+            LoginProofs::PerReplica { credential, .. } => credential.clone(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, LoginProofs> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

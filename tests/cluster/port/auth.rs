@@ -156,13 +156,17 @@ async fn old_tokens_and_delegations_from_the_log_are_refused() {
     for (bearer, error) in [
         (Bearer::Token(old), KvError::InvalidAuthToken),
         (Bearer::ReadOnly(token.delegate_to(NodeId(1))), KvError::InvalidAuthToken),
-        (Bearer::ReadOnly(token.read_only()), KvError::PermissionDenied),
+        (Bearer::ReadOnly(token.read_only_at(NodeId(1))), KvError::PermissionDenied),
+        // Replica 2 has received this proof, and tries it here.
+        (Bearer::ReadOnly(token.read_only_at(NodeId(2))), KvError::InvalidAuthToken),
     ] {
         assert_eq!(put_with(&node, &bearer.to_text()).await, Err(error.to_string()), "{bearer:?}");
     }
     // Otherwise, a replica that lies could change the primary at will.
-    let request =
-        with_token(&Bearer::ReadOnly(token.read_only()).to_text(), pb::MoveLeaderRequest { target_id: 1 });
+    let request = with_token(
+        &Bearer::ReadOnly(token.read_only_at(NodeId(1))).to_text(),
+        pb::MoveLeaderRequest { target_id: 1 },
+    );
     let refused = pb::maintenance_client::MaintenanceClient::new(channel(&node.address).await)
         .move_leader(request)
         .await;

@@ -60,9 +60,19 @@ impl AnyNode {
     /// # Errors
     /// If an address is invalid, or there are none.
     pub(crate) fn new<S: AsRef<str>>(endpoints: &[S], options: Options) -> Result<Self, Error> {
-        let login = Login::default();
         let endpoint = |address: &S| endpoint(address.as_ref(), &options);
         let endpoints = endpoints.iter().map(endpoint).collect::<Result<Vec<_>, Error>>()?;
+        Self::of_endpoints(endpoints, options)
+    }
+
+    /// Creates a client of the BFT replicas with these ids and addresses.
+    pub(crate) fn of_replicas(replicas: &[(NodeId, String)], options: Options) -> Result<Self, Error> {
+        let endpoints = replicas.iter().map(|(id, address)| Ok(endpoint(address, &options)?.of_replica(*id)));
+        Self::of_endpoints(endpoints.collect::<Result<_, Error>>()?, options)
+    }
+
+    fn of_endpoints(endpoints: Vec<Endpoint>, options: Options) -> Result<Self, Error> {
+        let login = Login::default();
         if endpoints.is_empty() {
             return Err(Error::Unreachable { message: "no endpoint was given".to_owned() });
         }

@@ -3,6 +3,7 @@
 use std::error::Error as _;
 use std::time::Duration;
 
+use consensusctl_core::NodeId;
 use consensusctl_core::text::one_line;
 use consensusctl_net::spans::propagate;
 use consensusctl_net::tls::{self, ClientTls};
@@ -47,12 +48,14 @@ pub(crate) type Connection = InterceptedService<Channel, CallMetadata>;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CallMetadata {
     cluster: Option<MetadataValue<Ascii>>,
+    /// Under BFT, the replica that is called.
+    replica: Option<NodeId>,
     login: Login,
 }
 
 impl Interceptor for CallMetadata {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        for (name, value) in [(CLUSTER, self.cluster.clone()), (TOKEN, self.login.metadata())] {
+        for (name, value) in [(CLUSTER, self.cluster.clone()), (TOKEN, self.login.metadata(self.replica))] {
             if let Some(value) = value {
                 request.metadata_mut().insert(name, value);
             }
@@ -107,9 +110,14 @@ impl Endpoint {
         Self { metadata: CallMetadata { cluster, ..self.metadata }, ..self }
     }
 
+    /// The same endpoint, whose calls carry the read-only proofs for this replica.
+    pub(crate) fn of_replica(self, id: NodeId) -> Self {
+        Self { metadata: CallMetadata { replica: Some(id), ..self.metadata }, ..self }
+    }
+
     /// The same endpoint and connection, for calls with this proof of who makes them.
     pub(crate) fn with_login(&self, login: &Login) -> Self {
-        let metadata = CallMetadata { cluster: self.metadata.cluster.clone(), login: login.clone() };
+        let metadata = CallMetadata { login: login.clone(), ..self.metadata.clone() };
         Self { metadata, ..self.clone() }
     }
 
@@ -130,7 +138,7 @@ impl Endpoint {
 
     /// The same with this proof of who makes the calls.
     pub(crate) fn connection_as(&self, login: &Login) -> Connection {
-        let metadata = CallMetadata { cluster: self.metadata.cluster.clone(), login: login.clone() };
+        let metadata = CallMetadata { login: login.clone(), ..self.metadata.clone() };
         InterceptedService::new(self.channel.clone(), metadata)
     }
 }

@@ -33,7 +33,7 @@ const MAX_TOKEN_BYTES: usize = 1024;
 pub enum Bearer {
     /// It lets the server act for the user.
     Token(Token),
-    /// It lets the server read for the user; see [`Token::read_only`].
+    /// It lets the server read for the user; see [`Token::read_only_at`].
     ReadOnly(Delegation),
 }
 

@@ -65,8 +65,7 @@ impl MemberSet {
 impl MemberEndpoints {
     /// Starts with the replicas that `config` lists.
     pub(super) fn new(config: &QuorumConfig, options: Options) -> Result<Self, Error> {
-        let addresses: Vec<_> = config.members.iter().map(|(_, address)| address).collect();
-        let any_node = Arc::new(AnyNode::new(&addresses, options.clone())?);
+        let any_node = Arc::new(AnyNode::of_replicas(&config.members, options.clone())?);
         let (now, _) = watch::channel(MemberSet::new(any_node, Vec::new(), config.votes, Ok(None)));
         let (listed, keys) = (config.members.iter().cloned().collect(), config.keys.clone());
         Ok(Self { options, cluster_id: config.cluster_id, keys, listed, now })
@@ -85,12 +84,12 @@ impl MemberEndpoints {
         let address_and_key = |(id, member): (NodeId, &Member)| {
             let is_known = !member.address.is_empty();
             let address = if is_known { Some(member.address.clone()) } else { self.listed.get(&id).cloned() };
-            Some((address?, member.key.or(self.keys.public(id).copied())))
+            Some(((id, address?), member.key.or(self.keys.public(id).copied())))
         };
         let (any_node, keys, votes) = if let Ok(Some((members, votes))) = witnesses {
             let (voters, keys): (Vec<_>, _) =
                 members.members().filter(|(_, it)| it.votes()).filter_map(address_and_key).unzip();
-            match AnyNode::new(&voters, self.options.clone()) {
+            match AnyNode::of_replicas(&voters, self.options.clone()) {
                 Ok(any_node) => (Arc::new(any_node), keys, votes),
                 Err(error) => return tracing::warn!("cannot use the addresses of the new members: {error}"),
             }

@@ -15,6 +15,8 @@
 //! 2. A token is valid at every server of its cluster, and in no other cluster, not even one restored from a backup.
 //! 3. A token ends with its user's password, with `auth disable`, and when the cluster's clock reaches its expiry. That
 //!    clock is replicated state (see [`Maintenance::Time`](crate::Maintenance::Time)), so all replicas agree.
+//! 4. A [read-only proof](Token::read_only_at) is accepted only by the replica that it names. So a replica cannot pose as
+//!    the user at another replica.
 //!
 //! A delegation is signed once for each token and origin, not once for each request, which would add a signature check
 //! to the execution of every command. The price: processes that share a client key are one origin, and must trust each
@@ -35,6 +37,9 @@ pub const TOKEN_LIFETIME: u64 = 24 * 60 * 60;
 /// Separate these signatures from all others of the same keys.
 const CERTIFICATE_DOMAIN: &[u8] = b"consensusctl token 2\0";
 const DELEGATION_DOMAIN: &[u8] = b"consensusctl delegation\0";
+
+/// Marks the origin of a read-only proof. The other bits are the replica's id. No node or client has such an id.
+const READ_ONLY: u64 = 1 << 63;
 
 /// How many verified delegations are remembered, with 32 bytes each.
 const MAX_VERIFIED: usize = 65_536;
@@ -110,10 +115,10 @@ impl Token {
         Delegation { certificate: self.certificate.clone(), origin, signature }
     }
 
-    /// A proof for reads under BFT. It names no origin, so it orders no command, and never enters the log. It lets
-    /// its holder read, which every replica can do anyway.
-    pub fn read_only(&self) -> Delegation {
-        self.delegate_to(NodeId::ZERO)
+    /// A proof for reads at one replica under BFT. It orders no command, and never enters the log. It lets that
+    /// replica read its own state, which the replica can do anyway.
+    pub fn read_only_at(&self, replica: NodeId) -> Delegation {
+        self.delegate_to(NodeId(READ_ONLY | replica.0))
     }
 }
 
@@ -124,7 +129,7 @@ impl fmt::Debug for Token {
     }
 }
 
-/// The proof that an origin may act for a user. It is no secret, unless it is [read-only](Token::read_only).
+/// The proof that an origin may act for a user. It is no secret, unless it is [read-only](Token::read_only_at).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Delegation {
     certificate: Certificate,
@@ -152,9 +157,14 @@ impl Delegation {
         self.certificate.epoch
     }
 
-    /// Whether it was made by [`Token::read_only`].
+    /// Whether it was made by [`Token::read_only_at`] for this replica.
+    pub fn is_read_only_at(&self, replica: NodeId) -> bool {
+        self.origin == NodeId(READ_ONLY | replica.0)
+    }
+
+    /// Whether it was made by [`Token::read_only_at`].
     pub fn is_read_only(&self) -> bool {
-        self.origin == NodeId::ZERO
+        self.origin.0 & READ_ONLY != 0
     }
 
     /// Whether it may be used now in a command of `origin`, or in a node's read of its own state if that is `None`.

@@ -204,7 +204,7 @@ fn a_replica_cannot_use_what_it_finds_in_its_log_or_is_sent_for_reads() {
     let origin = edited.len() - 72;
     edited[origin..][..8].copy_from_slice(&3_u64.to_le_bytes());
     let edited = Credential::Delegation(Delegation::from_bytes(edited.into()).unwrap().into());
-    let read_only = Credential::Delegation(alice.read_only().into());
+    let read_only = Credential::Delegation(alice.read_only_at(NodeId(3)).into());
     for stolen in [at(1002, &alice), edited, read_only, Credential::Certificate("alice".to_owned())] {
         assert_eq!(from(store, 3, &stolen, write("b")), Err(KvError::InvalidAuthToken), "{stolen:?}");
     }

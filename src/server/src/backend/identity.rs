@@ -53,7 +53,7 @@ pub(crate) struct UserIdentity {
     /// The client with which a gateway passes them on, if the caller has a token. It has a session of its own.
     pub(crate) client: Option<Arc<Client>>,
     /// Whether the caller may only read, and the credential must stay out of the log; see
-    /// [`Token::read_only`](consensusctl_kv::Token::read_only).
+    /// [`Token::read_only_at`](consensusctl_kv::Token::read_only_at).
     pub(crate) is_read_only: bool,
 }
 

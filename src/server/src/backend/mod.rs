@@ -212,9 +212,8 @@ impl Backend {
         &self.claim
     }
 
-    /// When the streams of the caller must end, in seconds since 1970. Read-only proofs are given to replicas, which
-    /// must not be able to keep watching forever once they have been removed. Other clients cannot be expected to log
-    /// in again.
+    /// When the streams of the caller must end, in seconds since 1970. A read-only proof ends its streams when it
+    /// expires. Other clients cannot be expected to log in again.
     pub(crate) async fn end_of_streams(&self) -> Result<Option<u64>, Status> {
         self.identify().await.map(|identity| identity.expires().filter(|_| identity.is_read_only))
     }

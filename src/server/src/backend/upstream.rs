@@ -34,11 +34,11 @@ impl Upstream {
         let is_read_only = matches!(bearer, Bearer::ReadOnly(_));
         let (delegation, client) = match (self, bearer) {
             (Self::Node(node), Bearer::Token(token)) => (token.delegate_to(node.id()), None),
-            (Self::Node(_), Bearer::ReadOnly(delegation)) => (delegation, None),
+            (Self::Node(node), Bearer::ReadOnly(proof)) if proof.is_read_only_at(node.id()) => (proof, None),
             (Self::Gateway(gateway), Bearer::Token(token)) => {
                 (token.delegate_to(gateway.id()), Some(Arc::new(gateway.client_for(&token))))
             }
-            (Self::Gateway(_), Bearer::ReadOnly(_)) => return None,
+            (_, Bearer::ReadOnly(_)) => return None,
         };
         Some(UserIdentity { credential: Credential::Delegation(Arc::new(delegation)), client, is_read_only })
     }
