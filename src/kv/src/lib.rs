@@ -119,7 +119,8 @@ mod watch;
 
 pub use auth::authorize::SystemPrincipal;
 pub use auth::request::{
-    Access, Action, AuthOp, AuthResult, AuthStatus, Challenge, Password, Permission, ROOT, Validity,
+    Access, Action, AuthOp, AuthResult, AuthStatus, BACKUP_ROLE, Challenge, Password, Permission, ROOT,
+    Validity,
 };
 pub use auth::token::{Delegation, TOKEN_LIFETIME, Token};
 pub use codec::MAX_TXN_DEPTH;

@@ -60,7 +60,7 @@ impl StateMachine for Store {
 
     fn begin_slot(&mut self, index: Index) {
         self.applied = index;
-        self.pinned.take_if(|pinned| pinned.index().0 + PINNED_SLOTS < index.0);
+        self.pinned.retain(|pinned| pinned.snapshot.index().0 + PINNED_SLOTS >= index.0);
     }
 
     fn end_slot(&mut self) {

@@ -31,6 +31,9 @@ use crate::{
 /// The alarm of a store that has reached its quota.
 const STORE_IS_FULL: Alarm = Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO };
 
+/// How many users can have a pinned snapshot. Each snapshot keeps overwritten values in memory.
+const MAX_PINNED: usize = 4;
+
 /// The state that the cluster replicates; see [the crate](crate).
 ///
 /// A clone shares all its data with the original and takes a few microseconds. After that, a write to either of them
@@ -48,8 +51,15 @@ pub struct Store {
     pub(crate) settings: Settings,
     pub(crate) config: StoreConfig,
     pub(crate) verifier: DelegationVerifier,
-    /// The snapshot of the last [`Op::PinSnapshot`]. Not part of the state itself.
-    pub(crate) pinned: Option<Arc<dyn Snapshot>>,
+    /// The last [`Op::PinSnapshot`] of each user, oldest first. Not part of the state itself.
+    pub(crate) pinned: Vec<PinnedSnapshot>,
+}
+
+/// A state that is kept for a download. Each user has their own, so that nobody replaces the state of another's backup.
+#[derive(Clone, Debug)]
+pub(crate) struct PinnedSnapshot {
+    user: Option<String>,
+    pub(crate) snapshot: Arc<dyn Snapshot>,
 }
 
 impl Store {
@@ -406,20 +416,31 @@ impl Store {
                 };
                 Ok(Response::Auth(AuthResponse { revision: self.mvcc.revision, result: AuthResult::Done }))
             }
-            Op::PinSnapshot => {
-                // Otherwise, each state would keep the one before it.
-                self.pinned = None;
-                let pinned = StoreSnapshot::of(self, clients, PIECE_BYTES);
-                let response = PinSnapshotResponse { revision: self.mvcc.revision, digest: pinned.digest() };
-                self.pinned = Some(Arc::new(pinned));
-                Ok(Response::PinSnapshot(response))
-            }
+            Op::PinSnapshot => Ok(self.pin_snapshot(user, clients)),
         }
+    }
+
+    fn pin_snapshot(&mut self, user: Option<&str>, clients: &mut ClientTable) -> Response {
+        // Otherwise, each state would keep the ones before it.
+        let mut pinned = std::mem::take(&mut self.pinned);
+        pinned.retain(|earlier| earlier.user.as_deref() != user);
+        if pinned.len() == MAX_PINNED {
+            pinned.remove(0);
+        }
+        let snapshot = Arc::new(StoreSnapshot::of(self, clients, PIECE_BYTES));
+        let digest = snapshot.digest();
+        pinned.push(PinnedSnapshot { user: user.map(str::to_owned), snapshot });
+        self.pinned = pinned;
+        Response::PinSnapshot(PinSnapshotResponse { revision: self.mvcc.revision, digest })
     }
 
     /// The snapshot with this digest, if an [`Op::PinSnapshot`] has pinned it.
     pub fn pinned_snapshot(&self, digest: &Digest) -> Option<Arc<dyn Snapshot>> {
-        self.pinned.clone().filter(|pinned| pinned.digest() == *digest)
+        self.pinned
+            .iter()
+            .map(|pinned| &pinned.snapshot)
+            .find(|snapshot| snapshot.digest() == *digest)
+            .cloned()
     }
 
     /// Reads from the current state, without checking any permission.

@@ -161,7 +161,7 @@ async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duratio
     let new = NewFile::begin(file, context.out)?;
     let bar = context.out.byte_progress(0, "saving");
     let attempts = async {
-        // Under BFT, replicas keep one state for downloads, and another save may replace it before this one has begun.
+        // Under BFT, replicas keep one state for each user, and another save may replace it before this one has begun.
         for _ in 1..if connector.counts_votes() { ATTEMPTS } else { 1 } {
             match download(connector, timeout, &new.part, &bar).await? {
                 Ok(backup) => return Ok(backup),

@@ -53,7 +53,7 @@ pub(crate) enum UserCommand {
     Grant {
         /// The user's name
         name: String,
-        /// The role to grant
+        /// The role to grant; `root` and `consensusctl-backup` are built in
         role: String,
     },
     /// Revoke a role from a user

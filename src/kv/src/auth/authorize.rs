@@ -14,7 +14,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use super::Auth;
-use super::request::{Access, Action, AuthOp, ROOT};
+use super::request::{Access, Action, AuthOp, BACKUP_ROLE, ROOT};
 use crate::types::interval::{Interval, KeySet};
 use crate::{
     AlarmOp, DeleteRangeRequest, KvError, LeaseOp, Leases, Op, PutRequest, RangeRequest, TxnOp, TxnRequest,
@@ -46,6 +46,7 @@ pub(crate) fn authorize(auth: &Auth, leases: &Leases, user: Option<&str>, op: &O
         Op::Auth(AuthOp::Check(Action::Watch(ranges))) => {
             ranges.iter().all(|keys| may.read(&keys.key, &keys.range_end))
         }
+        Op::PinSnapshot | Op::Auth(AuthOp::Check(Action::Snapshot)) => roles.contains(BACKUP_ROLE),
         // Every user.
         Op::OpenSession
         | Op::Lease(LeaseOp::Grant { .. })
@@ -57,7 +58,6 @@ pub(crate) fn authorize(auth: &Auth, leases: &Leases, user: Option<&str>, op: &O
         Op::Compact(_)
         | Op::ContinueCompaction
         | Op::Configure(_)
-        | Op::PinSnapshot
         | Op::Alarm(AlarmOp::Raise(_) | AlarmOp::Disarm(_))
         | Op::Auth(
             AuthOp::Enable
@@ -73,7 +73,7 @@ pub(crate) fn authorize(auth: &Auth, leases: &Leases, user: Option<&str>, op: &O
             | AuthOp::ListRoles
             | AuthOp::GrantPermission { .. }
             | AuthOp::RevokePermission { .. }
-            | AuthOp::Check(Action::Hash | Action::Snapshot | Action::Administer | Action::SetPassword),
+            | AuthOp::Check(Action::Hash | Action::Administer | Action::SetPassword),
         ) => false,
     };
     if is_allowed { Ok(()) } else { Err(KvError::PermissionDenied) }

@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consensusctl_core::{Decode, Digest, Encode, Index};
 use request::{
-    Access, AuthOp, AuthResult, AuthStatus, Challenge, MAX_AUTH_BYTES, Password, Permission, ROOT, Validity,
+    Access, AuthOp, AuthResult, AuthStatus, BACKUP_ROLE, Challenge, MAX_AUTH_BYTES, Password, Permission,
+    ROOT, Validity,
 };
 
 use crate::mvcc::hash::{Domain, Hasher};
@@ -136,7 +137,7 @@ impl Auth {
                 if !self.users.contains_key(user) {
                     return Err(KvError::UserNotFound);
                 }
-                if role != ROOT && !self.roles.contains_key(role) {
+                if role != ROOT && role != BACKUP_ROLE && !self.roles.contains_key(role) {
                     return Err(KvError::RoleNotFound);
                 }
                 return Ok(self.user(user)?.roles.insert(role.clone()));

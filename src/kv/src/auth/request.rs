@@ -8,6 +8,10 @@ use crate::types::interval::KeyRange;
 /// The user and the role that may do everything; the same as in etcd.
 pub const ROOT: &str = "root";
 
+/// The role that may save backups. Like [`ROOT`], it need not be created. The prefix keeps an existing role from gaining
+/// this right by accident.
+pub const BACKUP_ROLE: &str = "consensusctl-backup";
+
 /// The maximum size of all users, roles and permissions together, in bytes. They are part of a snapshot's first piece.
 pub(crate) const MAX_AUTH_BYTES: usize = 512 << 10;
 

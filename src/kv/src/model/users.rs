@@ -8,8 +8,8 @@ use consensusctl_core::{Encode as _, NodeId};
 use super::Model;
 use super::keys::contains;
 use crate::{
-    Access, Action, AlarmOp, AuthOp, AuthResult, AuthStatus, Challenge, Credential, KeyRange, KvError,
-    LeaseOp, Op, Password, Permission, ROOT, RangeRequest, TxnOp, TxnRequest, Validity,
+    Access, Action, AlarmOp, AuthOp, AuthResult, AuthStatus, BACKUP_ROLE, Challenge, Credential, KeyRange,
+    KvError, LeaseOp, Op, Password, Permission, ROOT, RangeRequest, TxnOp, TxnRequest, Validity,
 };
 
 #[derive(Clone, Debug, Default)]
@@ -165,6 +165,11 @@ impl Model {
             }
             Op::Auth(AuthOp::ShowUser(shown)) if shown == user => vec![],
             Op::Auth(AuthOp::ShowRole(role)) if self.users.has_role(user, role) => vec![],
+            Op::PinSnapshot | Op::Auth(AuthOp::Check(Action::Snapshot))
+                if self.users.has_role(user, BACKUP_ROLE) =>
+            {
+                vec![]
+            }
             Op::OpenSession
             | Op::Lease(LeaseOp::Grant { .. })
             | Op::Alarm(AlarmOp::List)
@@ -239,7 +244,10 @@ impl Model {
             }
             AuthOp::GrantRole { user, role } => {
                 require(users.passwords.contains_key(&user), KvError::UserNotFound)?;
-                require(role == ROOT || users.roles.contains(&role), KvError::RoleNotFound)?;
+                require(
+                    role == ROOT || role == BACKUP_ROLE || users.roles.contains(&role),
+                    KvError::RoleNotFound,
+                )?;
                 return Ok(users.grants.insert((user, role)));
             }
             AuthOp::RevokeRole { user, role } => {

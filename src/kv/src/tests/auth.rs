@@ -451,3 +451,20 @@ fn a_user_leaves_leases_for_the_others() {
     assert_eq!(take_all_leases(store, "nobody"), 1);
     assert_eq!(take_all_leases(store, ROOT), 450);
 }
+
+#[test]
+fn a_backup_replaces_only_the_pinned_snapshot_of_its_own_user() {
+    let store = &mut protected(bft());
+    let root = login(store, ROOT, 0);
+    let alice = login(store, "alice", 1);
+    assert_eq!(by(store, &alice, Op::PinSnapshot), Err(KvError::PermissionDenied));
+    by(store, &root, role("alice", BACKUP_ROLE)).unwrap();
+    let digests = [&root, &alice, &alice].map(|user| {
+        let payload = Payload::Client(user.clone(), Command { session: None, op: Op::PinSnapshot });
+        match propose(store, 1, &payload) {
+            Ok(Response::PinSnapshot(pinned)) => pinned.digest,
+            other => panic!("{other:?}"),
+        }
+    });
+    assert_eq!(digests.map(|digest| store.pinned_snapshot(&digest).is_some()), [true, false, true]);
+}

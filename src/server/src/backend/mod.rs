@@ -223,6 +223,11 @@ impl Backend {
         Ok(self.flow_of(&self.identify().await?).unwrap_or_default())
     }
 
+    /// The flow that an action counts towards. A caller whose certificate allows the action needs no login.
+    pub(crate) async fn flow_for(&self, action: &Action) -> Result<Flow, Status> {
+        if self.is_open(action) { Ok(self.flow.clone().unwrap_or_default()) } else { self.flow().await }
+    }
+
     /// Waits for the permit of a task that continues even if the caller gives up.
     pub(crate) async fn detach(&self) -> Result<Permit, Status> {
         Ok(self.detached.acquire(&self.flow().await?).await)

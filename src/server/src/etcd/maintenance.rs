@@ -1,7 +1,5 @@
 //! etcd's `Maintenance` and `Cluster` services, as far as they apply here.
 
-use std::sync::Arc;
-
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::alarm_request::AlarmAction;
 use consensusctl_client::proto::pb::etcdserverpb::cluster_server::Cluster;
@@ -12,7 +10,7 @@ use consensusctl_coordination::Freshness;
 use consensusctl_core::{Digest, NodeId, Role};
 use consensusctl_kv::{self as kv, Action, Alarm, AlarmKind, AlarmOp, AlarmResponse, KvError, Op, Store};
 use consensusctl_net::tls::PeerIdentity;
-use tokio::sync::Semaphore;
+use futures_util::stream::BoxStream;
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
@@ -20,24 +18,29 @@ use super::errors::{malformed, mismatch, node_error, stopped, store_error, too_m
 use super::{membership, snapshot};
 use crate::Handle;
 use crate::admin::leadership::{TransferError, transfer};
+use crate::admission::fair_queue::{FairQueue, Flow};
+use crate::admission::stream_limit::{StreamHolder, StreamLimit};
 use crate::backend::upstream::Upstream;
 use crate::backend::{Backend, WITHOUT_QUORUM};
 use crate::observe::audit;
 
-/// How many copies of the store the calls to a port may use at the same time. Each of them keeps an old state in
-/// memory.
-const MAX_COPIES: usize = 4;
+/// How many snapshots a port sends at the same time. Each of them keeps an old state in memory.
+const MAX_SNAPSHOTS: usize = 4;
+
+/// How many hashes a port computes at the same time. Each of them takes a processor, and keeps an old state in memory.
+const MAX_HASHES: usize = 2;
 
 /// Serves what concerns one server instead of the store: its status, its data, and the cluster's members.
 #[derive(Clone)]
 pub(crate) struct MaintenanceService {
     backend: Backend,
-    copies: Arc<Semaphore>,
+    snapshots: StreamLimit,
+    hashes: FairQueue,
 }
 
 impl MaintenanceService {
     pub(crate) fn new(backend: Backend) -> Self {
-        Self { backend, copies: Arc::new(Semaphore::new(MAX_COPIES)) }
+        Self { backend, snapshots: StreamLimit::new(MAX_SNAPSHOTS), hashes: FairQueue::new(MAX_HASHES) }
     }
 
     /// Hashes a copy of a node's store, without delaying other tasks. A gateway asks for the hash of the keys instead. The
@@ -45,11 +48,11 @@ impl MaintenanceService {
     async fn hash_at(
         &self,
         server: Server<'_>,
+        flow: &Flow,
         revision: i64,
         hash: impl FnOnce(&mut consensusctl_core::State<Store>) -> Result<Digest, KvError> + Send + 'static,
     ) -> Result<pb::HashKvResponse, Status> {
-        // The semaphore is never closed.
-        let permit = Arc::clone(&self.copies).acquire_owned().await.map_err(|_| stopped())?;
+        let permit = self.hashes.acquire(flow).await;
         let or_current = |header: pb::ResponseHeader| if revision > 0 { revision } else { header.revision };
         let mut store = match server {
             Server::Node(node) => node.store().await.map_err(node_error)?,
@@ -201,8 +204,9 @@ impl Maintenance for MaintenanceService {
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
         let server = self.check(&request, Action::Hash).await?;
+        let flow = self.backend.on_behalf_of(&request).flow_for(&Action::Hash).await?;
         let pb::HashKvResponse { header, hash, .. } =
-            self.hash_at(server, 0, |store| Ok(store.digest())).await?;
+            self.hash_at(server, &flow, 0, |store| Ok(store.digest())).await?;
         Ok(Response::new(pb::HashResponse { header, hash }))
     }
 
@@ -211,10 +215,11 @@ impl Maintenance for MaintenanceService {
         request: Request<pb::HashKvRequest>,
     ) -> Result<Response<pb::HashKvResponse>, Status> {
         let (server, revision) = (self.check(&request, Action::Hash).await?, request.get_ref().revision);
-        self.hash_at(server, revision, move |store| store.hash_kv(revision)).await.map(Response::new)
+        let flow = self.backend.on_behalf_of(&request).flow_for(&Action::Hash).await?;
+        self.hash_at(server, &flow, revision, move |store| store.hash_kv(revision)).await.map(Response::new)
     }
 
-    type SnapshotStream = snapshot::Responses;
+    type SnapshotStream = BoxStream<'static, Result<pb::SnapshotResponse, Status>>;
 
     async fn snapshot(
         &self,
@@ -228,13 +233,16 @@ impl Maintenance for MaintenanceService {
             _ => why,
         })?;
         self.backend.await_own_data().await?;
-        let permit = Arc::clone(&self.copies).try_acquire_owned();
-        let permit = permit.map_err(|_| too_many_streams("snapshot", MAX_COPIES))?;
+        let holder =
+            StreamHolder::new(self.backend.on_behalf_of(&request).flow_for(&Action::Snapshot).await?);
+        let permit =
+            self.snapshots.take(&holder, 1).ok_or_else(|| too_many_streams("snapshot", MAX_SNAPSHOTS))?;
         let wanted = state_of(request.metadata()).map_err(malformed)?;
-        Ok(Response::new(match server {
+        let responses = match server {
             Server::Node(node) => snapshot::send(node, permit, wanted).await?,
             Server::Gateway(client) => snapshot::relay(&client, self.backend.cluster_id(), permit).await?,
-        }))
+        };
+        Ok(Response::new(holder.serve(responses)))
     }
 
     async fn move_leader(

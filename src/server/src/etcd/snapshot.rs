@@ -12,13 +12,14 @@ use consensusctl_engine::{Backup, BackupOrigin, backup_parts};
 use consensusctl_kv::Store;
 use sha2::{Digest as _, Sha256};
 use tokio::runtime;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::errors::{client_error, node_error};
 use super::version::CLUSTER_VERSION;
+use crate::admission::stream_limit::Share;
 use crate::{Handle, registry};
 
 /// How long a client may take to read a piece. The old state stays in memory until the client has read everything.
@@ -35,11 +36,7 @@ pub(crate) type Responses = ReceiverStream<Result<SnapshotResponse, Status>>;
 
 /// Sends the current state of a node, or the one with this digest, which must have been pinned before. The permit is
 /// released when the client has read it, or is gone.
-pub(crate) async fn send(
-    node: &Handle,
-    permit: OwnedSemaphorePermit,
-    wanted: Option<Digest>,
-) -> Result<Responses, Status> {
+pub(crate) async fn send(node: &Handle, permit: Share, wanted: Option<Digest>) -> Result<Responses, Status> {
     let mut store = node.store().await.map_err(node_error)?;
     let frozen = wanted.map(|digest| {
         let missing = || Status::not_found(format!("this node does not have the state {digest}"));
@@ -66,11 +63,7 @@ pub(crate) async fn send(
 }
 
 /// Sends the state of the cluster behind a gateway. It waits in a temporary file until it has been verified.
-pub(crate) async fn relay(
-    client: &Client,
-    cluster_id: u64,
-    permit: OwnedSemaphorePermit,
-) -> Result<Responses, Status> {
+pub(crate) async fn relay(client: &Client, cluster_id: u64, permit: Share) -> Result<Responses, Status> {
     let size = client.maintenance().sizes().await.map(|[size, _]| size.unsigned_abs());
     let size = size.ok_or_else(|| Status::unavailable("too few nodes report the size of the store"))?;
     let (mut sources, runtime) = (client.download().await.map_err(client_error)?, runtime::Handle::current());
@@ -152,7 +145,7 @@ impl Sink {
 }
 
 fn respond(
-    permit: OwnedSemaphorePermit,
+    permit: Share,
     produce: impl FnOnce(&mut Sink) -> Result<(), Status> + Send + 'static,
 ) -> Responses {
     let (responses, stream) = mpsc::channel(1);
