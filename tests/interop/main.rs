@@ -4,6 +4,7 @@
 
 mod as_etcd;
 mod browser;
+mod certificates;
 mod clients;
 mod compare_with_etcd;
 mod etcdctl;

@@ -7,12 +7,13 @@ use std::path::PathBuf;
 
 use consensusctl_client::{Error as ClientError, Options};
 use consensusctl_core::NodeId;
-use consensusctl_net::tls::ServerTls;
 use consensusctl_server as api;
 use consensusctl_server::GatewayConfig;
 use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 
 use crate::config::{ClusterConfig, FIRST_CLIENT};
+use crate::pki::gateway::{GatewayTls, follow_trust};
 use crate::pki::keys::{self, Claim};
 use crate::{Access, ClusterDir, Connector, Error, Result};
 
@@ -72,7 +73,7 @@ fn candidates(config: &ClusterConfig, dir: Option<&ClusterDir>) -> Vec<(u64, Pat
 pub async fn serve_gateway(
     connector: &Connector,
     options: Options,
-    tls: Option<ServerTls>,
+    tls: Option<GatewayTls>,
     shares_user: bool,
     listener: TcpListener,
     shutdown: impl Future<Output = ()> + Send + 'static,
@@ -83,6 +84,8 @@ pub async fn serve_gateway(
     let watcher = connector.connect(options).await.map_err(unusable)?;
     // Callers who do not log in must not get the rights of the gateway's own user or certificate.
     let client = watcher.acting_for(None);
+    let port = tls.as_ref().map(|tls| tls.port.clone());
+    let _following = JoinSet::from_iter([follow_trust(tls, client.clone(), connector.access().clone())]);
     let config = GatewayConfig {
         certified: shares_user.then(|| watcher.clone().into()),
         client,
@@ -91,7 +94,7 @@ pub async fn serve_gateway(
         cluster_id: connector.cluster_id().unwrap_or(0),
         id: NodeId(connector.client().unwrap_or(0)),
     };
-    api::serve_gateway(config, tls, listener, shutdown, grace)
+    api::serve_gateway(config, port, listener, shutdown, grace)
         .await
         .map_err(|error| Error::failed(error.to_string()))
 }

@@ -110,6 +110,7 @@ pub use pki::certificates::{
     CA_KEY, CertificateTerms, CredentialSource, KEYS, Rotation, certificate_file, certify, certify_client,
     is_rotating, operator_file, refuse_foreign_ca, revoke_client, rotate,
 };
+pub use pki::gateway::{GatewayTls, GatewayTlsSource};
 pub use pki::keys;
 pub use pki::renewal::{follow_live_members, hand_out_certificates};
 pub use supervisor::boot::{Boot, run};

@@ -45,8 +45,8 @@ fn table() -> BTreeMap<String, String> {
 
 async fn connect(node: &Served, caller: &str) -> Channel {
     match caller {
-        "members" => secure_channel(node, &node.credentials_of_peer()).await,
-        "the operator" => secure_channel(node, &node.operator()).await,
+        "members" => secure_channel(node, &node.credentials_of_peer()),
+        "the operator" => secure_channel(node, &node.operator()),
         _ => channel(&node.address).await,
     }
 }
@@ -106,8 +106,8 @@ async fn a_port_accepts_only_the_clients_that_the_configuration_allows() {
         let node = start_for(policy, &[], false).await;
         let anonymous = node.tls_without_certificate();
         let (plain, plain_health) = reads(channel(&node.address).await).await;
-        let (encrypted, health) = reads(secure_channel(&node, &anonymous).await).await;
-        let (certified, _) = reads(secure_channel(&node, &node.credentials_of_client()).await).await;
+        let (encrypted, health) = reads(secure_channel(&node, &anonymous)).await;
+        let (certified, _) = reads(secure_channel(&node, &node.credentials_of_client())).await;
         assert_eq!(certified, Ok(()), "{policy:?}");
         assert!(plain_health && health, "everyone can ask for the health: {policy:?}");
         let refused = |answer: Result<(), String>, why: &str| answer.is_err_and(|text| text.contains(why));

@@ -17,8 +17,8 @@ fn operator(node: &Served) -> ControlClient {
 }
 
 /// The generated client, for the operator.
-async fn raw(node: &Served) -> ControlServiceClient<Channel> {
-    ControlServiceClient::new(secure_channel(node, &node.operator()).await)
+fn raw(node: &Served) -> ControlServiceClient<Channel> {
+    ControlServiceClient::new(secure_channel(node, &node.operator()))
 }
 
 #[tokio::test]
@@ -77,7 +77,7 @@ async fn a_partition_is_set_by_ids_and_addresses_and_all_or_nothing() {
         assert!(matches!(&error, Error::Refused { message, .. } if message.contains(text)), "{error}");
     }
     assert_eq!(control.status(true).await.unwrap().blocked, [2], "unchanged");
-    let mut raw = raw(&node).await;
+    let mut raw = raw(&node);
     let by_address = |address: &str| SetPartitionRequest {
         blocked_node_ids: vec![2],
         blocked_addresses: vec![address.to_owned()],
@@ -97,7 +97,7 @@ async fn a_partition_is_set_by_ids_and_addresses_and_all_or_nothing() {
 #[tokio::test]
 async fn faults_are_refused_outside_laboratory_mode() {
     let node = start(false).await;
-    let mut raw = raw(&node).await;
+    let mut raw = raw(&node);
     let status = raw.set_partition(SetPartitionRequest::default()).await.unwrap_err();
     assert_eq!(status.code(), Code::FailedPrecondition);
     assert!(status.message().contains("laboratory"), "{}", status.message());

@@ -8,6 +8,7 @@ use consensusctl_core::transport::Subject;
 use consensusctl_core::{Configuration, DataId, Keys, NodeId};
 use consensusctl_kv::{PutRequest, RangeRequest};
 use consensusctl_net::tls::{CertificateAuthority, ClientPolicy, ClientTls, Credentials};
+use consensusctl_net::transport::Connector;
 use consensusctl_node::{DEFAULT_REQUEST_TIMEOUT, Member, NodeConfig};
 use consensusctl_server::{Node, ServeError, StoreLimits, serve};
 use consensusctl_wal::{DiskFault, WalOptions};
@@ -126,9 +127,9 @@ pub(super) async fn kv(node: &Served) -> KvClient<Channel> {
 }
 
 /// A connection with TLS.
-pub(super) async fn secure_channel(node: &Served, tls: &ClientTls) -> Channel {
-    let endpoint = tonic::transport::Endpoint::new(format!("https://{}", node.address)).unwrap();
-    endpoint.tls_config(tls.to_host("127.0.0.1")).unwrap().connect().await.unwrap()
+pub(super) fn secure_channel(node: &Served, tls: &ClientTls) -> Channel {
+    let endpoint = tonic::transport::Endpoint::new(format!("http://{}", node.address)).unwrap();
+    Connector::new(crate::support::TIMEOUT).connect_lazy(&endpoint, Some(tls.clone()))
 }
 
 pub(super) async fn channel(address: &str) -> Channel {

@@ -7,9 +7,10 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use consensusctl_client::ControlClient;
+use consensusctl_cluster::Access;
 use consensusctl_net::tls::{ClientTls, Issued, VALIDITY};
 
-use crate::support::{Lab, Mode, Node, eventually, is_installed};
+use crate::support::{Gateway, Lab, Mode, Node, eventually, is_installed};
 
 #[test]
 fn a_node_needs_its_own_certificate_and_errors_say_how_to_get_it() {
@@ -207,4 +208,64 @@ fn a_connection_ends_when_its_certificate_is_revoked_or_expires() {
     lab.start().ok();
     connect("alice", "1h");
     assert!(runtime.block_on(ending[0].ping()).is_err(), "a revocation lasts");
+}
+
+#[test]
+fn a_revocation_reaches_gateways_and_their_clients() {
+    for (protocol, nodes) in [("raft", 1), ("pbft", 4)] {
+        let lab = Lab::of(protocol, nodes, Mode::InProcess);
+        lab.start().ok();
+        // The gateway's host has only copies from before the revocation.
+        let copy = |name: &str| {
+            let copy = lab.dir.path().join(name);
+            fs::copy(lab.operator().with_file_name(name), &copy).unwrap();
+            copy.to_str().unwrap().to_owned()
+        };
+        let certify = |name: &str| {
+            lab.run(&["keys", "certify", "--client", name, "--host", "127.0.0.1"]).ok();
+            copy(&format!("client-{name}.pem"))
+        };
+        let [own, stolen, other] = ["gateway", "stolen", "other"].map(certify);
+        let old_ca = copy("authority.crt");
+        let config = lab.dir.path().join("gateway.toml");
+        fs::copy(lab.state_dir().join(&lab.name).join("cluster.toml"), &config).unwrap();
+        let key = lab.operator().with_file_name("client-1002.key");
+        let mut options =
+            vec!["--config", config.to_str().unwrap(), "--certificate", &own, "--client-ca", &old_ca];
+        options.extend(["--timeout", "30s"]);
+        if protocol == "pbft" {
+            options.extend(["--key", key.to_str().unwrap()]);
+        }
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let connect = |gateway: &Gateway, pem: &str| {
+            let ca = lab.operator().with_file_name("authority.crt");
+            let tls = Access::with_files(Some(&ca), Some(Path::new(pem))).unwrap().store;
+            let _entered = runtime.enter();
+            ControlClient::new(&gateway.address, tls.as_ref()).unwrap().with_timeout(crate::support::TIMEOUT)
+        };
+        let read = |client: &ControlClient| runtime.block_on(client.members());
+
+        let gateway = Gateway::start(&lab, &options);
+        let thief = connect(&gateway, &stolen);
+        let honest = connect(&gateway, &other);
+        eventually("the thief reads", || read(&thief).ok());
+        lab.run(&["keys", "revoke", "--client", "stolen"]).ok();
+        eventually("only the thief's connection ends", || read(&thief).err().and(read(&honest).ok()));
+
+        drop(gateway);
+        let gateway = Gateway::start(&lab, &options);
+        let thief = connect(&gateway, &stolen);
+        let honest = connect(&gateway, &other);
+        eventually("the restarted gateway serves", || {
+            assert!(read(&thief).is_err(), "{protocol}");
+            read(&honest).ok()
+        });
+
+        lab.run(&["keys", "revoke", "--client", "gateway"]).ok();
+        eventually("a client leaves a revoked server", || {
+            read(&honest).err().filter(|error| error.to_string().contains("its certificate is revoked"))
+        });
+        certify("gateway");
+        eventually("the gateway uses its new certificate", || read(&honest).ok());
+    }
 }

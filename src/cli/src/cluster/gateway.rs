@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use clap::Args;
 use consensusctl_client::Options;
-use consensusctl_cluster::config::{ClusterConfig, LogConfig, read_pair, read_public};
+use consensusctl_cluster::config::{ClusterConfig, LogConfig};
 use consensusctl_cluster::keys::Claim;
-use consensusctl_cluster::{Connector, gateway_connector, keys, listen, serve_gateway};
-use consensusctl_net::tls::ServerTls;
+use consensusctl_cluster::{Connector, GatewayTlsSource, gateway_connector, keys, listen, serve_gateway};
 use consensusctl_server::{DEFAULT_CALL_MEMORY, MIN_CALL_MEMORY, limit_call_memory};
 use serde_json::json;
 
@@ -59,7 +58,7 @@ pub(crate) struct GatewayArgs {
     /// The private key of --certificate, if it is in a file of its own
     #[arg(long, value_name = "FILE", requires = "certificate")]
     certificate_key: Option<PathBuf>,
-    /// Accept only callers with a certificate from this CA
+    /// Accept only callers with a certificate from this CA that the cluster has not revoked
     #[arg(long, value_name = "FILE", requires = "certificate")]
     client_ca: Option<PathBuf>,
     /// Of those, accept only this common name, `dns:NAME` or `uri:URI`; can be repeated
@@ -92,7 +91,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: GatewayArgs) -> CliResu
         &LogConfig { filter: LOG.to_owned(), ..LogConfig::default() },
     )?;
     let upstream = args.upstream(context).await?;
-    let tls = args.certificate.as_deref().map(|file| server_tls(file, &args)).transpose()?;
+    let tls = args.certificate.as_deref().map(|file| tls_source(file, &args).load()).transpose()?;
     let listener = listen("the gateway", &args.listen, "--listen ADDRESS")?;
     announce(context, &upstream, &listener)?;
     if args.client_ca.is_none() {
@@ -129,7 +128,10 @@ impl GatewayArgs {
         let file = context.config_file()?;
         let config = ClusterConfig::load(&file)?;
         let access = match &dir {
-            Some(dir) => context.select.given_access()?.map_or_else(|| dir.access(), Ok)?,
+            Some(dir) => context
+                .select
+                .given_access()?
+                .map_or_else(|| dir.access(), |given| given.with_revocations_of(&config, dir.path()))?,
             None => context.select.access_to(&config, &file)?,
         };
         let (connector, claim) = match &self.key {
@@ -147,16 +149,13 @@ impl GatewayArgs {
     }
 }
 
-/// Reads what the gateway's port needs for TLS.
-fn server_tls(file: &Path, args: &GatewayArgs) -> CliResult<ServerTls> {
-    let text = read_pair(file, args.certificate_key.as_deref().unwrap_or(file))?;
-    match &args.client_ca {
-        Some(ca) => {
-            ServerTls::for_clients(&text, read_public(ca)?, args.client_subject.iter().cloned().collect())
-        }
-        None => ServerTls::new(&text),
+fn tls_source(certificate: &Path, args: &GatewayArgs) -> GatewayTlsSource {
+    GatewayTlsSource {
+        certificate: certificate.to_owned(),
+        key: args.certificate_key.as_deref().unwrap_or(certificate).to_owned(),
+        client_ca: args.client_ca.clone(),
+        client_subjects: args.client_subject.iter().cloned().collect(),
     }
-    .map_err(|error| CliError::usage(format!("{} cannot be used for TLS: {error}", file.display())))
 }
 
 /// Prints the only line on standard output. From then on, clients can connect.

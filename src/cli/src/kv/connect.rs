@@ -51,7 +51,13 @@ impl ConnectArgs {
             }
             Selection::Local(_) => {
                 let cluster = context.supervised().await?;
-                let access = context.select.given_access()?.unwrap_or_else(|| cluster.access().clone());
+                let access = match context.select.given_access()? {
+                    Some(given) => given.with_revocations_of(
+                        &ClusterConfig::load(&cluster.dir().config())?,
+                        cluster.dir().path(),
+                    )?,
+                    None => cluster.access().clone(),
+                };
                 if self.key.is_none() {
                     return Ok(Connector::to_local(cluster.dir())?.with_access(access));
                 }

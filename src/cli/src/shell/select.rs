@@ -137,16 +137,16 @@ impl SelectArgs {
 
     /// How to connect to the nodes in a configuration file. The keys next to it come before the variables.
     pub(crate) fn access_to(&self, config: &ClusterConfig, file: &Path) -> CliResult<Access> {
-        if let Some(access) = self.given_access()? {
-            return Ok(access);
-        }
         let dir = file.parent().unwrap_or(Path::new(""));
+        if let Some(access) = self.given_access()? {
+            return Ok(access.with_revocations_of(config, dir)?);
+        }
         if self.tls_files() == [None, None]
             || config.pki.as_ref().map_or_else(|| operator_file(dir).exists(), |pki| pki.has_operator())
         {
             Ok(Access::of(config, dir)?)
         } else {
-            self.access()
+            Ok(self.access()?.with_revocations_of(config, dir)?)
         }
     }
 

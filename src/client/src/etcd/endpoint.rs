@@ -89,18 +89,13 @@ impl Endpoint {
             }
             (Some(_), _) => return Err(malformed("is not a valid address")),
         };
-        let scheme = if tls.is_some() { "https" } else { "http" };
-        let mut address = Address::from_shared(format!("{scheme}://{name}"))
+        let address = Address::from_shared(format!("http://{name}"))
             .map_err(|_| malformed("is not a valid address"))?;
         if address.uri().port_u16().is_none() {
             return Err(malformed("has no port"));
         }
-        if let Some(tls) = tls {
-            let tls = tls.to_host(address.uri().host().unwrap_or_default());
-            address = address.tls_config(tls).map_err(|error| refused(format!("cannot use TLS: {error}")))?;
-        }
         let address = address.initial_connection_window_size(CONNECTION_WINDOW);
-        let channel = address.connect_with_connector_lazy(Connector::new(CONNECT_TIMEOUT));
+        let channel = Connector::new(CONNECT_TIMEOUT).connect_lazy(&address, tls.cloned());
         Ok(Self { name, channel, metadata: CallMetadata::default() })
     }
 

@@ -7,14 +7,17 @@ use std::time::Duration;
 
 use consensusctl_coordination::{AttemptFailure, Retry};
 use consensusctl_kv::RangeRequest;
+use consensusctl_net::tls::Revocations;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt as _};
-use tokio::time::{sleep, sleep_until};
+use tokio::time::{sleep, sleep_until, timeout};
 use tonic::{Code, Response, Status};
 
 use super::any_node::AnyNode;
 use super::attempt::classify;
 use super::endpoint::{Connection, Endpoint, MAX_BRIEF_ANSWER_BYTES};
 use crate::Error;
+use crate::proto::pb::control::GetRevocationsRequest;
+use crate::proto::pb::control::control_service_client::ControlServiceClient;
 use crate::proto::pb::etcdserverpb as pb;
 use crate::proto::pb::etcdserverpb::cluster_client::ClusterClient;
 use crate::proto::pb::etcdserverpb::kv_client::KvClient;
@@ -25,6 +28,12 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The size limit for answers that list members or their alarms: room for a hundred members with long names.
 const MAX_LIST_BYTES: usize = 32 << 10;
+
+/// How long to wait for the revocations of the other nodes once enough have answered. Those may have missed one.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The size limit for the revocations of a node: about 130,000 certificates.
+const MAX_REVOCATION_BYTES: usize = 4 << 20;
 
 /// Asks the nodes of a cluster about themselves. Errors have etcd's form.
 #[derive(Debug)]
@@ -60,6 +69,37 @@ impl Maintenance {
         let (sizes, quotas): (Vec<_>, Vec<_>) =
             answers.take(needed).map(|it| (it.db_size, it.db_size_quota)).unzip().await;
         (sizes.len() == needed).then(|| [sizes, quotas].map(|mut all| *all.select_nth_unstable(needed / 2).1))
+    }
+
+    /// The revocations that f + 1 nodes report, perhaps without the `known` ones. `None` unless 2f + 1 nodes answer. So
+    /// Byzantine replicas can neither revoke a certificate, nor hide a revocation that the honest ones know.
+    pub async fn revocations(&self, known: &Revocations) -> Option<Revocations> {
+        let request = &GetRevocationsRequest { known: known.report().digest };
+        self.agreed_revocations(|node| async move {
+            let mut node = ControlServiceClient::new(node).max_decoding_message_size(MAX_REVOCATION_BYTES);
+            match node.get_revocations(request.clone()).await {
+                Ok(response) => Ok(Revocations::from_entries(&response.get_ref().entries)),
+                // The server is no node, but for example etcd.
+                Err(status) if status.code() == Code::Unimplemented => Ok(Revocations::default()),
+                Err(status) => Err(status),
+            }
+        })
+        .await
+    }
+
+    async fn agreed_revocations<F>(&self, ask: impl Fn(Connection) -> F) -> Option<Revocations>
+    where
+        F: Future<Output = Result<Revocations, Status>>,
+    {
+        let mut answers = self.ask_all(&ask);
+        let mut reports = Vec::new();
+        while reports.len() < 2 * self.votes - 1 {
+            reports.extend(answers.next().await?.ok());
+        }
+        while let Ok(Some(answer)) = timeout(STRAGGLER_TIMEOUT, answers.next()).await {
+            reports.extend(answer.ok());
+        }
+        Some(Revocations::agreed(&reports, self.votes))
     }
 
     /// The hash of the keys at a revision, which must not be 0. The response has no header.
@@ -211,6 +251,24 @@ mod tests {
 
     use super::*;
     use crate::Options;
+
+    #[tokio::test(start_paused = true)]
+    async fn one_replica_can_neither_invent_nor_hide_a_revocation() {
+        let nodes = AnyNode::new(&["a:1", "b:1", "c:1", "d:1"], Options::default()).unwrap();
+        let cluster = Maintenance { nodes, votes: 2, is_bft: true };
+        let invented = Some(Revocations::from_entries(&[1; 32]));
+        let real = Some(Revocations::from_entries(&[2; 32]));
+        for (answers, expected) in
+            [([&invented, &real, &real, &None], &real), ([&invented, &real, &None, &None], &None)]
+        {
+            let asked = Cell::new(0);
+            let ask = |_| {
+                let answer = answers[asked.replace(asked.get() + 1).min(3)].clone();
+                std::future::ready(answer.ok_or_else(|| Status::unavailable("")))
+            };
+            assert_eq!(cluster.agreed_revocations(ask).await, *expected);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn neither_the_answer_nor_the_refusal_of_one_replica_counts() {

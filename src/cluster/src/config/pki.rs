@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use consensusctl_core::NodeId;
-use consensusctl_net::tls::{CredentialFiles, ID, Subjects, TrustPolicy};
+use consensusctl_net::tls::{ClientFiles, CredentialFiles, CrlFile, ID, Subjects, TrustPolicy};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -29,6 +29,7 @@ pub struct Pki {
 #[serde(deny_unknown_fields)]
 struct Members {
     ca: PathBuf,
+    crl: Option<PathBuf>,
     subject: Option<String>,
     #[serde(default)]
     subjects: BTreeMap<String, String>,
@@ -49,6 +50,7 @@ struct Operators {
 #[serde(deny_unknown_fields)]
 struct Clients {
     ca: PathBuf,
+    crl: Option<PathBuf>,
     subjects: BTreeSet<String>,
 }
 
@@ -92,12 +94,13 @@ impl Pki {
 
     /// The files that a node needs, also to check the others as a client would.
     fn node_paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
-        let Self { crls, members: Members { ca, cert, key, .. }, operators, clients, server, .. } = self;
+        let Self { crls, members: Members { ca, crl, cert, key, .. }, operators, clients, server, .. } = self;
         let server = server.iter_mut().flat_map(|Server { ca, cert, key }| [ca, cert, key]);
         [ca, cert, key, &mut operators.ca]
             .into_iter()
             .chain(crls)
-            .chain(clients.iter_mut().map(|it| &mut it.ca))
+            .chain(crl)
+            .chain(clients.iter_mut().flat_map(|it| it.crl.iter_mut().chain([&mut it.ca])))
             .chain(server)
     }
 
@@ -130,16 +133,33 @@ impl Pki {
             operators: operators.subjects.clone(),
             clients: clients.as_ref().map(|clients| clients.subjects.clone()).unwrap_or_default(),
         };
+        // The policy says what follows if the list of a role is missing.
+        let role_crl = |path: &PathBuf| {
+            let path = for_node(path, id);
+            read_crl(&path).unwrap_or(CrlFile { path, contents: Vec::new() })
+        };
         let policy = TrustPolicy {
             member_ca: public(&members.ca)?,
             operator_ca: public(&operators.ca)?,
             client_ca: clients.as_ref().map(|clients| public(&clients.ca)).transpose()?,
             subjects: Some(subjects),
-            crls: crls.iter().map(public).collect::<Result<_>>()?,
+            crls: crls.iter().map(|path| read_crl(&for_node(path, id))).collect::<Result<_>>()?,
+            member_crl: members.crl.as_ref().map(role_crl),
+            client_crl: clients.as_ref().and_then(|clients| clients.crl.as_ref()).map(role_crl),
             revoked: revoked.iter().filter_map(|text| serial(text)).collect(),
+            ..TrustPolicy::default()
         };
         let server = server.as_ref().map(|server| pair(&server.cert, &server.key)).transpose()?;
         Ok(CredentialFiles { member: pair(&members.cert, &members.key)?, server, policy })
+    }
+
+    /// Adds its revocations to the files of a client, as far as the lists are on the client's host.
+    pub(crate) fn add_revocations(&self, files: &mut ClientFiles) -> Result<()> {
+        files.revoked.extend(self.revoked.iter().filter_map(|text| serial(text)));
+        for path in self.crls.iter().filter(|path| path.exists()) {
+            files.crls.push(read_crl(path)?);
+        }
+        Ok(())
     }
 
     /// The CA with which clients check nodes.
@@ -152,10 +172,9 @@ impl Pki {
         self.operators.key.exists()
     }
 
-    /// The operator's certificate and private key, if the key is on this host.
-    pub(crate) fn read_operator(&self) -> Result<Option<Zeroizing<String>>> {
-        let Operators { cert, key, .. } = &self.operators;
-        self.has_operator().then(|| read_pair(cert, key)).transpose()
+    /// The files with the operator's certificate and private key, if the key is on this host.
+    pub(crate) fn operator_files(&self) -> Option<(&Path, &Path)> {
+        self.has_operator().then_some((&self.operators.cert, &self.operators.key))
     }
 }
 
@@ -168,6 +187,11 @@ pub fn for_node(path: &Path, id: u64) -> PathBuf {
 fn serial(text: &str) -> Option<String> {
     let digits = text.trim_start_matches("0x").replace(':', "").trim_start_matches('0').to_ascii_lowercase();
     (!digits.is_empty() && digits.chars().all(|c| c.is_ascii_hexdigit())).then_some(digits)
+}
+
+fn read_crl(path: &Path) -> Result<CrlFile> {
+    let contents = std::fs::read(path).map_err(|error| Error::at("cannot read", path, &error))?;
+    Ok(CrlFile { path: path.to_owned(), contents })
 }
 
 /// Reads a PEM file without secrets.

@@ -55,14 +55,23 @@ impl EtcdFlags {
         Ok(path.to_string_lossy().into_owned())
     }
 
+    /// Adds the revocation list in a flag to the section of a role, if the flag is given.
+    fn with_crl(&self, mut role: Table, flag: &str) -> Result<Table> {
+        if !self.text(flag).is_empty() {
+            role.insert("crl".to_owned(), self.file(flag)?.into());
+        }
+        Ok(role)
+    }
+
     pub(super) fn pki(&self, config: &ClusterConfig) -> Result<Table> {
         let members = if self.peers(config)? == Peers::Certified {
-            toml! {
+            let members = toml! {
                 ca = (self.file("peer-trusted-ca-file")?)
                 cert = (self.file("peer-cert-file")?)
                 key = (self.file("peer-key-file")?)
                 subjects = (subjects(&config.members))
-            }
+            };
+            self.with_crl(members, "peer-crl-file")?
         } else {
             toml! {
                 ca = CA
@@ -71,10 +80,7 @@ impl EtcdFlags {
                 subject = (format!("node-{ID}{SUBJECT_DOMAIN}"))
             }
         };
-        let crls =
-            ["client-crl-file", "peer-crl-file"].into_iter().filter(|name| !self.text(name).is_empty());
         let mut pki = toml! {
-            crls = (crls.map(|name| self.file(name)).collect::<Result<Vec<_>>>()?)
             members = members
             [operators]
             ca = CA
@@ -91,11 +97,11 @@ impl EtcdFlags {
             });
         }
         if config.client_tls == ClientPolicy::Certificate {
-            pki.extend(toml! {
-                [clients]
+            let clients = toml! {
                 ca = (self.file("trusted-ca-file")?)
                 subjects = (if self.is_set("client-cert-auth") { vec!["*", "cn:*"] } else { vec!["*"] })
-            });
+            };
+            pki.insert("clients".to_owned(), self.with_crl(clients, "client-crl-file")?.into());
         }
         Ok(toml! { pki = pki })
     }

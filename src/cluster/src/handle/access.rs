@@ -1,13 +1,13 @@
 //! [`Access`]: how commands on this machine authenticate to a cluster's nodes.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use consensusctl_client::{ControlClient, Error as ClientError};
-use consensusctl_net::tls::{ClientPolicy, ClientTls, InvalidCredentials};
+use consensusctl_net::tls::{ClientFiles, ClientPolicy, ClientTls, InvalidCredentials, revoked_in};
 
 use crate::config::ClusterConfig;
 use crate::config::key_file::read_private;
-use crate::config::pki::{read_pair, read_public};
+use crate::config::pki::{Pki, read_pair};
 use crate::pki::certificates::{ca_file, operator_file};
 use crate::{Error, Result};
 
@@ -18,29 +18,24 @@ pub struct Access {
     pub store: Option<ClientTls>,
     /// For status, evidence and faults. They need the operator's certificate.
     pub control: Option<ClientTls>,
+    /// The files that the user has named.
+    named: Option<Box<ClientSource>>,
 }
 
 impl Access {
     /// The access to the cluster of a configuration, with the certificates in the directory `keys` next to it. If the
     /// operator's certificate is not there, nodes refuse what only the operator can do.
     pub fn of(config: &ClusterConfig, dir: &Path) -> Result<Self> {
-        let (operator, ca) = (operator_file(dir), ca_file(dir));
-        let control = if let Some(pki) = &config.pki {
-            let (ca, own) = (pki.server_ca(), pki.read_operator()?);
-            let tls = ClientTls::new(&read_public(ca)?, own.as_ref().map(|text| text.as_str()));
-            Some(tls.map_err(|error| {
-                Error::usage(format!(
-                    "the files in [pki.operators] or {} cannot be used: {error}",
-                    ca.display()
-                ))
-            })?)
+        let operator = operator_file(dir);
+        let ca = ca_file(dir);
+        let source = if let Some(pki) = &config.pki {
+            Some(ClientSource::new(pki.server_ca(), pki.operator_files()))
         } else if operator.exists() {
-            Some(ClientTls::issued(&read_private(&operator)?).map_err(|error| unusable(&operator, &error))?)
-        } else if ca.exists() {
-            Some(Self::checking(&ca, None)?)
+            Some(ClientSource::Issued(operator))
         } else {
-            None
+            ca.exists().then(|| ClientSource::new(&ca, None))
         };
+        let control = source.map(|source| source.open(RevocationSource::of(config, dir))).transpose()?;
         let store = if config.client_tls == ClientPolicy::Optional { None } else { control.clone() };
         if store.is_none() && config.client_tls != ClientPolicy::Optional {
             return Err(Error::usage(format!(
@@ -51,38 +46,37 @@ impl Access {
             .hint("copy the file from the directory in which `cluster new` has written the configuration, or name it with \
                    --cacert FILE"));
         }
-        Ok(Self { store, control })
+        Ok(Self { store, control, named: None })
     }
 
     /// The access with these files: the certificate of the cluster's CA, and a client's private key with its
     /// certificate.
     pub fn with_files(ca: Option<&Path>, own: Option<&Path>) -> Result<Self> {
-        let tls = match (ca, own) {
-            (None, None) => None,
-            (Some(ca), own) => Some(Self::checking(ca, own)?),
-            // A file that the cluster's CA has issued contains the CA's certificate.
+        match (ca, own) {
+            (None, None) => Ok(Self::default()),
+            (Some(ca), own) => Self::with_pair(ca, own.zip(own)),
             (None, Some(own)) => {
-                Some(ClientTls::issued(&read_private(own)?).map_err(|error| unusable(own, &error))?)
+                Self::with_source(ClientSource::Issued(own.to_owned()), RevocationSource::None)
             }
-        };
-        Ok(Self { store: tls.clone(), control: tls })
+        }
     }
 
     /// The access with the certificate of a CA, and perhaps a client's certificate and private key, in one file or two.
     pub fn with_pair(ca: &Path, own: Option<(&Path, &Path)>) -> Result<Self> {
-        let private = own.map(|(cert, key)| read_pair(cert, key)).transpose()?;
-        let tls = ClientTls::new(&read_public(ca)?, private.as_ref().map(|text| text.as_str()));
-        let tls = Some(tls.map_err(|error| unusable(own.map_or(ca, |(cert, _)| cert), &error))?);
-        Ok(Self { store: tls.clone(), control: tls })
+        Self::with_source(ClientSource::new(ca, own), RevocationSource::None)
     }
 
-    fn checking(ca: &Path, own: Option<&Path>) -> Result<ClientTls> {
-        let text = std::fs::read_to_string(ca)
-            .map_err(|error| Error::usage(format!("{}: {error}", ca.display())))?;
-        let private = own.map(read_private).transpose()?;
-        let file = own.unwrap_or(ca);
-        ClientTls::new(&text, private.as_ref().map(|text| text.as_str()))
-            .map_err(|error| unusable(file, &error))
+    /// Adds the revocations of the configuration in `dir` to an access with files that the user has named.
+    pub fn with_revocations_of(self, config: &ClusterConfig, dir: &Path) -> Result<Self> {
+        match self.named {
+            Some(source) => Self::with_source(*source, RevocationSource::of(config, dir)),
+            None => Ok(self),
+        }
+    }
+
+    fn with_source(source: ClientSource, revocations: RevocationSource) -> Result<Self> {
+        let tls = Some(source.clone().open(revocations)?);
+        Ok(Self { store: tls.clone(), control: tls, named: Some(Box::new(source)) })
     }
 
     /// A client for the control calls of a node. Must be called within a tokio runtime.
@@ -91,6 +85,72 @@ impl Access {
     }
 }
 
-fn unusable(file: &Path, error: &InvalidCredentials) -> Error {
+/// Where the certificates of a client are.
+#[derive(Clone, Debug)]
+enum ClientSource {
+    /// A file from the cluster's CA, which contains the CA's certificate.
+    Issued(PathBuf),
+    /// The CA's certificate, and perhaps the client's certificate and private key.
+    Separate { ca: PathBuf, own: Option<(PathBuf, PathBuf)> },
+}
+
+/// Where a client finds revocations, apart from those in the files of its certificates.
+enum RevocationSource {
+    None,
+    /// The certificate of the cluster's own CA, which need not be on this host.
+    CaFile(PathBuf),
+    Pki(Box<Pki>),
+}
+
+impl RevocationSource {
+    fn of(config: &ClusterConfig, dir: &Path) -> Self {
+        config.pki.clone().map_or_else(|| Self::CaFile(ca_file(dir)), Self::Pki)
+    }
+}
+
+impl ClientSource {
+    fn new(ca: &Path, own: Option<(&Path, &Path)>) -> Self {
+        Self::Separate { ca: ca.to_owned(), own: own.map(|(cert, key)| (cert.to_owned(), key.to_owned())) }
+    }
+
+    /// Reads the files now, and again while the client runs.
+    fn open(self, revocations: RevocationSource) -> Result<ClientTls> {
+        let tls = ClientTls::of(self.read(&revocations)?).map_err(|error| self.unusable(&error))?;
+        Ok(tls.following(move || self.read(&revocations).map_err(|error| error.message)))
+    }
+
+    fn read(&self, revocations: &RevocationSource) -> Result<ClientFiles> {
+        let mut files = match self {
+            Self::Issued(file) => {
+                ClientFiles::issued(&read_private(file)?).map_err(|error| self.unusable(&error))?
+            }
+            Self::Separate { ca, own } => {
+                let ca = std::fs::read_to_string(ca)
+                    .map_err(|error| Error::usage(format!("{}: {error}", ca.display())))?;
+                let own = own.as_ref().map(|(cert, key)| read_pair(cert, key)).transpose()?;
+                ClientFiles::new(&ca, own.as_ref().map(|text| text.as_str()))
+            }
+        };
+        match revocations {
+            RevocationSource::None => {}
+            RevocationSource::CaFile(file) => {
+                files.revoked.extend(revoked_in(&std::fs::read_to_string(file).unwrap_or_default()));
+            }
+            RevocationSource::Pki(pki) => pki.add_revocations(&mut files)?,
+        }
+        Ok(files)
+    }
+
+    fn unusable(&self, error: &InvalidCredentials) -> Error {
+        match self {
+            _ if matches!(error, InvalidCredentials::NoCrl(_)) => Error::usage(error.to_string()),
+            Self::Issued(file)
+            | Self::Separate { own: Some((file, _)), .. }
+            | Self::Separate { ca: file, own: None } => unusable(file, error),
+        }
+    }
+}
+
+pub(crate) fn unusable(file: &Path, error: &InvalidCredentials) -> Error {
     Error::usage(format!("{} cannot be used for TLS: {error}", file.display()))
 }

@@ -5,7 +5,7 @@
 //! | file | contents | needed by |
 //! |---|---|---|
 //! | `authority.key` | the private key of the cluster's CA | whoever issues certificates |
-//! | `authority.crt` | the CA's certificate, which is public | clients that use TLS |
+//! | `authority.crt` | the CA's certificate and the revoked serial numbers, which are public | clients that use TLS |
 //! | `operator.pem` | the operator's private key and certificate, and the CA's | whoever injects faults |
 //! | `client-NAME.pem` | the same for a client | this client |
 //! | `clients.txt` | the serial number and name of each client's certificate, and which are revoked | whoever issues certificates |
@@ -109,9 +109,9 @@ pub fn certify(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> 
         generate_ca(&dir.join(KEYS).join(CA_KEY))?;
     }
     let ca = load_ca(dir, terms)?;
-    replace(&ca_file(dir), ca.trusted())?;
+    replace(&ca_file(dir), &with_revocations(dir, ca.trusted())?)?;
     let issued = ca.issue_to_operator().map_err(|error| cannot_issue(&error))?;
-    replace(&operator_file(dir), &issued)?;
+    replace(&operator_file(dir), &with_revocations(dir, &issued)?)?;
     // A member that was added elsewhere has no last certificate here.
     let mut terms = terms.clone();
     if terms.keeps_hosts {
@@ -139,13 +139,16 @@ pub(crate) fn certify_node(dir: &Path, member: &MemberConfig, terms: &Certificat
     let hosts =
         [member.host(), host_of(member.client_address())].into_iter().chain(further.map(String::as_str));
     let certificate = load_ca(dir, terms)?.issue_to_node(NodeId(member.id), hosts);
-    // These lines come first, so that a file that is copied only in part cannot lack them.
-    let revoked: String =
-        clients(dir)?.split_inclusive('\n').filter(|line| line.starts_with(REVOKED)).collect();
-    replace(
-        &certificate_file(dir, member.id),
-        &(revoked + &certificate.map_err(|error| cannot_issue(&error))?),
-    )
+    let certificate = certificate.map_err(|error| cannot_issue(&error))?;
+    replace(&certificate_file(dir, member.id), &with_revocations(dir, &certificate)?)
+}
+
+/// A PEM file with a line for each revoked certificate. Other programs skip such lines. They come first, so that a file
+/// that is copied only in part cannot lack them.
+fn with_revocations(dir: &Path, pem: &str) -> Result<String> {
+    let clients = clients(dir)?;
+    let revoked = clients.split_inclusive('\n').filter(|line| line.starts_with(REVOKED));
+    Ok(revoked.chain([pem]).collect())
 }
 
 /// A step of replacing the CA of a running cluster. After each, all nodes get their new certificates. Nodes with old

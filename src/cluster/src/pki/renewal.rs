@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use consensusctl_client::Error as ClientError;
-use consensusctl_net::tls::VALIDITY;
+use consensusctl_net::tls::{RELOAD, VALIDITY};
 use consensusctl_server::Handle;
 use consensusctl_telemetry::ConfigurationReport;
 use futures_util::future::join_all;
@@ -24,8 +24,6 @@ use crate::config::key_file::read_private;
 use crate::config::{ClusterConfig, MemberConfig};
 use crate::{Access, ClusterDir, Error, Result, StatusCollector, node_list};
 
-/// How often a node reads its file.
-const RELOAD: Duration = Duration::from_secs(1);
 /// How often a supervisor checks whether certificates are due.
 const CHECK: Duration = Duration::from_secs(10);
 /// How long a node may take to store a certificate.
@@ -34,17 +32,22 @@ const STORE: Duration = Duration::from_secs(10);
 /// Keeps a node's credentials equal to their files. While these are not usable, the node reports that.
 pub(crate) async fn follow_files(node: Handle, source: watch::Receiver<CredentialSource>) -> Infallible {
     let mut last = None;
+    let mut is_unusable = false;
     loop {
         let source = source.borrow().clone();
         if let Ok((files, source)) = spawn_blocking(move || (source.read(), source)).await
-            && (last.as_ref() != Some(&files) || node.has_unusable_files())
+            && (last.as_ref() != Some(&files) || is_unusable)
         {
             let replace = |files| node.credentials().replace(&files).map_err(|why| source.invalid(why));
             let problem = files.clone().and_then(replace).err();
             if problem.is_none() && last.is_some() {
                 tracing::info!("uses the new certificate in {}", source.file.display());
             }
-            node.set_unusable_files(problem.map(|error| error.message));
+            is_unusable = problem.is_some();
+            node.set_unusable_files(match problem {
+                Some(error) => Some(format!("keeps its certificate: {error}")),
+                None => node.credentials().list_problem().map(|problem| problem.to_string()),
+            });
             last = Some(files);
         }
         sleep(RELOAD).await;

@@ -284,10 +284,7 @@ impl NodeStatus {
             ProblemKind::CertificateDue,
             days.map(|days| format!("its certificate expires within {days}")),
         );
-        report(
-            ProblemKind::UnusableFiles,
-            self.unusable_files.as_ref().map(|why| format!("keeps its certificate: {why}")),
-        );
+        report(ProblemKind::UnusableFiles, self.unusable_files.clone());
         let overridden = self.overridden();
         report(
             ProblemKind::OutdatedFile,

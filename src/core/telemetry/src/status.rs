@@ -74,7 +74,7 @@ pub struct NodeStatus {
     pub client_port_is_closed: bool,
     /// Its links and its disk.
     pub measurements: Measurements,
-    /// Why it cannot use the files with its certificates as they are now.
+    /// What is wrong with the files of its certificates and revocation lists.
     pub unusable_files: Option<String>,
     /// The serial numbers of the certificates that its files revoke, apart from revocation lists.
     pub revoked: Vec<String>,

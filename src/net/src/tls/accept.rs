@@ -76,6 +76,9 @@ pub async fn accept(stream: TcpStream, tls: &ServerTls) -> io::Result<ServerStre
     let addresses = stream.connect_info();
     let stream = TlsAcceptor::from(tls.config()).accept(stream).await?;
     let (socket, connection) = stream.get_ref();
+    if connection.peer_certificates().is_some() {
+        tls.wait_for_policy().await;
+    }
     // Also for a resumed session, whose certificate the library does not check again.
     let trusted = connection
         .peer_certificates()

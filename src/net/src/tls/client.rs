@@ -1,22 +1,89 @@
-//! [`ClientTls`]: what a client uses for TLS. [`ClientPolicy`]: which clients a port accepts.
+//! [`ClientTls`]: what a client uses for TLS.
+//!
+//! A client checks a server's chain as a node checks a caller's, and then the host name. While a connection is open, the
+//! client reads its files again once a second, and closes the connection if it no longer trusts the server.
 
-use std::fmt;
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{fmt, io};
 
-use rustls::RootCertStore;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tonic::transport::{Certificate, ClientTlsConfig, Identity};
+use futures_util::future::BoxFuture;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, verify_server_name};
+use rustls::crypto::{WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, DigitallySignedStruct, SignatureScheme};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use zeroize::Zeroizing;
 
-use super::credentials::{HANDSHAKE_TIMEOUT, InvalidCredentials, split};
-use super::{Issued, PeerIdentity, is_due};
+use super::authorities::{Authorities, Purpose};
+use super::credentials::{HANDSHAKE_TIMEOUT, InvalidCredentials, certified_key, split};
+use super::{CrlFile, Issued, Revocations, is_due, revoked_in};
 
-/// The CA whose nodes a client accepts, and the client's own certificate if it has one.
+/// How often nodes, gateways and clients read their files.
+pub const RELOAD: Duration = Duration::from_secs(1);
+
+/// The contents of a client's files.
+#[derive(Clone, PartialEq, Eq)]
+pub struct ClientFiles {
+    ca: String,
+    own: Option<Zeroizing<String>>,
+    /// Certificate revocation lists.
+    pub crls: Vec<CrlFile>,
+    /// Revoked [serial numbers](Issued::serial).
+    pub revoked: BTreeSet<String>,
+}
+
+impl ClientFiles {
+    /// Takes PEM files: the certificate of a CA, and a private key with its certificate.
+    pub fn new(ca: &str, own: Option<&str>) -> Self {
+        Self {
+            ca: ca.to_owned(),
+            own: own.map(|text| text.to_owned().into()),
+            crls: Vec::new(),
+            revoked: own.into_iter().chain([ca]).flat_map(revoked_in).collect(),
+        }
+    }
+
+    /// Takes a file that a [CA](super::CertificateAuthority) has issued. It includes the CA's certificate.
+    pub fn issued(text: &str) -> Result<Self, InvalidCredentials> {
+        let (own, ca) = split(text)?;
+        Ok(Self::new(ca, Some(own)))
+    }
+}
+
+/// Reads a client's files, or says why it cannot.
+type ReadFiles = dyn Fn() -> Result<ClientFiles, String> + Send + Sync;
+
+/// The CA whose nodes a client accepts, and the client's own certificate if it has one. All clones change together.
 #[derive(Clone)]
 pub struct ClientTls {
-    config: ClientTlsConfig,
-    certificates: Arc<[Issued]>,
+    state: Arc<Mutex<State>>,
+    read_files: Option<Arc<ReadFiles>>,
+}
+
+struct State {
+    files: ClientFiles,
+    read_at: Instant,
+    /// Why the files could not be used when they were last read.
+    problem: Option<String>,
+    settings: Arc<Settings>,
+}
+
+#[derive(Clone, Debug)]
+struct Settings {
+    authorities: Arc<Authorities>,
+    /// These only grow, so that a file that is lost or outdated brings no certificate back.
+    revocations: Revocations,
+    own: Option<Arc<CertifiedKey>>,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl fmt::Debug for ClientTls {
@@ -29,88 +96,247 @@ impl fmt::Debug for ClientTls {
 impl ClientTls {
     /// Reads PEM files: the certificate of a CA, and a private key with its certificate.
     pub fn new(ca: &str, own: Option<&str>) -> Result<Self, InvalidCredentials> {
-        let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
-            roots.add(certificate?)?;
-        }
-        if roots.is_empty() {
-            return Err(InvalidCredentials::NoCertificate);
-        }
-        let config =
-            ClientTlsConfig::new().ca_certificate(Certificate::from_pem(ca)).timeout(HANDSHAKE_TIMEOUT);
-        let read = |text: &str| -> Vec<_> {
-            CertificateDer::pem_slice_iter(text.as_bytes())
-                .flatten()
-                .filter_map(|der| Issued::parse(&der))
-                .collect()
-        };
-        // A bundle may still have CAs that were replaced.
-        let newest_ca = read(ca).into_iter().max_by_key(Issued::time_left);
-        let certificates = own.into_iter().flat_map(read).chain(newest_ca).collect();
-        let Some(own) = own else { return Ok(Self { config, certificates }) };
-        PrivateKeyDer::from_pem_slice(own.as_bytes())?;
-        CertificateDer::from_pem_slice(own.as_bytes())?;
-        Ok(Self { config: config.identity(Identity::from_pem(own, own)), certificates })
+        Self::of(ClientFiles::new(ca, own))
     }
 
     /// Reads a file that a [CA](super::CertificateAuthority) has issued. It includes the CA's certificate.
     pub fn issued(text: &str) -> Result<Self, InvalidCredentials> {
-        let (own, ca) = split(text)?;
-        Self::new(ca, Some(own))
+        Self::of(ClientFiles::issued(text)?)
+    }
+
+    /// Checks the files, and uses them.
+    pub fn of(files: ClientFiles) -> Result<Self, InvalidCredentials> {
+        let settings = Arc::new(Settings::new(&files, Revocations::default())?);
+        let state = State { files, read_at: Instant::now(), problem: None, settings };
+        Ok(Self { state: Arc::new(Mutex::new(state)), read_files: None })
+    }
+
+    /// Follows changes of the files. While they cannot be used, the last ones stay in use.
+    #[must_use]
+    pub fn following(
+        self,
+        read_files: impl Fn() -> Result<ClientFiles, String> + Send + Sync + 'static,
+    ) -> Self {
+        Self { read_files: Some(Arc::new(read_files)), ..self }
+    }
+
+    /// Distrusts these certificates, too.
+    pub fn revoke(&self, revocations: &Revocations) {
+        let mut state = self.lock();
+        let mut settings = Settings::clone(&state.settings);
+        if settings.revocations.merge(revocations) {
+            state.settings = Arc::new(settings);
+        }
+    }
+
+    /// All revocations that it knows.
+    pub async fn revocations(&self) -> Revocations {
+        self.current().await.revocations.clone()
     }
 
     /// The time left of the first of its certificates, including the CA's, that should have been renewed.
     pub fn due_in(&self) -> Option<Duration> {
-        self.certificates
-            .iter()
+        let settings = Arc::clone(&self.lock().settings);
+        let own = settings.own.iter().flat_map(|own| &own.cert).filter_map(Issued::parse);
+        own.chain(settings.authorities.newest().cloned())
             .filter(|it| is_due((it.time_left(), it.validity())))
-            .map(Issued::time_left)
+            .map(|it| it.time_left())
             .min()
     }
 
-    /// The settings for connecting to a host. Its certificate must name the host, which can be an address.
-    pub fn to_host(&self, host: &str) -> ClientTlsConfig {
-        self.config.clone().domain_name(host.trim_matches(['[', ']']))
+    /// Performs the handshake with a host. Its certificate must name the host, which can be an address.
+    pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+        self,
+        host: &str,
+        stream: S,
+    ) -> io::Result<ClientStream<S>> {
+        let host =
+            ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
+        let settings = self.current().await;
+        let connector = TlsConnector::from(Arc::new(settings.config().map_err(io::Error::other)?));
+        let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the TLS handshake has timed out");
+        let stream =
+            timeout(HANDSHAKE_TIMEOUT, connector.connect(host, stream)).await.map_err(timed_out)??;
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
+        Ok(ClientStream { stream, trusted: Ok(Box::pin(self.distrusted(chain))) })
     }
-}
 
-/// Which clients a node accepts. Members of the cluster always use TLS, with a certificate.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ClientPolicy {
-    /// With and without TLS.
-    #[default]
-    Optional,
-    /// Only with TLS.
-    Required,
-    /// Only with a certificate that the cluster's CA has issued.
-    Certificate,
-}
-
-impl ClientPolicy {
-    /// All policies.
-    pub const ALL: [Self; 3] = [Self::Optional, Self::Required, Self::Certificate];
-
-    /// The name in the configuration.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Optional => "optional",
-            Self::Required => "required",
-            Self::Certificate => "certificate",
+    /// Completes when the chain of a server is no longer accepted, with the reason.
+    async fn distrusted(self, chain: Vec<CertificateDer<'static>>) -> rustls::Error {
+        // The handshake has just checked it, and most connections end sooner.
+        sleep(RELOAD).await;
+        loop {
+            let settings = self.current().await;
+            let recheck_at = Instant::now() + settings.authorities.recheck_in(&chain);
+            if let Err(error) = settings.verify(&chain) {
+                return error;
+            }
+            while Instant::now() < recheck_at && Arc::ptr_eq(&settings, &self.current().await) {
+                sleep(RELOAD).await;
+            }
         }
     }
 
-    /// Checks a caller. The error says what it needs.
-    pub fn check(self, caller: &PeerIdentity) -> Result<(), &'static str> {
-        match self {
-            Self::Required | Self::Certificate if !caller.is_encrypted => Err(
-                "this port accepts only clients that use TLS: connect to https://, and check the node with the \
-                 cluster's CA certificate, keys/authority.crt",
-            ),
-            Self::Certificate if !caller.has_certificate() => Err(
-                "this port accepts only clients with a certificate from the cluster's CA: `consensusctl keys \
-                 certify --client` issues them. With [pki], its issuer and subject must be in [pki.clients]",
-            ),
-            _ => Ok(()),
+    /// The settings, after the files were read again if that is due.
+    async fn current(&self) -> Arc<Settings> {
+        if let Some(read_files) = self.read_files.clone().filter(|_| self.lock().begin_reload()) {
+            let this = self.clone();
+            let reload = move || {
+                let files = read_files();
+                this.lock().reload(files);
+            };
+            // This fails only if the runtime is shutting down.
+            let _ = tokio::task::spawn_blocking(reload).await;
         }
+        Arc::clone(&self.lock().settings)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    /// Whether the caller should read the files now.
+    fn begin_reload(&mut self) -> bool {
+        let is_due = self.read_at.elapsed() >= RELOAD;
+        if is_due {
+            self.read_at = Instant::now();
+        }
+        is_due
+    }
+
+    fn reload(&mut self, files: Result<ClientFiles, String>) {
+        let problem = files.and_then(|files| self.replace(files).map_err(|why| why.to_string())).err();
+        if problem != self.problem
+            && let Some(problem) = &problem
+        {
+            tracing::warn!("keeps the certificates with which it connects to the cluster: {problem}");
+        }
+        self.problem = problem;
+    }
+
+    fn replace(&mut self, files: ClientFiles) -> Result<(), InvalidCredentials> {
+        if files != self.files {
+            self.settings = Arc::new(Settings::new(&files, self.settings.revocations.clone())?);
+            self.files = files;
+        }
+        Ok(())
+    }
+}
+
+impl Settings {
+    fn new(files: &ClientFiles, mut revocations: Revocations) -> Result<Self, InvalidCredentials> {
+        let authorities = Arc::new(Authorities::new(&files.ca)?);
+        if authorities.issued.is_empty() {
+            return Err(InvalidCredentials::NoCertificate);
+        }
+        revocations.add_serials(&files.revoked);
+        for file in &files.crls {
+            file.parse()?.iter().for_each(|list| revocations.add_list(list));
+        }
+        let own = files.own.as_ref().map(|text| certified_key(text)).transpose()?;
+        let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms;
+        Ok(Self { authorities, revocations, own, algorithms })
+    }
+
+    fn config(self: Arc<Self>) -> Result<ClientConfig, rustls::Error> {
+        let own = self.own.clone();
+        let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+            .with_safe_default_protocol_versions()?
+            .dangerous()
+            .with_custom_certificate_verifier(self);
+        let mut config = match own {
+            Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+            None => builder.with_no_client_auth(),
+        };
+        config.alpn_protocols = vec![b"h2".to_vec()];
+        // A resumed session would skip the check of the certificate.
+        config.resumption = Resumption::disabled();
+        Ok(config)
+    }
+
+    fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+        self.authorities.verify(chain, Purpose::Server, &self.revocations)
+    }
+}
+
+impl ServerCertVerifier for Settings {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        host: &ServerName<'_>,
+        _ocsp: &[u8],
+        _now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        self.verify(&[std::slice::from_ref(own), intermediates].concat())?;
+        verify_server_name(&own.try_into()?, host)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+/// A client's connection. Reads fail once the server is no longer trusted, and HTTP/2 always waits for a read.
+pub(crate) struct ClientStream<S> {
+    stream: TlsStream<S>,
+    /// Waits for the end of the trust, or says why the trust has ended.
+    trusted: Result<BoxFuture<'static, rustls::Error>, rustls::Error>,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ClientStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if let Ok(distrusted) = &mut self.trusted
+            && let Poll::Ready(reason) = distrusted.as_mut().poll(context)
+        {
+            self.trusted = Err(reason);
+        }
+        if let Err(reason) = &self.trusted {
+            return Poll::Ready(Err(io::Error::other(reason.clone())));
+        }
+        Pin::new(&mut self.stream).poll_read(context, buf)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }

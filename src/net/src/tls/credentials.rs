@@ -1,6 +1,5 @@
 //! [`Credentials`]: what a node uses for TLS.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,9 +18,11 @@ use tokio::time::timeout;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 use zeroize::Zeroizing;
 
+use super::authorities::RECHECK;
 use super::peer::PeerVerifier;
+use super::problem::describe;
 use super::trust::{Certified, Trust};
-use super::{Issued, Subjects, TrustPolicy};
+use super::{Issued, ListProblem, REVOKED, RevocationReport, TrustPolicy, revoked_in};
 
 /// The protocols above TLS that a port serves, in order of preference.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
@@ -29,14 +30,8 @@ const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 /// How long the other end may take for a handshake. A busy machine needs a few milliseconds.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The longest time between two checks of an open connection's certificate. The wall clock can jump.
-const RECHECK: Duration = Duration::from_mins(10);
-
 /// The beginning of a certificate in a PEM file.
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
-
-/// The beginning of a line with a revoked serial number, in a file that the cluster's CA has issued.
-pub const REVOKED: &str = "revoked ";
 
 /// A node's private keys with their certificates, and whom it trusts. All clones change together.
 #[derive(Clone, Debug)]
@@ -65,7 +60,7 @@ impl CredentialFiles {
             member_ca: ca.to_owned(),
             operator_ca: ca.to_owned(),
             client_ca: Some(ca.to_owned()),
-            revoked: text.lines().filter_map(|line| line.strip_prefix(REVOKED)).map(str::to_owned).collect(),
+            revoked: revoked_in(text).collect(),
             ..TrustPolicy::default()
         };
         Ok(Self { member: own.to_owned().into(), server: None, policy })
@@ -97,8 +92,8 @@ pub enum InvalidCredentials {
     #[error("it does not contain a certificate")]
     NoCertificate,
     /// A file that should have revocation lists has none.
-    #[error("a file in `crls` does not contain a revocation list in the PEM format")]
-    NoCrl,
+    #[error("{} does not contain a revocation list", .0.display())]
+    NoCrl(PathBuf),
     /// The certificate is for someone else.
     #[error("it does not contain the certificate of {0}")]
     OtherSubject(Subject),
@@ -106,7 +101,7 @@ pub enum InvalidCredentials {
     #[error("a certificate in it has expired")]
     Expired,
     /// The parts do not fit together.
-    #[error(transparent)]
+    #[error("{}", describe(.0))]
     Tls(rustls::Error),
 }
 
@@ -135,20 +130,29 @@ impl fmt::Debug for ServerTls {
 }
 
 impl ServerTls {
-    /// Reads a PEM file with a private key and its certificates. Callers need no certificate.
-    pub fn new(text: &str) -> Result<Self, InvalidCredentials> {
-        Ok(Self(watch::Sender::new(Settings::new(text, text, None)?)))
+    /// Reads a PEM file with a private key and its certificates. Without a policy, callers are asked for no certificate.
+    pub fn new(text: &str, policy: Option<TrustPolicy>) -> Result<Self, InvalidCredentials> {
+        let trust = policy.map(Trust::new).transpose()?;
+        Ok(Self(watch::Sender::new(Settings::new(text, text, trust)?)))
     }
 
-    /// The same for callers who need a certificate from the CA in the PEM file `ca`, with one of these [subjects](Subjects::clients).
-    pub fn for_clients(
-        text: &str,
-        ca: String,
-        clients: BTreeSet<String>,
-    ) -> Result<Self, InvalidCredentials> {
-        let subjects = Some(Subjects { clients, ..Subjects::default() });
-        let trust = Trust::new(TrustPolicy { client_ca: Some(ca), subjects, ..TrustPolicy::default() })?;
-        Ok(Self(watch::Sender::new(Settings::new(text, text, Some(trust))?)))
+    /// Uses another key and policy from now on. Connections stay open, unless the caller is no longer trusted.
+    pub fn replace(&self, text: &str, policy: Option<TrustPolicy>) -> Result<(), InvalidCredentials> {
+        let trust = policy.map(Trust::new).transpose()?;
+        self.0.send_replace(Settings::new(text, text, trust)?);
+        Ok(())
+    }
+
+    /// Waits while the policy [is incomplete](TrustPolicy::is_incomplete).
+    pub(super) async fn wait_for_policy(&self) {
+        let is_complete =
+            |settings: &Settings| settings.trust.as_ref().is_none_or(|trust| !trust.policy.is_incomplete);
+        // This cannot fail, because `self` is a sender.
+        let _ = self.0.subscribe().wait_for(is_complete).await;
+    }
+
+    fn trust(&self) -> Option<Arc<Trust>> {
+        self.0.borrow().trust.clone()
     }
 
     /// Whether it asks callers for a certificate.
@@ -162,14 +166,19 @@ impl ServerTls {
 
     /// See [`Trust::identify`].
     pub(super) fn identify(&self, chain: &[CertificateDer<'_>]) -> Result<Option<Certified>, rustls::Error> {
-        let trust = self.0.borrow().trust.clone();
-        trust.map_or(Ok(None), |trust| trust.identify(chain))
+        self.trust().map_or(Ok(None), |trust| trust.identify(chain))
     }
 
     /// Identifies the holder of a chain.
     pub(super) fn admit(&self, chain: Vec<CertificateDer<'static>>) -> Result<Admitted, rustls::Error> {
         let changes = self.0.subscribe();
-        Ok(Admitted { holder: self.identify(&chain)?, chain: chain.into(), tls: self.clone(), changes })
+        let holder = self.identify(&chain)?;
+        if let (Some(trust), Some(holder)) = (self.trust(), &holder)
+            && trust.is_suspended(holder)
+        {
+            return Err(rustls::CertificateError::UnknownRevocationStatus.into());
+        }
+        Ok(Admitted { holder, chain: chain.into(), tls: self.clone(), changes })
     }
 }
 
@@ -192,10 +201,8 @@ impl Admitted {
     /// Completes when it has expired, was revoked, or has another role. Otherwise, the holder of a stolen key could simply
     /// stay connected.
     pub(super) async fn distrusted(mut self) {
-        let issued: Vec<_> = self.chain.iter().filter_map(Issued::parse).collect();
         loop {
-            let next =
-                issued.iter().map(Issued::time_left).filter(|left| !left.is_zero()).fold(RECHECK, Ord::min);
+            let next = self.tls.trust().map_or(RECHECK, |trust| trust.all.recheck_in(&self.chain));
             let _ = timeout(next, self.changes.changed()).await;
             if self.tls.identify(&self.chain).as_ref() != Ok(&self.holder) {
                 return;
@@ -240,12 +247,13 @@ impl Credentials {
         Err(unusable)
     }
 
-    /// The time until the first of its certificates expires, and how long that one is valid in all.
+    /// The time until the first of its certificates and CAs expires, and how long that one is valid in all.
     pub fn time_left(&self) -> (Duration, Duration) {
         let settings = self.server.0.borrow();
         settings
             .presented
             .iter()
+            .chain(settings.trust.iter().flat_map(|trust| trust.newest_cas()))
             .map(|issued| (issued.time_left(), issued.validity()))
             .min()
             .unwrap_or_default()
@@ -254,6 +262,17 @@ impl Credentials {
     /// The serial numbers that are revoked by name; and of those in revocation lists, the latest Unix time and the number.
     pub fn revoked(&self) -> (Vec<String>, (i64, usize)) {
         self.server.0.borrow().trust.as_ref().map(|trust| trust.revoked()).unwrap_or_default()
+    }
+
+    /// What it tells gateways about revoked certificates.
+    pub fn revocation_report(&self) -> RevocationReport {
+        self.server.trust().map(|trust| trust.report.clone()).unwrap_or_default()
+    }
+
+    /// What the operator should know about its revocation lists.
+    pub fn list_problem(&self) -> Option<ListProblem> {
+        let settings = self.server.0.borrow();
+        settings.trust.as_ref()?.list_problem(&settings.presented)
     }
 
     /// The settings for accepting connections.
@@ -292,7 +311,7 @@ impl Settings {
         let keys = OwnKeys { member: certified_key(member)?, server: certified_key(server)? };
         let presented = keys.member.cert.iter().chain(&keys.server.cert).filter_map(Issued::parse).collect();
         let verifier =
-            trust.as_ref().map_or_else(WebPkiClientVerifier::no_client_auth, |it| Arc::clone(&it.any));
+            trust.as_ref().map_or_else(WebPkiClientVerifier::no_client_auth, |it| Arc::clone(&it.handshake));
         let mut config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(verifier)
@@ -323,7 +342,7 @@ impl ResolvesServerCert for OwnKeys {
     }
 }
 
-fn certified_key(text: &str) -> Result<Arc<CertifiedKey>, InvalidCredentials> {
+pub(super) fn certified_key(text: &str) -> Result<Arc<CertifiedKey>, InvalidCredentials> {
     let key = PrivateKeyDer::from_pem_slice(text.as_bytes())?;
     let chain: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<_, _>>()?;
     if chain.is_empty() {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use time::OffsetDateTime;
-use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Name};
 
 /// How long before it expires a certificate is due, but at most for the last quarter of its validity: cert-manager renews
 /// before that.
@@ -27,7 +27,10 @@ pub struct Issued {
     /// In lowercase.
     pub(super) dns_names: Vec<String>,
     pub(super) uris: Vec<String>,
+    /// See [`ca_name`].
     pub(super) issuer: String,
+    /// The name under which it issues certificates.
+    pub(super) subject: String,
     /// `None` unless it has exactly one.
     pub(super) common_name: Option<String>,
     begins: OffsetDateTime,
@@ -54,7 +57,8 @@ impl Issued {
                     |name| if let GeneralName::URI(uri) = name { Some((*uri).to_owned()) } else { None },
                 )
                 .collect(),
-            issuer: certificate.issuer().to_string(),
+            issuer: ca_name(certificate.issuer()),
+            subject: ca_name(certificate.subject()),
             hosts: names.filter_map(host).collect(),
             serial: certificate.serial.to_str_radix(16),
             dns_names: dns_names.map(|name| name.to_ascii_lowercase()).collect(),
@@ -73,6 +77,13 @@ impl Issued {
     pub fn time_left(&self) -> Duration {
         (self.expires - OffsetDateTime::now_utc()).try_into().unwrap_or_default()
     }
+}
+
+/// The name by which a revocation list is matched with a CA: the common name, if there is one. Tools write the whole
+/// name in different ways. Go, for example, drops the attributes that it does not know.
+pub(super) fn ca_name(name: &X509Name<'_>) -> String {
+    let common_name = name.iter_common_name().next().and_then(|name| name.as_str().ok());
+    common_name.map_or_else(|| name.to_string(), str::to_owned).to_lowercase()
 }
 
 fn host(name: &GeneralName<'_>) -> Option<String> {

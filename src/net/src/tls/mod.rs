@@ -10,7 +10,8 @@
 //!                               └────────▶ calling node: Credentials::to_node
 //! ```
 //!
-//! With an external PKI, a [`TrustPolicy`] names the issuers and the subjects of each role instead.
+//! With an external PKI, a [`TrustPolicy`] names the issuers and the subjects of each role instead. Nodes, gateways
+//! and clients all check chains in `authorities`, against [`Revocations`], and check open connections again.
 //!
 //! A port also accepts connections without TLS, which the first byte distinguishes. Their callers have no certificate,
 //! and so are clients.
@@ -20,24 +21,28 @@
 //! certificates of the old one useless.
 
 mod accept;
+mod authorities;
 mod ca;
 mod client;
+mod client_policy;
 mod credentials;
 mod issued;
 mod peer;
 mod problem;
+mod revocations;
 mod trust;
 
 pub use accept::{PeerIdentity, ServerStream, accept};
 pub use ca::{CertificateAuthority, VALIDITY};
-pub use client::{ClientPolicy, ClientTls};
+pub(crate) use client::ClientStream;
+pub use client::{ClientFiles, ClientTls, RELOAD};
+pub use client_policy::ClientPolicy;
 pub(crate) use credentials::HANDSHAKE_TIMEOUT;
-pub use credentials::{
-    CredentialFiles, Credentials, InvalidCredentials, REVOKED, ServerTls, keeping_revocations,
-};
+pub use credentials::{CredentialFiles, Credentials, InvalidCredentials, ServerTls, keeping_revocations};
 pub use issued::{Issued, is_due};
 pub use problem::problem;
-pub use trust::{ID, Subjects, TrustPolicy};
+pub use revocations::{CrlFile, REVOKED, RevocationReport, Revocations, revoked_in};
+pub use trust::{ID, ListProblem, Subjects, TrustPolicy};
 
 #[cfg(test)]
 mod tests;

@@ -23,7 +23,7 @@ pub fn problem(error: &(dyn Error + 'static)) -> Option<String> {
     None
 }
 
-fn describe(error: &rustls::Error) -> String {
+pub(super) fn describe(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
@@ -59,6 +59,15 @@ fn describe(error: &rustls::Error) -> String {
         rustls::Error::AlertReceived(AlertDescription::CertificateRevoked) => {
             "it says that the certificate of this end is revoked".to_owned()
         }
+        rustls::Error::InvalidCertificate(CertificateError::Other(other)) => match other.0.downcast_ref() {
+            Some(webpki::Error::InvalidCertValidity) => {
+                "the CA of its certificate has expired, or is not valid yet".to_owned()
+            }
+            Some(webpki::Error::EndEntityUsedAsCa | webpki::Error::PathLenConstraintViolated) => {
+                "the issuer of its certificate may not issue such certificates".to_owned()
+            }
+            _ => format!("its certificate is invalid: {other}"),
+        },
         rustls::Error::InvalidMessage(_) => "it does not use TLS".to_owned(),
         other => other.to_string(),
     }

@@ -3,24 +3,24 @@
 //! The same decision is made at both ends of a link, and again for open connections whenever its result may have changed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::{SUBJECT_DOMAIN, Subject};
+use rustls::CertificateError;
 use rustls::crypto::aws_lc_rs;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
+use rustls::pki_types::CertificateDer;
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::{CertificateError, RootCertStore};
-use x509_parser::parse_x509_crl;
 
-use super::{InvalidCredentials, Issued};
+use super::authorities::{Authorities, Purpose};
+use super::{CrlFile, InvalidCredentials, Issued, RevocationReport, Revocations};
 
 /// What stands for a member's id in a pattern.
 pub const ID: &str = "{id}";
 
-/// The issuers and subjects that a node accepts. CAs and lists are the contents of PEM files.
+/// The issuers and subjects that a port accepts. CAs are the contents of PEM files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrustPolicy {
     /// The issuers of members' certificates.
@@ -32,9 +32,18 @@ pub struct TrustPolicy {
     /// `None` if the CA is the cluster's own, whose certificates are all accepted.
     pub subjects: Option<Subjects>,
     /// Certificate revocation lists.
-    pub crls: Vec<String>,
+    pub crls: Vec<CrlFile>,
+    /// A further list, which applies to members as in etcd: by serial number, whatever the issuer. While it is invalid,
+    /// no member can open a connection.
+    pub member_crl: Option<CrlFile>,
+    /// A further list, which applies to clients in the same way.
+    pub client_crl: Option<CrlFile>,
     /// Revoked [serial numbers](Issued::serial).
     pub revoked: BTreeSet<String>,
+    /// The revocations that a gateway has learned from its cluster.
+    pub learned: Revocations,
+    /// Whether a gateway has yet to learn them. Callers with a certificate wait until it has.
+    pub is_incomplete: bool,
 }
 
 /// The subjects of each role.
@@ -62,49 +71,157 @@ pub(super) struct Certified {
 /// A policy that is ready for use.
 #[derive(Debug)]
 pub(super) struct Trust {
-    policy: TrustPolicy,
-    /// From all lists. The library would consult only the first list of an issuer.
-    listed: Listed,
-    /// `None` if a role has no issuer that is not revoked.
-    members: Option<Verifier>,
-    operators: Option<Verifier>,
-    clients: Option<Verifier>,
-    /// For the handshake, which accepts the issuers of all roles, and callers without a certificate.
-    pub(super) any: Verifier,
+    pub(super) policy: TrustPolicy,
+    revocations: Revocations,
+    pub(super) report: RevocationReport,
+    /// The Unix time of the latest revocation in any list, and the number of revocations in all lists.
+    listed: (i64, usize),
+    /// The issuer and the file of each list.
+    list_issuers: Vec<(String, PathBuf)>,
+    members: Role,
+    operators: Role,
+    clients: Role,
+    /// The issuers of all roles.
+    pub(super) all: Authorities,
+    /// Checks that a caller has the key of its certificate, and refuses foreign ones early. [`Trust::identify`] decides.
+    pub(super) handshake: Arc<dyn ClientCertVerifier>,
 }
 
-/// The Unix times of revocations, by issuer and serial number.
-type Listed = BTreeMap<(String, String), i64>;
-type Verifier = Arc<dyn ClientCertVerifier>;
+/// The issuers of a role, and what the role's own revocation list says.
+#[derive(Debug)]
+struct Role {
+    authorities: Authorities,
+    revocations: Revocations,
+    invalid_list: Option<PathBuf>,
+}
+
+impl Role {
+    fn new(ca: &str, crl: Option<&CrlFile>) -> Result<Self, InvalidCredentials> {
+        let mut role = Self {
+            authorities: Authorities::new(ca)?,
+            revocations: Revocations::default(),
+            invalid_list: None,
+        };
+        if let Some(file) = crl {
+            match file.parse() {
+                Ok(lists) => role.revocations.add_serials(lists.iter().flat_map(|list| &list.serials)),
+                Err(_) => role.invalid_list = Some(file.path.clone()),
+            }
+        }
+        Ok(role)
+    }
+}
+
+/// A revocation list that does not do what the operator expects.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ListProblem {
+    /// No known CA has the name of its issuer.
+    #[error("the revocation list {} matches no CA: its issuer is {issuer:?}; if that is an intermediate, add it to the CA file", .path.display())]
+    Unmatched {
+        /// The file with the list.
+        path: PathBuf,
+        /// The issuer's common name, or else its whole name.
+        issuer: String,
+    },
+    /// The list of a role is missing or invalid.
+    #[error("refuses new connections, because it cannot read the revocation list {}", .0.display())]
+    Invalid(PathBuf),
+}
 
 impl Trust {
     /// See [`Credentials::revoked`](super::Credentials::revoked).
     pub(super) fn revoked(&self) -> (Vec<String>, (i64, usize)) {
-        let latest = self.listed.values().max().copied().unwrap_or_default();
-        (self.policy.revoked.iter().cloned().collect(), (latest, self.listed.len()))
+        (self.policy.revoked.iter().cloned().collect(), self.listed)
     }
 
     pub(super) fn new(policy: TrustPolicy) -> Result<Self, InvalidCredentials> {
-        let lists: Option<Vec<_>> = policy.crls.iter().map(|text| read_crls(text)).collect();
-        let listed = lists.ok_or(InvalidCredentials::NoCrl)?.into_iter().flatten().collect();
-        let cas = [&*policy.member_ca, &policy.operator_ca, policy.client_ca.as_deref().unwrap_or_default()];
-        let [members, operators, clients] =
-            cas.map(|ca| verifier(ca, |issued| !is_revoked(issued, &policy, &listed)));
-        let any = verifier(&cas.join("\n"), |_| true)?.ok_or(InvalidCredentials::NoCertificate)?;
-        Ok(Self { policy, listed, members: members?, operators: operators?, clients: clients?, any })
+        let mut revocations = Revocations::default();
+        let mut list_issuers = Vec::new();
+        let mut latest = 0;
+        let of_roles = policy.member_crl.iter().chain(&policy.client_crl).filter(|file| file.parse().is_ok());
+        for file in policy.crls.iter().chain(of_roles) {
+            for list in file.parse()? {
+                revocations.add_list(&list);
+                latest = latest.max(list.latest);
+                list_issuers.push((list.issuer, file.path.clone()));
+            }
+        }
+        let listed = (latest, revocations.len());
+        revocations.add_serials(&policy.revoked);
+        revocations.merge(&policy.learned);
+
+        let client_ca = policy.client_ca.as_deref().unwrap_or_default();
+        let all = Authorities::new(&[&policy.member_ca, &policy.operator_ca, client_ca].join("\n"))?;
+        let handshake = WebPkiClientVerifier::builder_with_provider(
+            all.roots().into(),
+            aws_lc_rs::default_provider().into(),
+        )
+        .allow_unauthenticated()
+        .build()
+        .map_err(|_| InvalidCredentials::NoCertificate)?;
+        Ok(Self {
+            members: Role::new(&policy.member_ca, policy.member_crl.as_ref())?,
+            operators: Role::new(&policy.operator_ca, None)?,
+            clients: Role::new(client_ca, policy.client_crl.as_ref())?,
+            report: revocations.report(),
+            policy,
+            revocations,
+            listed,
+            list_issuers,
+            all,
+            handshake,
+        })
+    }
+
+    fn roles(&self) -> impl Iterator<Item = &Role> {
+        [&self.members, &self.operators, &self.clients].into_iter()
+    }
+
+    fn role_of(&self, holder: &Certified) -> &Role {
+        match holder.subject {
+            Some(Subject::Node(_)) => &self.members,
+            Some(Subject::Operator) => &self.operators,
+            None => &self.clients,
+        }
+    }
+
+    /// For each role, the CA that expires last, unless it has expired. A node still serves the other roles then.
+    pub(super) fn newest_cas(&self) -> impl Iterator<Item = &Issued> {
+        self.roles().filter_map(|role| role.authorities.newest()).filter(|ca| !ca.time_left().is_zero())
+    }
+
+    /// The first problem with a list. `own` are the certificates that this end presents, whose issuers it knows, too.
+    pub(super) fn list_problem(&self, own: &[Issued]) -> Option<ListProblem> {
+        if let Some(path) = self.roles().find_map(|role| role.invalid_list.clone()) {
+            return Some(ListProblem::Invalid(path));
+        }
+        let known: BTreeSet<_> =
+            self.all.issued.iter().chain(own).flat_map(|it| [&it.subject, &it.issuer]).collect();
+        let (issuer, path) = self.list_issuers.iter().find(|(issuer, _)| !known.contains(issuer))?.clone();
+        Some(ListProblem::Unmatched { path, issuer })
+    }
+
+    /// Whether new connections of this holder are refused, because the list of its role is invalid. Open connections
+    /// stay: the file may just be half written.
+    pub(super) fn is_suspended(&self, holder: &Certified) -> bool {
+        self.role_of(holder).invalid_list.is_some()
     }
 
     /// The holder of the first certificate of a chain; `None` if it is valid, but has no role.
     pub(super) fn identify(&self, chain: &[CertificateDer<'_>]) -> Result<Option<Certified>, rustls::Error> {
-        let (own, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
-        let issued: Vec<_> =
-            chain.iter().map(Issued::parse).collect::<Option<_>>().ok_or(CertificateError::BadEncoding)?;
-        if issued.iter().any(|issued| is_revoked(issued, &self.policy, &self.listed)) {
-            return Err(CertificateError::Revoked.into());
+        let holder = self.holder(chain)?;
+        if let Some(holder) = &holder {
+            self.role_of(holder).revocations.check(chain)?;
         }
-        let verify = |by: &Verifier| by.verify_client_cert(own, intermediates, UnixTime::now());
-        let is_from = |ca: &Option<Verifier>| ca.as_ref().is_some_and(|ca| verify(ca).is_ok());
-        let (issued, name) = (&issued[0], issued[0].common_name.clone());
+        Ok(holder)
+    }
+
+    fn holder(&self, chain: &[CertificateDer<'_>]) -> Result<Option<Certified>, rustls::Error> {
+        let own = chain.first().ok_or(rustls::Error::NoCertificatesPresented)?;
+        let issued = &Issued::parse(own).ok_or(CertificateError::BadEncoding)?;
+        let verify = |by: &Authorities| by.verify(chain, Purpose::Client, &self.revocations);
+        let is_from = |role: &Role| verify(&role.authorities).is_ok();
+        let name = issued.common_name.clone();
         let (operator, user, admits_all) = match &self.policy.subjects {
             None => (
                 name.clone().filter(|_| issued.dns_names.contains(&Subject::Operator.name())),
@@ -126,7 +243,7 @@ impl Trust {
         } else if (user.is_some() || admits_all) && is_from(&self.clients) {
             Ok(Some(Certified { subject: None, name: user }))
         } else {
-            verify(&self.any).map(|_| None)
+            verify(&self.all).map(|()| None)
         }
     }
 
@@ -154,36 +271,4 @@ fn name_among(subjects: &BTreeSet<String>, issued: &Issued) -> Option<String> {
         _ => issued.common_name.as_ref().filter(|it| *it == subject && subject != "*"),
     };
     subjects.iter().find_map(name).cloned()
-}
-
-fn is_revoked(issued: &Issued, policy: &TrustPolicy, listed: &Listed) -> bool {
-    policy.revoked.contains(&issued.serial)
-        || listed.contains_key(&(issued.issuer.clone(), issued.serial.clone()))
-}
-
-/// The issuers and serial numbers in a PEM file. Its signatures are not checked: it is as trusted as the configuration.
-fn read_crls(text: &str) -> Option<Listed> {
-    let mut revoked = None::<Listed>;
-    for der in CertificateRevocationListDer::pem_slice_iter(text.as_bytes()) {
-        let der = der.ok()?;
-        let (_, list) = parse_x509_crl(&der).ok()?;
-        revoked.get_or_insert_default().extend(list.iter_revoked_certificates().map(|entry| {
-            ((list.issuer().to_string(), entry.serial().to_str_radix(16)), entry.revocation_date.timestamp())
-        }));
-    }
-    revoked
-}
-
-/// Accepts the certificates of those CAs in a PEM file that are `trusted`, if there are any.
-fn verifier(ca: &str, trusted: impl Fn(&Issued) -> bool) -> Result<Option<Verifier>, InvalidCredentials> {
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
-        let certificate = certificate?;
-        if trusted(&Issued::parse(&certificate).ok_or(InvalidCredentials::NoCertificate)?) {
-            roots.add(certificate)?;
-        }
-    }
-    let builder =
-        WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::new(aws_lc_rs::default_provider()));
-    Ok(builder.allow_unauthenticated().build().ok())
 }

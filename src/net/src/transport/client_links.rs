@@ -92,10 +92,7 @@ impl<P: Wire> ClientLinks<P> {
         if self.replicas.get(&id).is_some_and(|old| Some(&*old.address) == hint && old.peer.is_connected()) {
             addresses.reverse();
         }
-        let tls = |address: &str| {
-            Some(self.tls.as_ref()?.to_host(address.rsplit_once(':').map_or("", |(host, _)| host)))
-        };
-        let dialer = Dialer::new(&peer, self.identity.clone(), &addresses, tls)?;
+        let dialer = Dialer::new(&peer, self.identity.clone(), &addresses, None)?.of_client(self.tls.clone());
         self.replicas.insert(id, ReplicaLink { peer, address: address.to_owned(), _dialing: dialer.start() });
         Ok(())
     }

@@ -128,8 +128,9 @@ impl<P: Wire> Links<P> {
     fn dial(&self, id: NodeId, addresses: &[String]) -> Result<Dialing, BadAddress> {
         let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
         // Each connection gets the credentials that the node has by then.
-        let tls = |_: &str| Some(ClientTlsConfig::new().domain_name(Subject::Node(id).name()));
-        let dialer = Dialer::new(&self.shared.peers.add(id), self.shared.identity.clone(), &addresses, tls)?;
+        let tls = ClientTlsConfig::new().domain_name(Subject::Node(id).name());
+        let dialer =
+            Dialer::new(&self.shared.peers.add(id), self.shared.identity.clone(), &addresses, Some(&tls))?;
         Ok(dialer
             .of_replica(Arc::clone(&self.shared.handshake), self.credentials.clone(), self.sender.subscribe())
             .start())

@@ -174,6 +174,15 @@ impl ControlService for Control {
         Ok(Response::new(pb::SignStateResponse { attestation: attestation.to_bytes() }))
     }
 
+    async fn get_revocations(
+        &self,
+        request: Request<pb::GetRevocationsRequest>,
+    ) -> Result<Response<pb::GetRevocationsResponse>, Status> {
+        let report = self.node.credentials().revocation_report();
+        let entries = if request.get_ref().known == report.digest { Bytes::new() } else { report.entries };
+        Ok(Response::new(pb::GetRevocationsResponse { entries }))
+    }
+
     async fn get_events(
         &self,
         request: Request<pb::GetEventsRequest>,

@@ -364,11 +364,6 @@ impl Handle {
         self.shared.unusable_files.send_replace(why);
     }
 
-    /// Whether that was last reported.
-    pub fn has_unusable_files(&self) -> bool {
-        self.shared.unusable_files.borrow().is_some()
-    }
-
     pub(crate) fn activity(&self) -> &Arc<Activity> {
         &self.shared.activity
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use axum::http::{HeaderMap, Request, Response};
 use consensusctl_core::NodeId;
 use consensusctl_core::transport::Subject;
-use consensusctl_net::tls::{ClientTls, Credentials};
+use consensusctl_net::tls::Credentials;
 use consensusctl_net::transport::{Acceptor, serve_peers};
 use consensusctl_telemetry::WireVersions;
 use futures_util::stream;
@@ -21,7 +21,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
@@ -119,7 +119,9 @@ impl Adversary {
     }
 
     async fn connect(&self, url: &str) -> Channel {
-        let tls = ClientTls::issued(&self.pem).unwrap().to_host("127.0.0.1");
+        let tls = ClientTlsConfig::new()
+            .ca_certificate(Certificate::from_pem(&self.pem))
+            .identity(Identity::from_pem(&self.pem, &self.pem));
         let channel =
             Endpoint::from_shared(url.to_owned()).unwrap().tls_config(tls).unwrap().connect().await.unwrap();
         // A connection is read slowly until it has had an answer, such as the error for an unknown name.

@@ -298,7 +298,7 @@ fn missed_revocations(status: &ClusterStatus) -> Option<Finding> {
 fn differing_settings(status: &ClusterStatus) -> Vec<Finding> {
     let is_local = |name: &str| {
         ["log", "member.", "data_dir", "slow_", "record_"].iter().any(|it| name.starts_with(it))
-            || [".ca", ".cert", ".key", ".crls", ".revoked"].iter().any(|it| name.ends_with(it))
+            || [".ca", ".cert", ".key", ".crl", ".crls", ".revoked"].iter().any(|it| name.ends_with(it))
     };
     let names = status.reports().flat_map(|report| {
         report.settings.keys().filter(|name| !report.cluster_settings.contains_key(*name)).take(200)

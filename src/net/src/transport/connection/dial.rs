@@ -20,7 +20,7 @@ use tonic::{Code, Request, Status};
 use super::coalescing::Connector;
 use super::endpoint::{self, CONNECT_TIMEOUT};
 use crate::framing::{MessageReader, Undecoded};
-use crate::tls::{self, Credentials};
+use crate::tls::{self, ClientTls, Credentials};
 use crate::transport::codec::LaneCodec;
 use crate::transport::handshake::heartbeats::Sender;
 use crate::transport::handshake::metadata::{is_removal, write_stream_number};
@@ -59,6 +59,8 @@ pub(crate) struct Dialer<P: Wire> {
     /// The number of attempts since the last good connection.
     failures: u32,
     rng: ChaCha8Rng,
+    /// What a client uses for TLS.
+    client_tls: Option<ClientTls>,
     /// What only replicas have.
     replica: Option<(Arc<SharedHandshake>, Credentials, watch::Receiver<Sender>)>,
 }
@@ -69,17 +71,30 @@ impl<P: Wire> Dialer<P> {
         peer: &Arc<Peer<P>>,
         identity: Identity,
         addresses: &[&str],
-        tls: impl Fn(&str) -> Option<ClientTlsConfig>,
+        tls: Option<&ClientTlsConfig>,
     ) -> Result<Self, BadAddress> {
         let node = peer.context().peer;
-        let endpoint = |address: &&str| match endpoint::dialing(address, tls(address)) {
+        let endpoint = |address: &&str| match endpoint::dialing(address, tls.cloned()) {
             Ok(endpoint) => Ok(((*address).to_owned(), endpoint)),
             Err(error) => Err(BadAddress { node, address: (*address).to_owned(), error }),
         };
         let addresses = addresses.iter().map(endpoint).collect::<Result<_, _>>()?;
         let mut rng = ChaCha8Rng::seed_from_u64(peer.context().faults.seed() ^ identity.me.0);
         rng.set_stream(node.0);
-        Ok(Self { peer: Arc::clone(peer), identity, addresses, failures: 0, rng, replica: None })
+        Ok(Self {
+            peer: Arc::clone(peer),
+            identity,
+            addresses,
+            failures: 0,
+            rng,
+            client_tls: None,
+            replica: None,
+        })
+    }
+
+    /// Connects as a client, with TLS if `client_tls` is given.
+    pub(crate) fn of_client(self, client_tls: Option<ClientTls>) -> Self {
+        Self { client_tls, ..self }
     }
 
     /// Connects as a replica: with its newest credentials, a handshake, probes and heartbeats.
@@ -148,7 +163,7 @@ impl<P: Wire> Dialer<P> {
     }
 
     async fn open(&self, endpoint: &Endpoint, connector: Connector) -> Result<Channel, Status> {
-        let channel = endpoint.connect_with_connector(connector).await;
+        let channel = connector.connect(endpoint, self.client_tls.clone()).await;
         let channel = channel.map_err(|error| {
             tls::problem(&error).map_or_else(|| Status::unavailable(explain(&error)), Status::unauthenticated)
         })?;

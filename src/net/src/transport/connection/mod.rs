@@ -7,4 +7,5 @@ pub(crate) mod coalescing;
 pub(crate) mod dial;
 pub(crate) mod endpoint;
 pub(crate) mod run_state;
+mod secure;
 pub(crate) mod server;

@@ -1,0 +1,177 @@
+//! [`Authorities`]: the one check of a certificate chain, for nodes, gateways and clients.
+//!
+//! The library checks signatures, name constraints, and most rules for the certificates that the other end presents. Of
+//! a trusted CA, it takes only the name and the key. Go's library, and so etcd, holds that CA to what its certificate
+//! says. This module does the same. Every issuer on a path, including the trusted one,
+//!
+//! 1. is a CA whose key may sign certificates, so that a pinned certificate vouches only for itself;
+//! 2. is within its validity;
+//! 3. allows the [`Purpose`];
+//! 4. has no more CAs below it than it allows;
+//! 5. has no critical extension that is not understood.
+//!
+//! Also, neither the trusted CA nor any presented certificate is revoked.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use rustls::{CertificateError, OtherError, RootCertStore};
+use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
+use x509_parser::prelude::{FromDer as _, ParsedExtension, X509Certificate, X509Version};
+
+use super::{InvalidCredentials, Issued, Revocations};
+
+/// The longest time between two checks of an open connection's certificate. The wall clock can jump.
+pub(super) const RECHECK: Duration = Duration::from_mins(10);
+
+/// What a certificate is used for.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Purpose {
+    Client,
+    Server,
+}
+
+/// The trusted certificates of a PEM file. Its lists have the same order.
+#[derive(Debug, Default)]
+pub(super) struct Authorities {
+    certificates: Vec<CertificateDer<'static>>,
+    anchors: Vec<TrustAnchor<'static>>,
+    pub(super) issued: Vec<Issued>,
+}
+
+impl Authorities {
+    pub(super) fn new(pem: &str) -> Result<Self, InvalidCredentials> {
+        let mut all = Self::default();
+        for certificate in CertificateDer::pem_slice_iter(pem.as_bytes()) {
+            let certificate = certificate?;
+            all.issued.push(Issued::parse(&certificate).ok_or(InvalidCredentials::NoCertificate)?);
+            all.anchors.push(webpki::anchor_from_trusted_cert(&certificate).map_err(tls_error)?.to_owned());
+            all.certificates.push(certificate);
+        }
+        Ok(all)
+    }
+
+    pub(super) fn roots(&self) -> RootCertStore {
+        RootCertStore { roots: self.anchors.clone() }
+    }
+
+    /// The CA that expires last. A file may still have CAs that were replaced.
+    pub(super) fn newest(&self) -> Option<&Issued> {
+        self.issued.iter().max_by_key(|issued| issued.time_left())
+    }
+
+    /// The time after which an accepted chain must be checked again, even if no file changes.
+    pub(super) fn recheck_in(&self, chain: &[CertificateDer<'_>]) -> Duration {
+        let presented: Vec<_> = chain.iter().filter_map(Issued::parse).collect();
+        let times_left = presented.iter().chain(&self.issued).map(Issued::time_left);
+        times_left.filter(|left| !left.is_zero()).fold(RECHECK, Ord::min)
+    }
+
+    /// Checks that one of these CAs vouches for the first certificate of a chain.
+    pub(super) fn verify(
+        &self,
+        chain: &[CertificateDer<'_>],
+        purpose: Purpose,
+        revocations: &Revocations,
+    ) -> Result<(), rustls::Error> {
+        let (own, intermediates) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+        revocations.check(chain)?;
+        let usage = match purpose {
+            Purpose::Client => KeyUsage::client_auth(),
+            Purpose::Server => KeyUsage::server_auth(),
+        };
+        let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms.all;
+        let check_path = |path: &VerifiedPath<'_>| self.check_path(path, purpose, revocations);
+        let own = EndEntityCert::try_from(own).map_err(tls_error)?;
+        own.verify_for_usage(
+            algorithms,
+            &self.anchors,
+            intermediates,
+            UnixTime::now(),
+            usage,
+            None,
+            Some(&check_path),
+        )
+        .map(drop)
+        .map_err(tls_error)
+    }
+
+    /// Checks the issuers on a path. After an error, the library tries other paths.
+    fn check_path(
+        &self,
+        path: &VerifiedPath<'_>,
+        purpose: Purpose,
+        revocations: &Revocations,
+    ) -> Result<(), webpki::Error> {
+        // By address, because a renewed CA has the same name and key as the expired one.
+        let position = self.anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
+        let position = position.ok_or(webpki::Error::UnknownIssuer)?;
+        if revocations.contains(&self.issued[position]) {
+            return Err(webpki::Error::CertRevoked);
+        }
+        let trusted = &self.certificates[position];
+        if *trusted == path.end_entity().der() {
+            return Ok(());
+        }
+        let mut cas_below = 0;
+        for intermediate in path.intermediate_certificates() {
+            check_issuer(&intermediate.der(), purpose, cas_below)?;
+            cas_below += 1;
+        }
+        check_issuer(trusted, purpose, cas_below)
+    }
+}
+
+/// Applies the rules in the module's documentation.
+fn check_issuer(der: &[u8], purpose: Purpose, cas_below: u32) -> Result<(), webpki::Error> {
+    let (_, issuer) = X509Certificate::from_der(der).map_err(|_| webpki::Error::BadDer)?;
+    if !issuer.validity().is_valid() {
+        return Err(webpki::Error::InvalidCertValidity);
+    }
+    // Roots of version 1 have no extension with which to say so.
+    let mut is_ca = issuer.version() == X509Version::V1 && issuer.subject() == issuer.issuer();
+    let mut may_sign = true;
+    for extension in issuer.extensions() {
+        match extension.parsed_extension() {
+            ParsedExtension::BasicConstraints(constraints) => {
+                is_ca = constraints.ca;
+                if constraints.path_len_constraint.is_some_and(|limit| cas_below > limit) {
+                    return Err(webpki::Error::PathLenConstraintViolated);
+                }
+            }
+            ParsedExtension::KeyUsage(usage) => may_sign &= usage.key_cert_sign(),
+            ParsedExtension::ExtendedKeyUsage(usage) => {
+                may_sign &= match purpose {
+                    Purpose::Client => usage.any || usage.client_auth,
+                    Purpose::Server => usage.any || usage.server_auth,
+                };
+            }
+            ParsedExtension::NameConstraints(_)
+            | ParsedExtension::SubjectAlternativeName(_)
+            | ParsedExtension::CertificatePolicies(_)
+            | ParsedExtension::CRLDistributionPoints(_) => {}
+            _ if extension.critical => return Err(webpki::Error::UnsupportedCriticalExtension),
+            _ => {}
+        }
+    }
+    if is_ca && may_sign { Ok(()) } else { Err(webpki::Error::EndEntityUsedAsCa) }
+}
+
+/// Converts the errors that [`problem`](super::problem()) explains, and wraps the others.
+fn tls_error(error: webpki::Error) -> rustls::Error {
+    rustls::Error::InvalidCertificate(match error {
+        webpki::Error::CertExpired { time, not_after } => {
+            CertificateError::ExpiredContext { time, not_after }
+        }
+        webpki::Error::CertNotValidYet { time, not_before } => {
+            CertificateError::NotValidYetContext { time, not_before }
+        }
+        webpki::Error::CertRevoked => CertificateError::Revoked,
+        webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer,
+        webpki::Error::InvalidSignatureForPublicKey => CertificateError::BadSignature,
+        other => CertificateError::Other(OtherError(Arc::new(other))),
+    })
+}

@@ -1,0 +1,138 @@
+//! [`Revocations`]: the certificates that are no longer trusted, and the files that name them.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use rustls::CertificateError;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use sha2::{Digest as _, Sha256};
+use x509_parser::parse_x509_crl;
+
+use super::issued::ca_name;
+use super::{InvalidCredentials, Issued};
+
+/// The beginning of a line with a revoked serial number, in a file that the cluster's CA has written.
+pub const REVOKED: &str = "revoked ";
+
+/// The serial numbers in the lines of a file that begin with [`REVOKED`].
+pub fn revoked_in(text: &str) -> impl Iterator<Item = String> {
+    text.lines().filter_map(|line| line.strip_prefix(REVOKED)).map(str::to_owned)
+}
+
+/// A file with certificate revocation lists, as PEM or DER. It is as trusted as the configuration, so neither its
+/// signatures nor its dates are checked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CrlFile {
+    /// Names the file in errors.
+    pub path: PathBuf,
+    /// The bytes that were read.
+    pub contents: Vec<u8>,
+}
+
+/// What a revocation list says.
+pub(super) struct Crl {
+    pub(super) issuer: String,
+    pub(super) serials: Vec<String>,
+    /// The Unix time of its latest revocation.
+    pub(super) latest: i64,
+}
+
+impl CrlFile {
+    pub(super) fn parse(&self) -> Result<Vec<Crl>, InvalidCredentials> {
+        let invalid = || InvalidCredentials::NoCrl(self.path.clone());
+        let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&self.contents).collect();
+        let mut lists = lists.map_err(|_| invalid())?;
+        if lists.is_empty() {
+            lists.push(self.contents.clone().into());
+        }
+        lists.iter().map(|der| Crl::parse(der).ok_or_else(invalid)).collect()
+    }
+}
+
+impl Crl {
+    fn parse(der: &[u8]) -> Option<Self> {
+        // A second list behind the first must not be overlooked.
+        let (_, list) = parse_x509_crl(der).ok().filter(|(rest, _)| rest.is_empty())?;
+        let entries = || list.iter_revoked_certificates();
+        Some(Self {
+            issuer: ca_name(list.issuer()),
+            serials: entries().map(|entry| entry.serial().to_str_radix(16)).collect(),
+            latest: entries().map(|entry| entry.revocation_date.timestamp()).max().unwrap_or(0),
+        })
+    }
+}
+
+/// A set of revoked certificates. Each entry is a hash of a serial number and perhaps an issuer. So a report of a node
+/// shows no names, and its memory is in proportion to its length.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Revocations(BTreeSet<[u8; 32]>);
+
+/// An empty issuer stands for all issuers.
+fn entry(serial: &str, issuer: &str) -> [u8; 32] {
+    Sha256::new().chain_update(serial).chain_update(" ").chain_update(issuer).finalize().into()
+}
+
+impl Revocations {
+    /// Revokes serial numbers, whatever their issuer.
+    pub(super) fn add_serials<'a>(&mut self, serials: impl IntoIterator<Item = &'a String>) {
+        self.0.extend(serials.into_iter().map(|serial| entry(serial, "")));
+    }
+
+    pub(super) fn add_list(&mut self, list: &Crl) {
+        self.0.extend(list.serials.iter().map(|serial| entry(serial, &list.issuer)));
+    }
+
+    /// Adds the entries of another set. Returns whether any of them is new.
+    pub fn merge(&mut self, other: &Self) -> bool {
+        let before = self.len();
+        self.0.extend(&other.0);
+        self.len() > before
+    }
+
+    /// The entries that at least `votes` of the reports have.
+    pub fn agreed(reports: &[Self], votes: usize) -> Self {
+        let has_votes =
+            |entry: &&[u8; 32]| reports.iter().filter(|report| report.0.contains(*entry)).count() >= votes;
+        Self(reports.iter().flat_map(|report| &report.0).filter(has_votes).copied().collect())
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn contains(&self, certificate: &Issued) -> bool {
+        ["", &certificate.issuer].iter().any(|issuer| self.0.contains(&entry(&certificate.serial, issuer)))
+    }
+
+    /// Refuses a chain in which any certificate is revoked.
+    pub(super) fn check(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+        for certificate in chain {
+            if self.contains(&Issued::parse(certificate).ok_or(CertificateError::BadEncoding)?) {
+                return Err(CertificateError::Revoked.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// The form in which a node sends them to gateways.
+    pub fn report(&self) -> RevocationReport {
+        let entries: Bytes = self.0.iter().flatten().copied().collect();
+        RevocationReport { digest: Bytes::copy_from_slice(&Sha256::digest(&entries)), entries }
+    }
+
+    /// Reads the [entries of a report](RevocationReport::entries).
+    pub fn from_entries(entries: &[u8]) -> Self {
+        Self(entries.as_chunks().0.iter().copied().collect())
+    }
+}
+
+/// Encoded [`Revocations`]. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub struct RevocationReport {
+    /// The entries in ascending order, with 32 bytes each.
+    pub entries: Bytes,
+    /// The SHA-256 of the entries.
+    pub digest: Bytes,
+}
