@@ -20,6 +20,7 @@ mod operations;
 mod port;
 mod protocols;
 mod recovery;
+mod rules;
 mod security;
 mod storage;
 #[path = "../support/mod.rs"]

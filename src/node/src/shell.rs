@@ -100,7 +100,8 @@ impl<M: StateMachine> Node<M> {
         let options = options::<P>(&config)?;
         let mut markers = MarkerFiles::read(&config, guarded.clone()).map_err(OpenError::from)?;
         let (leader_timeout, grace_period) = (P::leader_timeout(&options), P::grace_period(&options));
-        let opened = open::<P, M>(&config, options, &markers, disk.wrap(Arc::new(guarded.clone())), &clock)?;
+        let opened =
+            open::<P, M>(&config, options.clone(), &markers, disk.wrap(Arc::new(guarded.clone())), &clock)?;
         let gate = Gate::default();
         let killed = Arc::new(AtomicBool::new(false));
         let counters = Arc::new(Counters::new(config.keys.clone()));
@@ -132,6 +133,7 @@ impl<M: StateMachine> Node<M> {
                 (run, recovery.key_is_spent),
                 counters.clone(),
                 sequencer.protocol(),
+                &options,
                 to_markers.clone(),
             )
             .map_err(OpenError::from)?;
@@ -341,9 +343,14 @@ impl<M: StateMachine> Drop for Node<M> {
 }
 
 fn options<P: Wire>(config: &NodeConfig) -> Result<P::Options, StartError> {
-    let invalid =
-        |error: toml::de::Error| StartError::Options { protocol: P::NAME, why: error.message().to_owned() };
-    config.options.clone().try_into().map_err(invalid)
+    let invalid = |why: String| StartError::Options { protocol: P::NAME, why };
+    let options = config
+        .options
+        .clone()
+        .try_into::<P::Options>()
+        .map_err(|error| invalid(error.message().to_owned()))?;
+    P::check_options(&options).map_err(|error| invalid(error.to_string()))?;
+    Ok(options)
 }
 
 fn open<P: Wire, M: StateMachine>(

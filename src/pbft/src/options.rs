@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use consensusctl_core::InvalidOption;
+use consensusctl_core::{InvalidOption, MAX_PAYLOAD_BYTES};
 use serde::{Deserialize, Serialize};
 
 const KIB: usize = 1024;
@@ -10,7 +10,7 @@ const MIB: usize = 1024 * KIB;
 
 /// The settings of PBFT. Each limit bounds something that would otherwise grow without end. `checkpoint_interval`,
 /// `window` and the limits of batches and requests must be the same on all replicas, because they determine which
-/// messages are accepted.
+/// messages are accepted. Replicas that differ in one of them refuse each other's links.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Options {
@@ -109,9 +109,28 @@ impl Options {
         if let Some((name, _)) = positive.iter().find(|(_, value)| *value == 0) {
             return Err(InvalidOption::new(*name, "must be greater than 0"));
         }
+        InvalidOption::check_message_limit(
+            "max_batch_requests",
+            self.max_batch_requests,
+            MAX_BATCH_COMMANDS,
+        )?;
+        InvalidOption::check_message_limit("max_batch_bytes", self.max_batch_bytes, MAX_PAYLOAD_BYTES)?;
+        InvalidOption::check_message_limit("max_request_bytes", self.max_request_bytes, MAX_PAYLOAD_BYTES)?;
         self.validate_window()?;
         self.validate_timers()?;
         self.validate_pending()
+    }
+
+    /// The settings that all replicas share. A replica cannot simply accept the largest values that a peer might have:
+    /// they bound the memory that a Byzantine primary can take.
+    pub(crate) fn shared(&self) -> Vec<(&'static str, u64)> {
+        vec![
+            ("checkpoint_interval", self.checkpoint_interval),
+            ("window", self.window),
+            ("max_batch_requests", self.max_batch_requests as u64),
+            ("max_batch_bytes", self.max_batch_bytes as u64),
+            ("max_request_bytes", self.max_request_bytes as u64),
+        ]
     }
 
     fn validate_window(&self) -> Result<(), InvalidOption> {
@@ -129,13 +148,6 @@ impl Options {
                 self.window
             );
             return Err(InvalidOption::new("window", why));
-        }
-        if self.max_batch_requests > MAX_BATCH_COMMANDS {
-            let why = format!(
-                "({}) must be at most {MAX_BATCH_COMMANDS}: no message can hold more",
-                self.max_batch_requests
-            );
-            return Err(InvalidOption::new("max_batch_requests", why));
         }
         if self.max_in_flight > self.window {
             let why = format!("({}) must not be greater than window ({})", self.max_in_flight, self.window);
@@ -224,7 +236,9 @@ mod tests {
     #[test]
     fn errors_name_the_setting() {
         type Corrupt = fn(&mut Options);
-        let cases: [(&str, Corrupt); 9] = [
+        let cases: [(&str, Corrupt); 11] = [
+            ("max_batch_bytes", |o| o.max_batch_bytes = MAX_PAYLOAD_BYTES + 1),
+            ("max_request_bytes", |o| o.max_request_bytes = MAX_PAYLOAD_BYTES + 1),
             ("checkpoint_interval", |o| o.checkpoint_interval = 0),
             ("max_batch_requests", |o| o.max_batch_requests = 65_537),
             ("snapshot_bytes", |o| o.snapshot_bytes = 0),

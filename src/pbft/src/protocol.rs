@@ -100,6 +100,10 @@ impl Protocol for Pbft {
         options.validate()
     }
 
+    fn shared_options(options: &Options) -> Vec<(&'static str, u64)> {
+        options.shared()
+    }
+
     fn largest_record(options: &Options, members: usize) -> u64 {
         largest_record(options, members) as u64
     }

@@ -2,13 +2,17 @@
 
 use std::time::Duration;
 
-use consensusctl_core::InvalidOption;
+use consensusctl_core::{InvalidOption, MAX_PAYLOAD_BYTES};
 use serde::{Deserialize, Serialize};
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
-/// Raft's settings. Each limit bounds something that could otherwise grow without end.
+/// The most entries, proposals or ids in one message, whatever the settings of its sender and its receiver.
+pub(crate) const MAX_MESSAGE_ITEMS: usize = 4096;
+
+/// Raft's settings. Each limit bounds something that could otherwise grow without end. No setting limits what a server
+/// accepts from its leader, so the servers of a cluster may have different ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Options {
@@ -68,9 +72,6 @@ pub enum RollbackProtection {
     Strict,
 }
 
-/// The maximum number of entries or proposals in a message, whatever the settings are.
-pub(crate) const MAX_MESSAGE_ITEMS: usize = 1 << 19;
-
 impl Default for Options {
     fn default() -> Self {
         Self {
@@ -78,7 +79,7 @@ impl Default for Options {
             election_timeout_max_ms: 600,
             heartbeat_interval_ms: 50,
             vote_retry_ms: 100,
-            max_append_entries: 4096,
+            max_append_entries: MAX_MESSAGE_ITEMS,
             max_append_bytes: MIB,
             max_inflight_messages: 64,
             max_inflight_bytes: 16 * MIB,
@@ -114,14 +115,9 @@ impl Options {
         if let Some((name, _)) = positive.iter().find(|(_, value)| *value == 0) {
             return Err(InvalidOption::new(*name, "must be greater than 0"));
         }
-        let counts = [
-            ("max_append_entries", self.max_append_entries),
-            ("max_pending_requests", self.max_pending_requests),
-        ];
-        if let Some((name, count)) = counts.into_iter().find(|(_, count)| *count > MAX_MESSAGE_ITEMS) {
-            let why = format!("({count}) must be at most {MAX_MESSAGE_ITEMS}: no message can hold more");
-            return Err(InvalidOption::new(name, why));
-        }
+        InvalidOption::check_message_limit("max_append_entries", self.max_append_entries, MAX_MESSAGE_ITEMS)?;
+        InvalidOption::check_message_limit("max_append_bytes", self.max_append_bytes, MAX_PAYLOAD_BYTES)?;
+        InvalidOption::check_message_limit("max_request_bytes", self.max_request_bytes, MAX_PAYLOAD_BYTES)?;
         if self.election_timeout_min_ms < 3 * self.heartbeat_interval_ms {
             let why = format!(
                 "({}) must be at least three times heartbeat_interval_ms ({}): one \
@@ -189,7 +185,10 @@ mod tests {
     #[test]
     fn each_error_names_its_setting() {
         type Edit = fn(&mut Options);
-        let cases: [(&str, Edit); 6] = [
+        let cases: [(&str, Edit); 9] = [
+            ("max_append_entries", |o| o.max_append_entries = MAX_MESSAGE_ITEMS + 1),
+            ("max_append_bytes", |o| o.max_append_bytes = MAX_PAYLOAD_BYTES + 1),
+            ("max_request_bytes", |o| o.max_request_bytes = MAX_PAYLOAD_BYTES + 1),
             ("heartbeat_interval_ms", |o| o.heartbeat_interval_ms = 0),
             ("max_inflight_messages", |o| o.max_inflight_messages = 0),
             ("election_timeout_min_ms", |o| o.election_timeout_min_ms = 149),

@@ -65,7 +65,7 @@ impl Protocol for Raft {
     }
 
     fn checker(&self) -> Checker {
-        Checker::new(&self.server.options)
+        Checker::new()
     }
 
     fn check(checker: &Checker, _from: NodeId, message: Message) -> Result<Message, Refused> {

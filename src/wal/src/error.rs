@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use consensusctl_core::text::shell_path;
-use consensusctl_core::{Index, Lsn, Shortage};
+use consensusctl_core::{Index, Shortage};
 
 use crate::directory::identity::Identity;
 
@@ -39,9 +39,6 @@ pub enum WalError {
     /// its result to [`crate::Wal::prepared`], and write again from [`crate::Wal::next_lsn`] on.
     #[error("the next log segment is still being prepared")]
     Unprepared,
-    /// A record is longer than the `limit` that fits into a segment. Nothing was written.
-    #[error("record {lsn} has {bytes} bytes, but a log segment can hold at most {limit}")]
-    RecordTooLarge { lsn: Lsn, bytes: u64, limit: u64 },
     /// The log in `dir` is damaged in a part that was durable, from `offset` of `file` on. `batch` is the first batch
     /// that cannot be read, and `why` the evidence.
     #[error(

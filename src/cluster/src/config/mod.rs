@@ -52,8 +52,7 @@ use crate::usable_memory;
 pub const MAX_NODES: usize = 31;
 /// The shortest request timeout that can reasonably be met.
 const MIN_REQUEST_TIMEOUT_MS: u64 = 100;
-/// The smallest segment. A record never spans segments, so this must hold the largest request (1.5 MiB) and its
-/// encoding overhead: a node that cannot write a record has to stop.
+/// The smallest segment. It holds the largest request of the default settings (1.5 MiB) and its encoding overhead.
 pub const MIN_SEGMENT_BYTES: u64 = 2 << 20;
 const MIN_QUOTA_BYTES: u64 = *Setting::QuotaBytes.range().start();
 const MAX_KEEP_MINUTES: u64 = *Setting::KeepMinutes.range().end();

@@ -18,6 +18,8 @@
 //! 6. **A bootstrap that nobody vouches for.** If an empty directory may be a lost one, the node opens no link until all its
 //!    [witnesses](HandshakeSetup::witnesses) have passed the second check. For their sake, it opens none to a peer before
 //!    it has stored a marker of that peer.
+//! 7. **Shared options.** The nodes must agree on the options that decide which messages are valid. A Byzantine replica
+//!    that names other values loses only its own links.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -59,6 +61,8 @@ pub struct Greeting {
     pub first_state: Option<String>,
     /// Whether it only asks what the receiver remembers, and does not replace that.
     pub is_first: bool,
+    /// As in [`HandshakeSetup::shared_options`].
+    pub shared_options: BTreeMap<String, u64>,
 }
 
 /// What a [`Handshake`] needs to know about its node.
@@ -84,6 +88,8 @@ pub struct HandshakeSetup {
     pub survives_old_copy: bool,
     /// All peers, if the node bootstraps whenever its directory is empty. None, if an operator decides that.
     pub witnesses: BTreeSet<NodeId>,
+    /// See [`Protocol::shared_options`](consensusctl_core::Protocol::shared_options).
+    pub shared_options: BTreeMap<String, u64>,
 }
 
 /// Creates a node's handshake messages, and verifies those of its peers.
@@ -177,6 +183,7 @@ impl Handshake {
             address: self.setup.address.clone(),
             first_state: self.setup.first_state.clone(),
             is_first,
+            shared_options: self.setup.shared_options.clone(),
         }
     }
 
@@ -201,6 +208,7 @@ impl Handshake {
                 "node {peer} speaks {theirs}, but this replica speaks {ours}: upgrade one release at a time"
             ));
         }
+        self.verify_options(peer, message)?;
         if !self.awaited.is_empty() {
             // First, because a node that has lost its disk has also forgotten its initial state.
             self.verify_own_data(peer, message)?;
@@ -240,6 +248,17 @@ impl Handshake {
                 .insert(peer, Process { instance: message.instance, incarnation, name, heard: now });
             if self.setup.witnesses.contains(&peer) && !self.stored.contains(&peer) {
                 return Err(Self::WAITING.to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    fn verify_options(&self, peer: NodeId, message: &Greeting) -> Result<(), String> {
+        for (name, ours) in &self.setup.shared_options {
+            if let Some(theirs) = message.shared_options.get(name).filter(|theirs| *theirs != ours) {
+                return Err(format!(
+                    "node {peer} has {name} = {theirs}, but this replica has {ours}: all replicas need the same value"
+                ));
             }
         }
         Ok(())

@@ -107,8 +107,14 @@ pub trait Protocol: Sized + Send + 'static {
         Ok(())
     }
 
+    /// The options on which it depends whether a replica accepts a message, with their values. Replicas that differ in
+    /// one of them refuse each other's links, so that the mistake shows at once.
+    fn shared_options(_options: &Self::Options) -> Vec<(&'static str, u64)> {
+        Vec::new()
+    }
+
     /// The approximate size in bytes of the largest record in a cluster of `members` nodes, if the options limit
-    /// it. The log must be able to hold it, or the node would have to stop when such a record is written.
+    /// it. Segments are prepared with room for it. A longer record has to wait for a new segment.
     fn largest_record(_options: &Self::Options, _members: usize) -> u64 {
         0
     }
@@ -571,6 +577,9 @@ pub struct Rejection {
     pub leader: Option<NodeId>,
 }
 
+/// The most bytes of commands that the options of a protocol may allow in one message. Every link carries such a message.
+pub const MAX_PAYLOAD_BYTES: usize = 16 << 20;
+
 /// A setting with which a protocol cannot work.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{name} {why}")]
@@ -587,6 +596,17 @@ impl InvalidOption {
     /// Creates the error for the setting `name`.
     pub fn new(name: impl Into<String>, why: impl Into<String>) -> Self {
         Self { name: name.into(), why: why.into(), other: None }
+    }
+
+    /// Refuses a setting that would lead to messages which other nodes do not accept.
+    pub fn check_message_limit(name: &str, value: usize, limit: usize) -> Result<(), Self> {
+        if value > limit {
+            return Err(Self::new(
+                name,
+                format!("({value}) must be at most {limit}: no message can hold more"),
+            ));
+        }
+        Ok(())
     }
 
     /// Adds the setting that it conflicts with.

@@ -111,7 +111,6 @@ pub fn storage_fault(error: &WalError) -> Option<StorageFault> {
         WalError::NotADataDirectory { dir, entry } => fault(Foreign, dir, &format!("it holds {entry}")),
         WalError::Full { .. }
         | WalError::Unprepared
-        | WalError::RecordTooLarge { .. }
         | WalError::InUse { .. }
         | WalError::Link { .. }
         | WalError::StaleSnapshot { .. }

@@ -80,12 +80,13 @@ impl MarkerFiles {
 
     /// Records that an incarnation of `replica` begins. Its handshake tells the thread through `alarm` if the node must
     /// restart.
-    pub(crate) fn begin(
+    pub(crate) fn begin<P: Protocol>(
         &mut self,
         config: &NodeConfig,
         (run, key_is_spent): (Run, bool),
         counters: Arc<Counters>,
-        replica: &impl Protocol,
+        replica: &P,
+        options: &P::Options,
         alarm: Sender<ToMarkers>,
     ) -> Result<(Arc<SharedHandshake>, SharedCommits), WalError> {
         let is_bootstrap_member = run.found.data_id == DataId::BOOTSTRAP;
@@ -100,6 +101,10 @@ impl MarkerFiles {
             process_id: std::process::id(),
             address: config.member().map(|member| member.address.clone()).unwrap_or_default(),
             survives_old_copy: replica.survives_old_copy(),
+            shared_options: P::shared_options(options)
+                .into_iter()
+                .map(|(name, value)| (name.to_owned(), value))
+                .collect(),
             witnesses: config
                 .members
                 .iter()

@@ -16,6 +16,7 @@ use consensusctl_core::{
 use super::leader::Leading;
 use super::{Out, Raft, Server, ignore_kind};
 use crate::message::{Attempt, Body, Forward, ForwardRejected};
+use crate::options::MAX_MESSAGE_ITEMS;
 use crate::storage::record::{Payload, proposal_size};
 
 /// The proposals of this server's clients that are waiting to be committed.
@@ -215,7 +216,8 @@ impl Server {
             waiting.forwards += 1;
             waiting.forwarded_at = self.now;
             let proposal = waiting.proposal.clone();
-            if !batch.is_empty() && bytes + size > self.options.max_append_bytes {
+            let is_full = batch.len() == MAX_MESSAGE_ITEMS || bytes + size > self.options.max_append_bytes;
+            if !batch.is_empty() && is_full {
                 self.send_forward(leader, std::mem::take(&mut batch), out);
                 bytes = 0;
             }

@@ -101,7 +101,7 @@ pub struct Wal {
 
 impl Wal {
     /// Writes records as one batch, without syncing it. Records that do not fit into one segment are split into several
-    /// batches, with a sync between them.
+    /// batches, with a sync between them. A record that is longer than a segment makes the next segments longer.
     ///
     /// After [`WalError::Full`] or [`WalError::Unprepared`], the records from [`next_lsn`](Self::next_lsn) on have not
     /// been written and can be written again.
@@ -115,7 +115,7 @@ impl Wal {
             self.unsynced, 0,
             "invariant 1: a batch is written only after the previous one is durable"
         );
-        self.check_records(records)?;
+        self.admit(records);
         let mut rest = records;
         while !rest.is_empty() {
             if self.unsynced > 0 {
@@ -249,11 +249,6 @@ impl Wal {
         self.counters
     }
 
-    /// The longest record that a segment can hold.
-    pub(crate) fn max_record_bytes(&self) -> u64 {
-        self.max_batch_bytes() - BATCH_HEADER_BYTES - RECORD_HEADER_BYTES
-    }
-
     fn max_batch_bytes(&self) -> u64 {
         self.options.segment_bytes - HEADER_BYTES
     }
@@ -267,19 +262,16 @@ impl Wal {
         result.map_err(|error| self.failed.insert(error.into_final()).clone())
     }
 
-    fn check_records(&self, records: &[(Lsn, Bytes)]) -> Result<(), WalError> {
-        let limit = self.max_record_bytes();
+    /// Checks the numbers of the records, and makes later segments long enough for each of them. The size of a record
+    /// follows from the settings of other nodes, so the log cannot refuse it.
+    fn admit(&mut self, records: &[(Lsn, Bytes)]) {
         for ((lsn, record), expected) in records.iter().zip(self.next_lsn.0..) {
             assert_eq!(lsn.0, expected, "invariant 2: records are numbered without gaps");
-            let bytes = record.len() as u64;
-            if bytes > limit {
-                return Err(WalError::RecordTooLarge { lsn: *lsn, bytes, limit });
-            }
+            self.options = self.options.with_room_for(record.len() as u64);
         }
-        Ok(())
     }
 
-    /// How many records, from the front, fit into one batch: at least one, because their sizes were checked.
+    /// How many records, from the front, fit into one batch: at least one, because they were admitted.
     fn how_many_fit(&self, records: &[(Lsn, Bytes)]) -> usize {
         let mut bytes = BATCH_HEADER_BYTES;
         let fits = |(_, record): &&(Lsn, Bytes)| {

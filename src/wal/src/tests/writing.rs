@@ -88,13 +88,13 @@ fn records_that_exceed_a_segment_are_split_into_batches() {
 }
 
 #[test]
-fn a_record_too_large_for_any_segment_is_refused_and_the_log_keeps_working() {
-    let (mut wal, _) = open(&disk_with_log()).unwrap();
-    let limit = wal.max_record_bytes();
-    let error = wal.write(&[record(1, limit as usize + 1, 0)]).unwrap_err();
-    assert_eq!(error, WalError::RecordTooLarge { lsn: Lsn(1), bytes: limit + 1, limit });
-    append(&mut wal, limit as usize);
-    assert_eq!(wal.durable(), Lsn(1));
+fn records_that_are_longer_than_a_segment_are_written_and_recovered() {
+    let mut model = Model::new();
+    for lengths in [&[10_000][..], &[10, 20_001, 10], &[20_009], &[10]] {
+        model.batch(lengths).unwrap();
+        assert_eq!(open(&model.disk).unwrap().1.records, model.written);
+        model.crash(&Crash::Lose);
+    }
 }
 
 #[test]
@@ -309,6 +309,5 @@ fn segments_are_long_enough_for_the_longest_record() {
     assert_eq!(options.with_room_for(1000), options);
     let longer = options.with_room_for(10_000);
     assert_eq!(longer.salt, 3);
-    let (wal, _) = Wal::open(as_disk(&disk_with_log()), Path::new(DIR), identity(), longer).unwrap();
-    assert!((10_000..10_008).contains(&wal.max_record_bytes()), "{}", wal.max_record_bytes());
+    assert!((10_512..10_600).contains(&longer.segment_bytes), "{longer:?}");
 }

@@ -80,6 +80,11 @@ fn pack(greeting: Greeting) -> pb::Greeting {
         address: greeting.address,
         first_state: greeting.first_state,
         is_first: greeting.is_first,
+        shared_options: greeting
+            .shared_options
+            .into_iter()
+            .map(|(name, value)| pb::SharedOption { name, value })
+            .collect(),
     }
 }
 
@@ -94,6 +99,7 @@ fn unpack(packed: pb::Greeting) -> Greeting {
         address: packed.address,
         first_state: packed.first_state,
         is_first: packed.is_first,
+        shared_options: packed.shared_options.into_iter().map(|option| (option.name, option.value)).collect(),
     }
 }
 

@@ -3,7 +3,7 @@
 use consensusctl_core::{Index, Message as _, Refused};
 
 use super::{AppendEntries, AppendOutcome, Body, InstallOutcome, Message};
-use crate::options::Options;
+use crate::options::MAX_MESSAGE_ITEMS;
 
 /// Checks messages: a pure function of the limits. The links let only servers of this cluster in, and any of them may
 /// be a member by now.
@@ -13,19 +13,13 @@ pub struct Checker {
     max_proposals: usize,
 }
 
-/// The limits for entries, proposals and ids in one message are never below this, because other nodes may have larger
-/// settings than this one.
-const MIN_PROPOSAL_LIMIT: usize = 4096;
-
 /// Terms and the indices of snapshots are below this, so that counting on from them cannot overflow.
 const NUMBERS_END: u64 = 1 << 63;
 
 impl Checker {
-    pub(crate) fn new(options: &Options) -> Self {
-        Self {
-            max_entries: options.max_append_entries.max(MIN_PROPOSAL_LIMIT),
-            max_proposals: options.max_pending_requests.max(MIN_PROPOSAL_LIMIT),
-        }
+    /// The checker of every server. It takes no options, because the sender may have other ones.
+    pub(crate) fn new() -> Self {
+        Self { max_entries: MAX_MESSAGE_ITEMS, max_proposals: MAX_MESSAGE_ITEMS }
     }
 
     pub(crate) fn check(&self, message: &Message) -> Result<(), Refused> {

@@ -29,7 +29,7 @@ const READ_INDEX: usize = 5;
 const RECOVERY: usize = 6;
 
 /// The longest list, and room for the other fields of a message.
-const MAX_FIELDS: usize = MAX_MESSAGE_ITEMS + 64;
+const MAX_FIELDS: usize = 2 * MAX_MESSAGE_ITEMS;
 
 /// Refuses a message with too many fields. An empty item of a list has two bytes, but takes dozens once it is decoded.
 /// The messages have lists only at their top level.

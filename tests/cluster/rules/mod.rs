@@ -1,0 +1,3 @@
+//! Steps that would cost data or availability are harmless, or the program refuses them.
+
+mod settings;
