@@ -33,9 +33,9 @@ pub struct NodeStart {
     pub data_dir: PathBuf,
     /// The id of the data directory if it is empty and may be initialised: zero in a new cluster.
     pub create: Option<u64>,
-    /// See [`NodeConfig::asks_peers`].
+    /// See [`NodeConfig::is_static`].
     #[serde(default)]
-    pub asks_peers: bool,
+    pub is_static: bool,
     /// Its rollback marker, a file outside the data directory.
     #[serde(rename = "anchor")]
     pub marker: Option<PathBuf>,
@@ -118,7 +118,7 @@ pub fn node_config(config: &ClusterConfig, start: NodeStart) -> Result<ServerCon
         keys,
         data_dir: start.data_dir,
         create: start.create.map(DataId),
-        asks_peers: start.asks_peers,
+        is_static: start.is_static,
         marker: start.marker,
         laboratory: start.laboratory,
         record_events: config.record_events,

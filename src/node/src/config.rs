@@ -56,9 +56,10 @@ pub struct NodeConfig {
     /// The id of the data directory if it is empty and may be initialised: [`DataId::BOOTSTRAP`] for a new cluster, a
     /// random one for a node that joins, or that has lost its data.
     pub create: Option<DataId>,
-    /// Whether the node bootstraps only after all peers have said that they know no earlier incarnation of it. All members
-    /// must have the same setting.
-    pub asks_peers: bool,
+    /// Whether the members are fixed, because a node that was added later could not be started. A node of such a cluster
+    /// bootstraps only after all peers have said that they know no earlier incarnation of it. All members must have the same
+    /// setting.
+    pub is_static: bool,
     /// A file outside the data directory in which the node records its durable position, so that it notices if the
     /// directory is replaced by an older copy.
     pub marker: Option<PathBuf>,
@@ -119,7 +120,7 @@ impl NodeConfig {
                 keys: secrets.get(id).map(keys).unwrap_or_default(),
                 data_dir: dir.join(format!("node-{id}")),
                 create: Some(DataId::BOOTSTRAP),
-                asks_peers: false,
+                is_static: false,
                 marker: None,
                 laboratory: false,
                 record_events: true,

@@ -148,6 +148,11 @@ impl<M: StateMachine> Handle<M> {
         self.shared.parts.reconfigurable
     }
 
+    /// See [`NodeConfig::is_static`].
+    pub fn is_static(&self) -> bool {
+        self.shared.config.is_static
+    }
+
     /// The time by the node's own clock.
     pub fn now(&self) -> Time {
         self.shared.parts.clock.now()

@@ -94,7 +94,7 @@ pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], lab
         keys: Keys::default(),
         data_dir: data.path().join("node"),
         create: Some(DataId::BOOTSTRAP),
-        asks_peers: false,
+        is_static: false,
         marker: None,
         laboratory,
         record_events: true,

@@ -104,7 +104,7 @@ impl EtcdFlags {
         let create = create.filter(|_| self.text("restore").is_empty()).map(|id| id.0);
         Ok(EtcdNode {
             config,
-            start: NodeStart { id, data_dir, create, asks_peers: true, ..NodeStart::default() },
+            start: NodeStart { id, data_dir, create, is_static: true, ..NodeStart::default() },
             lock,
         })
     }

@@ -259,7 +259,7 @@ impl Supervisor {
             return Err(Error::failed(why));
         }
         let start = NodeStart {
-            asks_peers: false,
+            is_static: false,
             id,
             data_dir: dir.node_dir(id),
             create: if slot.joins { Some(new_data_id().0) } else { bootstrap },

@@ -109,7 +109,7 @@ impl MarkerFiles {
                 .members
                 .iter()
                 .map(|it| it.id)
-                .filter(|id| config.asks_peers && *id != config.id)
+                .filter(|id| config.is_static && *id != config.id)
                 .collect(),
         };
         let (handshake, commits) = self.on_disk.begin(setup, replica.commit_point());

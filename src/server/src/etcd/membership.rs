@@ -17,11 +17,20 @@ use tonic::{Code, Status};
 use super::errors::node_error;
 use crate::Handle;
 
+/// Why a static cluster keeps its members, and what to do instead.
+const STATIC_MEMBERS: &str = "members cannot be added or removed under etcd's flags; nothing was changed. To replace a \
+    failed member, start it with its old flags, an empty --data-dir and --initial-cluster-state=existing. For other \
+    members, run `etcdctl snapshot save FILE`, and start a new cluster with --restore FILE";
+
 /// Begins a membership change. Returns the configuration with which it begins.
 pub(crate) async fn change_members(
     node: &Handle,
     change: &MembershipRequest,
 ) -> Result<Arc<Configuration>, Status> {
+    let only_moves = |member: &DesiredMember| member.votes && node.configuration().get(member.id).is_some();
+    if !change.remove.is_empty() || !change.set.iter().all(only_moves) {
+        refuse_if_static(node)?;
+    }
     let addresses = change.set.iter().filter_map(|member| member.address.as_ref());
     if let Some(invalid) = addresses.into_iter().find(|address| !is_valid_address(address)) {
         return Err(Status::invalid_argument(format!("{invalid:?} is not an address: use host:port")));
@@ -41,6 +50,10 @@ pub(crate) async fn change_members(
     })
 }
 
+fn refuse_if_static(node: &Handle) -> Result<(), Status> {
+    if node.is_static() { Err(Status::failed_precondition(STATIC_MEMBERS)) } else { Ok(()) }
+}
+
 /// Begins a membership change of etcd's API. Returns the id of the member.
 pub(crate) async fn change(node: &Handle, request: &MemberRequest) -> Result<u64, Status> {
     match request {
@@ -54,6 +67,7 @@ pub(crate) async fn change(node: &Handle, request: &MemberRequest) -> Result<u64
 /// etcd's `MemberAdd`: adds a node, and returns its id. A node's id is in its certificate, so the caller has to start
 /// the new node with this one.
 async fn add(node: &Handle, urls: &[String], learner: bool) -> Result<NodeId, Status> {
+    refuse_if_static(node)?;
     let address = address_of(urls)?;
     let configuration = node.configuration();
     if configuration.members().any(|(_, member)| member.address == address) {
