@@ -89,12 +89,12 @@ async fn demonstrate<P: Wire>(size: usize) -> Result<()> {
     // Any node takes commands, and each command is applied once, even if the leader changes in the meantime.
     let started: Result<Vec<_>> = start_all();
     let mut nodes = started?;
-    let value = nodes[0].handle().execute(&Command::Add(40)).await?.reply;
+    let value = nodes[0].handle().execute(&Command::Add(40)).await?.reply?;
     println!("{}: {size} nodes count to {value}", P::NAME);
 
     let leader = nodes[0].handle().status(false).await?.replica.leader.unwrap_or(1);
     nodes.remove(leader as usize - 1).kill().await;
-    let value = nodes[0].handle().execute(&Command::Add(2)).await?.reply;
+    let value = nodes[0].handle().execute(&Command::Add(2)).await?.reply?;
     println!("{}: node {leader} led and was killed; the others count to {value}", P::NAME);
 
     for node in nodes {
@@ -103,7 +103,7 @@ async fn demonstrate<P: Wire>(size: usize) -> Result<()> {
     nodes = start_all()?;
     for node in &nodes {
         // Reads are linearizable, so the former leader also knows of the command that it missed.
-        assert_eq!(node.handle().read(()).await?.reply, 42);
+        assert_eq!(node.handle().read(()).await?.reply?, 42);
     }
     println!("{}: all nodes were killed and restarted, and each still reads 42", P::NAME);
     for node in nodes {

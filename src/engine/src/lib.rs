@@ -27,7 +27,7 @@
 //! let add = Proposal { id, time: WallTime(0), command: Counter::encode_command(&5) };
 //! let slot = Committed { index: Index(1), epoch: Epoch(1), proposals: vec![add.clone(), add], configuration: None };
 //! let results = apply_slot(&mut state, &slot, FaultModel::Crash, &mut ());
-//! assert!(matches!(results[..], [(_, ApplyResult::Now { reply: 5, .. }), (_, ApplyResult::Before(_))]));
+//! assert!(matches!(results[..], [(_, ApplyResult::Now { reply: Ok(5), .. }), (_, ApplyResult::Before(_))]));
 //! ```
 //!
 //! [`open`] recovers all four stages from a data directory:
@@ -88,6 +88,7 @@ mod recovery;
 mod salvage;
 mod sequencer;
 mod snapshot_store;
+mod unknown_commands;
 
 pub use attestation::Attestation;
 pub use backup::{Backup, BackupError, BackupOrigin, backup_parts, write_attestation, write_backup};
@@ -98,6 +99,7 @@ pub use recovery::{EngineConfig, OpenError, Opened, Recovery, open};
 pub use salvage::{Salvage, SalvageReport, Survivor, salvage};
 pub use sequencer::{Effects, Event, Sequencer};
 pub use snapshot_store::{KeptState, SnapshotResult, SnapshotStore, SnapshotWork};
+pub use unknown_commands::{UndecodableSlot, check_slot};
 
 #[cfg(test)]
 mod tests;

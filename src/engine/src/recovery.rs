@@ -16,7 +16,7 @@ use consensusctl_wal::{
     is_partly_restored, is_spent, mark_spent,
 };
 
-use crate::{Executor, Logger, Sequencer, SnapshotStore};
+use crate::{Executor, Logger, Sequencer, SnapshotStore, UndecodableSlot, check_slot};
 
 /// The settings for opening a replica.
 #[derive(Clone, Debug)]
@@ -112,6 +112,9 @@ pub enum OpenError {
     /// A record passes its checksum but is not a record of this protocol.
     #[error("record {lsn} in {}: {source}; see `consensusctl wal inspect {}`", path.display(), shell_path(path))]
     Record { lsn: Lsn, path: PathBuf, source: DecodeError },
+    /// The log has a committed command of another version of the state machine.
+    #[error(transparent)]
+    Undecodable(#[from] UndecodableSlot),
     /// The protocol does not support this attack.
     #[error("{0}")]
     Attack(String),
@@ -191,10 +194,17 @@ pub fn open<P: Protocol, M: StateMachine>(
     let (snapshot_size, mut unreadable) = (snapshots.size(), None);
     let records = wal.reader().read(vec![log.records]).map(|record| decode::<P>(record?, &path));
     let records = Box::new(records.map_while(|record| record.map_err(|error| unreadable = Some(error)).ok()));
-    let execute = Box::new(|slot| executor.replay(&slot));
+    let mut replayed = Ok(());
+    let execute = Box::new(|slot| {
+        replayed = replayed.and_then(|()| check_slot::<M>(&slot, P::FAULT_MODEL));
+        if replayed.is_ok() {
+            executor.replay(&slot);
+        }
+    });
     let protocol =
         P::recover(setup, Recovered { snapshot, snapshot_size, records, next_lsn: log.next_lsn, execute });
     unreadable.map_or(Ok(()), Err)?;
+    replayed?;
     let mut protocol = protocol.map_err(|source| OpenError::Recover { path, source })?;
     protocol.set_attack(config.attack).map_err(OpenError::Attack)?;
     if let Some(committed) = config.committed.filter(|_| newer.is_none()) {

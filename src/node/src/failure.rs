@@ -5,7 +5,7 @@ use consensusctl_core::NodeId;
 /// Why a node stopped by itself.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NodeFailure {
-    /// An invariant is broken, or a part of the node has ended.
+    /// An invariant is broken, a command cannot be decoded, or a part of the node has ended.
     #[error("{0}")]
     Broken(String),
     /// This peer has shown that the data directory is an older copy. The node can restart at once, and knows it then.

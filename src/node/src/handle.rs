@@ -182,7 +182,10 @@ impl<M: StateMachine> Handle<M> {
     /// error, the command may still be applied, unless [`Rejection::never_executed`] says otherwise. Calling this again
     /// makes a new command.
     pub async fn execute(&self, command: &M::Command) -> Result<NodeReply<M::Reply>, NodeError> {
-        self.propose(M::encode_command(command)).await
+        let bytes = M::encode_command(command);
+        // A command beyond the limits of the encoding would stop every node.
+        M::check_command(&bytes).map_err(|_| rejected(RejectReason::TooLarge))?;
+        self.propose(bytes).await
     }
 
     pub(crate) async fn propose(&self, command: Bytes) -> Result<NodeReply<M::Reply>, NodeError> {

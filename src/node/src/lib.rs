@@ -25,7 +25,7 @@
 //! # config.request_timeout = std::time::Duration::from_secs(60);
 //! let node = Node::<Counter>::start::<Raft>(config)?;
 //! node.handle().execute(&42).await?;
-//! assert_eq!(node.handle().read(()).await?.reply, 42);
+//! assert_eq!(node.handle().read(()).await?.reply?, 42);
 //! node.stop().await;
 //! # Ok(()) }
 //! ```

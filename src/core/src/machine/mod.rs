@@ -58,6 +58,15 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     /// [`MembershipChange::COMMAND`](crate::MembershipChange::COMMAND), which marks a membership change.
     fn encode_command(command: &Self::Command) -> Bytes;
 
+    /// Checks that this program understands the bytes that [`apply`](Self::apply) is about to get.
+    ///
+    /// Under crash faults, a node stops before a committed command that fails this check. Another version of the program has
+    /// proposed and applied it, so skipping it would let the states diverge. Under BFT, any client could stop all
+    /// replicas in this way, so `apply` gets the command nevertheless.
+    fn check_command(_bytes: &Bytes) -> Result<(), UnknownCommand> {
+        Ok(())
+    }
+
     /// Applies the command of a committed proposal. Its bytes may also be a membership change, which the protocol has
     /// already carried out, be empty as in a [barrier](crate::Output::barrier), or come from a Byzantine client: any
     /// bytes must have a defined effect, and none may cause a panic.
@@ -124,6 +133,11 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
         format!("{query:?}")
     }
 }
+
+/// A command that the state machine cannot decode. It was not applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the state machine cannot decode the command")]
+pub struct UnknownCommand;
 
 /// What the engine knows while a command is applied.
 #[derive(Debug)]

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! command    u8 0 | the command
+//! reply      u8 1 | the reply, or u8 0 for an unknown command
 //! piece 0    u64 index | list of the digests of all other pieces; its hash is the digest of the state
 //! piece n    the next bytes of: client table | state machine
 //! ```
@@ -13,14 +14,19 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 
 use super::hasher::Domain;
-use super::{Context, Hasher, PIECE_BYTES, Restore, RestoreError, Snapshot, State, StateMachine};
-use crate::{Decode, Digest, Encode, Index, Proposal, Reader};
+use super::{
+    Context, Hasher, PIECE_BYTES, Restore, RestoreError, Snapshot, State, StateMachine, UnknownCommand,
+};
+use crate::{Decode, DecodeError, Digest, Encode, Index, MembershipChange, Proposal, Reader};
 
 const COMMAND: u8 = 0;
 
 /// A deterministic state machine that is small enough to be encoded for every snapshot and every checkpoint. Each is a
 /// [`StateMachine`]. [`Default`] is the state before the first command. A snapshot cannot be restored if the state
 /// breaks the limits of [`Decode`], for example as a long linked list.
+///
+/// Callers get a `Result`. Under BFT, its error answers an [`UnknownCommand`]. Under crash faults, such a command
+/// [stops the node](StateMachine::check_command).
 ///
 /// ```
 /// use consensusctl_core::{Decode, Encode, SimpleStateMachine};
@@ -48,7 +54,7 @@ pub trait SimpleStateMachine: Encode + Decode + Clone + Debug + Default + Send +
     type Command: Encode + Decode + Debug + Sync;
     /// A request that only reads.
     type Query: Debug + Send + 'static;
-    /// The result of either. Its default is the reply to a membership change, and to bytes that cannot be decoded.
+    /// The result of either. Its default is the reply to a membership change, and to a barrier.
     type Reply: Encode + Decode + Clone + Debug + Default + Send + 'static;
 
     /// Applies a command. It must not panic, or every replica would, again after each restart.
@@ -58,29 +64,53 @@ pub trait SimpleStateMachine: Encode + Decode + Clone + Debug + Default + Send +
     fn query(&self, query: &Self::Query) -> Self::Reply;
 }
 
-fn decode_command<S: SimpleStateMachine>(bytes: &Bytes) -> Option<S::Command> {
-    (*bytes.first()? == COMMAND).then(|| S::Command::from_bytes(bytes.slice(1..)).ok())?
+/// `None` for a barrier and for a membership change, which do not concern the state machine.
+fn decode_command<S: SimpleStateMachine>(bytes: &Bytes) -> Result<Option<S::Command>, UnknownCommand> {
+    match bytes.first().copied() {
+        None | Some(MembershipChange::COMMAND) => Ok(None),
+        Some(COMMAND) => S::Command::from_bytes(bytes.slice(1..)).map(Some).map_err(|_| UnknownCommand),
+        Some(_) => Err(UnknownCommand),
+    }
+}
+
+impl<R: Encode> Encode for Result<R, UnknownCommand> {
+    fn encode(&self, buf: &mut BytesMut) {
+        self.is_ok().encode(buf);
+        if let Ok(reply) = self {
+            reply.encode(buf);
+        }
+    }
+}
+
+impl<R: Decode> Decode for Result<R, UnknownCommand> {
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        Ok(Option::decode(reader)?.ok_or(UnknownCommand))
+    }
 }
 
 impl<S: SimpleStateMachine> StateMachine for S {
     type Command = S::Command;
     type Query = S::Query;
-    type Reply = S::Reply;
+    type Reply = Result<S::Reply, UnknownCommand>;
     type Restore = SimpleRestore<S>;
 
-    const SNAPSHOT_FORMAT: u32 = 1;
+    const SNAPSHOT_FORMAT: u32 = 2;
 
     fn encode_command(command: &S::Command) -> Bytes {
         [&[COMMAND], &command.to_bytes()[..]].concat().into()
     }
 
-    fn apply(&mut self, proposal: &Proposal, _: &mut Context<'_>) -> S::Reply {
-        let command = decode_command::<S>(&proposal.command);
-        command.map(|command| SimpleStateMachine::apply(self, command)).unwrap_or_default()
+    fn check_command(bytes: &Bytes) -> Result<(), UnknownCommand> {
+        decode_command::<S>(bytes).map(drop)
     }
 
-    fn query(&self, query: &S::Query) -> S::Reply {
-        SimpleStateMachine::query(self, query)
+    fn apply(&mut self, proposal: &Proposal, _: &mut Context<'_>) -> Self::Reply {
+        let command = decode_command::<S>(&proposal.command)?;
+        Ok(command.map(|command| SimpleStateMachine::apply(self, command)).unwrap_or_default())
+    }
+
+    fn query(&self, query: &S::Query) -> Self::Reply {
+        Ok(SimpleStateMachine::query(self, query))
     }
 
     fn digest(state: &mut State<Self>) -> Digest {
@@ -104,7 +134,7 @@ impl<S: SimpleStateMachine> StateMachine for S {
     }
 
     fn describe_command(bytes: Bytes) -> Option<String> {
-        decode_command::<S>(&bytes).map(|command| format!("{command:?}"))
+        decode_command::<S>(&bytes).ok()?.map(|command| format!("{command:?}"))
     }
 }
 
@@ -256,15 +286,18 @@ mod tests {
 
     #[test]
     fn no_command_is_taken_for_a_membership_change_and_other_bytes_change_nothing() {
-        let value = Bytes::from(vec![0; crate::MembershipChange::COMMAND.into()]);
-        assert_eq!(value.to_bytes()[0], crate::MembershipChange::COMMAND);
-        assert_ne!(Register::encode_command(&value)[0], crate::MembershipChange::COMMAND);
+        let value = Bytes::from(vec![0; MembershipChange::COMMAND.into()]);
+        assert_eq!(value.to_bytes()[0], MembershipChange::COMMAND);
+        assert_ne!(Register::encode_command(&value)[0], MembershipChange::COMMAND);
         let mut state = empty(FaultModel::Crash);
-        for bytes in [&b""[..], b"\0", b"\x0b\x01\0\0\0x", b"\x01x"] {
+        for (bytes, is_known) in
+            [(&b""[..], true), (b"\0", false), (b"\x0b\x01\0\0\0x", true), (b"\x01x", false)]
+        {
             let id = RequestId { origin: NodeId(1), incarnation: 1, counter: 1 };
             let proposal = Proposal { id, time: crate::WallTime(0), command: bytes.into() };
             let mut context = Context { clients: &mut state.clients, reply_bytes: 0 };
-            assert_eq!(StateMachine::apply(&mut state.machine, &proposal, &mut context), "");
+            let reply = StateMachine::apply(&mut state.machine, &proposal, &mut context);
+            assert_eq!(reply, is_known.then(Bytes::new).ok_or(UnknownCommand));
             assert_eq!(state.machine, Register::default());
         }
     }

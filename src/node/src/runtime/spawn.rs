@@ -66,8 +66,8 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
             progress,
         };
         move || {
-            threads::run_apply(&context, executor, &mut *observer, &for_apply, &outputs);
-            Ok(())
+            threads::run_apply(&context, executor, &mut *observer, &for_apply, &outputs)
+                .map_err(|error| NodeFailure::Broken(error.to_string()))
         }
     })?;
     let query_thread = spawn(format!("queries-{id}"), failed.clone(), {

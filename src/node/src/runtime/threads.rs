@@ -18,6 +18,7 @@ use consensusctl_core::{
 };
 use consensusctl_engine::{
     Event, Executed, Executor, ExecutorWork, LogWork, Logger, RecordReader, SnapshotResult, SnapshotStore,
+    UndecodableSlot, check_slot,
 };
 use consensusctl_net::log_throttle::RepeatedWarning;
 use consensusctl_net::transport::Gate;
@@ -251,23 +252,26 @@ impl<M: StateMachine> ApplyOutputs<M> {
     }
 }
 
-/// Executes commands and reads, and sends the replies.
+/// Executes commands and reads, and sends the replies. Returns when the node stops, or has to.
 pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
     mut executor: Executor<M>,
     observer: &mut dyn Observer<M>,
     work: &Receiver<ToApply<M>>,
     outputs: &ApplyOutputs<M>,
-) {
+) -> Result<(), UndecodableSlot> {
     // The reply channels of reads that wait in the executor for their read point.
     let mut waiting = BTreeMap::new();
     let mut done = Executed::default();
     while let Ok(item) = work.recv() {
         if !context.may_continue() {
-            return;
+            return Ok(());
         }
         match item {
             ToApply::Work { work, replies } => {
+                if let ExecutorWork::Commit(slots) = &work {
+                    slots.iter().try_for_each(|slot| check_slot::<M>(slot, P::FAULT_MODEL))?;
+                }
                 waiting.extend(replies);
                 let is_commit = matches!(work, ExecutorWork::Commit(_));
                 count_commands(context, &work);
@@ -301,7 +305,7 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
                 // If the query thread has ended, it has logged why.
                 let _ = outputs.queries.send(ToQueries::Scan(scan, executor.state().clone()));
             }
-            ToApply::Stop => return,
+            ToApply::Stop => return Ok(()),
         }
         if std::mem::take(&mut done.unfinished) {
             outputs.requeue(ToApply::Work { work: ExecutorWork::Continue, replies: Vec::new() });
@@ -312,6 +316,7 @@ pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
         dispatch_queries(&mut done, &mut waiting, &outputs.queries);
         dispatch_results(context, &mut done, &mut waiting, &outputs.snapshot_store);
     }
+    Ok(())
 }
 
 /// Serves reads that may take a long time, each from its own copy of the state, while the apply thread continues.

@@ -100,7 +100,7 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
         world: &mut World<P, Self>,
         caller: ReplyTo,
         _: usize,
-        answer: AttemptResult<M::Reply>,
+        answer: AttemptResult<<M as StateMachine>::Reply>,
     ) -> CheckResult {
         if let ReplyTo::Client { client, attempt } = caller {
             // Only the machine knows which of its calls are writes.
@@ -157,7 +157,7 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
                 Request::Read(query) => {
                     let mut states = states[after.0 as usize..=until.0 as usize].iter();
                     (
-                        states.any(|state| SimpleStateMachine::query(state, query).to_bytes() == reply),
+                        states.any(|state| StateMachine::query(state, query).to_bytes() == reply),
                         Some(M::describe_query(query)),
                     )
                 }
