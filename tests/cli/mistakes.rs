@@ -315,7 +315,7 @@ fn no_data(dir: &std::path::Path) -> String {
     format!(
         "{} holds no data. In a new cluster, use `node --create`. A node that was in the cluster before has forgotten \
          its promises: bring it back with `member recover` or `node --join`. If the protocol does not allow that, put \
-         the directory back exactly as the node left it, or start the whole cluster from scratch: with `cluster up --fresh`, or with `node --create` and new data directories on all hosts",
+         the directory back exactly as the node left it, or start the whole cluster from scratch: with `cluster up --fresh`, or with `node --create` and new data directories on all hosts, after `cluster new --replace-id`",
         dir.display()
     )
 }

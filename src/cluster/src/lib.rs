@@ -72,6 +72,7 @@ mod supervisor;
 
 pub use backup::attestation::{check_attestation, collect_attestation};
 pub use backup::bump::RevisionBump;
+pub use backup::first_starts::FirstStarts;
 pub use backup::{RestoreTarget, read_backup, refuse_etcd_snapshot, restore, salvage};
 pub use consensusctl_coordination::{DesiredMembers, InvalidEdit};
 pub use consensusctl_scenario::{

@@ -15,7 +15,7 @@ pub(crate) const EMFILE: i32 = 24;
 
 /// What to do if a node's data is lost or unusable.
 const FROM_SCRATCH: &str = "start the whole cluster from scratch: with `cluster up --fresh`, or with `node --create` \
-                            and new data directories on all hosts";
+                            and new data directories on all hosts, after `cluster new --replace-id`";
 
 /// Why an operation on disk failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

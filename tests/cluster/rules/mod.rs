@@ -2,3 +2,10 @@
 
 mod settings;
 mod unknown_commands;
+
+use crate::support::shell::Shell;
+
+#[test]
+fn a_member_gets_its_first_data_only_once() {
+    Shell::new().follow(include_str!("first_starts.txt"));
+}

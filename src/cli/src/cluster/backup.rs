@@ -9,7 +9,8 @@ use clap::Subcommand;
 use consensusctl_client::{Download, Options};
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{
-    Connector, RevisionBump, check_attestation, collect_attestation, node_list, read_backup, restore,
+    Connector, FirstStarts, RevisionBump, check_attestation, collect_attestation, node_list, read_backup,
+    restore,
 };
 use consensusctl_core::text::counted;
 use consensusctl_engine::{Attestation, Backup, BackupOrigin, write_attestation};
@@ -115,13 +116,12 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
             let (file, protocol) = prepare(context, &file, anew, disable_auth)?;
             let bump = if anew { RevisionBump::NONE } else { bump };
             let file = (*file).as_ref();
+            bump.warning().inspect(|text| context.out.warn(text));
             let Some((target, config)) = host else {
-                bump.warning().inspect(|text| context.out.warn(text));
                 return new.start(context, (file, bump), &protocol).await.map(drop);
             };
-            bump.warning_at(config.created_ms, consensusctl_node::wall_time().0)
-                .inspect(|text| context.out.warn(text));
-            restore(file, &config, std::slice::from_ref(&target), bump)?;
+            let first_starts = FirstStarts::new(context.state().ok(), context.select.config.as_deref());
+            restore(file, &config, std::slice::from_ref(&target), bump, &first_starts)?;
             let (id, dir) = (target.id, &target.data_dir);
             let text =
                 format!("restored the data of node {id} to {}: start the node as usual", dir.display());

@@ -54,14 +54,9 @@ impl RevisionBump {
         self.mark_compacted.unwrap_or(self.bump_revision != Some(0))
     }
 
-    /// The [`warning`](Self::warning), or else that the old cluster may have passed the default revision.
-    pub fn warning_at(self, created_ms: Option<u64>, now_ms: u64) -> Option<&'static str> {
-        let is_recent =
-            created_ms.is_some_and(|time| time > EPOCH_MS && now_ms.saturating_sub(time) < DAY_MS);
-        self.warning().or((self.bump_revision.is_none() && !is_recent).then_some(
-            "created_ms in the configuration is missing or over a day old, so revisions of an earlier restore may repeat; \
-             `cluster new --replace-id` renews it",
-        ))
+    /// Whether the default revision would follow from a time that an earlier restore may have used or passed.
+    pub(super) fn is_outdated(self, created_ms: Option<u64>, now_ms: u64) -> bool {
+        self.bump_revision.is_none() && created_ms.is_none_or(|time| now_ms.saturating_sub(time) >= DAY_MS)
     }
 
     /// What the operator must know, if clients may not notice the restore.
@@ -86,7 +81,7 @@ mod tests {
             assert_eq!(at(first, wrong), first + FALLBACK);
         }
         assert_eq!(RevisionBump::NONE.revision(50, Some(now)), 50);
-        let warns = |ms| RevisionBump::default().warning_at(ms, now).is_some();
-        assert_eq!([None, Some(now - DAY_MS), Some(now)].map(warns), [true, true, false]);
+        let is_outdated = |ms| RevisionBump::default().is_outdated(ms, now);
+        assert_eq!([None, Some(now - DAY_MS), Some(now)].map(is_outdated), [true, true, false]);
     }
 }

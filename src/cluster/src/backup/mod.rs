@@ -2,6 +2,7 @@
 
 pub(crate) mod attestation;
 pub(crate) mod bump;
+pub(crate) mod first_starts;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -14,8 +15,10 @@ use consensusctl_core::text::shell_path;
 use consensusctl_core::{BootstrapMember, Index, Keys, NodeId};
 use consensusctl_engine::{Backup, BackupError, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::Store;
+use consensusctl_node::wall_time;
 use consensusctl_server::registry;
 use consensusctl_wal::{RealDisk, WalOptions, holds_data, is_partly_restored, list_data_dir, restore_into};
+use first_starts::{FirstStarts, Revisions};
 
 use crate::config::ClusterConfig;
 use crate::observe::evidence_file::trusted_cluster;
@@ -77,6 +80,7 @@ pub fn restore(
     config: &ClusterConfig,
     targets: &[RestoreTarget],
     bump: RevisionBump,
+    first_starts: &FirstStarts,
 ) -> Result<()> {
     for RestoreTarget { data_dir, .. } in targets {
         let is_foreign = data_dir.canonicalize().is_ok_and(|dir| list_data_dir(&RealDisk, &dir).is_err());
@@ -94,9 +98,20 @@ pub fn restore(
         )
         .hint(NEW_ID));
     }
+    if bump.is_outdated(config.created_ms, wall_time().0) {
+        return Err(Error::usage(
+            "created_ms in the configuration is missing or over a day old, so revisions of an earlier restore may repeat",
+        )
+        .hint(format!("{NEW_ID}; if the other nodes run already, start this one with --rejoin instead")));
+    }
+    let saved = backup.state.revision();
+    let revisions = Revisions { saved, first: bump.revision(saved, config.created_ms) };
+    for target in targets {
+        first_starts.check_restore(config, target.id, revisions)?;
+    }
     let (entry, bootstrap) = (config.entry(), config.bootstrap());
     let mut store = backup.state.machine.for_new_cluster(config.cluster_id, FIRST);
-    store.skip_to(bump.revision(store.revision(), config.created_ms), bump.marks_compacted());
+    store.skip_to(revisions.first, bump.marks_compacted());
     let mut backup = Backup { state: store.into(), ..backup };
     // Members compare this before they connect.
     backup.digest = backup.state.digest();
@@ -108,6 +123,7 @@ pub fn restore(
         restore_into(&RealDisk, data_dir, &config.identity_of(*id), backup.digest, || {
             (entry.write_bootstrap)(&mut backup, data_dir, (&member, &bootstrap), options)
         })?;
+        first_starts.record_restore(config, *id, revisions);
     }
     Ok(())
 }

@@ -29,8 +29,8 @@ use urls::Urls;
 use crate::config::{ClusterConfig, Draft, LogFormat, MemberConfig};
 use crate::os::files::{create_private, replace};
 use crate::{
-    Error, NodeStart, RestoreTarget, Result, RevisionBump, StateDir, read_backup, refuse_etcd_snapshot,
-    restore,
+    Error, FirstStarts, NodeStart, RestoreTarget, Result, RevisionBump, StateDir, read_backup,
+    refuse_etcd_snapshot, restore,
 };
 
 /// A node that is ready to start.
@@ -95,11 +95,14 @@ impl EtcdFlags {
             self.warnings.extend(bump.warning().map(str::to_owned));
             refuse_etcd_snapshot(&backup)?;
             let target = RestoreTarget { id, data_dir: data_dir.clone(), key_file: None };
-            restore(&backup, &config, &[target], bump).map_err(|error| {
-                error.hint(
-                    "--restore is for one start, with an empty directory and a new --initial-cluster-token",
+            restore(&backup, &config, &[target], bump, &FirstStarts::new(state, [&*dir])).map_err(
+                |error| {
+                    error.hint(
+                    "--restore is for one start, with an empty directory and a new --initial-cluster-token; \
+                     leave out --bump-revision to get a safe one",
                 )
-            })?;
+                },
+            )?;
         }
         let create = create.filter(|_| self.text("restore").is_empty()).map(|id| id.0);
         Ok(EtcdNode {

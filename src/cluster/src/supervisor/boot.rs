@@ -21,8 +21,8 @@ use crate::pki::certificates::{CertificateTerms, certify};
 use crate::pki::keys;
 use crate::pki::renewal::keep_valid;
 use crate::{
-    Adversaries, Attempt, ClusterDir, Error, Info, LaunchOptions, Lock, Result, RevisionBump, ServeWebUi,
-    Supervisor, SupervisorSetup, check_free, outside_fault_model, reap, wipe,
+    Adversaries, Attempt, ClusterDir, Error, FirstStarts, Info, LaunchOptions, Lock, Result, RevisionBump,
+    ServeWebUi, Supervisor, SupervisorSetup, check_free, outside_fault_model, reap, wipe,
 };
 
 /// How long the supervisor waits before it exits, so that clients can read its last reply.
@@ -207,7 +207,8 @@ async fn prepare(boot: &Boot, serve_web_ui: ServeWebUi, progress: Progress<'_>) 
         };
         let targets: Vec<_> = config.members.iter().map(|member| target(member.id)).collect();
         let config = ClusterConfig { created_ms: Some(wall_time().0), ..config.clone() };
-        restore(backup, &config, &targets, *bump)?;
+        // The cluster is new, and so is its time.
+        restore(backup, &config, &targets, *bump, &FirstStarts::default())?;
     }
     replace(&dir.config(), &config.to_toml())?;
     remove_if_there(&dir.restoring())?;

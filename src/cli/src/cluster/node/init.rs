@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use clap::{ArgGroup, Args};
 use consensusctl_cluster::config::{ClusterConfig, key_file};
-use consensusctl_cluster::{CredentialSource, RestoreTarget, RevisionBump, restore};
+use consensusctl_cluster::{CredentialSource, FirstStarts, RestoreTarget, RevisionBump, restore};
 use consensusctl_core::DataId;
 use consensusctl_node::{new_data_id, wall_time};
 use consensusctl_wal::{DataDir, RealDisk, WalOptions, file_owners, mark_spent, read_identity};
@@ -38,13 +38,18 @@ impl Origin {
         create: bool,
         config: &ClusterConfig,
         target: &RestoreTarget,
+        first_starts: &FirstStarts,
     ) -> CliResult<Option<DataId>> {
         let (id, data_dir) = (target.id, &target.data_dir);
         if let Some(backup) = &self.restore {
-            self.bump
-                .warning_at(config.created_ms, consensusctl_node::wall_time().0)
-                .inspect(|text| context.out.warn(text));
-            restore((*files::stored(backup)?).as_ref(), config, std::slice::from_ref(target), self.bump)?;
+            self.bump.warning().inspect(|text| context.out.warn(text));
+            restore(
+                (*files::stored(backup)?).as_ref(),
+                config,
+                std::slice::from_ref(target),
+                self.bump,
+                first_starts,
+            )?;
             return Ok(None);
         }
         // Nodes that were added later could otherwise bootstrap the cluster a second time.
@@ -53,6 +58,9 @@ impl Origin {
                 "--create is only for a new cluster, but this one has been reconfigured",
             )
             .hint("start a new member, or one that has lost its data, with --join"));
+        }
+        if create && !has_data(data_dir) {
+            first_starts.check_creation(config, id)?;
         }
         let key = config.member(id).and_then(|member| member.public_key);
         if self.join && key.is_some() && config.bootstrap_keys().get(&id) == key.as_ref() {
@@ -107,12 +115,16 @@ pub(super) fn run(
         return Err(CliError::failed(format!("{} holds data already; nothing was changed", dir.display()))
             .hint("start the node without `init`; to start over, move the directory aside"));
     }
-    if let Some(data_id) = origin.prepare(context, !origin.join, config, &target)? {
+    let first_starts = FirstStarts::new(context.state().ok(), [file]);
+    if let Some(data_id) = origin.prepare(context, !origin.join, config, &target, &first_starts)? {
         let identity = config.identity_of(id);
         let options =
             WalOptions { salt: rand::random(), ..WalOptions::with_segment_bytes(config.segment_bytes) };
         // This counts as a start, so that an image of the directory as it is now is later recognized as an older copy.
         DataDir::open(Arc::new(RealDisk), dir, identity, options, Some(data_id), wall_time())?;
+        if !origin.join {
+            first_starts.record_creation(config, id);
+        }
     }
     context.out.result(
         &json!({ "id": id, "data_dir": dir }),

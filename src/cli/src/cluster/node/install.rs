@@ -79,10 +79,7 @@ pub(super) fn run(
         init.args(["node", "init", "--id", &id.to_string(), "--config", CONFIG, "--data-dir"]).arg(&data_dir);
         init.args(origin.join.then_some("--join")).uid(uid).gid(gid).current_dir("/").env("TMPDIR", DATA);
         if let Some(backup) = backup {
-            origin
-                .bump
-                .warning_at(config.created_ms, consensusctl_node::wall_time().0)
-                .inspect(|text| context.out.warn(text));
+            origin.bump.warning().inspect(|text| context.out.warn(text));
             init.args(["--restore", "-"]).stdin(backup);
             init.args(origin.bump.bump_revision.map(|bump| format!("--bump-revision={bump}")));
             init.args(origin.bump.mark_compacted.map(|marks| format!("--mark-compacted={marks}")));

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use consensusctl_cluster::config::{ClusterConfig, for_node};
 use consensusctl_cluster::{
-    AttackSpec, CredentialSource, NodeStart, RestoreTarget, certificate_file, is_loopback,
+    AttackSpec, CredentialSource, FirstStarts, NodeStart, RestoreTarget, certificate_file, is_loopback,
 };
 use consensusctl_core::Attack;
 use consensusctl_core::text::joined;
@@ -187,7 +187,10 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
         Ok(config)
     };
     let log = logging::start(context.log.as_deref(), &load()?.log)?;
-    let create = match args.origin.prepare(context, args.create, &config, &target)? {
+    let first_starts =
+        FirstStarts::new(context.state().ok(), args.marker.as_deref().into_iter().chain([&*file]));
+    let is_first_start = args.create && !init::has_data(&target.data_dir);
+    let create = match args.origin.prepare(context, args.create, &config, &target, &first_starts)? {
         None if args.rejoin => init::prepare_rejoin(&config, &target)?,
         create => create,
     };
@@ -205,7 +208,14 @@ pub(crate) async fn run(context: &mut Context<'_>, args: NodeArgs) -> CliResult 
         malicious,
         ..NodeStart::default()
     };
-    serve(context, &load, start, (signals, &log), std::future::pending()).await
+    // This is first polled when the node runs. A start that fails earlier can be repeated.
+    let while_running = async {
+        if is_first_start {
+            first_starts.record_creation(&config, id);
+        }
+        std::future::pending::<()>().await;
+    };
+    serve(context, &load, start, (signals, &log), while_running).await
 }
 
 /// The file with the node's private key, if the protocol signs.

@@ -1,0 +1,149 @@
+//! [`FirstStarts`]: a host remembers which members have got the first data of their cluster on it.
+//!
+//! That must happen only once. A member that begins again has forgotten its promises, and a cluster that begins again
+//! repeats revisions. The data directory is gone by then, so the records are kept in several other places.
+//!
+//! A record can only make a command refuse. Whoever can write to one of the places can therefore delay a first start, and
+//! gains nothing else. A host that has lost all the places knows nothing, like a new one.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use consensusctl_core::text::shell_path;
+use serde::{Deserialize, Serialize};
+
+use crate::config::ClusterConfig;
+use crate::os::files::{create_private, replace};
+use crate::{Error, Result, StateDir};
+
+/// The folder with the records. No cluster in a state directory can have this name.
+const FOLDER: &str = ".first-starts";
+
+/// The records of this host. The default has no place for them, and so refuses nothing.
+#[derive(Clone, Debug, Default)]
+pub struct FirstStarts {
+    folders: Vec<PathBuf>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Record {
+    cluster_id: u64,
+    node: u64,
+    /// Clients take all clusters at one address for the same.
+    client_address: String,
+    restore: Option<Revisions>,
+}
+
+/// The revisions before and after a restore.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Revisions {
+    pub(super) saved: i64,
+    pub(super) first: i64,
+}
+
+impl Revisions {
+    fn bump(self) -> i64 {
+        self.first.saturating_sub(self.saved)
+    }
+
+    /// Whether this restore would run into the revisions of an earlier one. An operator who asks for no bump accepts that.
+    fn repeats(self, earlier: Self) -> bool {
+        let goes_back = self.saved < earlier.first;
+        goes_back && self.bump() > 0 && (self.first <= earlier.first || self.bump() == earlier.bump())
+    }
+}
+
+impl Record {
+    fn new(config: &ClusterConfig, node: u64, restore: Option<Revisions>) -> Self {
+        let client_address =
+            config.member(node).map(|member| member.client_address().to_owned()).unwrap_or_default();
+        Self { cluster_id: config.cluster_id, node, client_address, restore }
+    }
+
+    fn is_of_same_member(&self, other: &Self) -> bool {
+        self.cluster_id == other.cluster_id && self.node == other.node
+    }
+}
+
+impl FirstStarts {
+    /// The records in the state directory, and next to each of `files`, such as a configuration or a rollback marker.
+    pub fn new<'a>(state: Option<&'a StateDir>, files: impl IntoIterator<Item = &'a Path>) -> Self {
+        let places = files.into_iter().filter_map(Path::parent).chain(state.map(StateDir::path));
+        Self { folders: places.map(|place| place.join(FOLDER)).collect() }
+    }
+
+    /// Refuses to give a member the empty data of a new cluster if it has had data before.
+    pub fn check_creation(&self, config: &ClusterConfig, node: u64) -> Result<()> {
+        let new = Record::new(config, node, None);
+        self.refuse(
+            |earlier| earlier.is_of_same_member(&new),
+            &format!("node {node} of this cluster has had data before, and would forget its promises"),
+            "if it has lost its data, start it with --rejoin instead; to start all nodes over, run `cluster new --replace-id FILE`",
+        )
+    }
+
+    /// Refuses a restore that would repeat the revisions of an earlier one.
+    pub(super) fn check_restore(
+        &self,
+        config: &ClusterConfig,
+        node: u64,
+        revisions: Revisions,
+    ) -> Result<()> {
+        let new = Record::new(config, node, Some(revisions));
+        self.refuse(
+            |earlier| earlier.is_of_same_member(&new) && earlier.restore.is_some(),
+            &format!("node {node} of this cluster was restored before, so revisions would repeat"),
+            "give each restore a new id with `cluster new --replace-id FILE`; if only this node has lost its data, start it \
+             with --rejoin instead",
+        )?;
+        self.refuse(
+            |earlier| {
+                earlier.client_address == new.client_address
+                    && earlier.restore.is_some_and(|earlier| revisions.repeats(earlier))
+            },
+            &format!(
+                "from {} on, revisions would repeat those of an earlier restore at {}",
+                revisions.first, new.client_address
+            ),
+            "run `cluster new --replace-id FILE`, and restore without --bump-revision",
+        )
+    }
+
+    /// Records that a member has the data of a new, empty cluster.
+    pub fn record_creation(&self, config: &ClusterConfig, node: u64) {
+        self.write(&Record::new(config, node, None));
+    }
+
+    pub(super) fn record_restore(&self, config: &ClusterConfig, node: u64, revisions: Revisions) {
+        self.write(&Record::new(config, node, Some(revisions)));
+    }
+
+    fn refuse(&self, conflicts: impl Fn(&Record) -> bool, problem: &str, remedy: &str) -> Result<()> {
+        let entries = self.folders.iter().flat_map(fs::read_dir).flatten().flatten();
+        let files: Vec<_> = entries
+            .map(|entry| entry.path())
+            .filter(|file| read(file).is_some_and(|record| conflicts(&record)))
+            .map(|file| shell_path(&file))
+            .collect();
+        if files.is_empty() {
+            return Ok(());
+        }
+        Err(Error::usage(format!("{problem}; nothing was changed"))
+            .hint(format!("{remedy}; only if the earlier data was never in use: rm -f {}", files.join(" "))))
+    }
+
+    /// A place may be read-only, as in containers. That must not prevent a recovery.
+    fn write(&self, record: &Record) {
+        let name = format!("node-{}-of-{:016x}", record.node, record.cluster_id);
+        let text = serde_json::to_string(record).expect("a record has only numbers and strings");
+        for folder in &self.folders {
+            if let Err(error) = create_private(folder).and_then(|()| replace(&folder.join(&name), &text)) {
+                tracing::info!("cannot record the first start: {error}");
+            }
+        }
+    }
+}
+
+fn read(file: &Path) -> Option<Record> {
+    serde_json::from_slice(&fs::read(file).ok()?).ok()
+}
