@@ -4,7 +4,7 @@ use crate::support::{Gateway, Lab, Mode, eventually, files};
 
 /// Why `kv put` fails while the store is full.
 const FULL: &str = "error: … refused: etcdserver: mvcc: database space exceeded\n\
-                    hint: delete keys and run `kv compact`, or raise the quota with `config set quota_bytes`; then run `kv alarm disarm`";
+                    hint: delete keys and run `kv compact`, or make room with `config set quota_bytes` or on the disks; then run `kv alarm disarm`";
 
 /// Clusters with a quota of 1 MiB, and more settings.
 fn labs(settings: &str) -> [Lab; 2] {
@@ -29,7 +29,10 @@ fn a_full_store_refuses_new_data_until_there_is_space_and_the_alarm_is_disarmed(
         let gateway = Gateway::start(&lab, &[]);
         for more in [&[][..], &["--endpoints", &gateway.address]] {
             let listed = lab.run(&[&["kv", "alarm", "list"], more].concat()).ok().stdout;
-            assert_eq!(listed, "NOSPACE: the store has reached its quota, and refuses new data\n");
+            assert_eq!(
+                listed,
+                "NOSPACE: the store has reached its quota or the disks are nearly full, so new data is refused\n"
+            );
         }
         let status = lab.run(&["status"]).stdout;
         assert!(status.contains("the store has reached its quota"), "{status}");

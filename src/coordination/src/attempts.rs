@@ -133,10 +133,12 @@ impl Attempts {
     }
 
     /// A refusal leaves open whether an earlier attempt was executed if the session has expired, the reply is no longer
-    /// kept, or the caller has lost a permission since.
+    /// kept, the caller has lost a permission since, or a node has refused the write for lack of space without ordering it.
     fn after_refusal(&self, error: Option<KvError>) -> AfterFailure {
-        let is_open =
-            |error: KvError| !error.never_executed() || (self.retry == Retry::InSession && error.is_denial());
+        let precedes_reply_cache = |error: KvError| error.is_denial() || error == KvError::NoSpace;
+        let is_open = |error: KvError| {
+            !error.never_executed() || (self.retry == Retry::InSession && precedes_reply_cache(error))
+        };
         if self.maybe_executed && error.is_some_and(is_open) {
             probe!("a refusal leaves open whether an earlier attempt was executed");
             return AfterFailure::Unknown;
@@ -173,12 +175,12 @@ mod tests {
 
     #[test]
     fn a_refusal_before_the_reply_cache_says_nothing_about_earlier_attempts() {
-        for error in [KvError::SessionExpired, KvError::PermissionDenied] {
+        for error in [KvError::SessionExpired, KvError::PermissionDenied, KvError::NoSpace] {
             assert_eq!(after(Retry::InSession, &[TimedOut, Final(Some(error))]), AfterFailure::Unknown);
             assert_eq!(after(Retry::InSession, &[NotExecuted, Final(Some(error))]), AfterFailure::Refused);
         }
         assert_eq!(
-            after(Retry::InSession, &[TimedOut, Final(Some(KvError::NoSpace))]),
+            after(Retry::InSession, &[TimedOut, Final(Some(KvError::LeaseNotFound))]),
             AfterFailure::Refused
         );
     }

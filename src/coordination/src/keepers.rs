@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use consensusctl_core::{FaultModel, Time, WallTime, probe};
 use consensusctl_kv::{
-    CompactionResponse, Expiry, Leases, Maintenance, MaintenanceVoter, Renewal, Reply, Response, Store,
+    CompactionResponse, DiskSpace, Expiry, Leases, Maintenance, MaintenanceVoter, Renewal, Reply, Response,
+    Store,
 };
 
 /// How often to check: as often as etcd looks for expired leases.
@@ -76,7 +77,7 @@ impl LeaseKeeper {
     }
 }
 
-/// Votes on compactions, the quota and the time, and drives compactions to their end.
+/// Votes on compactions, the quota, disk space and the time, and drives compactions to their end.
 #[derive(Clone, Debug)]
 pub struct Maintainer {
     fault_model: FaultModel,
@@ -89,6 +90,11 @@ impl Maintainer {
     /// The maintainer of a member that votes according to `voter`.
     pub fn new(fault_model: FaultModel, voter: MaintenanceVoter) -> Self {
         Self { fault_model, voter, continues: false, is_proposing: false }
+    }
+
+    /// See [`MaintenanceVoter::on_disk_space`].
+    pub fn on_disk_space(&mut self, space: Option<DiskSpace>) {
+        self.voter.on_disk_space(space);
     }
 
     /// What to propose now, if anything.

@@ -128,6 +128,7 @@ pub use config::{COMPACTION_STEP, StoreConfig};
 pub use maintenance::auto_compaction::HistoryLimits;
 pub use maintenance::expiry::Expiry;
 pub use maintenance::settings::{Setting, SettingChange, Settings};
+pub use maintenance::space::DiskSpace;
 pub use maintenance::voter::{MaintenanceVoter, WantedQuota};
 pub use maintenance::votes::Vote;
 pub use model::Model;

@@ -11,8 +11,8 @@ use consensusctl_coordination::Removals;
 use consensusctl_core::transport::Wire;
 use consensusctl_core::{
     Attack, Committed, Configuration, Epoch, FaultModel, Index, Input, LostCommit, Message as _, NodeId,
-    Pressure, Protocol, RejectReason, Rejection, RequestId, Role, Shortage, StateMachine, Status, Ticket,
-    Time, TraceEvent,
+    Pressure, Protocol, RejectReason, Rejection, RequestId, Role, Shortage, SnapshotSize, StateMachine,
+    Status, Ticket, Time, TraceEvent,
 };
 use consensusctl_engine::{Effects, Event, ExecutorWork, Sequencer};
 use consensusctl_net::transport::{Gate, Inbox, InboxSender, Links, Received};
@@ -215,7 +215,9 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
     fn process_in_quarantine(&mut self, batch: &mut InputBatch<P, M>) {
         batch.reports.clear();
         batch.messages.clear();
-        batch.requests.retain(|request| !matches!(request, Request::TransferLeadership(_)));
+        batch
+            .requests
+            .retain(|request| !matches!(request, Request::TransferLeadership(_) | Request::ShortenLog));
         let rejection =
             |reason, never_executed| Err(Rejection { reason, never_executed, leader: None }.into());
         for reply in std::mem::take(&mut self.waiting).into_values() {
@@ -281,6 +283,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
                     let _ = reply.send(self.sequencer.protocol().evidence());
                 }
                 Request::LossReported => self.commits.lock().lost = None,
+                Request::ShortenLog => self.handle(Input::SnapshotSize(SnapshotSize::NO_ROOM)),
                 Request::TransferLeadership(to) => self.handle(Input::TransferLeadership(to)),
                 Request::SetAttack(attack, reply) => {
                     let _ = reply.send(self.set_attack(attack));

@@ -29,7 +29,7 @@ use crate::config::{Member, NodeConfig, version};
 use crate::messages::{Call, Progress, Proposer, Request, ToApply};
 use crate::reply::{NodeError, NodeReply, ReplyReceiver, RequestGuard, Responder};
 use crate::runtime::clock::Clock;
-use crate::runtime::counters::{Counters, Timings};
+use crate::runtime::counters::{Counters, Timings, free_bytes, total_bytes};
 use crate::tasks::quarantine::Quarantine;
 
 /// How many requests a node may have in progress. Further ones are refused immediately instead of queued.
@@ -398,6 +398,26 @@ impl<M: StateMachine> Handle<M> {
         let dir = self.shared.config.data_dir.clone();
         // This fails only if the runtime is shutting down.
         tokio::task::spawn_blocking(move || bytes_on_disk(&dir)).await.unwrap_or(0)
+    }
+
+    /// The space that is available for the next snapshot and for more log, and the size of the disk, in bytes. What a
+    /// snapshot in progress has taken counts as available.
+    pub async fn disk_space(&self) -> Option<(u64, u64)> {
+        let dir = self.shared.config.data_dir.clone();
+        let counters = Arc::clone(&self.shared.parts.counters);
+        let measure = move || {
+            // The snapshot may grow or end in between.
+            let saved_before = counters.saving_bytes.load(Ordering::Relaxed);
+            let free = free_bytes(&dir)?;
+            let saved = counters.saving_bytes.load(Ordering::Relaxed).max(saved_before);
+            Some((free.saturating_add(saved), total_bytes(&dir)?))
+        };
+        tokio::task::spawn_blocking(measure).await.ok()?
+    }
+
+    /// Saves disk space until the next snapshot: see [`SnapshotSize::NO_ROOM`](consensus::SnapshotSize::NO_ROOM).
+    pub fn shorten_log(&self) -> Result<(), NodeError> {
+        self.send(Request::ShortenLog)
     }
 
     /// What has happened at this node: the events from this position on, but only the last `limit` of them.

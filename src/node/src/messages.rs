@@ -37,6 +37,8 @@ pub(crate) enum Request<M: StateMachine> {
     Evidence(oneshot::Sender<Proofs>),
     /// The alarm for lost writes is committed.
     LossReported,
+    /// Disk space is tight.
+    ShortenLog,
     TransferLeadership(Option<NodeId>),
     SetAttack(Option<Attack>, oneshot::Sender<Result<(), String>>),
 }

@@ -1,6 +1,7 @@
 //! Steps that would cost data or availability are harmless, or the program refuses them.
 
 mod settings;
+mod small_disks;
 mod unknown_commands;
 
 use crate::support::shell::Shell;

@@ -58,7 +58,7 @@ fn name(kind: AlarmKind) -> &'static str {
 fn meaning(Alarm { kind, member }: Alarm) -> String {
     match (kind, member) {
         (AlarmKind::NoSpace, NodeId::ZERO) => {
-            "the store has reached its quota, and refuses new data".to_owned()
+            "the store has reached its quota or the disks are nearly full, so new data is refused".to_owned()
         }
         (AlarmKind::NoSpace, member) => format!("the disk of node {member} is full"),
         (AlarmKind::Corrupt, NodeId::ZERO) => {

@@ -166,7 +166,7 @@ fn hint_for(reason: Reason, local: Option<&ClusterDir>) -> Option<String> {
             "list the leases with `kv lease list`; their ids are hexadecimal numbers"
         }
         Reason::Store(KvError::NoSpace) => {
-            "delete keys and run `kv compact`, or raise the quota with `config set quota_bytes`; then run `kv alarm disarm`"
+            "delete keys and run `kv compact`, or make room with `config set quota_bytes` or on the disks; then run `kv alarm disarm`"
         }
         Reason::Store(KvError::ResultTooLarge) => {
             "`kv get --prefix` reads page by page; --limit and --keys-only read less"

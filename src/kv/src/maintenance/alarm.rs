@@ -46,7 +46,7 @@ impl Alarms {
     pub(crate) fn check(&self, op: &Op) -> Result<(), KvError> {
         match self.refusal() {
             Some(KvError::Corrupt) if changes_data(op) => Err(KvError::Corrupt),
-            Some(KvError::NoSpace) if adds_data(op) => Err(KvError::NoSpace),
+            Some(KvError::NoSpace) if op.adds_data() => Err(KvError::NoSpace),
             _ => Ok(()),
         }
     }
@@ -71,11 +71,13 @@ fn changes_data(op: &Op) -> bool {
     }
 }
 
-/// Whether an operation may need more space. Deletions do, too, but only until the next compaction.
-fn adds_data(op: &Op) -> bool {
-    match op {
-        Op::Put(_) | Op::Lease(LeaseOp::Grant { .. }) => true,
-        Op::Txn(txn) => txn.puts(),
-        _ => false,
+impl Op {
+    /// Whether the operation may need more space. Deletions do, too, but only until the next compaction.
+    pub fn adds_data(&self) -> bool {
+        match self {
+            Self::Put(_) | Self::Lease(LeaseOp::Grant { .. }) => true,
+            Self::Txn(txn) => txn.puts(),
+            _ => false,
+        }
     }
 }

@@ -5,5 +5,6 @@ pub(crate) mod auto_compaction;
 pub(crate) mod expiry;
 pub(crate) mod quota;
 pub(crate) mod settings;
+pub(crate) mod space;
 pub(crate) mod voter;
 pub(crate) mod votes;

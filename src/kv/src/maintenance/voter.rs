@@ -3,7 +3,7 @@
 use consensusctl_core::{NodeId, Time, WallTime};
 
 use super::auto_compaction::{AutoCompaction, HistoryLimits};
-use crate::{KvError, Maintenance, Store};
+use crate::{DiskSpace, KvError, Maintenance, Store};
 
 /// How often a member votes on the time while auth is enabled, in seconds. The cluster's clock lags by up to this.
 const TIME_STEP: u64 = 10 * 60;
@@ -41,12 +41,32 @@ pub struct MaintenanceVoter {
     history: HistoryLimits,
     compaction: AutoCompaction,
     quota: WantedQuota,
+    space: Option<DiskSpace>,
+    /// Whether the store has an alarm, or is still in a compaction that began before the alarm was disarmed.
+    awaits_relief: bool,
 }
 
 impl MaintenanceVoter {
     /// The voter of a member that keeps this much history, and wants this quota.
     pub fn new(member: NodeId, history: HistoryLimits, quota: WantedQuota) -> Self {
-        Self { member, history, compaction: AutoCompaction::new(history), quota }
+        Self {
+            member,
+            history,
+            compaction: AutoCompaction::new(history),
+            quota,
+            space: None,
+            awaits_relief: false,
+        }
+    }
+
+    /// Takes a measurement of the member's disk; `None` if it has failed.
+    pub fn on_disk_space(&mut self, space: Option<DiskSpace>) {
+        self.space = space;
+    }
+
+    fn wants_space_alarm(&mut self, store: &Store) -> bool {
+        self.awaits_relief = store.refusal().is_some() || (self.awaits_relief && store.is_compacting());
+        !self.awaits_relief && self.space.is_some_and(|space| space.is_exhausted(store.memory()))
     }
 
     /// The quota to vote for, unless the member has done so or can wait. Without a setting, it keeps its vote: if it
@@ -67,15 +87,18 @@ impl MaintenanceVoter {
         let is_half_full = store.quota().is_some_and(|quota| store.memory() > quota / 2);
         let due = self.compaction.check(now, store.revision(), store.compacted(), is_half_full);
         let (vote, seconds) = (store.vote_of(self.member), wall.0 / 1000);
+        let wants_alarm = self.wants_space_alarm(store);
         // Votes from a time when it had other settings, or a wrong clock, must not add up with those of another
         // misconfigured member.
         let is_outdated = vote.compact > due.unwrap_or(0).max(store.compacted())
-            || vote.no_space
+            || (vote.no_space && !wants_alarm)
             || vote.time >= seconds + TIME_STEP;
         if !store.has_member(self.member) {
             None
         } else if is_outdated {
             Some(Maintenance::Withdraw)
+        } else if wants_alarm && !vote.no_space {
+            Some(Maintenance::NoSpace)
         } else if let Some(bytes) = self.quota_to_vote_for(store) {
             Some(Maintenance::Quota(bytes))
         } else if store.auth_status().enabled && seconds >= vote.time + TIME_STEP {
@@ -118,6 +141,29 @@ mod tests {
         let mut voter = MaintenanceVoter::new(NodeId(member), HistoryLimits { revisions, time: None }, quota);
         while let Some(maintenance) = voter.next(store, Time::ZERO, WallTime(0), true) {
             store.maintain(NodeId(member), &maintenance).unwrap();
+        }
+    }
+
+    #[test]
+    fn the_alarm_takes_two_disks_that_are_nearly_full_at_the_same_time() {
+        for (trusts_nodes, size) in [(true, 3), (false, 4)] {
+            let mut store = after_maintenance(trusts_nodes, &vec![(None, u64::MAX); size]);
+            let mut refusal_after = |member, available| {
+                let mut voter = MaintenanceVoter::new(
+                    NodeId(member),
+                    HistoryLimits::default(),
+                    WantedQuota::Configured(u64::MAX),
+                );
+                voter.on_disk_space(Some(DiskSpace { available, total: 1 << 30 }));
+                while let Some(maintenance) = voter.next(&store, Time::ZERO, WallTime(0), true) {
+                    store.maintain(NodeId(member), &maintenance).unwrap();
+                }
+                store.refusal()
+            };
+            assert_eq!(refusal_after(1, 0), None);
+            assert_eq!(refusal_after(1, 65 << 20), None);
+            assert_eq!(refusal_after(2, 0), None, "the first vote was withdrawn");
+            assert_eq!(refusal_after(3, 64 << 20), Some(KvError::NoSpace));
         }
     }
 

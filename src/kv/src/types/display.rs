@@ -132,7 +132,7 @@ impl fmt::Display for Maintenance {
             }
             Self::Compact(revision) => write!(f, "vote to compact at {revision}"),
             Self::ContinueCompaction => Op::ContinueCompaction.fmt(f),
-            Self::NoSpace => f.write_str("vote that the quota is reached"),
+            Self::NoSpace => f.write_str("vote that disk space is exhausted"),
             Self::Raise(alarm) => Op::Alarm(AlarmOp::Raise(*alarm)).fmt(f),
             Self::Time(seconds) => write!(f, "vote for the time {seconds}"),
             Self::Withdraw => f.write_str("withdraw the votes"),

@@ -77,7 +77,7 @@ pub enum Maintenance {
     Compact(i64),
     /// Continues a compaction that has already taken effect.
     ContinueCompaction,
-    /// Votes that the store has reached its quota. Only in logs from before [`Quota`](Self::Quota).
+    /// Votes for the alarm `NOSPACE`, because the member's [disk](crate::DiskSpace) is nearly full.
     NoSpace,
     /// Raises an alarm at once. Only if [nodes are trusted](crate::StoreConfig::trusts_nodes).
     Raise(Alarm),

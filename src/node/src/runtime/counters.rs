@@ -10,7 +10,7 @@ use consensusctl_core::{Keys, Time};
 use consensusctl_telemetry::{DiskReport, Histogram, Latency, LinkCounters, Totals};
 use consensusctl_wal as wal;
 
-/// Shared by the node's tasks and threads. Each counter has only one writer, and nothing depends on their values.
+/// Shared by the node's tasks and threads. Each counter has only one writer.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     /// The keys, which count their own use.
@@ -34,6 +34,8 @@ pub(crate) struct Counters {
     pub(crate) fsync_began_us: AtomicU64,
     /// Whether there was no space for the last snapshot.
     pub(crate) snapshot_lacks_space: AtomicBool,
+    /// The bytes that are written of the snapshot that is being saved.
+    pub(crate) saving_bytes: AtomicU64,
     samples: Mutex<DiskSamples>,
 }
 
@@ -51,6 +53,13 @@ pub fn free_bytes(dir: &Path) -> Option<u64> {
     }
     // The types differ between systems.
     (u128::from(system.blocks_available()) * u128::from(system.fragment_size())).try_into().ok()
+}
+
+/// The size of the file system of `dir`, in bytes. `None` if it reports no size.
+pub(crate) fn total_bytes(dir: &Path) -> Option<u64> {
+    let system = nix::sys::statvfs::statvfs(dir).ok()?;
+    let bytes = u128::from(system.blocks()) * u128::from(system.fragment_size());
+    bytes.try_into().ok().filter(|bytes| *bytes > 0)
 }
 
 /// Latency histograms of a node's stages.

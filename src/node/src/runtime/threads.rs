@@ -425,6 +425,7 @@ pub(crate) fn run_snapshots<P: Protocol, M: StateMachine>(
         let (took, result) = context.clock.time(|| snapshot_store.step());
         let (saved, logged) =
             (snapshot_store.saved_bytes(), context.counters.wal_bytes.load(Ordering::Relaxed));
+        context.counters.saving_bytes.store(saved, Ordering::Relaxed);
         if saved == 0 {
             logged_before = logged;
         }

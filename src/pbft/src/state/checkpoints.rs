@@ -239,6 +239,11 @@ impl Checkpoints {
         if has_shrunk || is_replaced {
             self.outdated_until = Sequence(executed.0 + ctx.options.checkpoint_interval);
         }
+        // Only the next checkpoint can free the disk, and clients that are refused do not lead there.
+        let is_save_due = self.saving.is_none() && ctx.disk.bytes() >= ctx.options.snapshot_bytes;
+        if size == SnapshotSize::NO_ROOM && is_save_due {
+            self.outdated_until = self.outdated_until.max(executed);
+        }
     }
 
     /// Whether to propose a barrier, so that a cluster without clients reaches the checkpoints that free its memory.

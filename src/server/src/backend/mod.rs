@@ -12,6 +12,7 @@ pub(crate) mod deadline;
 pub(crate) mod gateway;
 pub(crate) mod gateway_feed;
 pub(crate) mod identity;
+mod no_space;
 pub(crate) mod read_points;
 pub(crate) mod session;
 mod status;
@@ -35,6 +36,7 @@ use consensusctl_kv::{
 use futures_util::FutureExt as _;
 use gateway::Gateway;
 use identity::{UserClaim, UserIdentity};
+use no_space::SpaceAlarm;
 use read_points::ReadPoint;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
@@ -106,6 +108,7 @@ pub(crate) struct Backend {
     digests: FairQueue,
     /// The results that a gateway is receiving, in bytes.
     fetches: FairQueue,
+    space_alarm: Arc<SpaceAlarm>,
     /// The caller's flow; `None` for the operator and this process, whose requests do not wait for others.
     flow: Option<Flow>,
     /// What the requests of the caller's connection take.
@@ -141,6 +144,7 @@ impl Backend {
             detached: FairQueue::new(MAX_DETACHED),
             digests: FairQueue::new(MAX_DIGESTS),
             fetches: FairQueue::new(capacity_for_results(ConnectionSlots::of_this_process().limit())),
+            space_alarm: Arc::default(),
             flow: None,
             memory: None,
         }
@@ -290,7 +294,14 @@ impl Backend {
         if let Some(what) = command.op.administration() {
             audit::requested(&what, &self.client());
         }
-        self.upstream.holding(&mut permit).execute(identity, command, bytes).await
+        let upstream = self.upstream.holding(&mut permit);
+        if self.space_alarm.concerns(&command.op, bytes) {
+            Box::pin(self.space_alarm.check(&upstream, identity.clone())).await?;
+        }
+        upstream
+            .execute(identity, command, bytes)
+            .await
+            .inspect_err(|status| self.space_alarm.on_refusal(status))
     }
 
     /// Reads linearizably. `op` must not write.

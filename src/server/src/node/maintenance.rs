@@ -1,14 +1,38 @@
 //! The task of a node's [`Maintainer`].
 
+use std::sync::Arc;
+
 use consensusctl_coordination::{CHECK_INTERVAL, Maintainer};
-use consensusctl_kv::{MaintenanceVoter, Store};
+use consensusctl_kv::{DiskSpace, MaintenanceVoter, Store};
 use consensusctl_node::{NodeError, wall_time};
+use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::{Handle, StoreLimits};
 
+/// After this many bytes of commands, the next check does not wait for its time. Within one interval, clients could use
+/// up the reserve of the disk.
+const CHECK_BYTES: usize = 4 << 20;
+
+/// Wakes the task when the log has grown by [`CHECK_BYTES`].
+#[derive(Debug, Default)]
+pub(super) struct LogGrowth {
+    bytes: usize,
+    pub(super) has_grown: Arc<Notify>,
+}
+
+impl LogGrowth {
+    pub(super) fn add(&mut self, bytes: usize) {
+        self.bytes += bytes;
+        if self.bytes >= CHECK_BYTES {
+            self.bytes = 0;
+            self.has_grown.notify_one();
+        }
+    }
+}
+
 /// Runs maintenance until the node has stopped.
-pub(crate) async fn run_maintenance(node: Handle) -> Result<(), NodeError> {
+pub(crate) async fn run_maintenance(node: Handle, log_has_grown: Arc<Notify>) -> Result<(), NodeError> {
     let start = |limits: StoreLimits| {
         (
             limits,
@@ -23,12 +47,20 @@ pub(crate) async fn run_maintenance(node: Handle) -> Result<(), NodeError> {
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut warned = None;
     loop {
-        interval.tick().await;
+        tokio::select! {
+            _ = interval.tick() => {}
+            () = log_has_grown.notified() => {}
+        }
         if node.limits() != limits {
             (limits, maintainer) = start(node.limits());
         }
         let leadership = node.leadership().await?;
+        let space = node.disk_space().await.map(|(available, total)| DiskSpace { available, total });
         let store = node.store().await?.machine;
+        if space.is_some_and(|space| space.is_tight(store.memory())) {
+            node.shorten_log()?;
+        }
+        maintainer.on_disk_space(space);
         let mut next = maintainer.check(&store, node.now(), wall_time(), leadership);
         if warned.replace(store.quota()) != Some(store.quota()) {
             warn_of_quota(&store, &limits);

@@ -1,7 +1,7 @@
 //! A [node] whose state machine is the key-value store, with the tasks that the store needs.
 //!
 //! One task passes the store's [changes] on to watches, one ends expired leases, and one votes on compactions,
-//! the quota and the time.
+//! the quota, disk space and the time.
 //!
 //! The tasks use [`Handle`], and [`Node`] starts them, so their files and this one import each other.
 
@@ -31,6 +31,7 @@ use consensusctl_node::{self as node, CLIENT_THREADS, NodeConfig, NodeError, Nod
 use consensusctl_telemetry::{ALARM, AlarmReport, NodeStatus, Version};
 use lease_time::LeaseClocks;
 use leases::RemainingTime;
+use maintenance::LogGrowth;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::ApiSettings;
@@ -108,9 +109,11 @@ impl Node {
             hub,
             status,
             recovered: Index::ZERO,
+            log_growth: LogGrowth::default(),
             activity: Arc::clone(&activity),
             leads: Arc::clone(&leads),
         };
+        let log_has_grown = Arc::clone(&observer.log_growth.has_grown);
         let replica = node::Node::start_observed::<P>(config, Box::new(observer))?;
         let (leases, questions) = mpsc::channel(leases::MAX_QUESTIONS);
         let settings = watch::Sender::new(LocalSettings {
@@ -135,7 +138,7 @@ impl Node {
         // Next to the streams that it wakes.
         CLIENT_THREADS.spawn(changes::run_hub(updates, publisher));
         tokio::spawn(leases::run_leases(handle.clone(), questions));
-        tokio::spawn(maintenance::run_maintenance(handle.clone()));
+        tokio::spawn(maintenance::run_maintenance(handle.clone(), log_has_grown));
         tokio::spawn(crate::admin::leadership::hand_over_if_unreachable(handle.clone()));
         tokio::spawn(problem_log::log_problems(handle.clone()));
         Ok(Self { replica, handle })
@@ -164,6 +167,7 @@ struct StoreObserver {
     status: watch::Sender<StoreStatus>,
     /// The slots up to this one were in the log at the start.
     recovered: Index,
+    log_growth: LogGrowth,
     activity: Arc<Activity>,
     leads: Arc<AtomicBool>,
 }
@@ -177,6 +181,7 @@ impl Observer<Store> for StoreObserver {
         if index <= self.recovered {
             return;
         }
+        self.log_growth.add(proposal.command.len());
         audit::executed(index, proposal, reply);
         // Clients with a key send their commands to no port, so the leader counts them.
         if proposal.id.origin >= NodeId::FIRST_CLIENT && self.leads.load(Ordering::Relaxed) {
@@ -388,7 +393,7 @@ impl Handle {
 /// What an alarm means for writes.
 fn alarm_text(refusal: KvError) -> String {
     let why = match refusal {
-        KvError::NoSpace => "the store has reached its quota",
+        KvError::NoSpace => "the store has reached its quota, or the disks are nearly full",
         _ => "the nodes' states differ",
     };
     format!("{ALARM}: {why} (see `kv alarm list`)")

@@ -2,6 +2,7 @@
 
 use consensusctl_cluster::status::{Finding, FindingKind as Kind};
 use consensusctl_cluster::{AnyCluster, ClusterStatus, DiskFault, NodeState, ObservedNode, Roster};
+use consensusctl_kv::DiskSpace;
 use consensusctl_telemetry::NodeStatus;
 
 use super::storage;
@@ -97,6 +98,10 @@ fn repair(finding: &Finding, status: &ClusterStatus, cluster: &AnyCluster) -> St
             "compare the nodes' data, run `member recover` for those that are wrong, and then: {}",
             run("kv alarm disarm")
         ),
+        Kind::QuotaReached if status.reports().any(is_short_of_space) => format!(
+            "the disks are nearly full, so free space on them, or delete keys and run `kv compact`; then: {}",
+            run("kv alarm disarm --node 0")
+        ),
         Kind::QuotaReached if !status.reports().any(NodeStatus::is_near_quota) => format!(
             "unless writes are as large as the room that is left: {}",
             run("kv alarm disarm --node 0")
@@ -179,4 +184,10 @@ fn median_quota(status: &ClusterStatus) -> u64 {
     let mut quotas: Vec<u64> = status.reports().map(|it| it.quota_bytes.max(it.store_bytes)).collect();
     quotas.sort_unstable();
     quotas.get(quotas.len() / 2).copied().unwrap_or_default()
+}
+
+/// Whether a node's disk may be the reason for the alarm `NOSPACE`.
+fn is_short_of_space(report: &NodeStatus) -> bool {
+    let space = report.measurements.disk.free_bytes.map(|available| DiskSpace { available, total: u64::MAX });
+    space.is_some_and(|space| space.is_tight(report.store_bytes))
 }

@@ -1,0 +1,41 @@
+//! [`DiskSpace`]: keeps a node from filling its own disk.
+//!
+//! Only a snapshot lets the log shrink, and deletions and compactions need room in the log. So a node has to act while
+//! another snapshot still fits:
+//!
+//! 1. When space is [tight](DiskSpace::is_tight), the node keeps its log short. This concerns nobody else.
+//! 2. When space is [exhausted](DiskSpace::is_exhausted), the node votes for the alarm `NOSPACE`. The alarm takes the
+//!    [votes](crate::StoreConfig::votes) of more members than may fail, so neither one disk of three nor a liar stops the
+//!    cluster.
+
+/// The space that is kept free besides the next snapshot, in bytes. It takes the writes that arrive before the alarm, and
+/// the log from one early snapshot to the next.
+const RESERVE: u64 = 64 << 20;
+
+/// The reserve is at most one of this many parts of the disk, so that a tiny disk stays usable.
+const RESERVE_PARTS: u64 = 6;
+
+/// The disk of a member, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskSpace {
+    /// The space for the next snapshot and for more log.
+    pub available: u64,
+    /// The size of the file system.
+    pub total: u64,
+}
+
+impl DiskSpace {
+    /// Whether the node should take snapshots early, and keep no log for peers or for recycling.
+    pub fn is_tight(self, store_bytes: u64) -> bool {
+        self.available < store_bytes.saturating_add(store_bytes / 4 + 2 * self.reserve())
+    }
+
+    /// Whether another snapshot would reach into the reserve.
+    pub(crate) fn is_exhausted(self, store_bytes: u64) -> bool {
+        self.available < store_bytes + self.reserve()
+    }
+
+    fn reserve(self) -> u64 {
+        RESERVE.min(self.total / RESERVE_PARTS)
+    }
+}
