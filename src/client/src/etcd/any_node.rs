@@ -68,7 +68,9 @@ impl AnyNode {
     /// Creates a client of the BFT replicas with these ids and addresses.
     pub(crate) fn of_replicas(replicas: &[(NodeId, String)], options: Options) -> Result<Self, Error> {
         let endpoints = replicas.iter().map(|(id, address)| Ok(endpoint(address, &options)?.of_replica(*id)));
-        Self::of_endpoints(endpoints.collect::<Result<_, Error>>()?, options)
+        let client = Self::of_endpoints(endpoints.collect::<Result<_, Error>>()?, options)?;
+        // Unlike etcd, a replica answers a read with one reply of the store.
+        Ok(Self { max_read_bytes: MAX_RESULT_BYTES + MAX_BRIEF_ANSWER_BYTES, ..client })
     }
 
     fn of_endpoints(endpoints: Vec<Endpoint>, options: Options) -> Result<Self, Error> {
@@ -101,11 +103,6 @@ impl AnyNode {
             seen: self.seen.clone(),
             max_read_bytes: self.max_read_bytes,
         }
-    }
-
-    /// The same client for nodes that are known not to be etcd, and so answer a read with one reply of the store.
-    pub(crate) fn of_replicas(self) -> Self {
-        Self { max_read_bytes: MAX_RESULT_BYTES + MAX_BRIEF_ANSWER_BYTES, ..self }
     }
 
     /// Executes an operation that etcd's API does not have.

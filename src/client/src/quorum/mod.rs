@@ -209,7 +209,7 @@ impl QuorumClient {
 
     /// A client that trusts a single replica.
     pub(crate) fn one_replica(&self) -> AnyNode {
-        self.members.now().any_node.with_login(&self.login).of_replicas()
+        self.members.now().any_node.with_login(&self.login)
     }
 
     pub(crate) fn maintenance(&self) -> Maintenance {
