@@ -11,7 +11,6 @@ use consensusctl_core::transport::Subject;
 use consensusctl_core::{
     Decode as _, DesiredMember, Digest, Encode as _, Index, MembershipRequest, NodeId, Proofs,
 };
-use consensusctl_kv::Renewal;
 use consensusctl_net::tls::{CredentialFiles, Credentials, PeerIdentity, keeping_revocations};
 use consensusctl_net::transport::Rule;
 use consensusctl_telemetry::{ConfigurationReport, Position, Recorded};
@@ -23,6 +22,7 @@ use super::leadership::{TRANSFER_TIMEOUT, TransferError, transfer};
 use crate::Handle;
 use crate::etcd::errors::node_error;
 use crate::etcd::membership::change_members;
+use crate::node::lease_time::measure_leases;
 use crate::observe::audit;
 
 /// How many events one response contains at most. They fit into a message of the default size.
@@ -131,10 +131,7 @@ impl ControlService for Control {
         if !matches!(caller, Some(Subject::Node(id)) if self.node.configuration().get(id).is_some()) {
             return Err(Status::permission_denied("this call needs the certificate of a member"));
         }
-        let pb::GetLeaseTimeRequest { lease, renewal, ttl } = request.into_inner();
-        let remaining =
-            self.node.measured_time(Renewal { number: renewal, lease, ttl }).await.map_err(node_error)?;
-        Ok(Response::new(pb::GetLeaseTimeResponse { remaining_ms: remaining.as_millis() as u64 }))
+        measure_leases(&self.node, request.get_ref()).await.map(Response::new)
     }
 
     async fn set_certificate(

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use super::connection_slots::SlotState;
 
-/// A member needs one connection for its link and one to compare hashes. The rest is for connections that have broken
-/// unnoticed, and for tools on the member's host.
+/// A member needs one connection for its link, one to compare hashes, and one to ask about leases. The rest is for
+/// connections that have broken unnoticed, and for tools on the member's host.
 const MAX_CONNECTIONS: usize = 8;
 
 /// The memory for the calls of one member, in bytes: room for two of the largest pieces of a backup.

@@ -1,81 +1,165 @@
 //! [`LeaseClocks`]: asks the nodes that will end a lease how much time the lease has left.
 //!
 //! A node's own measure is too long if the node has restarted or was cut off since the last renewal.
+//!
+//! Peers limit the rate of a member's calls, and the member's link shares that limit. So all waiting questions share one
+//! round of calls, and clients cannot raise the rate of the rounds.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use consensusctl_client::proto::pb::control::GetLeaseTimeRequest;
 use consensusctl_client::proto::pb::control::control_service_client::ControlServiceClient;
+use consensusctl_client::proto::pb::control::{GetLeaseTimeRequest, GetLeaseTimeResponse, LeaseRenewal};
 use consensusctl_coordination::LeaseTimePoll;
 use consensusctl_core::NodeId;
 use consensusctl_kv::Renewal;
 use consensusctl_telemetry::SILENCE;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Status};
 
 use super::Handle;
-use crate::etcd::errors::{deadline_exceeded, node_error};
+use crate::etcd::errors::{deadline_exceeded, node_error, stopped};
 
 /// How long to wait for the remaining answers once there are enough.
 const STRAGGLERS: Duration = Duration::from_millis(100);
 
-/// The size limit for an answer, which is one number.
-const MAX_ANSWER_BYTES: usize = 64;
+/// The least time between two calls to a peer. Even with two addresses, that is below the rate that members may have.
+const CALL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The maximum number of questions in a round.
+const MAX_BATCH: usize = 512;
+
+/// The size limit for an answer, which has one number for each question.
+const MAX_ANSWER_BYTES: usize = 16 * MAX_BATCH;
 
 /// A member, and one of its addresses.
 type Peer = (NodeId, String);
 
-/// The connections over which a node asks its peers.
-#[derive(Debug, Default)]
-pub(super) struct LeaseClocks(Mutex<BTreeMap<Peer, Channel>>);
+/// Passes questions to the task that asks the peers. The task ends when this is dropped.
+#[derive(Debug)]
+pub(super) struct LeaseClocks(mpsc::Sender<Question>);
+
+struct Question {
+    node: Handle,
+    renewal: Renewal,
+    reply: oneshot::Sender<Duration>,
+}
 
 impl LeaseClocks {
+    /// Must be called within a tokio runtime.
+    pub(super) fn start() -> Self {
+        let (questions, waiting) = mpsc::channel(MAX_BATCH);
+        tokio::spawn(Peers::default().answer(waiting));
+        Self(questions)
+    }
+
     /// How much of a renewal's time is left.
     pub(super) async fn remaining_time(&self, node: &Handle, renewal: Renewal) -> Result<Duration, Status> {
-        let leader = node.status(false).await.map_err(node_error)?.replica.leader.map(NodeId);
-        let mut poll = LeaseTimePoll::new(node.fault_model(), &node.configuration(), leader);
-        self.channels().retain(|(id, _), _| poll.deciders().contains(id));
+        let (reply, remaining) = oneshot::channel();
+        self.0.send(Question { node: node.clone(), renewal, reply }).await.map_err(|_| stopped())?;
+        remaining.await.map_err(|_| deadline_exceeded(false, false))
+    }
+}
+
+/// Answers a request by this node's own measure.
+pub(crate) async fn measure_leases(
+    node: &Handle,
+    request: &GetLeaseTimeRequest,
+) -> Result<GetLeaseTimeResponse, Status> {
+    if request.renewals.len() > MAX_BATCH {
+        return Err(Status::invalid_argument(format!("a request may name at most {MAX_BATCH} leases")));
+    }
+    let mut remaining_ms = Vec::new();
+    for &LeaseRenewal { lease, renewal, ttl } in &request.renewals {
+        let remaining =
+            node.measured_time(Renewal { number: renewal, lease, ttl }).await.map_err(node_error)?;
+        remaining_ms.push(remaining.as_millis() as u64);
+    }
+    Ok(GetLeaseTimeResponse { remaining_ms })
+}
+
+/// The connections over which a node asks its peers.
+#[derive(Default)]
+struct Peers(Mutex<BTreeMap<Peer, Channel>>);
+
+impl Peers {
+    /// Runs one round after another. A question that gets too few answers is dropped.
+    async fn answer(self, mut waiting: mpsc::Receiver<Question>) {
+        let mut batch = Vec::new();
+        while waiting.recv_many(&mut batch, MAX_BATCH).await > 0 {
+            let next_call = Instant::now() + CALL_INTERVAL;
+            let node = batch[0].node.clone();
+            let polls = self.poll(&node, &batch).await;
+            for (question, poll) in batch.drain(..).zip(&polls) {
+                if let Some(remaining) = poll.remaining() {
+                    // The caller may have given up.
+                    let _ = question.reply.send(remaining);
+                }
+            }
+            if polls[0].deciders() != [node.id()] {
+                sleep_until(next_call).await;
+            }
+        }
+    }
+
+    /// Asks the deciding nodes, and returns a poll for each question.
+    async fn poll(&self, node: &Handle, questions: &[Question]) -> Vec<LeaseTimePoll> {
+        let leader = node.status(false).await.ok().and_then(|status| status.replica.leader).map(NodeId);
+        let empty = LeaseTimePoll::new(node.fault_model(), &node.configuration(), leader);
+        self.channels().retain(|(id, _), _| empty.deciders().contains(id));
+        let renewals = questions.iter().map(|Question { renewal, .. }| LeaseRenewal {
+            lease: renewal.lease,
+            renewal: renewal.number,
+            ttl: renewal.ttl,
+        });
+        let request = GetLeaseTimeRequest { renewals: renewals.collect() };
         let mut answers: FuturesUnordered<_> =
-            poll.deciders().iter().map(|id| self.ask(node, *id, renewal)).collect();
+            empty.deciders().iter().map(|id| self.ask(node, *id, &request)).collect();
+        let mut polls = vec![empty; questions.len()];
         let mut deadline = Instant::now() + node.request_timeout();
         while let Ok(Some(answer)) = timeout_at(deadline, answers.next()).await {
-            if let Some(remaining) = answer {
-                poll.on_answer(remaining);
+            for (poll, millis) in polls.iter_mut().zip(answer.unwrap_or_default().remaining_ms) {
+                poll.on_answer(Duration::from_millis(millis));
             }
-            if poll.remaining().is_some() {
+            if polls.iter().all(|poll| poll.remaining().is_some()) {
                 deadline = deadline.min(Instant::now() + STRAGGLERS);
             }
         }
-        poll.remaining().ok_or_else(|| deadline_exceeded(leader.is_none(), false))
+        polls
     }
 
-    async fn ask(&self, node: &Handle, id: NodeId, renewal: Renewal) -> Option<Duration> {
+    async fn ask(
+        &self,
+        node: &Handle,
+        id: NodeId,
+        request: &GetLeaseTimeRequest,
+    ) -> Option<GetLeaseTimeResponse> {
         if id == node.id() {
-            return node.measured_time(renewal).await.ok();
+            return measure_leases(node, request).await.ok();
         }
-        let ask_at = |address| self.ask_peer(node, (id, address), renewal);
+        let ask_at = |address| self.ask_peer(node, (id, address), request);
         let answers: FuturesUnordered<_> = node.addresses_of(id).into_iter().map(ask_at).collect();
         answers.filter_map(std::future::ready).next().await
     }
 
-    async fn ask_peer(&self, node: &Handle, peer: Peer, renewal: Renewal) -> Option<Duration> {
+    async fn ask_peer(
+        &self,
+        node: &Handle,
+        peer: Peer,
+        request: &GetLeaseTimeRequest,
+    ) -> Option<GetLeaseTimeResponse> {
         let mut client =
             ControlServiceClient::new(self.channel(node, &peer)?).max_decoding_message_size(MAX_ANSWER_BYTES);
-        let request = GetLeaseTimeRequest { lease: renewal.lease, renewal: renewal.number, ttl: renewal.ttl };
-        match client.get_lease_time(request).await {
-            Ok(answer) => Some(Duration::from_millis(answer.get_ref().remaining_ms)),
-            // During a rolling upgrade, a peer may not have the call yet.
-            Err(error) if error.code() == Code::Unimplemented => node.measured_time(renewal).await.ok(),
-            Err(_) => {
-                // This node's certificate may have changed.
-                self.channels().remove(&peer);
-                None
-            }
+        let answer = client.get_lease_time(request.clone()).await;
+        if answer.is_err() {
+            // This node's certificate may have changed.
+            self.channels().remove(&peer);
         }
+        Some(answer.ok()?.into_inner())
     }
 
     fn channel(&self, node: &Handle, peer @ (id, address): &Peer) -> Option<Channel> {

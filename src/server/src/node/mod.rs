@@ -7,7 +7,7 @@
 
 mod changes;
 pub(crate) mod fanout;
-mod lease_time;
+pub(crate) mod lease_time;
 mod leases;
 mod maintenance;
 
@@ -127,7 +127,7 @@ impl Node {
             store_status,
             publisher: publisher.clone(),
             leases,
-            lease_clocks: LeaseClocks::default(),
+            lease_clocks: LeaseClocks::start(),
             settings,
             unusable_files,
             activity,
@@ -307,7 +307,7 @@ impl Handle {
     }
 
     /// How much of a renewal's time is left, as this node measures it.
-    pub(crate) async fn measured_time(&self, renewal: Renewal) -> Result<Duration, NodeError> {
+    async fn measured_time(&self, renewal: Renewal) -> Result<Duration, NodeError> {
         let (reply, remaining) = oneshot::channel();
         self.shared.leases.send(RemainingTime { renewal, reply }).await.map_err(|_| NodeError::Stopped)?;
         remaining.await.map_err(|_| NodeError::Stopped)
