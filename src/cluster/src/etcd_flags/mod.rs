@@ -97,10 +97,10 @@ impl EtcdFlags {
             let target = RestoreTarget { id, data_dir: data_dir.clone(), key_file: None };
             restore(&backup, &config, &[target], bump, &FirstStarts::new(state, [&*dir])).map_err(
                 |error| {
-                    error.hint(
-                    "--restore is for one start, with an empty directory and a new --initial-cluster-token; \
-                     leave out --bump-revision to get a safe one",
-                )
+                    let advice = "--restore is for one start, with an empty directory and a new --initial-cluster-token; \
+                                  leave out --bump-revision to get a safe one";
+                    let general = error.hint.as_ref().map(|hint| format!("; in general, {hint}")).unwrap_or_default();
+                    error.hint(format!("{advice}{general}"))
                 },
             )?;
         }

@@ -78,6 +78,8 @@ pub(super) fn run(
         let mut init = Command::new(program);
         init.args(["node", "init", "--id", &id.to_string(), "--config", CONFIG, "--data-dir"]).arg(&data_dir);
         init.args(origin.join.then_some("--join")).uid(uid).gid(gid).current_dir("/").env("TMPDIR", DATA);
+        // The first start is recorded there. The service's user may not write next to the configuration.
+        init.env("CONSENSUSCTL_STATE_DIR", MARKERS);
         if let Some(backup) = backup {
             origin.bump.warning().inspect(|text| context.out.warn(text));
             init.args(["--restore", "-"]).stdin(backup);
