@@ -2,6 +2,7 @@
 //! background thread can do while the log is being written.
 
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -102,7 +103,11 @@ impl Preparation {
     fn drop_oldest(&mut self) -> Result<(), WalError> {
         let Some(&oldest) = self.retired.front() else { return Ok(()) };
         let path = segment_path(&self.dir, oldest);
-        self.disk.remove(&path).map_err(cannot("remove", &path))?;
+        match self.disk.remove(&path) {
+            // An earlier job has removed or renamed the file, and has then lacked a descriptor to sync the directory.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            removed => removed.map_err(cannot("remove", &path))?,
+        }
         self.sync_dir()?;
         self.retired.pop_front();
         Ok(())
@@ -113,7 +118,10 @@ impl Preparation {
     fn recycle(&mut self, id: u64) -> Result<Option<Segment>, WalError> {
         let Some(&oldest) = self.retired.front() else { return Ok(None) };
         let (old, unfinished) = (segment_path(&self.dir, oldest), self.unfinished(id));
-        let file = self.disk.open(&old, OpenMode::Write).map_err(cannot("open", &old))?;
+        let file = match self.disk.open(&old, OpenMode::Write) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return self.drop_oldest().map(|()| None),
+            opened => opened.map_err(cannot("open", &old))?,
+        };
         if file.len().map_err(cannot("read", &old))? != self.options.segment_bytes {
             self.drop_oldest()?;
             return Ok(None);
