@@ -156,7 +156,7 @@ impl Pki {
     /// Adds its revocations to the files of a client, as far as the lists are on the client's host.
     pub(crate) fn add_revocations(&self, files: &mut ClientFiles) -> Result<()> {
         files.revoked.extend(self.revoked.iter().filter_map(|text| serial(text)));
-        for path in self.crls.iter().filter(|path| path.exists()) {
+        for path in self.crls.iter().chain(&self.members.crl).filter(|path| path.exists()) {
             files.crls.push(read_crl(path)?);
         }
         Ok(())

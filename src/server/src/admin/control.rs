@@ -11,7 +11,7 @@ use consensusctl_core::transport::Subject;
 use consensusctl_core::{
     Decode as _, DesiredMember, Digest, Encode as _, Index, MembershipRequest, NodeId, Proofs,
 };
-use consensusctl_net::tls::{CredentialFiles, Credentials, PeerIdentity, keeping_revocations};
+use consensusctl_net::tls::{CredentialFiles, Credentials, ListProblem, PeerIdentity, keeping_revocations};
 use consensusctl_net::transport::Rule;
 use consensusctl_telemetry::{ConfigurationReport, Position, Recorded};
 use consensusctl_wal::{RealDisk, replace_file};
@@ -175,6 +175,10 @@ impl ControlService for Control {
         &self,
         request: Request<pb::GetRevocationsRequest>,
     ) -> Result<Response<pb::GetRevocationsResponse>, Status> {
+        if let Some(ListProblem::Invalid(_)) = self.node.credentials().list_problem() {
+            // A gateway would take the rest for complete.
+            return Err(Status::unavailable("this node cannot read one of its revocation lists"));
+        }
         let report = self.node.credentials().revocation_report();
         let entries = if request.get_ref().known == report.digest { Bytes::new() } else { report.entries };
         Ok(Response::new(pb::GetRevocationsResponse { entries }))
