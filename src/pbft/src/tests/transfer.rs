@@ -133,12 +133,23 @@ fn after_a_long_transfer_a_replica_accepts_slow_progress_by_messages() {
 fn an_idle_cluster_reaches_two_checkpoints_once_its_state_has_halved() {
     let mut cluster = Cluster::new(4);
     fill(&mut cluster, 1..=5);
-    for bytes in [64 << 20, 60 << 20, 0, 60 << 20, 50 << 20] {
+    for bytes in [64 << 20, 60 << 20, 50 << 20] {
         assert_eq!(cluster.applied(1), 5);
         cluster.handle(2, Input::SnapshotSize(SnapshotSize(bytes)));
         cluster.advance(3000);
     }
     assert_eq!(cluster.applied(1), 12);
+}
+
+#[test]
+fn an_idle_cluster_reaches_one_checkpoint_for_a_disk_without_room() {
+    let mut cluster = Cluster::new(4);
+    fill(&mut cluster, 1..=5);
+    for size in [SnapshotSize(60 << 20), SnapshotSize::NO_ROOM] {
+        cluster.handle(2, Input::SnapshotSize(size));
+        cluster.advance(3000);
+    }
+    assert_eq!(cluster.applied(1), 8);
 }
 
 #[test]
