@@ -105,7 +105,7 @@ impl Endpoint {
         Self { metadata: CallMetadata { cluster, ..self.metadata }, ..self }
     }
 
-    /// The same endpoint, whose calls carry the read-only proofs for this replica.
+    /// A copy of this endpoint whose calls carry the read-only proofs for this replica.
     pub(crate) fn of_replica(self, id: NodeId) -> Self {
         Self { metadata: CallMetadata { replica: Some(id), ..self.metadata }, ..self }
     }

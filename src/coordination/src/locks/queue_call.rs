@@ -32,7 +32,7 @@ use super::wait_queue::{WaitQueue, Wakeup};
 
 /// A call that concerns the caller's key in a [`WaitQueue`].
 ///
-/// Its driver carries out one [step](Self::step) after another. If the caller leaves or a request fails, the driver
+/// A driver carries out one [step](Self::step) after another. If the caller leaves or a request fails, the driver
 /// [abandons](Self::abandon) the call.
 #[derive(Clone, Debug)]
 pub struct QueueCall {
