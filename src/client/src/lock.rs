@@ -41,6 +41,7 @@ impl HeldLock {
                     Err(error @ Error::Refused { reason: None | Some(Reason::Store(_)), .. }) => {
                         return Err(error);
                     }
+                    Err(error) if read_at == 0 => return Err(error),
                     Err(_) => sleep(RETRY_PAUSE).await,
                 },
                 QueueStep::Wait(keys) => {

@@ -87,7 +87,7 @@ fn try_to_open_endless_calls(address: &str, lock: &str) -> Result<JoinSet<Result
             calls.spawn(until_error(channel.clone(), method.clone(), request.clone(), requires_leader));
         }
     }
-    let queue = json!({"key": bytes(&format!("{lock}/")), "range_end": bytes(&format!("{lock}0"))});
+    let queue = json!({"key": bytes(format!("{lock}/")), "range_end": bytes(format!("{lock}0"))});
     eventually("four calls wait for the lock", || match calls.try_join_next() {
         Some(ended) => Some(Err(ended.unwrap().unwrap_err())),
         None => (post(address, "kv/range", &queue)["count"] == "5").then_some(Ok(())),
@@ -141,7 +141,7 @@ async fn clients_leave_a_raft_node_whose_disk_is_full() {
     let mut own_watch = client.watch(&key, 1);
 
     run(&lab, &format!("disk {full} --full"));
-    let filler = json!({"key": bytes("filler"), "value": bytes(&"x".repeat(500_000))}).to_string();
+    let filler = json!({"key": bytes("filler"), "value": bytes("x".repeat(500_000))}).to_string();
     eventually("the disk is full", || {
         let (code, answer) = http(&lab.address(full), "POST /v3/kv/put", &[], &filler);
         assert!(matches!(code, 200 | 503), "{code}: {answer}");

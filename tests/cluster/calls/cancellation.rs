@@ -6,19 +6,22 @@
 
 use consensusctl_client::proto::pb::etcdserverpb as pb;
 use consensusctl_client::proto::pb::etcdserverpb::auth_client::AuthClient;
+use consensusctl_client::proto::pb::etcdserverpb::cluster_client::ClusterClient;
 use consensusctl_client::proto::pb::etcdserverpb::kv_client::KvClient;
 use consensusctl_client::proto::pb::etcdserverpb::lease_client::LeaseClient;
 use consensusctl_client::proto::pb::v3electionpb::CampaignRequest;
 use consensusctl_client::proto::pb::v3electionpb::election_client::ElectionClient;
+use consensusctl_core::Encode as _;
+use consensusctl_kv::{Command, Op, PutRequest, RangeRequest};
 use futures_util::future::join_all;
 use prost_reflect::MethodDescriptor;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
-use tonic::transport::Channel;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 use tonic::{Code, Request, Status};
 
 use super::{bytes, call, client_methods, connect, healthy_cluster, leader_and_follower, metric, open, run};
-use crate::support::{Lab, TIMEOUT, eventually};
+use crate::support::{Gateway, Lab, Mode, TIMEOUT, eventually};
 
 const WITHOUT_ARGUMENTS: &[&str] = &[
     "LeaseLeases",
@@ -34,22 +37,13 @@ const WITHOUT_ARGUMENTS: &[&str] = &[
     "HashKV",
     "Snapshot",
     "Open",
+    "Downgrade",
 ];
 
-/// These methods would change the cluster under the other clients, or carry encoded commands. They get empty requests,
-/// which have no effect. The tests in `interrupted` cancel real membership changes.
-const ONLY_REFUSED: &[&str] = &[
-    "AuthEnable",
-    "MemberAdd",
-    "MemberRemove",
-    "MemberUpdate",
-    "MemberPromote",
-    "MoveLeader",
-    "Downgrade",
-    "Execute",
-    "Batch",
-    "Summarize",
-];
+/// These methods would change the cluster under the other clients, so a client's request to them is empty and is refused.
+/// [`an_operators_calls`] cancels them one at a time.
+const FOR_OPERATORS: [&str; 6] =
+    ["MemberAdd", "MemberUpdate", "MemberRemove", "MoveLeader", "MemberPromote", "AuthEnable"];
 
 /// What a call waits for when it is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +54,19 @@ enum Wait {
     Forwarding,
     /// The answer of the other nodes, so the call may take effect before its retry.
     Answer,
+}
+
+impl Wait {
+    const ALL: [Self; 3] = [Self::Message, Self::Forwarding, Self::Answer];
+
+    /// Makes the calls at a node wait at this point.
+    fn cause(self, lab: &Lab, node: u64) {
+        match self {
+            Self::Message => {}
+            Self::Forwarding => drop(run(lab, &format!("link set {node} all --cut"))),
+            Self::Answer => drop(run(lab, &format!("link set all {node} --cut"))),
+        }
+    }
 }
 
 /// A client with keys, a lease, a user and a role of its own, which tests one method.
@@ -89,11 +96,17 @@ impl Client {
     /// This client's request to a method.
     fn request(&self, method: &str) -> Value {
         let Self { name, lease, elected, .. } = self;
-        let key = bytes(&format!("{name}/key"));
-        let queue = bytes(&format!("{name}/queue"));
-        let own_key = bytes(&format!("{name}/queue/{lease:x}"));
+        let key = bytes(format!("{name}/key"));
+        let queue = bytes(format!("{name}/queue"));
+        let own_key = bytes(format!("{name}/queue/{lease:x}"));
         let leader = json!({"key": own_key, "rev": elected});
+        let range = RangeRequest { key: format!("{name}/key").into(), ..RangeRequest::default() };
+        let put =
+            Op::Put(PutRequest { key: range.key.clone(), value: "encoded".into(), ..PutRequest::default() });
         match method {
+            "Execute" => json!({"command": bytes(put.to_bytes())}),
+            "Batch" => json!({"commands": [bytes(Command { session: None, op: put }.to_bytes())]}),
+            "Summarize" => json!({"range": bytes(range.to_bytes())}),
             "Range" | "RangeStream" | "DeleteRange" => json!({"key": key}),
             "Put" => json!({"key": key, "value": bytes("put")}),
             "Txn" => json!({"success": [{"request_put": {"key": key, "value": bytes("txn")}}]}),
@@ -115,7 +128,7 @@ impl Client {
             "RoleGet" | "RoleDelete" => json!({"role": name}),
             "RoleGrantPermission" => json!({"name": name, "perm": {"key": key}}),
             "RoleRevokePermission" => json!({"role": name, "key": key}),
-            other if WITHOUT_ARGUMENTS.contains(&other) || ONLY_REFUSED.contains(&other) => json!({}),
+            other if WITHOUT_ARGUMENTS.contains(&other) || FOR_OPERATORS.contains(&other) => json!({}),
             other => panic!("{other} is new: give it a request here"),
         }
     }
@@ -186,25 +199,21 @@ impl Client {
     }
 }
 
-/// Begins the call of each client at a node, and cancels all calls once they wait.
-async fn begin_and_cancel(lab: &Lab, node: u64, clients: &[Client], wait: Wait) {
-    match wait {
-        Wait::Message => {}
-        Wait::Forwarding => drop(run(lab, &format!("link set {node} all --cut"))),
-        Wait::Answer => drop(run(lab, &format!("link set all {node} --cut"))),
-    }
-    let address = lab.address(node);
-    let started = || metric(&address, "grpc_server_started_total");
+/// Begins calls at the server with this address, and cancels all of them once they wait.
+async fn begin_and_cancel(
+    address: &str,
+    channel: &Channel,
+    requests: Vec<(MethodDescriptor, Value)>,
+    wait: Wait,
+) {
+    let started = || metric(address, "grpc_server_started_total");
     // A node may count a call of the service `KV` only once the call's message has arrived.
     let is_counted =
-        |client: &&Client| wait != Wait::Message || client.method.parent_service().name() != "KV";
-    let all_started = started() + clients.iter().filter(is_counted).count();
-    let channel = connect(&address);
+        |method: &MethodDescriptor| wait != Wait::Message || method.parent_service().name() != "KV";
+    let all_started = started() + requests.iter().filter(|(method, _)| is_counted(method)).count();
     let mut calls = JoinSet::new();
-    for client in clients {
+    for (method, request) in requests {
         let channel = channel.clone();
-        let method = client.method.clone();
-        let request = client.request(method.name());
         calls.spawn(async move {
             match wait {
                 Wait::Message => drop(open(&channel, &method, Request::new(tokio_stream::pending())).await),
@@ -216,8 +225,21 @@ async fn begin_and_cancel(lab: &Lab, node: u64, clients: &[Client], wait: Wait) 
     calls.shutdown().await;
 }
 
-/// Runs the script of one client for each method, and returns their final states.
-async fn states_after(lab: &Lab, round: i64, cancelled_in: Option<Wait>) -> Vec<String> {
+/// Lets the cancelled calls at a node run to their end.
+fn release(lab: &Lab, node: u64) {
+    run(lab, "link heal");
+    let is_idle = || metric(&lab.address(node), "etcd_server_proposals_pending") == 0;
+    eventually("the cancelled calls have ended", || is_idle().then_some(()));
+}
+
+/// Runs the script of one client for each method, and returns their final states. The calls that are cancelled go to the
+/// gateway if there is one, and otherwise to a follower.
+async fn states_after(
+    lab: &Lab,
+    gateway: Option<&Gateway>,
+    round: i64,
+    cancelled_in: Option<Wait>,
+) -> Vec<String> {
     let (leader, follower) = leader_and_follower(lab);
     let node = connect(&lab.address(leader));
     let methods = client_methods();
@@ -225,12 +247,14 @@ async fn states_after(lab: &Lab, round: i64, cancelled_in: Option<Wait>) -> Vec<
     let mut clients: Vec<Client> = methods.iter().cloned().zip(1000 * round..).map(client).collect();
     join_all(clients.iter_mut().map(|client| client.prepare(&node, &methods))).await;
     if let Some(wait) = cancelled_in {
-        begin_and_cancel(lab, follower, &clients, wait).await;
+        wait.cause(lab, follower);
+        let address = gateway.map_or_else(|| lab.address(follower), |gateway| gateway.address.clone());
+        let requests =
+            clients.iter().map(|client| (client.method.clone(), client.request(client.method.name())));
+        begin_and_cancel(&address, &connect(&address), requests.collect(), wait).await;
     }
     join_all(clients.iter().map(|client| client.call_and_take_lock(&node))).await;
-    run(lab, "link heal");
-    let is_idle = || metric(&lab.address(follower), "etcd_server_proposals_pending") == 0;
-    eventually("the cancelled calls have ended", || is_idle().then_some(()));
+    release(lab, follower);
     lab.wait_until("converged");
     join_all(clients.iter().map(async |client| patiently(async || client.state(&node).await).await.unwrap()))
         .await
@@ -238,17 +262,21 @@ async fn states_after(lab: &Lab, round: i64, cancelled_in: Option<Wait>) -> Vec<
 
 async fn a_cancelled_call_changes_nothing_for_its_retry(protocol: &'static str) {
     let lab = healthy_cluster(protocol);
-    let model = states_after(&lab, 1, None).await;
+    let model = states_after(&lab, None, 1, None).await;
     assert!(
         model.contains(
             &r#"Unlock: [b"put", b"last"], TTL 600, roles Some(1), permissions Some(1)"#.to_owned()
         ),
         "{model:#?}"
     );
-    for (wait, round) in [Wait::Message, Wait::Forwarding, Wait::Answer].into_iter().zip(2..) {
-        let states = states_after(&lab, round, Some(wait)).await;
+    assert!(model.iter().any(|state| state.starts_with(r#"Batch: [b"encoded""#)), "{model:#?}");
+    let gateway = Gateway::start(&lab, &[]);
+    // A gateway goes around a node that is cut off, so its calls are cancelled wherever they happen to be.
+    let cases = Wait::ALL.map(|wait| (None, wait)).into_iter().chain([(Some(&gateway), Wait::Forwarding)]);
+    for ((gateway, wait), round) in cases.zip(2..) {
+        let states = states_after(&lab, gateway, round, Some(wait)).await;
         let wrong: Vec<_> = states.iter().zip(&model).filter(|(state, expected)| state != expected).collect();
-        assert!(wrong.is_empty(), "cancelled in {wait:?}; found and expected: {wrong:#?}");
+        assert!(wrong.is_empty(), "round {round}, cancelled in {wait:?}; found and expected: {wrong:#?}");
     }
 }
 
@@ -260,4 +288,84 @@ async fn on_raft() {
 #[tokio::test(flavor = "multi_thread")]
 async fn on_pbft() {
     a_cancelled_call_changes_nothing_for_its_retry("pbft").await;
+}
+
+fn connect_as_operator(lab: &Lab, node: u64) -> Channel {
+    let pem = std::fs::read(lab.operator()).unwrap();
+    let tls = ClientTlsConfig::new()
+        .ca_certificate(Certificate::from_pem(&pem))
+        .identity(Identity::from_pem(&pem, &pem));
+    Endpoint::from_shared(format!("https://{}", lab.address(node)))
+        .unwrap()
+        .tls_config(tls)
+        .unwrap()
+        .connect_lazy()
+}
+
+/// The id and the URL of each member beyond the first four.
+async fn added_members(node: &Channel) -> Vec<String> {
+    let request = pb::MemberListRequest { linearizable: true };
+    let listed =
+        patiently(async || ClusterClient::new(node.clone()).member_list(request).await).await.unwrap();
+    let added = listed.into_inner().members.into_iter().filter(|member| member.id > 4);
+    added
+        .map(|member| format!("{} {}", member.id, member.peer_ur_ls[0].rsplit('/').next().unwrap()))
+        .collect()
+}
+
+/// Only on Raft, because PBFT takes no membership change that the operator has not signed.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operators_calls() {
+    let methods = client_methods();
+    let method = |name: &str| methods.iter().find(|method| method.name() == name).unwrap();
+    for wait in [Wait::Forwarding, Wait::Answer] {
+        let lab = healthy_cluster("raft");
+        for name in FOR_OPERATORS {
+            let (leader, follower) = leader_and_follower(&lab);
+            let node = connect_as_operator(&lab, leader);
+            let prepare = async |name, request| call(&node, method(name), request).await.unwrap();
+            let (request, expected): (Value, &[&str]) = match name {
+                "MemberAdd" => {
+                    (json!({"peerURLs": ["https://127.0.0.1:1"], "isLearner": true}), &["5 127.0.0.1:1"])
+                }
+                "MemberUpdate" => (json!({"ID": 5, "peerURLs": ["https://127.0.0.1:2"]}), &["5 127.0.0.1:2"]),
+                "MemberRemove" => (json!({"ID": 5}), &[]),
+                "MoveLeader" => (json!({"targetID": leader % 4 + 1}), &[]),
+                "MemberPromote" => {
+                    prepare("MemberAdd", json!({"peerURLs": ["https://127.0.0.1:3"], "isLearner": true}))
+                        .await;
+                    (json!({"ID": 6}), &["6 127.0.0.1:3"])
+                }
+                _ => {
+                    prepare("UserAdd", json!({"name": "root", "password": "secret"})).await;
+                    prepare("UserGrantRole", json!({"user": "root", "role": "root"})).await;
+                    (json!({}), &["6 127.0.0.1:3"])
+                }
+            };
+            run(&lab, &format!("kv put barrier 1 --endpoints {} --timeout 60s", lab.address(follower)));
+            wait.cause(&lab, follower);
+            let cancelled = vec![(method(name).clone(), request.clone())];
+            begin_and_cancel(&lab.address(follower), &connect_as_operator(&lab, follower), cancelled, wait)
+                .await;
+            // The retry may find that its work is done.
+            drop(patiently(async || call(&node, method(name), request.clone()).await).await);
+            release(&lab, follower);
+            assert_eq!(added_members(&node).await, expected, "{name}, cancelled in {wait:?}");
+        }
+        assert_ne!(lab.run(&["kv", "get", "barrier"]).code, 0, "auth is enabled");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_calls_of_a_leader_do_not_get_in_each_others_way() {
+    let lab = Lab::up(1, Mode::InProcess);
+    let node = connect(&lab.address(1));
+    let methods = client_methods();
+    let method = |name: &str| methods.iter().find(|method| method.name() == name).unwrap();
+    let mut client =
+        Client { method: method("Resign").clone(), name: "leader".to_owned(), lease: 1, elected: 0 };
+    client.prepare(&node, &methods).await;
+    let make = |name| call(&node, method(name), client.request(name));
+    let (_, resigned) = tokio::join!(join_all(["Proclaim"; 20].map(make)), make("Resign"));
+    resigned.unwrap();
 }

@@ -29,9 +29,9 @@ fn message(method: &MethodDescriptor, json: Value) -> DynamicMessage {
     DynamicMessage::deserialize(method.input(), json).unwrap()
 }
 
-/// A text as the JSON of a field with bytes.
-fn bytes(text: &str) -> String {
-    base64::engine::general_purpose::STANDARD.encode(text)
+/// The JSON of a field with these bytes.
+fn bytes(content: impl AsRef<[u8]>) -> String {
+    base64::engine::general_purpose::STANDARD.encode(content)
 }
 
 fn connect(address: &str) -> Channel {

@@ -13,6 +13,8 @@
 //!    the caller holds, so that key is left to its lease.
 //! 4. A call tries to delete the key only once. A node may not learn that its caller has left, and a second attempt
 //!    could delete the key that the caller has claimed since.
+//! 5. A call reads before it writes. So a node that is cut off sends no write, which could create the key after the
+//!    caller's turn is over.
 //!
 //! # What is left out
 //!
@@ -54,8 +56,10 @@ enum Goal {
 
 #[derive(Clone, Debug)]
 enum Stage {
-    /// Reads the key. A call that acquires creates the key if there is none.
+    /// Reads the key.
     Looking,
+    /// Creates the key, unless another call has done so in the meantime.
+    Creating,
     /// Claims, replaces or deletes the key, which was last written at this revision.
     Writing {
         mod_revision: i64,
@@ -138,11 +142,12 @@ impl QueueCall {
     /// What to do now. The step stays the same until its result is reported.
     pub fn step(&self) -> QueueStep {
         match (&self.stage, &self.goal) {
-            (Stage::Looking, Goal::Acquire { lease, value, .. }) => {
+            (Stage::Creating, Goal::Acquire { lease, value, .. }) => {
                 let create = TxnOp::Put(PutRequest { lease: *lease, ..self.put(value) });
                 let failure = vec![TxnOp::Range(self.read_key())];
                 QueueStep::Enter(TxnRequest { failure, ..self.if_unchanged(0, create) })
             }
+            (Stage::Creating, _) => unreachable!("only a call that acquires creates the key"),
             (Stage::Looking | Stage::Confirming, _) => QueueStep::Read(self.read_key()),
             (Stage::Writing { mod_revision }, Goal::Acquire { value, .. } | Goal::Replace { value }) => {
                 let replace = TxnOp::Put(PutRequest { ignore_lease: true, ..self.put(value) });
@@ -167,7 +172,7 @@ impl QueueCall {
             self.stage = self.after_failed_condition(response);
             return;
         }
-        if matches!(self.stage, Stage::Looking) {
+        if matches!(self.stage, Stage::Creating) {
             self.create_revision = Some(response.revision);
             self.created_here = Some(response.revision);
         }
@@ -183,10 +188,7 @@ impl QueueCall {
             return Stage::Looking;
         };
         match (&self.goal, range.kvs.first()) {
-            (Goal::Acquire { .. }, Some(existing)) => {
-                probe!("a caller enters a queue again");
-                self.begin_writing(existing)
-            }
+            (Goal::Acquire { .. }, Some(existing)) => self.begin_writing(existing),
             (_, Some(existing)) if Some(existing.create_revision) == self.create_revision => Stage::Overtaken,
             _ => self.done(false, response.revision),
         }
@@ -204,6 +206,10 @@ impl QueueCall {
             (Stage::Confirming, _) => {
                 probe!("a waiter's key is gone when its turn comes", if own.is_none());
                 self.done(own.is_some(), response.revision)
+            }
+            _ if matches!(self.goal, Goal::Acquire { .. }) => {
+                probe!("a caller enters a queue again", if found.is_some());
+                found.map_or(Stage::Creating, |existing| self.begin_writing(existing))
             }
             (_, Some(own)) => self.begin_writing(own),
             (_, None) => self.done(false, response.revision),

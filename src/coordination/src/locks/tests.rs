@@ -4,7 +4,9 @@
 //! the client has been told: that it holds the lock, and with which value.
 
 use bytes::Bytes;
-use consensusctl_kv::{KeyValue, LeaseOp, Op, RangeRequest, Response, Store, TxnRequest, TxnResponse};
+use consensusctl_kv::{
+    KeyValue, LeaseOp, Op, PutRequest, RangeRequest, Response, Store, TxnRequest, TxnResponse,
+};
 
 use crate::{QueueCall, QueueStep, WaitQueue};
 
@@ -62,9 +64,9 @@ impl World {
         for id in [CLIENT, RIVAL] {
             world.store.execute(&Op::Lease(LeaseOp::Grant { id, ttl: 60 })).unwrap();
         }
-        if has_rival && let QueueStep::Enter(enter) = QueueCall::acquire(&queue(), RIVAL, Bytes::new()).step()
-        {
-            world.execute(enter);
+        if has_rival {
+            let key = PutRequest { key: queue().key_of(RIVAL), lease: RIVAL, ..PutRequest::default() };
+            world.store.execute(&Op::Put(key)).unwrap();
         }
         world
     }
@@ -227,4 +229,14 @@ fn an_unlock_that_does_not_learn_of_its_cancellation_spares_the_next_lock() {
     world.current = unlock;
     finish(&mut world);
     assert!(world.clients_key().is_some());
+}
+
+#[test]
+fn a_call_at_a_node_that_is_cut_off_leaves_nothing_behind() {
+    for method in [Method::Acquire, Method::Proclaim, Method::Resign, Method::Unlock] {
+        let mut world = World::new(false, 1, 1);
+        world.begin(method);
+        world.cancel();
+        assert!(world.leftovers.is_empty(), "{method:?}");
+    }
 }

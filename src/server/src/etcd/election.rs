@@ -1,5 +1,9 @@
 //! etcd's `Election` service.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
 use consensusctl_client::proto::pb::v3electionpb::election_server::Election;
 use consensusctl_client::proto::pb::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -8,12 +12,13 @@ use consensusctl_client::proto::pb::v3electionpb::{
 use consensusctl_coordination::{QueueCall, WaitQueue};
 use consensusctl_kv::RangeResponse;
 use futures_util::stream::BoxStream;
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::errors::too_many_streams;
 use super::wait_queue::{acquire, lease_for, read, run};
+use crate::admission::fair_queue::Principal;
 use crate::admission::stream_limit::{StreamHolder, StreamLimit};
 use crate::backend::Backend;
 use crate::backend::subscription::Subscription;
@@ -26,11 +31,48 @@ const MAX_STREAMS: usize = 4096;
 pub(crate) struct ElectionService {
     backend: Backend,
     streams: StreamLimit,
+    turns: KeyTurns,
 }
 
 impl ElectionService {
     pub(crate) fn new(backend: Backend) -> Self {
-        Self { backend, streams: StreamLimit::new(MAX_STREAMS) }
+        Self { backend, streams: StreamLimit::new(MAX_STREAMS), turns: KeyTurns::default() }
+    }
+}
+
+/// Lets the calls of one leader write its key one after another. Their writes are conditional, so concurrent calls would
+/// make each other fail. Cheap to clone.
+#[derive(Clone, Default)]
+struct KeyTurns(Arc<Mutex<BTreeMap<Writer, Arc<AsyncMutex<()>>>>>);
+
+/// A user or an address, and a key. Callers who may not write the key thus delay only themselves.
+type Writer = (Principal, Bytes);
+
+/// A call's place among the calls of its [`Writer`].
+struct Turn {
+    turns: KeyTurns,
+    writer: Writer,
+    guard: Option<OwnedMutexGuard<()>>,
+}
+
+impl KeyTurns {
+    async fn take(&self, backend: &Backend, key: &Bytes) -> Result<Turn, Status> {
+        let writer = (backend.flow().await?.principal, key.clone());
+        let mut turn = Turn { turns: self.clone(), writer: writer.clone(), guard: None };
+        let lock =
+            Arc::clone(self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(writer).or_default());
+        turn.guard = Some(lock.lock_owned().await);
+        Ok(turn)
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.guard = None;
+        let mut locks = self.turns.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if locks.get(&self.writer).is_some_and(|lock| Arc::strong_count(lock) == 1) {
+            locks.remove(&self.writer);
+        }
     }
 }
 
@@ -55,6 +97,7 @@ impl Election for ElectionService {
         let backend = self.backend.on_behalf_of(&request);
         let ProclaimRequest { leader, value } = request.into_inner();
         let LeaderKey { key, rev, .. } = leader.ok_or_else(no_key)?;
+        let _turn = self.turns.take(&backend, &key).await?;
         let (replaced, header) = run(&backend, QueueCall::proclaim(key, rev, value)).await?;
         if !replaced.succeeded {
             return Err(not_leader());
@@ -100,6 +143,7 @@ impl Election for ElectionService {
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
         let backend = self.backend.on_behalf_of(&request);
         let LeaderKey { key, rev, .. } = request.into_inner().leader.ok_or_else(no_key)?;
+        let _turn = self.turns.take(&backend, &key).await?;
         let (_, header) = run(&backend, QueueCall::resign(key, rev)).await?;
         Ok(Response::new(ResignResponse { header: Some(header) }))
     }
