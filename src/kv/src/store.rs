@@ -259,7 +259,6 @@ impl Store {
                 if !self.votes.cast(member, |vote| &mut vote.no_space, true, needed) {
                     return Ok(Response::Alarm(AlarmResponse { revision, alarms: Vec::new() }));
                 }
-                self.votes.withdraw(|vote| &mut vote.no_space);
                 self.alarm(AlarmOp::Raise(STORE_IS_FULL))
             }
             Maintenance::Quota(bytes) => {
@@ -271,7 +270,9 @@ impl Store {
             Maintenance::Raise(_) => Err(KvError::PermissionDenied),
             Maintenance::Withdraw => {
                 probe!("a member withdraws its votes");
+                let were_disks_full = self.are_disks_full();
                 self.votes.0.remove(&member);
+                self.end_alarm_without_votes(were_disks_full);
                 Ok(Response::Auth(AuthResponse { revision, result: AuthResult::Done }))
             }
             Maintenance::Time(now) => {
@@ -286,12 +287,29 @@ impl Store {
 
     fn compact(&mut self, revision: i64) -> Result<(), KvError> {
         self.mvcc.compact(revision)?;
-        // There may be space now.
-        self.votes.withdraw(|vote| &mut vote.no_space);
+        if !self.are_disks_full() {
+            // There may be space now.
+            self.votes.withdraw(|vote| &mut vote.no_space);
+        }
         Ok(())
     }
 
+    /// Whether enough members vote for the alarm `NOSPACE`.
+    pub(crate) fn are_disks_full(&self) -> bool {
+        self.votes.0.values().filter(|vote| vote.no_space).count() >= self.config.votes()
+    }
+
+    /// Ends the alarm `NOSPACE` if it has just lost the votes that raised it.
+    fn end_alarm_without_votes(&mut self, were_disks_full: bool) {
+        if were_disks_full && !self.are_disks_full() {
+            self.alarms.0.remove(&STORE_IS_FULL);
+        }
+    }
+
     fn alarm(&mut self, op: AlarmOp) -> Reply {
+        if op == AlarmOp::Disarm(STORE_IS_FULL) {
+            self.votes.withdraw(|vote| &mut vote.no_space);
+        }
         let alarms = self.alarms.execute(&self.config, op)?;
         Ok(Response::Alarm(AlarmResponse { revision: self.mvcc.revision, alarms }))
     }
@@ -300,12 +318,14 @@ impl Store {
     /// must report that a lease has expired.
     pub(crate) fn change_members(&mut self, members: Vec<NodeId>, expiry_votes: usize) {
         let needed = self.config.votes();
+        let were_disks_full = self.are_disks_full();
         self.mvcc.leases.change_members(&self.config.members, &members);
         self.votes.0.retain(|member, _| members.contains(member));
         self.quota.votes.retain(|member, _| members.contains(member));
         (self.config.members, self.config.expiry_votes) = (members.into(), expiry_votes);
         // A cluster that is smaller while it replaces a member must not adopt the quota of a single one.
         self.quota.count(needed.max(self.config.votes()));
+        self.end_alarm_without_votes(were_disks_full);
     }
 
     /// Executes one operation of an anonymous caller outside the order, for models and tests. [`Self::applied`] does

@@ -7,9 +7,10 @@
 //! 2. When space is [exhausted](DiskSpace::is_exhausted), the node votes for the alarm `NOSPACE`. The alarm takes the
 //!    [votes](crate::StoreConfig::votes) of more members than may fail, so neither one disk of three nor a liar stops the
 //!    cluster.
+//! 3. When space is no longer tight, the node withdraws its vote. The alarm ends once it has too few votes.
 
-/// The space that is kept free besides the next snapshot, in bytes. It takes the writes that arrive before the alarm, and
-/// the log from one early snapshot to the next.
+/// The space that is kept free besides the next snapshot, in bytes. The log grows into this space until the alarm is
+/// raised, and between two early snapshots.
 const RESERVE: u64 = 64 << 20;
 
 /// The reserve is at most one of this many parts of the disk, so that a tiny disk stays usable.

@@ -66,7 +66,12 @@ impl MaintenanceVoter {
 
     fn wants_space_alarm(&mut self, store: &Store) -> bool {
         self.awaits_relief = store.refusal().is_some() || (self.awaits_relief && store.is_compacting());
-        !self.awaits_relief && self.space.is_some_and(|space| space.is_exhausted(store.memory()))
+        if store.refusal().is_some() && store.vote_of(self.member).no_space {
+            return self.space.is_none_or(|space| space.is_tight(store.memory()));
+        }
+        // The alarm must not end when the first voters have space again, while others have none.
+        let may_vote = !self.awaits_relief || store.are_disks_full();
+        may_vote && self.space.is_some_and(|space| space.is_exhausted(store.memory()))
     }
 
     /// The quota to vote for, unless the member has done so or can wait. Without a setting, it keeps its vote: if it
@@ -164,6 +169,10 @@ mod tests {
             assert_eq!(refusal_after(1, 65 << 20), None);
             assert_eq!(refusal_after(2, 0), None, "the first vote was withdrawn");
             assert_eq!(refusal_after(3, 64 << 20), Some(KvError::NoSpace));
+            assert_eq!(refusal_after(3, 100 << 20), Some(KvError::NoSpace), "space is still tight");
+            assert_eq!(refusal_after(1, 0), Some(KvError::NoSpace));
+            assert_eq!(refusal_after(2, 200 << 20), Some(KvError::NoSpace), "two disks are still full");
+            assert_eq!(refusal_after(3, 200 << 20), None, "the alarm ends with its cause");
         }
     }
 

@@ -102,11 +102,19 @@ impl Model {
         let members: Vec<_> =
             configuration.ids().filter(|id| trusts_nodes || configuration.is_voter(*id)).collect();
         self.leases.values_mut().for_each(|lease| lease.voters.retain(|voter| members.contains(voter)));
+        let was_agreed = self.agreed(|vote| vote.no_space) == Some(true);
         self.votes.retain(|voter, _| members.contains(voter));
         self.quota_votes.retain(|voter, _| members.contains(voter));
         let expiry_votes = if trusts_nodes { 1 } else { members.len().div_ceil(3) };
         self.config = StoreConfig { members: members.into(), expiry_votes, trusts_nodes, ..self.config };
         self.count_quota_votes(faulty.max(self.faulty()));
+        self.recount_space_votes(was_agreed);
+    }
+
+    fn recount_space_votes(&mut self, was_agreed: bool) {
+        if was_agreed && self.agreed(|vote| vote.no_space) != Some(true) {
+            self.alarms.remove(&Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO });
+        }
     }
 
     fn count_quota_votes(&mut self, faulty: usize) {
@@ -274,7 +282,9 @@ impl Model {
         self.compacted = revision;
         self.states.retain(|kept, _| *kept >= revision);
         self.unswept += before - self.size().1;
-        self.votes.values_mut().for_each(|vote| vote.no_space = false);
+        if self.agreed(|vote| vote.no_space) != Some(true) {
+            self.votes.values_mut().for_each(|vote| vote.no_space = false);
+        }
         Ok(())
     }
 
@@ -308,7 +318,6 @@ impl Model {
                 if self.agreed(|vote| vote.no_space) != Some(true) {
                     return Ok(Response::Alarm(AlarmResponse { revision, alarms: Vec::new() }));
                 }
-                self.votes.values_mut().for_each(|vote| vote.no_space = false);
                 self.alarm(AlarmOp::Raise(Alarm { kind: AlarmKind::NoSpace, member: NodeId::ZERO }))
             }
             Maintenance::Quota(bytes) => {
@@ -327,7 +336,9 @@ impl Model {
                 done
             }
             Maintenance::Withdraw => {
+                let was_agreed = self.agreed(|vote| vote.no_space) == Some(true);
                 self.votes.remove(&member);
+                self.recount_space_votes(was_agreed);
                 done
             }
         }
@@ -369,7 +380,12 @@ impl Model {
                 self.alarms.insert(alarm);
                 vec![alarm]
             }
-            AlarmOp::Disarm(alarm) => self.alarms.take(&alarm).into_iter().collect(),
+            AlarmOp::Disarm(alarm) => {
+                if alarm.kind == AlarmKind::NoSpace && alarm.member == NodeId::ZERO {
+                    self.votes.values_mut().for_each(|vote| vote.no_space = false);
+                }
+                self.alarms.take(&alarm).into_iter().collect()
+            }
             AlarmOp::List => self.alarms.iter().copied().collect(),
         };
         Ok(Response::Alarm(AlarmResponse { revision: self.revision(), alarms }))
