@@ -3,7 +3,7 @@
 //! The protocol says which slots follow the snapshot of each node. They go through the same [`Executor`] as in a
 //! running node, so the result is a state that the replicas had, or were about to have.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use consensusctl_core::{
@@ -11,7 +11,8 @@ use consensusctl_core::{
     Salvaged, State, StateMachine, TrustedCluster,
 };
 use consensusctl_wal::{
-    Disk, Identity, RollbackMarker, Run, SnapshotReader, WalError, is_spent, read_as_far_as_possible,
+    Disk, Identity, PeerMarkers, RollbackMarker, Run, SnapshotReader, WalError, is_spent,
+    read_as_far_as_possible,
 };
 
 use crate::backup::BackupOrigin;
@@ -116,7 +117,7 @@ fn read<'a, P: Protocol>(
         id: node.id,
         intact: found
             .reached
-            .filter(|reached| is_intact && !is_old_copy(disk, &node.marker, &owner, *reached))
+            .filter(|reached| is_intact && !is_old_copy(disk, node, &owner, *reached))
             .map(|it| it.data_id),
         key: node.key,
         snapshot: found.snapshot.as_ref().map(|reader| reader.meta().clone()),
@@ -131,9 +132,11 @@ fn read<'a, P: Protocol>(
 }
 
 /// Whether the node would find at its next start that it once got further than its directory.
-fn is_old_copy(disk: &dyn Disk, marker: &Path, owner: &Identity, found: RollbackMarker) -> bool {
+fn is_old_copy(disk: &dyn Disk, node: &Survivor, owner: &Identity, found: RollbackMarker) -> bool {
     let run = Run { found, ..Run::default() };
-    RollbackMarker::read(disk, marker, owner).ok().flatten().is_some_and(|marker| run.lacks(&marker))
+    let outside = RollbackMarker::read(disk, &node.marker, owner).ok().flatten();
+    let inside = PeerMarkers::read(disk, &node.dir).ok().and_then(|markers| markers.reached);
+    outside.or(inside).is_some_and(|marker| run.lacks(&marker))
 }
 
 fn execute<P: Protocol, M: StateMachine>(

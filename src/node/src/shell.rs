@@ -389,11 +389,10 @@ fn open<P: Wire, M: StateMachine>(
     if recovery.is_old_copy {
         tracing::warn!(
             "{} is an older copy of the data directory, so the node has forgotten what it promised to the others since: it \
-             does not vote until it has recovered",
+             does not vote until it has recovered from them. If there are no others, see `consensusctl cluster recover`",
             config.data_dir.display()
         );
-    }
-    if let Some(torn) = &recovery.torn {
+    } else if let Some(torn) = &recovery.torn {
         tracing::warn!(
             "the log ended in a torn write of {} in {} at offset {} (batch {}), which was removed: no durable data was \
              lost",

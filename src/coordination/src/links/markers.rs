@@ -102,6 +102,7 @@ impl Markers {
             known: old_copy
                 .map(RollbackMarker::beyond)
                 .or(self.own)
+                .or(self.of_peers.reached)
                 .map(|known| (known, new_id.above(floor))),
             set_aside: old_copy.filter(|_| set_aside),
             committed,

@@ -57,7 +57,7 @@ impl Quarantine {
             tracing::error!(
                 target: crate::STORAGE,
                 "the node is quarantined: {fault}. Its memory may hold the last copy of the data, so run `consensusctl \
-                 doctor` before you stop it"
+                 doctor` or `etcdctl snapshot save` before you stop it"
             );
         }
         Ok(())

@@ -134,12 +134,25 @@ impl MarkerFiles {
         quarantine: &Quarantine,
         end: &Receiver<ToMarkers>,
     ) -> Result<(), NodeFailure> {
+        let has_own_file = self.own_file.is_some();
+        let reached_before = self.on_disk.of_peers.reached;
+        let position = || handshake.with(|it, _| it.marker());
         let now = || {
-            let known = handshake.with(|it, _| it.remembered().clone());
+            let mut known = handshake.with(|it, _| it.remembered().clone());
+            if !has_own_file {
+                known.reached = position().or(reached_before);
+            }
             commits.lock().add_to(known, incarnation)
         };
+        // Records how far the log has come. If that fails, the markers are as old as after a crash.
+        let finish = |mut files: Self| {
+            let _ = files.write_own(position());
+            let _ =
+                files.write_peers(PeerMarkers { reached: now().reached, ..files.on_disk.of_peers.clone() });
+            Ok(())
+        };
         let (failure, last) = loop {
-            let own_error = self.write_own(handshake.with(|it, _| it.marker())).err();
+            let own_error = self.write_own(position()).err();
             self.own_fault.send_replace(own_error.as_ref().and_then(storage_fault));
             // After a shortage, the next round tries again.
             if let Err(error) = self.write_peers(now())
@@ -150,9 +163,9 @@ impl MarkerFiles {
             handshake.with(|it, _| it.on_stored(&self.on_disk.of_peers));
             match end.recv_timeout(INTERVAL) {
                 // A restart would destroy the state in memory.
-                _ if quarantine.has_begun() => return Ok(()),
+                _ if quarantine.has_begun() => return finish(self),
                 Err(RecvTimeoutError::Timeout) => {}
-                Ok(ToMarkers::Stop) | Err(RecvTimeoutError::Disconnected) => return Ok(()),
+                Ok(ToMarkers::Stop) | Err(RecvTimeoutError::Disconnected) => return finish(self),
                 Ok(ToMarkers::Superseded(floor)) => {
                     break (NodeFailure::Superseded, PeerMarkers { floor: Some(floor), ..now() });
                 }

@@ -27,6 +27,9 @@ pub struct SignedMarker {
 pub struct PeerMarkers {
     /// The last rollback marker of each peer.
     pub of: BTreeMap<NodeId, SignedMarker>,
+    /// The node's own durable position, if the node has no marker outside the directory. A log that ends before this
+    /// position has lost records, and was not just torn by a crash.
+    pub reached: Option<RollbackMarker>,
     /// The incarnations of this directory, against which the node checks what its peers remember.
     pub runs: Lineage,
     /// The id of this directory, if a peer has shown that it is an older copy.
@@ -52,6 +55,7 @@ impl PeerMarkers {
         let committed = file.get("committed_epoch").ok().zip(file.get("committed_index").ok());
         Ok(Self {
             of: file.all("peer").filter_map(parse).collect(),
+            reached: file.all("reached").find_map(|line| parse_marker(&mut line.split(' '))),
             runs: Lineage(file.all("run").filter_map(parse_incarnation).collect()),
             old_copy: file.get("old_copy").ok().map(DataId),
             floor: file.get("floor").ok(),
@@ -66,9 +70,8 @@ impl PeerMarkers {
     /// Durably replaces the file in a data directory.
     pub fn write(&self, disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(), WalError> {
         let peers = self.of.iter().map(|(id, SignedMarker { marker, signature })| {
-            let RollbackMarker { data_id, incarnation, last_lsn } = marker;
             let signature = signature.map_or("-".to_owned(), |signature| BASE64_STANDARD.encode(signature.0));
-            ("peer", format!("{id} {data_id} {incarnation} {last_lsn} {signature}"))
+            ("peer", format!("{id} {} {signature}", format_marker(marker)))
         });
         let own = [
             ("old_copy", self.old_copy.map(|id| id.0)),
@@ -82,7 +85,8 @@ impl PeerMarkers {
         ];
         let own = own.into_iter().filter_map(|(key, number)| Some((key, number?.to_string())));
         let runs = self.runs.0.iter().map(|(incarnation, found)| ("run", format!("{incarnation} {found}")));
-        let lines: Vec<_> = peers.chain(runs).chain(own).collect();
+        let reached = self.reached.map(|marker| ("reached", format_marker(&marker)));
+        let lines: Vec<_> = peers.chain(reached).chain(runs).chain(own).collect();
         replace_checksummed(disk, &dir.join(PEERS), owner, &lines)
     }
 }
@@ -94,10 +98,17 @@ fn parse_incarnation(line: &str) -> Option<(u64, Lsn)> {
 
 fn parse(line: &str) -> Option<(NodeId, SignedMarker)> {
     let mut words = line.split(' ');
-    let mut number = || words.next()?.parse().ok();
-    let id = NodeId(number()?);
-    let marker =
-        RollbackMarker { data_id: DataId(number()?), incarnation: number()?, last_lsn: Lsn(number()?) };
+    let id = NodeId(words.next()?.parse().ok()?);
+    let marker = parse_marker(&mut words)?;
     let signature = BASE64_STANDARD.decode(words.next()?).ok().and_then(|bytes| bytes.try_into().ok());
     Some((id, SignedMarker { marker, signature: signature.map(Signature) }))
+}
+
+fn format_marker(RollbackMarker { data_id, incarnation, last_lsn }: &RollbackMarker) -> String {
+    format!("{data_id} {incarnation} {last_lsn}")
+}
+
+fn parse_marker<'a>(words: &mut impl Iterator<Item = &'a str>) -> Option<RollbackMarker> {
+    let mut number = || words.next()?.parse().ok();
+    Some(RollbackMarker { data_id: DataId(number()?), incarnation: number()?, last_lsn: Lsn(number()?) })
 }

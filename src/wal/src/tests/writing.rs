@@ -252,6 +252,22 @@ fn segments_are_recycled_even_on_a_full_disk() {
 }
 
 #[test]
+fn a_removal_that_was_left_unfinished_is_finished_later() {
+    let mut model = Model::new();
+    for _ in 0..8 {
+        model.batch(&[600]).unwrap();
+    }
+    model.retain_from(model.durable);
+    // This is what a job leaves that has no descriptor to sync the directory.
+    model.disk.remove(&segment(1)).unwrap();
+    for _ in 0..8 {
+        model.prepare().unwrap();
+        model.batch(&[600]).unwrap();
+    }
+    model.crash(&Crash::Lose);
+}
+
+#[test]
 fn a_segment_that_is_still_being_prepared_must_be_waited_for() {
     let mut model = Model::new();
     let preparation = model.wal.preparation().unwrap();
