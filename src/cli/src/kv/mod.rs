@@ -230,7 +230,7 @@ impl KvArgs {
                     let mut listing = print::Listing::new(out, keys_only, limit);
                     let read = async |client: &Client| {
                         let get = async |range| client.get(range, consistency).await;
-                        pages::each_page(range, get, |page| listing.add(page)).await
+                        pages::each_page(range, get, |page| listing.add(&page)).await
                     };
                     once(connector, self.timeout, read).await.map_err(KvFailure::of_read)??;
                     return Ok(listing.finish()?);

@@ -35,12 +35,16 @@ pub(super) fn one(out: &mut Output, kv: &KeyValue, revision: i64) -> CliResult {
     out.raw(&[&kv.value, &b"\n"[..]].concat())
 }
 
-/// Prints keys and values that arrive in pages: each page as lines, or one JSON document at the end.
+/// Prints keys and values that arrive in pages: as lines, or as one JSON document.
+///
+/// No page is kept, because a lying replica could send pages without end.
 pub(super) struct Listing<'a> {
     out: &'a mut Output,
     keys_only: bool,
-    /// Everything so far, for the JSON document.
-    all: Option<RangeResponse>,
+    /// Whether the JSON document has a key already.
+    has_keys: bool,
+    /// Whether the range has keys after the latest page.
+    more: bool,
     /// The most keys that are wanted; 0 for all.
     limit: i64,
     /// Created with the first page, which tells how many keys there are.
@@ -49,11 +53,12 @@ pub(super) struct Listing<'a> {
 
 impl<'a> Listing<'a> {
     pub(super) fn new(out: &'a mut Output, keys_only: bool, limit: i64) -> Self {
-        Self { out, keys_only, all: None, limit, bar: None }
+        Self { out, keys_only, has_keys: false, more: false, limit, bar: None }
     }
 
     /// Adds the next page.
-    pub(super) fn add(&mut self, page: RangeResponse) -> CliResult {
+    pub(super) fn add(&mut self, page: &RangeResponse) -> CliResult {
+        let is_first = self.bar.is_none();
         let bar = self.bar.get_or_insert_with(|| {
             let wanted = if self.limit > 0 { page.count.min(self.limit) } else { page.count };
             if wanted > MANY_KEYS {
@@ -64,34 +69,36 @@ impl<'a> Listing<'a> {
         });
         bar.inc(page.kvs.len() as u64);
         if !self.out.is_json() {
-            let lines = if self.keys_only { keys(&page) } else { lines(&page) };
+            let lines = if self.keys_only { keys(page) } else { lines(page) };
             return bar.suspend(|| self.out.raw(&lines));
         }
-        match &mut self.all {
-            // Keep the revision and count of the first page, which covered the whole range.
-            Some(all) => {
-                all.kvs.extend(page.kvs);
-                all.more = page.more;
-            }
-            None => self.all = Some(page),
+        let mut text = String::new();
+        if is_first {
+            // Only the first page counts the whole range.
+            let RangeResponse { revision, count, .. } = page;
+            text = format!("{{\n  \"revision\": {revision},\n  \"count\": {count},\n  \"kvs\": [");
         }
-        Ok(())
+        for kv in &page.kvs {
+            let mut json = kv_to_json(kv);
+            if self.keys_only {
+                json.remove("value");
+            }
+            let separator = if self.has_keys { ",\n" } else { "\n" };
+            text += &format!("{separator}{:#}", Value::from(json)).replace('\n', "\n    ");
+            self.has_keys = true;
+        }
+        self.more = page.more;
+        bar.suspend(|| self.out.part_of_document(&text))
     }
 
     /// Ends the listing after the last page.
     pub(super) fn finish(self) -> CliResult {
         drop(self.bar);
-        let Some(all) = self.all else { return Ok(()) };
-        let kv = |kv: &KeyValue| {
-            let mut json = kv_to_json(kv);
-            if self.keys_only {
-                json.remove("value");
-            }
-            json.into()
-        };
-        let kvs: Vec<Value> = all.kvs.iter().map(kv).collect();
-        let document = json!({ "revision": all.revision, "count": all.count, "more": all.more, "kvs": kvs });
-        self.out.document(&document)
+        if !self.out.is_json() {
+            return Ok(());
+        }
+        let indent = if self.has_keys { "\n  " } else { "" };
+        self.out.part_of_document(&format!("{indent}],\n  \"more\": {}\n}}\n", self.more))
     }
 }
 

@@ -155,13 +155,18 @@ impl Output {
     /// Prints one JSON document, indented.
     pub(crate) fn document(&mut self, value: &impl Serialize) -> CliResult {
         let text = serde_json::to_string_pretty(value).map_err(not_json)?;
-        self.put(&format!("{}\n", json_visible(&json::quote_large_integers(&text))))
+        self.part_of_document(&(text + "\n"))
+    }
+
+    /// Prints JSON text that begins and ends between two tokens.
+    pub(crate) fn part_of_document(&mut self, text: &str) -> CliResult {
+        self.put(&json_visible(&json::quote_large_integers(text)))
     }
 
     /// Prints one JSON object as a line of a stream.
     pub(crate) fn object(&mut self, value: &impl Serialize) -> CliResult {
         let text = serde_json::to_string(value).map_err(not_json)?;
-        self.put(&format!("{}\n", json_visible(&json::quote_large_integers(&text))))
+        self.part_of_document(&(text + "\n"))
     }
 
     /// Prints a table: a header line and rows, with columns aligned by spaces, readable for people and `awk`. On a
