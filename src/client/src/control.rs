@@ -33,8 +33,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum timeout for a membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The size limit for a piece of evidence: two messages that each fit into a log segment of the default size.
-/// A piece of a snapshot is smaller.
+/// The size limit for a piece of evidence or of a snapshot, in bytes. Evidence is the larger: it has two messages that each
+/// fit into a log segment of the default size.
 const MAX_PIECE_BYTES: usize = 16 << 20;
 
 /// The maximum number of pieces of evidence to fetch from one node. A node holds a few of each kind against each

@@ -30,8 +30,11 @@ use crate::proto::pb::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::{REQUIRE_LEADER, UnexpectedResponse, check_items};
 use crate::watch_budget::WatchBudget;
 
-/// How many reports may wait for the caller. While there are more, nothing is read from the nodes.
+/// How many reports may wait for the caller.
 const WAITING: usize = 1;
+
+/// How many bytes a node may be ahead of the caller. Beyond that, the watch continues on a new stream.
+const MAX_BACKLOG_BYTES: usize = 8 << 20;
 
 /// The size limit for responses, in bytes. A part of a large revision takes more than 1.5 MiB only if it is a single
 /// change with its previous value.
@@ -187,7 +190,24 @@ async fn try_to_follow(
     request.metadata_mut().insert(REQUIRE_LEADER, MetadataValue::from_static("true"));
     let mut client = WatchClient::new(Undecoded(endpoint.connection()));
     let opened = timeout(SILENCE, client.watch(request)).await;
-    let mut responses = MessageReader::take(opened.map_err(|_| silent())??.extensions());
+    let (_, _, extensions) = opened.map_err(|_| silent())??.into_parts();
+    let sizes = budget.clone();
+    // With a fixed limit, a fast replica would have to begin a large revision again and again.
+    let has_room = move |bytes| bytes <= MAX_BACKLOG_BYTES || bytes <= sizes.confirmed_peak() / 2;
+    let (responses, ahead) = MessageReader::take(&extensions, has_room);
+    ahead.during(report_changes(endpoint, &requests, responses, from, seen, budget, reports)).await
+}
+
+/// Turns the responses on an open stream into reports.
+async fn report_changes(
+    endpoint: &Endpoint,
+    requests: &mpsc::Sender<pb::WatchRequest>,
+    mut responses: MessageReader,
+    from: &mut i64,
+    seen: &SeenRevision,
+    budget: &WatchBudget,
+    reports: &mpsc::Sender<WatchReport>,
+) -> Result<Infallible, Ended> {
     let mut progress = interval(PROGRESS_INTERVAL);
     progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut silence = Instant::now() + SILENCE;
@@ -199,7 +219,7 @@ async fn try_to_follow(
         let response = loop {
             tokio::select! {
                 response = &mut arriving => break response?,
-                _ = progress.tick() => send(&requests, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
+                _ = progress.tick() => send(requests, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})),
                 () = sleep_until(silence) => return Err(silent().into()),
                 () = reports.closed() => return Err(Ended::Dropped),
             }

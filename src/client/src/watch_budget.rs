@@ -31,6 +31,13 @@ impl WatchBudget {
         Self::for_each(1, 1).remove(0)
     }
 
+    /// The largest size in bytes that an honest replica has surely asked for.
+    pub(crate) fn confirmed_peak(&self) -> usize {
+        let mut peaks = self.peaks.borrow().clone();
+        peaks.sort_unstable();
+        peaks.into_iter().nth_back(self.votes - 1).unwrap_or(0)
+    }
+
     /// Waits until the replica's unfinished report may take this many bytes.
     pub(crate) async fn wait_for(&self, bytes: usize) {
         self.peaks.send_if_modified(|peaks| {

@@ -14,6 +14,8 @@ use tonic::body::Body;
 use tonic::codegen::{Body as HttpBody, Service, StdError, http};
 use tonic::{Code, Extensions, Status};
 
+use crate::{ReadAhead, read_ahead};
+
 /// The length of the prefix of a message: a flag for compression, and the length of the rest.
 const PREFIX: usize = 5;
 
@@ -36,11 +38,16 @@ pub(crate) fn divert(body: Body, extensions: &mut Extensions) -> Body {
 }
 
 impl MessageReader {
-    /// Takes the body out of the extensions of a response from an [`Undecoded`] connection.
-    pub fn take(extensions: &Extensions) -> Self {
+    /// Takes the body out of the extensions of a response from an [`Undecoded`] connection. `resize` limits the
+    /// stream's backlog: see [`read_ahead()`].
+    pub fn take(
+        extensions: &Extensions,
+        resize: impl FnMut(usize) -> bool + Send + 'static,
+    ) -> (Self, ReadAhead) {
         let DivertedBody(body) = extensions.get().expect("the body was diverted");
         let body = std::mem::take(&mut *body.lock().unwrap_or_else(PoisonError::into_inner));
-        Self { body, unread: Bytes::new() }
+        let (body, ahead) = read_ahead(body, resize);
+        (Self { body, unread: Bytes::new() }, ahead)
     }
 
     /// Waits until the sender announces a message, and returns its length. The end of the stream is an error, and so is

@@ -15,6 +15,7 @@
 mod codec;
 mod framing;
 pub mod log_throttle;
+mod read_ahead;
 mod socket;
 pub mod spans;
 pub mod tls;
@@ -22,3 +23,4 @@ pub mod transport;
 
 pub use codec::ProstCodec;
 pub use framing::{MessageReader, Undecoded};
+pub use read_ahead::{ReadAhead, read_ahead};

@@ -68,8 +68,19 @@ const HIGH: usize = 2;
 const FLAG: usize = 3;
 
 /// Parts of the names of flags that say who a node is, where it is, whom it trusts and how it begins. They set no limit.
-const IDENTITY_FLAGS: [&str; 10] =
-    ["name", "data-dir", "-urls", "initial-", "-file", "cert", "restore", "bump-revision", "version", "help"];
+const IDENTITY_FLAGS: [&str; 11] = [
+    "name",
+    "data-dir",
+    "-urls",
+    "initial-",
+    "-file",
+    "cert",
+    "-san-",
+    "restore",
+    "bump-revision",
+    "version",
+    "help",
+];
 
 const CLUSTER: &str = "
 = node() { id=$1; shift; cat \"$@\" base.toml >$id.toml; exec consensusctl node --config $id.toml --id $id --data-dir d$id --create 2>$id.log; }

@@ -1,6 +1,7 @@
 //! etcd and consensusctl get the same certificates, revocation lists and flags. We accept nothing that etcd refuses.
 
 mod chains;
+mod peers;
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -195,6 +196,7 @@ fn a_list_reaches_gateways_or_doctor_says_that_it_matches_no_ca() {
     let mut servers = Servers::start("", &[]);
     let gateway = servers.gateway();
     let victim = Holder::leaf(Some(&servers.ca), SOUND);
+    let second = Holder::leaf(Some(&servers.ca), SOUND);
     assert!(servers.accepts(&gateway.address, &victim.pem(&[])));
     servers.ca.params.distinguished_name.remove(DnType::OrganizationName);
     servers.write("list.crl", servers.ca.revoke(&victim).der());
@@ -211,6 +213,10 @@ fn a_list_reaches_gateways_or_doctor_says_that_it_matches_no_ca() {
             .contains("list.crl matches no CA")
     };
     assert!(!is_reported());
-    servers.write("list.crl", Holder::ca(None, SOUND).revoke(&victim).der());
+    assert!(servers.accepts(&gateway.address, &second.pem(&[])));
+    servers.write("list.crl", Holder::ca(None, SOUND).revoke(&second).der());
+    eventually("the gateway refuses what the node refuses", || {
+        (!servers.accepts(&gateway.address, &second.pem(&[]))).then_some(())
+    });
     eventually("doctor names the list", || is_reported().then_some(()));
 }

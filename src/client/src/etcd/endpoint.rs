@@ -28,9 +28,9 @@ pub(crate) const MAX_BRIEF_ANSWER_BYTES: usize = 4 << 10;
 /// disappeared should not use up much of a call's time.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How much a node may send ahead on a connection. Watch streams whose callers do not read them must not hold up the
-/// answers to other calls, so only the limit for each stream matters.
-const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
+/// How much a node may send ahead on a connection. A larger window would also let more tiny frames wait in the HTTP/2
+/// library.
+const CONNECTION_WINDOW: u32 = 32 << 20;
 
 /// A node's address and the connection to it. The connection is opened by the first call, and reopened after it was
 /// lost. Clones share it.

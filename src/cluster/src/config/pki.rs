@@ -30,6 +30,8 @@ pub struct Pki {
 struct Members {
     ca: PathBuf,
     crl: Option<PathBuf>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    check_address: bool,
     subject: Option<String>,
     #[serde(default)]
     subjects: BTreeMap<String, String>,
@@ -146,6 +148,7 @@ impl Pki {
             crls: crls.iter().map(|path| read_crl(&for_node(path, id))).collect::<Result<_>>()?,
             member_crl: members.crl.as_ref().map(role_crl),
             client_crl: clients.as_ref().and_then(|clients| clients.crl.as_ref()).map(role_crl),
+            checks_member_address: members.check_address,
             revoked: revoked.iter().filter_map(|text| serial(text)).collect(),
             ..TrustPolicy::default()
         };
@@ -156,9 +159,12 @@ impl Pki {
     /// Adds its revocations to the files of a client, as far as the lists are on the client's host.
     pub(crate) fn add_revocations(&self, files: &mut ClientFiles) -> Result<()> {
         files.revoked.extend(self.revoked.iter().filter_map(|text| serial(text)));
-        for path in self.crls.iter().chain(&self.members.crl).filter(|path| path.exists()) {
+        for path in self.crls.iter().filter(|path| path.exists()) {
             files.crls.push(read_crl(path)?);
         }
+        // The members' list matters only if clients see the members' certificates. The nodes report an invalid list.
+        let member_list = self.members.crl.as_ref().filter(|_| self.server.is_none());
+        files.crls.extend(member_list.and_then(|path| read_crl(path).ok()).filter(CrlFile::is_valid));
         Ok(())
     }
 

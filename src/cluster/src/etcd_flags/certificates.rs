@@ -69,6 +69,7 @@ impl EtcdFlags {
                 ca = (self.file("peer-trusted-ca-file")?)
                 cert = (self.file("peer-cert-file")?)
                 key = (self.file("peer-key-file")?)
+                check_address = (!self.is_set("peer-skip-client-san-verification"))
                 subjects = (subjects(&config.members))
             };
             self.with_crl(members, "peer-crl-file")?
@@ -108,7 +109,7 @@ impl EtcdFlags {
 
     /// Writes the directory `keys`, and checks all certificates of the node.
     pub(super) fn issue_certificates(
-        &self,
+        &mut self,
         config: &ClusterConfig,
         id: u64,
         dir: &Path,
@@ -128,16 +129,22 @@ impl EtcdFlags {
         };
         create_private(&dir.join(KEYS))?;
         let node = ca.issue_to_node(NodeId(id), config.member(id).map(MemberConfig::host));
-        for (file, text) in
-            [(CA, Ok(ca.certificate().to_owned())), (NODE, node), (OPERATOR, ca.issue_to_operator())]
-        {
-            replace(&dir.join(file), &text.map_err(|error| cannot_issue(&error))?)?;
-        }
+        let files = [
+            (CA, ca.certificate().to_owned()),
+            (NODE, node.map_err(|error| cannot_issue(&error))?),
+            (OPERATOR, ca.issue_to_operator().map_err(|error| cannot_issue(&error))?),
+        ];
+        let written = files.iter().try_for_each(|(file, text)| replace(&dir.join(file), text));
         let source = CredentialSource::new(config, id, dir);
+        if let Err(error) = written {
+            // A node has to start on a full disk, too.
+            source.load().map_err(|_| error.clone())?;
+            self.warnings.push(format!("the node keeps the certificates of its last start: {error}"));
+        }
         source.read()?;
         source.load().map(drop).map_err(|error| match subjects(&config.members).get(&id.to_string()) {
             Some(name) if peers == Peers::Certified => error.hint(format!(
-                "--peer-cert-file must chain to --peer-trusted-ca-file, allow client authentication, \
+                "--peer-cert-file must chain to --peer-trusted-ca-file, allow client and server authentication, \
                  and have {name} among its alternative names, but no other member; and each key must fit its certificate"
             )),
             _ => error.hint("check --cert-file, --key-file and --trusted-ca-file"),

@@ -30,6 +30,11 @@ const HONOURED: &[(&str, &str, &str)] = &[
     ("peer-trusted-ca-file", "", "The CA of the peers"),
     ("peer-client-cert-auth", "false", "Peers always need a certificate"),
     ("peer-crl-file", "", "The revocation list for peers"),
+    (
+        "peer-skip-client-san-verification",
+        "false",
+        "Peers may call from addresses that their certificates lack",
+    ),
     ("quota-backend-bytes", "0", "The quota; 0 for an eighth of the memory, -1 for none"),
     ("auto-compaction-mode", "periodic", "Or `revision`"),
     ("auto-compaction-retention", "0", "The history to keep: a time, hours, or revisions"),
@@ -56,7 +61,7 @@ const IGNORED: &str = "auth-token backend-* bcrypt-cost bootstrap-defrag-thresho
     tls-max-version v2-deprecation wait-cluster-ready-timeout warning-* client-cert-file client-key-file";
 const IGNORED_SWITCHES: &str = "compact-hash-check-enabled debug discovery-insecure-* enable-distributed-tracing \
     enable-grpc-gateway enable-lease-checkpoint* enable-log-rotation enable-pprof enable-v2 \
-    initial-corrupt-check initial-election-tick-advance memory-mlock peer-skip-client-san-verification pre-vote \
+    initial-corrupt-check initial-election-tick-advance memory-mlock pre-vote \
     socket-reuse-* stop-grpc-service-on-defrag strict-reconfig-check txn-mode-write-with-shared-buffer \
     unsafe-no-fsync";
 

@@ -58,7 +58,7 @@ impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Corrupt => "its data differs from that of the other nodes",
-            Self::Quarantined => "it is quarantined because of a fault in its files",
+            Self::Quarantined => "it is quarantined after a fault in its files",
             Self::Behind => "it has fallen behind the other nodes",
             Self::FullDisk => "its disk is full",
             Self::StalledDisk => "its disk has stalled",
@@ -73,7 +73,9 @@ impl fmt::Display for Obstacle {
 pub enum CallKind {
     /// Inspects or repairs the server or the cluster.
     Maintenance,
-    /// Logs in, or manages users.
+    /// Checks a password.
+    Login,
+    /// Manages users.
     Auth,
     /// Reads or writes the store, and ends within the request timeout.
     Store,
@@ -103,8 +105,10 @@ impl Obstacle {
     fn affects(self, CallNeeds { kind, requires_leader }: CallNeeds) -> bool {
         match self {
             // The operator has to log in to disarm the alarm.
-            Self::Corrupt => !matches!(kind, CallKind::Maintenance | CallKind::Auth),
-            Self::Quarantined | Self::Behind => requires_leader || kind != CallKind::Maintenance,
+            Self::Corrupt => !matches!(kind, CallKind::Maintenance | CallKind::Login | CallKind::Auth),
+            // The operator has to log in to save the node's memory.
+            Self::Quarantined => requires_leader || !matches!(kind, CallKind::Maintenance | CallKind::Login),
+            Self::Behind => requires_leader || kind != CallKind::Maintenance,
             // All nodes may have these obstacles at once. So the node serves what it can, such as serializable reads.
             Self::FullDisk | Self::StalledDisk | Self::NoLeader => requires_leader || kind.is_open_ended(),
             Self::StalledFeed => kind == CallKind::Waiting,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use consensusctl_core::transport::Subject;
+use rustls::{CertificateError, OtherError};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
@@ -14,13 +15,18 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
-use super::ServerTls;
 use super::credentials::Admitted;
 use super::trust::Certified;
+use super::{Roles, ServerTls};
 use crate::socket::SocketStatistics;
 
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, 5.1). HTTP never begins with it.
 const HANDSHAKE: u8 = 22;
+
+/// A member has called from an address that its certificate does not name.
+#[derive(Debug, thiserror::Error)]
+#[error("it lacks the caller's address; add that, or pass --peer-skip-client-san-verification")]
+struct ForeignAddress;
 
 /// An accepted connection.
 #[derive(Debug)]
@@ -68,7 +74,7 @@ impl PeerIdentity {
 }
 
 /// Waits for the caller's first byte, and performs the handshake if it wants TLS.
-pub async fn accept(stream: TcpStream, tls: &ServerTls) -> io::Result<ServerStream> {
+pub async fn accept(stream: TcpStream, tls: &ServerTls, roles: Roles) -> io::Result<ServerStream> {
     let mut first = [0];
     if stream.peek(&mut first).await? == 0 || first != [HANDSHAKE] {
         return Ok(stream.into());
@@ -82,11 +88,17 @@ pub async fn accept(stream: TcpStream, tls: &ServerTls) -> io::Result<ServerStre
     // Also for a resumed session, whose certificate the library does not check again.
     let trusted = connection
         .peer_certificates()
-        .map(|chain| tls.admit(chain.to_vec()))
+        .map(|chain| tls.admit(chain.to_vec(), roles))
         .transpose()
         .map_err(io::Error::other)?;
     let certificate = trusted.as_ref().and_then(|admitted| admitted.holder.clone()).map(Arc::new);
     let is_member = certificate.as_ref().is_some_and(|it| matches!(it.subject, Some(Subject::Node(_))));
+    if let Some(member) = trusted.as_ref().filter(|_| is_member)
+        && !member.may_call_from(socket.peer_addr()?.ip()).await
+    {
+        let refusal = CertificateError::Other(OtherError(Arc::new(ForeignAddress)));
+        return Err(io::Error::other(rustls::Error::from(refusal)));
+    }
     let (socket, guard) = if is_member { SocketStatistics::of(socket) } else { Default::default() };
     let caller = PeerIdentity { addresses, is_encrypted: true, certificate, socket };
     Ok(ServerStream { stream: Either::Right(Box::new(stream)), caller, trusted, _statistics: guard })

@@ -25,6 +25,7 @@ use zeroize::Zeroizing;
 
 use super::authorities::{Authorities, Purpose};
 use super::credentials::{HANDSHAKE_TIMEOUT, InvalidCredentials, certified_key, split};
+use super::revocations::Scope;
 use super::{CrlFile, Issued, Revocations, is_due, revoked_in};
 
 /// How often nodes, gateways and clients read their files.
@@ -80,7 +81,7 @@ struct State {
 #[derive(Clone, Debug)]
 struct Settings {
     authorities: Arc<Authorities>,
-    /// These only grow, so that a file that is lost or outdated brings no certificate back.
+    /// All revocations that this client has ever seen. A lost or outdated file thus undoes no revocation.
     revocations: Revocations,
     own: Option<Arc<CertifiedKey>>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -231,9 +232,11 @@ impl Settings {
         if authorities.issued.is_empty() {
             return Err(InvalidCredentials::NoCertificate);
         }
-        revocations.add_serials(&files.revoked);
+        revocations.add_serials(&files.revoked, Scope::All);
         for file in &files.crls {
-            file.parse()?.iter().for_each(|list| revocations.add_list(list));
+            for list in file.parse()? {
+                revocations.add_serials(&list.serials, list.issuer_among(&authorities.issued));
+            }
         }
         let own = files.own.as_ref().map(|text| certified_key(text)).transpose()?;
         let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms;

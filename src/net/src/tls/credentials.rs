@@ -1,6 +1,7 @@
 //! [`Credentials`]: what a node uses for TLS.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert, WebPkiClientVerifier};
 use rustls::sign::CertifiedKey;
+use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
@@ -21,7 +23,7 @@ use zeroize::Zeroizing;
 use super::authorities::RECHECK;
 use super::peer::PeerVerifier;
 use super::problem::describe;
-use super::trust::{Certified, Trust};
+use super::trust::{Certified, Roles, Trust};
 use super::{Issued, ListProblem, REVOKED, RevocationReport, TrustPolicy, revoked_in};
 
 /// The protocols above TLS that a port serves, in order of preference.
@@ -165,20 +167,28 @@ impl ServerTls {
     }
 
     /// See [`Trust::identify`].
-    pub(super) fn identify(&self, chain: &[CertificateDer<'_>]) -> Result<Option<Certified>, rustls::Error> {
-        self.trust().map_or(Ok(None), |trust| trust.identify(chain))
+    pub(super) fn identify(
+        &self,
+        chain: &[CertificateDer<'_>],
+        roles: Roles,
+    ) -> Result<Option<Certified>, rustls::Error> {
+        self.trust().map_or(Ok(None), |trust| trust.identify(chain, roles))
     }
 
     /// Identifies the holder of a chain.
-    pub(super) fn admit(&self, chain: Vec<CertificateDer<'static>>) -> Result<Admitted, rustls::Error> {
+    pub(super) fn admit(
+        &self,
+        chain: Vec<CertificateDer<'static>>,
+        roles: Roles,
+    ) -> Result<Admitted, rustls::Error> {
         let changes = self.0.subscribe();
-        let holder = self.identify(&chain)?;
+        let holder = self.identify(&chain, roles)?;
         if let (Some(trust), Some(holder)) = (self.trust(), &holder)
             && trust.is_suspended(holder)
         {
             return Err(rustls::CertificateError::UnknownRevocationStatus.into());
         }
-        Ok(Admitted { holder, chain: chain.into(), tls: self.clone(), changes })
+        Ok(Admitted { holder, chain: chain.into(), roles, tls: self.clone(), changes })
     }
 }
 
@@ -187,6 +197,7 @@ impl ServerTls {
 pub(super) struct Admitted {
     pub(super) holder: Option<Certified>,
     chain: Arc<[CertificateDer<'static>]>,
+    roles: Roles,
     tls: ServerTls,
     changes: watch::Receiver<Settings>,
 }
@@ -198,13 +209,36 @@ impl fmt::Debug for Admitted {
 }
 
 impl Admitted {
+    /// Checks that the holder, who is a member, may also be called.
+    pub(super) fn check_server(&self) -> Result<(), rustls::Error> {
+        self.tls.trust().map_or(Ok(()), |trust| trust.check_server(&self.chain))
+    }
+
+    /// Whether the holder, who is a member, may call from this address. May have to resolve the certificate's names.
+    pub(super) async fn may_call_from(&self, caller: IpAddr) -> bool {
+        if !self.tls.trust().is_some_and(|trust| trust.policy.checks_member_address) {
+            return true;
+        }
+        let is_caller = |address: IpAddr| address.to_canonical() == caller.to_canonical();
+        let Some(issued) = self.chain.first().and_then(Issued::parse) else { return false };
+        if issued.hosts.iter().any(|host| host.parse().is_ok_and(is_caller)) {
+            return true;
+        }
+        for name in issued.dns_names {
+            if lookup_host((name, 0)).await.into_iter().flatten().any(|found| is_caller(found.ip())) {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Completes when it has expired, was revoked, or has another role. Otherwise, the holder of a stolen key could simply
     /// stay connected.
     pub(super) async fn distrusted(mut self) {
         loop {
             let next = self.tls.trust().map_or(RECHECK, |trust| trust.all.recheck_in(&self.chain));
             let _ = timeout(next, self.changes.changed()).await;
-            if self.tls.identify(&self.chain).as_ref() != Ok(&self.holder) {
+            if self.tls.identify(&self.chain, self.roles).as_ref() != Ok(&self.holder) {
                 return;
             }
         }
@@ -299,10 +333,12 @@ impl Credentials {
 impl Settings {
     fn of(subject: Subject, files: &CredentialFiles) -> Result<Self, InvalidCredentials> {
         let trust = Trust::new(files.policy.clone())?;
-        if trust.identify(&certified_key(&files.member)?.cert)?.and_then(|holder| holder.subject)
-            != Some(subject)
-        {
+        let own = certified_key(&files.member)?;
+        if trust.identify(&own.cert, Roles::All)?.and_then(|holder| holder.subject) != Some(subject) {
             return Err(InvalidCredentials::OtherSubject(subject));
+        }
+        if let Subject::Node(_) = subject {
+            trust.check_server(&own.cert)?;
         }
         Self::new(&files.member, files.server.as_ref().unwrap_or(&files.member), Some(trust))
     }

@@ -27,10 +27,9 @@ pub struct Issued {
     /// In lowercase.
     pub(super) dns_names: Vec<String>,
     pub(super) uris: Vec<String>,
-    /// See [`ca_name`].
-    pub(super) issuer: String,
+    pub(super) issuer: CaName,
     /// The name under which it issues certificates.
-    pub(super) subject: String,
+    pub(super) subject: CaName,
     /// `None` unless it has exactly one.
     pub(super) common_name: Option<String>,
     begins: OffsetDateTime,
@@ -57,8 +56,8 @@ impl Issued {
                     |name| if let GeneralName::URI(uri) = name { Some((*uri).to_owned()) } else { None },
                 )
                 .collect(),
-            issuer: ca_name(certificate.issuer()),
-            subject: ca_name(certificate.subject()),
+            issuer: CaName::of(certificate.issuer()),
+            subject: CaName::of(certificate.subject()),
             hosts: names.filter_map(host).collect(),
             serial: certificate.serial.to_str_radix(16),
             dns_names: dns_names.map(|name| name.to_ascii_lowercase()).collect(),
@@ -79,11 +78,21 @@ impl Issued {
     }
 }
 
-/// The name by which a revocation list is matched with a CA: the common name, if there is one. Tools write the whole
-/// name in different ways. Go, for example, drops the attributes that it does not know.
-pub(super) fn ca_name(name: &X509Name<'_>) -> String {
-    let common_name = name.iter_common_name().next().and_then(|name| name.as_str().ok());
-    common_name.map_or_else(|| name.to_string(), str::to_owned).to_lowercase()
+/// The name by which a revocation list is matched with a CA, in lowercase.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct CaName {
+    /// All attributes. Tools write them in different ways: Go, for example, drops the attributes that it does not know.
+    pub(super) full: String,
+    /// The common name, or else the full name. Several CAs may share a common name.
+    pub(super) short: String,
+}
+
+impl CaName {
+    pub(super) fn of(name: &X509Name<'_>) -> Self {
+        let full = name.to_string().to_lowercase();
+        let common_name = name.iter_common_name().next().and_then(|name| name.as_str().ok());
+        Self { short: common_name.map_or_else(|| full.clone(), str::to_lowercase), full }
+    }
 }
 
 fn host(name: &GeneralName<'_>) -> Option<String> {

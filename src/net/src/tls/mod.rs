@@ -42,7 +42,7 @@ pub use credentials::{CredentialFiles, Credentials, InvalidCredentials, ServerTl
 pub use issued::{Issued, is_due};
 pub use problem::problem;
 pub use revocations::{CrlFile, REVOKED, RevocationReport, Revocations, revoked_in};
-pub use trust::{ID, ListProblem, Subjects, TrustPolicy};
+pub use trust::{ID, ListProblem, Roles, Subjects, TrustPolicy};
 
 #[cfg(test)]
 mod tests;

@@ -10,6 +10,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, DigitallySignedStruct, Error, PeerIncompatible, SignatureScheme};
 use tokio::sync::watch;
 
+use super::Roles;
 use super::credentials::{Admitted, ServerTls};
 
 /// Accepts only one member, by the rules that apply when it calls. The library's own verifier would accept wildcards.
@@ -50,7 +51,7 @@ impl ServerCertVerifier for PeerVerifier {
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let chain = std::iter::once(own).chain(intermediates).map(|it| it.clone().into_owned());
-        let admitted = self.tls.admit(chain.collect())?;
+        let admitted = self.tls.admit(chain.collect(), Roles::All)?;
         let subject = admitted.holder.as_ref().and_then(|holder| holder.subject);
         if subject != Some(Subject::Node(self.id)) {
             let presented = subject.iter().map(|subject| format!("{:?}", subject.name())).collect();
@@ -60,6 +61,7 @@ impl ServerCertVerifier for PeerVerifier {
             }
             .into());
         }
+        admitted.check_server()?;
         self.admitted.send_replace(Some(admitted));
         Ok(ServerCertVerified::assertion())
     }

@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use sha2::{Digest as _, Sha256};
 use x509_parser::parse_x509_crl;
 
-use super::issued::ca_name;
+use super::issued::CaName;
 use super::{InvalidCredentials, Issued};
 
 /// The beginning of a line with a revoked serial number, in a file that the cluster's CA has written.
@@ -33,13 +33,18 @@ pub struct CrlFile {
 
 /// What a revocation list says.
 pub(super) struct Crl {
-    pub(super) issuer: String,
+    pub(super) issuer: CaName,
     pub(super) serials: Vec<String>,
     /// The Unix time of its latest revocation.
     pub(super) latest: i64,
 }
 
 impl CrlFile {
+    /// Whether the file consists of revocation lists.
+    pub fn is_valid(&self) -> bool {
+        self.parse().is_ok()
+    }
+
     pub(super) fn parse(&self) -> Result<Vec<Crl>, InvalidCredentials> {
         let invalid = || InvalidCredentials::NoCrl(self.path.clone());
         let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&self.contents).collect();
@@ -52,36 +57,59 @@ impl CrlFile {
 }
 
 impl Crl {
+    /// The CA with the issuer's full name, if that CA is among the `known` CAs. Otherwise, every CA with its short name.
+    pub(super) fn issuer_among(&self, known: &[Issued]) -> Scope<'_> {
+        let is_known = known.iter().any(|ca| ca.subject == self.issuer);
+        Scope::Issuer(if is_known { &self.issuer.full } else { &self.issuer.short })
+    }
+
     fn parse(der: &[u8]) -> Option<Self> {
         // A second list behind the first must not be overlooked.
         let (_, list) = parse_x509_crl(der).ok().filter(|(rest, _)| rest.is_empty())?;
         let entries = || list.iter_revoked_certificates();
         Some(Self {
-            issuer: ca_name(list.issuer()),
+            issuer: CaName::of(list.issuer()),
             serials: entries().map(|entry| entry.serial().to_str_radix(16)).collect(),
             latest: entries().map(|entry| entry.revocation_date.timestamp()).max().unwrap_or(0),
         })
     }
 }
 
-/// A set of revoked certificates. Each entry is a hash of a serial number and perhaps an issuer. So a report of a node
-/// shows no names, and its memory is in proportion to its length.
+/// A set of revoked certificates. Each entry is a hash of a serial number and its scope. So a report of a node
+/// shows no names, and all entries have the same size.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revocations(BTreeSet<[u8; 32]>);
 
-/// An empty issuer stands for all issuers.
-fn entry(serial: &str, issuer: &str) -> [u8; 32] {
-    Sha256::new().chain_update(serial).chain_update(" ").chain_update(issuer).finalize().into()
+/// Which of the certificates with a serial number are revoked.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Scope<'a> {
+    All,
+    /// The certificate from the CA with this name.
+    Issuer(&'a str),
+    /// Certificates that are used as a member's.
+    Members,
+    /// Certificates that are used as a client's.
+    Clients,
+}
+
+fn entry(serial: &str, scope: Scope<'_>) -> [u8; 32] {
+    // The names of issuers are in lowercase.
+    let scope = match scope {
+        Scope::All => "",
+        Scope::Issuer(name) => name,
+        Scope::Members => "MEMBERS",
+        Scope::Clients => "CLIENTS",
+    };
+    Sha256::new().chain_update(serial).chain_update(" ").chain_update(scope).finalize().into()
 }
 
 impl Revocations {
-    /// Revokes serial numbers, whatever their issuer.
-    pub(super) fn add_serials<'a>(&mut self, serials: impl IntoIterator<Item = &'a String>) {
-        self.0.extend(serials.into_iter().map(|serial| entry(serial, "")));
-    }
-
-    pub(super) fn add_list(&mut self, list: &Crl) {
-        self.0.extend(list.serials.iter().map(|serial| entry(serial, &list.issuer)));
+    pub(super) fn add_serials<'a>(
+        &mut self,
+        serials: impl IntoIterator<Item = &'a String>,
+        scope: Scope<'_>,
+    ) {
+        self.0.extend(serials.into_iter().map(|serial| entry(serial, scope)));
     }
 
     /// Adds the entries of another set. Returns whether any of them is new.
@@ -103,7 +131,13 @@ impl Revocations {
     }
 
     pub(super) fn contains(&self, certificate: &Issued) -> bool {
-        ["", &certificate.issuer].iter().any(|issuer| self.0.contains(&entry(&certificate.serial, issuer)))
+        let CaName { full, short } = &certificate.issuer;
+        let scopes = [Scope::All, Scope::Issuer(full), Scope::Issuer(short)];
+        scopes.into_iter().any(|scope| self.has_entry(certificate, scope))
+    }
+
+    pub(super) fn has_entry(&self, certificate: &Issued, scope: Scope<'_>) -> bool {
+        self.0.contains(&entry(&certificate.serial, scope))
     }
 
     /// Refuses a chain in which any certificate is revoked.

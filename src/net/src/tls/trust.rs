@@ -15,6 +15,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 
 use super::authorities::{Authorities, Purpose};
+use super::revocations::Scope;
 use super::{CrlFile, InvalidCredentials, Issued, RevocationReport, Revocations};
 
 /// What stands for a member's id in a pattern.
@@ -33,11 +34,13 @@ pub struct TrustPolicy {
     pub subjects: Option<Subjects>,
     /// Certificate revocation lists.
     pub crls: Vec<CrlFile>,
-    /// A further list, which applies to members as in etcd: by serial number, whatever the issuer. While it is invalid,
+    /// The revocation list for members. As in etcd, it applies by serial number, whatever the issuer. While it is invalid,
     /// no member can open a connection.
     pub member_crl: Option<CrlFile>,
-    /// A further list, which applies to clients in the same way.
+    /// The revocation list for clients, which works like [`member_crl`](Self::member_crl).
     pub client_crl: Option<CrlFile>,
+    /// Whether a member must call from an address that its certificate names, as in etcd.
+    pub checks_member_address: bool,
     /// Revoked [serial numbers](Issued::serial).
     pub revoked: BTreeSet<String>,
     /// The revocations that a gateway has learned from its cluster.
@@ -57,6 +60,15 @@ pub struct Subjects {
     pub operators: BTreeSet<String>,
     /// Likewise. `*` admits all others, too, but as no user, and `cn:*` as that of their common name.
     pub clients: BTreeSet<String>,
+}
+
+/// The roles that a port recognises.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Roles {
+    /// Members, operators and clients.
+    All,
+    /// A member's certificate counts only if it is also that of an operator or a client, as at etcd's client URLs.
+    WithoutMembers,
 }
 
 /// The holder of an accepted certificate.
@@ -87,28 +99,19 @@ pub(super) struct Trust {
     pub(super) handshake: Arc<dyn ClientCertVerifier>,
 }
 
-/// The issuers of a role, and what the role's own revocation list says.
+/// The issuers of a role, and the role's own revocation list.
 #[derive(Debug)]
 struct Role {
     authorities: Authorities,
-    revocations: Revocations,
+    /// The scope of the entries in the role's list.
+    scope: Scope<'static>,
     invalid_list: Option<PathBuf>,
 }
 
 impl Role {
-    fn new(ca: &str, crl: Option<&CrlFile>) -> Result<Self, InvalidCredentials> {
-        let mut role = Self {
-            authorities: Authorities::new(ca)?,
-            revocations: Revocations::default(),
-            invalid_list: None,
-        };
-        if let Some(file) = crl {
-            match file.parse() {
-                Ok(lists) => role.revocations.add_serials(lists.iter().flat_map(|list| &list.serials)),
-                Err(_) => role.invalid_list = Some(file.path.clone()),
-            }
-        }
-        Ok(role)
+    fn new(ca: &str, scope: Scope<'static>, crl: Option<&CrlFile>) -> Result<Self, InvalidCredentials> {
+        let invalid_list = crl.filter(|file| !file.is_valid()).map(|file| file.path.clone());
+        Ok(Self { authorities: Authorities::new(ca)?, scope, invalid_list })
     }
 }
 
@@ -120,7 +123,7 @@ pub enum ListProblem {
     Unmatched {
         /// The file with the list.
         path: PathBuf,
-        /// The issuer's common name, or else its whole name.
+        /// The name of the list's issuer.
         issuer: String,
     },
     /// The list of a role is missing or invalid.
@@ -135,23 +138,34 @@ impl Trust {
     }
 
     pub(super) fn new(policy: TrustPolicy) -> Result<Self, InvalidCredentials> {
+        let client_ca = policy.client_ca.as_deref().unwrap_or_default();
+        let all = Authorities::new(&[&policy.member_ca, &policy.operator_ca, client_ca].join("\n"))?;
+
         let mut revocations = Revocations::default();
         let mut list_issuers = Vec::new();
         let mut latest = 0;
-        let of_roles = policy.member_crl.iter().chain(&policy.client_crl).filter(|file| file.parse().is_ok());
-        for file in policy.crls.iter().chain(of_roles) {
+        let mut files: Vec<_> = policy.crls.iter().map(|file| (file, None)).collect();
+        for (file, scope) in [(&policy.member_crl, Scope::Members), (&policy.client_crl, Scope::Clients)] {
+            files.extend(file.iter().filter(|file| file.is_valid()).map(|file| (file, Some(scope))));
+        }
+        // A gateway checks nodes as servers, so it needs the members' list by issuer.
+        let mut reported = Revocations::default();
+        for (file, scope) in files {
             for list in file.parse()? {
-                revocations.add_list(&list);
+                let issuer = list.issuer_among(&all.issued);
+                revocations.add_serials(&list.serials, scope.unwrap_or(issuer));
+                if let Some(Scope::Members) = scope {
+                    reported.add_serials(&list.serials, issuer);
+                }
                 latest = latest.max(list.latest);
-                list_issuers.push((list.issuer, file.path.clone()));
+                list_issuers.push((list.issuer.short, file.path.clone()));
             }
         }
         let listed = (latest, revocations.len());
-        revocations.add_serials(&policy.revoked);
+        revocations.add_serials(&policy.revoked, Scope::All);
         revocations.merge(&policy.learned);
+        reported.merge(&revocations);
 
-        let client_ca = policy.client_ca.as_deref().unwrap_or_default();
-        let all = Authorities::new(&[&policy.member_ca, &policy.operator_ca, client_ca].join("\n"))?;
         let handshake = WebPkiClientVerifier::builder_with_provider(
             all.roots().into(),
             aws_lc_rs::default_provider().into(),
@@ -160,10 +174,10 @@ impl Trust {
         .build()
         .map_err(|_| InvalidCredentials::NoCertificate)?;
         Ok(Self {
-            members: Role::new(&policy.member_ca, policy.member_crl.as_ref())?,
-            operators: Role::new(&policy.operator_ca, None)?,
-            clients: Role::new(client_ca, policy.client_crl.as_ref())?,
-            report: revocations.report(),
+            members: Role::new(&policy.member_ca, Scope::Members, policy.member_crl.as_ref())?,
+            operators: Role::new(&policy.operator_ca, Scope::All, None)?,
+            clients: Role::new(client_ca, Scope::Clients, policy.client_crl.as_ref())?,
+            report: reported.report(),
             policy,
             revocations,
             listed,
@@ -196,7 +210,7 @@ impl Trust {
             return Some(ListProblem::Invalid(path));
         }
         let known: BTreeSet<_> =
-            self.all.issued.iter().chain(own).flat_map(|it| [&it.subject, &it.issuer]).collect();
+            self.all.issued.iter().chain(own).flat_map(|it| [&it.subject.short, &it.issuer.short]).collect();
         let (issuer, path) = self.list_issuers.iter().find(|(issuer, _)| !known.contains(issuer))?.clone();
         Some(ListProblem::Unmatched { path, issuer })
     }
@@ -207,16 +221,29 @@ impl Trust {
         self.role_of(holder).invalid_list.is_some()
     }
 
-    /// The holder of the first certificate of a chain; `None` if it is valid, but has no role.
-    pub(super) fn identify(&self, chain: &[CertificateDer<'_>]) -> Result<Option<Certified>, rustls::Error> {
-        let holder = self.holder(chain)?;
-        if let Some(holder) = &holder {
-            self.role_of(holder).revocations.check(chain)?;
+    /// The holder of the first certificate of a chain; `None` if it is valid, but has none of these roles.
+    pub(super) fn identify(
+        &self,
+        chain: &[CertificateDer<'_>],
+        roles: Roles,
+    ) -> Result<Option<Certified>, rustls::Error> {
+        let holder = self.holder(chain, roles)?;
+        if holder.as_ref().is_some_and(|holder| self.is_revoked_for(self.role_of(holder), chain)) {
+            return Err(CertificateError::Revoked.into());
         }
         Ok(holder)
     }
 
-    fn holder(&self, chain: &[CertificateDer<'_>]) -> Result<Option<Certified>, rustls::Error> {
+    fn is_revoked_for(&self, role: &Role, chain: &[CertificateDer<'_>]) -> bool {
+        chain.iter().filter_map(Issued::parse).any(|issued| self.revocations.has_entry(&issued, role.scope))
+    }
+
+    /// Checks that a member's certificate also allows the member to be called.
+    pub(super) fn check_server(&self, chain: &[CertificateDer<'_>]) -> Result<(), rustls::Error> {
+        self.members.authorities.verify(chain, Purpose::Server, &self.revocations)
+    }
+
+    fn holder(&self, chain: &[CertificateDer<'_>], roles: Roles) -> Result<Option<Certified>, rustls::Error> {
         let own = chain.first().ok_or(rustls::Error::NoCertificatesPresented)?;
         let issued = &Issued::parse(own).ok_or(CertificateError::BadEncoding)?;
         let verify = |by: &Authorities| by.verify(chain, Purpose::Client, &self.revocations);
@@ -236,7 +263,7 @@ impl Trust {
         };
         let ids: BTreeSet<_> =
             issued.hosts.iter().filter_map(|name| self.member_named(&name.to_ascii_lowercase())).collect();
-        if let Some(id) = ids.first().filter(|_| is_from(&self.members)) {
+        if let Some(id) = ids.first().filter(|_| roles == Roles::All && is_from(&self.members)) {
             Ok((ids.len() == 1).then_some(Certified { subject: Some(Subject::Node(*id)), name }))
         } else if operator.is_some() && is_from(&self.operators) {
             Ok(Some(Certified { subject: Some(Subject::Operator), name: operator }))

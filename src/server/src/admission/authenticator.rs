@@ -289,10 +289,12 @@ impl Authenticator {
         }
         let (upstream, op) = (self.upstream.clone(), Op::Auth(AuthOp::Challenge(name)));
         let read = async move { upstream.read_own(UserIdentity::default(), op, 0).await };
-        if let Upstream::Gateway(_) = self.upstream {
+        let Upstream::Node(node) = &self.upstream else {
             return self.throttled(flow, read, |_| Some(CHALLENGE_PAUSE)).await?;
-        }
-        self.read_points.catch_up(Freshness::Current).await?;
+        };
+        // A quarantined node cannot catch up. Every other node checks the token against its own state.
+        let freshness = if node.is_quarantined() { Freshness::SinceStart } else { Freshness::Current };
+        self.read_points.catch_up(freshness).await?;
         read.await
     }
 

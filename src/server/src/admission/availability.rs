@@ -29,7 +29,8 @@ const RECOVERY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for the next observation, which may show that an obstacle has just ended.
 const SECOND_LOOK: Duration = RECOVERY_INTERVAL.saturating_mul(3);
 
-/// How long a new call waits for an election. Streams always wait, because clients reopen them without a pause.
+/// How long a new call waits for an election. A new stream also waits this long before it is refused, because
+/// clients reopen streams without a pause.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// For how long after the start of a port new streams wait, because the other nodes may be starting, too.
@@ -45,6 +46,7 @@ const GO_CLIENT: &str = "client-api-version";
 pub(crate) fn needs_of(path: &str, headers: &HeaderMap) -> CallNeeds {
     let kind = match path.rsplit_once('/').unwrap_or_default() {
         ("/etcdserverpb.Maintenance" | "/etcdserverpb.Cluster", _) => CallKind::Maintenance,
+        (_, "Authenticate") => CallKind::Login,
         ("/etcdserverpb.Auth", _) => CallKind::Auth,
         (_, "LeaseKeepAlive") => CallKind::KeepAlive,
         (_, "Watch" | "Lock" | "Campaign" | "Observe") => CallKind::Waiting,

@@ -14,8 +14,9 @@ use std::task::{Context, Poll};
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, Uri, Version};
 use axum::response::Response;
+use consensusctl_net::read_ahead;
 use flate2::write::GzDecoder;
 use futures_util::stream::{self, StreamExt as _};
 use http_body::{Frame, SizeHint};
@@ -46,10 +47,38 @@ const BUFFERS: usize = 12 << 10;
 /// What it takes to measure a compressed message while it arrives.
 const INFLATER: usize = 80 << 10;
 
+/// What a header takes apart from its name and value, in a request and in the copies of its metadata.
+const HEADER: usize = 256;
+
+/// The number of headers that [`CALL`] covers.
+const USUAL_HEADERS: usize = 6;
+
 /// The memory that a request takes until its response has been sent, apart from its messages.
-pub(crate) fn hold_for_call(headers: &HeaderMap, memory: &ConnectionMemory) -> HeldMemory {
-    let headers: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-    memory.hold(CALL + headers)
+pub(crate) fn hold_for_call(uri: &Uri, headers: &HeaderMap, memory: &ConnectionMemory) -> HeldMemory {
+    let path = uri.path_and_query().map_or(0, |path| path.as_str().len());
+    let authority = uri.authority().map_or(0, |authority| authority.as_str().len());
+    let text: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    let further_headers = headers.len().saturating_sub(USUAL_HEADERS);
+    memory.hold(CALL + path + authority + text + further_headers * HEADER)
+}
+
+/// Counts what a caller sends while the service is not reading. The caller may be `max_bytes` ahead of the service.
+pub(crate) fn count_backlog(request: Request, max_bytes: usize, memory: &ConnectionMemory) -> Request {
+    // With HTTP/1, nothing is read until the service asks.
+    if request.version() != Version::HTTP_2 || request.body().is_end_stream() {
+        return request;
+    }
+    let mut held = memory.hold(0);
+    let resize = move |bytes| {
+        held.set(bytes);
+        bytes <= max_bytes
+    };
+    request.map(|body| {
+        let (body, ahead) = read_ahead(tonic::body::Body::new(body), resize);
+        // A service that cannot send its responses is not polled, so this needs a task.
+        tokio::spawn(ahead);
+        Body::new(body)
+    })
 }
 
 /// The memory that the commands of a batch take while they are executed: each about as much as a call, and its bytes.
@@ -67,7 +96,7 @@ pub(crate) fn count_request(
     memory: &ConnectionMemory,
     authenticated: impl Future<Output = Result<(), Status>> + Send + 'static,
 ) -> (Request, Arc<Mutex<HeldMemory>>) {
-    let mut held = hold_for_call(request.headers(), memory);
+    let mut held = hold_for_call(request.uri(), request.headers(), memory);
     held.add(BUFFERS);
     let (fixed, held) = (held.bytes(), Arc::new(Mutex::new(held)));
     if request.body().is_end_stream() {
@@ -110,7 +139,7 @@ pub(crate) async fn count_link<F: Future<Output = Response>>(
     memory: &ConnectionMemory,
     serve: impl FnOnce(Request) -> F,
 ) -> Response {
-    let mut held = hold_for_call(request.headers(), memory);
+    let mut held = hold_for_call(request.uri(), request.headers(), memory);
     held.add(BUFFERS);
     let call = Arc::new(Mutex::new(LinkCall { fixed: held.bytes(), held, unsent: 0, is_read: true }));
     let reading = LinkPart::Request(Arc::clone(&call));

@@ -295,7 +295,7 @@ impl Backend {
             audit::requested(&what, &self.client());
         }
         let upstream = self.upstream.holding(&mut permit);
-        if self.space_alarm.concerns(&command.op, bytes) {
+        if self.space_alarm.concerns(&upstream, &command.op, bytes) {
             Box::pin(self.space_alarm.check(&upstream, identity.clone())).await?;
         }
         upstream
@@ -456,10 +456,18 @@ impl Backend {
     pub(crate) async fn log_in(&self, user: User) -> Result<(String, pb::ResponseHeader), Status> {
         let name = user.name.clone();
         let lifetime = self.settings.token_lifetime_seconds;
-        self.authenticator.log_in(user, lifetime, self.flow.as_ref()).await.inspect_err(|refusal| {
-            if store_error_of(refusal) == Some(KvError::AuthFailed) {
+        self.authenticator.log_in(user, lifetime, self.flow.as_ref()).await.map_err(|refusal| {
+            if store_error_of(&refusal) == Some(KvError::AuthFailed) {
                 audit::failed_login(Some(&name), &self.client());
             }
+            if self.is_quarantined() {
+                // The user may be newer than the node's state, so the caller should try another node.
+                return Status::unavailable(format!(
+                    "{}, but this node is quarantined, and its users may be outdated",
+                    refusal.message()
+                ));
+            }
+            refusal
         })
     }
 
@@ -472,7 +480,7 @@ impl Backend {
     /// The remaining time of a lease.
     pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Status> {
         match &self.upstream {
-            Upstream::Node(node) => node.remaining_time(renewal).await,
+            Upstream::Node(node) => node.remaining_time(&self.flow().await?, renewal).await,
             Upstream::Gateway(gateway) => {
                 gateway.remaining_time(self.identify().await?.client.as_deref(), renewal).await
             }

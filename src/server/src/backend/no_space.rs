@@ -1,8 +1,8 @@
-//! [`SpaceAlarm`]: keeps large writes out of the log while the alarm `NOSPACE` is raised.
+//! [`SpaceAlarm`]: keeps writes out of the log while the alarm `NOSPACE` is raised.
 //!
 //! The store refuses a write only after every node has logged it. Clients that keep trying would use up the space that is
 //! reserved for deletions and compactions. So once the store has refused a write, a port reads the alarms before it orders
-//! a large one. The read is linearizable, so no write is refused after the alarm was disarmed.
+//! another write. The read is linearizable, so no write is refused after the alarm was disarmed.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,7 +14,7 @@ use super::identity::UserIdentity;
 use super::upstream::Upstream;
 use crate::etcd::errors::{store_error, store_error_of};
 
-/// Smaller writes are left to the store. Early snapshots keep up with them, and a gateway may have to order its read, too.
+/// A gateway checks only writes of at least this size. Under BFT, the check itself is written to the log.
 const LARGE_WRITE_BYTES: usize = 4 << 10;
 
 /// What a port knows about the alarm.
@@ -32,8 +32,9 @@ impl SpaceAlarm {
     }
 
     /// Whether an operation of this size has to pass [`check`](Self::check).
-    pub(super) fn concerns(&self, op: &Op, bytes: usize) -> bool {
-        bytes >= LARGE_WRITE_BYTES && self.was_seen.load(Ordering::Relaxed) && op.adds_data()
+    pub(super) fn concerns(&self, upstream: &Upstream, op: &Op, bytes: usize) -> bool {
+        let saves_space = matches!(upstream, Upstream::Node(_)) || bytes >= LARGE_WRITE_BYTES;
+        saves_space && self.was_seen.load(Ordering::Relaxed) && op.adds_data()
     }
 
     /// Fails if the alarm is still raised.

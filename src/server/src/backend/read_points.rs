@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use consensusctl_client::proto::Header;
 use consensusctl_coordination::Freshness;
-use consensusctl_core::{self as consensus, Index};
+use consensusctl_core::{self as consensus, Index, NodeId};
 use consensusctl_kv::{AuthOp, AuthResponse, AuthResult, AuthStatus, Op, Response};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 
 use super::identity::UserIdentity;
@@ -27,6 +27,9 @@ use crate::etcd::errors::{mismatch, node_error, stopped};
 
 /// The minimum time between the starts of two reads.
 const INTERVAL: Duration = Duration::from_millis(10);
+
+/// The [`INTERVAL`] at a PBFT gateway while auth is enabled. Callers without a login must not keep the cluster busy.
+const GUARDED_INTERVAL: Duration = Duration::from_millis(250);
 
 /// For how long the result of a read answers health checks. At a PBFT gateway, each read orders a slot.
 const RECENT: Duration = Duration::from_secs(1);
@@ -148,10 +151,16 @@ impl Shared {
     async fn run(self: Arc<Self>) {
         loop {
             self.wait_until_wanted().await;
-            let pause = sleep(INTERVAL);
-            self.rounds
-                .send_modify(|rounds| (rounds.begun, rounds.began) = (rounds.begun + 1, Instant::now()));
+            let began = Instant::now();
+            self.rounds.send_modify(|rounds| {
+                rounds.begun += 1;
+                rounds.began = began;
+            });
             let result = self.read().await;
+            // Only a gateway that signs its requests has an id.
+            let orders_reads =
+                matches!(&self.upstream, Upstream::Gateway(gateway) if gateway.id() != NodeId::ZERO);
+            let is_guarded = orders_reads && result.as_ref().is_ok_and(|point| point.auth.enabled);
             self.rounds.send_modify(|rounds| {
                 if let Ok(point) = &result {
                     if self.first.set(point.auth.applied).is_ok()
@@ -166,7 +175,7 @@ impl Shared {
                 rounds.result = result;
                 rounds.arrived = Some(Instant::now());
             });
-            pause.await;
+            sleep_until(began + if is_guarded { GUARDED_INTERVAL } else { INTERVAL }).await;
         }
     }
 

@@ -36,7 +36,7 @@ pub(super) async fn serve_to_the_end<F: Future<Output = Response>>(
 ) -> Response {
     let (parts, body) = request.into_parts();
     let connection = parts.extensions.get::<ConnectionInfo>();
-    let _held = connection.map(|connection| hold_for_call(&parts.headers, &connection.memory));
+    let _held = connection.map(|connection| hold_for_call(&parts.uri, &parts.headers, &connection.memory));
     let body = Arc::new(Mutex::new(body));
     let frames = || {
         let body = Arc::clone(&body);

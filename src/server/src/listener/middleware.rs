@@ -27,7 +27,7 @@ use super::connection::ConnectionInfo;
 use super::fast_path::failure;
 use crate::admission::availability::{AvailabilityMonitor, needs_of};
 use crate::admission::cpu_offload::serve_offloaded;
-use crate::admission::memory::{count_link, count_request, count_response};
+use crate::admission::memory::{count_backlog, count_link, count_request, count_response};
 use crate::backend::Backend;
 use crate::etcd::errors::{invalid_message, other_cluster};
 use crate::etcd::json_gateway::{is_json, metadata_of};
@@ -39,6 +39,15 @@ const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 
 /// The health checks, which need no client certificate.
 const OPEN_TO_ALL: [&str; 5] = ["/health", "/livez", "/readyz", "/version", "/grpc.health.v1.Health/"];
+
+/// The beginning of the paths of handshakes, probes and heartbeats.
+const LINK_SERVICE: &str = "/consensusctl.link.";
+
+/// The call with which a gateway asks a node for the revoked certificates.
+const GET_REVOCATIONS: &str = "/consensusctl.control.v1.ControlService/GetRevocations";
+
+/// How many of the largest messages a caller may send ahead on one stream.
+const BACKLOG_MESSAGES: usize = 4;
 
 /// What a port is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -111,13 +120,18 @@ where
     request.extensions_mut().insert(connection.caller.clone());
     let is_json = is_json(request.uri().path());
     let is_for_peers = is_for_peers(request.uri().path());
+    let max_bytes = backend.settings.max_message_bytes();
+    // The transport limits the backlog of its lanes.
+    let is_lane = is_for_peers && !request.uri().path().starts_with(LINK_SERVICE);
+    if !is_lane {
+        request = count_backlog(request, BACKLOG_MESSAGES * max_bytes, &connection.memory);
+    }
     if is_for_peers && matches!(connection.caller.subject(), Some(Subject::Node(_))) {
         return count_link(request, &connection.memory, serve).await;
     }
     let headers = request.headers();
     let metadata = if is_json { metadata_of(headers) } else { MetadataMap::from_headers(headers.clone()) };
     let backend = backend.for_caller(&metadata, request.extensions());
-    let max_bytes = backend.settings.max_message_bytes();
     // A PBFT client proves its key before its stream is read.
     let is_known = is_for_peers || connection.caller.is(Subject::Operator);
     let authenticated = async move { if is_known { Ok(()) } else { backend.identify().await.map(drop) } };
@@ -274,6 +288,11 @@ pub(crate) async fn not_served(request: Request) -> Response {
         let text = "this port serves etcd's API over gRPC and as JSON over HTTP, for example POST /v3/kv/range; \
                      there is also GET /health, /livez, /readyz, /version and /metrics\n";
         return (StatusCode::NOT_FOUND, text).into_response();
+    }
+    if request.uri().path() == GET_REVOCATIONS {
+        // `Unimplemented` would say that nothing is revoked.
+        return Status::failed_precondition("only nodes report revocations, and this is a gateway")
+            .into_http();
     }
     unimplemented(request.uri())
 }

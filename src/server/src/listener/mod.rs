@@ -29,7 +29,7 @@ use consensusctl_client::proto::pb::v3lockpb::lock_server::LockServer;
 use consensusctl_core::FaultModel;
 use consensusctl_core::transport::Subject;
 use consensusctl_net::log_throttle::RepeatedWarning;
-use consensusctl_net::tls::{ClientPolicy, ServerStream, ServerTls};
+use consensusctl_net::tls::{ClientPolicy, Roles, ServerStream, ServerTls};
 use consensusctl_net::transport::{Acceptor, Gate, MAX_MEMBER_CALLS};
 use consensusctl_node::CLIENT_THREADS;
 use futures_util::future::{BoxFuture, select_all};
@@ -88,7 +88,7 @@ const FOR_MEMBERS: Windows = Windows { stream: 2 << 20, connection: 8 << 20, cal
 
 const FOR_OPERATOR: Windows = Windows { calls: MAX_CALLS, ..FOR_MEMBERS };
 
-/// What clients send ahead takes memory until a service reads it, and there can be thousands of clients.
+/// What clients send ahead takes memory before it can be counted, and there can be thousands of clients.
 const FOR_CLIENTS: Windows = Windows { stream: 256 << 10, connection: 1 << 20, calls: MAX_CALLS };
 
 /// How long a client may be silent before it is pinged, so that connections of vanished clients do not accumulate.
@@ -145,10 +145,10 @@ pub fn serve(
     let is_shared = listeners.clients.is_empty() || is_bft;
     let accounts = MemberAccounts::default();
     let port = |listener, offers| {
-        let acceptor = (offers != Offers::Metrics).then(|| node.replica.acceptor());
-        // Installers of etcd often give one certificate to the members and to their applications.
-        let accounts = (offers != Offers::Clients || is_bft).then(|| accounts.clone());
-        Port { listener, acceptor, offers, clients, accounts, gate: node.replica.gate() }
+        let is_client_url = offers == Offers::Clients && handle.is_static();
+        let roles = if is_client_url { Roles::WithoutMembers } else { Roles::All };
+        let acceptor = (offers != Offers::Metrics).then(|| node.replica.acceptor().recognising(roles));
+        Port { listener, acceptor, offers, clients, accounts: accounts.clone(), gate: node.replica.gate() }
     };
     let kinds = [
         (listeners.member, if is_shared { Offers::All } else { Offers::Peers }),
@@ -190,7 +190,7 @@ pub async fn serve_gateway(
         acceptor,
         offers: Offers::All,
         clients,
-        accounts: None,
+        accounts: MemberAccounts::default(),
         gate: Gate::default(),
     }];
     serve_routes(routes, backend, JoinSet::new(), ports, stop, Box::pin(shutdown), grace).await
@@ -330,8 +330,7 @@ struct Port {
     acceptor: Option<Acceptor>,
     offers: Offers,
     clients: ClientPolicy,
-    /// Without accounts, members are served like any other client.
-    accounts: Option<MemberAccounts>,
+    accounts: MemberAccounts,
     gate: Gate,
 }
 
@@ -368,7 +367,7 @@ async fn open(
     stream: TcpStream,
     slot: ConnectionSlot,
     acceptor: Option<Acceptor>,
-    accounts: Option<MemberAccounts>,
+    accounts: MemberAccounts,
     gate: Gate,
     accepted: AcceptQueues,
 ) {
@@ -391,9 +390,7 @@ async fn open(
         () = slot.evicted() => None,
     };
     if let Some(mut stream) = opened {
-        let server = if let Some(Subject::Node(id)) = stream.caller().subject()
-            && let Some(accounts) = accounts
-        {
+        let server = if let Some(Subject::Node(id)) = stream.caller().subject() {
             slot.keep();
             slot.charge_to(accounts.of(id));
             accepted.members

@@ -112,7 +112,7 @@ impl PortRouter {
         let Some(connection) = parts.extensions.get::<ConnectionInfo>() else {
             return self.route(Request::from_parts(parts, body)).await;
         };
-        let mut held = hold_for_call(&parts.headers, &connection.memory);
+        let mut held = hold_for_call(&parts.uri, &parts.headers, &connection.memory);
         let call = match read_message::<C>(body, &mut held).await {
             Ok(call) => call,
             Err(body) => {

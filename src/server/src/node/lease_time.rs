@@ -15,6 +15,7 @@ use consensusctl_coordination::LeaseTimePoll;
 use consensusctl_core::NodeId;
 use consensusctl_kv::Renewal;
 use consensusctl_telemetry::SILENCE;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -22,6 +23,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use super::Handle;
+use crate::admission::fair_queue::{FairQueue, Flow};
 use crate::etcd::errors::{deadline_exceeded, node_error, stopped};
 
 /// How long to wait for the remaining answers once there are enough.
@@ -41,7 +43,11 @@ type Peer = (NodeId, String);
 
 /// Passes questions to the task that asks the peers. The task ends when this is dropped.
 #[derive(Debug)]
-pub(super) struct LeaseClocks(mpsc::Sender<Question>);
+pub(super) struct LeaseClocks {
+    questions: mpsc::Sender<Question>,
+    /// Shares the places in the current round and in the next round among the callers.
+    places: FairQueue,
+}
 
 struct Question {
     node: Handle,
@@ -54,13 +60,19 @@ impl LeaseClocks {
     pub(super) fn start() -> Self {
         let (questions, waiting) = mpsc::channel(MAX_BATCH);
         tokio::spawn(Peers::default().answer(waiting));
-        Self(questions)
+        Self { questions, places: FairQueue::new(2 * MAX_BATCH) }
     }
 
     /// How much of a renewal's time is left.
-    pub(super) async fn remaining_time(&self, node: &Handle, renewal: Renewal) -> Result<Duration, Status> {
+    pub(super) async fn remaining_time(
+        &self,
+        node: &Handle,
+        flow: &Flow,
+        renewal: Renewal,
+    ) -> Result<Duration, Status> {
+        let _place = self.places.acquire(flow).await;
         let (reply, remaining) = oneshot::channel();
-        self.0.send(Question { node: node.clone(), renewal, reply }).await.map_err(|_| stopped())?;
+        self.questions.send(Question { node: node.clone(), renewal, reply }).await.map_err(|_| stopped())?;
         remaining.await.map_err(|_| deadline_exceeded(false, false))
     }
 }
@@ -84,7 +96,13 @@ pub(crate) async fn measure_leases(
 
 /// The connections over which a node asks its peers.
 #[derive(Default)]
-struct Peers(Mutex<BTreeMap<Peer, Channel>>);
+struct Peers(Mutex<BTreeMap<Peer, PeerConnection>>);
+
+struct PeerConnection {
+    channel: Channel,
+    /// Completes when the peer's certificate is no longer accepted.
+    distrusted: BoxFuture<'static, ()>,
+}
 
 impl Peers {
     /// Runs one round after another. A question that gets too few answers is dropped.
@@ -110,7 +128,9 @@ impl Peers {
     async fn poll(&self, node: &Handle, questions: &[Question]) -> Vec<LeaseTimePoll> {
         let leader = node.status(false).await.ok().and_then(|status| status.replica.leader).map(NodeId);
         let empty = LeaseTimePoll::new(node.fault_model(), &node.configuration(), leader);
-        self.channels().retain(|(id, _), _| empty.deciders().contains(id));
+        self.channels().retain(|(id, _), connection| {
+            empty.deciders().contains(id) && connection.distrusted.as_mut().now_or_never().is_none()
+        });
         let renewals = questions.iter().map(|Question { renewal, .. }| LeaseRenewal {
             lease: renewal.lease,
             renewal: renewal.number,
@@ -164,18 +184,23 @@ impl Peers {
 
     fn channel(&self, node: &Handle, peer @ (id, address): &Peer) -> Option<Channel> {
         let mut channels = self.channels();
-        if let Some(channel) = channels.get(peer) {
-            return Some(channel.clone());
+        if let Some(connection) = channels.get(peer) {
+            return Some(connection.channel.clone());
         }
         let endpoint = Endpoint::from_shared(format!("https://{address}")).ok()?;
         let timeout = node.request_timeout();
         let endpoint =
             endpoint.connect_timeout(timeout).http2_keep_alive_interval(SILENCE).keep_alive_timeout(timeout);
-        let (endpoint, _) = node.credentials().to_node(*id, endpoint).ok()?;
-        Some(channels.entry(peer.clone()).or_insert(endpoint.connect_lazy()).clone())
+        let (endpoint, distrusted) = node.credentials().to_node(*id, endpoint).ok()?;
+        let channel = endpoint.connect_lazy();
+        channels.insert(
+            peer.clone(),
+            PeerConnection { channel: channel.clone(), distrusted: distrusted.boxed() },
+        );
+        Some(channel)
     }
 
-    fn channels(&self) -> MutexGuard<'_, BTreeMap<Peer, Channel>> {
+    fn channels(&self) -> MutexGuard<'_, BTreeMap<Peer, PeerConnection>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -35,6 +35,7 @@ use maintenance::LogGrowth;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::ApiSettings;
+use crate::admission::fair_queue::Flow;
 use crate::backend::calls::span_name;
 use crate::observe::activity::{Activity, DEFAULT_SLOW_REQUEST};
 use crate::observe::{audit, problem_log};
@@ -302,8 +303,12 @@ impl Handle {
     }
 
     /// How much of a renewal's time is left, as the nodes measure it that will end the lease.
-    pub(crate) async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, tonic::Status> {
-        self.shared.lease_clocks.remaining_time(self, renewal).await
+    pub(crate) async fn remaining_time(
+        &self,
+        flow: &Flow,
+        renewal: Renewal,
+    ) -> Result<Duration, tonic::Status> {
+        self.shared.lease_clocks.remaining_time(self, flow, renewal).await
     }
 
     /// How much of a renewal's time is left, as this node measures it.

@@ -8,6 +8,7 @@
 
 mod adversary;
 mod attack;
+mod frames;
 
 use std::fs;
 use std::process::Stdio;
@@ -257,12 +258,16 @@ fn a_member_of_raft_takes_bounded_memory_before_and_after_its_removal() {
 #[test]
 #[ignore = "the long form"]
 fn each_method_alone_takes_bounded_memory() {
+    let selection = std::env::var("METHOD").unwrap_or_default();
+    let wanted: Vec<_> = selection.split_terminator(',').collect();
+    let all = Audience::ALL.map(|audience| methods("", audience)).concat();
+    for name in &wanted {
+        assert!(all.iter().any(|method| method.name() == *name), "there is no method {name}");
+    }
     for (protocol, audiences) in [("pbft", &Audience::ALL[..]), ("raft", &[Audience::Protocol])] {
         let siege = Siege { patience: 5, ..Siege::new(protocol) };
         for method in audiences.iter().flat_map(|audience| methods(protocol, *audience)) {
-            if std::env::var("METHOD")
-                .is_ok_and(|wanted| !wanted.split(',').any(|name| name == method.name()))
-            {
+            if !wanted.is_empty() && !wanted.contains(&method.name()) {
                 continue;
             }
             let method = [method];

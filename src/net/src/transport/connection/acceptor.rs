@@ -14,12 +14,13 @@ use tonic::transport::Server;
 
 use super::endpoint::{CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, MAX_MEMBER_CALLS, STREAM_WINDOW_BYTES};
 use crate::log_throttle::RepeatedWarning;
-use crate::tls::{self, HANDSHAKE_TIMEOUT, ServerStream, ServerTls};
+use crate::tls::{self, HANDSHAKE_TIMEOUT, Roles, ServerStream, ServerTls};
 
 /// Accepts connections to a port, with or without TLS.
 #[derive(Clone, Debug)]
 pub struct Acceptor {
     tls: ServerTls,
+    roles: Roles,
     /// Logged when a handshake fails.
     warning: Arc<Mutex<RepeatedWarning>>,
 }
@@ -27,13 +28,19 @@ pub struct Acceptor {
 impl Acceptor {
     /// Creates an acceptor with these TLS settings.
     pub fn new(tls: ServerTls) -> Self {
-        Self { tls, warning: Arc::default() }
+        Self { tls, roles: Roles::All, warning: Arc::default() }
+    }
+
+    /// An acceptor that recognises only these roles.
+    #[must_use]
+    pub fn recognising(self, roles: Roles) -> Self {
+        Self { roles, ..self }
     }
 
     /// Waits for the first byte, and performs the TLS handshake if the caller starts one.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<ServerStream> {
         let from = stream.peer_addr()?.ip();
-        let accepted = tls::accept(stream, &self.tls).await;
+        let accepted = tls::accept(stream, &self.tls, self.roles).await;
         // Anyone can cause this, and the caller learns the reason, so it is not part of the replica's status. A caller
         // that is cut off in the middle has no problem with TLS.
         if let Some(reason) = accepted.as_ref().err().and_then(|error| tls::problem(error)) {

@@ -19,7 +19,7 @@ use tonic::{Code, Request, Status};
 
 use super::coalescing::Connector;
 use super::endpoint::{self, CONNECT_TIMEOUT};
-use crate::framing::{MessageReader, Undecoded};
+use crate::framing::Undecoded;
 use crate::tls::{self, ClientTls, Credentials};
 use crate::transport::codec::LaneCodec;
 use crate::transport::handshake::heartbeats::Sender;
@@ -246,8 +246,8 @@ async fn run_lane<P: Wire>(
         Ok(response) => {
             peer.refusals.accepted_by(peer.context().peer);
             let _open = peer.count_open_lane();
-            let arriving = peer.receiver.messages(MessageReader::take(response.extensions()), incoming);
-            peer.receiver.read_stream(arriving, incoming, stream).await
+            let (_, _, extensions) = response.into_parts();
+            peer.receiver.read_stream(&extensions, incoming, stream, |_| {}).await
         }
         Err(status) => status,
     }

@@ -14,7 +14,7 @@ use tonic::codegen::{Service, http};
 use tonic::server::{Grpc, NamedService, StreamingService};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::framing::{MessageReader, divert};
+use crate::framing::divert;
 use crate::tls;
 use crate::transport::codec::LaneCodec;
 use crate::transport::handshake::metadata::{read_introduction, read_stream_number, refusal, removal};
@@ -142,10 +142,9 @@ impl<P: Wire> PeerServer<P> {
         let stream = read_stream_number(request.metadata());
         let (outgoing, guard) = peer.open(Lane::Response(lane), stream);
         let reader = Arc::clone(&peer);
-        let body = MessageReader::take(request.extensions());
+        let (_, extensions, _) = request.into_parts();
         let task = tokio::spawn(async move {
-            let arriving = reader.receiver.messages(body, Lane::Request(lane));
-            let why = reader.receiver.read_stream(arriving, Lane::Request(lane), stream).await;
+            let why = reader.receiver.read_stream(&extensions, Lane::Request(lane), stream, |_| {}).await;
             tracing::debug!(target: crate::transport::LOG, peer = %reader.context().peer, rpc = P::LANES[lane], reason = why.message(), "stream ended");
             guard.end(why);
         });
@@ -177,8 +176,7 @@ impl<P: Wire> PeerServer<P> {
             return Err(Status::unavailable("the replica has stopped"));
         }
         let stream = read_stream_number(request.metadata());
-        let body = MessageReader::take(request.extensions());
-        Ok(Response::new(self.shared.clients.accept(client, lane, (body, stream))))
+        Ok(Response::new(self.shared.clients.accept(client, lane, stream, request.extensions().clone())))
     }
 
     /// Ends the streams of former members, and accepts no new ones from them.

@@ -14,14 +14,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use consensusctl_core::transport::{Lane, Wire};
 use consensusctl_core::{KeyChanges, NodeId};
 use tokio::task::AbortHandle;
-use tokio_stream::StreamExt as _;
-use tonic::Status;
+use tonic::{Extensions, Status};
 
 use super::inbox::InboxSender;
 use super::peer::OutgoingStream;
 use super::queue::{Queue, QueueLimits};
 use super::receiver::MessageReceiver;
-use crate::MessageReader;
 use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::faults::{Direction, LinkFaults};
 
@@ -149,7 +147,8 @@ impl<P: Wire> Clients<P> {
         self: &Arc<Self>,
         ClientProcess { id: client, instance }: ClientProcess,
         lane: usize,
-        (reader, stream): (MessageReader, u32),
+        stream: u32,
+        extensions: Extensions,
     ) -> OutgoingStream<P::Message> {
         let mut streams = self.lock();
         let receiver = Arc::clone(streams.receivers.entry(client).or_insert_with(|| {
@@ -165,13 +164,12 @@ impl<P: Wire> Clients<P> {
         let last = Arc::clone(&incarnation);
         let clients = Arc::clone(self);
         let task = tokio::spawn(async move {
-            let arriving = receiver.messages(reader, Lane::Request(lane)).map(move |message| {
-                if let Some(named) = message.as_ref().ok().and_then(P::incarnation) {
+            let note_incarnation = move |message: &P::Message| {
+                if let Some(named) = P::incarnation(message) {
                     last.store(named, Ordering::Relaxed);
                 }
-                message
-            });
-            let why = receiver.read_stream(arriving, Lane::Request(lane), stream).await;
+            };
+            let why = receiver.read_stream(&extensions, Lane::Request(lane), stream, note_incarnation).await;
             tracing::debug!(target: crate::transport::LOG, %client, rpc = P::LANES[lane], reason = why.message(), "a client's stream ended");
             guard.end(why);
             clients.lock().open.remove(&key);

@@ -6,11 +6,11 @@ use std::time::Duration;
 use consensusctl_core::Checked;
 use consensusctl_core::transport::{Lane, Wire};
 use consensusctl_telemetry::{MessageId, MessageRecord, RawEvent};
-use futures_util::stream::{BoxStream, try_unfold};
+use futures_util::stream::{BoxStream, TryStreamExt, try_unfold};
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
 use tokio::time::timeout;
-use tokio_stream::{Stream, StreamExt};
-use tonic::Status;
+use tokio_stream::StreamExt;
+use tonic::{Extensions, Status};
 
 use super::inbox::{Closed, InboxSender, Received};
 use crate::MessageReader;
@@ -29,7 +29,12 @@ pub(crate) struct MessageReceiver<P: Wire> {
     checking: Mutex<()>,
     /// What is left of [`ARRIVING_BYTES`].
     budget: Semaphore,
+    /// What is left of [`BACKLOG_BYTES`].
+    backlog: Arc<Semaphore>,
 }
+
+/// How many bytes of one sender are [read ahead](crate::read_ahead()) while its streams wait for the budget or the inbox.
+const BACKLOG_BYTES: usize = 32 << 20;
 
 /// How many bytes of one sender may be on their way to the inbox, on all of its streams and connections: the largest
 /// message, and a piece of a snapshot beside it.
@@ -38,8 +43,8 @@ const ARRIVING_BYTES: usize = MAX_MESSAGE_BYTES + (16 << 20);
 /// Messages up to this size need no budget, so that votes never wait behind data. A stream reads one at a time.
 const SMALL_BYTES: usize = 64 << 10;
 
-/// How long a message waits for the budget before its stream ends. Waiting streams can fill the window of their
-/// connection, and then the message that holds the budget would never be complete.
+/// How long a message waits for the budget before its stream ends. The message that holds the budget may be on a
+/// connection that has broken unnoticed.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// After this many messages a stream yields to other tasks, which may have messages of their own. Checking a message
@@ -48,15 +53,47 @@ const CHECKS_BEFORE_YIELD: u32 = 16;
 
 impl<P: Wire> MessageReceiver<P> {
     pub(crate) fn new(context: LinkContext, checker: P::Checker, inbox: InboxSender<P::Message>) -> Self {
-        Self { context, checker, inbox, checking: Mutex::new(()), budget: Semaphore::new(ARRIVING_BYTES) }
+        Self {
+            context,
+            checker,
+            inbox,
+            checking: Mutex::new(()),
+            budget: Semaphore::new(ARRIVING_BYTES),
+            backlog: Arc::new(Semaphore::new(BACKLOG_BYTES)),
+        }
+    }
+
+    /// Reads the stream with this number until it ends, and returns the reason. `extensions` are those of the stream's
+    /// request or response. `inspect` sees each message before it is checked.
+    pub(crate) async fn read_stream(
+        &self,
+        extensions: &Extensions,
+        lane: Lane,
+        stream: u32,
+        inspect: impl FnMut(&P::Message) + Send,
+    ) -> Status {
+        let (reader, ahead) = MessageReader::take(extensions, self.share_of_backlog());
+        let arriving = Box::pin(TryStreamExt::inspect_ok(self.messages(reader, lane), inspect));
+        ahead.during(self.deliver_all(arriving, lane, stream)).await
+    }
+
+    /// Resizes what one stream holds of [`BACKLOG_BYTES`]. Dropping the function frees that share.
+    fn share_of_backlog(&self) -> impl FnMut(usize) -> bool + use<P> {
+        let backlog = Arc::clone(&self.backlog);
+        let acquire = move |bytes: usize| Arc::clone(&backlog).try_acquire_many_owned(bytes as u32);
+        let mut share = acquire(0).expect("the semaphore is never closed");
+        move |bytes| {
+            let held = share.num_permits();
+            if bytes <= held {
+                drop(share.split(held - bytes));
+                return true;
+            }
+            acquire(bytes - held).map(|more| share.merge(more)).is_ok()
+        }
     }
 
     /// The messages of a stream. Each holds a part of the sender's budget until the next message is asked for.
-    pub(crate) fn messages(
-        &self,
-        reader: MessageReader,
-        lane: Lane,
-    ) -> BoxStream<'_, Result<P::Message, Status>> {
+    fn messages(&self, reader: MessageReader, lane: Lane) -> BoxStream<'_, Result<P::Message, Status>> {
         let codec = LaneCodec::<P>::new(lane, Arc::clone(&self.context.counters));
         Box::pin(try_unfold((reader, codec, None), move |(mut reader, codec, previous)| async move {
             drop(previous);
@@ -79,12 +116,12 @@ impl<P: Wire> MessageReceiver<P> {
         }
     }
 
-    /// Reads the stream with this number until it ends, and returns the reason. While the inbox is full nothing is
-    /// read, and HTTP/2 holds the sender back.
-    pub(crate) async fn read_stream<S>(&self, arriving: S, lane: Lane, stream: u32) -> Status
-    where
-        S: Stream<Item = Result<P::Message, Status>> + Unpin,
-    {
+    async fn deliver_all(
+        &self,
+        arriving: BoxStream<'_, Result<P::Message, Status>>,
+        lane: Lane,
+        stream: u32,
+    ) -> Status {
         let mut arriving =
             Filtered::new(arriving, self.context.clone(), Direction::In, lane.number(), stream);
         let mut checked = 0;

@@ -2,8 +2,7 @@
 //!
 //! With a single queue, the fastest sender would delay all others: the votes of the other replicas would wait behind a
 //! thousand messages from one that floods. So each sender has its own queue with its own limit, and the reader takes a
-//! few messages from each in turn. While a sender's queue is full, its streams are not read, and HTTP/2 holds back that
-//! sender only.
+//! few messages from each in turn. While a sender's queue is full, only that sender's streams wait.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
