@@ -198,7 +198,7 @@ fn a_backup_is_verified_with_only_the_bootstrap_members() {
 
     let (mut state, mut forged) = (read(&first), fs::File::create(path("forged")).unwrap());
     write_backup(&state.origin, &*state.state.snapshot(), &mut forged).unwrap();
-    verify(&path("forged")).fails(1, "error: the backup is not signed");
+    verify(&path("forged")).fails(1, "error: the backup is not signed\nhint: …");
     write_attestation(&read(&second).attestation.unwrap(), &mut forged).unwrap();
     verify(&path("forged"))
         .fails(1, "error: the backup has 0 valid signatures, but needs 2: it may be forged");

@@ -189,6 +189,16 @@ fn a_cluster_without_files_acknowledges_nothing_and_its_memory_can_be_saved() {
         let anonymous = http(&lab.address(1), "POST /v3/maintenance/snapshot", &[], "{}");
         assert!(anonymous.1.contains("no leader") && !anonymous.1.contains("blob"), "{anonymous:?}");
         run(&lab, "cluster restart").fails(1, "error: node 1 has lost files, …\nhint: …");
+        run(&lab, "cluster down").fails(1, "error: nodes have lost files, …\nhint: …");
+        // The operator's key may be among the lost files.
+        let log_in = |password| {
+            let user = serde_json::json!({"name": "root", "password": password});
+            http(&lab.address(1), "POST /v3/auth/authenticate", &[], &user.to_string())
+        };
+        let answer: Value = serde_json::from_str(&log_in("secret").1).unwrap();
+        let token = format!("Authorization: {}", answer["token"].as_str().unwrap());
+        assert!(http(&lab.address(1), "POST /v3/maintenance/snapshot", &[&token], "{}").1.contains("blob"));
+        assert_eq!(log_in("newer").0, 503, "another node may know this password");
 
         follow_fix(&lab, &findings[0]);
         assert_eq!(run(&lab, "backup verify rescued.backup --output json").json()["may_be_behind"], true);

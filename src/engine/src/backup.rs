@@ -62,6 +62,14 @@ pub struct BackupOrigin {
     pub may_be_behind: bool,
 }
 
+impl BackupOrigin {
+    /// What to tell an operator who restores the backup.
+    pub fn warning(&self) -> Option<&'static str> {
+        self.may_be_behind
+            .then_some("the backup was saved without a quorum, so it may lack acknowledged writes")
+    }
+}
+
 /// Why a file cannot be used as a backup.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {

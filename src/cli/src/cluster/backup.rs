@@ -139,8 +139,8 @@ fn prepare(
 ) -> CliResult<(Box<dyn AsRef<Path>>, String)> {
     let mut file = files::stored(file)?;
     let Backup { origin, mut state, .. } = read_backup((*file).as_ref(), |input| context.out.reading(input))?;
-    if origin.may_be_behind {
-        context.out.warn("the backup was saved without a quorum, so it may lack acknowledged writes");
+    if let Some(warning) = origin.warning() {
+        context.out.warn(warning);
     }
     if anew {
         state = state.without_history().into();

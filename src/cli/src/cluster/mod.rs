@@ -352,10 +352,11 @@ async fn down(context: &mut Context<'_>, wipe: bool) -> CliResult {
     };
     if wipe {
         confirm_wipe(context, &dir)?;
-    } else if context.out.asks && has_last_copy_in_memory(&dir).await {
-        context.out.confirm(&[
-            "the data in the memory of the quarantined nodes, unless you have saved it".to_owned(),
-        ])?;
+    } else if !context.is_confirmed && has_last_copy_in_memory(&dir).await {
+        let problem =
+            "nodes have lost files, and their memory may hold the last copy of the data; nothing was stopped";
+        let remedy = format!("--yes gives that copy up; to save it, see: {}", dir.command("doctor"));
+        return Err(CliError::failed(problem).hint(remedy));
     }
     let spinner = context.out.spinner(&format!("stopping the cluster {}", dir.name()));
     let is_running_lesson = dir.lesson().exists() && dir.is_running();

@@ -154,7 +154,7 @@ fn identify(context: &Context<'_>, args: &NewArgs) -> CliResult<Written> {
         }
         Some(before) => format!(
             "{shown} now has the id {id:016x} instead of {before:016x}: copy it to every host, and move the nodes' \
-             data directories there aside, because nodes refuse data with a different id"
+             data directories and rollback markers there aside, because nodes refuse data with a different id"
         ),
     };
     Ok(Written { id, protocol: config.protocol, members: config.members.len(), message })

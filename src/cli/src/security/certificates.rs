@@ -154,6 +154,7 @@ pub(crate) async fn revoke(context: &mut Context<'_>, name: &str) -> CliResult {
     cluster::certify(&config, dir, &CertificateTerms::unchanged(&config, dir))?;
     all_handed_out(&hand_out_certificates(&config, dir).await?, &config, dir)?;
     let text = format!("revoked {} of {name}", counted(count as u64, "certificate", "certificates"));
+    context.out.note(&format!("if {name} is a gateway, also give its clients the new keys/authority.crt"));
     context.out.result(&json!({ "client": name, "revoked": count }), &text)
 }
 

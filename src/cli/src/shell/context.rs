@@ -42,6 +42,8 @@ pub(crate) struct Context<'a> {
     pub(crate) select: SelectArgs,
     /// The cluster that they stand for, once that was needed.
     pub(super) chosen: Option<Selection>,
+    /// Whether `--yes` was given.
+    pub(crate) is_confirmed: bool,
     /// The log filter from `--log`.
     pub(crate) log: Option<String>,
 }
@@ -55,6 +57,7 @@ impl<'a> Context<'a> {
             state: StateDir::new(global.state_dir.clone().or_else(state_dir_of_environment)),
             select: global.select.clone(),
             chosen: None,
+            is_confirmed: global.yes,
             log: global.log.clone(),
         })
     }

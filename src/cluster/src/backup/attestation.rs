@@ -63,11 +63,14 @@ pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Resu
             Error::usage(format!("{} does not sign its backups", config.protocol)).hint("leave out --config")
         );
     }
-    let attestation = backup
-        .attestation
-        .as_ref()
-        .filter(|_| backup.origin.protocol == config.protocol)
-        .ok_or_else(|| Error::failed("the backup is not signed"))?;
+    let attestation =
+        backup.attestation.as_ref().filter(|_| backup.origin.protocol == config.protocol).ok_or_else(
+            || {
+                Error::failed("the backup is not signed").hint(
+                    "a backup from a single node never is; without --config, only its checksums are verified",
+                )
+            },
+        )?;
     let (trusted, statement) =
         (trusted_cluster(config), Attestation::statement(config.cluster_id, &backup.digest));
     let ids = |signers: BTreeSet<NodeId>| signers.into_iter().map(|id| id.0).collect();

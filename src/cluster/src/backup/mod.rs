@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use bump::RevisionBump;
 use consensusctl_core::text::shell_path;
 use consensusctl_core::{BootstrapMember, Index, Keys, NodeId};
-use consensusctl_engine::{Backup, BackupError, Salvage, SalvageReport, Survivor};
+use consensusctl_engine::{Backup, BackupError, BackupOrigin, Salvage, SalvageReport, Survivor};
 use consensusctl_kv::Store;
 use consensusctl_node::wall_time;
 use consensusctl_server::registry;
@@ -75,13 +75,14 @@ pub struct RestoreTarget {
 
 /// Writes the data of a backup to the data directories of members of a new cluster. All members in `config` vote from
 /// the start, so the cluster never tolerates fewer faults than the operator asked for. Each needs the same backup and bump.
+/// Returns where the backup comes from.
 pub fn restore(
     file: &Path,
     config: &ClusterConfig,
     targets: &[RestoreTarget],
     bump: RevisionBump,
     first_starts: &FirstStarts,
-) -> Result<()> {
+) -> Result<BackupOrigin> {
     for RestoreTarget { data_dir, .. } in targets {
         let is_foreign = data_dir.canonicalize().is_ok_and(|dir| list_data_dir(&RealDisk, &dir).is_err());
         if (is_foreign || holds_data(&RealDisk, data_dir)) && !is_partly_restored(&RealDisk, data_dir)? {
@@ -125,7 +126,7 @@ pub fn restore(
         })?;
         first_starts.record_restore(config, *id, revisions);
     }
-    Ok(())
+    Ok(backup.origin)
 }
 
 /// Reads the data directories of these nodes, and returns the best state. Only a cluster with a supervisor's directory

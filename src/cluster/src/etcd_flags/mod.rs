@@ -14,14 +14,14 @@ mod urls;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use consensusctl_core::DataId;
 use consensusctl_net::tls::ClientPolicy;
 use consensusctl_node::{new_data_id, wall_time};
 use consensusctl_server::{ApiSettings, registry};
-use consensusctl_wal::{RealDisk, read_identity};
+use consensusctl_wal::{Identity, PeerMarkers, RealDisk, read_identity};
 pub use parse::EtcdFlags;
 use sha2::{Digest as _, Sha256};
 use urls::Urls;
@@ -44,6 +44,14 @@ pub struct EtcdNode {
     pub lock: File,
 }
 
+/// The first line of the configuration in a data directory.
+const HEADING: &str = "# Written from etcd's flags at each start.";
+
+/// Whether a configuration is that of a node which runs with etcd's flags.
+pub(crate) fn is_from_etcd_flags(file: &Path) -> bool {
+    std::fs::read_to_string(file).is_ok_and(|text| text.starts_with(HEADING))
+}
+
 impl EtcdFlags {
     /// Writes the configuration and the certificates. Only a cluster without peer certificates needs the state directory.
     pub fn prepare(&mut self, state: Option<&StateDir>) -> Result<EtcdNode> {
@@ -61,13 +69,13 @@ impl EtcdFlags {
         }
         let (file, data_dir) = (dir.join("cluster.toml"), dir.join("node"));
         let mut config = self.settings()?;
-        let identity = read_identity(&RealDisk, &data_dir)?;
-        let (id, create) = if let Some(identity) = identity {
-            ClusterConfig { members: config.members, cluster_id: config.cluster_id, .. } =
-                ClusterConfig::load(&file)?;
-            (identity.node.0, None)
-        } else {
-            (self.found(&mut config)?, Some(self.data_id(&config)?))
+        let (id, create) = match read_identity(&RealDisk, &data_dir)? {
+            Some(identity) => {
+                config.members = self.earlier_members(&file, &data_dir, &identity)?;
+                config.cluster_id = identity.cluster_id;
+                (identity.node.0, None)
+            }
+            None => (self.found(&mut config)?, Some(self.data_id(&config)?)),
         };
         if config.members.len() == 1 {
             // Longer timeouts would only delay its start.
@@ -81,7 +89,7 @@ impl EtcdFlags {
         self.add_addresses(&mut config, id)?;
         let bump = self.bump(&config)?;
         let pki = self.pki(&config)?;
-        let text = format!("# Written from etcd's flags at each start.\n{}\n{pki}", config.to_toml());
+        let text = format!("{HEADING}\n{}\n{pki}", config.to_toml());
         let config = Draft::parse(&text, &file, None)
             .map_err(|error| Error::usage(format!("the flags do not fit together: {}", error.message)))?
             .into_new();
@@ -90,12 +98,15 @@ impl EtcdFlags {
         let lock = File::open(&dir).map_err(|error| Error::at("cannot open", &dir, &error))?;
         lock.try_lock().map_err(|_| Error::failed(format!("another process uses {}", dir.display())))?;
         self.issue_certificates(&config, id, &dir, state)?;
-        replace(&file, &text)?;
+        // The disk may be full.
+        if !std::fs::read_to_string(&file).is_ok_and(|written| written == text) {
+            replace(&file, &text)?;
+        }
         if let Some(backup) = self.path("restore")? {
             self.warnings.extend(bump.warning().map(str::to_owned));
             refuse_etcd_snapshot(&backup)?;
             let target = RestoreTarget { id, data_dir: data_dir.clone(), key_file: None };
-            restore(&backup, &config, &[target], bump, &FirstStarts::new(state, [&*dir])).map_err(
+            let origin = restore(&backup, &config, &[target], bump, &FirstStarts::new(state, [&*dir])).map_err(
                 |error| {
                     let advice = "--restore is for one start, with an empty directory and a new --initial-cluster-token; \
                                   leave out --bump-revision to get a safe one";
@@ -103,6 +114,7 @@ impl EtcdFlags {
                     error.hint(format!("{advice}{general}"))
                 },
             )?;
+            self.warnings.extend(origin.warning().map(str::to_owned));
         }
         let create = create.filter(|_| self.text("restore").is_empty()).map(|id| id.0);
         Ok(EtcdNode {
@@ -110,6 +122,34 @@ impl EtcdFlags {
             start: NodeStart { id, data_dir, create, is_static: true, ..NodeStart::default() },
             lock,
         })
+    }
+
+    /// The members of a node that has run before. If the node's configuration is lost, the flags must still name them.
+    fn earlier_members(
+        &self,
+        file: &Path,
+        data_dir: &Path,
+        identity: &Identity,
+    ) -> Result<Vec<MemberConfig>> {
+        let error = match ClusterConfig::load(file) {
+            Ok(config) if config.cluster_id == identity.cluster_id => return Ok(config.members),
+            Ok(_) => {
+                Error::usage(format!("{} is not the configuration of this node's cluster", file.display()))
+            }
+            Err(error) => error.into(),
+        };
+        let mut config = ClusterConfig::defaults(registry::default_protocol());
+        let id = self.found(&mut config)?;
+        let is_same_cluster = if config.members.len() == 1 {
+            // The cluster of a single node has a random id.
+            PeerMarkers::read(&RealDisk, data_dir)?.of.is_empty()
+        } else {
+            config.cluster_id == identity.cluster_id
+        };
+        if is_same_cluster && id == identity.node.0 {
+            return Ok(config.members);
+        }
+        Err(error.hint("pass the --name, --initial-cluster and --initial-cluster-token of the first start"))
     }
 
     fn path(&self, name: &str) -> Result<Option<PathBuf>> {

@@ -21,6 +21,7 @@ use consensusctl_telemetry::ConfigurationReport;
 use hosts::{how_to_join, link_host_folders};
 use tokio::time::Instant;
 
+use crate::etcd_flags::is_from_etcd_flags;
 use crate::faults::node_list;
 use crate::supervisor::rpc::entry_of;
 use crate::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Request, Result};
@@ -279,6 +280,12 @@ impl AnyCluster {
         if !status.has_quorum_without(id) {
             let why = format!("node {id} cannot be recovered: the remaining nodes cannot form a quorum");
             return Err(Error::failed(why).hint(status.how_to_do_without(id)));
+        }
+        if is_from_etcd_flags(&file) {
+            progress(ChangeProgress::Instruction(format!(
+                "stop node {id}; then start it with its old flags, an empty --data-dir and --initial-cluster-state=existing"
+            )));
+            return Ok(());
         }
         if status.entry().signs {
             self.issue_key(id).await?;

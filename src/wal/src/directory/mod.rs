@@ -326,6 +326,13 @@ fn count_boot(
     let first = data_id.first_incarnation();
     // An older copy has an older count, so the count follows the clock.
     let boots = (last + 1).max(now.0.saturating_sub(first));
-    write_boots(disk, dir, owner, boots, data_id)?;
+    if let Err(error) = write_boots(disk, dir, owner, boots, data_id) {
+        if error.shortage().is_none() {
+            return Err(error);
+        }
+        // On a full disk, the inventory lends its block. It has been checked, and is written again after the start.
+        inventory::clear(disk, dir)?;
+        write_boots(disk, dir, owner, boots, data_id)?;
+    }
     Ok((first + last, first + boots, data_id))
 }

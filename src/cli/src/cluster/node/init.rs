@@ -43,13 +43,14 @@ impl Origin {
         let (id, data_dir) = (target.id, &target.data_dir);
         if let Some(backup) = &self.restore {
             self.bump.warning().inspect(|text| context.out.warn(text));
-            restore(
+            let origin = restore(
                 (*files::stored(backup)?).as_ref(),
                 config,
                 std::slice::from_ref(target),
                 self.bump,
                 first_starts,
             )?;
+            origin.warning().inspect(|text| context.out.warn(text));
             return Ok(None);
         }
         // Nodes that were added later could otherwise bootstrap the cluster a second time.

@@ -111,7 +111,7 @@ pub(super) fn rescue(status: &ClusterStatus, cluster: &AnyCluster) -> String {
             "start a new cluster from a backup, as in docs/how-to/backup.md; before you stop any node, save one: {save}"
         );
     };
-    let down = cluster.command("cluster down");
+    let down = cluster.command("cluster down --yes");
     let shape = same_shape(status.nodes.len(), status.nodes.first().map_or("", |node| &node.address));
     let Some(save) = save else {
         let recover = cluster.command(format!("cluster recover {shape}"));
