@@ -1,5 +1,7 @@
 //! Delivery, reconnection, limits, and the gate.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use consensusctl_core::testing::ToyMessage;
 use consensusctl_core::{Keys, NodeId};
@@ -89,17 +91,25 @@ async fn a_peer_that_stopped_reading_costs_bounded_memory_and_no_time() {
     assert!(dropped > MESSAGES / 2, "only {dropped} of {MESSAGES} were dropped");
 
     two.gate.resume();
+    // The peer's backlog has overflowed, which ends the stream. Later messages arrive on a new connection.
     let mut last = None;
-    for _ in 0..MESSAGES - dropped {
-        let (_, message) = two.receive().await;
+    for _ in 0..MESSAGES / 4 {
+        one.send(2, ToyMessage::ask(MESSAGES));
+        let Ok((_, message)) = tokio::time::timeout(Duration::from_millis(10), two.receive()).await else {
+            continue;
+        };
         assert!(last < Some(message.number()), "out of order");
+        assert!(last.is_some() || message.number() == 0, "the backlog was lost");
         last = Some(message.number());
+        if last == Some(MESSAGES) {
+            return;
+        }
     }
-    assert_eq!(two.received(), None);
+    panic!("the link has not recovered");
 }
 
 #[tokio::test]
-async fn a_full_inbox_holds_the_peer_back_and_loses_nothing() {
+async fn a_full_inbox_loses_nothing_that_fits_into_the_backlog() {
     let two = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let one = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let peers = vec![
