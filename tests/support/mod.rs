@@ -19,19 +19,15 @@ use serde_json::Value;
 /// How long a test waits for anything: far longer than a small machine under load needs.
 pub(crate) const TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Returns `found`. If the tool is missing, the calling test is to be skipped: this records it for the summary at the end of
-/// `cargo test`, or fails if `CONSENSUSCTL_NO_SKIP` is set.
+/// Returns `found`. If the tool is missing, the calling test must skip its work, and this function prints a note
+/// that says so. With `CONSENSUSCTL_NO_SKIP` set, a missing tool fails the test instead.
 pub(crate) fn has_tool(found: bool, tool: &str, remedy: &str) -> bool {
-    let test = std::thread::current().name().unwrap_or("a test").to_owned();
-    let skipped = Path::new(env!("CARGO_TARGET_TMPDIR")).join("skipped");
-    let record = skipped.join(format!("{test} {tool}"));
-    if found {
-        // From an earlier run.
-        let _ = std::fs::remove_file(record);
-    } else {
+    if !found {
         assert!(std::env::var_os("CONSENSUSCTL_NO_SKIP").is_none(), "{tool} is missing: {remedy}");
-        std::fs::create_dir_all(skipped).unwrap();
-        std::fs::write(record, format!("{test}: {tool} is missing ({remedy})\n")).unwrap();
+        let test = std::thread::current().name().unwrap_or("a test").to_owned();
+        let note = format!("SKIPPED {test}: {tool} is missing ({remedy})\n");
+        // `cargo test` hides what a passing test prints with `eprintln!`, but not a direct write.
+        let _ = std::io::stderr().write_all(note.as_bytes());
     }
     found
 }
