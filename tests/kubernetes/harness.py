@@ -61,7 +61,9 @@ def require(condition, what):
 def parser(description):
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     binary = ROOT / (os.environ.get("CARGO_TARGET_DIR") or "target") / "release/consensusctl"
-    parser.add_argument("--binary", type=os.path.abspath, default=str(binary), help="consensusctl [default: the release build]")
+    parser.add_argument(
+        "--binary", type=os.path.abspath, default=str(binary), help="consensusctl [default: the release build]"
+    )
     return parser
 
 
@@ -90,7 +92,12 @@ class Sandbox:
         for number in SIGNALS:
             signal.signal(number, signal.default_int_handler)
         self.directory = home = pathlib.Path(tempfile.mkdtemp(prefix=f"consensusctl-kubernetes-{self.name}-"))
-        environment = {"PATH": f"{home}:{PATH}", "HOME": str(home), "TMPDIR": str(home), "KUBEADM_INIT_DRYRUN_DIR": str(home)}
+        environment = {
+            "PATH": f"{home}:{PATH}",
+            "HOME": str(home),
+            "TMPDIR": str(home),
+            "KUBEADM_INIT_DRYRUN_DIR": str(home),
+        }
         self.inside = {"cwd": home, "env": environment | {"CONSENSUSCTL_PASSWORD": self.token}, "text": True}
         with contextlib.ExitStack() as on_failure:
             on_failure.push(self)
@@ -110,7 +117,11 @@ class Sandbox:
         if isinstance(error, Exception):
             # Where this runs, nobody may be able to read the files later.
             for name in names:
-                print(f"\nthe end of {name}.log:", *(line[:300] for line in self.read(f"{name}.log").splitlines()[-10:]), sep="\n")
+                print(
+                    f"\nthe end of {name}.log:",
+                    *(line[:300] for line in self.read(f"{name}.log").splitlines()[-10:]),
+                    sep="\n",
+                )
             self.say(f"FAILED; all files are in {self.directory}")
         else:
             shutil.rmtree(self.directory)
@@ -130,7 +141,9 @@ class Sandbox:
 
     def run(self, *command, check=True, stderr=subprocess.STDOUT, input=""):
         command = [str(word) for word in command]
-        result = subprocess.run(command, stdout=subprocess.PIPE, stderr=stderr, input=input, timeout=2 * LIMIT, **self.inside)
+        result = subprocess.run(
+            command, stdout=subprocess.PIPE, stderr=stderr, input=input, timeout=2 * LIMIT, **self.inside
+        )
         require(not check or result.returncode == 0, f"`{' '.join(command)}` succeeds\n{result.stdout}")
         return result.stdout
 
@@ -180,7 +193,11 @@ class Sandbox:
     def kubeadm(self, phase, node="control-plane", **cluster):
         init = {"kind": "InitConfiguration", "localAPIEndpoint": {"advertiseAddress": ADVERTISED}}
         init["nodeRegistration"] = {"name": node, "criSocket": f"unix://{self.directory}/none"}
-        cluster |= {"kind": "ClusterConfiguration", "kubernetesVersion": "v1.34.3", "certificatesDir": f"{self.directory}/pki"}
+        cluster |= {
+            "kind": "ClusterConfiguration",
+            "kubernetesVersion": "v1.34.3",
+            "certificatesDir": f"{self.directory}/pki",
+        }
         cluster["apiServer"] = {"certSANs": ["127.0.0.1"]}
         text = "\n---\n".join(json.dumps({"apiVersion": "kubeadm.k8s.io/v1beta4"} | part) for part in (init, cluster))
         return self.run("kubeadm", "init", "phase", *phase.split(), "--config", self.write("kubeadm.yaml", text))
@@ -216,7 +233,10 @@ class Http:
         if connection.sock and select.select([connection.sock], [], [], 0)[0]:
             # The server has closed it. The request opens it again.
             connection.close()
-        headers = {"Accept": accept, "Content-Type": "application/merge-patch+json" if method == "PATCH" else "application/json"}
+        headers = {
+            "Accept": accept,
+            "Content-Type": "application/merge-patch+json" if method == "PATCH" else "application/json",
+        }
         headers |= {"Authorization": f"Bearer {self.token}"} if self.token else {}
         connection.request(method, path, body and json.dumps(body).encode(), headers)
         response = connection.getresponse()
@@ -246,7 +266,9 @@ class Store:
         self.endpoints = [[gateway] for gateway in self.gateways.values()] or [list(self.nodes.values())] * api_servers
         box.certify_members(self.nodes)
         members = ",".join(f"127.0.0.1:{node.port}" for node in self.nodes.values())
-        self.command(f"cluster new cluster.toml --protocol {protocol} --member {members} --pki {box.write('pki.toml', PKI)}")
+        self.command(
+            f"cluster new cluster.toml --protocol {protocol} --member {members} --pki {box.write('pki.toml', PKI)}"
+        )
         # The API server compacts.
         config = re.sub(r"(?m)^keep_(revisions|minutes) .*\n", "", box.read("cluster.toml"))
         box.write("cluster.toml", config + '\n[client_tls]\nmode = "certificate"\n')
@@ -267,7 +289,16 @@ class Store:
 
     def start_node(self, id, *flags):
         attack = ["--malicious=wrong-reply"] if id == self.liar else []
-        self.box.start(f"node-{id}", self.box.binary, "node", f"--id={id}", f"--data-dir=node-{id}", "--laboratory", *attack, *flags)
+        self.box.start(
+            f"node-{id}",
+            self.box.binary,
+            "node",
+            f"--id={id}",
+            f"--data-dir=node-{id}",
+            "--laboratory",
+            *attack,
+            *flags,
+        )
 
     def start_gateways(self):
         for id, gateway in self.gateways.items():
@@ -282,7 +313,9 @@ class Store:
             self.box.wait_until(lambda: node.get("/readyz"), f"node {id} is ready")
 
     def leader(self):
-        status = lambda: json.loads(self.command("status --output json", check=False, stderr=subprocess.DEVNULL) or "{}")
+        status = lambda: json.loads(
+            self.command("status --output json", check=False, stderr=subprocess.DEVNULL) or "{}"
+        )
         return self.box.wait_until(lambda: status().get("leader"), "there is a leader")
 
 
@@ -301,12 +334,18 @@ class ApiServer(Http):
         box.start(self.name, "kube-apiserver", *flags.split(), *more)
 
     def wait(self):
-        self.box.wait_until(lambda: self.get("/readyz") and self.get("/api/v1/namespaces/default"), f"{self.name} is ready")
+        self.box.wait_until(
+            lambda: self.get("/readyz") and self.get("/api/v1/namespaces/default"), f"{self.name} is ready"
+        )
         return self
 
     def metric(self, name, **labels):
         lines = [line for line in self.get("/metrics").splitlines() if line.startswith(name + "{")]
-        return sum(float(line.split()[-1]) for line in lines if all(f'{key}="{value}"' in line for key, value in labels.items()))
+        return sum(
+            float(line.split()[-1])
+            for line in lines
+            if all(f'{key}="{value}"' in line for key, value in labels.items())
+        )
 
     def kubeconfig(self):
         config = {
@@ -321,10 +360,16 @@ class ApiServer(Http):
 def start_controllers(box, servers):
     """Starts the controller manager and the scheduler, and adds a node for pods to be assigned to. It has no kubelet."""
     # They exit if they lose their leases, and no kubelet would restart them.
-    flags = ["--secure-port=0", f"--leader-elect-lease-duration={LIMIT + 5}s", f"--leader-elect-renew-deadline={LIMIT}s"]
+    flags = [
+        "--secure-port=0",
+        f"--leader-elect-lease-duration={LIMIT + 5}s",
+        f"--leader-elect-renew-deadline={LIMIT}s",
+    ]
     manager = ["--flex-volume-plugin-dir=flex", "--controllers=*,-node-lifecycle-controller"]
     configs = [f"--kubeconfig={server.kubeconfig()}" for server in servers]
     box.start("kube-controller-manager", "kube-controller-manager", configs[0], *flags, *manager)
     box.start("kube-scheduler", "kube-scheduler", configs[-1], *flags)
-    servers[0].call("POST", "/api/v1/nodes", {"metadata": {"name": "imaginary"}, "status": {"capacity": {"pods": "1000"}}})
+    servers[0].call(
+        "POST", "/api/v1/nodes", {"metadata": {"name": "imaginary"}, "status": {"capacity": {"pods": "1000"}}}
+    )
     servers[0].call("PATCH", "/api/v1/nodes/imaginary", {"spec": {"taints": None}})

@@ -89,10 +89,14 @@ class Load:
             time.sleep(0.1)
 
     def write(self, server, type, name, timeout=LIMIT):
-        method, suffix = {"ADDED": ("POST", ""), "MODIFIED": ("PUT", f"/{name}"), "DELETED": ("DELETE", f"/{name}")}[type]
+        method, suffix = {"ADDED": ("POST", ""), "MODIFIED": ("PUT", f"/{name}"), "DELETED": ("DELETE", f"/{name}")}[
+            type
+        ]
         body = {"metadata": {"name": name, "labels": {"name": name, "by": method}}, "template": POD}
         self.unknown.add((type, name))
-        written = event(type, server.call(method, f"{self.path}{suffix}?timeout={timeout}s", None if type == "DELETED" else body))
+        written = event(
+            type, server.call(method, f"{self.path}{suffix}?timeout={timeout}s", None if type == "DELETED" else body)
+        )
         self.unknown.remove((type, name))
         self.acknowledged.append(written)
         return written
@@ -105,7 +109,10 @@ class Load:
                     began = time.monotonic()
                     written = self.write(server, type, name, timeout=2)
                     listed = versions(other.get(f"{self.all}%3D{name}&timeout=2s"))
-                    require(listed == ({} if type == "DELETED" else {name: written.revision}), f"the list {listed} shows {written}")
+                    require(
+                        listed == ({} if type == "DELETED" else {name: written.revision}),
+                        f"the list {listed} shows {written}",
+                    )
                     self.lists[other] += 1
                     # On a busy machine, this leaves restarted nodes the time to catch up.
                     time.sleep(min(1, 0.02 + 2 * (time.monotonic() - began)))
@@ -118,7 +125,9 @@ class Load:
         self.writing = False
         self.box.wait_until(lambda: not any(writer.is_alive() for writer in self.writers), "the writers stop")
         last = self.write(self.servers[0], "ADDED", "last")
-        self.box.wait_until(lambda: all(watch.revision >= last.revision for watch in self.watches), f"all watches get {last}")
+        self.box.wait_until(
+            lambda: all(watch.revision >= last.revision for watch in self.watches), f"all watches get {last}"
+        )
         self.watching = False
         history = sorted(set(self.acknowledged).union(*(watch.events for watch in self.watches)))
         invented = {(e.type, e.name) for e in set(history) - set(self.acknowledged)} - self.unknown

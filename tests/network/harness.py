@@ -85,7 +85,9 @@ def main(options, create):
     for number in SIGNALS:
         signal.signal(number, signal.default_int_handler)
     try:
-        results = [passes(create, protocol, options.keep) for protocol in ([options.protocol] if options.protocol else SIZES)]
+        results = [
+            passes(create, protocol, options.keep) for protocol in ([options.protocol] if options.protocol else SIZES)
+        ]
     except KeyboardInterrupt:
         sys.exit("interrupted; everything was removed")
     sys.exit(0 if all(results) else 1)

@@ -59,7 +59,9 @@ class Machine:
     def run(self, line):
         """Runs a line in root's shell, and returns its output."""
         environment = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin", "HOME": "/root"}
-        return run("nsenter", "--all", "--target", self.systemd(), "sh", "-ec", f"cd; {line}", env=environment, timeout=LIMIT)
+        return run(
+            "nsenter", "--all", "--target", self.systemd(), "sh", "-ec", f"cd; {line}", env=environment, timeout=LIMIT
+        )
 
     def remove(self):
         if pid := self.systemd():

@@ -48,7 +48,11 @@ class Host:
     @contextlib.contextmanager
     def firewall(self, hook, rule):
         """Applies a rule of `nft` to this host's `input` or `output`."""
-        run(*self.command("nft", f"table ip faults {{ chain rules {{ type filter hook {hook} priority 0; {rule}; }}; }}"))
+        run(
+            *self.command(
+                "nft", f"table ip faults {{ chain rules {{ type filter hook {hook} priority 0; {rule}; }}; }}"
+            )
+        )
         yield
         run(*self.command("nft", "delete table ip faults"))
 

@@ -72,8 +72,10 @@ async def attack(cluster, files, strangers, seconds, names):
     await _put_large_value(cluster)
     (files / STARTED).touch()
     end = time.monotonic() + seconds
-    tasks = [asyncio.create_task(_stranger(world, names[n % len(names)], n // len(names), tallies, end))
-             for n in range(strangers)]
+    tasks = [
+        asyncio.create_task(_stranger(world, names[n % len(names)], n // len(names), tallies, end))
+        for n in range(strangers)
+    ]
     await asyncio.gather(*tasks)
     return tallies
 
@@ -113,8 +115,10 @@ def report(tallies):
     accepted = []
     for name, tally in tallies.items():
         visits = max(1, tally["completed"] + tally["stayed"] + tally["closed"])
-        print(f"{name:<31}{tally['connections']:>12}{tally['bytes'] / (1 << 20):>10.1f}"
-              f"{tally['seconds'] / visits:>14.2f}  {BEHAVIOURS[name].__doc__}")
+        print(
+            f"{name:<31}{tally['connections']:>12}{tally['bytes'] / (1 << 20):>10.1f}"
+            f"{tally['seconds'] / visits:>14.2f}  {BEHAVIOURS[name].__doc__}"
+        )
         accepted += [f"{name}: {what}" for what in tally if what.startswith("accepted")]
     for what in accepted:
         print(f"a stranger was taken for a member: {what}")

@@ -56,15 +56,18 @@ class World:
         self.bomb = gzip.compress(bytes(64 << 20))
         self.anonymous = tls_context()
         self.foreign, self.endless = (tls_context(files / name) for name in (FOREIGN, ENDLESS))
-        self.recordings = {node: [path.read_bytes() for path in files.glob(f"{node}-*.recording")]
-                           for node in self.nodes}
+        self.recordings = {
+            node: [path.read_bytes() for path in files.glob(f"{node}-*.recording")] for node in self.nodes
+        }
 
 
 @functools.cache
 def _calls(path, body, count=CALLS, after=b"", headers=()):
     """Calls on consecutive streams. `after` is sent on each stream after its call."""
+
     def one(stream):
         return h2.call(stream, path, body, headers) + (h2.frame(h2.RST_STREAM, 0, stream, after) if after else b"")
+
     return b"".join(one(stream) for stream in range(1, 2 * count, 2))
 
 
@@ -80,8 +83,11 @@ async def _greet(connection, window=None):
 def _more_room(received):
     """How many more bytes a node accepts on all streams together, and the bytes after the last complete frame."""
     received, rest = h2.split(received)
-    return sum(int.from_bytes(payload, "big") for kind, _, stream, payload in received
-               if kind == h2.WINDOW_UPDATE and stream == 0), rest
+    return sum(
+        int.from_bytes(payload, "big")
+        for kind, _, stream, payload in received
+        if kind == h2.WINDOW_UPDATE and stream == 0
+    ), rest
 
 
 async def _call_repeatedly(connection, path, body, flags=0, headers=()):
@@ -137,7 +143,7 @@ async def reset(visit):
 async def half_hello(visit):
     """sends half of a TLS handshake's first message"""
     async with visit.connect() as connection:
-        await connection.send(visit.world.hello[:len(visit.world.hello) // 2])
+        await connection.send(visit.world.hello[: len(visit.world.hello) // 2])
         await connection.until_closed()
 
 

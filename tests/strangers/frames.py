@@ -62,7 +62,7 @@ def call(stream, path, body=None, headers=()):
 
 def data(stream, payload, flags=0):
     """A body, in frames of the size that every receiver accepts."""
-    pieces = [payload[at:at + 16384] for at in range(0, len(payload), 16384)] or [b""]
+    pieces = [payload[at : at + 16384] for at in range(0, len(payload), 16384)] or [b""]
     last = len(pieces) - 1
     return b"".join(frame(DATA, flags if n == last else 0, stream, piece) for n, piece in enumerate(pieces))
 
@@ -96,10 +96,10 @@ def split(received):
     """The complete frames in `received`, as (kind, flags, stream, payload), and the bytes after them."""
     frames, at = [], 0
     while len(received) - at >= 9:
-        end = at + 9 + int.from_bytes(received[at:at + 3], "big")
+        end = at + 9 + int.from_bytes(received[at : at + 3], "big")
         if end > len(received):
             break
-        stream = int.from_bytes(received[at + 5:at + 9], "big") & 0x7FFF_FFFF
-        frames.append((received[at + 3], received[at + 4], stream, received[at + 9:end]))
+        stream = int.from_bytes(received[at + 5 : at + 9], "big") & 0x7FFF_FFFF
+        frames.append((received[at + 3], received[at + 4], stream, received[at + 9 : end]))
         at = end
     return frames, received[at:]

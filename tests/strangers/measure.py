@@ -60,8 +60,12 @@ class LocalCluster:
             return Latencies(math.inf, math.inf, math.inf, concurrency)
         measured = result["measurements"][0]
         latency, errors = measured["latency_ms"], measured["errors"]
-        return Latencies(latency["p50"], latency["p99"], latency["max"],
-                         sum(errors[kind] for kind in ("refused", "unknown", "unreachable")))
+        return Latencies(
+            latency["p50"],
+            latency["p99"],
+            latency["max"],
+            sum(errors[kind] for kind in ("refused", "unknown", "unreachable")),
+        )
 
 
 def _free_ports(count):

@@ -14,36 +14,48 @@ _request = {1: 1, 2: HIGH, 4: proto({1: 1, 2: b"command"}), 5: SIGNATURE}
 
 # A message for each RPC of protos/raft.proto and protos/pbft.proto.
 SERVICES = {
-    "raft": ("consensusctl.raft.v1.RaftService", {
-        "RequestVote": {1: HIGH, 2: HIGH, 3: HIGH, 5: 1},
-        "AppendEntries": {1: HIGH, 4: HIGH, 6: [bytes(1000)] * 10},
-        "InstallSnapshot": {1: HIGH, 2: HIGH, 3: HIGH, 4: [1], 5: DIGEST, 6: 1 << 31, 8: bytes(10_000)},
-        "TimeoutNow": {1: HIGH},
-        "Forward": {1: HIGH, 2: proto({1: 1, 2: 1}), 3: proto({1: proto({1: 1, 2: 1, 3: 1}), 3: b"command"})},
-        "ReadIndex": {1: HIGH, 2: proto({1: 1, 2: 1})},
-    }),
-    "pbft": ("consensusctl.pbft.v1.PbftService", {
-        "Request": _request,
-        "PrePrepare": {1: proto(_commit), 2: [proto(_request)] * 100},
-        "Prepare": _commit,
-        "Commit": _commit,
-        "Reply": {},
-        "Checkpoint": _checkpoint,
-        "ViewChange": {1: HIGH, 2: proto({1: proto(_checkpoint)}), 4: 1, 5: SIGNATURE},
-        "NewView": {1: HIGH, 4: 1, 5: SIGNATURE},
-        "Status": {1: HIGH, 2: 1, 3: HIGH, 4: HIGH, 6: 1, 5: SIGNATURE},
-        "FetchBatch": {1: 1, 2: DIGEST},
-        "FetchState": {1: 1, 2: 0},
-        "Evidence": {1: bytes(1000)},
-    }),
+    "raft": (
+        "consensusctl.raft.v1.RaftService",
+        {
+            "RequestVote": {1: HIGH, 2: HIGH, 3: HIGH, 5: 1},
+            "AppendEntries": {1: HIGH, 4: HIGH, 6: [bytes(1000)] * 10},
+            "InstallSnapshot": {1: HIGH, 2: HIGH, 3: HIGH, 4: [1], 5: DIGEST, 6: 1 << 31, 8: bytes(10_000)},
+            "TimeoutNow": {1: HIGH},
+            "Forward": {1: HIGH, 2: proto({1: 1, 2: 1}), 3: proto({1: proto({1: 1, 2: 1, 3: 1}), 3: b"command"})},
+            "ReadIndex": {1: HIGH, 2: proto({1: 1, 2: 1})},
+        },
+    ),
+    "pbft": (
+        "consensusctl.pbft.v1.PbftService",
+        {
+            "Request": _request,
+            "PrePrepare": {1: proto(_commit), 2: [proto(_request)] * 100},
+            "Prepare": _commit,
+            "Commit": _commit,
+            "Reply": {},
+            "Checkpoint": _checkpoint,
+            "ViewChange": {1: HIGH, 2: proto({1: proto(_checkpoint)}), 4: 1, 5: SIGNATURE},
+            "NewView": {1: HIGH, 4: 1, 5: SIGNATURE},
+            "Status": {1: HIGH, 2: 1, 3: HIGH, 4: HIGH, 6: 1, 5: SIGNATURE},
+            "FetchBatch": {1: 1, 2: DIGEST},
+            "FetchState": {1: 1, 2: 0},
+            "Evidence": {1: bytes(1000)},
+        },
+    ),
 }
 
 
 def metadata(cluster, caller, receiver):
     """What a node sends when it opens a stream: see docs/reference/wire-format.md."""
     return (
-        ("cluster-id", cluster.id), ("protocol", cluster.protocol), ("node-id", caller), ("peer-id", receiver),
-        ("instance", random.getrandbits(63)), ("process-id", 1), ("signature-bin", "A" * 86), ("wire-version", 1),
+        ("cluster-id", cluster.id),
+        ("protocol", cluster.protocol),
+        ("node-id", caller),
+        ("peer-id", receiver),
+        ("instance", random.getrandbits(63)),
+        ("process-id", 1),
+        ("signature-bin", "A" * 86),
+        ("wire-version", 1),
     )
 
 
