@@ -256,7 +256,10 @@ class Http:
 
 
 class Store:
-    """A cluster that demands certificates from kubeadm's CA. On PBFT, auth is enabled, and each API server has a gateway."""
+    """A cluster that demands certificates from kubeadm's CA.
+
+    On PBFT, auth is enabled, and each API server has a gateway.
+    """
 
     def __init__(self, box, protocol, size, api_servers=1, liar=None):
         self.box, self.liar = box, liar
@@ -303,7 +306,8 @@ class Store:
     def start_gateways(self):
         for id, gateway in self.gateways.items():
             flags = f"""--config cluster.toml --key keys/client-{id}.key --cacert {CA} --cert client.pem
-                --listen 127.0.0.1:{gateway.port} --certificate pki/etcd/server.crt --certificate-key pki/etcd/server.key
+                --listen 127.0.0.1:{gateway.port}
+                --certificate pki/etcd/server.crt --certificate-key pki/etcd/server.key
                 --client-ca {CA} --client-subject kube-apiserver-etcd-client --user root --share-user"""
             self.box.start(f"gateway-{id}", self.box.binary, "gateway", *flags.split())
             self.box.wait_until(lambda: gateway.get("/health"), f"gateway {id} is healthy")
@@ -313,9 +317,9 @@ class Store:
             self.box.wait_until(lambda: node.get("/readyz"), f"node {id} is ready")
 
     def leader(self):
-        status = lambda: json.loads(
-            self.command("status --output json", check=False, stderr=subprocess.DEVNULL) or "{}"
-        )
+        def status():
+            return json.loads(self.command("status --output json", check=False, stderr=subprocess.DEVNULL) or "{}")
+
         return self.box.wait_until(lambda: status().get("leader"), "there is a leader")
 
 
@@ -358,7 +362,7 @@ class ApiServer(Http):
 
 
 def start_controllers(box, servers):
-    """Starts the controller manager and the scheduler, and adds a node for pods to be assigned to. It has no kubelet."""
+    """Starts the controller manager and the scheduler, and adds a node without a kubelet for pods to be assigned to."""
     # They exit if they lose their leases, and no kubelet would restart them.
     flags = [
         "--secure-port=0",

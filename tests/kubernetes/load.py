@@ -145,7 +145,9 @@ class Load:
         # An API server rebuilds a cache whose node has no leader, and may then tell its watchers to list again.
         expired = sum(len(watch.lists) - 1 for watch in self.watches)
         require(self.resource == CACHED or not expired, "a watch of the store can always be resumed")
+        events = sum(len(watch.events) for watch in self.watches)
         self.box.say(
-            f"{self.resource}: nothing lost or stale in {len(self.acknowledged)} writes ({len(self.unknown)} more unanswered), "
-            f"{self.lists.total()} lists and {sum(len(watch.events) for watch in self.watches)} events ({expired} watches expired)"
+            f"{self.resource}: nothing lost or stale in {len(self.acknowledged)} writes "
+            f"({len(self.unknown)} more unanswered), "
+            f"{self.lists.total()} lists and {events} events ({expired} watches expired)"
         )

@@ -56,7 +56,10 @@ def hold(cluster):
 def passes(create, protocol, keep):
     """Runs the test that `create` returns: a `Cluster` with a method `run`."""
     began, directory = time.monotonic(), pathlib.Path(tempfile.mkdtemp(prefix=f"consensusctl-{protocol}-"))
-    say = lambda text: print(f"{protocol}: {text}", flush=True)
+
+    def say(text):
+        print(f"{protocol}: {text}", flush=True)
+
     test, failed = create(protocol, directory), False
     try:
         test.run(say)

@@ -11,7 +11,6 @@ import threading
 import time
 from pathlib import Path
 
-
 Latencies = collections.namedtuple("Latencies", ["p50", "p99", "max", "errors"])
 
 
@@ -88,7 +87,7 @@ class Processes:
     """The memory, descriptors and processor time of some processes."""
 
     def __init__(self, pids):
-        self.pids, self.peak = pids, {pid: 0 for pid in pids}
+        self.pids, self.peak = pids, dict.fromkeys(pids, 0)
 
     def memory(self, pid):
         """In MiB."""
