@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 
 use super::event::{Event, EventKind, MessageId};
 
-/// How many messages may wait for their other end before the oldest are forgotten.
+/// How many messages may be known only as sent, or only as received, before the oldest are forgotten.
 const MAX_UNPAIRED: usize = 16_384;
 
 /// What the messages of a cluster show about the differences between its nodes' clocks.
 ///
 /// A message cannot arrive before it was sent. For each link, the fastest message so far therefore limits how far the
 /// receiver's clock can be behind the sender's. The offsets are the smallest corrections that respect all of these
-/// limits: a system of difference constraints, solved with the Bellman-Ford algorithm. On a single machine, they are
-/// usually zero.
+/// limits: a system of difference constraints, solved with the Bellman-Ford algorithm. On a single machine, the offsets
+/// are usually zero.
 #[derive(Clone, Debug, Default)]
 pub struct Clocks {
     /// When messages were sent, by sender, receiver and id.
     sent: BTreeMap<(String, String, MessageId), u64>,
-    /// The same for messages whose sender has not reported them yet.
+    /// When messages arrived whose sender has not reported them yet, by sender, receiver and id.
     arrived: BTreeMap<(String, String, MessageId), u64>,
     /// For each sender and receiver, the shortest time that a message took by their clocks. Negative if the receiver's
     /// clock is behind.
@@ -49,7 +49,7 @@ impl Clocks {
         self.offsets.iter().map(|(place, offset)| (place.as_str(), offset.unsigned_abs())).collect()
     }
 
-    /// Returns whether a limit has changed.
+    /// Learns from an event how fast a message was. Returns whether a limit on the clocks' differences has changed.
     fn learn(&mut self, event: &Event) -> bool {
         let (Some(id), Some(peer), None) = (event.id, &event.peer, &event.lost) else { return false };
         let (place, at) = (event.place.clone(), event.at_us);

@@ -10,20 +10,20 @@ use serde::{Deserialize, Serialize};
 /// Something that happened in a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// When, in microseconds: since the Unix epoch, or since the start of a simulated run.
+    /// When the event happened, in microseconds: since the Unix epoch, or since the start of a simulated run.
     pub at_us: u64,
-    /// The place: a node (`n1`, or `n1'` for its twin), a client, or `world`.
+    /// Where the event happened: a node (`n1`, or `n1'` for its twin), a client, or `world`.
     pub place: String,
     /// The node's id, if the place is a node.
     pub node: Option<u64>,
-    /// Whether that node performs an attack.
+    /// Whether the event's node performs an attack.
     #[serde(default)]
     pub lies: bool,
     /// The category, by which views filter events.
     pub kind: EventKind,
-    /// The type of the message, if one is sent or received, or caused this.
+    /// The type of the message that is sent or received, or that caused the event, if any.
     pub message: Option<Cow<'static, str>>,
-    /// Identifies that message on its link.
+    /// Identifies the event's message on its link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<MessageId>,
     /// The place at the other end of the link.
@@ -32,10 +32,10 @@ pub struct Event {
     /// Why the message never arrives, if that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<Cow<'static, str>>,
-    /// The first and the last index that this is about.
+    /// The first and the last index that the event is about.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub slots: Option<(u64, u64)>,
-    /// The commands that this is about, by their ids. Not all of them, if there are many.
+    /// The ids of the commands that the event is about. If there are many commands, only some are listed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub commands: Vec<String>,
     /// The new role of the node, if it changes.
@@ -43,7 +43,7 @@ pub struct Event {
     pub role: Option<Cow<'static, str>>,
     /// One line for people to read.
     pub text: String,
-    /// What a diagram needs beyond that.
+    /// Further facts about the event, which diagrams need.
     #[serde(flatten)]
     pub details: EventDetails,
 }
@@ -58,7 +58,7 @@ pub struct EventDetails {
     /// The first eight hexadecimal digits of the digest that the message is about.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub digest: Option<String>,
-    /// What that digest stands for, if the message says so in words, such as `null request`.
+    /// What the message's digest stands for, if the message says so in words, such as `null request`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content: Option<String>,
     /// Whether the message answers with no.
@@ -80,7 +80,7 @@ pub struct EventDetails {
 pub struct EventQuorum {
     /// The phase of the messages that were counted.
     pub phase: MessagePhase,
-    /// The ids of the nodes in it, in ascending order.
+    /// The ids of the nodes in the quorum, in ascending order.
     pub voters: Vec<u64>,
     /// The number of all voters.
     pub of: usize,
@@ -207,8 +207,8 @@ impl FromStr for EventKind {
     }
 }
 
-/// Identifies a message on its link: in the simulator its number, and between real nodes the number of its stream and
-/// its position there.
+/// Identifies a message on its link. In the simulator, the id is the message's number. Between real nodes, the id is
+/// the number of the stream and the message's position in that stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct MessageId(pub u64);

@@ -1,7 +1,8 @@
 //! What a node measures, and the [problems](NodeStatus::problems) that follow from its status.
 //!
-//! The logs, the probes, the metrics, systemd, `status` and `doctor` all use this one judgement. A busy machine delays some
-//! heartbeats and syncs, but not all of them. So a link or a disk counts as slow only if its *fastest* recent sample is.
+//! The logs, the probes, the metrics, systemd, `status` and `doctor` all use this one judgement. A busy machine delays
+//! some heartbeats and syncs, but not all of them. So a link or a disk counts as slow only if its *fastest* recent
+//! sample is slow.
 
 use std::time::Duration;
 
@@ -10,27 +11,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::NodeStatus;
 
-/// A peer that is not heard for this long is lost, and a disk that does not answer for this long has stalled. TCP
-/// retransmits three times within it.
+/// How long a peer may be silent before it counts as lost, and a disk before it counts as stalled. TCP retransmits
+/// three times within this time.
 pub const SILENCE: Duration = Duration::from_secs(2);
 
-/// The protocol's timeout should be at least this many times as long as a round trip or a sync (Raft paper, §5.6).
+/// The least ratio that the protocol's timeout should have to the time of a round trip or a sync (Raft paper, §5.6).
 const TIMEOUT_FACTOR: u64 = 10;
 
-/// Clocks that differ by more than this many milliseconds are reported, as in etcd.
+/// The largest difference between two clocks that is not reported, in milliseconds, as in etcd.
 const MAX_SKEW_MS: u64 = 1000;
 
 /// The recent measurements of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Measurements {
-    /// The time since its start.
+    /// The time since the node's start.
     pub uptime_ms: u64,
-    /// After how long its protocol suspects a leader.
+    /// How long the node's protocol waits before it suspects a leader.
     pub timeout_ms: u64,
     /// The link from each peer, in ascending order.
     pub links: Vec<LinkReport>,
-    /// The disk with its log.
+    /// The disk with the node's log.
     pub disk: DiskReport,
 }
 
@@ -44,9 +45,9 @@ impl Measurements {
 /// The lowest and the median of recent samples, in microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Latency {
-    /// 0 while there are too few samples.
+    /// The lowest sample; 0 while there are too few samples.
     pub min_us: u64,
-    /// The upper one, for an even number.
+    /// The median sample. For an even number of samples, this is the higher of the two in the middle.
     pub median_us: u64,
 }
 
@@ -54,7 +55,7 @@ impl Latency {
     /// How many samples it takes to call something slow.
     pub const SAMPLES: usize = 5;
 
-    /// `None` without samples.
+    /// The lowest and the median of `samples`; `None` if there are no samples.
     pub fn of(samples: impl IntoIterator<Item = Duration>) -> Option<Self> {
         let mut samples: Vec<u64> = samples.into_iter().map(|sample| sample.as_micros() as u64).collect();
         samples.sort_unstable();
@@ -76,7 +77,7 @@ impl std::fmt::Display for Latency {
 pub struct LinkReport {
     /// The sender of the heartbeats.
     pub peer: u64,
-    /// The time since the last one, or since the peer became known.
+    /// The time since the peer's last heartbeat, or since the peer became known.
     pub silent_ms: u64,
     /// Whether packets of the peer went on arriving after its heartbeats had stopped. Then TCP is waiting for this node's
     /// acknowledgements, and the fault is in the other direction.
@@ -85,27 +86,28 @@ pub struct LinkReport {
     pub is_deaf: bool,
     /// Why this node has no connection to the peer.
     pub dial_error: Option<String>,
-    /// How many of its connections to the peer have failed or ended.
+    /// How many of this node's connections to the peer have failed or ended.
     pub dial_failures: u64,
-    /// `None` unless both hear each other.
+    /// The round-trip time to the peer; `None` unless this node and the peer hear each other.
     pub round_trip: Option<Latency>,
-    /// How many of a thousand of its packets or heartbeats are lost; 0 if that has happened only now and then.
+    /// How many in a thousand of the peer's packets or heartbeats are lost; 0 if losses are only occasional.
     pub loss_per_mille: u64,
-    /// How far its clock is at least ahead of this node's, or behind if negative.
+    /// The least amount by which the peer's clock is ahead of this node's clock. Negative if the peer's clock is
+    /// behind.
     pub clock_offset_ms: i64,
     /// The highest index that the peer claims to have executed, as of about a second ago.
     pub applied: u64,
-    /// What it says about itself.
+    /// What the peer says about itself.
     pub advertised: Advertised,
 }
 
-/// What a member tells others about itself, from its own file.
+/// What a member tells others about itself, from its own configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Advertised {
-    /// Its name, for people.
+    /// The member's name, for people.
     pub name: Option<String>,
-    /// Where clients reach it, as `host:port`, if its address is only for peers.
+    /// Where clients reach the member, as `host:port`, if its address is only for peers.
     pub client_address: Option<String>,
 }
 
@@ -115,13 +117,13 @@ impl LinkReport {
         Duration::from_millis(self.silent_ms) < SILENCE
     }
 
-    /// Whether the two clocks differ too much.
+    /// Whether the clocks of this node and of the peer differ too much.
     pub fn is_skewed(&self) -> bool {
         self.clock_offset_ms.unsigned_abs() > MAX_SKEW_MS
     }
 }
 
-/// The disk of a node, which tests it while it has nothing to write.
+/// The measurements of a node's disk. The node tests the disk while there is nothing to write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DiskReport {
@@ -131,14 +133,14 @@ pub struct DiskReport {
     pub busy_ms: u64,
     /// The space that the node may still use.
     pub free_bytes: Option<u64>,
-    /// Whether that is too little for another segment, or for a snapshot.
+    /// Whether the free space is too little for another segment, or for a snapshot.
     pub lacks_space: bool,
 }
 
 /// A file of a node that cannot be relied on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct StorageFault {
-    /// Decides the remedy.
+    /// What is wrong with the file. The kind decides the remedy.
     pub kind: StorageFaultKind,
     /// The path on the node's host.
     pub file: String,
@@ -169,7 +171,7 @@ impl std::fmt::Display for StorageFault {
 /// Something that a node finds wrong.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// What it is about. A node has at most one problem of each.
+    /// What the problem is about. A node has at most one problem of each kind.
     pub kind: ProblemKind,
     /// A sentence about the node, without its name.
     pub text: String,
@@ -306,7 +308,7 @@ impl NodeStatus {
         quarantine.chain(marker)
     }
 
-    /// The settings in its file that the cluster has other values for.
+    /// The settings in the node's configuration file that the cluster has other values for.
     fn overridden(&self) -> String {
         let moved =
             self.configuration.get(self.id).zip(self.settings.get("member.address")).filter(
@@ -328,16 +330,16 @@ impl NodeStatus {
 /// An alarm that is raised.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AlarmReport {
-    /// etcd's name for it.
+    /// etcd's name for the alarm.
     pub name: String,
-    /// `None` if it concerns the whole cluster, and so refuses writes.
+    /// The member that the alarm is about. `None` if the alarm concerns the whole cluster, and so refuses writes.
     pub member: Option<u64>,
 }
 
 impl AlarmReport {
-    /// The store has reached its quota.
+    /// The name of the alarm for a store that has reached its quota.
     pub const NO_SPACE: &str = "NOSPACE";
-    /// Data differs from that of other nodes.
+    /// The name of the alarm for data that differs from the data of other nodes.
     pub const CORRUPT: &str = "CORRUPT";
 }
 
@@ -347,8 +349,8 @@ impl AlarmReport {
 pub struct ActivityReport {
     /// Prefixes of keys, with their requests per minute.
     pub prefixes: Vec<(String, u64)>,
-    /// Clients, likewise.
+    /// Clients, with their requests per minute.
     pub clients: Vec<(String, u64)>,
-    /// Requests, with the microseconds that they took.
+    /// The slowest requests, with the microseconds that they took.
     pub slowest: Vec<(String, u64)>,
 }

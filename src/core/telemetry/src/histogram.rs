@@ -3,17 +3,17 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The upper bounds of the buckets, in microseconds: each is twice the one before. They include those of etcd's
+/// The upper bounds of the buckets, in microseconds: each is twice the one before. They include the bounds of etcd's
 /// histograms, which begin at a millisecond.
 const BOUNDS_US: [u64; 17] = [
     125, 250, 500, 1000, 2000, 4000, 8000, 16_000, 32_000, 64_000, 128_000, 256_000, 512_000, 1_024_000,
     2_048_000, 4_096_000, 8_192_000,
 ];
 
-/// Counts durations in buckets. Adding one takes no lock.
+/// Counts durations in buckets. Adding a duration takes no lock.
 #[derive(Debug, Default)]
 pub struct Histogram {
-    /// One for each bound, and one for everything above.
+    /// A counter for each bound, and a last counter for all longer durations.
     buckets: [AtomicU64; BOUNDS_US.len() + 1],
     sum_us: AtomicU64,
 }

@@ -2,7 +2,7 @@
 //!
 //! Real nodes and the simulator produce the same events: messages with an id that pairs sending with arrival, decisions
 //! of the protocol, durable writes, commits, requests of clients, faults. Everything that shows a run is made from
-//! them: the web UI, the diagram of a simulated failure, and files for other programs.
+//! these events: the web UI, the diagram of a simulated failure, and files for other programs.
 //!
 //! ```text
 //!  core, links, handle ── record ──► Recorder (a ring in each node) ──► Event ──┐
@@ -11,12 +11,12 @@
 //! ```
 //!
 //! A node records its events all the time, so that recent ones are always available. That must cost next to nothing:
-//! recording copies a few numbers into a [`Recorder`], without a lock. They become text only when
-//! someone reads them.
+//! recording copies a few numbers into a [`Recorder`], without a lock. The numbers become text only when someone reads
+//! them.
 //!
-//! Events say what happened. A [`scene`] says how things are, and real clusters and the simulator share that, too.
+//! Events say what happened. A [`scene`] says how things are, and real clusters and the simulator share scenes, too.
 //!
-//! Each node has its own clock. [`Clocks`] moves their events until no message arrives before it was sent.
+//! Each node has its own clock. [`Clocks`] moves the nodes' events until no message arrives before it was sent.
 //!
 //! # Invariants
 //!

@@ -25,7 +25,7 @@ pub enum RawEvent {
     Proposed { id: RequestId, command: Bytes },
     /// A client's read was accepted: its id, and a description.
     Read(ReadId, Box<str>),
-    /// A sync has made the records `up_to` this one durable.
+    /// A sync has made the log durable up to the record `up_to`.
     Durable { up_to: Lsn, took: Duration },
     /// Slots are decided.
     Committed { first: Index, last: Index },
@@ -33,7 +33,8 @@ pub enum RawEvent {
     Ordered { id: RequestId, index: Index },
     /// The state machine has executed everything up to this slot.
     Executed(Index),
-    /// A client gets a reply, which may be an error of the state machine, or if not `accepted`, a rejection.
+    /// A client gets an answer. If `accepted`, the answer is the state machine's reply, which may be an error.
+    /// Otherwise, the answer is a rejection.
     Answered { request: Ticket, accepted: bool },
     /// The node starts, or a fault begins or ends.
     Noted(EventKind, String),
@@ -44,11 +45,11 @@ pub enum RawEvent {
 pub struct MessageRecord {
     /// The node or client at the other end.
     pub peer: NodeId,
-    /// Identifies it on its link.
+    /// Identifies the message on its link.
     pub id: MessageId,
-    /// The name of its type, such as `AppendEntries`.
+    /// The name of the message's type, such as `AppendEntries`.
     pub kind: &'static str,
-    /// Its epoch, slots and other main fields.
+    /// The message's epoch, slots and other main fields.
     pub outline: Outline,
 }
 
@@ -66,9 +67,9 @@ pub struct Terms {
     pub epoch: &'static str,
     /// The word for a position in the log.
     pub index: &'static str,
-    /// How it writes an epoch.
+    /// How the protocol writes an epoch.
     pub show_epoch: fn(u64) -> String,
-    /// How it describes its decisions.
+    /// How the protocol describes its decisions.
     pub describe: fn(&TraceEvent) -> String,
     /// How the state machine describes a command.
     pub describe_command: fn(Bytes) -> Option<String>,
@@ -192,7 +193,8 @@ impl Terms {
     }
 }
 
-/// Reads share the field with commands, whose ids have two dots.
+/// The name of a read in an event's list of commands. The name cannot be mistaken for a command's id, which has two
+/// dots.
 fn read_name(node: NodeId, id: ReadId) -> String {
     format!("read {node}.{id}")
 }

@@ -19,7 +19,7 @@ const EVENTS: usize = 8192;
 /// The longest command whose text is kept, in bytes.
 const MAX_COMMAND_BYTES: usize = 512;
 
-/// Keeps the latest events of a node. Clones share them. The default keeps nothing.
+/// Keeps the latest events of a node. Clones share the events. The default keeps nothing.
 #[derive(Clone, Default)]
 pub struct Recorder(Option<Arc<Ring>>);
 
@@ -28,7 +28,7 @@ struct Ring {
     terms: Terms,
     /// When the recorder was created, by the monotonic clock and in microseconds since the Unix epoch.
     started: (Instant, u64),
-    /// What was recorded since the last read. If it is full, the newest event replaces the oldest.
+    /// What was recorded since the last read. If the queue is full, the newest event replaces the oldest.
     new: ArrayQueue<TimedEvent>,
     /// How many events were replaced before anyone read them, since the last read.
     replaced: AtomicU64,
@@ -41,7 +41,7 @@ type TimedEvent = (u64, RawEvent);
 /// The events that were taken out of the ring, for further readers.
 #[derive(Default)]
 struct Drained {
-    /// With their numbers. Replaced events leave a gap.
+    /// The events with their numbers. Replaced events leave a gap.
     events: VecDeque<(u64, TimedEvent)>,
     /// The number of the next event.
     next: u64,
@@ -61,7 +61,7 @@ pub struct Position {
 pub struct Recorded {
     /// The events, in the order in which they were recorded.
     pub events: Vec<Event>,
-    /// Where to continue.
+    /// The position at which the next read continues.
     pub next: Position,
     /// How many events were left out, because there were too many or they are gone.
     pub skipped: u64,
@@ -74,8 +74,8 @@ impl fmt::Debug for Recorder {
 }
 
 impl Recorder {
-    /// Records the events of `node`. `started` is the same moment by both clocks, the second in microseconds since the
-    /// Unix epoch.
+    /// Records the events of `node`. `started` gives one moment twice: by the monotonic clock, and in microseconds
+    /// since the Unix epoch.
     pub fn new(node: NodeId, terms: Terms, started: (Instant, u64)) -> Self {
         let (new, read) = (ArrayQueue::new(EVENTS), Mutex::default());
         Self(Some(Arc::new(Ring { node, terms, started, new, replaced: AtomicU64::new(0), read })))
@@ -103,8 +103,8 @@ impl Recorder {
         self.record(|| RawEvent::Proposed { id, command: short(command) });
     }
 
-    /// The events from this position on, but only the last `limit` of them. A reader of an earlier incarnation gets
-    /// this one from its start.
+    /// The events from this position on, but only the last `limit` of them. A reader of an earlier incarnation gets the
+    /// events of the current incarnation from the start.
     pub fn read(&self, from: Position, limit: usize) -> Recorded {
         let Some(ring) = &self.0 else { return Recorded::default() };
         let run = ring.started.1;

@@ -17,16 +17,16 @@ use super::status::Totals;
 /// What the page needs to know about a protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ProtocolInfo {
-    /// As in [`Protocol::NAME`].
+    /// The protocol's name, as in [`Protocol::NAME`].
     pub name: &'static str,
-    /// Its own terms.
+    /// The protocol's own terms.
     #[serde(flatten)]
     pub words: Vocabulary,
-    /// As in [`Protocol::CHOOSES_SUCCESSOR`].
+    /// Whether a leader can hand over to a chosen voter, as in [`Protocol::CHOOSES_SUCCESSOR`].
     pub chooses_successor: bool,
-    /// Its kinds of messages.
+    /// The protocol's kinds of messages.
     pub messages: &'static [MessageKind],
-    /// The names and summaries of its attacks.
+    /// The names and summaries of the protocol's attacks.
     pub attacks: Vec<(&'static str, &'static str)>,
 }
 
@@ -52,15 +52,15 @@ impl ProtocolInfo {
 /// A cluster at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Scene {
-    /// The name of its protocol.
+    /// The name of the cluster's protocol.
     pub protocol: String,
-    /// `healthy`, `degraded`, `unavailable` or `unknown`.
+    /// The cluster's health: `healthy`, `degraded`, `unavailable` or `unknown`.
     pub health: &'static str,
-    /// Its status in one line, such as `leader 1, healthy`.
+    /// The cluster's status in one line, such as `leader 1, healthy`.
     pub headline: String,
     /// What is wrong, and why: one sentence each.
     pub problems: Vec<String>,
-    /// Whether it has no supervisor, so that its nodes cannot be killed, paused or started.
+    /// Whether the cluster has no supervisor, so that its nodes cannot be killed, paused or started.
     pub is_unsupervised: bool,
     /// The node that a quorum follows.
     pub leader: Option<u64>,
@@ -90,25 +90,26 @@ pub struct SceneLink {
 /// A node at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SceneNode {
-    /// Its member id.
+    /// The node's member id.
     pub id: u64,
-    /// `running`, `paused`, `stopped`, `failed`, or `silent` if it should answer and does not.
+    /// The node's state: `running`, `paused`, `stopped`, `failed`, or `silent` if it should answer and does not.
     pub state: &'static str,
-    /// `voter`, another name of a [`MemberRole`](consensusctl_core::MemberRole), or `none`; `None` if unknown.
+    /// The node's role as a member: `voter`, another name of a [`MemberRole`](consensusctl_core::MemberRole), or
+    /// `none`; `None` if unknown.
     pub member_role: Option<String>,
-    /// The name of its attack, if it is an injected adversary.
+    /// The name of the node's attack, if it is an injected adversary.
     pub attack: Option<String>,
-    /// Its disk fault, such as `slow:500`, if it has one.
+    /// The node's disk fault, such as `slow:500`, if it has one.
     pub disk: Option<String>,
-    /// What it says about itself, if it answers.
+    /// What the node says about itself, if it answers.
     pub status: Option<Status>,
-    /// Its epoch, as its protocol writes it.
+    /// The node's epoch, as its protocol writes it.
     pub epoch: Option<String>,
-    /// The end of its log, if it answers.
+    /// The end of the node's log, if it answers.
     pub log: Option<LogView>,
-    /// The revision of its store.
+    /// The revision of the node's store.
     pub revision: Option<i64>,
-    /// Further rows for its details, such as its address: names and values.
+    /// Further rows for the node's details, such as its address: names and values.
     pub facts: Vec<(&'static str, String)>,
 }
 
@@ -118,11 +119,11 @@ pub struct SceneNode {
 pub struct LogView {
     /// The last slots, in ascending order.
     pub slots: Vec<SlotView>,
-    /// The timer's name, the milliseconds until it expires, and the most that it is set to.
+    /// The timer's name, the milliseconds until it expires, and the longest time that it is set to.
     pub timer: Option<(String, u64, u64)>,
     /// On a leader, the next index for each peer.
     pub next: BTreeMap<u64, u64>,
-    /// The node that it has voted for in its epoch.
+    /// The node that the replica has voted for in its epoch.
     pub voted_for: Option<u64>,
 }
 
@@ -130,17 +131,17 @@ pub struct LogView {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SlotView {
-    /// Its position in the log.
+    /// The slot's position in the log.
     pub index: u64,
-    /// Its epoch, as its protocol writes it.
+    /// The slot's epoch, as the protocol writes it.
     pub epoch: Option<String>,
-    /// Its first command, or what else it is.
+    /// The slot's first command, or a label such as `no-op` if the slot has no command.
     pub text: String,
-    /// The number of its commands.
+    /// The number of the slot's commands.
     pub commands: usize,
-    /// The first eight hexadecimal digits of its digest.
+    /// The first eight hexadecimal digits of the slot's digest.
     pub digest: Option<String>,
-    /// Whether it is known not to be on disk yet.
+    /// Whether the slot is known not to be on disk yet.
     pub is_unsynced: bool,
     /// For each round of votes, its name and the voters.
     pub votes: Vec<(String, BTreeSet<u64>)>,
@@ -184,9 +185,10 @@ impl LogView {
 /// A node's counters at one moment, for charts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sample {
-    /// When, in microseconds: since the Unix epoch, or since the start of a simulated run. It never goes back.
+    /// When the sample was taken, in microseconds: since the Unix epoch, or since the start of a simulated run. This
+    /// time never goes back.
     pub at_us: u64,
-    /// What it had done until then.
+    /// What the node had done by the time of the sample.
     #[serde(flatten)]
     pub totals: Totals,
 }
@@ -195,7 +197,7 @@ pub struct Sample {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeInspection {
-    /// The end of its log.
+    /// The end of the node's log.
     pub log: LogView,
     /// The samples that were asked for, oldest first.
     pub samples: Vec<Sample>,
@@ -206,7 +208,7 @@ pub struct NodeInspection {
 pub struct Charge {
     /// The node that signed the messages.
     pub accused: u64,
-    /// What it signed, such as `two PREPAREs for view 0, sequence 7`.
+    /// What the accused node signed, such as `two PREPAREs for view 0, sequence 7`.
     pub charge: String,
     /// The nodes that hold this piece.
     pub held_by: Vec<u64>,
@@ -231,9 +233,9 @@ impl Charge {
 pub struct KeyQuery {
     /// The node whose own store is read, without asking the others.
     pub node: u64,
-    /// Lists only the keys that begin with this.
+    /// Lists only the keys that begin with this prefix.
     pub prefix: String,
-    /// The position in that list of the key whose history is wanted.
+    /// The position of the key whose history is wanted, among the listed keys.
     pub history_of: Option<usize>,
 }
 
@@ -244,7 +246,7 @@ pub struct KeyListing {
     pub revision: i64,
     /// The number of keys with the prefix.
     pub count: i64,
-    /// The first of them, at most [`Self::KEYS`].
+    /// The first keys with the prefix, at most [`Self::KEYS`].
     pub keys: Vec<KeyVersion>,
     /// The versions of one key since it was last created, newest first, at most [`Self::VERSIONS`].
     pub history: Vec<KeyVersion>,
@@ -254,9 +256,10 @@ pub struct KeyListing {
 }
 
 impl KeyListing {
-    /// Enough to scroll through; a longer prefix finds the others.
+    /// The maximum number of keys in a listing: enough to scroll through. A longer prefix finds the other keys.
     pub const KEYS: usize = 50;
-    /// Each version, and each lease, takes a read of its own.
+    /// The maximum number of versions, and of leases, in a listing. Each version and each lease takes a read of its
+    /// own.
     pub const VERSIONS: usize = 20;
 }
 
@@ -265,13 +268,13 @@ impl KeyListing {
 pub struct KeyVersion {
     /// The key, with invalid UTF-8 replaced.
     pub key: String,
-    /// The beginning of the value, likewise.
+    /// The beginning of the value, with invalid UTF-8 replaced.
     pub value: String,
-    /// The revision that wrote it.
+    /// The revision that wrote this version.
     pub revision: i64,
     /// Counts the writes since the key was created, from 1.
     pub version: i64,
-    /// Its lease in hexadecimal, if it has one.
+    /// The key's lease in hexadecimal, if it has one.
     pub lease: Option<String>,
 }
 

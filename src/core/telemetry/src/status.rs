@@ -16,8 +16,8 @@ use super::version::Version;
 /// The prefix of a reason that only repeats an alarm of the cluster.
 pub const ALARM: &str = "an alarm refuses writes";
 
-/// Whether a reason is an alarm. All nodes report the same ones, so they say nothing about a node's progress, and a
-/// repair that waited for their end could wait forever.
+/// Whether a reason is an alarm. All nodes report the same alarms, so alarms say nothing about a node's progress. A
+/// repair that waited for an alarm to end could wait forever.
 pub fn is_alarm(why: &str) -> bool {
     why.starts_with(ALARM)
 }
@@ -29,28 +29,28 @@ pub fn is_alarm(why: &str) -> bool {
 pub struct NodeStatus {
     /// The id of the reporting node.
     pub id: u64,
-    /// The cluster id in its data directory.
+    /// The cluster id in the node's data directory.
     pub cluster_id: u64,
     /// The cluster's name, for display.
     pub cluster_name: String,
-    /// The name of its protocol, such as `raft`.
+    /// The name of the node's protocol, such as `raft`.
     pub protocol: String,
-    /// Increases with every start of the node.
+    /// The node's incarnation, which increases with every start of the node.
     pub incarnation: u64,
-    /// Its release, wire versions and storage formats.
+    /// The node's release, wire versions and storage formats.
     pub version: Version,
-    /// Whole days until its certificate expires.
+    /// Whole days until the node's certificate expires.
     pub certificate_days: Option<u64>,
-    /// Whether its certificate should have been renewed by now.
+    /// Whether the node's certificate should have been renewed by now.
     pub certificate_is_due: bool,
-    /// The operating system's id of its process.
+    /// The operating system's id of the node's process.
     pub pid: u32,
-    /// Whether it runs in laboratory mode, in which faults can be injected.
+    /// Whether the node runs in laboratory mode, in which faults can be injected.
     pub laboratory: bool,
-    /// Its role and progress in the protocol. The reasons also cover its links, disk and state machine.
+    /// The node's role and progress in the protocol. The reasons also cover its links, disk and state machine.
     #[serde(flatten)]
     pub replica: Status,
-    /// The digest of its state, in hexadecimal; `None` if it was not requested, or the apply thread was busy.
+    /// The digest of the node's state, in hexadecimal; `None` if it was not requested, or the apply thread was busy.
     pub digest: Option<String>,
     /// The index to which `digest` belongs.
     pub digest_at: Option<u64>,
@@ -58,53 +58,54 @@ pub struct NodeStatus {
     pub revision: i64,
     /// The memory that the state machine's data needs, in bytes; 0 unless the application fills it in.
     pub store_bytes: u64,
-    /// The most that it may need, likewise.
+    /// The most memory that the state machine's data may need, in bytes; 0 unless the application fills it in.
     pub quota_bytes: u64,
-    /// Whether its disk is full, so that it refuses writes.
+    /// Whether the node's disk is full, so that it refuses writes.
     pub disk_full: bool,
-    /// The fault that has put it into quarantine, where it takes no part in the protocol.
+    /// The fault that has put the node into quarantine, where it takes no part in the protocol.
     pub quarantine: Option<StorageFault>,
-    /// Why it cannot write its rollback marker.
+    /// Why the node cannot write its rollback marker.
     pub marker_fault: Option<StorageFault>,
-    /// Its name, and its address for clients.
+    /// The node's name, and its address for clients.
     #[serde(flatten)]
     pub advertised: Advertised,
-    /// Whether whoever has asked for this status cannot connect to that address.
+    /// Whether the program that asked for this status cannot connect to the node's address for clients.
     #[serde(skip)]
     pub client_port_is_closed: bool,
-    /// Its links and its disk.
+    /// The measurements of the node's links and disk.
     pub measurements: Measurements,
-    /// What is wrong with the files of its certificates and revocation lists.
+    /// What is wrong with the files of the node's certificates and revocation lists.
     pub unusable_files: Option<String>,
-    /// The serial numbers of the certificates that its files revoke, apart from revocation lists.
+    /// The serial numbers of the certificates that the node's files revoke, apart from revocation lists.
     pub revoked: Vec<String>,
-    /// The Unix time of the latest entry in its revocation lists, and the number of entries.
+    /// The Unix time of the latest entry in the node's revocation lists, and the number of entries.
     pub revoked_in_lists: (i64, usize),
-    /// The alarms in its store.
+    /// The alarms in the node's store.
     pub alarms: Vec<AlarmReport>,
     /// Whether clients must log in.
     pub auth_enabled: bool,
     /// The oldest revision that can be read; -1 before the first compaction.
     pub compacted: i64,
-    /// The settings that it has taken from its file, in TOML's syntax.
+    /// The settings that the node has taken from its configuration file, in TOML's syntax.
     pub settings: BTreeMap<String, String>,
-    /// The replicated settings, which override those.
+    /// The replicated settings, which override the settings in the node's configuration file.
     pub cluster_settings: BTreeMap<String, u64>,
-    /// What its clients do. This names keys and users.
+    /// What the node's clients do. The report names keys and users.
     pub activity: ActivityReport,
-    /// The members, as of the last slot that it has executed.
+    /// The members, as of the last slot that the node has executed.
     pub configuration: ConfigurationReport,
-    /// What it has done since it started.
+    /// What the node has done since it started.
     pub counters: Totals,
-    /// The peers that a partition cuts it off from.
+    /// The peers that a partition cuts the node off from.
     pub blocked: Vec<u64>,
-    /// The attack that it performs; `None` if it is honest.
+    /// The attack that the node performs; `None` if it is honest.
     #[serde(rename = "misbehaviour")]
     pub attack: Option<Attack>,
 }
 
 impl NodeStatus {
-    /// The status that the node reports: this one, unless it was told to [falsify](AttackKind::FALSE_STATUS) it.
+    /// The status that the node reports. This is the true status, unless the node was told to
+    /// [falsify](AttackKind::FALSE_STATUS) it.
     #[must_use]
     pub fn reported(mut self) -> Self {
         const FAR: u64 = 1_000_000_000;
@@ -141,9 +142,9 @@ pub struct Totals {
     pub fsyncs: u64,
     /// Batches written to the log.
     pub wal_batches: u64,
-    /// Records in them.
+    /// Records written to the log.
     pub wal_records: u64,
-    /// Bytes in them.
+    /// Bytes in the batches written to the log.
     pub wal_bytes: u64,
     /// Commands that this node's clients asked to execute.
     pub proposals: u64,
@@ -151,11 +152,11 @@ pub struct Totals {
     pub applied_commands: u64,
     /// Requests of this node's clients that were answered.
     pub answered: u64,
-    /// How long they took in total, in microseconds.
+    /// How long the answered requests took in total, in microseconds.
     pub answered_us: u64,
     /// Requests of this node's clients that were rejected.
     pub rejected: u64,
-    /// How many times it has seen a new leader.
+    /// How many times the node has seen a new leader.
     pub leader_changes: u64,
     /// The longest sync, in microseconds.
     pub fsync_max_us: u64,
@@ -165,7 +166,7 @@ pub struct Totals {
     pub signatures: u64,
     /// Signatures verified, without those whose result was cached.
     pub verifications: u64,
-    /// The traffic on its links.
+    /// The traffic on the node's links.
     #[serde(flatten)]
     pub links: LinkCounters,
 }
@@ -176,11 +177,11 @@ pub struct Totals {
 pub struct LinkCounters {
     /// Messages passed to connections.
     pub messages_sent: u64,
-    /// Bytes in these messages.
+    /// Bytes in the messages that were sent.
     pub bytes_sent: u64,
     /// Messages that arrived and were not dropped by a fault.
     pub messages_received: u64,
-    /// Bytes in these messages.
+    /// Bytes in the messages that were received.
     pub bytes_received: u64,
     /// Messages dropped by injected faults, outgoing or incoming.
     pub dropped_by_fault: u64,
@@ -197,9 +198,9 @@ pub struct LinkCounters {
 /// The members of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfigurationReport {
-    /// The first index at which it applies.
+    /// The first index at which the configuration applies.
     pub index: u64,
-    /// Whether it is a joint configuration, in which both sets of voters decide.
+    /// Whether this is a joint configuration, in which both sets of voters decide.
     pub joint: bool,
     /// The members, sorted by id.
     pub members: Vec<MemberReport>,
@@ -215,11 +216,11 @@ pub struct ConfigurationReport {
 /// A member of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberReport {
-    /// Its node id, which is never reused.
+    /// The member's node id, which is never reused.
     pub id: u64,
-    /// Its address, as `host:port`.
+    /// The member's address, as `host:port`.
     pub address: String,
-    /// `voter`, or another name of a [`MemberRole`].
+    /// The member's role: `voter`, or another name of a [`MemberRole`].
     #[serde(rename = "standing")]
     pub member_role: String,
 }

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 pub struct Version {
     /// The release, for people.
     pub release: String,
-    /// The versions of the messages between nodes that it speaks.
+    /// The versions of the messages between nodes that the program speaks.
     pub wire: WireVersions,
-    /// The format of its logs.
+    /// The format of the program's logs.
     pub log_format: u32,
-    /// The format of its snapshots.
+    /// The format of the program's snapshots.
     pub snapshot_format: u32,
 }
 
@@ -29,7 +29,7 @@ impl WireVersions {
     /// The versions that this program supports.
     pub const OURS: Self = Self { oldest: 7, newest: 7 };
 
-    /// The newest version that both speak, if there is one.
+    /// The newest version that both ranges include, if there is one.
     pub fn agree(self, other: Self) -> Option<u32> {
         Some(self.newest.min(other.newest)).filter(|version| *version >= self.oldest.max(other.oldest))
     }
@@ -47,7 +47,7 @@ impl std::fmt::Display for WireVersions {
 }
 
 impl Version {
-    /// Describes its storage formats.
+    /// Describes the program's storage formats.
     pub fn formats(&self) -> String {
         format!("log format {} and snapshot format {}", self.log_format, self.snapshot_format)
     }

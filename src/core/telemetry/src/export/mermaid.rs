@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use super::{arrows, places};
 use crate::event::{Event, EventKind};
 
-/// Longer diagrams do not fit into a document, and viewers refuse them.
+/// The maximum number of lines in a diagram. Longer diagrams do not fit into a document, and viewers refuse them.
 const MAX_LINES: usize = 500;
 
 /// The events as a sequence diagram in [Mermaid](https://mermaid.js.org)'s language. Times are lost; only the order of

@@ -56,7 +56,7 @@ struct Arrow<'a> {
 }
 
 impl<'a> Arrow<'a> {
-    /// The end that is known; both have the message's name.
+    /// The sending or the arrival of the message, whichever is known. Both events have the message's name.
     fn event(&self) -> Option<&'a Event> {
         self.sent.or(self.received)
     }

@@ -5,7 +5,8 @@ use serde_json::{Value, json};
 use super::{arrows, places};
 use crate::event::{Event, EventKind};
 
-/// Messages take no time at their ends, but the viewer draws arrows only between things that last.
+/// The duration that is shown for sending or receiving a message, in microseconds. These events take no time, but the
+/// viewer draws arrows only between things that last.
 const MESSAGE_US: f64 = 0.9;
 
 /// The events for Perfetto's viewer: a process for each place, a thread in it for each kind of event, and an arrow for

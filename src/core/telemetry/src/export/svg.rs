@@ -15,7 +15,7 @@ const RIGHT: f64 = 40.0;
 const TOP: f64 = 40.0;
 const LEGEND: f64 = 24.0;
 
-/// More arrows than this cannot be told apart.
+/// The maximum number of arrows in a drawing. More cannot be told apart.
 const MAX_ARROWS: usize = 1500;
 
 /// Draws the events: a lane for each place, an arrow for each message, in the colour of its phase according to `kinds`.
@@ -125,7 +125,7 @@ fn step_of(span: u64) -> u64 {
     steps.into_iter().find(|step| span / step <= 10).unwrap_or(u64::MAX)
 }
 
-/// The same colours as in the web UI.
+/// The colour of a message's arrow, as in the web UI.
 fn colour_of(message: &Event, kinds: &[MessageKind]) -> &'static str {
     let kind = kinds.iter().find(|kind| Some(kind.name) == message.message.as_deref());
     let is_heartbeat = |kind: &MessageKind| kind.heartbeat == Heartbeat::IfNoSlots && message.slots.is_none();
