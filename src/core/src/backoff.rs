@@ -12,7 +12,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// The delay after this number of doublings. Only the first 16 count, which is far beyond the usual limits.
+    /// The delay after this number of doublings. Only the first 16 doublings count, which is far beyond the usual
+    /// limits.
     pub fn delay(self, doublings: u32) -> Duration {
         self.first.saturating_mul(1 << doublings.min(16)).min(self.limit)
     }

@@ -62,7 +62,8 @@ impl SigningKey {
     }
 }
 
-/// AWS-LC does not build for WebAssembly. This is slower, and makes the same signatures.
+/// Signing on WebAssembly, for which AWS-LC does not build. This implementation is slower, and makes the same
+/// signatures.
 #[cfg(target_family = "wasm")]
 impl SigningKey {
     fn new(seed: [u8; 32]) -> Self {
@@ -182,7 +183,7 @@ impl fmt::Debug for Signature {
     }
 }
 
-/// The scheme, and the 32 bytes of the key.
+/// A public key is encoded as its scheme and its 32 bytes.
 impl Encode for PublicKey {
     fn encode(&self, buf: &mut BytesMut) {
         buf.put_u8(match self.0 {
@@ -279,14 +280,14 @@ impl Keys {
         Self(Arc::new(ring))
     }
 
-    /// The same keys with a trusted checkpoint. It is kept with them so that no chain of configurations is checked
-    /// without it.
+    /// Returns these keys with a trusted checkpoint. The checkpoint is kept with the keys, so that no chain of
+    /// configurations is checked without it.
     #[must_use]
     pub fn trusting(&self, checkpoint: TrustedCheckpoint) -> Self {
         Self(Arc::new(KeyRing { checkpoint, ..KeyRing::clone(&self.0) }))
     }
 
-    /// See [`trusting`](Self::trusting).
+    /// The trusted checkpoint: see [`trusting`](Self::trusting).
     pub fn checkpoint(&self) -> TrustedCheckpoint {
         self.0.checkpoint
     }

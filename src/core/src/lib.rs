@@ -6,7 +6,7 @@
 //!
 //! # A minimal protocol
 //!
-//! This one orders commands on a single node, and keeps no log.
+//! This protocol orders commands on a single node, and keeps no log.
 //!
 //! ```
 //! use std::sync::Arc;
@@ -92,7 +92,8 @@
 //!
 //! The code that drives a protocol (`consensusctl-engine` in nodes and in the simulator) must do six things:
 //!
-//! 1. Start it with [`Protocol::recover`], from the newest durable snapshot and *all* durable records, in order.
+//! 1. Start the protocol with [`Protocol::recover`], from the newest durable snapshot and *all* durable records, in
+//!    order.
 //! 2. Call [`Protocol::handle`] with each input and a `now` that never goes backward. When [`Protocol::deadline`] has
 //!    passed, call it with [`Input::Timeout`]; an early timeout does nothing.
 //! 3. Write `records` to the log in order, and report [`Input::Durable`] when they are on disk, never before.

@@ -77,7 +77,8 @@ impl DataId {
     /// 6429.
     pub const MAX_INCARNATION: u64 = 1 << 47;
 
-    /// The id of a directory that is created later: when, in milliseconds since the Unix epoch, and a random number.
+    /// The id of a directory that is created after the bootstrap. The id consists of the time of creation, in
+    /// milliseconds since the Unix epoch, and a random number.
     pub const fn new(created_ms: u64, random: u16) -> Self {
         Self(created_ms << 16 | random as u64)
     }
@@ -92,15 +93,15 @@ impl DataId {
         }
     }
 
-    /// What the incarnations of a node with this directory begin with. A node that has lost its data must not use an
-    /// incarnation again, because it is part of the ids of its commands.
+    /// The number at which the incarnations of a node with this directory begin. A node that has lost its data must not
+    /// use an incarnation again, because the ids of its commands contain the incarnation.
     pub const fn first_incarnation(self) -> u64 {
         self.0 >> 16
     }
 }
 
-/// A slot that a replica knew to be committed while it was in the slot's own epoch. Every leader from that epoch on has
-/// it.
+/// A slot that a replica knew to be committed while the replica was in the slot's own epoch. Every leader from that
+/// epoch on has the slot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct CommitPoint {
     /// The epoch in which the slot was proposed.
@@ -184,11 +185,11 @@ pub enum Ticket {
 /// each id once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Encode, Decode)]
 pub struct RequestId {
-    /// The node (or, where clients sign their requests, the client) that proposed it.
+    /// The node (or, where clients sign their requests, the client) that proposed the request.
     pub origin: NodeId,
-    /// Grows with every start of the origin.
+    /// The origin's incarnation, which grows with every start of the origin.
     pub incarnation: u64,
-    /// Grows by one with every proposal of that incarnation.
+    /// The number of the proposal, which grows by one with every proposal of the incarnation.
     pub counter: u64,
 }
 

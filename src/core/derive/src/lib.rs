@@ -6,7 +6,7 @@ use syn::{
     Attribute, Data, DeriveInput, Error, Fields, Ident, LitInt, Variant, parse_macro_input, parse_quote,
 };
 
-/// Marks the error in the encoding of a `Result`, so no variant may have it.
+/// The tag that marks the error in the encoding of a `Result`. No variant may have this tag.
 const ERROR_TAG: u8 = 255;
 
 /// Derives `Encode`, and for an enum also `Tagged`.
@@ -97,7 +97,7 @@ fn implement(mut input: DeriveInput, trait_path: &TokenStream, method: &TokenStr
 
 /// A struct, or the values of an enum that have one tag.
 struct Case {
-    /// `None` for a struct.
+    /// The tag of the variant; `None` for a struct.
     tag: Option<u8>,
     /// Both a pattern and a constructor, such as `Self::Put { key: field0, value: field1 }`.
     shape: TokenStream,
@@ -153,7 +153,7 @@ fn cases(input: &DeriveInput) -> syn::Result<Vec<Case>> {
     Ok(cases)
 }
 
-/// The compiler accepts `#[codec(…)]` anywhere, but only variants have options.
+/// Refuses misplaced attributes. The compiler accepts `#[codec(…)]` anywhere, but only variants have options.
 fn refuse_attributes(attributes: &[Attribute]) -> syn::Result<()> {
     let found = attributes.iter().find(|attribute| attribute.path().is_ident("codec"));
     found

@@ -4,18 +4,19 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Whether an attack leaves proof of itself with the honest replicas. Assumes that the replica attacks on every
-/// occasion, that clients send requests, and that its messages arrive.
+/// Whether an attack leaves proof with the honest replicas. Assumes that the replica attacks on every occasion, that
+/// clients send requests, and that its messages arrive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Proof {
     /// The replica soon signs messages that contradict each other, and an honest replica notices: while it leads or, at
-    /// the latest, while it follows. So an honest replica ends up with evidence against it.
+    /// the latest, while it follows. So an honest replica ends up with evidence against the attacker.
     Due,
     /// The replica may or may not contradict itself, depending on chance and on what others do.
     Possible,
     /// The replica signs only messages that an honest replica might sign as well, or nothing that counts. At most,
-    /// others can suspect it; evidence against it would be a bug in the replica that holds it.
+    /// others can suspect the attacker. Evidence against the attacker would be a bug in the replica that holds the
+    /// evidence.
     Never,
 }
 
@@ -33,19 +34,19 @@ impl Proof {
 /// A kind of attack that a protocol supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AttackKind {
-    /// Its name on the command line, such as `equivocate`.
+    /// The attack's name on the command line, such as `equivocate`.
     pub name: &'static str,
-    /// Whether it leaves proof of itself.
+    /// Whether the attack leaves proof with the honest replicas.
     pub proof: Proof,
-    /// What it does, in one line of help text.
+    /// What the attack does, in one line of help text.
     pub summary: &'static str,
-    /// What it can be aimed at, such as `client=ID or key=PREFIX`, as help text; `None` if it cannot be aimed.
+    /// What the attack can be aimed at, such as `client=ID or key=PREFIX`, as help text; `None` if it cannot be aimed.
     pub aim: Option<&'static str>,
 }
 
 impl AttackKind {
-    /// An attack on the operator, which any protocol can list. The node runs it, because the replica knows only a part
-    /// of the status.
+    /// The attack that reports a false status to the operator. Any protocol can list this attack. The node runs the
+    /// attack, because the replica knows only a part of the status.
     pub const FALSE_STATUS: Self = Self::new(
         "false-status",
         Proof::Never,
@@ -57,7 +58,7 @@ impl AttackKind {
         Self { name, proof, summary, aim: None }
     }
 
-    /// The same attack, but one that can be aimed.
+    /// Lets this kind of attack be aimed. `aim` describes the possible targets, as help text.
     #[must_use]
     pub const fn aimed_at(self, aim: &'static str) -> Self {
         Self { aim: Some(aim), ..self }
@@ -76,10 +77,10 @@ pub struct Attack {
     /// On how many of a thousand occasions the replica attacks; on the others it behaves honestly.
     #[serde(default = "always")]
     pub per_mille: u16,
-    /// The first epoch in which it attacks; before, it is honest.
+    /// The first epoch in which the replica attacks. In earlier epochs, the replica is honest.
     #[serde(default)]
     pub from_epoch: u64,
-    /// Seeds its random choices.
+    /// The seed for the adversary's random choices.
     pub seed: u64,
 }
 
@@ -89,7 +90,7 @@ const fn always() -> u16 {
 }
 
 impl Attack {
-    /// The replica attacks on every occasion.
+    /// The value of `per_mille` with which the replica attacks on every occasion.
     pub const ALWAYS: u16 = 1000;
 
     /// Attacks on every occasion, from the first epoch on, without a target.
@@ -97,7 +98,7 @@ impl Attack {
         Self { attack_kind: attack_kind.into(), aim: None, per_mille: Self::ALWAYS, from_epoch: 0, seed }
     }
 
-    /// The same attack, aimed at a target.
+    /// Aims this attack at a target.
     #[must_use]
     pub fn aimed_at(self, aim: impl Into<String>) -> Self {
         Self { aim: Some(aim.into()), ..self }
@@ -125,7 +126,8 @@ impl Attack {
     }
 }
 
-/// For example `censor client=1001, 50 % of the time, from view 3`. Says "view" for an epoch, as BFT protocols do.
+/// Describes the attack, for example as `censor client=1001, 50 % of the time, from view 3`. Says "view" for an epoch,
+/// as BFT protocols do.
 impl fmt::Display for Attack {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.attack_kind)?;

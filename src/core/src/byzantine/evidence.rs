@@ -13,7 +13,7 @@ pub struct TrustedCluster {
     pub cluster_id: u64,
     /// The bootstrap members, in ascending order of ids. They certify the later configurations.
     pub members: Vec<NodeId>,
-    /// Their public keys, those of clients, and the checkpoint that later members must agree with.
+    /// The public keys of the bootstrap members and of clients, and the checkpoint that later members must agree with.
     pub keys: Keys,
 }
 
@@ -22,7 +22,7 @@ pub struct TrustedCluster {
 pub struct ProvenMembers {
     /// The configuration. The bootstrap configuration has neither addresses nor keys.
     pub configuration: Configuration,
-    /// The checkpoint that names it, and accepts no weaker one.
+    /// The checkpoint that names the configuration, and accepts no weaker configuration.
     pub checkpoint: TrustedCheckpoint,
 }
 
@@ -31,7 +31,7 @@ pub struct ProvenMembers {
 pub struct Proofs {
     /// The pieces of evidence, by the id of the accused.
     pub pieces: Vec<Bytes>,
-    /// Proves who became a member later, for pieces from that time. Empty if there was no membership change.
+    /// The proof of the later configurations, for evidence from their time. Empty if there was no membership change.
     pub members: Bytes,
 }
 
@@ -42,9 +42,9 @@ pub struct Judgement {
     pub accused: NodeId,
     /// What the accused did, such as `two PREPAREs for view 0, sequence 7`.
     pub charge: String,
-    /// The epoch in question, if any.
+    /// The epoch that the charge is about, if any.
     pub epoch: Option<u64>,
-    /// The index in question, if any.
+    /// The index that the charge is about, if any.
     pub index: Option<u64>,
     /// What the proof assumes in addition to valid signatures.
     pub provided: Option<&'static str>,
@@ -57,16 +57,16 @@ pub struct Judgement {
 pub struct Statement {
     /// The kind of message, such as `PREPARE`.
     pub title: &'static str,
-    /// The names and values of its fields, in order.
+    /// The names and values of the message's fields, in order.
     pub fields: Vec<(&'static str, FieldValue)>,
 }
 
 /// The value of a field, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FieldValue {
-    /// Printed as it is.
+    /// A single value, printed as it is.
     One(String),
-    /// Printed with semicolons, or as `none`.
+    /// Several values, printed with semicolons. An empty list is printed as `none`.
     List(Vec<String>),
 }
 

@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::{Decode, DecodeError, Encode, Reader, Tagged, put_bytes};
 
-/// Implements both traits for types without parameters, with one expression for each direction.
+/// Implements `Encode` and `Decode` for types without parameters, with one expression for each direction.
 macro_rules! primitives {
     ($($type:ty: |$value:ident, $buf:ident| $encode:expr, |$reader:ident| $decode:expr;)*) => {$(
         impl Encode for $type {
@@ -83,7 +83,7 @@ impl Decode for u8 {
     }
 }
 
-/// Without a length.
+/// An array is encoded as its bytes, without a length.
 impl<const N: usize> Encode for [u8; N] {
     fn encode(&self, buf: &mut BytesMut) {
         buf.put_slice(self);

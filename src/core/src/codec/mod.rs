@@ -21,10 +21,10 @@ use crate::text::counted;
 /// overflow the stack.
 const MAX_DEPTH: usize = 128;
 
-/// Larger encodings are not copied.
+/// The largest encoding that is copied out of the scratch buffer, in bytes.
 const MAX_SCRATCH_BYTES: usize = 16 << 10;
 
-/// For how many items the standard library allocates at least.
+/// The least number of items for which the standard library allocates a list.
 const MIN_LIST_CAPACITY: usize = 4;
 const MIN_MAP_CAPACITY: usize = 11;
 
@@ -111,8 +111,8 @@ pub trait Decode: Sized {
     }
 }
 
-/// An enum whose encoding begins with a tag below 255. A `Result` of it needs no tag of its own: 255 marks an error.
-/// Deriving [`Encode`] for an enum implements this, too.
+/// An enum whose encoding begins with a tag below 255. A `Result` of such an enum needs no tag of its own: 255 marks an
+/// error. Deriving [`Encode`] for an enum implements this trait, too.
 pub trait Tagged {}
 
 /// Why bytes are not a value.
@@ -155,7 +155,8 @@ impl Reader {
         Self { rest: bytes, total, containers: 0, recursions: 0, memory_left: max_memory }
     }
 
-    /// Counts the memory of a collection with room for `count` items. Unless it is empty, it has room for `min_count`.
+    /// Counts the memory of a collection with room for `count` items. A collection that is not empty has room for at
+    /// least `min_count`.
     fn charge<T>(&mut self, count: usize, min_count: usize) -> Result<(), DecodeError> {
         let capacity = if count == 0 { 0 } else { count.max(min_count) };
         let left = self.memory_left.checked_sub(capacity.saturating_mul(size_of::<T>()));
@@ -229,7 +230,7 @@ impl Reader {
         self.container(|reader| (0..count).map(|_| reader.item()).collect())
     }
 
-    /// Takes an item of a list. It must consume input, or the size of the input would not bound time and memory.
+    /// Takes an item of a list. The item must consume input, or the size of the input would not bound time and memory.
     fn item<T: Decode>(&mut self) -> Result<T, DecodeError> {
         let before = self.remaining();
         let item = T::decode(self)?;

@@ -15,11 +15,11 @@ pub(super) enum Domain {
     Origin = 12,
     /// Some consecutive numbers of a reply cache, with their replies.
     ReplyBlock = 14,
-    /// All such blocks.
+    /// All blocks of a reply cache.
     ReplyCache = 15,
     /// Piece 0 of a simple state machine's snapshot.
     Manifest = 254,
-    /// One of its other pieces.
+    /// Any piece of a simple state machine's snapshot after piece 0.
     Piece = 255,
 }
 

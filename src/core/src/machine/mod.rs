@@ -4,14 +4,16 @@
 //! because the state machine is deterministic: it reads no clock, disk or random numbers, and iterates only over
 //! ordered collections (Schneider, "Implementing Fault-Tolerant Services Using the State Machine Approach", 1990).
 //!
-//! There are two ways to write one:
+//! There are two ways to write a state machine:
 //!
 //! - [`SimpleStateMachine`] has two methods. Each snapshot encodes the whole state, so it suits states of a few
 //!   megabytes.
-//! - [`StateMachine`] has its own snapshot format, and can do work in the background. The key-value store is one.
+//! - [`StateMachine`] has its own snapshot format, and can do work in the background. The key-value store implements
+//!   this trait.
 //!
-//! Neither needs to detect duplicates. The engine applies each request at most once, and keeps a [`ClientTable`] for
-//! that. The table is replicated, too: with the state machine, it forms the [`State`] that digests and snapshots cover.
+//! Neither kind needs to detect duplicates. The engine applies each request at most once, and keeps a [`ClientTable`]
+//! for that. The table is replicated, too: with the state machine, it forms the [`State`] that digests and snapshots
+//! cover.
 //!
 //! `snapshot` and this file import each other, because [`StateMachine`] and [`Restore`] name each other's types.
 
@@ -46,7 +48,7 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     type Command: Sync;
     /// A request that only reads.
     type Query: Debug + Send + 'static;
-    /// The result of either. Under BFT, clients compare its encoding between replicas.
+    /// The result of a command or a query. Under BFT, clients compare the encoded replies of several replicas.
     type Reply: Encode + Decode + Clone + Debug + Send + 'static;
     /// Rebuilds a state from the pieces of a [`snapshot`](Self::snapshot).
     type Restore: Restore<Self>;
@@ -67,9 +69,9 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Applies the command of a committed proposal. Its bytes may also be a membership change, which the protocol has
-    /// already carried out, be empty as in a [barrier](crate::Output::barrier), or come from a Byzantine client: any
-    /// bytes must have a defined effect, and none may cause a panic.
+    /// Applies the command of a committed proposal. The bytes may also be a membership change, which the protocol has
+    /// already carried out. The bytes may be empty as in a [barrier](crate::Output::barrier), or come from a Byzantine
+    /// client. Any bytes must have a defined effect, and none may cause a panic.
     fn apply(&mut self, proposal: &Proposal, context: &mut Context<'_>) -> Self::Reply;
 
     /// Answers a query from the current state.
@@ -81,7 +83,8 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     /// The state in pieces of about `piece_bytes`. Equal states must have equal pieces.
     fn snapshot(state: &mut State<Self>, piece_bytes: usize) -> Arc<dyn Snapshot>;
 
-    /// Begins to restore the state at `index` that has this digest. `empty` has the settings and the members for it.
+    /// Begins to restore the state at `index` that has this digest. `empty` has the settings and the members for the
+    /// restored state.
     fn restore(empty: State<Self>, index: Index, digest: Digest) -> Self::Restore;
 
     /// Tells the state machine the members: before its first slot, and before each slot that changes them.
@@ -93,12 +96,12 @@ pub trait StateMachine: Clone + Debug + Default + Send + Sync + 'static {
     /// Called after the commands of each slot.
     fn end_slot(&mut self) {}
 
-    /// The approximate size of the state in bytes; 0 if it is not known. When it falls, the log is shortened.
+    /// The approximate size of the state in bytes; 0 if it is not known. When the size falls, the log is shortened.
     fn size_hint(&self) -> usize {
         0
     }
 
-    /// Whether a query may take long. It is then answered from a clone, on another thread.
+    /// Whether a query may take long. A slow query is answered from a clone, on another thread.
     fn is_slow(_query: &Self::Query) -> bool {
         false
     }
@@ -155,7 +158,7 @@ pub struct State<M> {
     pub applied: Index,
     /// The requests that were applied.
     pub clients: ClientTable,
-    /// The result of their commands.
+    /// The state machine, after the commands of all applied slots.
     pub machine: M,
 }
 
@@ -168,12 +171,12 @@ impl<M: StateMachine> State<M> {
         Self { applied: Index::ZERO, clients, machine }
     }
 
-    /// See [`StateMachine::digest`].
+    /// The digest of the state: see [`StateMachine::digest`].
     pub fn digest(&mut self) -> Digest {
         M::digest(self)
     }
 
-    /// See [`StateMachine::snapshot`]. The pieces have the usual size.
+    /// The state in pieces: see [`StateMachine::snapshot`]. The pieces have the usual size.
     pub fn snapshot(&mut self) -> Arc<dyn Snapshot> {
         M::snapshot(self, PIECE_BYTES)
     }
@@ -193,8 +196,8 @@ impl<M> DerefMut for State<M> {
     }
 }
 
-/// Follows the state machine of one replica, for example to feed watches. It is not replicated, and runs on the thread
-/// that applies commands, so it must not block.
+/// Follows the state machine of one replica, for example to feed watches. An observer is not replicated, and runs on
+/// the thread that applies commands, so it must not block.
 pub trait Observer<M: StateMachine> {
     /// The replica has started. Its log ends at `_last`, and an earlier incarnation may have applied the slots up to there.
     fn on_recovered(&mut self, _last: Index) {}

@@ -1,4 +1,4 @@
-//! [`ReplyCache`]: the numbers of a counter that were executed last, with the replies.
+//! [`ReplyCache`]: the numbers of a client's most recently executed requests, with their replies.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +13,18 @@ use crate::{Decode, DecodeError, Digest, Encode, Reader};
 /// are hashed again, not up to a megabyte of replies.
 const BLOCK: u64 = 32;
 
-/// How much is kept.
+/// The limits on how much a reply cache keeps.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplyLimits {
     /// The size of the window, which ends at the newest executed number. Nothing is known about older numbers.
     pub window: u64,
     /// The maximum size of a kept reply. If a reply is larger, only the fact of its execution is kept.
     pub reply_bytes: usize,
-    /// The maximum total size of the kept replies. If they exceed it, the oldest are dropped first.
+    /// The maximum total size of the kept replies. Above this size, the oldest replies are dropped first.
     pub total_bytes: usize,
 }
 
-/// The executed numbers within the window, with their encoded replies; `None` if a reply is not kept.
+/// The numbers of the executed requests within a window, each with its encoded reply if that reply is kept.
 #[derive(Clone, Debug, Default)]
 pub struct ReplyCache {
     kept: OrdMap<u64, Option<Bytes>>,
@@ -33,21 +33,21 @@ pub struct ReplyCache {
     hashed: BTreeMap<u64, Digest>,
 }
 
-/// What is known about a number.
+/// What a reply cache knows about the number of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
-    /// It was not executed.
+    /// The request was not executed.
     New,
-    /// It was executed, with this reply.
+    /// The request was executed, with this reply.
     Reply(Bytes),
-    /// It was executed, but the reply is not kept.
+    /// The request was executed, but the reply is not kept.
     Lost,
-    /// It is behind the window.
+    /// The request's number is behind the window, so nothing is known about the request.
     TooOld,
 }
 
 impl ReplyCache {
-    /// What is known about a number.
+    /// What the cache knows about the request with this number.
     pub fn find(&self, number: u64, limits: ReplyLimits) -> Lookup {
         match self.kept.get(&number) {
             Some(Some(reply)) => Lookup::Reply(reply.clone()),

@@ -21,9 +21,9 @@ use crate::{Decode, DecodeError, Digest, Encode, Index, MembershipChange, Propos
 
 const COMMAND: u8 = 0;
 
-/// A deterministic state machine that is small enough to be encoded for every snapshot and every checkpoint. Each is a
-/// [`StateMachine`]. [`Default`] is the state before the first command. A snapshot cannot be restored if the state
-/// breaks the limits of [`Decode`], for example as a long linked list.
+/// A deterministic state machine that is small enough to be encoded for every snapshot and every checkpoint. Each
+/// simple state machine is also a [`StateMachine`]. [`Default`] is the state before the first command. A snapshot
+/// cannot be restored if the state breaks the limits of [`Decode`], for example as a long linked list.
 ///
 /// Callers get a `Result`. Under BFT, its error answers an [`UnknownCommand`]. Under crash faults, such a command
 /// [stops the node](StateMachine::check_command).
@@ -54,17 +54,17 @@ pub trait SimpleStateMachine: Encode + Decode + Clone + Debug + Default + Send +
     type Command: Encode + Decode + Debug + Sync;
     /// A request that only reads.
     type Query: Debug + Send + 'static;
-    /// The result of either. Its default is the reply to a membership change, and to a barrier.
+    /// The result of a command or a query. The default value is the reply to a membership change, and to a barrier.
     type Reply: Encode + Decode + Clone + Debug + Default + Send + 'static;
 
-    /// Applies a command. It must not panic, or every replica would, again after each restart.
+    /// Applies a command. This method must not panic: every replica would panic, and again after each restart.
     fn apply(&mut self, command: Self::Command) -> Self::Reply;
 
     /// Answers a query from the current state.
     fn query(&self, query: &Self::Query) -> Self::Reply;
 }
 
-/// `None` for a barrier and for a membership change, which do not concern the state machine.
+/// Decodes a command. Returns `None` for a barrier and for a membership change, which do not concern the state machine.
 fn decode_command<S: SimpleStateMachine>(bytes: &Bytes) -> Result<Option<S::Command>, UnknownCommand> {
     match bytes.first().copied() {
         None | Some(MembershipChange::COMMAND) => Ok(None),
@@ -117,7 +117,7 @@ impl<S: SimpleStateMachine> StateMachine for S {
         state.snapshot().digest()
     }
 
-    /// The digest covers the division into pieces, so their size is fixed.
+    /// Ignores the requested size of pieces. Their size is fixed, because the digest covers the division into pieces.
     fn snapshot(state: &mut State<Self>, _piece_bytes: usize) -> Arc<dyn Snapshot> {
         let mut buf = BytesMut::new();
         state.clients.encode(&mut buf);

@@ -18,7 +18,8 @@ pub const MAX_PIECE_BYTES: usize = 12 * 1024 * 1024;
 /// The maximum size of what [`Snapshot::shared_with`] returns.
 pub const MAX_SHARED_BYTES: usize = 512;
 
-/// A [`State`] that no longer changes, in pieces. Another thread writes or sends them while the replica continues.
+/// A [`State`] that no longer changes, in pieces. Another thread writes or sends the pieces while the replica
+/// continues.
 pub trait Snapshot: Debug + Send + Sync {
     /// The last slot that the state includes.
     fn index(&self) -> Index;
@@ -32,8 +33,8 @@ pub trait Snapshot: Debug + Send + Sync {
     /// Returns a piece of at most [`MAX_PIECE_BYTES`]; `None` if it does not exist.
     fn piece(&self, number: u32) -> Option<Bytes>;
 
-    /// Which parts this state shares with the one whose piece 0 is `manifest`, in at most [`MAX_SHARED_BYTES`]. A
-    /// replica that has this state need not fetch them (TOCS §5.3.2).
+    /// Which parts this state shares with the state whose piece 0 is `manifest`, in at most [`MAX_SHARED_BYTES`]. A
+    /// replica that has this state need not fetch the shared parts (TOCS §5.3.2).
     fn shared_with(&self, _manifest: Bytes) -> Bytes {
         Bytes::new()
     }
@@ -56,8 +57,8 @@ pub trait Restore<M>: Debug + Send {
     /// A piece that was decoded and hashed, but not checked.
     type Piece: Send;
 
-    /// Does the work that needs none of the other pieces, so that several threads can share it. `empty` is the state
-    /// with which the restore has begun.
+    /// Decodes and hashes a piece. This work needs none of the other pieces, so several threads can share it. `empty`
+    /// is the state with which the restore has begun.
     fn decode(empty: &State<M>, number: u32, piece: Bytes) -> Self::Piece;
 
     /// Adds the next piece. An error changes nothing, and the piece may be fetched from another source.
@@ -66,7 +67,7 @@ pub trait Restore<M>: Debug + Send {
     /// Returns the state after all pieces were added.
     fn finish(self) -> Result<State<M>, RestoreError>;
 
-    /// What [`add`](Self::add) passes to [`decode`](Self::decode).
+    /// The empty state that [`add`](Self::add) passes to [`decode`](Self::decode).
     fn empty(&self) -> &State<M>;
 
     /// Decodes and adds the next piece.

@@ -22,11 +22,11 @@ pub struct MembershipRequest {
 /// A member as it should be.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DesiredMember {
-    /// An existing member, or an id that was never used.
+    /// The id of an existing member, or an id that was never used.
     pub id: NodeId,
-    /// Its address as `host:port`; `None` to keep the one that it has.
+    /// The member's address as `host:port`; `None` to keep the current address.
     pub address: Option<String>,
-    /// Whether it should vote.
+    /// Whether the member should vote.
     pub votes: bool,
 }
 

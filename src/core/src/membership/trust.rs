@@ -22,18 +22,18 @@ use crate::types::{Digest, Index};
 pub struct TrustedCheckpoint {
     /// The index of the configuration; zero for the bootstrap configuration.
     pub index: Index,
-    /// The digest of all configurations up to it, and of the states with which they begin.
+    /// The digest of all configurations up to `index`, and of the states with which they begin.
     pub digest: Digest,
-    /// The least f that is accepted.
+    /// The least number of faults, f, that a configuration must tolerate to be trusted.
     pub min_faults: usize,
 }
 
 impl TrustedCheckpoint {
     /// The operator's checkpoint, or a later one that a client has `saved`. The least f stays the operator's.
     ///
-    /// A saved checkpoint is only as good as the one from which it was verified, whose index is `verified_from`. So it
-    /// counts no longer once the operator provides a later one. Otherwise, a formerly trusted node could plant a
-    /// configuration with a high index, and be believed for ever.
+    /// A saved checkpoint is only as good as the checkpoint from which it was verified, whose index is `verified_from`.
+    /// So the saved checkpoint no longer counts once the operator provides a checkpoint after that index. Otherwise, a
+    /// formerly trusted node could plant a configuration with a high index, and be believed for ever.
     #[must_use]
     pub fn or_saved(self, saved: Self, verified_from: Index) -> Self {
         let counts = saved.index > self.index && verified_from >= self.index;
@@ -56,16 +56,16 @@ impl TrustedCheckpoint {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Distrust {
-    /// Its `index` is below the `trusted` one of the checkpoint.
+    /// The configuration's `index` is below the index of the `trusted` checkpoint.
     #[error("configuration {index} is older than the trusted configuration {trusted}")]
     Outdated { index: Index, trusted: Index },
-    /// It tolerates fewer faults than the checkpoint's `min_faults`.
+    /// The configuration tolerates fewer faults than the checkpoint's `min_faults`.
     #[error(
         "configuration {index} tolerates fewer faults than the {min_faults} that the trusted checkpoint demands; if the cluster was \
          made smaller on purpose, use the operator's newest configuration file"
     )]
     TooWeak { index: Index, min_faults: usize },
-    /// Two conflicting histories both have valid certificates. One has a configuration at `index`.
+    /// Two conflicting histories both have valid certificates. One of the histories has a configuration at `index`.
     #[error("configuration {index} conflicts with another valid one: more than f replicas are Byzantine")]
     Conflict { index: Index },
 }

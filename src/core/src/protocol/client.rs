@@ -19,7 +19,7 @@ use crate::{Configuration, Distrust, Keys, NodeId, RequestId, Time, TrustedCheck
 /// checked. The client may forget everything but its [checkpoint](Self::checkpoint) at a restart, as long as the next
 /// incarnation has a larger number.
 pub trait VotingClient: Send + 'static {
-    /// The protocol of the replicas that it talks to.
+    /// The protocol of the replicas that the client talks to.
     type Protocol: Protocol;
 
     /// Creates the client.
@@ -27,8 +27,8 @@ pub trait VotingClient: Send + 'static {
     where
         Self: Sized;
 
-    /// Becomes the client's next incarnation. It has no commands, but trusts exactly what it trusted before, and has
-    /// the same checker.
+    /// Starts the client's next incarnation. The new incarnation has no commands, but trusts exactly what the client
+    /// trusted before, and has the same checker.
     fn start_incarnation(&mut self, incarnation: u64);
 
     /// The newest configuration that the client has verified or was given.
@@ -36,8 +36,9 @@ pub trait VotingClient: Send + 'static {
         TrustedCheckpoint::default()
     }
 
-    /// Takes the least f of a checkpoint from the operator, and its configuration unless the client knows a later one.
-    /// It asks `contacts` for the proof of that configuration.
+    /// Adopts a checkpoint from the operator. The client takes the checkpoint's `min_faults`, and also its
+    /// configuration unless the client knows a later one. The client asks `contacts` for the proof of that
+    /// configuration.
     fn trust(
         &mut self,
         _now: Time,
@@ -55,8 +56,8 @@ pub trait VotingClient: Send + 'static {
     /// The checker for replies. It remains valid across membership changes.
     fn checker(&self) -> <Self::Protocol as Protocol>::Checker;
 
-    /// The members as this client currently knows them: whom it needs links to. It returns the same [`Arc`] until this
-    /// changes.
+    /// The members as this client currently knows them, and needs links to. Returns the same [`Arc`] until the
+    /// configuration changes.
     fn configuration(&self) -> &Arc<Configuration>;
 
     /// Proposes these commands. Their ids must contain this client's id and incarnation, and counters that were not
@@ -75,7 +76,7 @@ pub trait VotingClient: Send + 'static {
     /// Asks the replicas for a newer configuration.
     fn look_for_members(&mut self, _now: Time, _out: &mut ClientOutput<MessageOf<Self>>) {}
 
-    /// Handles a timeout. An early one does nothing.
+    /// Handles a timeout. An early timeout does nothing.
     fn on_timeout(&mut self, now: Time, out: &mut ClientOutput<MessageOf<Self>>);
 
     /// When a request must be resent or given up.
@@ -87,9 +88,9 @@ pub trait VotingClient: Send + 'static {
 pub struct ClientSetup {
     /// The client's id: a member's id if that node acts for its own callers, otherwise an id above all members'.
     pub id: NodeId,
-    /// Grows with every start of the client.
+    /// The client's incarnation, which grows with every start of the client.
     pub incarnation: u64,
-    /// Part of everything that the client signs.
+    /// The id of the cluster, which is part of everything that the client signs.
     pub cluster_id: u64,
     /// The bootstrap configuration. The client follows all later ones by their certificates.
     pub bootstrap: Configuration,
@@ -117,11 +118,12 @@ pub struct ClientOutput<M> {
     pub answers: Vec<(RequestId, Bytes)>,
     /// Proposals that the client gave up.
     pub rejected: Vec<(RequestId, Rejection)>,
-    /// Set if enough replicas report that they have dropped this client's incarnation, and all others up to this
-    /// number. They reject everything that is proposed in it; a new incarnation needs a higher number.
+    /// Set if enough replicas report that they have dropped this client's incarnation, and all other incarnations up to
+    /// this number. The replicas reject everything that is proposed in a dropped incarnation. A new incarnation needs a
+    /// higher number.
     pub ended: Option<u64>,
-    /// Replicas whose answer differs from the accepted one. Honest replicas never do this, but it proves nothing to
-    /// others.
+    /// Replicas whose answer differs from the accepted one. Honest replicas never dissent, but dissent proves nothing
+    /// to others.
     pub dissenters: BTreeSet<NodeId>,
 }
 

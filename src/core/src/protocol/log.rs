@@ -13,14 +13,14 @@ use super::snapshot::SnapshotMeta;
 use crate::{Lsn, NodeId};
 
 /// The size of the newest durable snapshot in bytes; zero if there is none. The limits of the log are in proportion to
-/// it, so that a write costs the same whatever the size of the state (Ongaro's dissertation, §5.1.2). Once the state has
-/// lost half of its size, that size is reported instead, until the next snapshot.
+/// this size, so that a write costs the same whatever the size of the state (Ongaro's dissertation, §5.1.2). Once the
+/// state has lost half of its size, the state's size is reported instead, until the next snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotSize(pub usize);
 
 impl SnapshotSize {
-    /// Reported instead of the size while the disk may lack space, until the next snapshot is durable. The log then keeps
-    /// as little as with a small state, for peers and for recycling.
+    /// The value that is reported instead of the size while the disk may lack space, until the next snapshot is
+    /// durable. The log then keeps as little as with a small state, for peers and for recycling.
     pub const NO_ROOM: Self = Self(0);
 
     /// Whether this size follows a lack of room. A snapshot that has failed is then not waited for: the state may have
@@ -35,20 +35,21 @@ impl SnapshotSize {
         self.0 / 3 * 2
     }
 
-    /// The bytes of log that every replica keeps before its snapshot, for peers of which it does not know yet that they
-    /// are behind.
+    /// The bytes of log that every replica keeps before its snapshot. This tail serves peers that are not yet known to
+    /// be behind.
     pub const fn tail(self) -> usize {
         self.0 / 8
     }
 
-    /// The bytes of log that are kept for a peer that is known to be behind. If it has missed more, the snapshot is
-    /// smaller.
+    /// The bytes of log that are kept for a peer that is known to be behind. If the peer has missed more, the snapshot
+    /// is smaller than the missed log.
     pub const fn most_missed(self) -> usize {
         self.0
     }
 
-    /// The same for a peer that is receiving a snapshot, or the log after it. Another snapshot would not help it, so
-    /// this only protects the disk from a peer that is slower than the writes.
+    /// The bytes of log that are kept for a peer that is receiving a snapshot, or the log after that snapshot. Another
+    /// snapshot would not help the peer, so this limit only protects the disk from a peer that is slower than the
+    /// writes.
     pub const fn most_missed_after_snapshot(self) -> usize {
         self.0.saturating_mul(4)
     }
@@ -57,16 +58,16 @@ impl SnapshotSize {
 /// A request to read durable records back from the log, to send their content to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordRequest {
-    /// The peer that they are for. Returned with the records.
+    /// The peer that the records are for. Returned with the records.
     pub peer: NodeId,
-    /// Their numbers.
+    /// The log sequence numbers of the records to read.
     pub ranges: Vec<RangeInclusive<Lsn>>,
 }
 
 /// The answer to a [`RecordRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadRecords {
-    /// The peer that they are for.
+    /// The peer that the records are for.
     pub peer: NodeId,
     /// The encoded records, in the order of the request. Empty if they cannot be read for now, or were deleted in the
     /// meantime.
@@ -84,9 +85,9 @@ pub struct Recovered<'a, R> {
     pub records: Box<dyn Iterator<Item = (Lsn, R)> + 'a>,
     /// The number of the next record.
     pub next_lsn: Lsn,
-    /// Executes the slot after the snapshot, or after the last one that it was called with. A protocol passes it the
+    /// Executes the next slot, beginning with the slot after the snapshot. A protocol calls this function with the
     /// slots that its records show to be committed, so that it need not keep them in memory.
-    /// [`Output::committed`](super::Output::committed) continues after the last of them.
+    /// [`Output::committed`](super::Output::committed) continues after the last of these slots.
     pub execute: Box<dyn FnMut(Committed) + 'a>,
 }
 

@@ -15,7 +15,8 @@ pub trait Message: Clone + Debug + Send + 'static {
     fn kind(&self) -> &'static str;
 
     /// The approximate size of the message on the network, in bytes. Used to limit a link's queue. The default does not
-    /// count what the message points to, so messages that carry commands or pieces of snapshots need their own.
+    /// count what the message points to, so messages that carry commands or pieces of snapshots need their own
+    /// implementation.
     fn size(&self) -> usize {
         size_of::<Self>()
     }
@@ -29,15 +30,16 @@ pub trait Message: Clone + Debug + Send + 'static {
 /// A kind of message, as the web UI and the pictures of runs need to know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct MessageKind {
-    /// As in [`Message::kind`].
+    /// The name of the kind, as in [`Message::kind`].
     pub name: &'static str,
-    /// As the paper writes it, such as `PRE-PREPARE`.
+    /// The name as the paper writes it, such as `PRE-PREPARE`.
     pub title: &'static str,
-    /// Decides the colour and shape of its arrows, and which messages can be their cause.
+    /// The phase that these messages belong to. The phase decides the colour and shape of their arrows, and which
+    /// messages can be their cause.
     pub phase: MessagePhase,
-    /// When such a message belongs to [`MessagePhase::Heartbeat`] instead.
+    /// When a message of this kind belongs to [`MessagePhase::Heartbeat`] instead of its own phase.
     pub heartbeat: Heartbeat,
-    /// Whether a linearizable read waits for it.
+    /// Whether a linearizable read waits for messages of this kind.
     pub serves_reads: bool,
 }
 
@@ -65,11 +67,12 @@ pub enum MessagePhase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Heartbeat {
-    /// It always belongs to its own phase.
+    /// The message always belongs to its own phase.
     Never,
-    /// If it is about no slots.
+    /// The message is a heartbeat if it is about no slots.
     IfNoSlots,
-    /// If it is about slots, but none beyond those of earlier such messages on its link.
+    /// The message is a heartbeat if it is about slots, but only about slots that earlier messages of its kind have
+    /// covered on its link.
     IfOldSlots,
 }
 
@@ -79,19 +82,19 @@ impl MessageKind {
         Self { name, title: name, phase, heartbeat: Heartbeat::Never, serves_reads: false }
     }
 
-    /// Says when it is only a heartbeat.
+    /// Sets when a message of this kind is only a heartbeat.
     #[must_use]
     pub const fn heartbeat(self, heartbeat: Heartbeat) -> Self {
         Self { heartbeat, ..self }
     }
 
-    /// Says that linearizable reads wait for it.
+    /// Says that linearizable reads wait for messages of this kind.
     #[must_use]
     pub const fn serving_reads(self) -> Self {
         Self { serves_reads: true, ..self }
     }
 
-    /// Says how the paper writes its name.
+    /// Sets the name as the paper writes it.
     #[must_use]
     pub const fn titled(self, title: &'static str) -> Self {
         Self { title, ..self }
@@ -101,29 +104,29 @@ impl MessageKind {
 /// What a message says, in a few numbers: cheap enough to record for every message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Outline {
-    /// The epoch that it belongs to, if any.
+    /// The epoch that the message belongs to, if any.
     pub epoch: Option<u64>,
-    /// The positions in the order that it is about.
+    /// The positions in the order that the message is about.
     pub scope: Scope,
-    /// What it says apart from that, such as `granted`; with [`number`](Self::number), what that number means.
+    /// What the message says in words, such as `granted`; with [`number`](Self::number), what that number means.
     pub what: &'static str,
     /// A number that follows `what`.
     pub number: Option<u64>,
-    /// The first bytes of the digest of what it is about, where replicas may contradict themselves.
+    /// The first bytes of the digest that the message is about, in protocols where replicas may contradict themselves.
     pub digest: Option<[u8; 4]>,
-    /// Whether it answers a request with no, such as a vote that is not granted.
+    /// Whether the message answers a request with no, such as a vote that is not granted.
     pub declines: bool,
 }
 
 /// The positions in the order that a message is about.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scope {
-    /// It is not about any slot.
+    /// The message is not about any slot.
     #[default]
     None,
-    /// From the first to the last of these.
+    /// The message is about a range of slots, given as the first and the last index.
     Slots(u64, u64),
-    /// Everything up to this one.
+    /// The message is about all slots up to this index.
     UpTo(u64),
 }
 
@@ -150,7 +153,7 @@ impl Outline {
         Self { number: Some(number), ..self }
     }
 
-    /// Adds the positions.
+    /// Adds the positions in the order that the message is about.
     #[must_use]
     pub const fn about(self, scope: Scope) -> Self {
         Self { scope, ..self }
@@ -163,7 +166,7 @@ impl Outline {
         Self { digest: Some([a, b, c, d]), ..self }
     }
 
-    /// The first and the last position that it is about.
+    /// The first and the last position that the message is about.
     pub const fn slots(&self) -> Option<(u64, u64)> {
         match self.scope {
             Scope::None => None,
@@ -177,7 +180,7 @@ impl Outline {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{kind} refused: {why}")]
 pub struct Refused {
-    /// As in [`Message::kind`].
+    /// The kind of the refused message, as in [`Message::kind`].
     pub kind: &'static str,
     /// The check that failed, for traces.
     pub why: &'static str,

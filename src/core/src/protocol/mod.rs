@@ -72,11 +72,11 @@ pub trait Protocol: Sized + Send + 'static {
         out: &mut Output<Self::Message, Self::Record>,
     );
 
-    /// When [`Input::Timeout`] is due. An early one does nothing.
+    /// When [`Input::Timeout`] is due. An early timeout does nothing.
     fn deadline(&self) -> Option<Time>;
 
-    /// The members as this replica currently sees them: whom it needs links to. It returns the same [`Arc`] until this
-    /// changes.
+    /// The members as this replica currently sees them, and needs links to. Returns the same [`Arc`] until the
+    /// configuration changes.
     fn configuration(&self) -> &Arc<Configuration>;
 
     /// How the replica sees itself and the cluster, in neutral terms.
@@ -84,12 +84,13 @@ pub trait Protocol: Sized + Send + 'static {
 
     // Optional: health.
 
-    /// After how long a replica suspects its leader. Round trips and syncs that take more than a tenth of it count as slow.
+    /// How long a replica waits before it suspects its leader. Round trips and syncs that take more than a tenth of
+    /// this timeout count as slow.
     fn leader_timeout(_options: &Self::Options) -> Duration {
         Duration::from_secs(1)
     }
 
-    /// How long a replica can take to notice that the quorum is lost, plus half of that. No lease is shorter.
+    /// One and a half times as long as a replica can take to notice that the quorum is lost. No lease is shorter.
     fn grace_period(options: &Self::Options) -> Duration {
         4 * Self::leader_timeout(options)
     }
@@ -107,14 +108,14 @@ pub trait Protocol: Sized + Send + 'static {
         Ok(())
     }
 
-    /// The options on which it depends whether a replica accepts a message, with their values. Replicas that differ in
-    /// one of them refuse each other's links, so that the mistake shows at once.
+    /// The options that decide whether a replica accepts a message, with their values. Replicas that differ in one of
+    /// these options refuse each other's links, so that the mistake shows at once.
     fn shared_options(_options: &Self::Options) -> Vec<(&'static str, u64)> {
         Vec::new()
     }
 
-    /// The approximate size in bytes of the largest record in a cluster of `members` nodes, if the options limit
-    /// it. Segments are prepared with room for it. A longer record has to wait for a new segment.
+    /// The approximate size in bytes of the largest record in a cluster of `members` nodes, if the options limit it.
+    /// Segments are prepared with room for such a record. A longer record has to wait for a new segment.
     fn largest_record(_options: &Self::Options, _members: usize) -> u64 {
         0
     }
@@ -153,7 +154,8 @@ pub trait Protocol: Sized + Send + 'static {
         event.describe(Self::VOCABULARY.epoch, Self::VOCABULARY.index)
     }
 
-    /// The end of its log and its timer, for the web UI. Without it, the web UI shows only which slots are committed.
+    /// The end of the replica's log, and its timer, for the web UI. Without this method, the web UI shows only which
+    /// slots are committed.
     fn inspect(&self, _now: Time) -> Inspection {
         Inspection::default()
     }
@@ -163,14 +165,14 @@ pub trait Protocol: Sized + Send + 'static {
     /// Whether nodes can join and leave a running cluster.
     const RECONFIGURABLE: bool = false;
 
-    /// The newest configuration that is decided, as far as this replica knows. Unlike one that is only in its log, it
-    /// is never taken back.
+    /// The newest configuration that is decided, as far as this replica knows. Unlike a configuration that is only in
+    /// the log, a decided configuration is never taken back.
     fn decided_configuration(&self) -> &Arc<Configuration> {
         self.configuration()
     }
 
-    /// Whether a leader can hand over to any voter that [`Input::TransferLeadership`] names. The web UI then offers
-    /// that.
+    /// Whether a leader can hand over to any voter that [`Input::TransferLeadership`] names. The web UI then offers the
+    /// handover.
     const CHOOSES_SUCCESSOR: bool = false;
 
     // Optional: restoring a backup, and recovering from the loss of a quorum.
@@ -183,8 +185,9 @@ pub trait Protocol: Sized + Send + 'static {
         Vec::new()
     }
 
-    /// For each of these nodes, the slots that follow its snapshot, as far as all their logs tell. They may include
-    /// slots that were never committed. So this is only for saving the data of a cluster that has lost its quorum.
+    /// For each of these nodes, the slots that follow its snapshot, as far as all their logs tell. The result may
+    /// include slots that were never committed. So this is only for saving the data of a cluster that has lost its
+    /// quorum.
     fn salvage(
         _trusted: &TrustedCluster,
         _remains: Vec<Remains<Self::Record>>,
@@ -194,26 +197,26 @@ pub trait Protocol: Sized + Send + 'static {
 
     // Optional: protection against older copies of a data directory.
 
-    /// Whether a node that restarts asks the others what it may have forgotten. Then its disk may be replaced by an
-    /// older copy without anybody noticing it, one node at a time, but nearly all nodes must run.
+    /// Whether a node that restarts asks the others what it may have forgotten. If so, the cluster survives disks that
+    /// are silently replaced by older copies, one node at a time. The price is that nearly all nodes must run.
     fn restarts_in_doubt(_options: &Self::Options) -> bool {
         false
     }
 
-    /// Whether this replica, which has just started, does ask others. If not, it needs the protection that all others
-    /// have.
+    /// Whether this replica, which has just started, asks the others what it may have forgotten. If not, the replica
+    /// needs the usual protection against an older copy of its disk.
     fn survives_old_copy(&self) -> bool {
         false
     }
 
     /// What the replica knows to be committed, in protocols that trust a leader and do not keep this in their log. The
-    /// node keeps it for its next incarnation.
+    /// node keeps the commit point for its next incarnation.
     fn commit_point(&self) -> Option<CommitPoint> {
         None
     }
 
-    /// Gives a replica that has just started the [`commit_point`](Self::commit_point) of an earlier incarnation. It
-    /// decides nothing by it, but reports a leader that contradicts it: see [`Status::lost`].
+    /// Gives a replica that has just started the [`commit_point`](Self::commit_point) of an earlier incarnation. The
+    /// replica decides nothing by the commit point, but reports a leader that contradicts it: see [`Status::lost`].
     fn remember(&mut self, _committed: CommitPoint) {}
 
     // Optional: Byzantine faults.
@@ -240,13 +243,14 @@ pub trait Protocol: Sized + Send + 'static {
         }
     }
 
-    /// The evidence that the replica holds against others, for [`judge_evidence`](Self::judge_evidence). Bounded.
+    /// The evidence that the replica holds against others, for [`judge_evidence`](Self::judge_evidence). The amount is
+    /// bounded.
     fn evidence(&self) -> Proofs {
         Proofs::default()
     }
 
-    /// The last configuration that the `members` of [`Proofs`] prove. It may be older or weaker than the trusted
-    /// checkpoint [admits](crate::TrustedCheckpoint::admits).
+    /// The last configuration that the `members` of [`Proofs`] prove. That configuration may be older or weaker than
+    /// the trusted checkpoint [admits](crate::TrustedCheckpoint::admits).
     fn proven_members(_trusted: &TrustedCluster, _members: &Bytes) -> Result<ProvenMembers, String> {
         Err(format!("{} does not prove its members", Self::NAME))
     }
@@ -271,16 +275,16 @@ pub struct NoOptions {}
 pub struct Setup<O> {
     /// The id of this replica among the members.
     pub id: NodeId,
-    /// The cluster that it belongs to: part of everything that is signed.
+    /// The id of the replica's cluster, which is part of everything that is signed.
     pub cluster_id: u64,
     /// This replica's secret key and the public keys of all members and clients. The ids of clients are above the
     /// members'. Empty if the protocol does not use signatures.
     pub keys: Keys,
-    /// The bootstrap configuration. Empty on a node that joined later: it learns them from the others.
+    /// The bootstrap configuration. Empty on a node that joined later, which learns the members from the others.
     pub configuration: Configuration,
     /// This replica's data directory.
     pub data: DataId,
-    /// Grows with every start of the node.
+    /// The node's incarnation, which grows with every start of the node.
     pub incarnation: u64,
     /// Whether the data directory was used before.
     pub restarted: bool,
@@ -322,9 +326,9 @@ impl<O> Setup<O> {
 pub struct BootstrapMember {
     /// The member whose log is being written.
     pub id: NodeId,
-    /// As in [`Setup::cluster_id`].
+    /// The id of the cluster, as in [`Setup::cluster_id`].
     pub cluster_id: u64,
-    /// As in [`Setup::keys`].
+    /// The member's secret key and everyone's public keys, as in [`Setup::keys`].
     pub keys: Keys,
 }
 
@@ -400,7 +404,7 @@ pub enum Input<M> {
     Read(Vec<ReadId>),
     /// The deadline may have passed.
     Timeout,
-    /// All records up to this one are on disk. The number may be the same as before, if this only answers
+    /// All records up to this number are on disk. The number may be the same as before, if the input only answers
     /// [`Output::probe`].
     Durable(Lsn),
     /// The state machine has applied all slots up to `index`. Under BFT, `outcomes` has its reply to each proposal
@@ -412,7 +416,7 @@ pub enum Input<M> {
     Checkpointed { index: Index, digest: Digest },
     /// A kept state has been saved to disk as a snapshot, as requested by [`Output::save`].
     Saved(SnapshotMeta),
-    /// The size of a snapshot that has become durable. It precedes the report of that snapshot.
+    /// The size of a snapshot that has become durable. This input precedes the report of that snapshot.
     SnapshotSize(SnapshotSize),
     /// Records that the protocol requested with [`Output::read_records`].
     Records(ReadRecords),
@@ -432,7 +436,7 @@ pub enum Input<M> {
 pub struct Output<M, R> {
     /// Records for the log, in order. The protocol numbers them consecutively.
     pub records: Vec<(Lsn, R)>,
-    /// The log may delete records below this one, once `records` are durable.
+    /// The log may delete records below this number, once `records` are durable.
     pub retain_from: Option<Lsn>,
     /// Nothing was written for a while: check whether the disk still responds, and answer with [`Input::Durable`]. This
     /// takes no disk space.
@@ -454,8 +458,8 @@ pub struct Output<M, R> {
     /// Requests whose status in the client table the protocol needs. Only with [`FaultModel::Byzantine`].
     pub request_status: Vec<RequestId>,
     /// Compute a digest of the state at this index, the last one in `committed` so far. Keep the state in memory until
-    /// it is released, so that pieces of it can be read and it can be saved. Keeping it takes memory in proportion to
-    /// the writes that follow.
+    /// it is released, so that pieces of it can be read and it can be saved. Keeping the state takes memory in
+    /// proportion to the writes that follow.
     pub checkpoint: Option<Index>,
     /// Save the kept state of this index to disk.
     pub save: Option<Index>,
@@ -499,9 +503,9 @@ impl<M, R> Default for Output<M, R> {
 /// A message to another replica, or to a client where clients take part in the protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outgoing<M> {
-    /// A member, or under BFT also a client.
+    /// The receiver: a member, or under BFT also a client.
     pub to: NodeId,
-    /// It may be lost, repeated or reordered on its way.
+    /// The message, which may be lost, repeated or reordered on its way.
     pub message: M,
     /// Send the message once the log is durable up to this record; [`Lsn::ZERO`] if it promises nothing.
     pub after: Lsn,
@@ -510,9 +514,9 @@ pub struct Outgoing<M> {
 /// One slot of the order that the cluster agreed on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
-    /// One more than that of the slot before it.
+    /// The slot's position in the order: one more than the index of the previous slot.
     pub index: Index,
-    /// The epoch in which it was first proposed.
+    /// The epoch in which the slot was first proposed.
     pub epoch: Epoch,
     /// The commands to execute; empty for a no-op or a null request.
     pub proposals: Vec<Proposal>,
@@ -541,7 +545,7 @@ pub enum Outcome {
     /// request earlier.
     #[codec(tag = 2)]
     IncarnationEnded {
-        /// The highest dropped incarnation of that client. A new incarnation needs a higher number.
+        /// The highest dropped incarnation of the request's client. A new incarnation needs a higher number.
         newest: u64,
     },
 }
@@ -559,9 +563,9 @@ impl Outcome {
 /// What the client table knows about a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestStatus {
-    /// It has not executed the request yet.
+    /// The replica has not executed the request yet.
     NotExecuted,
-    /// It has executed the request, or may have.
+    /// The replica has executed the request, or may have.
     Executed(Outcome),
 }
 
@@ -584,11 +588,11 @@ pub const MAX_PAYLOAD_BYTES: usize = 16 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{name} {why}")]
 pub struct InvalidOption {
-    /// Its key in the protocol's section of `cluster.toml`.
+    /// The setting's key in the protocol's section of `cluster.toml`.
     pub name: String,
-    /// What is wrong with it, as the rest of a sentence that begins with the name.
+    /// What is wrong with the setting, as the rest of a sentence that begins with the name.
     pub why: String,
-    /// Another setting that it conflicts with.
+    /// Another setting that this setting conflicts with.
     pub other: Option<&'static str>,
 }
 
@@ -609,7 +613,7 @@ impl InvalidOption {
         Ok(())
     }
 
-    /// Adds the setting that it conflicts with.
+    /// Adds the `other` setting that the invalid setting conflicts with.
     #[must_use]
     pub fn beside(self, other: &'static str) -> Self {
         Self { other: Some(other), ..self }

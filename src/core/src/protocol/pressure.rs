@@ -3,7 +3,7 @@
 /// Whether the disk can take more writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Pressure {
-    /// It keeps up.
+    /// The disk keeps up.
     #[default]
     Ok,
     /// Too many bytes are waiting to become durable: accept no new proposals.

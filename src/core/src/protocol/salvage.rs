@@ -8,8 +8,8 @@ use crate::{DataId, Index, Lsn, NodeId, PublicKey, Tally};
 pub struct Remains<R> {
     /// The member that the disk belongs to.
     pub id: NodeId,
-    /// The id of its data directory, unless the directory is known to have lost records. Only intact directories count
-    /// towards a quorum.
+    /// The id of the node's data directory, unless the directory is known to have lost records. Only intact directories
+    /// count towards a quorum.
     pub intact: Option<DataId>,
     /// The key whose promises the log records, if the protocol signs.
     pub key: Option<PublicKey>,

@@ -30,9 +30,9 @@ impl Release {
 pub struct SnapshotMeta {
     /// The last index whose execution the snapshot includes.
     pub index: Index,
-    /// That index's epoch.
+    /// The epoch of the last slot that the snapshot includes.
     pub epoch: Epoch,
-    /// The members of the cluster as of that index.
+    /// The members of the cluster as of the snapshot's index.
     pub configuration: Configuration,
     /// The digest of the state.
     pub digest: Digest,
@@ -43,11 +43,11 @@ pub struct SnapshotMeta {
 /// A request to read a piece, to send it to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PieceRequest {
-    /// The peer that it is for. Returned with the piece.
+    /// The peer that the piece is for. Returned with the piece.
     pub to: NodeId,
     /// The index of the state: one that is kept, or one that was reported as saved and has not been replaced since.
     pub index: Index,
-    /// From 0, which is the manifest.
+    /// The number of the piece. Piece 0 is the manifest.
     pub number: u32,
     /// The parts that the peer has already; empty for none.
     pub shared: Bytes,
@@ -56,20 +56,20 @@ pub struct PieceRequest {
 /// A piece of a snapshot, on its way to or from a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotPiece {
-    /// The peer that it is for, or that sent it.
+    /// The peer that the piece is for, or that sent it.
     pub peer: NodeId,
-    /// The snapshot that it belongs to.
+    /// The snapshot that the piece belongs to.
     pub meta: SnapshotMeta,
-    /// From 0, which is the manifest.
+    /// The number of the piece. Piece 0 is the manifest.
     pub number: u32,
-    /// Its content; `None` if the requested snapshot no longer exists: request a newer one.
+    /// The content of the piece. `None` means that the requested snapshot no longer exists: request a newer one.
     pub data: Option<Bytes>,
 }
 
 /// A piece of a peer's snapshot to store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Install {
-    /// Not yet verified against the digest.
+    /// The piece, which is not yet verified against the digest.
     pub piece: SnapshotPiece,
     /// Whether the snapshot replaces the state even if the state is newer, because that state is wrong.
     pub repair: bool,
@@ -78,9 +78,10 @@ pub struct Install {
 /// What to do with a snapshot of which some pieces are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoredAction {
-    /// Find out which parts it shares with the current state. Its other pieces may then leave these out.
+    /// Find out which parts the snapshot shares with the current state. The remaining pieces may then leave these parts
+    /// out.
     Compare,
-    /// Discard it.
+    /// Discard the stored pieces.
     Abandon,
 }
 

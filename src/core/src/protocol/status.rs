@@ -13,49 +13,50 @@ use crate::types::{Epoch, Index, NodeId};
 /// How a replica sees itself and the cluster, in neutral terms.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// [`Vocabulary::role`](crate::Vocabulary::role) gives the protocol's own term for it.
+    /// The replica's role. [`Vocabulary::role`](crate::Vocabulary::role) gives the protocol's own term for the role.
     pub role: Role,
     /// The current term (Raft) or view (PBFT).
     pub epoch: u64,
     /// The leader, as far as the replica knows.
     pub leader: Option<u64>,
-    /// The highest index in its log, committed or not.
+    /// The highest index in the replica's log, committed or not.
     pub last: u64,
-    /// The highest index that it knows to be committed.
+    /// The highest index that the replica knows to be committed.
     pub committed: u64,
-    /// The highest index that its state machine has executed.
+    /// The highest index that the replica's state machine has executed.
     pub applied: u64,
-    /// The index of its newest durable snapshot.
+    /// The index of the replica's newest durable snapshot.
     pub snapshot: u64,
-    /// Under BFT, the index of the configuration against which it checks proofs, or 0 while that is not durable. It adopts
-    /// one only after it has executed the change, once it has the proof.
+    /// Under BFT, the index of the configuration against which the replica checks proofs, or 0 while that configuration
+    /// is not durable. The replica adopts a configuration only once it has executed the change and has the proof.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adopted: Option<u64>,
     /// Values that only this protocol has, by name, such as `low_water_mark`.
     pub details: BTreeMap<Cow<'static, str>, u64>,
     /// How the leader sees its peers; empty on other replicas.
     pub peers: Vec<PeerStatus>,
-    /// The reasons why it is not healthy; empty if it is.
+    /// The reasons why the replica is not healthy; empty if it is.
     pub why: Vec<String>,
-    /// The replicas that it can prove to be Byzantine, in ascending order of ids. Anyone can check the proof.
+    /// The replicas that this replica can prove to be Byzantine, in ascending order of ids. Anyone can check the proof.
     pub convicted: Vec<Conviction>,
-    /// The replicas that it suspects, in ascending order of ids: because of its own observations, which it cannot prove
-    /// to others.
+    /// The replicas that this replica suspects, in ascending order of ids. Suspicions rest on the replica's own
+    /// observations, which it cannot prove to others.
     pub suspicions: Vec<Suspicion>,
-    /// Whether it does not count towards a quorum: it is a learner, or no member, or has not recovered yet.
+    /// Whether the replica does not count towards a quorum: it is a learner, or no member, or has not recovered yet.
     #[serde(default)]
     pub abstains: bool,
-    /// Whether it has forgotten what it signed, and waits for a new key that the members accept.
+    /// Whether the replica has forgotten what it signed, and waits for a new key that the members accept.
     #[serde(default)]
     pub needs_key: bool,
-    /// For how long it has had no [working leader](crate::Protocol::working_leader) since its start. The engine fills this in.
+    /// For how long the replica has had no [working leader](crate::Protocol::working_leader) since its start. The
+    /// engine fills this in.
     #[serde(skip)]
     pub leaderless: Duration,
-    /// The snapshot that it is receiving.
+    /// The snapshot that the replica is receiving.
     #[serde(default)]
     pub receiving: Option<Receiving>,
-    /// Set until the next restart once it has found that the cluster has lost committed slots. This takes a fault
-    /// outside the fault model, such as an older copy of a data directory that nobody has noticed.
+    /// Set once the replica has found that the cluster has lost committed slots, and until the next restart. Such a
+    /// loss takes a fault outside the fault model, such as an older copy of a data directory that nobody has noticed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost: Option<LostCommit>,
 }
@@ -63,9 +64,10 @@ pub struct Status {
 /// Slots that were committed, and that the leader lacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostCommit {
-    /// The last one that this replica knows of.
+    /// The last lost slot that this replica knows of.
     pub index: u64,
-    /// Whether its state machine has executed some of them, so that its state differs from that of the others.
+    /// Whether this replica has executed some of the lost slots, so that its state differs from the state of the
+    /// others.
     pub is_executed: bool,
 }
 
@@ -87,7 +89,7 @@ pub struct Receiving {
 pub struct Conviction {
     /// The node id of the Byzantine replica.
     pub id: u64,
-    /// The number of pieces of evidence kept against it.
+    /// The number of pieces of evidence kept against the replica.
     pub pieces: u64,
     /// What the newest piece proves, such as `two PREPAREs for view 0, sequence 7`.
     pub newest: String,
@@ -102,7 +104,7 @@ pub struct Suspicion {
     pub what: Cow<'static, str>,
     /// What was observed, and since when.
     pub why: String,
-    /// How many times it was observed.
+    /// How many times the suspicious behaviour was observed.
     pub times: u64,
 }
 
@@ -115,14 +117,14 @@ impl Suspicion {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Role {
-    /// It orders the commands.
+    /// The replica orders the commands.
     Leader,
-    /// It follows a leader, or waits for one.
+    /// The replica follows a leader, or waits for one.
     #[default]
     Follower,
-    /// It asks whether it could win an election, without disturbing the others.
+    /// The replica asks whether it could win an election, without disturbing the others.
     PreCandidate,
-    /// It asks for votes.
+    /// The replica asks for votes.
     Candidate,
 }
 
@@ -143,13 +145,13 @@ impl Role {
 pub struct PeerStatus {
     /// The peer's node id.
     pub id: u64,
-    /// The highest index that it is known to have stored.
+    /// The highest index that the peer is known to have stored.
     pub matched: u64,
-    /// Whether it sent anything within the last election timeout.
+    /// Whether the peer sent anything within the last election timeout.
     pub active: bool,
-    /// What the leader is doing for it, such as `replicating`, `probing` or `sending snapshot`.
+    /// What the leader is doing for the peer, such as `replicating`, `probing` or `sending snapshot`.
     pub state: Cow<'static, str>,
-    /// Why it is not healthy, as the leader sees it: a sentence without its subject, the peer.
+    /// Why the peer is not healthy, in the leader's view. The text is a sentence without its subject, the peer.
     pub why: Option<String>,
 }
 
@@ -157,7 +159,7 @@ pub struct PeerStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum TraceEvent {
-    /// The replica changed its role or epoch to these.
+    /// The replica changed its role or its epoch. The fields have the new values.
     Became { role: Role, epoch: Epoch, why: &'static str },
     /// The replica learned who the leader is.
     Follows { leader: NodeId, epoch: Epoch },
@@ -179,7 +181,7 @@ pub struct QuorumReached {
     pub phase: MessagePhase,
     /// What was counted, in the plural, such as `votes`.
     pub votes: &'static str,
-    /// Whose, in ascending order.
+    /// The voters whose votes were counted, in ascending order.
     pub voters: Vec<NodeId>,
     /// The number of all voters.
     pub of: usize,
@@ -187,12 +189,12 @@ pub struct QuorumReached {
     pub effect: &'static str,
     /// The epoch that the votes are for.
     pub epoch: Epoch,
-    /// The slot that they are for, if any.
+    /// The slot that the votes are for, if any.
     pub index: Option<Index>,
 }
 
 impl QuorumReached {
-    /// Describes it, given the protocol's own words for its epoch, such as `term 2`, and its term for an index.
+    /// Describes the quorum, given the protocol's own words for its epoch, such as `term 2`, and its term for an index.
     pub fn describe(&self, epoch: &str, index_word: &str) -> String {
         let Self { votes, voters, of, effect, index, .. } = self;
         let subject = index.map_or_else(|| epoch.to_owned(), |index| format!("{index_word} {index}"));

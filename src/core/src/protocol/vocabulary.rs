@@ -7,15 +7,15 @@ use super::status::Role;
 /// A protocol's own terms for what the shared code has neutral terms for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Vocabulary {
-    /// The node that orders the commands.
+    /// The term for the node that orders the commands.
     pub leader: &'static str,
-    /// Any other node.
+    /// The term for a node that follows the leader.
     pub follower: &'static str,
-    /// A node that is trying to replace the leader.
+    /// The term for a node that is trying to replace the leader.
     pub candidate: &'static str,
-    /// The period of one leader. Each new one has a higher number.
+    /// The term for the numbered period of one leader.
     pub epoch: &'static str,
-    /// A position in the agreed order.
+    /// The term for a position in the agreed order.
     pub index: &'static str,
     /// The names in [`Status::details`](crate::Status::details) that `status` shows, each with a short column title.
     pub details: &'static [(&'static str, &'static str)],

@@ -16,7 +16,7 @@ impl Fingerprint {
         print
     }
 
-    /// Continues from this value.
+    /// A fingerprint that continues hashing from `value`.
     pub const fn seeded(value: u64) -> Self {
         Self(value)
     }

@@ -4,24 +4,24 @@ use std::collections::BTreeMap;
 
 use crate::{Keys, NodeId, Protocol};
 
-/// A message that [`Protocol::check`] must not accept. It is made from a valid one, and breaks one rule and nothing else,
-/// so no other check can hide that this one is missing.
+/// A message that [`Protocol::check`] must not accept. A lie is made from a valid message, and breaks exactly one rule.
+/// So if the check for that rule is missing, no other check can hide the gap.
 #[derive(Clone, Debug)]
 pub struct Lie<M> {
-    /// What is wrong with it.
+    /// What is wrong with the message.
     pub flaw: &'static str,
-    /// The member or client from whose link the checker gets it.
+    /// The member or client from whose link the checker gets the message.
     pub from: NodeId,
     /// The message.
     pub message: M,
 }
 
-/// What lies are made with.
+/// The keys and settings that a protocol needs to make lies.
 #[derive(Debug)]
 pub struct LieSetup<'a, P: Protocol> {
-    /// Part of everything that is signed.
+    /// The id of the cluster, which is part of everything that is signed.
     pub cluster_id: u64,
-    /// The secret keys of everybody: members, former members, nodes that are none yet, clients and the operator.
+    /// The secret keys of everybody: members, former members, nodes that are not members yet, clients and the operator.
     pub keys: &'a BTreeMap<NodeId, Keys>,
     /// The receiver's settings.
     pub options: &'a P::Options,

@@ -10,26 +10,29 @@ use std::cell::{Cell, RefCell};
 /// A marked branch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Probe {
-    /// The crate that contains it, as in paths.
+    /// The crate that contains the probe, spelt as in Rust paths.
     pub owner: &'static str,
-    /// What has happened when it is reached.
+    /// What has happened when the probe is reached.
     pub name: &'static str,
-    /// What the simulator does with it.
+    /// What the simulator does with the probe.
     pub kind: ProbeKind,
 }
 
 /// What the simulator does with a probe, apart from counting it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProbeKind {
-    /// A sweep of the usual length must reach it.
+    /// A sweep of the usual length must reach the probe.
     Expected,
-    /// It is expected if the protocol tolerates only crashes. Sweeps of other protocols do not list it.
+    /// A sweep must reach the probe if the protocol tolerates only crashes. Sweeps of other protocols do not list the
+    /// probe.
     Cft,
-    /// The same if the protocol is Byzantine fault tolerant.
+    /// A sweep must reach the probe if the protocol is Byzantine fault tolerant. Sweeps of other protocols do not list
+    /// the probe.
     Bft,
-    /// The same, and faults may wait for it, because they are dangerous just then. Only in a protocol.
+    /// A sweep must reach the probe, and faults may wait for it, because they are dangerous just then. Only a protocol
+    /// may have such probes.
     Trigger,
-    /// Only a long sweep reaches it, or only one protocol.
+    /// Only a long sweep, or only one protocol, reaches the probe.
     Rare,
 }
 

@@ -3,8 +3,8 @@
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
-/// A stream of random numbers. Each part of a run has its own, so that an additional draw in one part does not change
-/// the others.
+/// A stream of random numbers. Each part of a run has its own stream, so that an additional draw in one part does not
+/// change the others.
 #[derive(Clone, Debug)]
 pub struct Rng(ChaCha8Rng);
 
@@ -16,7 +16,7 @@ impl Rng {
         Self(rng)
     }
 
-    /// Any number.
+    /// A random number from the whole range of `u64`.
     pub fn any(&mut self) -> u64 {
         self.0.next_u64()
     }
@@ -37,7 +37,7 @@ impl Rng {
         self.below(1000) < per_mille
     }
 
-    /// One of `items`.
+    /// A random element of `items`.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
         &items[self.below(items.len() as u64) as usize]
     }

@@ -13,7 +13,7 @@ use crate::{
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// Its name, as in the documentation.
+    /// The invariant's name, as in the documentation.
     pub invariant: &'static str,
     /// What was observed, and where.
     pub detail: String,
@@ -26,7 +26,7 @@ impl Violation {
     }
 }
 
-/// The result of a step.
+/// The result of checking a step. The error is the violated invariant.
 pub type CheckResult<T = ()> = Result<T, Violation>;
 
 /// A protocol that can be simulated: its settings, its descriptions for traces, and its invariants. Only
@@ -35,13 +35,13 @@ pub type CheckResult<T = ()> = Result<T, Violation>;
 pub trait Simulated: Wire<Message: PartialEq> + Debug {
     // Required.
 
-    /// Checks the protocol's invariants over all nodes of a run. With `()`, only those that hold for every protocol are
-    /// checked.
+    /// Checks the protocol's invariants over all nodes of a run. With `()`, only the invariants that hold for every
+    /// protocol are checked.
     type InvariantChecker: InvariantChecker<Self>;
 
     // Optional: the clusters and their load.
 
-    /// The possible sizes of a cluster. Frequent ones occur several times.
+    /// The possible sizes of a cluster. Sizes that should be frequent are listed several times.
     const SIZES: &'static [usize] = match Self::FAULT_MODEL {
         FaultModel::Crash => &[1, 2, 3, 3, 3, 4, 5, 5, 7],
         FaultModel::Byzantine => &[4, 4, 4, 5, 7],
@@ -58,8 +58,8 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         &[256, 1024]
     }
 
-    /// The clients' rate in a cluster of `nodes`, given the usual one. It should be lower where a slot costs many more
-    /// messages, so that large clusters do not take up most of the time of a sweep.
+    /// The clients' rate in a cluster of `nodes`, given the `usual` rate. The rate should be lower where a slot costs
+    /// many more messages, so that large clusters do not take up most of the time of a sweep.
     fn rate(usual: u64, _nodes: usize) -> u64 {
         usual
     }
@@ -99,7 +99,8 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         format!("{record:?}")
     }
 
-    /// The subject of a record that no snapshot covers, such as a vote. The log must retain the newest one of each.
+    /// The subject of a record that no snapshot covers, such as a vote. The log must retain the newest record of each
+    /// subject.
     fn lasting_subject(_record: &Self::Record) -> Option<&'static str> {
         None
     }
@@ -138,10 +139,10 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
         nodes * (nodes - 1)
     }
 
-    /// The maximum number of bytes over each of these links for a call, on average.
+    /// The maximum number of bytes that a call sends over each link that `most_links` counts, on average.
     const MOST_BYTES: Option<u64> = None;
 
-    /// The maximum number of bytes over each of these links for the election of a leader.
+    /// The maximum number of bytes that the election of a leader sends over each link that `most_links` counts.
     fn election_bytes(_options: &Self::Options, _nodes: usize) -> u64 {
         0
     }
@@ -154,7 +155,7 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
 
     // Optional: checks of incoming messages.
 
-    /// The variants of a message from `from` that [`Protocol::check`] has accepted: one for each of its checks.
+    /// The invalid variants of a message from `from` that [`Protocol::check`] has accepted: one variant for each check.
     fn lies(_setup: &LieSetup<'_, Self>, _from: NodeId, _message: &Self::Message) -> Vec<Lie<Self::Message>> {
         Vec::new()
     }
@@ -175,8 +176,8 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
     /// The [attacks](Protocol::ATTACKS) of adversaries: those that the protocol tolerates.
     const TOLERATED_ATTACKS: &'static [&'static str] = &[];
 
-    /// Further ones, which abuse a time when the cluster tolerated no faults. Their runs begin with so small a cluster,
-    /// and the adversary is honest until it has grown.
+    /// The attacks that abuse a time when the cluster tolerated no faults. A run with such an attack begins with a
+    /// cluster that small, and the adversary is honest until the cluster has grown.
     const ATTACKS_ON_HISTORY: &'static [&'static str] = &[];
 
     /// An attack that helps whichever other adversary there is.
@@ -201,8 +202,8 @@ pub trait Simulated: Wire<Message: PartialEq> + Debug {
     }
 }
 
-/// Checks the protocol's invariants. It is informed of every effect of every node and keeps what it needs, so that the
-/// cost of a check depends only on what the step changed. Only [`new`](Self::new) is required.
+/// Checks the protocol's invariants. The checker is informed of every effect of every node and keeps what it needs, so
+/// that the cost of a check depends only on what the step changed. Only [`new`](Self::new) is required.
 pub trait InvariantChecker<P: Protocol>: Send {
     /// Starts with all nodes empty. The cluster starts with the first `bootstrap` of them. Most events of `adversaries`
     /// are not reported, because no invariant applies to them.
@@ -221,7 +222,8 @@ pub trait InvariantChecker<P: Protocol>: Send {
     /// The node gets an empty data directory with this id, because it has none yet, or has lost everything.
     fn emptied(&mut self, _node: NodeId, _data: DataId) {}
 
-    /// The node has restarted with an older copy of its disk, and has given it this id. `replica` shows what is on it.
+    /// The node has restarted with an older copy of its disk, and has given the copy this id. `replica` shows what is
+    /// on the copy.
     fn replaced(&mut self, _node: NodeId, _data: DataId, _replica: &P, _snapshot: Option<&SnapshotMeta>) {}
 
     /// In its next step, the node is asked to hand over its leadership.
@@ -249,7 +251,7 @@ pub trait InvariantChecker<P: Protocol>: Send {
     /// A client of the node begins a linearizable read.
     fn read_arrived(&mut self, _node: NodeId, _read: ReadId) {}
 
-    /// The node's protocol has given that read a read point.
+    /// The node's protocol has given a linearizable read a read point.
     fn read_granted(&mut self, _node: NodeId, _read: ReadId) -> CheckResult {
         Ok(())
     }
@@ -273,8 +275,8 @@ pub trait InvariantChecker<P: Protocol>: Send {
         Ok(())
     }
 
-    /// A restarting node finds all records up to this one on its disk, possibly more than it was informed of. The
-    /// others are lost.
+    /// A restarting node finds all records up to `_up_to` on its disk, possibly more than it was informed of. Later
+    /// records are lost.
     fn found(&mut self, _node: NodeId, _up_to: Lsn) -> CheckResult {
         Ok(())
     }

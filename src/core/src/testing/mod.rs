@@ -37,7 +37,7 @@ fn no_members() -> &'static Arc<Configuration> {
 #[derive(Debug)]
 pub struct Toy;
 
-/// The messages between its replicas.
+/// The messages between replicas of the toy protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ToyMessage {
     /// A request of the first lane.

@@ -13,15 +13,15 @@ use crate::{
 /// A BFT protocol with f = 0.
 #[derive(Debug)]
 pub struct SingleNode {
-    /// The last slot that it committed.
+    /// The last slot that the node committed.
     committed: Index,
     /// The client table's statuses of earlier requests.
     pub request_statuses: Vec<(RequestId, RequestStatus)>,
-    /// Whether it answers with bytes that are not a valid reply.
+    /// Whether the node answers with bytes that are not a valid reply.
     babbles: bool,
 }
 
-/// It has no peers, so any type will do as its message.
+/// A single node has no peers, so any type will do as its message.
 impl Message for u64 {
     const KINDS: &'static [MessageKind] = &[MessageKind::new("Number", MessagePhase::State)];
 

@@ -30,7 +30,7 @@ impl Wire for Toy {
         }
     }
 
-    /// The thousands of a number, if it has any.
+    /// Uses the thousands of the message's number as its incarnation, if there are any.
     fn incarnation(message: &ToyMessage) -> Option<u64> {
         Some(message.number() / 1000).filter(|thousands| *thousands > 0)
     }

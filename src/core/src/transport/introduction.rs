@@ -1,26 +1,26 @@
-//! [`Introduction`]: who opens a stream, and to whom. [`Identity::admit`] decides whether it may.
+//! [`Introduction`]: who opens a stream, and to whom. [`Identity::admit`] decides whether the caller may.
 //!
 //! The introduction catches configuration mistakes, such as two clusters on one machine, or two members with swapped
 //! addresses. The receiver is named too, because the caller counts a response as coming from the replica that it meant
 //! to call: a vote counted for the wrong replica could elect two leaders.
 //!
 //! Only its certificate proves a member's identity. Clients need none, so they sign the introduction with their key.
-//! The signature covers the receiver, so it is of no use with any other.
+//! The signature covers the receiver, so it is of no use with any other receiver.
 //!
-//! The decision needs no I/O. The simulator uses it for unauthenticated peers.
+//! The decision needs no I/O. The simulator uses the decision for unauthenticated peers.
 
 use super::Subject;
 use crate::{Keys, NodeId, Signature};
 
-/// Separates these signatures from all others that are made with the same keys.
+/// The prefix that separates the signatures of introductions from all others that are made with the same keys.
 const DOMAIN: &[u8] = b"consensusctl stream 2";
 
 /// What identifies this end of the links.
 #[derive(Clone, Debug)]
 pub struct Identity {
-    /// Callers from other clusters are refused.
+    /// The id of the cluster. Callers from other clusters are refused.
     pub cluster_id: u64,
-    /// The replica or client.
+    /// The id of this replica or client.
     pub me: NodeId,
     /// The protocol that the cluster runs.
     pub protocol: &'static str,
@@ -39,9 +39,9 @@ pub struct Introduction {
     pub protocol: String,
     /// Who the caller claims to be.
     pub caller: NodeId,
-    /// The replica that it means to call.
+    /// The replica that the caller means to call.
     pub callee: NodeId,
-    /// Which of the processes that run, or ran, as this caller.
+    /// Distinguishes the calling process from all others that run, or ran, as this caller.
     pub instance: u64,
     /// The caller's pid on its own host.
     pub process: u32,
@@ -67,8 +67,8 @@ impl Identity {
     }
 
     /// Checks a caller: what it says, and the subject of its certificate. Refuses callers of another cluster or
-    /// protocol, those that meant to call another replica, and those that are not who they claim to be. `is_member` is
-    /// whether they claim to be a member of the cluster.
+    /// protocol, callers that meant to call another replica, and callers that are not who they claim to be. `is_member`
+    /// is whether the caller claims to be a member of the cluster.
     pub fn admit(&self, said: &Introduction, proved: Option<Subject>, is_member: bool) -> Result<(), String> {
         let Introduction { cluster_id, protocol, caller, callee, .. } = said;
         if *cluster_id != self.cluster_id {

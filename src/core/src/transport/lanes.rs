@@ -24,12 +24,12 @@ impl Lane {
 
 /// A protocol whose messages can be sent over gRPC, as one service whose RPCs all stream in both directions.
 ///
-/// [`CanonicalWire`] implements it for protocols that need no proto file of their own.
+/// [`CanonicalWire`] implements this trait for protocols that need no proto file of their own.
 pub trait Wire: Protocol<Message: Sync> {
     /// The service's full name in its proto file, as `package.Service`. The package must begin with `consensusctl.`:
     /// that is how a node's port tells the calls of peers from those of clients.
     const SERVICE: &'static str;
-    /// The names of its RPCs.
+    /// The names of the service's RPCs.
     const LANES: &'static [&'static str];
     /// The positions in [`LANES`](Self::LANES) that clients may open; empty if clients do not take part in the
     /// protocol.
@@ -38,8 +38,8 @@ pub trait Wire: Protocol<Message: Sync> {
     /// The lane on which a message is sent.
     fn lane(message: &Self::Message) -> Lane;
 
-    /// The incarnation of the client that makes this request, or to which this is a reply. It distinguishes the
-    /// processes that share a key. `None` for all other messages.
+    /// The incarnation of the client that makes this request, or to which this is a reply. The incarnation
+    /// distinguishes the processes that share a key. `None` for all other messages.
     fn incarnation(_message: &Self::Message) -> Option<u64> {
         None
     }

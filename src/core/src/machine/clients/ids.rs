@@ -9,8 +9,8 @@ use crate::machine::hasher::{Domain, Hasher};
 use crate::machine::snapshot::ascending;
 use crate::{Decode, DecodeError, Digest, Encode, NodeId, Reader, RequestId};
 
-/// How far a counter may lag behind its origin's newest executed one and still be executed. This is more than a node
-/// keeps in flight, because older requests are refused: the table no longer knows whether they were executed.
+/// How far a counter may lag behind its origin's newest executed counter and still be executed. This is more than a
+/// node keeps in flight, because older requests are refused: the table no longer knows whether they were executed.
 pub const REQUEST_WINDOW: u64 = 65_536;
 
 /// The executed requests of every origin.
@@ -25,8 +25,8 @@ struct IdWindow {
     /// The newest incarnation of the origin from which a request was executed. Requests of older incarnations are no
     /// longer executed.
     incarnation: u64,
-    /// The executed counters within the window, as runs from first to last that do not touch. Usually there is one run;
-    /// gaps are lost proposals.
+    /// The executed counters within the window, as runs of consecutive counters. Each entry maps the first counter of a
+    /// run to the last, and no two runs touch. Usually there is one run; gaps are lost proposals.
     runs: OrdMap<u64, u64>,
 }
 
@@ -68,7 +68,7 @@ impl IdWindow {
     }
 }
 
-/// Whether a counter is below the window that ends at the newest one.
+/// Whether a counter is below the window that ends at the `newest` counter.
 fn too_old(counter: u64, newest: u64) -> bool {
     counter.checked_add(REQUEST_WINDOW).is_some_and(|edge| edge <= newest)
 }

@@ -1,6 +1,6 @@
 //! [`ClientTable`]: the requests that were applied, so that none is applied twice.
 //!
-//! How much it remembers depends on the [`FaultModel`]:
+//! How much the table remembers depends on the [`FaultModel`]:
 //!
 //! - **Crash faults.** A client trusts the node that it asked, and that node has already replied, so ids are enough:
 //!   for each origin, which counters of its newest incarnation were applied, within [`REQUEST_WINDOW`]. A request
@@ -31,8 +31,9 @@ use crate::{
     Decode, DecodeError, Digest, FaultModel, KeyChanges, NodeId, Outcome, Reader, RequestId, RequestStatus,
 };
 
-/// The first byte of each kind of part.
+/// The first byte of an encoded part that holds an origin.
 const ORIGIN: u8 = 0;
+/// The first byte of an encoded part that holds an incarnation.
 const INCARNATION: u8 = 1;
 
 /// The applied requests of every origin. A clone shares its data with the original.
@@ -69,7 +70,7 @@ impl ClientTable {
         }
     }
 
-    /// If no further request of this incarnation would be applied: the number that a new incarnation must exceed.
+    /// The number that a new incarnation must exceed, if no further request of `incarnation` would be applied.
     pub fn superseding(&self, origin: NodeId, incarnation: u64) -> Option<u64> {
         match (&self.0, self.request_status(RequestId { origin, incarnation, counter: u64::MAX })) {
             (Table::Ids(ids), _) => ids.newest_incarnation(origin).filter(|newest| *newest > incarnation),
@@ -78,7 +79,7 @@ impl ClientTable {
         }
     }
 
-    /// Marks a new request as applied. If replies are kept, encodes its reply, and returns that.
+    /// Marks a new request as applied. If replies are kept, encodes and returns the request's reply.
     pub fn record(&mut self, id: RequestId, encode_reply: impl FnOnce() -> Bytes) -> Option<Bytes> {
         match &mut self.0 {
             Table::Ids(ids) => {
@@ -93,7 +94,7 @@ impl ClientTable {
         }
     }
 
-    /// A configuration with these keys begins: forgets the origins whose keys have changed.
+    /// Forgets the origins whose keys have changed. Called when a configuration with these keys begins.
     pub fn set_keys(&mut self, keys: &KeyChanges) {
         if let Table::Replies(table) = &mut self.0 {
             table.change_keys(keys);
@@ -119,13 +120,13 @@ enum Part {
 /// Where a part of a snapshot belongs.
 #[derive(Clone, Copy, Debug)]
 pub enum TablePlace {
-    /// The next origin.
+    /// The part is the next origin.
     Origin,
-    /// This incarnation of this origin.
+    /// The part is the given incarnation of the given origin.
     Incarnation(NodeId, u64),
 }
 
-/// Snapshots.
+/// Writing the table to a snapshot, and restoring it.
 impl ClientTable {
     /// The digest of each origin, by its position. Hashes only what has changed since the last call.
     pub fn digests(&mut self) -> BTreeMap<u32, Digest> {
@@ -218,7 +219,7 @@ impl ClientTable {
 }
 
 impl TablePart {
-    /// Whether it is the kind of part that belongs in this place.
+    /// Whether this part is of the kind that belongs in `place`.
     pub fn fits(&self, place: TablePlace) -> bool {
         matches!(self.0, Part::Incarnation(_)) == matches!(place, TablePlace::Incarnation(..))
     }

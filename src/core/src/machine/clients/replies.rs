@@ -21,7 +21,7 @@ use crate::{
     Decode, DecodeError, Digest, Encode, KeyChanges, NodeId, Outcome, Reader, RequestId, RequestStatus,
 };
 
-/// How far a counter may lag behind its incarnation's newest executed one and still be executed, or answered again.
+/// How far a counter may lag behind its incarnation's newest executed counter and still be executed, or answered again.
 /// This limits the number of requests that a client may have in flight.
 pub const REPLY_WINDOW: u64 = 1024;
 
@@ -34,10 +34,11 @@ pub const MAX_INCARNATIONS: usize = 32;
 /// its origin, and there are only as many origins as keys.
 pub const INCARNATION_REPLY_BYTES: usize = 1024 * 1024;
 
-/// Larger replies are not kept; the table then remembers only that the request was applied.
+/// The maximum size of a kept reply, in bytes. For a larger reply, the table remembers only that the request was
+/// applied.
 const MAX_REPLY_BYTES: usize = 16 * 1024;
 
-/// How much an incarnation keeps.
+/// The limits of the reply cache of each incarnation.
 const LIMITS: ReplyLimits =
     ReplyLimits { window: REPLY_WINDOW, reply_bytes: MAX_REPLY_BYTES, total_bytes: INCARNATION_REPLY_BYTES };
 
@@ -54,7 +55,7 @@ pub(super) struct ReplyTable {
 #[derive(Clone, Debug, Default)]
 struct Origin {
     /// The highest incarnation that was dropped. If an incarnation up to this number is not kept, the table does not
-    /// know what it had executed.
+    /// know what that incarnation had executed.
     dropped: Option<u64>,
     /// The number of executions, used as a clock to find the incarnation that was idle the longest.
     uses: u64,
@@ -65,7 +66,7 @@ struct Origin {
 pub(super) struct Incarnation {
     last_use: u64,
     replies: ReplyCache,
-    /// `None` if it must be recomputed.
+    /// The cached digest of the incarnation; `None` if it must be recomputed.
     digest: Option<Digest>,
 }
 
@@ -81,7 +82,7 @@ impl ReplyTable {
         origin.executed(id.incarnation, id.counter, reply);
     }
 
-    /// A configuration with these keys begins: forgets the origins whose keys have changed.
+    /// Forgets the origins whose keys have changed. Called when a configuration with these keys begins.
     pub(super) fn change_keys(&mut self, keys: &KeyChanges) {
         for (id, _) in keys.iter().filter(|(id, key)| self.keys.get(id) != Some(key)) {
             self.origins.remove(id);
@@ -133,7 +134,8 @@ impl ReplyTable {
         self.origins.insert(id, Origin { dropped, uses, incarnations: OrdMap::new() });
     }
 
-    /// Adds an incarnation of such an origin. Its digest was verified.
+    /// Adds an incarnation from a snapshot to an origin that is already restored. The incarnation's digest was
+    /// verified.
     pub(super) fn restore_incarnation(&mut self, id: NodeId, incarnation: u64, state: Incarnation) {
         self.origins.entry(id).or_default().incarnations.insert(incarnation, state);
     }

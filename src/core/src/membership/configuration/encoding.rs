@@ -7,20 +7,21 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{Configuration, MembershipChange};
 use crate::{Decode, DecodeError, Encode, Index, KeyChanges, NodeId, Reader};
 
-/// Separates the operator's signatures of changes from all others.
+/// The prefix that separates the operator's signatures of membership changes from all other signatures.
 const SIGNED: &[u8] = b"consensusctl members 1";
 
 /// The bytes with which the command for a [`MembershipChange`] begins.
 pub(super) const CHANGE_COMMAND: [u8; 1] = [MembershipChange::COMMAND];
 
-/// Set in the number of members if keys follow them.
+/// The flag that is set in the encoded number of members if keys follow the members.
 const WITH_KEYS: u32 = 1 << 31;
 
-/// Stands in place of the number of members if the ids of removed members come first. Without any, a configuration is
-/// encoded as in earlier versions, whose signatures and backups thus stay valid.
+/// The marker that stands in place of the number of members if the ids of removed members come first. Without removed
+/// members, a configuration is encoded as in earlier versions, whose signatures and backups thus stay valid.
 const REMOVED_FIRST: u32 = u32::MAX;
 
-/// Likewise, and before that, for the index of the previous configuration.
+/// The marker that stands in place of the number of members if the index of the previous configuration comes first.
+/// That index precedes the ids of removed members.
 const PREVIOUS_FIRST: u32 = u32::MAX - 1;
 
 impl MembershipChange {
@@ -32,7 +33,8 @@ impl MembershipChange {
         [&CHANGE_COMMAND[..], &self.to_bytes()].concat().into()
     }
 
-    /// The change that a command requests, if it is one. These are the only commands that protocols interpret.
+    /// The membership change that a command requests, if any. Membership changes are the only commands that protocols
+    /// interpret.
     pub fn in_command(command: &Bytes) -> Option<Self> {
         command
             .starts_with(&CHANGE_COMMAND)

@@ -5,9 +5,9 @@
 //!
 //! # Membership changes
 //!
-//! A change of the voters needs *joint consensus* (Ongaro's dissertation, §4.3). Until it is complete, two groups of
-//! voters decide together: the *outgoing* one and the *incoming* one. A member may be in one of them or in both, and
-//! the configuration is joint as long as the groups differ.
+//! A change of the voters needs *joint consensus* (Ongaro's dissertation, §4.3). Until the change is complete, two
+//! groups of voters decide together: the *outgoing* one and the *incoming* one. A member may be in one of them or in
+//! both, and the configuration is joint as long as the groups differ.
 //!
 //! An operator only says what the members should be ([`MembershipChange`]). Each member keeps this [`Goal`], and
 //! [`next`] leads there step by step. Goals are part of the configuration, so the next leader continues the change.
@@ -20,14 +20,14 @@
 //!
 //! A member's id is in its certificate, and in everything that it has promised or signed. A removed process may keep
 //! running with all of that. So the configuration remembers the ids of [removed](Configuration::removed) members, and
-//! no change brings one back.
+//! no change brings such an id back.
 //!
 //! # Members that have lost their data
 //!
 //! A member's vote and acknowledgements are promises that are kept in its data directory. If the directory is lost, or
 //! replaced by an older copy, the member no longer knows what it has promised. So a configuration also names the
-//! directory of each member ([`DataId`]), and a member with another one does not count. It leaves the voters, gets the
-//! log as a learner, and votes again once it has caught up, all by the same steps.
+//! directory of each member ([`DataId`]), and a member with another directory does not count. That member leaves the
+//! voters, gets the log as a learner, and votes again once it has caught up, all by the same steps.
 //!
 //! [`next`]: Configuration::next
 
@@ -40,10 +40,10 @@ use crate::{DataId, Decode, Encode, Index, KeyChanges, NodeId, PublicKey, Secret
 /// The members of a cluster, and which of them form quorums.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Configuration {
-    /// The position in the order where it begins to apply. Zero for the one that the cluster started with.
+    /// The position in the order where the configuration begins to apply. Zero for the bootstrap configuration.
     pub index: Index,
-    /// The index of the configuration before it, if that one has signed it. Otherwise, a chain of configurations could
-    /// leave out one whose voters are the same as before. Zero in the backups of earlier versions.
+    /// The index of the previous configuration, if its members have signed this configuration. Without this index, a
+    /// chain could leave out a configuration whose voters are unchanged. Zero in the backups of earlier versions.
     pub previous: Index,
     members: BTreeMap<NodeId, Member>,
     /// The ids of all former members.
@@ -55,18 +55,18 @@ pub struct Configuration {
 /// A member of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Member {
-    /// The address on which it listens for peers, clients and control, as `host:port`.
+    /// The address on which the member listens for peers, clients and control, as `host:port`.
     pub address: String,
     /// The data directory whose promises count; `None` until the member first responds.
     pub data: Option<DataId>,
-    /// The key that proves its signatures, if the protocol signs and the configuration is not the bootstrap
+    /// The key that proves the member's signatures, if the protocol signs and the configuration is not the bootstrap
     /// configuration.
     pub key: Option<PublicKey>,
-    /// What it should become.
+    /// What the member should become.
     pub goal: Goal,
-    /// Whether it is in the outgoing group of voters. Without a change in progress, both groups are the same.
+    /// Whether the member is in the outgoing group of voters. Without a change in progress, both groups are the same.
     outgoing: bool,
-    /// Whether it is in the incoming group of voters.
+    /// Whether the member is in the incoming group of voters.
     incoming: bool,
 }
 
@@ -84,20 +84,20 @@ pub enum Goal {
 /// What a member currently is, in words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemberRole {
-    /// It votes.
+    /// The member votes.
     Voter,
-    /// It gets the log, but does not vote.
+    /// The member gets the log, but does not vote.
     Learner,
-    /// It is catching up, and will vote.
+    /// The member is catching up, and will vote.
     Joining,
-    /// It still votes, but is about to leave.
+    /// The member still votes, but is about to leave.
     Leaving,
-    /// It has lost its data, so its vote does not count for now.
+    /// The member has lost its data, so its vote does not count for now.
     Recovering,
 }
 
 impl MemberRole {
-    /// Its name, as `member list` prints it.
+    /// The role's name, as `member list` prints it.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Voter => "voter",
@@ -112,9 +112,9 @@ impl MemberRole {
 /// What a leader knows about a member, for [`Configuration::next`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Observed {
-    /// The data directory that the member has named; `None` if it was not heard.
+    /// The data directory that the member has named; `None` if the member was not heard.
     pub data: Option<DataId>,
-    /// Whether it has received nearly everything, so that it will not delay the others when it votes.
+    /// Whether the member has received nearly everything, so that it will not delay the others when it votes.
     pub caught_up: bool,
 }
 
@@ -123,7 +123,7 @@ pub struct Observed {
 pub struct Tally {
     /// The number of voters that agree.
     pub agree: usize,
-    /// The number that is needed.
+    /// The number of voters that a quorum needs.
     pub needed: usize,
     /// The number of voters.
     pub voters: usize,
@@ -148,13 +148,13 @@ impl Member {
         }
     }
 
-    /// Whether it is in either group of voters.
+    /// Whether the member is in either group of voters.
     pub const fn votes(&self) -> bool {
         self.outgoing || self.incoming
     }
 }
 
-/// Counting.
+/// Looking up members, and counting quorums.
 impl Configuration {
     /// The configuration that a cluster starts with: all members vote.
     pub fn bootstrap(members: impl IntoIterator<Item = (NodeId, String)>) -> Self {
@@ -211,7 +211,7 @@ impl Configuration {
         self.get(id).is_some_and(Member::votes)
     }
 
-    /// The approximate size of its encoding in bytes.
+    /// The approximate size of the encoded configuration in bytes.
     pub fn size(&self) -> usize {
         const MEMBER_BYTES: usize = 24;
         const KEY_BYTES: usize = 42;
@@ -224,7 +224,7 @@ impl Configuration {
         self.get(id).is_some_and(|member| member.data == Some(data))
     }
 
-    /// The two groups of voters.
+    /// The outgoing and the incoming group of voters.
     fn groups(&self) -> [Vec<NodeId>; 2] {
         let group = |votes: fn(&Member) -> bool| {
             let voters = self.members.iter().filter(|(_, member)| votes(member));
@@ -255,7 +255,7 @@ impl Configuration {
         })
     }
 
-    /// How many others `id` must ask for that, at least.
+    /// The least number of other members that `id` must ask, so that every quorum includes a member that was asked.
     pub fn others_to_ask(&self, id: NodeId) -> usize {
         let needed = |group: &Vec<NodeId>| {
             group.iter().filter(|other| **other != id).count().saturating_sub(unasked(id, group))
@@ -293,15 +293,16 @@ impl Configuration {
         outgoing.min(incoming)
     }
 
-    /// Whether every quorum of this configuration has a member in common with every quorum of `other`, so that one may
-    /// directly follow the other: they share a group of voters.
+    /// Whether every quorum of this configuration has a member in common with every quorum of `other`, because they
+    /// share a group of voters. One configuration may then directly follow the other.
     pub fn overlaps(&self, other: &Self) -> bool {
         let (ours, theirs) = (self.groups(), other.groups());
         ours.iter().any(|group| !group.is_empty() && theirs.contains(group))
     }
 }
 
-/// How many of these voters a member need not ask: together with it, if it votes, they cannot form a majority.
+/// How many of `voters` the member `id` need not ask. The unasked voters must be unable to form a majority, even
+/// together with `id` if it votes.
 fn unasked(id: NodeId, voters: &[NodeId]) -> usize {
     (voters.len() / 2).saturating_sub(usize::from(voters.contains(&id)))
 }
@@ -309,11 +310,11 @@ fn unasked(id: NodeId, voters: &[NodeId]) -> usize {
 /// The desired settings of a member.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MemberSpec {
-    /// Its address as `host:port`.
+    /// The member's address as `host:port`.
     pub address: String,
-    /// Whether it should vote.
+    /// Whether the member should vote.
     pub votes: bool,
-    /// The key that proves its signatures, if the protocol signs.
+    /// The key that proves the member's signatures, if the protocol signs.
     pub key: Option<PublicKey>,
 }
 
@@ -331,7 +332,7 @@ pub struct MembershipChange {
     pub base: Index,
     /// All members as they should be.
     pub members: BTreeMap<NodeId, MemberSpec>,
-    /// New keys of clients and of the operator, if the protocol signs. Their other keys stay.
+    /// New keys of clients and of the operator, if the protocol signs. All other keys stay.
     pub keys: KeyChanges,
     /// The operator's signature. It is needed under BFT, because any node could request a change.
     pub signature: Option<Signature>,
@@ -382,14 +383,15 @@ pub enum MembershipError {
     RemovedId,
 }
 
-/// Changing.
+/// Membership changes.
 impl Configuration {
     /// Whether a change would give the id of a former member to a new one.
     pub fn would_reuse_id(&self, change: &MembershipChange) -> bool {
         change.members.keys().any(|id| self.removed.contains(id))
     }
 
-    /// The same with other members. Those that are missing count as removed from now on.
+    /// A copy of this configuration with other members. Current members that are not in `members` count as removed from
+    /// now on.
     fn with_members(&self, members: BTreeMap<NodeId, Member>) -> Self {
         let gone = self.ids().filter(|id| !members.contains_key(id));
         let removed = self.removed.iter().copied().chain(gone).collect();

@@ -32,7 +32,8 @@ fn describe(configuration: &Configuration) -> String {
     members.collect::<Vec<_>>().join(" ") + joint
 }
 
-/// Every step until nothing is left to do. Members above 3 are new. Each step must overlap with the one before.
+/// Every step of a membership change, until nothing is left to do. Members above 3 are new. Each step must overlap with
+/// the one before.
 fn steps(mut now: Configuration, observe: impl Fn(NodeId) -> Observed) -> Vec<String> {
     let mut steps = vec![describe(&now)];
     while let Some(next) = now.next(&observe) {
