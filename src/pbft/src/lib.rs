@@ -102,16 +102,16 @@
 //! 1. A statement is durable before it leaves the replica or counts on the replica itself: the PRE-PREPARE and its
 //!    batch before the PREPARE, the certificate before the COMMIT, everything up to a checkpoint before its CHECKPOINT,
 //!    and VIEW-CHANGE and NEW-VIEW themselves.
-//! 2. It signs only one statement for each number in a view, each checkpoint and each view change, even after restarts.
-//!    What it resends is the same byte for byte, because signing is deterministic.
-//! 3. Its view never goes back, and it votes in a view only while that view is installed.
+//! 2. The replica signs only one statement for each number in a view, each checkpoint and each view change, even after
+//!    restarts. What it resends is the same byte for byte, because signing is deterministic.
+//! 3. The replica's view never goes back, and it votes in a view only while that view is installed.
 //! 4. The store gets the slots in order, without a gap. It gets none while a fetched state is about to replace its own,
 //!    and none while its own state is known to be wrong.
 //! 5. The replica supports proposals only above the last stable checkpoint h, and up to h + L. Everything up to h is
 //!    settled, and another vote there could help to settle something else.
-//! 6. In each slot, it counts one vote per sender, for the digest that the vote names.
-//! 7. Everything that it keeps is bounded: slots by the window, votes by the number of replicas, batches by the
-//!    statements that name them, requests by the options, and answers to other replicas by the status interval.
+//! 6. In each slot, the replica counts one vote per sender, for the digest that the vote names.
+//! 7. Everything that the replica keeps is bounded: slots by the window, votes by the number of replicas, batches by
+//!    the statements that name them, requests by the options, and answers to other replicas by the status interval.
 //!
 //! # Deviations from the papers
 //!
@@ -157,9 +157,9 @@
 //!
 //! - STATUS contains four numbers, but no list of messages. It is sent at regular intervals, so it is also the
 //!   heartbeat that tells a replica which others it can hear. The receiver answers it with what the sender seems to
-//!   lack. It sends slots only if the sender makes no progress without them, and fewer each time if it makes none with
-//!   them.
-//! - The states at checkpoints are kept in memory. One is saved to disk only when enough has been written since the
+//!   lack. It sends slots only if the sender makes no progress without them, and fewer each time if it makes no
+//!   progress with them.
+//! - The states at checkpoints are kept in memory. A state is saved to disk only when enough has been written since the
 //!   last save. Until then, the executed batches stay in the log, and a restarted replica executes them again.
 //! - A state is transferred in pieces of bounded size, without those that the receiver already has. Each
 //!   piece is checked on arrival, against the pieces before it and the manifest, whose digest is in the certificate. A

@@ -20,13 +20,13 @@ pub struct Options {
     pub window: u64,
     /// How long a backup waits for a request to be ordered before it asks for another primary.
     pub request_timer_ms: u64,
-    /// How long requests may wait (as a median) while the primary has room for them. A primary that exceeds this, and
-    /// also the limits that the replicas derive from their own measurements, is replaced. At most half of the request
-    /// timer is used; 0 disables this.
+    /// How long requests may wait (as a median) while the primary has room for them. A primary that exceeds this limit,
+    /// and also the limits that the replicas derive from their own measurements, is replaced. At most half of the
+    /// request timer is used; 0 disables the check.
     pub slow_primary_ms: u64,
     /// How long a replica initially waits for the NEW-VIEW. Doubles with each failed view change.
     pub view_change_timer_ms: u64,
-    /// The upper limit of both timers.
+    /// The upper limit of the request timer and of the view change timer.
     pub max_timer_ms: u64,
     /// How long a replica, as the client of its own callers, waits for replies before it sends the request to all
     /// replicas.
@@ -43,15 +43,16 @@ pub struct Options {
     pub max_request_bytes: usize,
     /// The maximum number of requests that wait at a replica to be ordered, and of waiting commands of its own callers.
     pub max_pending_requests: usize,
-    /// The maximum total size of each, in bytes.
+    /// The maximum total size of the requests that wait at a replica, in bytes. The same limit applies to the waiting
+    /// commands of the replica's own callers.
     pub max_pending_bytes: usize,
     /// The maximum number of requests of one client that wait at a replica, so that no client can crowd out the others.
     pub max_client_requests: usize,
-    /// Bytes of records after which a stable checkpoint is saved to disk, so that the log can delete them, unless two
-    /// thirds of the last snapshot are more.
+    /// Bytes of records after which a stable checkpoint is saved to disk, so that the log can delete the records. If
+    /// two thirds of the last snapshot's size are more, that amount applies instead.
     pub snapshot_bytes: usize,
-    /// Bytes of records that stay on disk before a saved checkpoint, for replicas that are slightly behind, unless an
-    /// eighth of the snapshot is more.
+    /// Bytes of records that stay on disk before a saved checkpoint, for replicas that are slightly behind. If an
+    /// eighth of the snapshot's size is more, that amount applies instead.
     pub keep_bytes: usize,
     /// The maximum size of the records that wait to become durable, in bytes. Above this, a replica does nothing that
     /// would need another record until its disk has caught up.
@@ -122,7 +123,7 @@ impl Options {
     }
 
     /// The settings that all replicas share. A replica cannot simply accept the largest values that a peer might have:
-    /// they bound the memory that a Byzantine primary can take.
+    /// these settings bound the memory that a Byzantine primary can take.
     pub(crate) fn shared(&self) -> Vec<(&'static str, u64)> {
         vec![
             ("checkpoint_interval", self.checkpoint_interval),

@@ -35,12 +35,12 @@ impl Pbft {
         &self.replica
     }
 
-    /// The view that it is in, or wants to enter.
+    /// The view that the replica is in, or wants to enter.
     pub fn view(&self) -> View {
         self.replica.view()
     }
 
-    /// Whether it is the primary of a view that is installed.
+    /// Whether the replica is the primary of a view that is installed.
     pub fn is_primary(&self) -> bool {
         self.replica.is_primary()
     }

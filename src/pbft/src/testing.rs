@@ -94,7 +94,7 @@ impl Signers {
         Stable::of(&self.quorum, &checkpoints).unwrap()
     }
 
-    /// The members `next` take over after this slot, as the members `by` prove.
+    /// A certificate in which the members `by` prove that the members `next` take over after this slot.
     pub(crate) fn config_certificate<const N: usize>(
         &self,
         by: [u64; N],
@@ -104,7 +104,8 @@ impl Signers {
         self.config_certificate_of(&Configuration::default(), by, next, sequence)
     }
 
-    /// The same, but it names the configuration before it.
+    /// A certificate in which the members `by` prove that the members `next` take over from the configuration
+    /// `previous`.
     pub(crate) fn config_certificate_of<const N: usize>(
         &self,
         previous: &Configuration,

@@ -7,7 +7,8 @@ use consensusctl_core::{Digest, NodeId, Outgoing};
 use super::attack::{AttackStrategy, FaultyReplica, Outbox, Vote, immediate};
 use crate::message::{Message, Sequence, View};
 
-/// The number of slots and checkpoints for which it remembers the votes of others: more than the widest window.
+/// The number of slots and checkpoints for which the accomplice remembers the votes of others: more than the widest
+/// window.
 const MAX_SLOTS: usize = 2048;
 
 /// Sends each replica votes for the same digests for which that replica has voted. On its own it does no harm, because

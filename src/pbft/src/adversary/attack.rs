@@ -1,4 +1,4 @@
-//! [`AttackStrategy`], the interface of all attacks, and [`FaultyReplica`], what they have in common.
+//! [`AttackStrategy`], the interface of all attacks, and [`FaultyReplica`], what attacks have in common.
 
 use std::fmt::Debug;
 
@@ -15,7 +15,7 @@ use crate::proof::{ConfigurationChain, Quorum, Signer};
 /// The messages that a Byzantine replica sends.
 pub(super) type Outbox = Vec<Outgoing<Message>>;
 
-/// The implementation of an attack. It stands between an honest replica and the network, and never affects the
+/// The implementation of an attack. A strategy stands between an honest replica and the network, and never affects the
 /// replica's own state.
 pub(super) trait AttackStrategy: Debug + Send {
     /// The replica wants to send `outgoing`. Adds what is sent instead to `out`: by default, the same message.
@@ -32,12 +32,12 @@ pub(super) trait AttackStrategy: Debug + Send {
         true
     }
 
-    /// The configuration chain that it shows to the operator, if not the true one.
+    /// The configuration chain that the adversary shows to the operator, if not the true one.
     fn history(&self, _me: &FaultyReplica) -> Option<Vec<ConfigurationCertificate>> {
         None
     }
 
-    /// When it next wants to send messages on its own, if at all.
+    /// When the adversary next wants to send messages on its own, if at all.
     fn deadline(&self) -> Option<Time> {
         None
     }
@@ -54,7 +54,7 @@ pub(super) type SlotId = (View, Sequence);
 pub(super) struct FaultyReplica {
     signer: Signer,
     pub(super) quorum: Quorum,
-    /// The configuration chain, as the honest replica knows them.
+    /// The configuration chain, as the honest replica knows it.
     pub(super) configurations: Option<ConfigurationChain>,
     pub(super) options: Options,
     seed: u64,
@@ -120,7 +120,7 @@ impl FaultyReplica {
         Message::Checkpoint(self.sign(Checkpoint { sequence, digest, configuration, replica: self.id() }))
     }
 
-    /// The same vote, but for another digest. `None` if the message is not a vote of this replica.
+    /// A copy of the vote in `message`, but for `digest`. `None` if the message is not a vote of this replica.
     pub(super) fn vote_for(&self, message: &Message, digest: Digest) -> Option<Message> {
         let vote = Vote::of(message).filter(|vote| vote.replica == self.id())?;
         Some(match (message, vote.view) {
@@ -137,7 +137,7 @@ impl FaultyReplica {
 /// The fields that PREPARE, COMMIT and CHECKPOINT have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Vote {
-    /// `None` for a CHECKPOINT.
+    /// The view of the vote; `None` for a CHECKPOINT.
     pub(super) view: Option<View>,
     pub(super) sequence: Sequence,
     pub(super) digest: Digest,

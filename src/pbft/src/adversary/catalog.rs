@@ -163,8 +163,9 @@ pub(crate) const ATTACKS: &[AttackKind] = &[
 ];
 
 /// The attacks that a cluster tolerates from f replicas. A run of the simulator uses one of them, and `any` switches
-/// between them. `accomplice` is tolerated, too, but does nothing without another Byzantine replica. So are the attacks
-/// on the membership, which need a history, and `false-status` and `usurp`, which the simulator plays itself.
+/// between them. `accomplice` is tolerated, too, but does nothing without another Byzantine replica. Also tolerated but
+/// not listed are the attacks on the membership, which need a history, as well as `false-status` and `usurp`, which the
+/// simulator plays itself.
 pub(crate) const TOLERATED: &[&str] = &[
     "wrong-digest",
     "equivocate",
@@ -183,7 +184,7 @@ pub(crate) const TOLERATED: &[&str] = &[
     "flood",
 ];
 
-/// Creates the strategy of an attack. Refuses one that is not supported.
+/// Creates the strategy of an attack. Refuses an attack that is not supported.
 pub(super) fn create_attack(attack: &Attack) -> Result<Box<dyn AttackStrategy>, String> {
     attack.check(ATTACKS)?;
     let mut constructors = ATTACKS.iter().zip(CONSTRUCTORS);

@@ -2,14 +2,14 @@
 //!
 //! Nodes and the simulator run [`Pbft`](crate::Pbft). It consists of the honest [`Replica`](crate::replica::Replica)
 //! and, while the replica is told to attack, an [`Adversary`] around it, which sees all incoming messages and alters
-//! the outgoing ones. The honest code knows nothing about it.
+//! the outgoing ones. The honest code knows nothing about the adversary.
 //!
 //! # What it can do
 //!
-//! Everything that a faulty replica can do in the papers (TOCS §2). It has its own replica's private key and no other,
-//! and all messages that the replica has ever received. It does not alter the replica's messages to itself, its log or
-//! its store, so the replica's own state stays correct. This makes the attacks more effective, because the replica
-//! follows the protocol in all other respects.
+//! The adversary can do everything that a faulty replica can do in the papers (TOCS §2). It has its own replica's
+//! private key and no other, and all messages that the replica has ever received. It does not alter the replica's
+//! messages to itself, its log or its store, so the replica's own state stays correct. This makes the attacks more
+//! effective, because the replica follows the protocol in all other respects.
 //!
 //! # Attacks
 //!
@@ -44,9 +44,9 @@ use crate::proof::{ConfigurationChain, Quorum, Signer};
 pub(crate) struct Adversary {
     me: FaultyReplica,
     strategy: Box<dyn AttackStrategy>,
-    /// See [`Attack::per_mille`].
+    /// How often the adversary attacks: see [`Attack::per_mille`].
     per_mille: u16,
-    /// See [`Attack::from_epoch`].
+    /// The first view in which the adversary attacks: see [`Attack::from_epoch`].
     from_view: View,
 }
 
@@ -69,13 +69,13 @@ impl Adversary {
         Ok(Self { me, strategy, per_mille: attack.per_mille, from_view })
     }
 
-    /// Gives it the configuration chain.
+    /// Gives the adversary the configuration chain.
     pub(crate) fn knowing(mut self, configurations: ConfigurationChain) -> Self {
         self.me.configurations = Some(configurations);
         self
     }
 
-    /// The configuration chain that it shows to the operator, if not the true one.
+    /// The configuration chain that the adversary shows to the operator, if not the true one.
     pub(crate) fn history(&self) -> Option<Vec<ConfigurationCertificate>> {
         self.strategy.history(&self.me).filter(|_| self.me.view >= self.from_view)
     }

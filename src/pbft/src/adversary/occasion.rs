@@ -18,8 +18,8 @@ const STATE: u64 = 6;
 const EVIDENCE: u64 = 7;
 const MEMBERS: u64 = 8;
 
-/// Draws a number below [`Attack::ALWAYS`], which is the same for all messages about one subject. All messages
-/// about one slot in one view are one occasion, because half of an equivocation would not be one.
+/// Draws a number below [`Attack::ALWAYS`], which is the same for all messages about one subject. All messages about
+/// one slot in one view are one occasion, because half of an equivocation would be no equivocation.
 pub(super) fn draw(me: &FaultyReplica, message: &Message) -> u16 {
     let [kind, one, two, three] = subject(message);
     let drawn = me.choose(Attack::ALWAYS.into(), &[OCCASION, kind, one, two, three]);

@@ -1,9 +1,10 @@
 //! [`Congestion`]: keeps a client from adding to an overload.
 //!
-//! A retry goes to all replicas, which relay it to the primary. If requests are late because the cluster is busy, that
-//! makes it busier. So the retry timer follows the latency, retries have a budget, and commands wait in the client
-//! instead of at the primary, where backups would take their delay for a fault. None of this lets a faulty primary stay
-//! much longer: only requests that the backups have timed count, and the oldest request is always sent again.
+//! A retry goes to all replicas, which relay it to the primary. If requests are late because the cluster is busy,
+//! retries make the cluster busier. So the retry timer follows the latency, retries have a budget, and commands wait in
+//! the client instead of at the primary, where backups would take their delay for a fault. None of this lets a faulty
+//! primary stay much longer: only requests that the backups have timed count, and the oldest request is always sent
+//! again.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -26,9 +27,9 @@ const MAX_WINDOW: usize = 16 * REQUEST_BYTES;
 pub(super) struct Congestion {
     /// The shortest retry interval.
     retry: Duration,
-    /// Those of the last requests, the oldest first.
+    /// The latencies of the last requests, the oldest first.
     latencies: VecDeque<Duration>,
-    /// While the outstanding requests have this many bytes, no other is sent.
+    /// The limit for the outstanding requests, in bytes. While the limit is reached, no other request is sent.
     window: usize,
     outstanding: usize,
     /// When the current interval of the budget began, and the bytes of the retries since then.
@@ -53,8 +54,9 @@ impl Congestion {
         self.outstanding += bytes;
     }
 
-    /// A request is no longer outstanding. It has a `latency` if it was sent to all replicas at once, and answered in the same view. The
-    /// window shrinks while that is more than half the shortest retry interval, and grows otherwise.
+    /// A request is no longer outstanding. The request has a `latency` if it was sent to all replicas at once, and
+    /// answered in the same view. The window shrinks while the latency is more than half the shortest retry interval,
+    /// and grows otherwise.
     pub(super) fn on_ended(&mut self, bytes: usize, latency: Option<Duration>) {
         self.outstanding -= bytes;
         let Some(latency) = latency else { return };
@@ -64,7 +66,7 @@ impl Congestion {
         self.window = window.clamp(REQUEST_BYTES, MAX_WINDOW);
     }
 
-    /// How long to wait for a request that was already sent again this many times.
+    /// How long to wait for a request that was already sent again `retries` times.
     pub(super) fn timer(&self, retries: u32) -> Duration {
         let mut latencies: [Duration; SAMPLES] = std::array::from_fn(|at| self.latencies[at]);
         let (_, median, _) = latencies.select_nth_unstable(SAMPLES / 2);
@@ -72,7 +74,7 @@ impl Congestion {
         Backoff { first, limit: self.retry.saturating_mul(MAX_RETRY_FACTOR) }.delay(retries)
     }
 
-    /// Whether a retry fits into the budget, which is one large request in each interval. If so, it is counted.
+    /// Whether a retry fits into the budget, which is one large request in each interval. If so, the retry is counted.
     pub(super) fn admit_retry(&mut self, now: Time, bytes: usize, is_oldest: bool) -> bool {
         if now.since(self.retried.0) >= self.retry {
             self.retried = (now, 0);

@@ -21,11 +21,11 @@
 //!   waiting. Replies are compared command by command, because replicas may group the results differently.
 //! - The client sends a request to all replicas if it does not know the view yet, and once in a while, so that the
 //!   backups can judge the primary. It does not do so for large requests (TOCS §5.1.5).
-//! - Its timer follows the latency, and the bytes that it sends and repeats are limited (see `congestion`).
+//! - The client's timer follows the latency, and the bytes that it sends and repeats are limited (see `congestion`).
 //! - If f + 1 replicas contradict an answer, the client sends it to the replicas, which would not learn of it otherwise
 //!   (see `observers::dispute`).
-//! - It orders reads like writes (unlike §5.1.3). Optimised reads need a larger quorum, which a Byzantine primary
-//!   could block forever. A replica's own callers do not need it for their reads (see `state::reads`).
+//! - The client orders reads like writes (unlike §5.1.3). Optimised reads need a larger quorum, which a Byzantine
+//!   primary could block forever. A replica's own callers do not need the client for their reads (see `state::reads`).
 
 mod congestion;
 mod limits;

@@ -56,7 +56,7 @@ impl Process {
         self.receive(1, Message::Members(chain.to_vec()));
     }
 
-    /// Whether it accepts the answer that these replicas give to a new command, as members of the configuration
+    /// Whether the client accepts the answer that these replicas give to a new command, as members of the configuration
     /// `after`.
     fn believes(&mut self, replicas: &[u64], after: u64) -> bool {
         let known = self.links.configurations().beginning_after(Sequence(after));

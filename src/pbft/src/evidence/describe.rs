@@ -34,7 +34,7 @@ pub(crate) fn judge_bytes(
     Ok(describe(&evidence, verdict))
 }
 
-/// All texts are part of evidence files, so a change makes existing files invalid.
+/// Describes evidence and its verdict. All texts are part of evidence files, so a change makes existing files invalid.
 fn describe(evidence: &Evidence, verdict: Verdict) -> Judgement {
     const FAULT_MODEL: &str =
         "at most f members lie: then no two certificates of one view and sequence differ";

@@ -25,7 +25,7 @@ pub(crate) struct Detector {
 pub(crate) struct Retained<'a> {
     /// The VIEW-CHANGEs and the NEW-VIEW that the replica keeps.
     pub(crate) views: &'a Views,
-    /// Statements about these sequence numbers are remembered.
+    /// The sequence numbers about which statements are remembered.
     pub(crate) remembered: RangeInclusive<Sequence>,
 }
 
@@ -43,7 +43,7 @@ impl Detector {
         &self.pool
     }
 
-    /// Forgets the statements about slots up to this one, because messages no longer decide anything there.
+    /// Forgets the statements about slots up to `horizon`, because messages no longer decide anything there.
     pub(crate) fn forget(&mut self, horizon: Sequence) {
         self.memory.forget(horizon);
     }
@@ -211,8 +211,8 @@ impl Detector {
         }
     }
 
-    /// Keeps a piece of evidence, in memory and on disk. Sends it to the other replicas if it is the first one against
-    /// its culprit.
+    /// Keeps a piece of evidence, in memory and on disk. Sends the piece to the other replicas if it is the first piece
+    /// against its culprit.
     pub(crate) fn add(
         &mut self,
         from: NodeId,
@@ -248,7 +248,8 @@ impl Detector {
     }
 }
 
-/// One record per statement, because both together might exceed the largest record of a log.
+/// The log records of a piece of evidence. Each statement has its own record, because two statements together might
+/// exceed the largest record of a log.
 fn records(evidence: &Evidence) -> impl Iterator<Item = Record> {
     let last = evidence.statements().len() - 1;
     let record = move |(number, statement): (usize, &SignedStatement)| Record::Evidence {

@@ -39,14 +39,14 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Whether it proves something only if at most f replicas are Byzantine.
+    /// Whether this kind of contradiction proves something only if at most f replicas are Byzantine.
     pub(crate) fn depends_on_fault_model(self) -> bool {
         self == Self::Uncertified
     }
 }
 
 impl Evidence {
-    /// Returns what this proves, given only the members and their keys. Fails if it proves nothing.
+    /// Returns what this evidence proves, given only the members and their keys. Fails if it proves nothing.
     pub(crate) fn judge(&self, configurations: &ConfigurationChain) -> Validated<Verdict> {
         let members = &*self.members(configurations)?;
         let verdict = match self.statements() {
@@ -205,7 +205,7 @@ fn wrong_new_view(signed: &Signed<NewView>, members: &VerifiedConfiguration) -> 
     Ok(about_view(body.replica, Kind::WrongNewView, body.view, charge))
 }
 
-/// Whether its V is valid, apart from the signatures.
+/// Whether the VIEW-CHANGEs in a NEW-VIEW (V) are valid, apart from the signatures.
 fn has_valid_v(new_view: &NewView, members: &VerifiedConfiguration) -> bool {
     let quorum = &members.quorum;
     let replicas = new_view.view_changes.iter().map(|view_change| view_change.body.replica);
@@ -220,8 +220,8 @@ fn has_valid_v(new_view: &NewView, members: &VerifiedConfiguration) -> bool {
         && new_view.view_changes.iter().all(valid)
 }
 
-/// Whether O has the length that follows from V. Checked before O itself, because forged sequence numbers would make
-/// the expected O extremely long.
+/// Whether a NEW-VIEW has as many PRE-PREPAREs (O) as follow from its VIEW-CHANGEs (V). Checked before O itself,
+/// because forged sequence numbers would make the expected O extremely long.
 fn has_the_right_length(new_view: &NewView) -> bool {
     let view_changes = || new_view.view_changes.iter().map(|view_change| &view_change.body);
     let min = view_changes().map(|body| body.stable.sequence()).max().unwrap_or_default();

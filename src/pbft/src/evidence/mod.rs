@@ -21,9 +21,9 @@
 //! | a COMMIT, and a prepared certificate for the same view and sequence number with another digest | its COMMIT requires a certificate, and there cannot be two with different digests in one view (C) **as long as at most f replicas are Byzantine** | `Kind::Uncertified` |
 //!
 //! The last row convicts a replica that votes for a different digest than all others, but sends the same vote to
-//! everyone. It is the only one that depends on the fault model, and verifiers are told so. With more than f Byzantine
-//! replicas it may accuse an honest replica. But then there are two conflicting certificates, and the replicas that
-//! signed both are convicted by their votes alone.
+//! everyone. It is the only row that depends on the fault model, and verifiers are told so. With more than f Byzantine
+//! replicas, that row may accuse an honest replica. But then there are two conflicting certificates, and the replicas
+//! that signed both are convicted by their votes alone.
 //!
 //! # What does not convict a replica
 //!
@@ -49,7 +49,7 @@
 //! - VIEW-CHANGEs for later views, as long as the view change needs them; the NEW-VIEW of the installed view, and the
 //!   VIEW-CHANGEs in it.
 //!
-//! After a restart, it has forgotten the messages that it received, but not the evidence.
+//! After a restart, a replica has forgotten the messages that it received, but not the evidence.
 //!
 //! For each culprit, the first [`MAX_PIECES_PER_KIND`](pool::MAX_PIECES_PER_KIND) pieces of each kind are kept, in the
 //! log on disk. More would prove nothing more. A replica keeps no evidence against itself.

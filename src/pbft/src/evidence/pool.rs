@@ -16,11 +16,11 @@ pub(crate) const MAX_PIECES_PER_KIND: usize = 2;
 #[derive(Debug)]
 pub(crate) struct EvidencePool {
     configurations: ConfigurationChain,
-    /// By culprit, in the order in which the pieces were found.
+    /// The pieces of evidence by culprit, in the order in which the pieces were found.
     pieces: BTreeMap<Culprit, Vec<Piece>>,
 }
 
-/// A replica is identified by its key: with a new key, it starts without convictions.
+/// An accused replica: its id and its public key. With a new key, a replica starts without convictions.
 type Culprit = (NodeId, [u8; 32]);
 
 #[derive(Debug)]
@@ -32,11 +32,11 @@ struct Piece {
 /// What happened to a valid piece that was added.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Added {
-    /// It is the first one against its culprit, and is kept.
+    /// The piece is the first against its culprit, and is kept.
     First(Verdict),
-    /// It is kept in addition to others.
+    /// The piece is kept in addition to others.
     Another(Verdict),
-    /// It is not kept: there are enough pieces like it.
+    /// The piece is not kept: there are enough pieces like it.
     Redundant,
 }
 

@@ -59,7 +59,7 @@ impl Evidence {
 }
 
 impl SignedStatement {
-    /// The name of its kind, such as `PREPARE`.
+    /// The name of the statement's kind, such as `PREPARE`.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::PrePrepare(_) => "PRE-PREPARE",
@@ -72,7 +72,7 @@ impl SignedStatement {
         }
     }
 
-    /// The replica that signed it. `None` for a certificate, which has several signers.
+    /// The replica that signed the statement. `None` for a certificate, which has several signers.
     pub fn signer(&self) -> Option<NodeId> {
         match self {
             Self::PrePrepare(signed) => Some(signed.body.replica),
@@ -85,7 +85,7 @@ impl SignedStatement {
         }
     }
 
-    /// Whether its signature is valid. Ignores the signatures inside a VIEW-CHANGE or NEW-VIEW.
+    /// Whether the statement's signature is valid. Ignores the signatures inside a VIEW-CHANGE or NEW-VIEW.
     pub(super) fn verify(&self, verifier: &Verifier) -> bool {
         match self {
             Self::PrePrepare(signed) => verifier.verify(signed),
@@ -98,7 +98,7 @@ impl SignedStatement {
         }
     }
 
-    /// Its fields, if it is a PRE-PREPARE, PREPARE or COMMIT.
+    /// The statement's fields, if it is a PRE-PREPARE, PREPARE or COMMIT.
     pub(super) fn vote(&self) -> Option<Vote> {
         let (view, sequence, digest, replica) = match self {
             Self::PrePrepare(Signed { body, .. }) => (body.view, body.sequence, body.digest, body.replica),

@@ -28,7 +28,7 @@ pub trait Statement: Encode {
     /// Distinguishes kinds of content signed with the same key: a signature for one kind is invalid for all others.
     const KIND: u8;
 
-    /// The replica or client that must have signed it.
+    /// The replica or client that must have signed the statement.
     fn signer(&self) -> NodeId;
 }
 
@@ -65,7 +65,7 @@ pub struct PrePrepare {
     pub sequence: Sequence,
     /// d: the digest of the batch.
     pub digest: Digest,
-    /// The primary of v.
+    /// The primary of the view, which signs the PRE-PREPARE.
     pub replica: NodeId,
 }
 
@@ -82,7 +82,7 @@ pub struct Prepare {
     pub replica: NodeId,
 }
 
-/// <COMMIT, v, n, d, i>.
+/// <COMMIT, v, n, d, i>: the batch with digest d has prepared at replica i, in view v under sequence number n.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Commit {
     pub view: View,
@@ -91,14 +91,14 @@ pub struct Commit {
     pub replica: NodeId,
 }
 
-/// <CHECKPOINT, n, d, i> (TOCS §4.4).
+/// <CHECKPOINT, n, d, i> (TOCS §4.4): the state of replica i after sequence number n has the digest d.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Checkpoint {
     /// n: the last sequence number whose execution is part of the state.
     pub sequence: Sequence,
     /// d: the digest of the state.
     pub digest: Digest,
-    /// The digest of the configuration that applies after n; zero for the bootstrap members.
+    /// The digest of the configuration that applies after the checkpoint; zero for the bootstrap members.
     pub configuration: Digest,
     pub replica: NodeId,
 }
@@ -109,7 +109,7 @@ pub struct Checkpoint {
 pub struct Prepared {
     /// The PRE-PREPARE, without its batch.
     pub pre_prepare: Signed<PrePrepare>,
-    /// In ascending order of replicas.
+    /// The matching PREPAREs, in ascending order of replicas.
     pub prepares: Vec<Signed<Prepare>>,
 }
 
@@ -117,24 +117,26 @@ pub struct Prepared {
 /// stable. Empty for the state before the first request, which needs no proof.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Stable {
-    /// In ascending order of replicas.
+    /// The matching CHECKPOINTs, in ascending order of replicas.
     pub checkpoints: Vec<Signed<Checkpoint>>,
 }
 
-/// A configuration, certified by its predecessor: the stable checkpoint at which the predecessor ended names it.
+/// A configuration, certified by its predecessor: the stable checkpoint at which the predecessor ended names the new
+/// configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ConfigurationCertificate {
-    /// The new members. Its index is the sequence number of the checkpoint.
+    /// The new configuration. Its index is the sequence number of the checkpoint.
     pub configuration: Configuration,
     pub stable: Stable,
 }
 
-/// <VIEW-CHANGE, v, n, C, P, i> (OSDI'99 §4.4).
+/// <VIEW-CHANGE, v, n, C, P, i> (OSDI'99 §4.4): replica i asks for view v, and shows its last stable checkpoint and
+/// what has prepared since.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ViewChange {
     /// v: the view that the replica wants to enter.
     pub view: View,
-    /// n and C: its last stable checkpoint, with the proof.
+    /// n and C: the replica's last stable checkpoint, with the proof.
     pub stable: Stable,
     /// P: for each sequence number above n that prepared at the replica, the certificate from the highest view. In
     /// ascending order of sequence numbers.
@@ -150,38 +152,41 @@ pub struct NewView {
     pub view_changes: Vec<Signed<ViewChange>>,
     /// O: a PRE-PREPARE for each sequence number after V's latest stable checkpoint, up to the highest prepared one.
     pub pre_prepares: Vec<Signed<PrePrepare>>,
-    /// The primary of v.
+    /// The primary of the new view, which signs the NEW-VIEW.
     pub replica: NodeId,
 }
 
 /// <REPLY, v, t, c, i, r> (TOCS §4.2): one for all commands of a client that were executed together.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Reply {
-    /// v: shows the client who the primary is. Not compared.
+    /// v: the view, which shows the client who the primary is. The client does not compare this field between replies.
     pub view: View,
     pub client: NodeId,
     pub incarnation: u64,
     /// t and r: the counters and the outcomes, in ascending order.
     pub results: Vec<(u64, Outcome)>,
     pub replica: NodeId,
-    /// The digest of the configurations up to that of v. An honest replica that was shown a forged one does not count.
+    /// The digest of the configuration chain up to the configuration of the view. With this digest, an honest replica
+    /// that was shown a forged configuration does not count.
     pub history: Digest,
 }
 
 /// A replica's progress, so that others can resend what it lacks (TOCS §5.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Status {
-    /// The view that it is in, or wants to enter.
+    /// The view that the replica is in, or wants to enter.
     pub view: View,
-    /// Whether it has entered that view. If not, it is waiting for the NEW-VIEW.
+    /// Whether the replica has entered `view`. If not, the replica is waiting for the NEW-VIEW.
     pub active: bool,
-    /// If it is waiting: whose VIEW-CHANGEs for that view it has. Bit i stands for the i-th replica.
+    /// If the sender is waiting for a NEW-VIEW: the replicas whose VIEW-CHANGEs for `view` it has. Bit i stands for the
+    /// i-th replica.
     pub view_changes: u64,
-    /// h: its last stable checkpoint.
+    /// h: the replica's last stable checkpoint.
     pub stable: Sequence,
-    /// The last sequence number that it has committed together with all numbers before it.
+    /// The last sequence number that the replica has committed together with all numbers before it.
     pub committed: Sequence,
-    /// The stable checkpoint whose state it is fetching, so that the others keep this state; 0 if there is none.
+    /// The stable checkpoint whose state the replica is fetching, so that the others keep this state; 0 if there is
+    /// none.
     pub fetching: Sequence,
     pub replica: NodeId,
 }
@@ -191,7 +196,7 @@ pub struct Status {
 pub struct ReadRound {
     /// The sender's incarnation.
     pub incarnation: u64,
-    /// Counts the sender's rounds in that incarnation.
+    /// The number of the round within the sender's incarnation.
     pub number: u64,
 }
 
@@ -201,11 +206,11 @@ pub struct ReadReport {
     pub round: ReadRound,
     /// The slot after which the sender's configuration begins.
     pub configuration: Sequence,
-    /// The sender has sent no COMMIT for a higher slot of that configuration.
+    /// A slot above which the sender has sent no COMMIT in its configuration.
     pub prepared: Sequence,
 }
 
-/// Requests the configurations that begin after a later slot than this one.
+/// Requests the configurations that are newer than the sender's newest configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FetchMembers {
     /// The slot after which the newest configuration that the sender knows begins.
@@ -215,7 +220,7 @@ pub struct FetchMembers {
 /// Requests a batch by its digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FetchBatch {
-    /// The sequence number under which it is ordered.
+    /// The sequence number under which the batch is ordered.
     pub sequence: Sequence,
     pub digest: Digest,
 }
@@ -226,7 +231,8 @@ pub struct FetchState {
     pub sequence: Sequence,
     /// The number of the piece, from 0, which is the manifest.
     pub number: u32,
-    /// The parts of that state which the sender [has already](consensusctl_core::machine::Snapshot::shared_with).
+    /// The parts of the requested state which the sender
+    /// [has already](consensusctl_core::machine::Snapshot::shared_with).
     pub shared: Bytes,
 }
 
@@ -237,6 +243,6 @@ pub struct State {
     /// The number of pieces into which the sender divides the state.
     pub pieces: u32,
     pub number: u32,
-    /// `None` if the sender no longer keeps that state.
+    /// The content of the piece; `None` if the sender no longer keeps the requested state.
     pub data: Option<Bytes>,
 }

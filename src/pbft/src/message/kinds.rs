@@ -12,17 +12,17 @@ use crate::evidence::Evidence;
 /// A message between replicas, or between a replica and a client.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Message {
-    /// From a client, or relayed by a replica.
+    /// A request, sent by a client or relayed by a replica.
     #[codec(tag = 1)]
     Request(Signed<Request>),
-    /// Includes the batch, unless the receiver is known to have it.
+    /// The primary's proposal for a slot. Includes the batch, unless the receiver is known to have it.
     PrePrepare {
         pre_prepare: Signed<PrePrepare>,
         batch: Batch,
     },
     Prepare(Signed<Prepare>),
     Commit(Signed<Commit>),
-    /// To a client.
+    /// A replica's reply to a client.
     Reply(Signed<Reply>),
     /// From a client: a REPLY that it got from another replica, and that f + 1 others contradict.
     #[codec(tag = 16)]
@@ -37,7 +37,7 @@ pub enum Message {
     FetchBatch(FetchBatch),
     /// The answer to [`FetchBatch`]. It is proved only by its digest, which is in some certificate.
     Batch {
-        /// The sequence number under which it is ordered.
+        /// The sequence number under which the batch is ordered.
         sequence: Sequence,
         batch: Batch,
     },
@@ -49,7 +49,7 @@ pub enum Message {
     FetchMembers(FetchMembers),
     /// The answer to [`FetchMembers`]: the next configurations, in order.
     Members(Vec<ConfigurationCertificate>),
-    /// The same, for a replica that has not asked because it may not know this one yet.
+    /// The next configurations, in order, sent unasked because the receiver may not know the sender yet.
     Successors(Vec<ConfigurationCertificate>),
     Read(ReadRound),
     ReadReport(ReadReport),

@@ -1,8 +1,8 @@
 //! The messages between replicas and clients (TOCS §4; the public-key variant of OSDI'99).
 //!
 //! A replica signs the complete canonical content of each message (see [`Signed`]), so a message convinces anyone who
-//! has it, no matter who passed it on. That is why it names its signer itself. The link over which it arrived only
-//! shows where to send an answer.
+//! has it, no matter who passed it on. That is why a message names its signer itself. The link over which it arrived
+//! only shows where to send an answer.
 //!
 //! The canonical encoding of a message is what gets signed and hashed, and what the log on disk contains. Each value
 //! has exactly one encoding. So a decoded message, encoded again, has the bytes that its signer signed.

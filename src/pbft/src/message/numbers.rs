@@ -6,14 +6,14 @@ use consensusctl_core::{Epoch, Index};
 
 use super::content::{Sequence, View};
 
-/// All views and sequence numbers in messages are below this, so that calculations with them never overflow. A cluster
-/// that orders a million batches a second gets there in 290,000 years.
+/// The exclusive upper bound of all views and sequence numbers in messages, so that calculations with them never
+/// overflow. A cluster that orders a million batches a second gets there in 290,000 years.
 pub(crate) const NUMBERS_END: u64 = u64::MAX / 2;
 
-/// The views of a configuration are consecutive, and those of the next configuration begin at a multiple of this: the
-/// sequence number after which it begins, times this number. So the views of a cluster never go back. A cluster that
-/// changes its view every second uses them up in eleven days, and then needs a new configuration. Honest replicas stop
-/// far earlier, because they wait longer each time.
+/// The number of views that are reserved for each configuration. A configuration's first view is this number times the
+/// sequence number after which the configuration begins, so the views of a cluster never go back. A cluster that
+/// changes its view every second uses up these views in eleven days, and then needs a new configuration. Honest
+/// replicas stop far earlier, because they wait longer each time.
 const VIEWS: u64 = 1_000_000;
 
 impl View {
@@ -27,7 +27,7 @@ impl View {
         Sequence(self.0 / VIEWS)
     }
 
-    /// Its number among the views of its configuration, from 0.
+    /// The view's number among the views of its configuration, from 0.
     pub const fn number(self) -> u64 {
         self.0 % VIEWS
     }

@@ -12,11 +12,11 @@ use crate::proof::Quorum;
 
 /// The approximate size of a statement's fixed fields and its signature.
 const STATEMENT_BYTES: usize = 160;
-/// The approximate overhead of a command.
+/// The approximate overhead of a command, in bytes.
 const COMMAND_BYTES: usize = 16;
 
 impl Request {
-    /// The total size of its commands, in bytes.
+    /// The total size of the request's commands, in bytes.
     pub(crate) fn command_bytes(&self) -> usize {
         self.commands.iter().map(|(_, command)| command.len()).sum()
     }

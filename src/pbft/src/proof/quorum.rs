@@ -17,7 +17,7 @@ pub(crate) struct Quorum {
 }
 
 impl Quorum {
-    /// `members` must be in ascending order of ids, and at least one.
+    /// Creates the thresholds for `members`, which must be in ascending order of ids and must not be empty.
     pub(crate) fn new(members: &[NodeId]) -> Self {
         assert!(!members.is_empty(), "a cluster has members");
         assert!(members.is_sorted_by(|a, b| a < b), "members are in ascending order, without duplicates");

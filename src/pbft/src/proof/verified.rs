@@ -5,8 +5,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// The number of signatures in one generation; two generations are kept. A NEW-VIEW of seven replicas with the default
-/// window has at most 6,500. The others are for requests, which arrive from the client, from each relaying backup and
-/// in a batch.
+/// window has at most 6,500 signatures. The remaining room is for requests, which arrive from the client, from each
+/// relaying backup and in a batch.
 const GENERATION: usize = 32_768;
 
 /// A set of SHA-256 hashes that forgets the oldest ones. It has at most twice [`GENERATION`] entries, and contains

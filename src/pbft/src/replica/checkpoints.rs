@@ -1,4 +1,4 @@
-//! Checkpoints: connects them with the slots, the other replicas, and the state transfer.
+//! Connects the checkpoints with the slots, the other replicas, and the state transfer.
 
 use consensusctl_core::{Digest, Lsn, SnapshotMeta};
 
@@ -30,7 +30,7 @@ impl Replica {
     }
 
     /// Handles the proof of a stable checkpoint. While the disk is behind, the window does not move, which bounds
-    /// everything that is kept. The others send the proof again, and the only voter counts its own again.
+    /// everything that is kept. The others send the proof again, and the only voter counts its own CHECKPOINT again.
     pub(super) fn follow_stable(&mut self, stable: Stable, out: &mut Out) {
         if !self.ctx.disk.is_behind() {
             self.become_stable(stable, out);
@@ -58,7 +58,8 @@ impl Replica {
         self.consider_transfer(out);
     }
 
-    /// Compares this replica's own state with the stable one if both are known, and replaces it if it is wrong.
+    /// Compares this replica's own state with the stable state if both are known, and replaces the replica's state if
+    /// it is wrong.
     fn compare_with_stable(&mut self, out: &mut Out) {
         if self.checkpoints.is_state_wrong(&mut self.ctx, out) {
             self.consider_transfer(out);
@@ -74,9 +75,9 @@ impl Replica {
         self.compare_with_stable(out);
     }
 
-    /// Lets the log delete everything that is needed neither for a slot nor to keep this replica
-    /// from contradicting itself. The view and the proofs are written again at the end of the log, so that they never
-    /// hold back old segments. All of this together may be large, so it waits while the disk is behind.
+    /// Lets the log delete everything that is needed neither for a slot nor to keep this replica from contradicting
+    /// itself. The view and the proofs are written again at the end of the log, so that they never hold back old
+    /// segments. All of this together may be large, so the work waits while the disk is behind.
     pub(super) fn retain_needed(&mut self, out: &mut Out) {
         self.ctx.disk.retention_due = self.ctx.disk.is_behind();
         if self.ctx.disk.retention_due {

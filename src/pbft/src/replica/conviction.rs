@@ -34,7 +34,7 @@ impl Replica {
         self.rejects_primary_of(self.view()) && !self.ctx.disk.is_behind() && self.ctx.is_voter()
     }
 
-    /// Asks for the next view whose primary is not convicted, if the current one is.
+    /// Asks for the next view whose primary is not convicted, if the current primary is convicted.
     pub(super) fn leave_convicted_primary(&mut self, out: &mut Out) {
         if !self.has_convicted_primary() {
             return;

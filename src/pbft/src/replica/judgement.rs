@@ -15,14 +15,17 @@ const CATCH_UP_TIMEOUTS: u32 = 2;
 
 /// The request timer.
 impl Replica {
-    /// Updates whether this replica can judge the primary. If it does not hear a quorum, or is catching up, it cannot
-    /// know whether the primary does its work: it would leave the view on its own for nothing, and its requests may
-    /// already be executed. If its disk is far behind, it can neither judge nor vote. If its window is full of decided
-    /// slots that its store has not executed, it waits for the store and not for the primary. But a replica that merely
-    /// lacks messages does judge: a Byzantine primary may be withholding them, and the view change needs its vote. It
-    /// only catches up once before: the others may have executed the request that it is waiting for. It also judges
-    /// after the last slot of its configuration: some members may need a view change to get there and certify the next
-    /// one.
+    /// Updates whether this replica can judge the primary.
+    ///
+    /// A replica that does not hear a quorum, or is catching up, cannot know whether the primary does its work. Such a
+    /// replica would leave the view on its own for nothing, and its requests may already be executed. A replica whose
+    /// disk is far behind can neither judge nor vote. A replica whose window is full of decided but unexecuted slots
+    /// waits for its store, and not for the primary.
+    ///
+    /// A replica that merely lacks messages does judge: a Byzantine primary may be withholding the messages, and the
+    /// view change needs the replica's vote. The replica first catches up, but only once, because the others may have
+    /// executed the request that it is waiting for. A replica also judges after the last slot of its configuration:
+    /// some members may need a view change to get there and certify the next configuration.
     pub(super) fn update_judgement(&mut self) {
         let executed = self.ordering.executed();
         let can = self.views.is_active()
@@ -91,8 +94,8 @@ impl Replica {
         }
     }
 
-    /// What the primary seems to have done to the oldest request. Only replicas that were heard late in its wait count as
-    /// reachable: a partition that began just after the request arrived is nobody's fault.
+    /// What the primary seems to have done to the oldest request. Only replicas that were heard late in the request's
+    /// wait count as reachable: a partition that began just after the request arrived is nobody's fault.
     fn why_not_ordered(&self) -> Option<Symptom> {
         let late = (self.request_timeout() / 2).max(self.ctx.options.status_interval() * 2);
         let is_heard = |id: NodeId| self.peers.heard_within(id, late, &self.ctx);

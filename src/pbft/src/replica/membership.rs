@@ -1,9 +1,10 @@
 //! Reconfiguration: how one configuration follows another.
 //!
 //! An ordered command changes the membership, if the operator has signed it ([`configuration_after`]). The slot that
-//! contains it is the last one of the current members: replicas execute nothing after it until a quorum of them has
-//! signed the state there, together with the new configuration. This is the configuration certificate with which the
-//! next one begins. It starts in a view of its own, with the state at that slot and nothing else.
+//! contains the command is the last slot of the current members. Replicas execute nothing after that slot until a
+//! quorum of these members has signed the state there, together with the new configuration. This is the configuration
+//! certificate with which the next configuration begins. That configuration starts in a view of its own, with the state
+//! at that slot and nothing else.
 //!
 //! [`configuration_after`]: crate::proof::ConfigurationChain::configuration_after
 //!
@@ -11,8 +12,8 @@
 //!
 //! 1. All honest replicas end a configuration at the same slot with the same state and the same next members. The slot
 //!    has only one batch, and each replica judges the command in it in the same way.
-//! 2. No replica executes a slot above that one unless the next members have ordered it. What the former members have
-//!    ordered there is void, even if it was committed.
+//! 2. No replica executes a slot above that last slot unless the next members have ordered it. What the former members
+//!    have ordered there is void, even if it was committed.
 //! 3. Two configurations are never active at the same time: an honest replica votes in the next one only with its
 //!    certificate, and from then on no longer in the former one.
 //!
@@ -28,9 +29,9 @@ use crate::message::{
 };
 use crate::state::context::{Handled, Out};
 
-/// The approximate maximum size of the changes in one message: thousands of them. They must travel together, because
-/// a receiver with only some of them may know only members that are gone, and could not ask for the rest.
-/// A change takes about ten times its size once it is decoded.
+/// The approximate maximum size in bytes of the membership changes in one message: room for thousands. The changes must
+/// travel together, because a receiver with only some of them may know only members that are gone, and could not ask
+/// for the rest. A change takes about ten times its size once it is decoded.
 const CHANGES_BYTES: usize = crate::options::MAX_DECODED_BYTES / 12;
 
 impl Replica {
@@ -77,7 +78,8 @@ impl Replica {
         self.relay_all(out);
     }
 
-    /// Another replica has sent later configurations, or only shown that there are some: then this one asks for them.
+    /// Handles later configurations from another replica. If the message only shows that later configurations exist,
+    /// this replica asks for them.
     pub(super) fn on_successors(
         &mut self,
         from: NodeId,
@@ -143,7 +145,8 @@ impl Replica {
         self.introduce_members(status.replica, status.view.config_index().into(), out);
     }
 
-    /// Sends the chain to the members that this replica has never heard from: a new one may know nobody.
+    /// Sends the configuration chain to the members that this replica has never heard from: a new member may know
+    /// nobody.
     pub(super) fn invite_silent_members(&self, out: &mut Out) {
         if self.ctx.configuration.index > Index::ZERO && !self.ctx.is_recovering() {
             let silent = self.peers.all().filter(|(_, status, _)| status.is_none());

@@ -224,12 +224,12 @@ impl Replica {
         &self.ctx
     }
 
-    /// The view that it is in, or wants to enter.
+    /// The view that the replica is in, or wants to enter.
     pub(crate) fn view(&self) -> View {
         self.views.view()
     }
 
-    /// Whether that view is installed.
+    /// Whether the replica's view is installed.
     pub(crate) fn is_active(&self) -> bool {
         self.views.is_active()
     }
@@ -267,22 +267,22 @@ impl Replica {
         self.checkpoints.low_water_mark()
     }
 
-    /// H = h + L (TOCS §4.3).
+    /// The high water mark: H = h + L, the last stable checkpoint plus the window (TOCS §4.3).
     pub(crate) fn high_water_mark(&self) -> Sequence {
         Sequence(self.checkpoints.low_water_mark().0 + self.ctx.options.window)
     }
 
-    /// Nothing is kept about slots up to this one.
+    /// The slot up to which the replica keeps nothing.
     pub(crate) fn floor(&self) -> Sequence {
         self.ordering.executed().min(self.checkpoints.kept())
     }
 
-    /// No evidence is collected about slots up to this one, because messages no longer decide anything there.
+    /// The slot up to which no evidence is collected, because messages no longer decide anything there.
     pub(crate) fn horizon(&self) -> Sequence {
         self.floor().max(self.position().lost())
     }
 
-    /// Statements about these sequence numbers are remembered.
+    /// The sequence numbers about which statements are remembered.
     fn remembered(&self) -> std::ops::RangeInclusive<Sequence> {
         self.horizon().next()..=self.high_water_mark()
     }
@@ -297,12 +297,12 @@ impl Replica {
         self.ctx.configurations.later_than(Sequence::ZERO).iter().map(|next| next.stable.sequence()).collect()
     }
 
-    /// The replicas against which this one holds evidence, including former members. Used by the simulator.
+    /// The replicas against which this replica holds evidence, including former members. Used by the simulator.
     pub(crate) fn accused(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.detector.evidence().accused()
     }
 
-    /// The members against which this one holds evidence.
+    /// The members against which this replica holds evidence.
     pub(crate) fn convicted(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.detector.evidence().convicted()
     }
@@ -312,7 +312,8 @@ impl Replica {
         self.pool.is_overfull(&self.ctx.options)
     }
 
-    /// The number of CHECKPOINTs and of VIEW-CHANGEs kept for the replica with the most. Used by the simulator.
+    /// The highest numbers of CHECKPOINTs and of VIEW-CHANGEs that are kept from any one replica. Used by the
+    /// simulator.
     pub(crate) fn votes_kept(&self) -> (usize, usize) {
         (self.checkpoints.most_kept(), self.views.most_kept())
     }

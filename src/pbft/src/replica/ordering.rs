@@ -63,8 +63,8 @@ impl Replica {
         })
     }
 
-    /// A slot that is still to be executed was accepted in this view, if there is one: its requests no longer wait for
-    /// the primary.
+    /// Notes that the requests in the slot `accepted`, if any, no longer wait for the primary. The slot was accepted in
+    /// this view, and is still to be executed.
     pub(super) fn note_accepted(&mut self, accepted: Option<Sequence>) {
         let Some(sequence) = accepted else { return };
         let Some(batch) = self.ordering.accepted_batch(sequence) else { return };
@@ -78,8 +78,8 @@ impl Replica {
         }
     }
 
-    /// Accepts PRE-PREPAREs of this view that arrived before it was installed, or while the disk was behind. The same
-    /// applies to votes.
+    /// Accepts PRE-PREPAREs of this view that arrived before the view was installed, or while the disk was behind. Also
+    /// counts the votes that arrived then.
     pub(super) fn accept_early(&mut self, out: &mut Out) {
         let at = self.position();
         if !at.active || self.ctx.disk.is_behind() {
@@ -129,7 +129,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Decides the slot if there are enough COMMITs, of which the last came `from` this replica.
+    /// Decides the slot if there are enough COMMITs. `from` is the replica that sent the last COMMIT.
     pub(super) fn try_decide(&mut self, sequence: Sequence, from: NodeId, out: &mut Out) {
         let dissenters = self.ordering.try_decide(sequence, from, &self.position(), &self.ctx, out);
         let Some(dissenters) = dissenters else { return };

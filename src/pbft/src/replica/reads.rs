@@ -66,8 +66,7 @@ impl Replica {
         }
     }
 
-    /// Makes the last executed slot the read point of these reads.
-    /// A state that is known to be wrong serves none.
+    /// Makes the last executed slot the read point of these reads. A state that is known to be wrong serves no reads.
     pub(super) fn serve_reads(&self, ids: Vec<ReadId>, out: &mut Out) {
         if self.checkpoints.diverged().is_some() {
             return self.reject_reads(ids, RejectReason::TimedOut, out);

@@ -33,7 +33,7 @@ const REPLY_RESULTS: usize = 4096;
 /// themselves.
 const RELAYED_AT_ONCE: usize = 256;
 
-/// A message is handled within this time after it was checked.
+/// The time within which a message is handled after it was checked.
 const IN_TRANSIT: Duration = Duration::from_secs(10);
 
 /// The maximum number of requests that are relayed to the primary again in a status interval. These are the oldest,
@@ -99,7 +99,7 @@ impl Replica {
 
 /// Requests.
 impl Replica {
-    /// Handles a request from a client, or from a replica that considers this one the primary.
+    /// Handles a request from a client, or from a replica that considers this replica the primary.
     pub(super) fn on_request(&mut self, from: NodeId, request: Signed<Request>, out: &mut Out) -> Handled {
         let client = request.body.client;
         // It may have been checked before a membership change. The others would refuse it, and the proposal that
@@ -166,7 +166,7 @@ impl Replica {
     }
 
     /// Relays again the requests that have waited for a long time. If the primary's pool was full, or a message was
-    /// lost, it must still hear of a request before this replica leaves it because of that.
+    /// lost, the primary must still hear of a request before this replica leaves the view over that request.
     pub(super) fn relay_neglected(&mut self, out: &mut Out) {
         let long = self.ctx.options.request_timer() / 4;
         for name in self.pool.neglected(self.ctx.now, long, NEGLECTED_AT_ONCE) {
@@ -196,8 +196,8 @@ impl Replica {
         }
     }
 
-    /// Sends a client the outcomes of its commands, in messages of bounded size. They name the last view that was
-    /// installed here, because the primary of an unfinished view cannot serve requests.
+    /// Sends a client the outcomes of its commands, in messages of bounded size. The messages name the last view that
+    /// was installed here, because the primary of an unfinished view cannot serve requests.
     fn reply(&mut self, client: NodeId, incarnation: u64, results: Results, out: &mut Out) {
         let is_known = self.ctx.configurations.latest().verifier.knows(client);
         if results.is_empty() || !is_known || !self.ctx.is_voter() {

@@ -36,8 +36,9 @@ impl Replica {
         }
     }
 
-    /// Draws the conclusions from its own records that a crash or a slow disk has cut off. Usually, a repeated message
-    /// prompts them, but the only voter gets none, and all replicas may have crashed at the same point.
+    /// Takes the steps that follow from this replica's own records, but that a crash or a slow disk has interrupted.
+    /// Usually, a repeated message prompts these steps. But the only voter gets no messages, and all replicas may have
+    /// crashed at the same point.
     fn recount(&mut self, out: &mut Out) {
         if !self.ctx.is_voter() || self.ctx.disk.is_behind() {
             return;
@@ -71,7 +72,7 @@ impl Replica {
         }
     }
 
-    /// This replica's STATUS, unless it is not a member: nobody would answer it.
+    /// This replica's STATUS, or `None` if the replica is not a member, because nobody would answer.
     fn report(&mut self) -> Option<Message> {
         let status = Status {
             view: self.views.view(),
@@ -91,7 +92,7 @@ impl Replica {
         })
     }
 
-    /// Sends a replica what it lacks, as far as this one has it.
+    /// Answers a STATUS: sends its sender the messages that the sender lacks and this replica has.
     pub(super) fn on_status(&mut self, from: NodeId, status: Status, out: &mut Out) {
         if status.replica != from {
             return;
@@ -113,8 +114,8 @@ impl Replica {
 
 /// Slots that are only on disk.
 impl Replica {
-    /// Reads the COMMITs of the next slots that a replica lacks, unless they are in memory or it is fetching a state.
-    /// Returns the number of slots.
+    /// Reads the COMMITs of the next slots that a replica lacks, unless the slots are in memory or that replica is
+    /// fetching a state. Returns the number of slots.
     fn help_from_log(&mut self, status: &Status, slots: usize, out: &mut Out) -> usize {
         let disk = &self.ctx.disk;
         let lacking = (status.committed.0 + 1..).map(Sequence).take(slots);

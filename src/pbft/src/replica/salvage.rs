@@ -1,9 +1,9 @@
 //! Disaster recovery: rebuilds the order of requests from the logs of stopped replicas.
 //!
 //! A replica answers before its record of the decision is durable, so an acknowledged slot may be decided in no log.
-//! But it has prepared durably at Q replicas, and any Q logs include an honest one of these. So the logs are combined
-//! as a view change combines VIEW-CHANGEs (OSDI'99 §4.4): a slot gets the batch of the certificate from the highest
-//! view.
+//! But the slot has prepared durably at Q replicas, and any Q logs include an honest one of these. So the logs are
+//! combined as a view change combines VIEW-CHANGEs (OSDI'99 §4.4): a slot gets the batch of the certificate from the
+//! highest view.
 //!
 //! # Invariants
 //!
@@ -11,8 +11,8 @@
 //!    result. Other results use only what has valid signatures.
 //! 2. The membership changes by the same rule as in a running replica, and what former members have ordered is void.
 //! 3. A result is complete only if every slot that it takes from a certificate, and the slot after its last one, was
-//!    looked up in the intact logs of a quorum of that slot's members. If these are not proved, it also takes a quorum
-//!    of the last ones that are.
+//!    looked up in the intact logs of a quorum of that slot's members. If these members are not proved, it also takes a
+//!    quorum of the last members that are proved.
 //! 4. The members are those of one log's chain, which leads through the trusted checkpoint. No certificate counts from
 //!    members that the checkpoint does not admit: a single Byzantine replica may have been a quorum of them.
 
@@ -35,7 +35,7 @@ struct SalvagedLog {
 }
 
 impl SalvagedLog {
-    /// Its configuration certificates, in order. Each may have been written several times.
+    /// The log's configuration certificates, in order. Each may have been written several times.
     fn chain(&self) -> Vec<ConfigurationCertificate> {
         let mut chain: Vec<_> = self.replay.certificates.iter().map(|(next, _)| next.clone()).collect();
         chain.sort_by_key(|next| next.configuration.index);
@@ -47,12 +47,12 @@ impl SalvagedLog {
 /// All logs that do not contradict themselves.
 struct Logs<'a> {
     all: Vec<&'a SalvagedLog>,
-    /// The configuration chain, as far as any log proves them. Only the bootstrap members if no log leads to the
-    /// trusted checkpoint.
+    /// The configuration chain, as far as any log proves it. Only the bootstrap members if no log leads to the trusted
+    /// checkpoint.
     proven: ConfigurationChain,
 }
 
-/// See [`consensusctl_core::Protocol::salvage`].
+/// Rebuilds the order from the logs of stopped replicas: see [`consensusctl_core::Protocol::salvage`].
 pub(crate) fn salvage(
     trusted: &TrustedCluster,
     remains: Vec<Remains<Record>>,
@@ -156,7 +156,8 @@ impl<'a> Logs<'a> {
         logged.chain([Batch::default()]).find(|batch| batch.digest() == *digest)
     }
 
-    /// A replica whose key differs from the one in this configuration does not count: it has lost its promises.
+    /// Returns the shortfall if the intact logs are not a quorum of `members`. A replica whose key differs from its key
+    /// in that configuration does not count: the replica has lost its promises.
     fn lacks_quorum(&self, members: &VerifiedConfiguration) -> Option<Incomplete> {
         let counts = |Remains { id, intact, key, .. }: &Remains<Record>| {
             intact.is_some() && members.quorum.contains(*id) && key.as_ref() == members.verifier.key(*id)
@@ -166,7 +167,7 @@ impl<'a> Logs<'a> {
         (!tally.is_quorum()).then_some(Incomplete::NoQuorum(tally))
     }
 
-    /// Whether a later checkpoint is stable. Then the logs may have dropped the slots before it.
+    /// Whether a checkpoint after `last` is stable. Then the logs may have dropped the slots before that checkpoint.
     fn go_beyond(&self, last: Sequence) -> bool {
         let proves = |stable: &Stable| {
             let members = self.proven.of_slot(stable.sequence());

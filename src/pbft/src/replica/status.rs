@@ -55,8 +55,8 @@ impl Replica {
         Inspection { slots, timer, ..Inspection::default() }
     }
 
-    /// The primary, while this replica hears a quorum in an active view. One that is silent is replaced only once there is a
-    /// request, which may have to be the vote to end a lease.
+    /// The primary, while this replica hears a quorum in an active view. A silent primary is replaced only once there
+    /// is a request, which may have to be the vote to end a lease.
     pub(crate) fn working_primary(&self) -> Option<NodeId> {
         (self.views.is_active() && self.peers.hears_a_quorum(&self.ctx)).then(|| self.primary())
     }

@@ -1,4 +1,4 @@
-//! State transfer: connects it with the slots and checkpoints, and serves the pieces that other replicas request.
+//! Connects the state transfer with the slots and checkpoints, and serves the pieces that other replicas request.
 
 use consensusctl_core::{
     Index, InstallProgress, Lsn, NodeId, PieceRequest, SnapshotMeta, SnapshotPiece, TraceEvent, probe,

@@ -86,8 +86,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Installs a view. Everything that may have been decided is proposed again, but only replicas that have not
-    /// executed it yet do so.
+    /// Installs a view. Everything that may have been decided is proposed again, but no replica executes a slot twice.
     fn enter_view(&mut self, new_view: Signed<NewView>, lsn: Lsn, out: &mut Out) {
         let plan = Plan::of(&new_view.body.view_changes);
         let pre_prepares = new_view.body.pre_prepares.clone();

@@ -36,9 +36,9 @@ struct Vote {
 struct NodeState {
     /// The vote that the replica handles in this step.
     arriving: Option<Vote>,
-    /// The votes that it received and must remember.
+    /// The votes that the replica received and must remember.
     votes: BTreeMap<(Sequence, View, NodeId), Digest>,
-    /// The high water mark after the last step. It remembers nothing above.
+    /// The high water mark after the last step. The replica remembers nothing above this mark.
     high_water_mark: Sequence,
     view: View,
     /// Whether evidence was written in this step.
@@ -88,7 +88,7 @@ impl Accusations {
         }
     }
 
-    /// After a step, no honest replica is accused, and every replica that was seen to contradict itself is.
+    /// After a step, no honest replica is accused, and every replica that was seen to contradict itself is accused.
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         if let Some(accused) = replica.accused().find(|accused| !self.adversaries.contains(accused)) {
             let detail = format!("node {node} holds evidence against node {accused}, which is honest");
@@ -143,7 +143,7 @@ impl Accusations {
 }
 
 impl NodeState {
-    /// Adds a vote. Returns it if it contradicts one that the replica must remember.
+    /// Adds a vote. Returns the vote if it contradicts a vote that the replica must remember.
     fn add(&mut self, vote: Vote, floor: Sequence) -> Option<Vote> {
         let in_window = floor < vote.sequence && vote.sequence <= self.high_water_mark;
         let in_view = self.view.0.saturating_sub(VIEWS_BACK) <= vote.view.0 && vote.view <= self.view.next();

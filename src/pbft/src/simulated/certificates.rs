@@ -56,8 +56,8 @@ impl Certificates {
         !self.adversaries.contains(&node)
     }
 
-    /// There are no two different certificates for one view and sequence number, and the honest replicas in a
-    /// certificate did send these votes.
+    /// Checks that there are no two different certificates for one view and sequence number, and that the honest
+    /// replicas in a certificate did send these votes.
     pub(super) fn certificate(
         &mut self,
         node: NodeId,
@@ -112,7 +112,8 @@ impl Certificates {
         }
     }
 
-    /// A replica that restarts knows all membership changes up to its last one, so that it can prove them to others.
+    /// Checks that a replica that restarts knows all membership changes up to its last one, so that it can prove them
+    /// to others.
     pub(super) fn restarted(&self, node: NodeId, changes: &[Sequence]) -> CheckResult {
         let mut earlier = changes.iter().map(|change| self.voter_sets.ordering(*change));
         let Some(lost) = earlier.find(|change| *change > Sequence::ZERO && !changes.contains(change)) else {
@@ -149,8 +150,8 @@ impl Certificates {
         Err(Violation::new("committed-survives", detail))
     }
 
-    /// A slot is decided only when the honest replicas that have its certificate on disk form a quorum together with
-    /// the Byzantine replicas.
+    /// Checks that a slot is decided only when the honest replicas that have its certificate on disk form a quorum
+    /// together with the Byzantine replicas.
     pub(super) fn committed(&self, node: NodeId, sequence: Sequence, digest: Digest) -> CheckResult {
         let ordering = self.voter_sets.ordering(sequence);
         let views = self.holders.get(&(sequence, digest)).into_iter().flatten();
@@ -176,7 +177,8 @@ impl Certificates {
         Err(not_a_quorum(node, &what))
     }
 
-    /// A stable checkpoint has the CHECKPOINTs of a quorum, and the honest replicas among them did send these.
+    /// Checks that a stable checkpoint has the CHECKPOINTs of a quorum, and that the honest signers did send their
+    /// CHECKPOINTs.
     pub(super) fn stable(&self, node: NodeId, stable: &Stable, promises: &Promises) -> CheckResult {
         let Some(digest) = stable.digest() else { return Ok(()) };
         let fact = Fact::Checkpoint(stable.sequence(), digest);
@@ -202,7 +204,8 @@ impl Certificates {
         Err(Violation::new("stable-is-backed", detail))
     }
 
-    /// A VIEW-CHANGE of an honest replica contains the certificate of every slot that prepared there, or a newer one.
+    /// Checks that a VIEW-CHANGE of an honest replica contains the certificate of every slot that prepared there, or a
+    /// newer one.
     pub(super) fn complete_view_change(
         node: NodeId,
         view_change: &ViewChange,

@@ -72,8 +72,8 @@ impl Defences {
         self.time(node, replica)
     }
 
-    /// Once a view has served requests in time for a while, the next view change must not take long because of those
-    /// before it.
+    /// Once a view has served requests in time for a while, the next view change must not take long because of earlier
+    /// view changes.
     fn timers_reset(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         if !replica.serves_in_time() {
             self.services.remove(&node);
@@ -153,9 +153,9 @@ fn votes_bounded(node: NodeId, replica: &Replica) -> CheckResult {
     }
 }
 
-/// The number of undecided slots and its limit, if it is exceeded. A replica keeps them in its window, in the two
-/// windows before it, and among the next slots to execute. Decided slots stay until they are executed, after a restart
-/// all those since the last snapshot.
+/// The number of undecided slots and its limit, if it is exceeded. A replica keeps undecided slots in its window, in
+/// the two windows before it, and among the next slots to execute. Decided slots stay until they are executed. After a
+/// restart, these are all slots since the last snapshot.
 fn too_many_slots(replica: &Replica) -> Option<(usize, usize)> {
     let most = 4 * replica.context().options.window as usize;
     if replica.slots().len() <= most {

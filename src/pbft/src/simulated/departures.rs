@@ -1,8 +1,8 @@
 //! Checks that honest replicas leave a view only for a reason.
 //!
-//! It times the requests itself, from the messages that arrived until their slot is handed to the store. How long the
-//! store takes is no reason to leave a view. Nor is a request that others may have executed while the replica was down,
-//! as long as it has not caught up with them.
+//! The check times the requests itself, from the messages that arrived until their slot is handed to the store. How
+//! long the store takes is no reason to leave a view. Nor is a request that others may have executed while the replica
+//! was down, as long as it has not caught up with them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,18 +14,19 @@ use crate::message::{Batch, Message, Sequence, Status, View};
 use crate::replica::Replica;
 use crate::state::record::Record;
 
-/// A replica may lack this many slots and still judge the primary.
+/// The number of slots that a replica may lack and still judge the primary.
 const SLIGHTLY_BEHIND: u64 = 8;
 
-/// A replica that is behind may leave after this many request timers: the first one, two in which it catches up, and
-/// another one.
+/// The number of request timers after which a replica that is behind may leave the view: the first timer, two in which
+/// the replica catches up, and one more.
 const CATCHES_UP_FOR: u32 = 4;
 
 /// For how many request timers a replica that left on its own has to wait until the others follow it. This doubles each
 /// time.
 const FOLLOWED_AFTER: u32 = 20;
 
-/// A primary is slow if the requests of most of the last eight slots had to wait.
+/// The number of slots with waiting requests that justifies leaving a primary. A primary is slow if the requests of
+/// most of the last eight slots had to wait.
 const SLOW_SLOTS: usize = 4;
 
 /// The requests that each honest replica knows, and the views that the others have asked for.
@@ -47,9 +48,9 @@ struct NodeState {
     active: bool,
     /// When the replica entered the view or started to wait for it. All times are those of its own clock.
     since: Time,
-    /// The requests that it knows, and when it learned of them.
+    /// The requests that the replica knows, and when it learned of them.
     known: BTreeMap<RequestId, Time>,
-    /// The last slot that was handed to its store.
+    /// The last slot that was handed to the replica's store.
     executed: Sequence,
     /// The highest view that each other replica has asked for.
     wanted: BTreeMap<NodeId, View>,
@@ -63,11 +64,11 @@ struct NodeState {
     informed: Option<Time>,
     /// When each other replica started to wait for a later view, and how often it was followed.
     lone_view_changes: BTreeMap<NodeId, (Option<Time>, u32)>,
-    /// What happened in the current step, whose time is not known yet.
+    /// The requests that arrived in the current step, whose time is not known yet.
     arrived: Vec<RequestId>,
     statuses: Vec<Status>,
     records: Vec<ViewEvent>,
-    /// Whether the operator has asked it to hand over.
+    /// Whether the operator has asked the replica to hand over.
     is_dismissed: bool,
 }
 
@@ -78,7 +79,7 @@ enum ViewEvent {
     Left(View),
     /// The view starts.
     Entered(View),
-    /// It accepts a batch from the primary.
+    /// The replica accepts a batch from the primary.
     Accepted(Digest),
 }
 
@@ -161,7 +162,7 @@ impl Departures {
         }
     }
 
-    /// After a step, its time is known, and the reasons for it.
+    /// Checks a step once it has ended, when its time and its reasons are known.
     pub(super) fn stepped(&mut self, node: NodeId, replica: &Replica) -> CheckResult {
         let now = replica.context().now;
         let mut state = std::mem::take(self.node(node));
@@ -236,7 +237,7 @@ impl Departures {
             || self.may_leave_convicted(state, view, replica)
     }
 
-    /// Whether the primary has asked for the next view, or is this replica and was told to.
+    /// Whether the primary has asked for the next view, or is this replica and was told to hand over.
     fn has_primary_resigned(&self, state: &NodeState, replica: &Replica) -> bool {
         self.voter_sets.primary(state.view).is_some_and(|primary| {
             state.wanted.get(&primary) == Some(&state.view.next())
@@ -264,13 +265,14 @@ impl Departures {
             && waited >= replica.context().options.view_change_timer()
     }
 
-    /// A replica joins if f + 1 others want later views. It asks for the lowest of these.
+    /// Whether a replica may ask for `view` to join others: f + 1 others want later views, and the replica asks for the
+    /// lowest of these views.
     fn may_join(&self, state: &NodeState, view: View) -> bool {
         let later: BTreeMap<_, _> = state.wanted.iter().filter(|(_, wanted)| **wanted > state.view).collect();
         later.len() > self.voter_sets.thresholds(state.view).f && later.values().min() == Some(&&view)
     }
 
-    /// A replica leaves a convicted primary for the next one that is not convicted.
+    /// Whether a replica may ask for `view` to leave a convicted primary for the next primary that is not convicted.
     fn may_leave_convicted(&self, state: &NodeState, view: View, replica: &Replica) -> bool {
         let convicted: BTreeSet<NodeId> = replica.convicted().collect();
         let is_convicted = |view: u64| {

@@ -23,7 +23,7 @@ impl Execution {
         self.sent.extend(proposals.iter().map(|proposal| (proposal.id, fingerprint(proposal))));
     }
 
-    /// No two honest replicas commit different batches at a sequence number.
+    /// Checks that no two honest replicas commit different batches at a sequence number.
     pub(super) fn agreement(&mut self, node: NodeId, slot: &Committed) -> CheckResult {
         let mut found = Fingerprint::default();
         slot.proposals.iter().for_each(|proposal| found.mix(fingerprint(proposal)));
@@ -36,7 +36,8 @@ impl Execution {
         Err(Violation::new("agreement", detail))
     }
 
-    /// Only requests that a client sent are executed. Requests from a Byzantine replica's own client are not checked.
+    /// Checks that only requests that a client sent are executed. Requests from a Byzantine replica's own client are
+    /// not checked.
     pub(super) fn validity(
         &self,
         node: NodeId,
@@ -53,7 +54,7 @@ impl Execution {
         Err(Violation::new("validity", detail))
     }
 
-    /// A request is executed once, so all answers to it are the same.
+    /// Checks that all answers to a request are the same, as they are if the request is executed once.
     pub(super) fn answered(&mut self, node: NodeId, outcomes: &[(RequestId, Outcome)]) -> CheckResult {
         for (id, outcome) in outcomes {
             let Outcome::Answered(answer) = outcome else { continue };

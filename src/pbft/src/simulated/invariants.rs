@@ -39,7 +39,7 @@ pub struct PbftInvariants {
     views: BTreeMap<NodeId, View>,
     /// All views that any honest replica has entered.
     entered: BTreeSet<View>,
-    /// The newest configuration.
+    /// The index of the newest configuration.
     config_index: Sequence,
 }
 
@@ -252,8 +252,9 @@ impl InvariantChecker<Pbft> for PbftInvariants {
     }
 }
 
-/// The log still has a replica's votes for slots that a membership change has made void. After a restart, it must not
-/// stand by any of them. Such a vote decides a slot only in the rarest schedules, so this does not wait for one.
+/// The log still has a replica's votes for slots that a membership change has made void. After a restart, the replica
+/// must not stand by any of these votes. Such a vote decides a slot only in the rarest schedules, so this check does
+/// not wait for such a schedule.
 fn void_votes_are_forgotten(node: NodeId, replica: &Replica) -> CheckResult {
     let changes = replica.membership_changes();
     for (sequence, slot) in replica.slots() {

@@ -108,7 +108,8 @@ impl Simulated for Pbft {
         }
     }
 
-    /// The messages of a slot grow with the square of the number of replicas.
+    /// Lowers the rate in large clusters, because the messages of a slot grow with the square of the number of
+    /// replicas.
     fn rate(usual: u64, nodes: usize) -> u64 {
         const USUAL_UP_TO: usize = 5;
         usual * (USUAL_UP_TO * USUAL_UP_TO) as u64 / nodes.max(USUAL_UP_TO).pow(2) as u64
@@ -127,8 +128,8 @@ impl Simulated for Pbft {
         Some(options.max_pending_requests + REQUEST_SPAN as usize)
     }
 
-    /// Those in the window, those of the last two stable checkpoints, one for each replica that is fetching one, and
-    /// those that a replica passes at once while it catches up.
+    /// Counts the states in the window, the states of the last two stable checkpoints, a state for each replica that is
+    /// fetching, and the states that a replica passes at once while it catches up.
     fn most_states(options: &Options, nodes: usize) -> Option<usize> {
         Some(
             nodes
@@ -137,7 +138,8 @@ impl Simulated for Pbft {
         )
     }
 
-    /// The records since the last snapshot and during the next one, with those that are written again.
+    /// Counts the records since the last snapshot and during the next snapshot, including records that are written
+    /// again.
     fn most_logged(options: &Options, nodes: usize) -> Option<usize> {
         // Another part is written while a snapshot is made.
         Some(3 * (options.snapshot_bytes + largest_record(options, nodes)) + options.keep_bytes)
@@ -195,9 +197,9 @@ impl Simulated for Pbft {
         }
     }
 
-    /// The limit, a record that exceeds it, and the records that are written even then: small ones, and ones that
-    /// depend on durable records, such as certificates. After a snapshot, the evidence is written again, but only once
-    /// before the disk has caught up.
+    /// Counts the limit of undurable bytes, a record that exceeds the limit, and the records that are written even
+    /// then: small records, and records that depend on durable records, such as certificates. After a snapshot, the
+    /// evidence is written again, but only once before the disk has caught up.
     fn most_undurable(&self, options: &Options, nodes: usize) -> Option<usize> {
         const SMALL_BYTES: usize = 1024;
         let small = SMALL_BYTES * (options.window as usize + nodes);

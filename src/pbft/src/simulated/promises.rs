@@ -14,19 +14,19 @@ use crate::state::record::Record;
 pub(super) enum Fact {
     /// The replica has accepted this PRE-PREPARE, and may send a matching PREPARE.
     Accepted(View, Sequence, Digest),
-    /// It has the certificate, and may send a matching COMMIT.
+    /// The replica has the certificate, and may send a matching COMMIT.
     Prepared(View, Sequence, Digest),
-    /// It knows that the slot is decided.
+    /// The replica knows that the slot is decided.
     Committed(Sequence, Digest),
-    /// It has reached this checkpoint, and may send a matching CHECKPOINT.
+    /// The replica has reached this checkpoint, and may send a matching CHECKPOINT.
     Checkpoint(Sequence, Digest),
-    /// It knows that the checkpoint is stable.
+    /// The replica knows that the checkpoint is stable.
     Stable(Sequence, Digest),
-    /// Its VIEW-CHANGE, with a fingerprint.
+    /// The replica's VIEW-CHANGE, with a fingerprint.
     ViewChange(View, u64),
-    /// It entered the view with the NEW-VIEW that has this fingerprint.
+    /// The replica entered the view with the NEW-VIEW that has this fingerprint.
     NewView(View, u64),
-    /// It knows the configuration with this first view.
+    /// The replica knows the configuration with this first view.
     Members(View, u64),
 }
 
@@ -97,7 +97,7 @@ fn promise(message: &Message, node: NodeId) -> Option<Fact> {
     }
 }
 
-/// Different statements almost certainly have different fingerprints.
+/// A hash of a statement. Different statements almost certainly have different fingerprints.
 fn fingerprint(body: &impl Encode) -> u64 {
     let mut fingerprint = Fingerprint::default();
     fingerprint.bytes(&body.to_bytes());
@@ -109,23 +109,23 @@ fn fingerprint(body: &impl Encode) -> u64 {
 struct NodeState {
     /// The facts that were on disk when the replica started, and those that it has written since.
     written: BTreeMap<(u8, View, Sequence), Fact>,
-    /// The facts on its disk.
+    /// The facts on the replica's disk.
     durable: BTreeSet<Fact>,
-    /// The facts that were on a disk that it has lost.
+    /// The facts that were on a disk that the replica has lost.
     lost: BTreeSet<Fact>,
-    /// The newest configuration at the time of that loss.
+    /// The newest configuration at the time when the replica lost its disk.
     lost_in: Option<Sequence>,
     pending: VecDeque<(Lsn, Fact)>,
-    /// The facts in all messages that it has ever sent. Later messages must not contradict them.
+    /// The facts in all messages that the replica has ever sent. Later messages must not contradict them.
     sent: BTreeMap<(u8, View, Sequence), Fact>,
-    /// The view that it is in or wants to enter, according to its records.
+    /// The view that the replica is in or wants to enter, according to its records.
     view: View,
-    /// The newest snapshot on its disk.
+    /// The newest snapshot on the replica's disk.
     snapshot: Sequence,
-    /// The digest of its own state at each checkpoint since it started. After a restart, the state may be correct
-    /// again.
+    /// The digest of the replica's own state at each checkpoint since it started. After a restart, the state may be
+    /// correct again.
     states: BTreeMap<Sequence, Digest>,
-    /// The checkpoint at which it knows that its state differs from that of the others.
+    /// The checkpoint at which the replica knows that its state differs from that of the others.
     damaged: Option<Sequence>,
 }
 

@@ -14,7 +14,7 @@ use crate::proof::Quorum;
 /// often if it floods.
 const MOST_REPEATS: u32 = 100;
 
-/// How many VIEW-CHANGEs one replica may send to another one that has reported to have them. This happens only if
+/// How many VIEW-CHANGEs one replica may send to a replica that has reported that it has them. This happens only if
 /// messages cross.
 const MOST_KNOWN: u32 = 20;
 
@@ -33,11 +33,11 @@ struct LinkHistory {
     sent: BTreeSet<Sequence>,
     /// Whether the sender has repeated a COMMIT since the last STATUS.
     has_repeated: bool,
-    /// How many STATUS messages with this progress were answered like this.
+    /// How many STATUS messages with the same progress were answered with repeated COMMITs.
     repeats: u32,
     /// The receiver's last STATUS.
     status: Option<Status>,
-    /// How many VIEW-CHANGEs the receiver was sent although that STATUS says that it has them.
+    /// How many VIEW-CHANGEs the receiver was sent although its last STATUS says that it has them.
     known: u32,
 }
 

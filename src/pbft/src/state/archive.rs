@@ -2,7 +2,7 @@
 //!
 //! Memory holds the slots since the second-to-last stable checkpoint. A replica that is further behind gets the same
 //! messages as one that is slightly behind, read from disk: the COMMITs that decided each slot, and on request its
-//! batch. It checks them as it checks any others, so it need not trust their sender.
+//! batch. The replica checks these messages like any others, so it need not trust their sender.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,18 +11,18 @@ use consensusctl_core::{Digest, Lsn};
 use super::record::Record;
 use crate::message::Sequence;
 
-/// The executed slots that the log still has, without a gap. It learns about them from the records that are written, or
-/// read after a restart.
+/// The executed slots that the log still has, without a gap. The archive learns about the slots from the records that
+/// are written, or read after a restart.
 #[derive(Debug, Default)]
 pub(crate) struct Archive {
-    /// The slot before the first.
+    /// The slot before the first archived slot.
     base: Sequence,
-    /// The size of all records up to that slot, in bytes, since this replica started.
+    /// The size of all records up to the slot `base`, in bytes, since this replica started.
     base_end: usize,
     slots: VecDeque<ArchivedSlot>,
     /// The size of all records so far.
     end: usize,
-    /// The records with the batches of later slots.
+    /// The records with the batches of the slots after the archived slots.
     batches: BTreeMap<(Sequence, Digest), Lsn>,
     /// The last [`Record::Decision`].
     decision: Option<(Sequence, Lsn)>,
@@ -33,7 +33,7 @@ pub(crate) struct Archive {
 pub(crate) struct ArchivedSlot {
     pub(crate) decision: Option<Lsn>,
     pub(crate) batch: Option<Lsn>,
-    /// The size of all records up to its last one.
+    /// The size of all records up to the slot's last record.
     end: usize,
 }
 
@@ -62,7 +62,7 @@ impl Archive {
         }
     }
 
-    /// The slot before the first.
+    /// The slot before the first archived slot.
     pub(crate) fn base(&self) -> Sequence {
         self.base
     }
@@ -90,7 +90,7 @@ impl Archive {
         )
     }
 
-    /// Forgets the slots up to this one.
+    /// Forgets the slots up to `sequence`.
     pub(crate) fn forget(&mut self, sequence: Sequence) {
         if sequence > self.base {
             self.base_end = self.get(sequence).map_or(self.end, |slot| slot.end);

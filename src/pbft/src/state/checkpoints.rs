@@ -24,8 +24,8 @@ pub(crate) struct Checkpoints {
     stable: Stable,
     /// The second-to-last stable checkpoint. The slots since then are kept in memory, for replicas that are behind.
     kept: Sequence,
-    /// The states below the last stable checkpoint that are kept: the one of the second-to-last, and those that
-    /// replicas need.
+    /// The states below the last stable checkpoint that are kept: the state of the second-to-last stable checkpoint,
+    /// and the states that replicas need.
     needed: Vec<Index>,
     /// The digests of this replica's own states that are still kept.
     own: BTreeMap<Sequence, Digest>,
@@ -39,9 +39,9 @@ pub(crate) struct Checkpoints {
     saving: Option<Sequence>,
     /// The stable checkpoint at which this replica's own state differs from the digest that Q replicas signed.
     diverged: Option<Sequence>,
-    /// The kept states hold much deleted data until a checkpoint from this slot on is stable.
+    /// The slot that a stable checkpoint must reach before the kept states stop holding much deleted data.
     outdated_until: Sequence,
-    /// The last executed slot when this replica last proposed a barrier to get there.
+    /// The last executed slot when this replica last proposed a barrier to reach `outdated_until`.
     hurried: Sequence,
 }
 
@@ -102,12 +102,12 @@ impl Checkpoints {
         }
     }
 
-    /// The number of CHECKPOINTs kept for the replica with the most.
+    /// The highest number of CHECKPOINTs that are kept from any one replica.
     pub(crate) fn most_kept(&self) -> usize {
         self.votes.values().map(BTreeMap::len).max().unwrap_or_default()
     }
 
-    /// The CHECKPOINTs that match this one.
+    /// The CHECKPOINTs that match `checkpoint`.
     fn matching(&self, checkpoint: Checkpoint) -> impl Iterator<Item = &Signed<Checkpoint>> + '_ {
         let of = self.votes.values().filter_map(move |of| of.get(&checkpoint.sequence));
         let content = |vote: &Checkpoint| (vote.digest, vote.configuration);
@@ -168,7 +168,7 @@ impl Checkpoints {
     }
 
     /// Returns the proof of a stable checkpoint if the others have confirmed this replica's own state. Learners have no
-    /// CHECKPOINT that would complete it.
+    /// CHECKPOINT that would complete the proof.
     pub(crate) fn confirmed(&self, sequence: Sequence, ctx: &Context) -> Option<Stable> {
         let (digest, configuration) = (*self.own.get(&sequence)?, ctx.configuration_digest(sequence));
         let own = Checkpoint { sequence, digest, configuration, replica: ctx.id };
@@ -183,21 +183,23 @@ impl Checkpoints {
         }
     }
 
-    /// This replica's own CHECKPOINT is durable. Returns the proof of a stable checkpoint if it completes one.
+    /// This replica's own CHECKPOINT is durable. Returns the proof of a stable checkpoint if the CHECKPOINT completes
+    /// that proof.
     pub(crate) fn count_own(&mut self, sequence: Sequence, ctx: &Context) -> Option<Stable> {
         let (checkpoint, _) = self.signed.get(&sequence).copied()?;
         self.on_checkpoint(checkpoint, ctx)
     }
 
-    /// The same for its last durable CHECKPOINT up to slot `executed`.
+    /// Counts this replica's last durable CHECKPOINT up to slot `executed` again. Returns the proof of a stable
+    /// checkpoint if the CHECKPOINT completes that proof.
     pub(crate) fn recount_own(&mut self, executed: Sequence, ctx: &Context) -> Option<Stable> {
         let (sequence, _) =
             self.signed.range(..=executed).rfind(|(_, (_, lsn))| ctx.disk.is_durable(*lsn))?;
         self.count_own(*sequence, ctx)
     }
 
-    /// Compares this replica's own state with the stable one if both are known, and saves it when that is due. Returns
-    /// whether it is wrong.
+    /// Compares this replica's own state with the stable state if both are known, and saves the state when a save is
+    /// due. Returns whether the replica's state is wrong.
     pub(crate) fn is_state_wrong(&mut self, ctx: &mut Context, out: &mut Out) -> bool {
         let sequence = self.low_water_mark();
         let (Some(own), Some(digest)) = (self.own.get(&sequence).copied(), self.stable.digest()) else {
@@ -216,7 +218,7 @@ impl Checkpoints {
         true
     }
 
-    /// Writes a stable state to disk if enough has been written since the last one.
+    /// Writes a stable state to disk if enough has been written since the last save.
     fn save(&mut self, sequence: Sequence, ctx: &mut Context, out: &mut Out) {
         let enough = ctx.options.snapshot_bytes.max(ctx.disk.snapshot_size.next_snapshot_after());
         let due = ctx.disk.bytes() >= enough && sequence > self.saved();
@@ -252,7 +254,7 @@ impl Checkpoints {
             && std::mem::replace(&mut self.hurried, executed) < executed
     }
 
-    /// A stable state is on disk. Returns whether it is newer than the last one.
+    /// A stable state is on disk. Returns whether that state is newer than the last saved state.
     pub(crate) fn on_saved(&mut self, meta: SnapshotMeta, out: &mut Out) -> bool {
         let sequence = Sequence::from(meta.index);
         if self.saving.is_some_and(|saving| saving <= sequence) {
@@ -283,7 +285,7 @@ impl Checkpoints {
 
 /// The checkpoints of all replicas.
 impl Checkpoints {
-    /// Keeps a CHECKPOINT. Returns the proof of a stable checkpoint if it completes one.
+    /// Keeps a CHECKPOINT. Returns the proof of a stable checkpoint if the CHECKPOINT completes that proof.
     pub(crate) fn on_checkpoint(&mut self, checkpoint: Signed<Checkpoint>, ctx: &Context) -> Option<Stable> {
         let (body, interval) = (checkpoint.body, ctx.options.checkpoint_interval);
         if body.sequence <= self.low_water_mark() {
@@ -330,8 +332,8 @@ impl Checkpoints {
         out.release = Some(release);
     }
 
-    /// Sends a replica the proof of the last stable checkpoint if it lacks that, and this one's own CHECKPOINTs above
-    /// the other's last stable one.
+    /// Sends a peer the proof of the last stable checkpoint, if the peer lacks it. Also sends this replica's own
+    /// CHECKPOINTs above the peer's last stable checkpoint.
     pub(crate) fn help(&self, status: &Status, ctx: &Context, out: &mut Out) {
         let to = status.replica;
         if status.stable < self.low_water_mark() {

@@ -29,15 +29,17 @@ pub(crate) struct Context {
     pub(crate) quorum: Quorum,
     /// All members: those that vote, and learners.
     pub(crate) configuration: Arc<Configuration>,
-    /// The configuration chain, up to the current one.
+    /// The configuration chain, up to the current configuration.
     pub(crate) configurations: ConfigurationChain,
-    /// Whether the current members know this replica's key. If not, they take it for the one that had its id before.
+    /// Whether the current members know this replica's key. If not, they mistake this replica for the earlier holder of
+    /// its id.
     has_known_key: bool,
     /// Whether this replica has forgotten some of what it signed with its key.
     pub(crate) key_is_spent: bool,
     /// When this replica learned about the current members.
     pub(crate) members_since: Time,
-    /// The next members, once this replica has executed the last slot of the current ones, until that is proved.
+    /// The next configuration, from when this replica has executed the last slot of the current configuration until the
+    /// next configuration is proved.
     pub(crate) successor: Option<Arc<Configuration>>,
     pub(crate) options: Options,
     pub(crate) signer: Signer,
@@ -70,7 +72,7 @@ pub(crate) struct Position {
     pub(crate) active: bool,
     /// h: the last stable checkpoint.
     pub(crate) low_water_mark: Sequence,
-    /// H = h + L (TOCS §4.3).
+    /// The high water mark: H = h + L, the last stable checkpoint plus the window (TOCS §4.3).
     pub(crate) high_water_mark: Sequence,
 }
 
@@ -90,7 +92,7 @@ impl Position {
         self.high_water_mark.0 - self.low_water_mark.0
     }
 
-    /// Slots up to this one that were never decided here can no longer be decided by messages.
+    /// The slot up to which messages can no longer decide a slot that is undecided here.
     pub(crate) fn lost(&self) -> Sequence {
         Sequence(self.low_water_mark.0.saturating_sub(2 * self.window()))
     }
@@ -125,9 +127,9 @@ impl Context {
     }
 
     /// Decides whether a starting replica uses the trusted checkpoint from its cluster file. The chain of a joining
-    /// replica must pass through it. A member trusts its own log instead, and catches up one configuration at a time,
-    /// because the others may need its vote to complete the last one. A replica requires no minimum f: it follows
-    /// whatever the operator has signed.
+    /// replica must pass through the checkpoint. A member trusts its own log instead, and catches up one configuration
+    /// at a time, because the others may need its vote to complete the last configuration. A replica requires no
+    /// minimum f: it follows whatever the operator has signed.
     pub(crate) fn choose_checkpoint(&self) {
         let given =
             if self.has_known_key { TrustedCheckpoint::default() } else { self.configurations.trusted() };
@@ -139,7 +141,7 @@ impl Context {
         self.disk.write(self.now, record, &mut out.records)
     }
 
-    /// Writes a record again, so that the log can delete the part with the first one.
+    /// Writes a record again, so that the log can delete the part with the first copy.
     pub(crate) fn write_again(&mut self, record: Record, out: &mut Out) {
         self.disk.write_again(self.now, record, &mut out.records);
     }
@@ -148,8 +150,8 @@ impl Context {
         out.messages.push(Outgoing { to, message, after: self.disk.after(after) });
     }
 
-    /// Sends a message again. If it is not durable yet, it has not been sent the first time, but will be: repeating it
-    /// would only fill the queue behind a disk that stalls.
+    /// Sends a message again. A message whose record is not durable yet is not repeated, because its first copy is
+    /// still waiting to be sent. Repeating the message would only fill the queue behind a disk that stalls.
     pub(crate) fn send_again(&self, to: NodeId, message: Message, lsn: Lsn, out: &mut Out) {
         if self.disk.is_durable(lsn) {
             self.send(to, message, lsn, out);
@@ -168,18 +170,18 @@ impl Context {
         self.configuration.ids().filter(|id| *id != self.id)
     }
 
-    /// Whether this replica is a member. Nobody accepts requests from others.
+    /// Whether this replica is a member. Nobody accepts requests from a replica that is not a member.
     pub(crate) fn is_member(&self) -> bool {
         self.configuration.get(self.id).is_some() && !self.is_recovering()
     }
 
-    /// Whether this replica votes. Others follow what is decided, but sign nothing.
+    /// Whether this replica votes. Replicas without a vote follow what is decided, but sign nothing.
     pub(crate) fn is_voter(&self) -> bool {
         self.quorum.contains(self.id) && !self.is_recovering()
     }
 
-    /// Whether this replica has the id of a member, but cannot keep that member's promises. Then it does nothing but
-    /// wait for members that know a new key of it.
+    /// Whether this replica has the id of a member, but cannot keep that member's promises. Then the replica does
+    /// nothing but wait for members that know its new key.
     pub(crate) fn is_recovering(&self) -> bool {
         self.key_is_spent || !self.has_known_key && self.configuration.get(self.id).is_some()
     }

@@ -14,12 +14,12 @@ use crate::message::Sequence;
 pub(crate) struct Disk {
     /// The number of the next record. Never goes back (contract invariant 2).
     next: Lsn,
-    /// All records up to this one are durable.
+    /// The record up to which the log is durable.
     durable: Lsn,
-    /// The first record about each slot that was higher than all before it. So the records about later slots than any
-    /// given one begin at the next of these.
+    /// Each slot that was higher than all slots before it in the log, with its first record. The records about the
+    /// slots after any given slot therefore begin at the next entry.
     first: VecDeque<(Sequence, Lsn)>,
-    /// The first of the records that were written again after the last save. Those before it are needed only for slots.
+    /// The first of the records that were written again after the last save. Earlier records are needed only for slots.
     pub(crate) written_again: Lsn,
     pub(crate) archive: Archive,
     pub(crate) snapshot_size: SnapshotSize,
@@ -27,12 +27,12 @@ pub(crate) struct Disk {
     bytes: usize,
     /// Records that are not durable yet, with their sizes in bytes.
     undurable: VecDeque<(Lsn, usize)>,
-    /// When the oldest of them, or a probe, started to wait.
+    /// When the oldest undurable record, or a probe, started to wait.
     waits_since: Option<Time>,
     /// When the disk last responded.
     answered: Time,
     undurable_bytes: usize,
-    /// The disk is behind if there are more undurable bytes than this.
+    /// The number of undurable bytes above which the disk is behind.
     limit: usize,
     /// The state of the disk, as the log reports it.
     pub(crate) reported: Pressure,
@@ -52,8 +52,8 @@ impl Disk {
         self.write_again(now, record, records)
     }
 
-    /// Like [`write`](Self::write), for a record that is written again after each save. It does not count towards the
-    /// next one, or large records would cause one save after another.
+    /// Like [`write`](Self::write), for a record that is written again after each save. The record does not count
+    /// towards the next save, or large records would cause one save after another.
     pub(crate) fn write_again(&mut self, now: Time, record: Record, records: &mut Vec<(Lsn, Record)>) -> Lsn {
         self.waits_since.get_or_insert(now);
         let lsn = self.next;

@@ -14,7 +14,8 @@ use crate::message::{Sequence, Status};
 
 /// The maximum number of slots in the answer to a STATUS if its sender has made progress since the last answer.
 pub(crate) const SLOTS_AT_ONCE: usize = 64;
-/// The longest pause between answers with slots, in answers, if the sender of the STATUS makes no progress.
+/// The maximum number of answers without slots between two answers with slots, if the sender of the STATUS makes no
+/// progress.
 const LONGEST_PAUSE: u32 = 15;
 /// The maximum number of batches that are sent to one replica per status interval. A whole window takes a few
 /// intervals, and a flood of requests costs no more than this.
@@ -22,20 +23,20 @@ const BATCHES_AT_ONCE: usize = 128;
 /// The maximum number of reads from the log that are in progress for one replica: its batches, and a few lists of COMMITs.
 const READS_PER_REPLICA: usize = 2 * SLOTS_AT_ONCE;
 /// How many requests of one replica for pieces of discarded states are answered per status interval. After the first
-/// answer it asks another replica, but by then it has requested several pieces.
+/// answer, the requester asks another replica, but by then it has requested several pieces.
 const REFUSALS_AT_ONCE: usize = PIECES_AT_ONCE as usize;
 /// For how many status intervals after its last message a replica counts as heard.
 const HEARD_INTERVALS: u32 = 5;
-/// About as many slots are executed under full load while a STATUS is in transit. A replica that is behind by no more
-/// than this lacks nothing.
+/// The number of slots by which a replica may seem to be behind without lacking anything. About as many slots are
+/// executed under full load while a STATUS is in transit.
 const BEHIND: u64 = 8;
-/// A peer that has sent nothing for this many status intervals was absent.
+/// The number of status intervals without a message after which a peer counts as absent.
 const AWAY_INTERVALS: u32 = 3;
 /// How long a peer may be catching up after an absence.
 pub(crate) const CATCHING_UP: Duration = Duration::from_secs(3);
 
-/// How many bytes may be written at least, however small the state, before the state that a replica is fetching and the
-/// slots after it are dropped. It then fetches a newer one.
+/// The least number of bytes that may be written, however small the state, before a state that a peer is fetching is
+/// dropped together with the slots after it. The peer then fetches a newer state.
 const KEPT_BYTES: usize = 64 << 20;
 
 /// The other replicas.
@@ -55,34 +56,34 @@ pub(crate) struct Peers {
 pub(crate) struct Help {
     /// The maximum number of slots.
     pub(crate) slots: usize,
-    /// Whether it also gets everything else that it lacks, such as the NEW-VIEW.
+    /// Whether the peer also gets everything else that it lacks, such as the NEW-VIEW.
     pub(crate) everything: bool,
 }
 
 /// What is known about another replica.
 #[derive(Clone, Debug, Default)]
 struct Peer {
-    /// Its last STATUS.
+    /// The peer's last STATUS.
     status: Option<Status>,
-    /// When the last message from it arrived.
+    /// When the last message from the peer arrived.
     heard: Time,
-    /// When it was heard again after an absence.
+    /// When the peer was heard again after an absence.
     returned: Option<Time>,
-    /// When it was last sent what it lacks.
+    /// When the peer was last sent what it lacks.
     helped: Option<Time>,
-    /// The limit of slots that it is sent then.
+    /// The limit for the slots that the peer is sent in answer to a STATUS.
     slot_limit: SlotLimit,
-    /// The last slot that it was sent then; `None` if it was sent none.
+    /// The last slot that the peer was sent in the latest answer to its STATUS; `None` if that answer had no slots.
     sent: Option<Sequence>,
-    /// The number of batches that it has been sent in this status interval.
+    /// The number of batches that the peer has been sent in this status interval.
     batches: usize,
-    /// The number of pieces that it has been refused in this status interval.
+    /// The number of pieces that the peer has been refused in this status interval.
     refusals: usize,
-    /// The number of pieces of a state that are being read for it.
+    /// The number of pieces of a state that are being read for the peer.
     pieces: usize,
-    /// The number of reads from the log that are in progress for it.
+    /// The number of reads from the log that are in progress for the peer.
     reads: usize,
-    /// Whether it is fetching a state, or has fetched one and not reached the last stable checkpoint since.
+    /// Whether the peer is fetching a state, or has fetched one and not reached the last stable checkpoint since.
     catches_up: bool,
 }
 
@@ -93,20 +94,23 @@ impl Peer {
     }
 }
 
-/// Limits the slots that are sent to a replica. If it reports the same progress again and again, it does not use what
-/// it gets, because its disk has stalled for example, or it lies. So it gets half as many slots each time. The next
-/// slot is enough for it to continue, so finally it gets only that, at longer and longer intervals. Otherwise it would
-/// keep all others sending large batches forever, and a few Byzantine replicas could cause most of the traffic of a
-/// large cluster.
+/// Limits the slots that are sent to a peer.
+///
+/// A peer that reports the same progress again and again is lying, or does not use what it gets, for example because
+/// its disk has stalled. So the peer gets half as many slots each time. Finally it gets only the next slot, which is
+/// enough to continue, at longer and longer intervals. Without the limit, the peer would keep all others sending large
+/// batches forever, and a few Byzantine replicas could cause most of the traffic of a large cluster.
 #[derive(Clone, Copy, Debug)]
 struct SlotLimit {
-    /// The highest progress that it has reported.
+    /// The highest progress that the peer has reported.
     furthest: Sequence,
-    /// Whether it has lacked an executed slot since. Before, it may have made no progress because there was none to make.
+    /// Whether the peer has lacked an executed slot since it last made progress. If not, there may have been no
+    /// progress to make.
     was_behind: bool,
     slots: usize,
-    /// How many answers without slots follow the next one with a slot, and how many of them are left.
+    /// How many answers without slots follow the next answer with a slot.
     pause: u32,
+    /// How many answers without slots are left in the current pause.
     left: u32,
 }
 
@@ -117,7 +121,8 @@ impl Default for SlotLimit {
 }
 
 impl SlotLimit {
-    /// The limit for a replica that has committed the slots up to `committed`, while this one has `executed`.
+    /// The limit for a replica that has committed the slots up to `committed`, while this replica has executed up to
+    /// `executed`.
     fn next(&mut self, committed: Sequence, executed: Sequence) -> usize {
         let is_behind = committed < executed;
         if committed > self.furthest || (is_behind && !self.was_behind) {
@@ -197,7 +202,8 @@ impl Peers {
         returned.is_some_and(|returned| now.since(returned) < CATCHING_UP)
     }
 
-    /// The last slot that f + 1 others have reported as committed. One of them is honest, so this replica can get it.
+    /// The last slot that f + 1 others have reported as committed. One of these replicas is honest, so this replica can
+    /// get the slot.
     pub(crate) fn settled(&self, ctx: &Context) -> Sequence {
         let voters = self.others.iter().filter(|(id, _)| ctx.quorum.contains(**id));
         let reported = voters.filter_map(|(_, peer)| peer.status);
@@ -216,8 +222,8 @@ impl Peers {
         self.others.keys().copied().filter(|id| self.is_catching_up(*id, now)).collect()
     }
 
-    /// The states that others are fetching, unless too much has been written since. A replica may lie about that, but
-    /// the data that a state holds in memory is at most what has overwritten it.
+    /// The states that others are fetching, unless too much has been written since. A replica may lie about what it
+    /// fetches, but the data that a state holds in memory is at most what has overwritten it.
     pub(crate) fn fetching(&self, ctx: &Context) -> BTreeSet<Sequence> {
         let most = KEPT_BYTES.max(ctx.disk.snapshot_size.0 / 2);
         let heard = self.others.iter().filter(|(id, _)| self.heard_within(**id, CATCHING_UP, ctx));
@@ -284,8 +290,8 @@ impl Peers {
         self.reported = executed;
     }
 
-    /// The replica to ask for more slots, if this one has executed all that it was sent after its last STATUS: the next
-    /// one that is ahead.
+    /// The next peer that is ahead, to ask for more slots. Returns a peer only if this replica has executed all that it
+    /// was sent after its last STATUS.
     pub(crate) fn next_to_ask(&mut self, executed: Sequence, ctx: &Context) -> Option<NodeId> {
         if executed.0 < self.reported.0 + slots_at_once(ctx) as u64 {
             return None;

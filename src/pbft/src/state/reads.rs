@@ -1,7 +1,7 @@
 //! [`Reads`]: the linearizable reads of this node's callers that wait for a read point.
 //!
 //! The papers order reads, or compare the results of a quorum (TOCS §5.1.3). A replica trusts its own state, so it only
-//! has to know that this is recent enough. `docs/explanation/pbft.md` has the argument.
+//! has to know that its state is recent enough. `docs/explanation/pbft.md` has the argument.
 //!
 //! # Invariants
 //!
@@ -16,7 +16,8 @@ use consensusctl_core::{NodeId, ReadId, RequestId, Time};
 
 use crate::message::{ReadRound, Sequence};
 
-/// For how many status intervals a barrier is trusted to arrive. It may be rejected, or be part of a state that is fetched.
+/// For how many status intervals a barrier is trusted to arrive. A barrier may be rejected, or be part of a state that
+/// is fetched.
 const BARRIER_INTERVALS: u32 = 10;
 
 /// The waiting reads, in rounds. One round at a time waits for reports, and later reads wait for the next.
@@ -34,7 +35,7 @@ pub(crate) struct Reads {
     wants_barrier: bool,
     /// The barriers that are not executed yet, the oldest first.
     barriers: VecDeque<Barrier>,
-    /// Until then, reads get a barrier at once.
+    /// The time until which reads get a barrier at once.
     impatient_until: Time,
     /// The status interval.
     interval: Duration,
@@ -44,7 +45,7 @@ pub(crate) struct Reads {
 #[derive(Debug)]
 struct Round {
     number: u64,
-    /// In the order of their arrival.
+    /// The reads of the round, in the order of their arrival.
     reads: VecDeque<(Time, ReadId)>,
     /// The lowest slot that each replica of the current configuration has reported.
     reports: BTreeMap<NodeId, Sequence>,
@@ -53,13 +54,13 @@ struct Round {
 #[derive(Debug)]
 struct Barrier {
     id: RequestId,
-    /// The last round that had begun when it was proposed.
+    /// The last round that had begun when the barrier was proposed.
     last: u64,
     proposed: Time,
 }
 
 impl Reads {
-    /// Reads are rejected after `timeout`.
+    /// Starts without waiting reads. Reads are rejected after `timeout`.
     pub(crate) fn new(incarnation: u64, interval: Duration, timeout: Duration) -> Self {
         Self {
             newest: ReadRound { incarnation, number: 0 },
@@ -82,8 +83,8 @@ impl Reads {
         self.next.extend(ids.into_iter().map(|id| (now, id)));
     }
 
-    /// The READ to send now: that of a new round once the last has `quorum` reports, and otherwise one in each
-    /// interval.
+    /// The READ to send now, if any. A new round begins once the last round has `quorum` reports. Otherwise, a READ is
+    /// sent once in each interval.
     pub(crate) fn ask(&mut self, now: Time, quorum: usize) -> Option<ReadRound> {
         let is_answered = self.rounds.back().is_none_or(|round| round.reports.len() >= quorum);
         let is_due = (is_answered && !self.next.is_empty()) || (self.retry_at <= now && !self.is_empty());
@@ -130,7 +131,7 @@ impl Reads {
         self.rounds.front().and_then(|round| round.reads.front()).map(|(arrived, _)| *arrived)
     }
 
-    /// Whether a barrier has to be proposed, because a read has waited for an interval and has none.
+    /// Whether a barrier has to be proposed, because a read has waited for an interval and has no barrier.
     pub(crate) fn needs_barrier(&mut self, now: Time) -> bool {
         let (Some(first), Some(arrived)) = (self.rounds.front(), self.oldest()) else { return false };
         self.barriers.retain(|barrier| barrier.last >= first.number);
@@ -148,8 +149,9 @@ impl Reads {
         }
     }
 
-    /// A command was executed here. Removes the reads whose barrier it is. If there are any, the next reads do not wait
-    /// for their barrier: a primary that leaves a gap below a prepared slot could otherwise delay each by an interval.
+    /// A command was executed here. Removes the reads for which the command is the barrier. If there are any, the next
+    /// reads do not wait for their barrier: a primary that leaves a gap below a prepared slot could otherwise delay
+    /// each read by an interval.
     pub(crate) fn on_executed(&mut self, now: Time, id: RequestId) -> Vec<ReadId> {
         let Some(&Barrier { last, .. }) = self.barriers.iter().find(|it| it.id == id) else {
             return Vec::new();

@@ -26,7 +26,7 @@ pub enum Record {
     Checkpoint(Signed<Checkpoint>),
     /// A checkpoint is stable.
     Stable(Stable),
-    /// The replica left its view for this one.
+    /// The replica left its view for the view of this VIEW-CHANGE.
     ViewChange(Signed<ViewChange>),
     /// The replica entered this view.
     NewView(Signed<NewView>),
@@ -39,13 +39,13 @@ pub enum Record {
     },
     /// A new configuration has begun.
     Members(ConfigurationCertificate),
-    /// Precedes [`Committed`](Self::Committed). It promises nothing.
+    /// How a slot was decided. This record precedes [`Committed`](Self::Committed). It promises nothing.
     Decision {
         sequence: Sequence,
         /// The COMMITs that have decided the slot, for replicas that are behind.
         commits: Vec<Signed<Commit>>,
-        /// The configuration that begins after the slot, if any. With it, a replica that restarts can execute the slot
-        /// before it has read all configuration certificates.
+        /// The configuration that begins after the slot, if any. With this field, a replica that restarts can execute
+        /// the slot before it has read all configuration certificates.
         configuration: Option<Configuration>,
     },
 }

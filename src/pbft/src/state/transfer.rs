@@ -1,9 +1,10 @@
 //! State transfer (TOCS §4.6): fetches the state at a stable checkpoint in pieces, from one replica after another.
 //!
 //! A replica that is behind the last stable checkpoint first waits for messages, which the others read from their logs
-//! ([`archive`](super::archive)). If they have discarded them, it fetches the state. Piece 0 is the manifest, whose digest is in the checkpoint's certificate. Every other
-//! piece is checked as soon as it arrives, so a wrong one is detected immediately. A replica also repairs its own state
-//! this way when that turns out to be wrong.
+//! ([`archive`](super::archive)). If the others have discarded these messages, the replica fetches the state. Piece 0
+//! is the manifest, whose digest is in the checkpoint's certificate. Every other piece is checked as soon as it
+//! arrives, so a wrong one is detected immediately. A replica also repairs its own state this way when its state turns
+//! out to be wrong.
 //!
 //! Once it has the manifest, the replica compares it with its own state, and the other pieces leave out the parts that
 //! are the same (TOCS §5.3.2). A repair does not do that, and neither does a transfer after a wrong piece: the fault may
@@ -29,8 +30,8 @@ use crate::message::{FetchState, Message, Sequence, State};
 
 /// The maximum number of pieces that are requested at the same time.
 pub(crate) const PIECES_AT_ONCE: u32 = 4;
-/// The maximum number of pieces that are read for one replica at the same time: those that it is waiting for, and as
-/// many from before it turned to another replica and back. This also bounds a flood of requests.
+/// The maximum number of pieces that are read for one replica at the same time. This covers the pieces that the replica
+/// is waiting for, and as many from before it turned to another replica and back. This also bounds a flood of requests.
 pub(crate) const PIECES_PER_REPLICA: usize = 2 * PIECES_AT_ONCE as usize;
 /// The highest number of pieces that is accepted for a state.
 const MAX_PIECES: u32 = 1 << 20;
@@ -39,23 +40,25 @@ const PATIENCE_INTERVALS: u32 = 10;
 /// Status intervals after which another replica is asked in any case, so that a Byzantine replica that sends an
 /// occasional piece cannot delay the transfer for longer.
 const TURN_INTERVALS: u32 = 50;
-/// Status intervals to wait for messages that may fill the gap. The wait starts again if they have filled enough of it.
+/// The number of status intervals to wait for messages that may fill the gap up to the last stable checkpoint. The wait
+/// starts again if messages have filled enough of the gap.
 const GAP_INTERVALS: u32 = 4;
-/// The wait is longer by one status interval for this many bytes of state, which take several times as long to fetch.
+/// The bytes of state for which the wait for missing messages grows by one status interval. Fetching these bytes takes
+/// several times as long.
 const BYTES_PER_GAP_INTERVAL: usize = 128 << 20;
-/// The part of the gap that messages must fill during each wait, or one full answer to a STATUS if that is less. If a
-/// Byzantine replica sends one slot after another, this replica fetches the state instead.
+/// The divisor that gives the part of the gap that messages must fill during each wait. One full answer to a STATUS is
+/// enough if that is less. If a Byzantine replica sends one slot after another, this replica fetches the state instead.
 const GAP_PART: u64 = 8;
-/// How often the wait may start again before the gap has shrunk by a quarter, so that such a replica cannot feed this
-/// one just fast enough for ever.
+/// How often the wait for missing messages may start again before the gap has shrunk by a quarter. The limit keeps a
+/// Byzantine replica from feeding this replica just fast enough for ever.
 const GAP_WAITS: u32 = 32;
 
 /// What happens to the pieces that the store already has when another replica is asked.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StoredPieces {
-    /// They are kept, because each was checked on arrival.
+    /// The pieces are kept, because each was checked on arrival.
     Kept,
-    /// They are discarded, and the transfer starts again.
+    /// The pieces are discarded, and the transfer starts again.
     Lost,
 }
 
@@ -66,7 +69,7 @@ pub(crate) struct Situation {
     pub(crate) executed: Sequence,
     /// The last stable checkpoint.
     pub(crate) stable: Sequence,
-    /// The digest of the state there; `None` for the initial one.
+    /// The digest of the state at the last stable checkpoint; `None` for the initial state.
     pub(crate) digest: Option<Digest>,
     /// Whether this replica's own state is wrong.
     pub(crate) diverged: bool,
@@ -97,7 +100,7 @@ pub(crate) enum Next {
 /// Why a piece of a state was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// This replica did not request it.
+    /// This replica did not request the piece.
     NotRequested,
     /// The sender no longer has the state.
     Gone,
@@ -120,8 +123,8 @@ impl Refusal {
 #[derive(Debug, Default)]
 pub(crate) struct StateTransfer {
     current: Option<Transfer>,
-    /// The state that was installed last, and a time as long after that as its transfer took, up to a turn. Until
-    /// then, any progress by messages is better than another transfer.
+    /// The state that was installed last, and the time until which any progress by messages is better than another
+    /// transfer. That period lasts as long as the state's transfer took, but at most one source's turn.
     installed: Option<(Sequence, Time)>,
 }
 
@@ -130,9 +133,9 @@ pub(crate) struct StateTransfer {
 struct Transfer {
     sequence: Sequence,
     digest: Digest,
-    /// The last stable checkpoint when this was last checked.
+    /// The last stable checkpoint when the transfer was last checked.
     newest: Sequence,
-    /// Whether the state replaces this replica's own because that is wrong.
+    /// Whether the transfer is a repair: it replaces this replica's own state, which is wrong.
     repair: bool,
     began: Time,
     source: NodeId,
@@ -140,7 +143,7 @@ struct Transfer {
     pieces: Option<u32>,
     /// The next piece to request.
     next: u32,
-    /// All pieces below this one have been handed to the store.
+    /// The number of the first piece that has not been handed to the store.
     handed: u32,
     /// Pieces that arrived early: fewer than are requested at the same time.
     arrived: BTreeMap<u32, Bytes>,
@@ -152,11 +155,11 @@ struct Transfer {
     turn: Time,
     /// How many status intervals to wait for a piece.
     patience: u32,
-    /// How many more replicas were too slow than fast enough since then.
+    /// How many more replicas were too slow than fast enough since `patience` was last set.
     too_slow: usize,
     /// While the transfer is waiting for messages that may fill the gap: the slot executed so far.
     waiting: Option<Sequence>,
-    /// How often that wait has started again since the gap was `gap` slots.
+    /// How often the wait for missing messages has started again since the gap was `gap` slots.
     waits: u32,
     gap: u64,
     /// The parts that this replica has already; `None` until it has compared its state with the manifest.
@@ -359,7 +362,8 @@ impl StateTransfer {
         Next::Wait
     }
 
-    /// Requests the next pieces. At first this is only the manifest, until the source has reported their number.
+    /// Requests the next pieces. At first this is only the manifest, until the source has reported the number of
+    /// pieces.
     pub(crate) fn ask_for_pieces(&mut self, ctx: &Context, out: &mut Out) {
         let Some(transfer) = &mut self.current else { return };
         let end = match transfer.pieces {
@@ -412,8 +416,8 @@ impl StateTransfer {
         Ok(())
     }
 
-    /// The source no longer has the state. If no replica has it, a newer one is fetched. If there is none, this replica
-    /// keeps asking once per status interval, until a STATUS brings the proof of a newer one.
+    /// The source no longer has the state. If no replica has it, a newer state is fetched. If no newer state is known,
+    /// this replica keeps asking once per status interval, until a STATUS brings the proof of a newer one.
     pub(crate) fn on_gone(&mut self, at: &Situation, ctx: &Context, out: &mut Out) -> Next {
         let Some(transfer) = &mut self.current else { return Next::Wait };
         transfer.refusals += 1;
@@ -470,7 +474,7 @@ impl StateTransfer {
         shared.iter().all(|bits| *bits == 0).then_some(transfer.source)
     }
 
-    /// The state has replaced the store's own. Returns whether that was wrong.
+    /// Ends the transfer, whose state has replaced the store's state. Returns whether the replaced state was wrong.
     pub(crate) fn finish(&mut self, ctx: &Context) -> bool {
         let Some(transfer) = self.current.take() else { return false };
         let until = (ctx.now + ctx.now.since(transfer.began)).min(after(TURN_INTERVALS, ctx));

@@ -65,15 +65,15 @@ pub(super) struct Node {
     setup: Setup<Options>,
     /// Whether the store reports its results immediately.
     store_on: bool,
-    /// The results that it has not reported yet.
+    /// The results that the store has not reported yet.
     unreported: Vec<Input<Message>>,
     /// Whether writes become durable immediately.
     pub(super) disk_on: bool,
     /// Whether the replica has probed the disk.
     probed: bool,
-    /// It sends wrong pieces of states.
+    /// The replica sends wrong pieces of states.
     pub(super) lies: bool,
-    /// It has lost the states that it should have.
+    /// The replica has lost the states that it should have.
     pub(super) forgets: bool,
     durable: Vec<(Lsn, Record)>,
     pending: Vec<(Lsn, Record)>,
@@ -134,12 +134,12 @@ impl Node {
         self.held.iter().map(|outgoing| outgoing.message.kind()).collect()
     }
 
-    /// The number of records in its log.
+    /// The number of records in the replica's log.
     pub(super) fn log_length(&self) -> usize {
         self.durable.len()
     }
 
-    /// The size of the records in its log.
+    /// The size of the records in the replica's log.
     pub(super) fn log_bytes(&self) -> usize {
         self.durable.iter().map(|(_, record)| record.size()).sum()
     }

@@ -164,7 +164,7 @@ impl Story {
         lines
     }
 
-    /// What the replicas have noted, sent and answered. The first messages in flight are known.
+    /// What the replicas have noted, sent and answered. Skips the first `known` messages in flight.
     fn report(&mut self, known: usize) -> String {
         let mut lines = Vec::new();
         for (id, node) in &mut self.cluster.nodes {

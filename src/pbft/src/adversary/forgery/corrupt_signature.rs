@@ -10,8 +10,8 @@ const ALL: u64 = 1;
 const KIND: u64 = 2;
 const BIT: u64 = 3;
 
-/// Flips one bit of its own signatures: in half of the views on all messages, in the other views on half of the kinds
-/// of messages. Messages that others signed are relayed unchanged.
+/// Flips one bit of the replica's own signatures: in half of the views on all messages, in the other views on half of
+/// the kinds of messages. Messages that others signed are relayed unchanged.
 #[derive(Debug)]
 pub(crate) struct CorruptSignature;
 

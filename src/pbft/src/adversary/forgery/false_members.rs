@@ -7,8 +7,8 @@ use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate}
 use crate::message::{Checkpoint, ConfigurationCertificate, Message, Reply, Request, Sequence, Stable, View};
 use crate::proof::{ConfigurationChain, digest_of, extend_history};
 
-/// Shows a false configuration chain to anyone who asks, and answers clients at once and alone, as a member of each of its
-/// configurations. The answer is one that was right for an earlier command.
+/// Shows a false configuration chain to anyone who asks, and answers clients at once and alone, as a member of each
+/// configuration in that chain. The answer is one that was right for an earlier command.
 #[derive(Debug)]
 pub(crate) struct FalseMembers {
     history: fn(&FaultyReplica) -> Vec<ConfigurationCertificate>,
@@ -16,12 +16,12 @@ pub(crate) struct FalseMembers {
 }
 
 impl FalseMembers {
-    /// Makes up a configuration in which it is the only voter.
+    /// Makes up a configuration in which the replica is the only voter.
     pub(crate) fn forged() -> Self {
         Self { history: forged, answer: Bytes::from_static(b"made up") }
     }
 
-    /// Hides the configurations after the weakest one in which it voted.
+    /// Hides the configurations after the weakest one in which the replica voted.
     pub(crate) fn stale() -> Self {
         Self { history: stale, ..Self::forged() }
     }
@@ -60,7 +60,7 @@ fn stale(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
 }
 
 /// The [`stale`] history, and then the current members, all with the replica's key, under its signature alone. That is
-/// a valid proof if it once was the only voter.
+/// a valid proof if the replica once was the only voter.
 fn forged(me: &FaultyReplica) -> Vec<ConfigurationCertificate> {
     let Some(current) = me.configurations.as_ref().map(ConfigurationChain::latest) else { return Vec::new() };
     let mut history = stale(me);

@@ -2,7 +2,7 @@
 
 use crate::adversary::attack::AttackStrategy;
 
-/// Follows the protocol. Its node falsifies the status: see
+/// Follows the protocol. The replica's node falsifies the status: see
 /// [`AttackKind::FALSE_STATUS`](consensusctl_core::AttackKind::FALSE_STATUS).
 #[derive(Debug)]
 pub(crate) struct FalseStatus;

@@ -23,7 +23,7 @@ const ENDLESS: u32 = 1 << 20;
 const MADE_UP: usize = 1024;
 /// The maximum number of pieces that are held back. Further ones are not sent at all.
 const MAX_HELD: usize = 64;
-/// The longest time for which a piece is held back, in request timers: longer than any replica waits for one.
+/// The longest time for which a piece is held back, in request timers: longer than any replica waits for a piece.
 const MAX_LATE: u64 = 8;
 
 /// Lies to replicas that fetch a state, in one way for each checkpoint and receiver. From each batch that others fetch,
@@ -43,9 +43,9 @@ enum TransferFault {
     Wrong,
     /// There are always more pieces, and each is made up.
     Endless,
-    /// There are always more pieces. After the true ones, the last one is repeated.
+    /// There are always more pieces. After the true pieces, the last piece is repeated.
     Padded,
-    /// It claims that it no longer has the state.
+    /// The adversary claims that it no longer has the state.
     Gone,
     /// Each piece is late.
     Late,

@@ -8,16 +8,16 @@ use crate::message::{
     PrePrepare, Prepare, Reply, Sequence, Signed, State, Statement, Status, View, ViewChange,
 };
 
-/// One in this many messages is changed.
+/// The number of messages for each message that is changed, on average.
 const ONE_IN: u64 = 3;
 
 /// Domain separators for [`FaultyReplica::choose`].
 const IS_CHANGED: u64 = 1;
 const CHANGE: u64 = 2;
 
-/// Changes one field in a third of its messages, and signs them again. The view or the sequence number is one higher or
-/// lower, the digest is that of its previous vote, or the message names the next replica, which makes the signature
-/// invalid. The changes differ between receivers. Fuzzers of such protocols have found most bugs this way.
+/// Changes one field in a third of the replica's messages, and signs them again. The view or the sequence number is one
+/// higher or lower, the digest is that of its previous vote, or the message names the next replica, which makes the
+/// signature invalid. The changes differ between receivers. Fuzzers of such protocols have found most bugs this way.
 #[derive(Debug, Default)]
 pub(crate) struct Mutate {
     /// The digest of the previous proposal or vote.
@@ -118,7 +118,7 @@ impl Mutation {
         Message::PrePrepare { pre_prepare, batch: if fits { batch } else { Batch::default() } }
     }
 
-    /// The same members, but from another slot on.
+    /// Applies the change to the index of each configuration, so that the same members seem to begin at another slot.
     fn successors(self, mut successors: Vec<ConfigurationCertificate>) -> Vec<ConfigurationCertificate> {
         for ConfigurationCertificate { configuration, .. } in &mut successors {
             configuration.index = self.sequence(configuration.index.into()).into();

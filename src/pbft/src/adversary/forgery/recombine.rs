@@ -9,11 +9,11 @@ use super::mutate::{Mutable as _, Mutation};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
 use crate::message::{Message, Prepared, Signed, State, View, ViewChange};
 
-/// The number of votes of other replicas that it remembers.
+/// The number of votes of other replicas that the adversary remembers.
 const MAX_VOTES: usize = 128;
-/// The number of pieces of states that it remembers.
+/// The number of pieces of states that the adversary remembers.
 const MAX_PIECES: usize = 16;
-/// One in this many incoming votes makes it send a changed one.
+/// The number of incoming votes for each changed vote that the adversary sends, on average.
 const ONE_IN: u64 = 4;
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -73,7 +73,7 @@ impl AttackStrategy for Recombine {
 }
 
 impl Recombine {
-    /// Replaces a piece with the same piece of another checkpoint's state, if it has sent one.
+    /// Replaces a piece with the same piece of another checkpoint's state, if the adversary has sent such a piece.
     fn mixed(&mut self, me: &FaultyReplica, to: NodeId, state: State) -> State {
         let is_other = |other: &&State| other.number == state.number && other.sequence != state.sequence;
         let other: Option<Bytes> = self.pieces.iter().find(is_other).and_then(|other| other.data.clone());
@@ -108,7 +108,7 @@ fn swap_votes(certificates: &mut [Prepared]) {
     }
 }
 
-/// Shows each certificate as one for the next one's batch.
+/// Gives each certificate the digest of the next certificate's batch.
 fn swap_digests(certificates: &mut [Prepared]) {
     let digests: Vec<Digest> = certificates.iter().map(Prepared::digest).collect();
     let digests = digests.into_iter().cycle().skip(1);
@@ -118,7 +118,8 @@ fn swap_digests(certificates: &mut [Prepared]) {
     }
 }
 
-/// Shows a certificate as one from another view. Votes of that view's primary stay, although it must not have any.
+/// Shows a certificate as one from another view. Votes of that view's primary stay, although a certificate must not
+/// have any.
 fn relabel(prepared: &mut Prepared, view: View) {
     prepared.pre_prepare.body.view = view;
     prepared.prepares.iter_mut().for_each(|prepare| prepare.body.view = view);

@@ -6,11 +6,12 @@ use consensusctl_core::{Time, WallTime};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
 use crate::message::{Message, Request};
 
-/// The incarnation in which it signs requests, different from those of its replica's own client and of `flood`.
+/// The incarnation in which the adversary signs requests. It differs from the incarnations of the replica's own client
+/// and of `flood`.
 const INCARNATION: u64 = (1 << 40) + 1;
 
-/// Its commands, in the store's encoding, which a protocol does not know otherwise. A test in `consensusctl-kv` pins
-/// them.
+/// The commands that the adversary submits, in the store's encoding, which a protocol does not know otherwise. A test
+/// in `consensusctl-kv` pins them.
 const COMMANDS: [&[u8]; 5] = [
     b"\x03\x04\0\0\0root\0\x09\x01",
     b"\x04\x01\xff\xff\xff\xff\xff\xff\xff\x7f",

@@ -10,9 +10,10 @@ use crate::message::{Message, ReadReport, Reply, Sequence, Signed};
 const VARIANT: u64 = 1;
 const BIT: u64 = 2;
 
-/// Changes the results in its REPLYs, with valid signatures: it flips a bit, claims that a result was forgotten or that the
-/// client's incarnation has ended, swaps two results, or leaves out all but the first. Clients that wait for f + 1 equal
-/// replies never accept one. It also tells replicas that serve reads that nothing has prepared.
+/// Changes the results in the replica's REPLYs, with valid signatures: it flips a bit, claims that a result was
+/// forgotten or that the client's incarnation has ended, swaps two results, or leaves out all but the first. Clients
+/// that wait for f + 1 equal replies never accept a changed result. The adversary also tells replicas that serve reads
+/// that nothing has prepared.
 #[derive(Debug)]
 pub(crate) struct WrongReply;
 

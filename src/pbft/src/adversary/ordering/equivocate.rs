@@ -7,7 +7,7 @@ use consensusctl_core::{Digest, NodeId, Outgoing};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, SlotId, Vote, immediate};
 use crate::message::{Batch, Message, PrePrepare, Signed};
 
-/// The number of slots for which it remembers both sides: more than the widest window.
+/// The number of slots for which the adversary remembers both sides: more than the widest window.
 const MAX_SLOTS: usize = 2048;
 
 /// Domain separators for [`FaultyReplica::choose`].
@@ -15,15 +15,16 @@ const ORDER: u64 = 1;
 const CUT: u64 = 2;
 const KIND: u64 = 3;
 
-/// As primary, it proposes two batches for one sequence number, each to some of the backups, and immediately sends each
-/// side a matching COMMIT, so that a side with enough PREPAREs commits. As backup, it votes for the proposed batch to
-/// some replicas, and for another digest to the others.
+/// As primary, the replica proposes two batches for one sequence number, each to some of the backups, and immediately
+/// sends each side a matching COMMIT, so that a side with enough PREPAREs commits. As backup, it votes for the proposed
+/// batch to some replicas, and for another digest to the others.
 #[derive(Debug, Default)]
 pub(crate) struct Equivocate {
     equivocations: BTreeMap<SlotId, Equivocation>,
     /// The last batch that was proposed, and its slot.
     last: Option<(SlotId, Batch)>,
-    /// The batch before it. It is sometimes proposed again, because honest replicas must not execute it twice.
+    /// The batch that was proposed before the last batch. It is sometimes proposed again, because honest replicas must
+    /// not execute it twice.
     earlier: Option<Batch>,
 }
 
@@ -103,7 +104,7 @@ impl Equivocate {
         }
     }
 
-    /// The vote for `to`, if it differs from the true one. For a slot that this replica proposed, it matches the
+    /// The vote for `to`, if it differs from the true vote. For a slot that this replica proposed, the vote matches the
     /// PRE-PREPARE that `to` received.
     fn vote(&self, me: &FaultyReplica, to: NodeId, message: &Message) -> Option<Message> {
         let vote = Vote::of(message)?;

@@ -9,11 +9,12 @@ use crate::message::{Message, Sequence};
 const IS_SKIPPED: u64 = 1;
 const DISTANCE: u64 = 2;
 
-/// How many numbers it may skip: within the window, beyond it, and far beyond any window.
+/// The distances that the primary may skip, in sequence numbers: within the window, beyond it, and far beyond any
+/// window.
 const SKIPS: [u64; 6] = [1, 4, 12, 40, 1000, 1 << 40];
 
-/// As primary, it gives a third of its batches a number that is too high, the same for all backups. Nothing can be
-/// executed until the gap is filled, and the numbers of the window are used up (TOCS §4.4).
+/// As primary, the replica gives a third of its batches a number that is too high, the same for all backups. Nothing
+/// can be executed until the gap is filled, and the numbers of the window are used up (TOCS §4.4).
 #[derive(Debug)]
 pub(crate) struct SkipAhead;
 

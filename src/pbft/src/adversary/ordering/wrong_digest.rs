@@ -5,9 +5,9 @@ use consensusctl_core::Outgoing;
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, Vote};
 use crate::message::{Batch, Message};
 
-/// Replaces the digest in its PREPAREs, COMMITs, CHECKPOINTs and PRE-PREPAREs, with valid signatures. Half of the
-/// PRE-PREPAREs contain the batch, which does not match the digest. The others do not, so that the backups look for a
-/// batch that does not exist.
+/// Replaces the digest in the replica's PREPAREs, COMMITs, CHECKPOINTs and PRE-PREPAREs, with valid signatures. Half of
+/// the PRE-PREPAREs contain the batch, which does not match the digest. The others do not, so that the backups look for
+/// a batch that does not exist.
 #[derive(Debug)]
 pub(crate) struct WrongDigest;
 

@@ -7,12 +7,12 @@ use consensusctl_core::{NodeId, Outgoing, RequestId};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox};
 use crate::message::{Message, Reply, Request, Signed};
 
-/// The number of censored commands that it remembers, to withhold their answers as well.
+/// The number of censored commands that the adversary remembers, to withhold their answers as well.
 const MAX_REMEMBERED: usize = 4096;
 
-/// Ignores the requests of one client, or those whose commands contain a certain text: as primary, it does not order
-/// them; as backup, it does not forward them; and it never answers them. It takes part in ordering them if others
-/// propose them.
+/// Ignores the requests of one client, or the requests whose commands contain a certain text. The replica does not
+/// order these requests as primary, does not forward them as backup, and never answers them. It does take part in
+/// ordering them if others propose them.
 #[derive(Debug)]
 pub(crate) struct Censor {
     target: CensorTarget,

@@ -7,15 +7,15 @@ use consensusctl_core::{Outgoing, Time};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, Vote};
 use crate::message::Message;
 
-/// How long it holds messages back, in tenths of the request timer. The rest is the time that a busy machine needs to
-/// reach agreement.
+/// How long the adversary holds messages back, in tenths of the request timer. The rest is the time that a busy machine
+/// needs to reach agreement.
 const TENTHS: u32 = 8;
 
 /// The maximum number of messages that are held back. Above that, the oldest one is sent early.
 const MAX_HELD: usize = 4096;
 
-/// As primary, it proposes each batch just before the backups' timers expire; as backup, it votes equally late. The
-/// order of the messages stays the same.
+/// As primary, the replica proposes each batch just before the backups' timers expire; as backup, it votes equally
+/// late. The order of the messages stays the same.
 #[derive(Debug, Default)]
 pub(crate) struct Delay {
     held: VecDeque<(Time, Outgoing<Message>)>,

@@ -13,9 +13,9 @@ const BURSTS: u32 = 10;
 const MESSAGES: usize = 48;
 /// Domain separators for [`FaultyReplica::choose`].
 const SEQUENCE: u64 = 1;
-/// The incarnation in which it signs requests, different from that of its replica's own client.
+/// The incarnation in which the adversary signs requests, different from that of its replica's own client.
 const INCARNATION: u64 = 1 << 40;
-/// The highest sequence number that it votes for.
+/// The highest sequence number that the adversary votes for.
 const FAR: u64 = 4096;
 
 /// Does everything that an honest replica does, and also keeps sending all replicas requests of its own, votes for

@@ -5,12 +5,13 @@ use consensusctl_core::{Message as _, NodeId, Outgoing};
 use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate};
 use crate::message::Message;
 
-/// The maximum number of messages that it remembers.
+/// The maximum number of messages that the adversary remembers.
 const MAX_REMEMBERED: usize = 512;
-/// The size of the largest message that it remembers. Together with [`MAX_REMEMBERED`], this limits its memory.
+/// The size of the largest message that the adversary remembers. Together with [`MAX_REMEMBERED`], this limits its
+/// memory.
 const MAX_BYTES: usize = 128 << 10;
-/// One in this many incoming messages makes it resend an old one. This is rare enough that two such replicas cannot
-/// keep each other going.
+/// The number of incoming messages for each old message that is resent, on average. Resending is rare enough that two
+/// such replicas cannot keep each other going.
 const ONE_IN: u64 = 4;
 
 /// Domain separators for [`FaultyReplica::choose`].

@@ -35,12 +35,12 @@ pub struct Client {
     incarnation: u64,
     /// The configuration whose replies count.
     members: Arc<VerifiedConfiguration>,
-    /// Set once it has seen proof that it cannot follow the cluster.
+    /// Set once the client has seen proof that it cannot follow the cluster.
     stopped: Option<Distrust>,
     options: Options,
-    /// The replicas to ask for later configurations; initially all that it can reach.
+    /// The replicas to ask for later configurations; initially all that the client can reach.
     contacts: Vec<NodeId>,
-    /// When it last asked for later members.
+    /// When the client last asked for later members.
     asked_members: Option<Time>,
     signer: Signer,
     checker: Checker,
@@ -50,7 +50,7 @@ pub struct Client {
     queue: Queue,
     /// The commands that have been sent, by counter.
     commands: BTreeMap<u64, SentCommand>,
-    /// The requests that contain them, by request number.
+    /// The requests that contain the sent commands, by request number.
     requests: BTreeMap<u64, SentRequest>,
     /// When each request is sent again.
     retries: BTreeSet<(Time, u64)>,
@@ -77,15 +77,15 @@ struct SentCommand {
 #[derive(Debug)]
 struct SentRequest {
     request: Signed<Request>,
-    /// The number of its commands that have no result yet.
+    /// The number of the request's commands that have no result yet.
     open: usize,
-    /// The size of all its commands.
+    /// The size of all commands in the request, in bytes.
     bytes: usize,
     sent_at: Time,
-    /// The view in which it was sent, if it went to all replicas at once. A faulty primary could ignore the others
-    /// without being noticed, so their latency says nothing.
+    /// The view in which the request was sent, if it went to all replicas at once. A faulty primary could ignore other
+    /// requests without being noticed, so their latency says nothing.
     timed_in: Option<View>,
-    /// Whether only the primary has got it.
+    /// Whether only the primary has got the request.
     is_private: bool,
     retry_at: Time,
     doublings: u32,
@@ -108,7 +108,7 @@ impl Client {
         Self { contacts, ..Self::start(signer, incarnation, (retry, request_timeout), options, checker) }
     }
 
-    /// An incarnation without commands.
+    /// Creates an incarnation of the client that has no commands yet.
     fn start(
         signer: Signer,
         incarnation: u64,
@@ -157,7 +157,7 @@ impl Client {
         out.messages.extend(self.contacts.iter().map(|id| (*id, Message::FetchMembers(fetch))));
     }
 
-    /// A replica has sent later members, or only shown that there are some.
+    /// Handles later configurations from a replica, or a mere sign that later configurations exist.
     fn on_successors(
         &mut self,
         now: Time,
@@ -198,8 +198,9 @@ impl Client {
         self.stopped = weak;
     }
 
-    /// Looks for another successor of the configuration before the current one. It is no cause for alarm if that
-    /// configuration was weaker, or if the checkpoint has settled the matter.
+    /// Looks in `successors` for a rival of the current configuration: another successor of the previous configuration.
+    /// A rival is no cause for alarm if the previous configuration was weaker, or if the trusted checkpoint has settled
+    /// the matter.
     fn conflict_in(&self, successors: &[ConfigurationCertificate]) -> Option<Distrust> {
         let configurations = self.checker.configurations();
         let before = configurations.of_slot(self.members.after());
@@ -218,8 +219,9 @@ impl Client {
             && self.checker.configurations().trusted().admits(&members.checkpoint()).is_ok()
     }
 
-    /// Switches to the latest configuration, if that is new. Its members must answer everything that is outstanding:
-    /// answers of former members and new ones do not count together, because more than f of these may be Byzantine.
+    /// Switches to the latest configuration, if that is new. Its members must answer everything that is outstanding.
+    /// Answers of former and new members do not count together, because more than f replicas of both groups together
+    /// may be Byzantine.
     pub(crate) fn follow_members(&mut self, now: Time, out: &mut Out) {
         let latest = self.checker.configurations().latest();
         if latest.after() <= self.members.after() || !self.trusts(&latest) {
@@ -432,7 +434,7 @@ impl Client {
         self.retries.insert((sent.retry_at, number));
     }
 
-    /// Removes a command that was `answered` at this time, or has timed out. Returns it if it was sent.
+    /// Removes a command that was `answered` at this time, or has timed out. Returns the command if it was sent.
     fn forget(&mut self, counter: u64, answered: Option<Time>) -> Option<SentCommand> {
         let Some(command) = self.commands.remove(&counter) else {
             let deadline = self.queue.remove(counter).expect("the command was sent or is queued");

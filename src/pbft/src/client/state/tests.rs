@@ -211,7 +211,8 @@ fn results_are_compared_command_by_command_however_they_are_grouped() {
     assert_eq!(harness.answers.len(), 3);
 }
 
-/// A large answer is not kept. If the client asks again while it is on its way, it learns first that it is forgotten.
+/// A large answer is not kept. If the client asks again while the answer is on its way, the client first learns that
+/// the answer is forgotten.
 #[test]
 fn replicas_that_have_forgotten_a_result_do_not_end_the_wait_for_it() {
     let mut harness = Harness::new(4);

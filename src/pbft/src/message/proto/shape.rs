@@ -13,7 +13,7 @@ use crate::options::MAX_BATCH_COMMANDS;
 /// The size of a signature, and so the smallest size of a signed statement.
 const SIGNED_BYTES: u64 = 64;
 
-/// More statements than a replica puts into a message of the maximum size.
+/// The maximum number of statements in a message: more than a replica puts into a message of the maximum size.
 const MAX_STATEMENTS: usize = 1 << 19;
 
 /// How many further messages of each kind are allowed.

@@ -46,7 +46,7 @@ impl Prepared {
         self.pre_prepare.body.digest
     }
 
-    /// The view in which it prepared.
+    /// The view in which the batch prepared.
     pub(crate) fn view(&self) -> View {
         self.pre_prepare.body.view
     }
@@ -69,7 +69,7 @@ impl Prepared {
         Ok(())
     }
 
-    /// Whether all its signatures are valid.
+    /// Whether all signatures in the certificate are valid.
     pub(crate) fn verify(&self, verifier: &Verifier) -> bool {
         verifier.verify_once(&self.pre_prepare)
             && self.prepares.iter().all(|prepare| verifier.verify_once(prepare))
@@ -107,12 +107,13 @@ impl Stable {
         self.checkpoints.first().map_or(Sequence::ZERO, |checkpoint| checkpoint.body.sequence)
     }
 
-    /// The digest of its state; `None` for the state before the first request, which every replica knows.
+    /// The digest of the checkpoint's state; `None` for the state before the first request, which every replica knows.
     pub(crate) fn digest(&self) -> Option<Digest> {
         self.checkpoints.first().map(|checkpoint| checkpoint.body.digest)
     }
 
-    /// The digest of the configuration that applies after it; `None` for the state before the first request.
+    /// The digest of the configuration that applies after the checkpoint; `None` for the state before the first
+    /// request.
     pub(crate) fn configuration(&self) -> Option<Digest> {
         self.checkpoints.first().map(|checkpoint| checkpoint.body.configuration)
     }
@@ -130,7 +131,7 @@ impl Stable {
         require(matching, "a proof's CHECKPOINTs do not match each other")
     }
 
-    /// Whether all its signatures are valid.
+    /// Whether all signatures in the proof are valid.
     pub(crate) fn verify(&self, verifier: &Verifier) -> bool {
         self.checkpoints.iter().all(|checkpoint| verifier.verify_once(checkpoint))
     }

@@ -37,7 +37,7 @@ const FORGED: &str = "a signature is invalid";
 /// Why a message is not accepted.
 enum Unaccepted {
     Refused(&'static str),
-    /// Its sender may know other members than this replica: usually later ones.
+    /// The message's sender may know another configuration than this replica, usually a later one.
     Later,
 }
 
@@ -181,7 +181,8 @@ impl Checker {
         Ok(())
     }
 
-    /// A checkpoint that names another configuration may be from later members.
+    /// Passes on the `verdict` about a checkpoint, unless the checkpoint may be from later members. That is so if the
+    /// checkpoint is invalid for the latest known configuration, and names another configuration.
     fn unless_later(
         &self,
         verdict: Validated,
@@ -221,8 +222,8 @@ impl Checker {
         batch.0.iter().try_for_each(|request| self.check_request(request, members))
     }
 
-    /// Checks a batch that was requested. If the membership has changed since, it may be void, but its sender is not to
-    /// blame.
+    /// Checks a batch that was requested. If the membership has changed since, the batch may be void, but its sender is
+    /// not to blame.
     fn check_fetched(&self, sequence: Sequence, batch: &Batch) -> Result<(), Unaccepted> {
         let members = self.configurations.of_slot(sequence);
         self.check_batch(batch, &members).map_err(|why| {
@@ -294,8 +295,8 @@ fn check_stable(stable: &Stable, members: &VerifiedConfiguration) -> Validated {
     require(stable.verify(&members.verifier), FORGED)
 }
 
-/// Checks a STATUS. It must come from its signer: one that was passed on would be answered to the wrong replica.
-/// Learners send it, too.
+/// Checks a STATUS. It must come from its signer: a STATUS that was passed on would be answered to the wrong replica.
+/// Learners send STATUS messages, too.
 fn check_status(from: NodeId, status: &Signed<Status>, members: &VerifiedConfiguration) -> Validated {
     let Status { stable, committed, fetching, replica, .. } = status.body;
     require(replica == from, "a STATUS is not from its sender")?;

@@ -1,8 +1,8 @@
 //! [`ConfigurationChain`]: all configurations of a cluster, each certified by its predecessor.
 //!
 //! A membership change ends a *configuration* and begins the next one: with other members, keys and views. The old
-//! members prove it. The CHECKPOINT of the last slot of a configuration names the new configuration, and Q old members
-//! sign it. So anyone who knows one configuration can check all later ones without trusting their sender. A
+//! members prove the change. The CHECKPOINT of the last slot of a configuration names the new configuration, and Q old
+//! members sign it. So anyone who knows one configuration can check all later ones without trusting their sender. A
 //! [`TrustedCheckpoint`] limits the harm that a weak configuration can do to this chain.
 //!
 //! A configuration is identified by the sequence number after which it begins, 0 for the bootstrap members. Each
@@ -42,14 +42,14 @@ pub(crate) struct VerifiedConfiguration {
     pub(crate) verifier: Verifier,
     /// Names the configuration in CHECKPOINTs. Zero for the bootstrap members.
     pub(crate) digest: Digest,
-    /// The proof of the state with which it begins. `None` for the bootstrap members.
+    /// The proof of the state with which the configuration begins. `None` for the bootstrap members.
     start: Option<Stable>,
-    /// See [`TrustedCheckpoint::digest`].
+    /// The digest of the chain up to this configuration: see [`TrustedCheckpoint::digest`].
     history: Digest,
 }
 
 impl VerifiedConfiguration {
-    /// `earlier` is the history of the configuration before it.
+    /// Creates a configuration of the chain. `earlier` is the digest of the chain up to the previous configuration.
     fn new(configuration: Configuration, verifier: Verifier, start: Option<Stable>, earlier: Digest) -> Self {
         let voters: Vec<_> =
             configuration.members().filter(|(_, member)| member.votes()).map(|(id, _)| id).collect();
@@ -59,7 +59,7 @@ impl VerifiedConfiguration {
         Self { configuration, quorum, verifier, digest, start, history }
     }
 
-    /// The last slot of the configuration before it.
+    /// The last slot of the previous configuration.
     pub(crate) fn after(&self) -> Sequence {
         self.configuration.index.into()
     }
@@ -99,7 +99,7 @@ impl VerifiedConfiguration {
         stable.check(&self.quorum)
     }
 
-    /// Whether all signatures in such a proof are valid.
+    /// Whether all signatures in the proof of a stable checkpoint are valid.
     pub(crate) fn verify_stable(&self, stable: &Stable) -> bool {
         // That of the first state was checked when the configuration became known.
         stable.sequence() == self.after() || stable.verify(&self.verifier)
@@ -122,7 +122,7 @@ pub(crate) struct ConfigurationChain {
     cluster_id: u64,
     /// The keys that the cluster started with.
     keys: Keys,
-    /// Never empty. Locked only to look up or add one.
+    /// The known configurations, in order; never empty. Locked only to look up or add a configuration.
     known: Arc<RwLock<Vec<Arc<VerifiedConfiguration>>>>,
     /// The checkpoint that the operator provided. The newest configuration may be later.
     trusted: Arc<RwLock<TrustedCheckpoint>>,
@@ -137,9 +137,9 @@ impl ConfigurationChain {
         Self { cluster_id, keys, known: Arc::new(RwLock::new(vec![bootstrap])), trusted }
     }
 
-    /// The bootstrap members of a cluster, and the encoded later ones if they are proved: each by the trusted
-    /// checkpoint, or by a predecessor that is strong enough. They may end before the checkpoint, as those in an old
-    /// backup do.
+    /// Builds the chain from a cluster's bootstrap members and the encoded `later` configurations. Each later
+    /// configuration must be proved by the trusted checkpoint, or by a predecessor that is strong enough. The chain may
+    /// end before the checkpoint, as the chain in an old backup does.
     pub(crate) fn proven(trusted: &TrustedCluster, later: &Bytes) -> Result<Self, String> {
         let bootstrap = Configuration::without_addresses(trusted.members.iter().copied());
         let configurations = Self::new(trusted.cluster_id, bootstrap, trusted.keys.clone());
@@ -204,7 +204,7 @@ impl ConfigurationChain {
         self.find(|verified| verified.configuration.get(id).is_some()).is_some()
     }
 
-    /// The same configurations, to which others can be added without effect on these.
+    /// An independent copy of the chain. Adding configurations to the copy does not affect this chain.
     #[must_use]
     pub(crate) fn detached(&self) -> Self {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner).clone();
@@ -212,7 +212,7 @@ impl ConfigurationChain {
         Self { known: Arc::new(RwLock::new(known)), keys: self.keys.clone(), trusted, ..*self }
     }
 
-    /// The configurations that begin after a later slot than this one, with their proofs.
+    /// The configurations that begin after a later slot than `sequence`, with their proofs.
     pub(crate) fn later_than(&self, sequence: Sequence) -> Vec<ConfigurationCertificate> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         let later = known.iter().filter(|verified| verified.after() > sequence);
@@ -224,7 +224,7 @@ impl ConfigurationChain {
     }
 
     /// Checks that each configuration in the list is proved by the one before it, and that the list leads through the
-    /// trusted checkpoint. Returns those that are not known yet, without adding them.
+    /// trusted checkpoint. Returns the configurations that are not known yet, without adding them.
     pub(crate) fn check_chain(
         &self,
         chain: &[ConfigurationCertificate],
@@ -238,7 +238,7 @@ impl ConfigurationChain {
         Ok(new)
     }
 
-    /// Adds the next configuration if the newest one proves it. After an error, these configurations must not be used.
+    /// Adds the next configuration if the newest one proves it. After an error, this chain must not be used.
     fn check_and_add(&self, next: ConfigurationCertificate) -> Validated<Arc<VerifiedConfiguration>> {
         let (before, trusted) = (self.latest(), self.trusted());
         before.proves(&next)?;
@@ -317,8 +317,8 @@ pub(crate) fn encode_chain(chain: &[ConfigurationCertificate]) -> Bytes {
     buf.freeze()
 }
 
-/// The digest of the configurations up to one that follows `earlier`, without the signatures, of which each replica may
-/// hold another quorum.
+/// Extends the digest of a chain, `earlier`, by the next configuration. The digest leaves out the signatures, because
+/// each replica may hold the signatures of another quorum.
 pub(crate) fn extend_history(earlier: Digest, configuration: &Configuration, start: &Stable) -> Digest {
     start.digest().map_or(earlier, |state| {
         Digest(

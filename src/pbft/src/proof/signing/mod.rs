@@ -45,11 +45,11 @@ statements! {
     Status = 9 by replica,
 }
 
-/// A statement that is longer than this is hashed before it is signed. Ed25519 hashes what it signs as well, and does
-/// so twice, with a function that takes several times as long.
+/// The size in bytes above which a statement is hashed before it is signed. Ed25519 hashes what it signs as well, but
+/// does so twice, with a function that takes several times as long.
 const LONG: usize = 1024;
 
-/// Marks the kind of a long statement, of which the hash follows.
+/// The flag that is set in the kind of a long statement, to show that only the statement's hash follows.
 const HASHED: u8 = 0x80;
 
 /// The bytes that a signature of `body` covers.
@@ -86,7 +86,7 @@ impl Signer {
         Self { id, cluster_id, keys: keys.clone() }
     }
 
-    /// The replica or client whose statements it signs.
+    /// The replica or client whose statements this signer signs.
     pub fn id(&self) -> NodeId {
         self.id
     }
@@ -122,7 +122,7 @@ impl Verifier {
         self.keys.public(id)
     }
 
-    /// Whether the signature is valid. It is not if there is no public key for the signer.
+    /// Whether the signature is valid. Returns `false` if there is no public key for the signer.
     pub(crate) fn verify<T: Statement>(&self, signed: &Signed<T>) -> bool {
         self.keys.verify(
             signed.body.signer(),
@@ -171,7 +171,7 @@ impl Batch {
         Digest(hash.finalize().into())
     }
 
-    /// Whether it contains no requests: the null request.
+    /// Whether the batch contains no requests: the null request.
     pub(crate) fn is_null(&self) -> bool {
         self.0.is_empty()
     }

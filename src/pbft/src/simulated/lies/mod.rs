@@ -1,4 +1,4 @@
-//! For each check of an incoming message, a message that breaks only that one.
+//! For each check of an incoming message, a message that breaks only that check.
 //!
 //! The [`Forger`] has all private keys. So a lie has valid signatures wherever these are not its flaw, and stands for
 //! any number of replicas that collude. Nested statements are forged by the same functions as those that stand alone.
@@ -65,7 +65,7 @@ pub(super) fn lies_about(setup: &LieSetup<'_, Pbft>, from: NodeId, message: &Mes
     lies
 }
 
-/// Puts each variant into something larger.
+/// Wraps each variant in a larger value, and keeps its flaw.
 fn nested<T, U>(lies: Lies<T>, mut wrap: impl FnMut(T) -> U) -> Lies<U> {
     lies.into_iter().map(|(flaw, lie)| (flaw, wrap(lie))).collect()
 }
@@ -92,7 +92,7 @@ impl Forger<'_> {
         self.members.quorum.members().iter().copied().find(|other| *other != id)
     }
 
-    /// Who has a key, but no vote: learners, former and later members, and clients.
+    /// The ids that have a key, but no vote: learners, former and later members, and clients.
     fn outsiders(&self) -> impl Iterator<Item = NodeId> {
         self.setup.keys.keys().copied().filter(|id| !self.members.quorum.contains(*id))
     }
@@ -110,7 +110,7 @@ impl Forger<'_> {
         lies
     }
 
-    /// The flaws that any statement of a voter can have. `replica` is its field for its signer.
+    /// The flaws that any statement of a voter can have. `replica` selects the field that names the signer.
     fn statement<T: Statement + Clone>(
         &self,
         signed: &Signed<T>,
@@ -265,7 +265,7 @@ impl Forger<'_> {
     }
 
     fn reply(&self, reply: &Signed<Reply>) -> Lies<Signed<Reply>> {
-        /// More results than any slot has.
+        /// A number of results that is higher than any slot has.
         const TOO_MANY: u64 = 16_385;
         let with = |results| self.changed(reply, |it| it.results = results);
         let mut lies = self.statement(reply, |it| &mut it.replica);

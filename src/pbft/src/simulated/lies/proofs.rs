@@ -67,7 +67,7 @@ impl Forger<'_> {
         [proposals, nested(votes, |prepares| Prepared { pre_prepare: *pre_prepare, prepares })].concat()
     }
 
-    /// A valid proof.
+    /// A valid proof of a stable checkpoint.
     pub(super) fn proof(&self, sequence: Sequence, configuration: Digest) -> Stable {
         let voters = self.members.quorum.members().iter().take(self.members.quorum.quorum());
         let vote = |&replica| self.sign(Checkpoint { sequence, digest: OTHER, configuration, replica });

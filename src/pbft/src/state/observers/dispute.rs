@@ -1,8 +1,8 @@
 //! Disputes: a client shows the replicas a REPLY that f + 1 others contradict.
 //!
 //! Only the client sees the answers of all replicas. So it sends a rejected answer, with its signature, to the other
-//! replicas. Each of them compares it with what its own store remembers about the command. They do not have to trust
-//! the client, because the accused replica signed the answer.
+//! replicas. Each replica compares the answer with what its own store remembers about the command. They do not have to
+//! trust the client, because the accused replica signed the answer.
 //!
 //! The result is a suspicion, not evidence: a replica with faulty memory can compute wrong results without lying.
 

@@ -50,9 +50,11 @@ use crate::state::context::{Context, Position};
 /// The number of slots over which a primary is judged. With one request at a time and waits just below the request
 /// timer, this takes about four seconds.
 const WINDOW: usize = 8;
-/// A request may wait this many times as long as the agreement on a slot takes. The agreement has twice as many steps.
+/// How long a request may wait, as a multiple of the time that the agreement on a slot takes. The agreement has twice
+/// as many steps as a request's way through the primary.
 const AGREEMENTS: u32 = 4;
-/// A request may wait this many times as long as under the best of the replaced primaries, because measurements vary.
+/// How long a request may wait, as a multiple of the wait under the best of the replaced primaries. The factor allows
+/// for measurements that vary.
 const PREDECESSORS: u32 = 2;
 
 /// What this replica measures about the primary's speed.
@@ -70,7 +72,8 @@ pub(crate) struct Pace {
     decided: Option<Time>,
     /// The measured waits under the last f + 1 primaries that were replaced.
     replaced: VecDeque<Duration>,
-    /// Up to when the time with room has been counted; `None` if there is no room.
+    /// The moment up to which the primary's time with room for another slot has been counted; `None` if there is no
+    /// room.
     room: Option<Time>,
     /// When this replica became able to judge the primary, which requires that it hears a quorum and is not far behind.
     judges_since: Option<Time>,
@@ -90,8 +93,8 @@ impl Pace {
     }
 
     /// Stops judging the primary until this replica has executed everything that is settled now, but at most until
-    /// `until`. Returns `false` if it has done so before. Otherwise, a primary that keeps this replica behind could
-    /// ignore a request forever.
+    /// `until`. Returns `false` if the replica has already had this pause. With repeated pauses, a primary that keeps
+    /// this replica behind could ignore a request forever.
     pub(crate) fn catch_up_first(&mut self, settled: Sequence, until: Time) -> bool {
         if self.catches_up.is_some() {
             return false;
@@ -116,8 +119,8 @@ impl Pace {
     }
 
     /// Notes that this backup has accepted a new slot of this view. `waited` is how long its requests waited while
-    /// there was room. Returns whether that is too long. A few long waits are reported as a suspicion long before the
-    /// median exceeds the limit.
+    /// there was room. Returns whether the wait is too long. A few long waits are reported as a suspicion long before
+    /// the median exceeds the limit.
     pub(crate) fn on_accepted(
         &mut self,
         sequence: Sequence,
@@ -152,7 +155,7 @@ impl Pace {
         }
     }
 
-    /// Whether a slot that the primary of this view proposed has been decided since then.
+    /// Whether a slot that the primary of this view proposed has been decided since the time `since`.
     pub(crate) fn decided_since(&self, since: Time) -> bool {
         self.decided.is_some_and(|decided| decided > since)
     }
@@ -169,7 +172,7 @@ impl Pace {
         (self.waits.len() == WINDOW).then(|| median(&self.waits)).flatten()
     }
 
-    /// How long they may wait.
+    /// How long requests may wait for the primary.
     fn allowed(&self, floor: Duration, primaries: usize) -> Duration {
         let agreement = median(&self.agreements).unwrap_or_default() * AGREEMENTS;
         let best = self.replaced.iter().min().filter(|_| self.replaced.len() >= primaries);

@@ -25,46 +25,48 @@ use consensusctl_core::{NodeId, Suspicion, Time};
 use crate::state::context::Context;
 use crate::state::peers::{CATCHING_UP, Peers};
 
-/// An observation that does not occur again within this time is forgotten.
+/// The time after which an observation is forgotten, unless it occurs again.
 const FORGET: Duration = Duration::from_secs(30);
-/// A peer that has sent nothing for this long is silent. This is many STATUS intervals, and longer than a restart.
+/// How long a peer must send nothing to count as silent. This is many STATUS intervals, and longer than a restart.
 const SILENCE: Duration = Duration::from_secs(3);
-/// More messages than this in a status interval may be a flood. An honest peer sends as many only under full load.
+/// The number of messages in a status interval above which a peer may be flooding. An honest peer sends as many only
+/// under full load.
 const FLOOD: u64 = 120;
-/// They count as a flood if there are this many times as many as from any other peer.
+/// The factor by which a peer's messages must outnumber the messages of any other peer to count as a flood.
 const FLOOD_FACTOR: u64 = 8;
-/// More messages without effect than this in a status interval, if they are more than half of all, may be replays.
+/// The number of messages without effect in a status interval above which a peer may be replaying. These messages must
+/// also be more than half of the peer's messages.
 const REPLAYED: u64 = 8;
-/// They count as replays if there are this many times as many as from any other peer. When this replica is behind, all
-/// others send it everything twice.
+/// The factor by which a peer's messages without effect must outnumber those of any other peer to count as replays.
+/// When this replica is behind, all others send it everything twice.
 const REPLAY_FACTOR: u64 = 4;
 
 /// The kinds of observations that make a peer suspicious.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Symptom {
-    /// Its messages fail the checks and are refused.
+    /// The peer's messages fail the checks and are refused.
     Invalid,
-    /// As primary, it kept requests waiting: see `pace`.
+    /// As primary, the peer kept requests waiting: see `pace`.
     SlowPrimary,
-    /// As primary, it ordered other requests, but not one that waited until the timer expired.
+    /// As primary, the peer ordered other requests, but not one that waited until the timer expired.
     Censors,
-    /// As primary, it was reachable, but ordered nothing until a request's timer expired.
+    /// As primary, the peer was reachable, but ordered nothing until a request's timer expired.
     LeavesOut,
-    /// As primary, it was not reachable when a request's timer expired, or it did not start its view.
+    /// As primary, the peer was not reachable when a request's timer expired, or it did not start its view.
     Stalls,
-    /// Its votes arrive long after the decision.
+    /// The peer's votes arrive long after the decision.
     LateVotes,
-    /// It voted for a batch other than the one that was decided in the view.
+    /// The peer voted for a batch other than the one that was decided in the view.
     WrongVote,
-    /// Its CHECKPOINT differs from the stable one.
+    /// The peer's CHECKPOINT differs from the stable one.
     WrongCheckpoint,
-    /// A state that it sent does not match the certificate.
+    /// A state that the peer sent does not match the certificate.
     WrongState,
-    /// Its REPLY differs from those of f + 1 others, or from what was executed here.
+    /// The peer's REPLY differs from those of f + 1 others, or from what was executed here.
     WrongReply,
-    /// It sends far more than the others.
+    /// The peer sends far more than the others.
     Floods,
-    /// It repeats old messages.
+    /// The peer repeats old messages.
     Replays,
 }
 
@@ -101,8 +103,8 @@ impl Symptom {
         }
     }
 
-    /// How many times it must be observed before it is reported. Some observations also occur with honest replicas,
-    /// when a link or a disk is slow for a moment, and are reported only if they continue.
+    /// How many times the symptom must be observed before it is reported. Some observations also occur with honest
+    /// replicas, when a link or a disk is slow for a moment, and are reported only if they continue.
     fn least(self) -> u64 {
         match self {
             Self::LateVotes => 8,

@@ -84,7 +84,7 @@ impl Ordering {
         self.slots.get(&sequence)?.accepted_batch()
     }
 
-    /// The store has executed the slots up to this one.
+    /// The store has executed the slots up to `applied`.
     pub(crate) fn on_applied(&mut self, applied: Sequence) {
         self.applied = applied;
     }
@@ -100,7 +100,7 @@ impl Ordering {
         self.proposed = self.proposed.max(sequence);
     }
 
-    /// A configuration begins after this slot. What the former members have ordered above it is void. Returns the
+    /// A configuration begins after this slot. What the former members have ordered above the slot is void. Returns the
     /// batches that this replica had accepted there.
     pub(crate) fn reconfigure(&mut self, after: Sequence) -> Vec<Batch> {
         let void = self.slots.split_off(&after.next());
@@ -118,9 +118,9 @@ impl Ordering {
         at.is_in_window(sequence).then(|| self.slots.entry(sequence).or_default())
     }
 
-    /// The slot for a COMMIT, created if necessary. It may also be below the window if this replica has not executed it
-    /// yet and it is either recent or due soon: a replica that has fetched a state catches up by executing what follows
-    /// it.
+    /// The slot for a COMMIT, created if necessary. The slot may also be below the window if this replica has not
+    /// executed it yet and it is either recent or due soon. A replica that has fetched a state catches up by executing
+    /// what follows it.
     pub(super) fn slot_to_decide(&mut self, sequence: Sequence, at: &Position) -> Option<&mut Slot> {
         let recent = sequence.0 > at.low_water_mark.0.saturating_sub(at.window());
         let late = sequence > self.executed && sequence <= at.low_water_mark;
@@ -134,7 +134,7 @@ impl Ordering {
     }
 
     /// Drops the slots that no replica needs any more: those up to `floor`, which are executed here and below the
-    /// checkpoint since which batches are kept. The later ones help replicas that are slightly behind, which then need
+    /// checkpoint since which batches are kept. The later slots help replicas that are slightly behind, which then need
     /// not fetch a whole state. A slot that was never decided here is dropped when the window has moved on by twice its
     /// width, unless it is one of the next to execute: by then, this replica has to fetch a state in any case.
     pub(crate) fn forget(&mut self, floor: Sequence, at: &Position) {
@@ -186,10 +186,10 @@ impl Ordering {
 
 /// Recovery after a crash.
 impl Ordering {
-    /// Starts with the slots that the records on disk describe. Drops those that the saved state covers, and those that
-    /// the window has left behind: while there is no room for a newer snapshot, the log keeps the records of all of
-    /// them. This replica's own votes are durable, so they count again with the first input. The saved state may be
-    /// ahead of the last stable checkpoint in the log, because either of them can reach the disk first. The replica
+    /// Starts with the slots that the records on disk describe. Drops the slots that the saved state covers, and the
+    /// slots that the window has left behind: while there is no room for a newer snapshot, the log keeps the records of
+    /// all of them. This replica's own votes are durable, so they count again with the first input. The saved state may
+    /// be ahead of the last stable checkpoint in the log, because either of them can reach the disk first. The replica
     /// votes in all slots above the low water mark, so it must know its earlier votes there.
     pub(crate) fn recover(
         slots: BTreeMap<Sequence, Slot>,
@@ -212,7 +212,8 @@ impl Ordering {
         ordering
     }
 
-    /// A replica that is its own quorum needs no other votes to go on.
+    /// Counts this replica's own votes again after a restart. A replica that is its own quorum needs no other votes to
+    /// go on.
     fn recount_own_votes(&mut self, view: View, ctx: &mut Context) {
         for (sequence, slot) in &mut self.slots {
             if let Some(Accepted { pre_prepare, .. }) = slot.accepted_in(view) {

@@ -24,9 +24,9 @@ const ANOTHER: &str = "the primary proposed another batch for the slot before";
 /// What a COMMIT shows about its sender.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CommitFaults {
-    /// It is the sender's first vote for a slot that was decided long ago.
+    /// The COMMIT is the sender's first vote for a slot that was decided long ago.
     pub(crate) late: bool,
-    /// It is for a batch other than the one that was decided in the same view.
+    /// The COMMIT is for a batch other than the one that was decided in the same view.
     pub(crate) contradicts: bool,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct CommitFaults {
 pub(crate) struct ExecutedSlot {
     pub(crate) sequence: Sequence,
     pub(crate) batch: Batch,
-    /// Whether the primary of this view proposed it, and it is not the null request.
+    /// Whether the primary of this view proposed the slot, and its batch is not the null request.
     pub(crate) is_progress: bool,
     /// The batch that this replica had accepted in the slot, if another one was decided.
     pub(crate) displaced: Option<Batch>,
@@ -296,7 +296,7 @@ impl Ordering {
         ctx.count_once_durable(lsn, OwnVote::Commit(commit));
     }
 
-    /// The certificate of this replica's own COMMIT is durable. Returns whether it counts.
+    /// The certificate of this replica's own COMMIT is durable. Returns whether the COMMIT counts.
     pub(crate) fn count_own_commit(&mut self, commit: &Signed<Commit>) -> bool {
         let Commit { view, sequence, .. } = commit.body;
         let prepared = |slot: &&mut Slot| slot.is_prepared_in(view);
@@ -305,7 +305,7 @@ impl Ordering {
     }
 
     /// Keeps a COMMIT from another replica. COMMITs count in any view: Q of them decide a slot, whatever view this
-    /// replica is in. So a replica that left its view on its own, or that missed the latest one, still executes what
+    /// replica is in. So a replica that left its view on its own, or that missed the latest view, still executes what
     /// the others do.
     pub(crate) fn on_commit(
         &mut self,
@@ -325,9 +325,10 @@ impl Ordering {
         Ok(CommitFaults { late, contradicts })
     }
 
-    /// committed-local (TOCS §4.3). If the slot is decided now, returns the replicas whose COMMIT is for another digest
-    /// in the view in which it was decided. They cannot have a certificate for it, because there is none. A missing
-    /// batch is requested first from the replica that the last COMMIT came `from`.
+    /// Decides a slot if it is committed-local (TOCS §4.3). If the slot is decided now, returns the replicas whose
+    /// COMMIT is for another digest in the view in which it was decided. These replicas cannot have a certificate for
+    /// their digest, because there is none. A missing batch is requested first from the replica that the last COMMIT
+    /// came `from`.
     pub(crate) fn try_decide(
         &mut self,
         sequence: Sequence,

@@ -7,13 +7,13 @@ use super::slot::Slot;
 use crate::message::{Batch, FetchBatch, Message, Status};
 use crate::state::context::{Context, Handled, Out, Position};
 
-/// The size in bytes up to which a batch is sent again unasked, which saves a round trip. A replica fetches a larger one
-/// if it lacks it: usually it has it, and only waits for slow disks or links.
+/// The size in bytes up to which a batch is sent again unasked, which saves a round trip. A replica fetches a larger
+/// batch if necessary. Usually the replica has the batch, and only waits for slow disks or links.
 const SMALL_BATCH_BYTES: usize = 16 << 10;
 
 impl Ordering {
-    /// Sends this replica's votes about the slots that the other one has not committed, and the COMMITs that decided
-    /// them.
+    /// Sends this replica's votes about the slots that the sender of `status` has not committed, and the COMMITs that
+    /// decided them.
     pub(crate) fn help(&self, status: &Status, slots: usize, at: &Position, ctx: &Context, out: &mut Out) {
         let (to, same_view) = (status.replica, at.active && status.active && status.view == at.view);
         let lacking = self.slots.range(status.committed.next()..).take(slots);
@@ -49,8 +49,8 @@ impl Ordering {
 }
 
 /// Sends the COMMITs of other replicas that decided the slot here. Their signers may not send them: a Byzantine replica
-/// may have sent the receiver another one, or none, and a replica that decided without having prepared has none of its
-/// own.
+/// may have sent the receiver another COMMIT, or none, and a replica that decided without having prepared has no COMMIT
+/// of its own.
 fn pass_on_decision(to: NodeId, slot: &Slot, ctx: &Context, out: &mut Out) {
     let of_others = slot.commits.values().filter(|commit| ![to, ctx.id].contains(&commit.body.replica));
     for commit in of_others.filter(|commit| slot.decided == Some(commit.body.digest)) {

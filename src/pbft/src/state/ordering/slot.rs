@@ -8,9 +8,9 @@ use consensusctl_core::{Digest, Index, InspectedSlot, Lsn, NodeId, Time};
 use crate::message::{Batch, Commit, PrePrepare, Prepare, Prepared, Sequence, Signed, View};
 use crate::proof::Quorum;
 
-/// How many batches that this replica accepted in earlier views a slot remembers, in addition to the one that prepared
-/// here. A Byzantine replica may hold the only certificate of such a batch, present it in a later view, and withhold
-/// the batch. Each of these batches takes a primary that equivocated on this slot.
+/// The maximum number of accepted batches from earlier views that a slot remembers, in addition to the batch that
+/// prepared here. A Byzantine replica may hold the only certificate of such a batch, present it in a later view, and
+/// withhold the batch. Each of these batches takes a primary that equivocated on this slot.
 const MAX_ACCEPTED_BEFORE: usize = 4;
 
 /// The slot of a sequence number. It keeps one PREPARE and one COMMIT per replica, from the latest view, so that no
@@ -36,7 +36,7 @@ pub(crate) struct Slot {
     pub(crate) decision_logged: bool,
     /// The batches that this replica accepted here in earlier views, the latest last, at most [`MAX_ACCEPTED_BEFORE`].
     accepted_before: Vec<Digest>,
-    /// Batches by digest: only those that are named above.
+    /// Batches by digest. Only the batches that the slot's other fields name are kept.
     batches: BTreeMap<Digest, Stored>,
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct Accepted {
 #[derive(Debug)]
 struct Stored {
     batch: Batch,
-    /// Whether a record has it.
+    /// Whether a log record contains the batch.
     logged: bool,
 }
 
@@ -77,9 +77,9 @@ impl Slot {
         }
     }
 
-    /// Keeps a COMMIT, unless there is one of a later view from the same replica. Within a view the last one counts: if
-    /// a Byzantine replica sent this replica a different COMMIT from the one it sent the others, they can still pass on
-    /// theirs.
+    /// Keeps a COMMIT, unless there is one of a later view from the same replica. Within a view the last COMMIT counts.
+    /// If a Byzantine replica sent this replica a different COMMIT from the one it sent the others, the others can then
+    /// still pass on the COMMIT that they got.
     pub(crate) fn keep_commit(&mut self, commit: &Signed<Commit>) {
         let kept = self.commits.get(&commit.body.replica);
         if kept.is_none_or(|kept| kept.body.view <= commit.body.view) {
@@ -101,7 +101,7 @@ impl Slot {
         self.forget_unnamed();
     }
 
-    /// Forgets what was accepted and prepared in views before this one.
+    /// Forgets what was accepted and prepared in views before `first`.
     pub(crate) fn forget_before(&mut self, first: View) {
         self.accepted.take_if(|accepted| accepted.pre_prepare.body.view < first);
         self.prepared.take_if(|prepared| prepared.view() < first);
@@ -217,7 +217,7 @@ impl Slot {
         self.batches.len()
     }
 
-    /// Drops batches that are no longer named.
+    /// Drops the batches to which the slot no longer refers.
     pub(crate) fn forget_unnamed(&mut self) {
         let accepted = self.accepted.as_ref().map(|accepted| accepted.pre_prepare.body.digest);
         let early = self.early.as_ref().map(|early| early.body.digest);

@@ -8,13 +8,13 @@ use crate::client::REQUEST_SPAN;
 use crate::message::Request;
 
 /// For how many incarnations of each client the last executed command is remembered. The store keeps the answers of as
-/// many.
+/// many incarnations.
 const MAX_INCARNATIONS: usize = 32;
 
 /// The executed commands that this replica has seen since it started, or since it installed a state.
 #[derive(Debug, Default)]
 pub(super) struct ExecutedCommands {
-    /// By client and incarnation.
+    /// The commands whose execution was seen, by client and incarnation.
     seen: BTreeMap<NodeId, BTreeMap<u64, Seen>>,
     /// Whether the store may have executed commands that this replica has not seen.
     has_gap: bool,
@@ -23,7 +23,7 @@ pub(super) struct ExecutedCommands {
 /// The commands of a client's incarnation whose execution was seen.
 #[derive(Clone, Copy, Debug)]
 struct Seen {
-    /// The counter of the first one.
+    /// The counter of the first command that was seen.
     first: u64,
     /// The highest counter.
     last: u64,
@@ -37,7 +37,7 @@ impl ExecutedCommands {
 
     /// Whether all commands of a request certainly come after everything that was executed from this incarnation of the
     /// client. The commands in an installed state were executed while the first command seen after it was outstanding,
-    /// so its counters are less than [`REQUEST_SPAN`] above that one.
+    /// so their counters are less than [`REQUEST_SPAN`] above that command's counter.
     pub(super) fn is_before(&self, request: &Request) -> bool {
         let seen =
             self.seen.get(&request.client).and_then(|incarnations| incarnations.get(&request.incarnation));

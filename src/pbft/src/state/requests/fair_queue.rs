@@ -22,7 +22,7 @@ pub(super) struct StartTag {
 pub(super) struct FairQueue {
     /// The position up to which requests have been served.
     served: u64,
-    /// The end of each client's last request. Only clients with keys have one, so there are few.
+    /// The end of each client's last request. Only clients with keys have an entry, so there are few.
     ends: BTreeMap<NodeId, u64>,
     numbers: u64,
 }

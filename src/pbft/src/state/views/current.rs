@@ -28,7 +28,7 @@ pub(crate) struct Views {
 
 impl Views {
     /// Restores the view from its records: the last NEW-VIEW, and this replica's own VIEW-CHANGE if it was waiting for
-    /// another one.
+    /// another NEW-VIEW.
     pub(crate) fn recover(
         first: (View, Lsn),
         view: View,
@@ -99,7 +99,7 @@ impl Views {
         self.changes.all_of(id).chain(installed.filter(move |view_change| view_change.body.replica == id))
     }
 
-    /// The number of VIEW-CHANGEs kept for the replica with the most.
+    /// The highest number of VIEW-CHANGEs that are kept from any one replica.
     pub(crate) fn most_kept(&self) -> usize {
         self.changes.most_kept()
     }
@@ -109,13 +109,13 @@ impl Views {
         self.changes.for_view(self.view).count()
     }
 
-    /// Whose VIEW-CHANGEs this replica has for the view that it is waiting for, as a set of bits.
+    /// The replicas whose VIEW-CHANGEs this replica has for the view that it is waiting for, as a set of bits.
     pub(crate) fn received(&self, ctx: &Context) -> u64 {
         let view_changes = self.changes.for_view(self.view).filter(|_| !self.active);
         view_changes.fold(0, |received, signed| received | ctx.quorum.bit(signed.body.replica))
     }
 
-    /// Its role, in neutral terms.
+    /// The replica's role, in neutral terms.
     pub(crate) fn role(&self, ctx: &Context) -> Role {
         match (self.active, ctx.quorum.primary(self.view) == ctx.id && !ctx.is_recovering()) {
             (false, _) => Role::Candidate,
@@ -190,7 +190,7 @@ impl Views {
         self.lone_view_changes.note(status, self.view, ctx.now);
     }
 
-    /// Whether this replica should leave its view because another one did so on its own, and has waited for long
+    /// Whether this replica should leave its view because another replica did so on its own, and has waited for long
     /// enough.
     pub(crate) fn follows_lone_view_change(
         &mut self,
@@ -234,9 +234,9 @@ impl Views {
         Ok(())
     }
 
-    /// The view to join, if f + 1 others want views above the current one. One of them is honest, so this replica need
-    /// not wait for its own timer. It chooses the lowest of their views, because the higher ones may come from
-    /// Byzantine replicas.
+    /// The view to join, if f + 1 others want views above the current one. One of these replicas is honest, so this
+    /// replica need not wait for its own timer. This replica chooses the lowest of their views, because the higher ones
+    /// may come from Byzantine replicas.
     pub(crate) fn view_to_join(&self, ctx: &Context) -> Option<View> {
         let others = self.changes.wanted().filter(|(id, _)| *id != ctx.id);
         let above: Vec<View> = others.map(|(_, view)| view).filter(|view| *view > self.view).collect();
@@ -250,8 +250,8 @@ impl Views {
         self.active && self.changes.wanted().any(|wanted| wanted == resignation)
     }
 
-    /// The NEW-VIEW that this replica sends as the primary of the view that it waits for, if there are VIEW-CHANGEs
-    /// from a quorum, and its record.
+    /// Creates the NEW-VIEW, if this replica is the primary of the view that it waits for and has VIEW-CHANGEs from a
+    /// quorum. Returns the NEW-VIEW with its record.
     pub(crate) fn try_new_view(&self, ctx: &mut Context, out: &mut Out) -> Option<(Signed<NewView>, Lsn)> {
         if self.active || ctx.quorum.primary(self.view) != ctx.id || ctx.disk.is_behind() {
             return None;
@@ -278,7 +278,7 @@ impl Views {
         Some((new_view, lsn))
     }
 
-    /// V: VIEW-CHANGEs from Q replicas for the view that this one should lead, including its own.
+    /// V: VIEW-CHANGEs from Q replicas for the view that this replica should lead, including its own.
     fn quorum_of_view_changes(&self, ctx: &Context) -> Option<Vec<Signed<ViewChange>>> {
         let quorum = ctx.quorum.quorum();
         let own = self.changes.for_view(self.view).find(|signed| signed.body.replica == ctx.id)?;
@@ -288,8 +288,8 @@ impl Views {
         (chosen.len() == quorum).then_some(chosen)
     }
 
-    /// Writes the NEW-VIEW of a later view, and returns its record. It proves itself, so a replica that was absent
-    /// accepts it, too.
+    /// Writes the NEW-VIEW of a later view, and returns its record. A NEW-VIEW proves itself, so a replica that was
+    /// absent accepts it, too.
     pub(crate) fn on_new_view(
         &self,
         new_view: &Signed<NewView>,

@@ -5,8 +5,8 @@
 //! in a later one. It executes what the others do, but the cluster tolerates one fewer fault in the meantime. So the
 //! others follow it after a while, even if no request is waiting.
 //!
-//! They do not follow it immediately, because Byzantine replicas could then keep the cluster busy with view changes.
-//! Each time a replica is followed, its next wait doubles.
+//! The others do not follow the replica immediately, because Byzantine replicas could then keep the cluster busy with
+//! view changes. Each time a replica is followed, its next wait doubles.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,9 +16,10 @@ use consensusctl_core::{Backoff, NodeId, Time};
 use crate::message::{Status, View};
 use crate::options::Options;
 
-/// How many request timers a replica has to wait at first: ten seconds, unless configured otherwise.
+/// How long a replica that left the view on its own first waits to be followed, in request timers: ten seconds, unless
+/// configured otherwise.
 const FIRST_WAIT: u32 = 20;
-/// The longest wait.
+/// The longest time that a replica which left the view on its own waits to be followed.
 const LONGEST_WAIT: Duration = Duration::from_hours(1);
 
 /// How long replicas have been waiting for a view that the others have not joined.
@@ -29,11 +30,11 @@ pub(super) struct LoneViewChanges {
 
 #[derive(Debug, Default)]
 struct LoneViewChange {
-    /// `None` if it is in this replica's view.
+    /// Since when the peer has been waiting for a later view; `None` if the peer is in this replica's view.
     since: Option<Time>,
-    /// The view that it waits for.
+    /// The view that the replica waits for.
     wanted: Option<View>,
-    /// How often it has been followed.
+    /// How often the replica has been followed.
     followed: u32,
 }
 
@@ -59,7 +60,8 @@ impl LoneViewChanges {
         self.of.values_mut().filter(|lone| lone.wanted <= Some(view)).for_each(|lone| lone.since = None);
     }
 
-    /// Whether one of the replicas has waited for long enough to be followed. It then has to wait longer next time.
+    /// Whether one of the replicas has waited for long enough to be followed. That replica then has to wait longer next
+    /// time.
     pub(super) fn follow(
         &mut self,
         now: Time,

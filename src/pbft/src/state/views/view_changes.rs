@@ -11,10 +11,11 @@ use crate::options::Options;
 /// How many VIEW-CHANGEs are kept per replica: those for its latest views, and the one that is needed next.
 const KEPT_PER_REPLICA: usize = 3;
 
-/// For how many request timers a wait is remembered, and a busy view must last before the timers shrink.
+/// The number of request timers for which a request's wait is remembered. A busy view must also last this long before
+/// the timers shrink.
 const LASTING: u32 = 4;
 
-/// The request timer shrinks only as far as it stays this many times as long as requests wait, because waits vary.
+/// The least ratio of the request timer to the waits of requests. The timer shrinks no further, because waits vary.
 const MARGIN: u32 = 2;
 
 /// The VIEW-CHANGEs, and the timer of the view change.
@@ -27,7 +28,8 @@ pub(super) struct ViewChanges {
     own: Option<(Signed<ViewChange>, Lsn)>,
     /// When to move on to the next view if there is no NEW-VIEW by then.
     deadline: Option<Time>,
-    /// Grows by one with each view change. Each step after the first doubles the timers.
+    /// The backoff of the timers, which grows by one with each view change. Each step after the first doubles the
+    /// timers.
     backoff: u32,
     /// When a request in the installed view last needed each backoff.
     needed: BTreeMap<u32, Time>,
@@ -96,9 +98,9 @@ impl ViewChanges {
     /// timers shrink to what requests have needed lately. That is known once no request waits any more (`is_idle`), or
     /// the view has lasted for a while.
     ///
-    /// The paper resets the timers. With disks or links that are too slow for them, the view changes would then never
-    /// end, with a little progress in each view. Long waits alone never make the timers grow: a Byzantine primary could
-    /// stretch them step by step.
+    /// The paper resets the timers. With disks or links that are too slow for the initial timers, the view changes
+    /// would then never end, with a little progress in each view. Long waits alone never make the timers grow: a
+    /// Byzantine primary could stretch them step by step.
     pub(super) fn on_applied(&mut self, applied: Sequence, now: Time, is_idle: bool, options: &Options) {
         if self.progress.take_if(|sequence| *sequence <= applied).is_none() {
             return;
@@ -122,8 +124,8 @@ impl ViewChanges {
     /// Keeps a VIEW-CHANGE, unless the replica has already sent one for the same view. `current` is this replica's
     /// view.
     ///
-    /// Later ones never displace the one that is needed next. Otherwise, a replica that once asked for views far ahead
-    /// could never take part in a view change again, even after it was repaired.
+    /// Later VIEW-CHANGEs never displace the VIEW-CHANGE that is needed next. Otherwise, a replica that once asked for
+    /// views far ahead could never take part in a view change again, even after it was repaired.
     pub(super) fn keep(&mut self, view_change: Signed<ViewChange>, current: View) {
         let of = self.of.entry(view_change.body.replica).or_default();
         of.entry(view_change.body.view).or_insert(view_change);
@@ -134,7 +136,7 @@ impl ViewChanges {
         }
     }
 
-    /// The number of VIEW-CHANGEs kept for the replica with the most.
+    /// The highest number of VIEW-CHANGEs that are kept from any one replica.
     pub(super) fn most_kept(&self) -> usize {
         self.of.values().map(BTreeMap::len).max().unwrap_or_default()
     }

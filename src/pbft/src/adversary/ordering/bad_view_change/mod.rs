@@ -12,15 +12,15 @@ use crate::message::{Message, Signed, Stable, View, ViewChange};
 const VARIANT: u64 = 1;
 const JUMP: u64 = 2;
 
-/// How far the views of its unsolicited VIEW-CHANGEs may be apart.
+/// How far the views of the adversary's unsolicited VIEW-CHANGEs may be apart.
 const JUMPS: [u64; 4] = [1, 1, 5, 1000];
 
-/// Its VIEW-CHANGEs contain forged certificates, certificates with too few voters or a duplicate one, old certificates,
-/// or none. As primary, it starts its views with invalid NEW-VIEWs. With each STATUS, it also asks for yet another
-/// view. All of these messages have valid signatures.
+/// A replica whose VIEW-CHANGEs contain forged certificates, certificates with too few voters or a duplicate one, old
+/// certificates, or none. As primary, the replica starts its views with invalid NEW-VIEWs. With each STATUS, it also
+/// asks for yet another view. All of these messages have valid signatures.
 #[derive(Debug, Default)]
 pub(crate) struct BadViewChange {
-    /// The first VIEW-CHANGE of its replica, which is used as an outdated one later.
+    /// The replica's first VIEW-CHANGE, which is used again later, when it is outdated.
     old: Option<ViewChange>,
     /// The view of the last unsolicited VIEW-CHANGE.
     asked: View,
@@ -47,8 +47,8 @@ impl AttackStrategy for BadViewChange {
     }
 }
 
-/// As primary, it starts its views with invalid NEW-VIEWs. Otherwise it is honest, so that it gets to lead a view:
-/// honest replicas do not enter the views of a convicted one.
+/// A replica that starts its views with invalid NEW-VIEWs. The replica is otherwise honest, so that it gets to lead a
+/// view: honest replicas do not enter the views of a convicted primary.
 #[derive(Debug)]
 pub(crate) struct BadNewView;
 

@@ -16,14 +16,14 @@ use super::fair_queue::{FairQueue, StartTag};
 use crate::message::{Request, Sequence, Signed};
 use crate::options::Options;
 
-/// One client's requests may take `max_pending_bytes` divided by this, unless it is a single request: large requests of
-/// one client must not crowd out the others.
+/// The divisor of `max_pending_bytes` that gives the share of one client. A single request may exceed the share. Large
+/// requests of one client must not crowd out other clients.
 const CLIENT_SHARE: usize = 4;
 
 /// The approximate number of bytes that the indexes take for a command.
 const COMMAND_BYTES: usize = 256;
 
-/// The longest pause between two relays of a request, as a multiple of the first one: a few minutes.
+/// The longest pause between two relays of a request, as a multiple of the first pause: a few minutes.
 const MAX_RELAY_FACTOR: u32 = 2048;
 
 /// The waiting requests. The options limit their number and bytes, in total and for each client.
@@ -32,8 +32,8 @@ pub(crate) struct Pool {
     waiting: BTreeMap<Signature, Waiting>,
     /// The waiting requests that contain each command.
     by_id: BTreeMap<RequestId, BTreeSet<Signature>>,
-    /// The commands that the store is being asked about. It is asked once, no matter how many requests contain the
-    /// command.
+    /// The commands that the store is being asked about. The store is asked once, no matter how many requests contain
+    /// the command.
     asking: BTreeSet<RequestId>,
     /// The number of waiting requests of each client, and their bytes.
     clients: BTreeMap<NodeId, (usize, usize)>,
@@ -41,14 +41,14 @@ pub(crate) struct Pool {
     /// The requests known to be neither executed nor handed to the store, in the order in which this replica started to
     /// time them.
     timed: BTreeMap<u64, Signature>,
-    /// Those of them that are in no slot of this view, in the order in which a primary takes them.
+    /// The timed requests that are in no slot of this view, in the order in which a primary takes them.
     unordered: BTreeMap<StartTag, Signature>,
     tickets: u64,
     fair_queue: FairQueue,
     /// For how long in total the primary had room for another slot while this replica could judge it: see
     /// `observers::pace`.
     room: Duration,
-    /// The same up to the last slot that had no space for the next request.
+    /// The primary's total time with room (`room`), as of the last slot that had no space for the next request.
     room_at_full_slot: Duration,
     /// Requests in slots of this view that have not been handed to the store yet. Bounded by the window.
     ordered: BTreeMap<Signature, Sequence>,
@@ -67,29 +67,29 @@ struct Waiting {
     asked: BTreeSet<u64>,
     /// The store's answers for the commands that it had already executed.
     results: Results,
-    /// Its position among the timed requests.
+    /// The request's position among the timed requests.
     ticket: Option<u64>,
-    /// Its position among the unordered requests.
+    /// The request's position among the unordered requests.
     tag: StartTag,
-    /// When its timer started in this view.
+    /// When the request's timer started in this view.
     since: Time,
-    /// The value of [`Pool::room`] at that time.
+    /// The value of [`Pool::room`] when the request's timer started.
     room: Duration,
-    /// How often it was relayed to the primary of this view, and when it may be relayed again.
+    /// How often the request was relayed to the primary of this view, and when it may be relayed again.
     relayed: (u32, Time),
-    /// Whether it is certain that it has not been executed.
+    /// How certain it is that the request has not been executed.
     certainty: Certainty,
 }
 
 /// How a replica knows that a timed request has not been executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Certainty {
-    /// The store says so, or this replica has seen everything that was executed.
+    /// The store says that the request has not been executed, or this replica has seen everything that was executed.
     Certain,
-    /// Its counters are higher than all that were seen. This holds if the client counts upwards.
+    /// The request's counters are higher than all that were seen. This holds if the client counts upwards.
     Likely,
-    /// The store is being asked, because the request has timed out. It keeps its ticket: otherwise younger requests
-    /// would be timed out first, one after the other.
+    /// The store is being asked, because the request has timed out. The request keeps its ticket: otherwise younger
+    /// requests would be timed out first, one after the other.
     Checking { ticket: u64 },
 }
 
@@ -99,11 +99,11 @@ pub(crate) type Results = BTreeMap<u64, Outcome>;
 /// What happens to a request that arrived.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// It waits, because it is known to be new or was already waiting.
+    /// The request waits, because it is known to be new or was already waiting.
     Waits,
-    /// Some of its commands may have been executed: ask the store about these.
+    /// Some of the request's commands may have been executed: ask the store about these.
     Ask(Vec<RequestId>),
-    /// There is no room for it.
+    /// There is no room for the request.
     Refused(&'static str),
 }
 
@@ -115,7 +115,7 @@ pub(crate) struct Settled {
     pub(crate) incarnation: u64,
     /// The outcomes of the commands that had already been executed.
     pub(crate) results: Results,
-    /// Whether some of its commands still have to be executed.
+    /// Whether some of the request's commands still have to be executed.
     pub(crate) waits: bool,
 }
 
@@ -125,7 +125,8 @@ fn footprint(request: &Signed<Request>) -> usize {
 }
 
 impl Pool {
-    /// The store has executed commands that this replica did not see: it was restarted, or has installed a state.
+    /// The store has executed commands that this replica did not see: the replica was restarted, or has installed a
+    /// state.
     pub(crate) fn note_gap(&mut self) {
         self.executed.note_gap();
     }
@@ -198,8 +199,8 @@ impl Pool {
         }
     }
 
-    /// The store reports whether it has executed a command, and with which outcome. Returns the requests about which it
-    /// has now answered everything.
+    /// The store reports whether it has executed a command, and with which outcome. Returns the requests about which
+    /// the store has now answered everything.
     pub(crate) fn on_request_status(
         &mut self,
         id: RequestId,
@@ -243,7 +244,7 @@ impl Pool {
         Some(Settled { name, client, incarnation, results, waits })
     }
 
-    /// A command was executed, as part of any request. Removes the requests that were waiting only for it.
+    /// A command was executed, as part of any request. Removes the requests that were waiting only for that command.
     pub(crate) fn on_executed(&mut self, id: RequestId) {
         self.executed.note(id);
         for name in self.by_id.get(&id).cloned().unwrap_or_default() {
@@ -354,7 +355,8 @@ impl Pool {
         self.unordered.values().take(count).copied().collect()
     }
 
-    /// Those of the `count` oldest requests that have waited for at least `long` and that no slot of this view holds.
+    /// Of the `count` oldest requests, returns the requests that have waited for at least `long` and are in no slot of
+    /// this view.
     pub(crate) fn neglected(&self, now: Time, long: Duration, count: usize) -> Vec<Signature> {
         let oldest = self.timed.values().take(count).copied();
         let neglected = |name: &Signature| {

@@ -32,9 +32,9 @@ impl Pool {
         batch
     }
 
-    /// Notes that a slot of this view holds these requests. Returns the longest time for which one of them was known
-    /// here while the primary had room for it, since the last slot that was too full for it; `None` if none of them was
-    /// known.
+    /// Notes that a slot of this view holds these requests. Returns the longest wait of any of the requests, or `None`
+    /// if none was known here. A wait counts only while the primary had room, and only since the last slot that was too
+    /// full.
     pub(crate) fn note_ordered(
         &mut self,
         batch: &Batch,
@@ -83,7 +83,7 @@ impl Pool {
         }
     }
 
-    /// Notes that the store has executed all slots up to this one.
+    /// Notes that the store has executed all slots up to `applied`.
     pub(crate) fn on_applied(&mut self, applied: Sequence) {
         self.executing.retain(|_, at| *at > applied);
     }
@@ -112,9 +112,9 @@ impl Pool {
         }
     }
 
-    /// Notes that a fetched state covers the slots up to this one. The later ones are handed to the store again. The
+    /// Notes that a fetched state covers the slots up to `sequence`. The later slots are handed to the store again. The
     /// state may include the execution of any waiting request, so the store must be asked about the returned commands,
-    /// and no request is timed until it has answered.
+    /// and no request is timed until the store has answered.
     pub(crate) fn on_installed(&mut self, sequence: Sequence) -> Vec<RequestId> {
         self.executing.clear();
         self.ordered.retain(|_, at| *at > sequence);

@@ -15,14 +15,14 @@ use crate::proof::{Validated, VerifiedConfiguration, are_distinct_members, check
 /// How a new view starts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Plan {
-    /// The latest stable checkpoint that V proves. Its sequence number is min-s.
+    /// The latest stable checkpoint that the VIEW-CHANGEs (V) prove. Its sequence number is the paper's min-s.
     pub(crate) stable: Stable,
     /// The batches proposed again, from min-s + 1 to max-s without gaps: what prepared there, or the null request.
     pub(crate) pre_prepares: Vec<(Sequence, Digest)>,
 }
 
 impl Plan {
-    /// Computes the plan from V, which must have been checked.
+    /// Computes the plan from the VIEW-CHANGEs (V), which must have been checked.
     pub(crate) fn of(view_changes: &[Signed<ViewChange>]) -> Self {
         let stables = view_changes.iter().map(|view_change| &view_change.body.stable);
         // If several are equally late, take the first, so that all replicas choose the same one.
@@ -87,7 +87,7 @@ impl ViewChange {
         Ok(())
     }
 
-    /// Whether all signatures in its proofs are valid.
+    /// Whether all signatures in the VIEW-CHANGE's proofs are valid.
     pub(crate) fn verify_proofs(&self, members: &VerifiedConfiguration) -> bool {
         members.verify_stable(&self.stable)
             && self.prepared.iter().all(|prepared: &Prepared| prepared.verify(&members.verifier))
@@ -116,7 +116,7 @@ impl NewView {
         self.check_pre_prepares(members)
     }
 
-    /// Checks that O is exactly what follows from V.
+    /// Checks that the PRE-PREPAREs (O) are exactly what follows from the VIEW-CHANGEs (V).
     pub(crate) fn check_pre_prepares(&self, members: &VerifiedConfiguration) -> Validated {
         const WRONG: &str = "a NEW-VIEW's O does not follow from its V";
         let plan = Plan::of(&self.view_changes);
@@ -129,7 +129,7 @@ impl NewView {
         Ok(())
     }
 
-    /// Whether all signatures in it are valid, not counting that of the NEW-VIEW itself.
+    /// Whether all signatures inside the NEW-VIEW are valid, not counting the signature of the NEW-VIEW itself.
     pub(crate) fn verify_proofs(&self, members: &VerifiedConfiguration) -> bool {
         let verifier = &members.verifier;
         self.pre_prepares.iter().all(|pre_prepare| verifier.verify_once(pre_prepare))
