@@ -22,7 +22,7 @@ fn put(value: &'static str) -> PutRequest {
     PutRequest { key: KEY.into(), value: value.into(), ..PutRequest::default() }
 }
 
-/// Writes `value` if the key was last changed at `revision`. Returns whether it was.
+/// Writes `value` if the key was last changed at `revision`. Returns whether the value was written.
 async fn swap(client: &Client, revision: i64, value: &'static str) -> Result<bool, Box<dyn Error>> {
     let (result, target) = (CompareResult::Equal, CompareTarget::Mod(revision));
     let unchanged = Compare { key: KEY.into(), range_end: "".into(), result, target };

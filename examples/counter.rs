@@ -1,4 +1,5 @@
-//! Replicates a counter on Raft and on PBFT, with real sockets and disks. It survives a killed leader, and a restart of all nodes.
+//! Replicates a counter on Raft and on PBFT, with real sockets and disks. The counter survives a killed leader, and a
+//! restart of all nodes.
 //!
 //! ```console
 //! $ cargo run --example counter
@@ -39,7 +40,7 @@ enum Command {
 /// replica would, and again after each restart. Reply with an error instead.
 impl SimpleStateMachine for Counter {
     type Command = Command;
-    /// There is only one thing to ask.
+    /// The counter has only one query, which asks for its value.
     type Query = ();
     /// Commands and queries share this type, which needs `Clone`, `Debug`, `Default` and an encoding.
     type Reply = u64;
@@ -66,7 +67,7 @@ impl SimulatedMachine for Counter {
     fn draw_query(_: &mut Rng) {}
 }
 
-/// Recovers a node from its data directory, or creates that, and serves its peers.
+/// Recovers a node from its data directory, or creates the directory, and serves the node's peers.
 fn start<P: Wire>(config: &NodeConfig, port: &TcpListener) -> Result<Node<Counter>> {
     // Requests wait this long for a leader and a quorum.
     let config = NodeConfig { request_timeout: Duration::from_mins(1), ..config.clone() };

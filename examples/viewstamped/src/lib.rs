@@ -3,10 +3,10 @@
 //!
 //! # The idea
 //!
-//! The replicas move through numbered *views*. In each, one of them is the *primary*, and the others are *backups*. The
-//! primary gives each operation an *op-number*, and commits it once a quorum has it in its log (§4.1). If the primary
-//! fails, the next one takes over the most recent log of a quorum, which contains every committed operation (§4.2). A
-//! replica that lacks operations fetches them, or a checkpoint, by *state transfer* (§5.2).
+//! The replicas move through numbered *views*. In each view, one replica is the *primary*, and the others are
+//! *backups*. The primary gives each operation an *op-number*, and commits it once a quorum has it in its log (§4.1).
+//! If the primary fails, the next primary takes over the most recent log of a quorum, which contains every committed
+//! operation (§4.2). A replica that lacks operations fetches them, or a checkpoint, by *state transfer* (§5.2).
 //!
 //! # Invariants
 //!
@@ -23,8 +23,8 @@
 //!   Storage", 2017).
 //! - **State transfer** does not begin by truncating the log to the commit-number, as §5.2 does. That loses committed
 //!   operations: see [`Options::truncate_before_transfer`].
-//! - **`StartViewChange` is only a vote.** A replica leaves its view once a quorum has voted, so one that is cut off
-//!   from the primary cannot depose it. A primary that has no quorum, or no working disk, leaves by itself.
+//! - **`StartViewChange` is only a vote.** A replica leaves its view once a quorum has voted, so a replica that is cut
+//!   off cannot depose the primary. A primary that has no quorum, or no working disk, leaves by itself.
 //! - **`DoViewChange` and `StartView` carry no log**, so that messages have a bounded size. Their receivers fetch what
 //!   they lack (§5.3).
 //! - **Clients** call any replica, which forwards their requests. The engine has the client table.

@@ -9,7 +9,7 @@ use crate::{OpNumber, View};
 /// An upper bound for the bytes that an operation or a request takes in addition to its content.
 const OVERHEAD: usize = 40;
 
-/// The size of a request, for all limits.
+/// The size of a request in bytes, as all limits count it.
 pub(crate) fn request_bytes(request: &Proposal) -> usize {
     OVERHEAD + request.command.len()
 }
@@ -22,7 +22,7 @@ pub(crate) fn batch_bytes(requests: &[Proposal]) -> usize {
 /// An operation: a batch of requests with one op-number (§6.2).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Op {
-    /// The view in which it got its op-number. Later views do not change this.
+    /// The view in which the operation got its op-number. Later views do not change this field.
     pub view: View,
     /// The commands for the state machine.
     pub requests: Vec<Proposal>,
@@ -56,7 +56,7 @@ pub(crate) struct Log {
 #[derive(Debug)]
 struct Entry {
     op: Op,
-    /// The record that holds it.
+    /// The record that holds the operation.
     lsn: Lsn,
     /// The running total of bytes, up to and including this operation.
     offset: usize,
@@ -82,7 +82,7 @@ impl Log {
         self.number_after(self.entries.partition_point(|entry| entry.lsn <= durable))
     }
 
-    /// The view of an operation, from the base to the last one.
+    /// The view of the operation `number`; `None` if `number` is before the base or after the last operation.
     pub(crate) fn view_at(&self, number: OpNumber) -> Option<View> {
         if number == self.base { Some(self.base_view) } else { self.entry(number).map(|entry| entry.op.view) }
     }

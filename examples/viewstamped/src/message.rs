@@ -8,7 +8,8 @@ use consensusctl_core::{
 use crate::log::{Op, batch_bytes};
 use crate::{OpNumber, View};
 
-/// No view-number or op-number gets this high, so counting on from a number in a message cannot overflow.
+/// The upper limit for view-numbers and op-numbers in messages. No real number gets this high, and counting on from an
+/// accepted number cannot overflow.
 const MAX_NUMBER: u64 = 1 << 62;
 
 /// The op-number of a checkpoint, and the position of a piece in it.
@@ -19,7 +20,7 @@ pub(crate) type PieceId = (OpNumber, u32);
 pub struct Message {
     /// The sender's view-number.
     pub view: View,
-    /// What it says.
+    /// What the message says.
     pub body: Body,
 }
 
@@ -31,9 +32,11 @@ pub enum Body {
     Request(Vec<Proposal>),
     /// §4.1: the primary's next operation.
     Prepare { op_number: OpNumber, commit_number: OpNumber, requests: Vec<Proposal> },
-    /// §4.1: the backup has the view's log up to this operation on its disk. Also its heartbeat.
+    /// §4.1: the backup has the view's log up to this operation on its disk. This message is also the backup's
+    /// heartbeat.
     PrepareOk(OpNumber),
-    /// §4.1: how far the primary's log reaches, and how much of it is committed. Also its heartbeat.
+    /// §4.1: how far the primary's log reaches, and how much of it is committed. This message is also the primary's
+    /// heartbeat.
     Commit { op_number: OpNumber, commit_number: OpNumber },
     /// §4.2: a vote to leave the sender's view for the next one.
     StartViewChange,
@@ -41,8 +44,8 @@ pub enum Body {
     DoViewChange(LogRank),
     /// §4.2: the view has begun, with a log that ends at `op_number`.
     StartView { op_number: OpNumber, commit_number: OpNumber },
-    /// §5.2: asks for the operations after `after`. If they are gone, it asks for this piece of a checkpoint, or
-    /// else for the first piece of the newest one.
+    /// §5.2: asks for the operations after `after`. If the operations are gone, the message asks for `piece` of a
+    /// checkpoint, or else for the first piece of the newest checkpoint.
     GetState { after: OpNumber, piece: Option<PieceId> },
     /// §5.2: some operations that follow `after`.
     NewState { after: OpNumber, commit_number: OpNumber, ops: Vec<Op> },
@@ -55,7 +58,7 @@ pub enum Body {
 pub struct LogRank {
     /// The latest view in which the replica's status was normal.
     pub last_normal_view: View,
-    /// The last operation in its log.
+    /// The last operation in the replica's log.
     pub op_number: OpNumber,
 }
 

@@ -13,11 +13,12 @@ pub struct Options {
     pub view_timeout_ms: u64,
     /// The maximum size of the requests in one operation, and so of a single request.
     pub max_op_bytes: usize,
-    /// The size of new operations after which a checkpoint is taken, unless two thirds of the last one are more.
+    /// The bytes of new operations after which a checkpoint is taken. If two thirds of the last checkpoint's size are
+    /// more, that amount applies instead.
     pub snapshot_log_bytes: usize,
     /// The size of the operations before a checkpoint that stay in memory, for replicas that are slightly behind.
     pub keep_log_bytes: usize,
-    /// **The tutorial's deliberate bug.** A backup that needs the log of a new view first truncates its own to the
+    /// **The tutorial's deliberate bug.** A backup that needs the log of a new view first truncates its own log to the
     /// commit-number, as §5.2 says.
     pub truncate_before_transfer: bool,
 }

@@ -71,7 +71,7 @@ impl Protocol for Replica {
         options.check()
     }
 
-    /// An operation, with room for the rest of its record.
+    /// The size of the largest operation in bytes, with room for the rest of its record.
     fn largest_record(options: &Options, _members: usize) -> u64 {
         options.max_op_bytes as u64 + 1024
     }

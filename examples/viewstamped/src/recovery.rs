@@ -12,12 +12,13 @@ use crate::{OpNumber, View};
 pub(crate) struct Replayed {
     pub(crate) view: View,
     pub(crate) last_normal_view: View,
-    /// It may be behind, because it is written only along with operations.
+    /// The commit-number on disk. It may be behind, because it is written only along with operations.
     pub(crate) commit_number: OpNumber,
     pub(crate) log: Log,
 }
 
-/// Repeats what the records did to the log, apart from what the checkpoint covers. Without any, view 1 is to begin.
+/// Repeats what the records did to the log, apart from what the checkpoint covers. Without any records, view 1 is to
+/// begin.
 pub(crate) fn replay(
     checkpoint: Option<&SnapshotMeta>,
     records: impl Iterator<Item = (Lsn, Record)>,

@@ -36,7 +36,7 @@ impl Simulated for Replica {
         matches!(record, Record::View { .. }).then_some("view-number")
     }
 
-    /// The one that is being saved, and the next one.
+    /// Two states: the checkpoint that is being saved, and the next checkpoint.
     fn most_states(_options: &Options, _nodes: usize) -> Option<usize> {
         Some(2)
     }
@@ -81,15 +81,15 @@ impl Simulated for Replica {
     }
 }
 
-/// Checks invariant 3: a running replica never drops a committed operation. The simulator's own invariants notice that
-/// only if it happens to so many replicas that another operation is executed in its place.
+/// Checks invariant 3: a running replica never drops a committed operation. The simulator's own invariants notice such
+/// a loss only if it happens to so many replicas that another operation is executed in its place.
 #[derive(Debug, Default)]
 pub struct Invariants {
     /// The viewstamp of the last operation that any replica has executed, which stands for all before it (invariant 2).
     committed: (OpNumber, View),
-    /// From this view on, every view's log contains it.
+    /// The view from which on every view's log contains the operation `committed`.
     committed_in: View,
-    /// The last such viewstamp that was seen in the log of each replica.
+    /// The last committed viewstamp that was seen in the log of each replica.
     held: BTreeMap<NodeId, (OpNumber, View)>,
     /// The views that have begun.
     views: BTreeSet<View>,

@@ -10,13 +10,15 @@ use crate::{OpNumber, Out};
 
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
-    /// The last operation in the newest durable checkpoint, and the size of that checkpoint.
+    /// The last operation in the newest durable checkpoint.
     pub(super) newest: OpNumber,
+    /// The size of the newest durable checkpoint.
     pub(super) size: SnapshotSize,
-    /// Whether the engine is taking the next one.
+    /// Whether the engine is taking the next checkpoint.
     is_taking: bool,
-    /// When another replica last asked for state, and those for which a piece is being read.
+    /// When another replica last asked for state.
     pub(super) served_at: Option<Time>,
+    /// The replicas for which a piece of a checkpoint is being read.
     pub(super) reading_for: BTreeSet<NodeId>,
 }
 
@@ -26,7 +28,7 @@ impl Checkpoints {
     }
 }
 
-/// The engine has taken a checkpoint in memory, where it is needed only until it is saved.
+/// Saves the checkpoint that the engine has taken. The copy in memory is needed only until it is saved.
 pub(super) fn save(op_number: OpNumber, out: &mut Out) {
     (out.save, out.release) = (Some(op_number), Some(Release::below(op_number.next())));
 }
@@ -53,8 +55,8 @@ impl Replica {
         }
     }
 
-    /// Drops operations from memory. More stay while another replica is catching up, or it would need one checkpoint
-    /// after another.
+    /// Drops operations from memory. More operations stay while another replica is catching up, or that replica would
+    /// need one checkpoint after another.
     pub(super) fn compact_log(&mut self) {
         let is_serving = self.checkpoints.served_at.is_some_and(|at| self.is_recent(at));
         let extra = if is_serving { MAX_UNCOMMITTED_BYTES + self.checkpoint_interval() } else { 0 };

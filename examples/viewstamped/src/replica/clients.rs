@@ -16,7 +16,7 @@ use crate::{Body, Out};
 /// How many requests may wait: far fewer than the client table can tell apart.
 const MAX_WAITING: usize = 16_384;
 
-/// The size of the requests that may wait: a few dozen of the largest.
+/// The maximum size of the waiting requests in bytes: room for a few dozen of the largest.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 
 #[derive(Debug, Default)]
@@ -41,7 +41,8 @@ impl Clients {
         Self { timeout, ..Self::default() }
     }
 
-    /// The state machine answers committed requests, and the reads that waited for them.
+    /// Stops waiting for the requests in a committed slot. The state machine answers these requests, and the reads that
+    /// waited for them.
     pub(super) fn on_committed(&mut self, slot: &Committed, out: &mut Out) {
         for waiting in slot.proposals.iter().filter_map(|request| self.remove(request.id)) {
             out.reads.extend(waiting.reads.into_iter().map(|id| (id, Ok(slot.index))));
@@ -54,7 +55,7 @@ impl Clients {
 }
 
 impl Replica {
-    /// The engine proposes one barrier for all reads that have arrived together.
+    /// Makes reads wait for a barrier. The engine proposes one barrier for all reads that have arrived together.
     pub(super) fn on_read(&mut self, ids: Vec<ReadId>, out: &mut Out) {
         self.clients.reads.extend(ids);
         out.barrier = true;
@@ -87,12 +88,12 @@ impl Replica {
         }
     }
 
-    /// The primary of a new view may know none of the waiting requests.
+    /// Submits all waiting requests, because the primary of a new view may know none of them.
     pub(super) fn submit_all(&mut self, out: &mut Out) {
         self.submit(self.clients.waiting.keys().copied().collect(), out);
     }
 
-    /// Rejects the requests that have timed out, and submits those again that may have been lost.
+    /// Rejects the requests that have timed out, and resubmits the requests that may have been lost.
     pub(super) fn retry_requests(&mut self, out: &mut Out) {
         // Ids grow with time, so the first request is the oldest.
         while let Some(oldest) = self.clients.waiting.values().next()
@@ -133,7 +134,7 @@ impl Replica {
         }
     }
 
-    /// Only a request that was never submitted is certain to have no effect.
+    /// Rejects a waiting request. Only a request that was never submitted is certain to have no effect.
     fn reject(&self, waiting: Waiting, reason: RejectReason, out: &mut Out) {
         let (never_executed, leader) = (waiting.submitted_at.is_none(), self.working_primary());
         let rejection = Rejection { reason, never_executed, leader };

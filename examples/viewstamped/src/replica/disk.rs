@@ -7,8 +7,9 @@ use crate::{Op, OpNumber, Out, Record};
 
 #[derive(Debug, Default)]
 pub(super) struct Disk {
-    /// The last record that was written, and the last one that is durable.
+    /// The last record that was written, durable or not.
     written: Lsn,
+    /// The last record that is durable.
     durable: Lsn,
     /// The newest [`Record::View`] since the start.
     pub(super) view_lsn: Lsn,

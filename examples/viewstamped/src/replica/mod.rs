@@ -33,7 +33,8 @@ pub struct Replica {
     pub(crate) next_tick: Time,
 
     pub(crate) view: View,
-    /// The paper's status is *normal* if this is the current view, and *view-change* otherwise.
+    /// The latest view in which the replica was normal. The paper's status is *normal* if this is the current view, and
+    /// *view-change* otherwise.
     last_normal_view: View,
     pub(crate) log: Log,
     /// The last operation that was handed to the state machine.
@@ -53,9 +54,10 @@ pub struct Replica {
 /// What a replica forgets when it leaves a view.
 #[derive(Debug, Default)]
 struct CurrentView {
-    /// When it entered the view, or last heard from the primary.
+    /// When the replica entered the view, or last heard from the primary.
     heard_at: Time,
-    /// Its log is known to equal that of the view up to here. If its status is normal, that is the whole log.
+    /// The op-number up to which the replica's log is known to equal the view's log. In the normal status, this covers
+    /// the whole log.
     matched: OpNumber,
     transfer: Option<Transfer>,
     /// When each replica last voted to leave the view.
@@ -175,7 +177,7 @@ impl Replica {
         self.compact_log();
     }
 
-    /// §4: the replicas take turns.
+    /// The primary of the current view. The replicas take turns (§4).
     fn primary(&self) -> NodeId {
         let position = self.view.prev().0 % self.configuration.ids().count() as u64;
         self.configuration.ids().nth(position as usize).expect("the position is below the count")
@@ -185,7 +187,7 @@ impl Replica {
         self.last_normal_view == self.view
     }
 
-    /// Whether it is the primary of a view that has begun.
+    /// Whether this replica is the primary of a view that has begun.
     pub(crate) fn is_primary(&self) -> bool {
         self.is_normal() && self.primary() == self.id
     }
@@ -194,7 +196,7 @@ impl Replica {
         self.configuration.ids().filter(|id| *id != self.id)
     }
 
-    /// Invariant 1: the engine holds the message back until the view-number is durable.
+    /// Sends a message. The engine holds the message back until the view-number is durable (invariant 1).
     fn send(&self, to: NodeId, body: Body, out: &mut Out) {
         // Behind a stalled disk, messages would only pile up.
         if self.is_view_durable() || !self.is_disk_stalled() {

@@ -5,12 +5,13 @@ use consensusctl_core::{NodeId, Proposal};
 use super::Replica;
 use crate::{Body, Op, OpNumber, Out};
 
-/// The primary takes no requests while operations of this size wait for a quorum: enough for several of the largest.
+/// The limit for the operations that wait for a quorum, in bytes: enough for several of the largest. At the limit, the
+/// primary takes no requests.
 pub(super) const MAX_UNCOMMITTED_BYTES: usize = 16 << 20;
 
 impl Replica {
-    /// Step 3: the primary orders a batch of requests, and does not wait for its own disk to send it. If it drops the
-    /// batch instead, the replica that the clients have called submits it again.
+    /// Step 3: the primary orders a batch of requests, and does not wait for its own disk to send the batch. If the
+    /// primary drops the batch instead, the replica that the clients have called submits it again.
     pub(super) fn on_request(&mut self, requests: Vec<Proposal>, out: &mut Out) {
         let is_congested = self.log.bytes_after(self.commit_number) >= MAX_UNCOMMITTED_BYTES;
         if !self.is_primary() || is_congested || !self.has_room() {
@@ -28,7 +29,8 @@ impl Replica {
         }
     }
 
-    /// A backup that is still fetching the view's log acknowledges nothing (invariant 4), but shows that it follows.
+    /// Acknowledges operations to the primary. A backup that is still fetching the view's log acknowledges nothing
+    /// (invariant 4), but shows that it follows.
     pub(super) fn send_prepare_ok(&self, out: &mut Out) {
         let op_number = if self.is_normal() { self.durable_op_number() } else { OpNumber::ZERO };
         self.send(self.primary(), Body::PrepareOk(op_number), out);

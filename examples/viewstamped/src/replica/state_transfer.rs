@@ -17,9 +17,9 @@ use crate::{Body, Op, OpNumber, Out};
 /// A state transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Transfer {
-    /// The primary; or, on a new primary, the replica whose log it has chosen.
+    /// The replica to fetch from: the primary or, on a new primary, the replica whose log was chosen.
     pub(super) source: NodeId,
-    /// The transfer ends when the log is known up to here.
+    /// The op-number up to which the log must be known for the transfer to end.
     target: OpNumber,
     asked_at: Time,
 }
@@ -32,7 +32,7 @@ pub(super) struct Download {
     next: Option<u32>,
 }
 
-/// The replica that asks.
+/// State transfer at the replica that asks.
 impl Replica {
     pub(super) fn start_transfer(&mut self, source: NodeId, target: OpNumber, out: &mut Out) {
         self.current.transfer = Some(Transfer { source, target, asked_at: self.now });
@@ -68,7 +68,8 @@ impl Replica {
         self.send(source, Body::GetState { after, piece }, out);
     }
 
-    /// Invariant 3: the replica keeps its own operations until one of them is contradicted.
+    /// Takes the operations of a `NewState`. The replica keeps its own operations until one of them is contradicted
+    /// (invariant 3).
     pub(super) fn on_new_state(&mut self, after: OpNumber, ops: Vec<Op>, out: &mut Out) {
         let Some(known) = self.current.matched.0.checked_sub(after.0) else { return };
         if known >= ops.len() as u64 || !self.has_room() {
@@ -118,7 +119,8 @@ impl Replica {
         self.continue_transfer(out);
     }
 
-    /// A checkpoint has replaced the state. By invariant 2, a log without its last operation has nothing worth keeping.
+    /// A checkpoint has replaced the state. By invariant 2, a log without the checkpoint's last operation has nothing
+    /// worth keeping.
     fn on_installed(&mut self, meta: &SnapshotMeta, out: &mut Out) {
         probe!(Trigger, "a replica installs a checkpoint");
         out.trace.push(TraceEvent::Noted { what: "installed a checkpoint", index: meta.index });
@@ -133,7 +135,8 @@ impl Replica {
     }
 }
 
-/// The replica that answers. Its log is that of the view: it is the primary, or the new primary has chosen it.
+/// State transfer at the replica that answers. That replica has the view's log, because it is the primary or was chosen
+/// by the new primary.
 impl Replica {
     pub(super) fn on_get_state(&mut self, to: NodeId, after: OpNumber, at: Option<PieceId>, out: &mut Out) {
         if after < self.log.base() {
@@ -146,7 +149,7 @@ impl Replica {
         self.checkpoints.served_at = Some(self.now);
     }
 
-    /// Reads at most one piece at a time for each replica, however often that repeats its request.
+    /// Reads at most one piece at a time for each replica, however often a replica repeats its request.
     fn read_piece(&mut self, to: NodeId, index: OpNumber, number: u32, out: &mut Out) {
         if self.checkpoints.reading_for.insert(to) {
             out.pieces.push(PieceRequest { to, index, number, shared: Bytes::new() });

@@ -25,7 +25,8 @@ impl Replica {
         self.current.acknowledged.get(&id).is_some_and(|(_, at)| self.is_recent(*at))
     }
 
-    /// A primary that cannot commit must not keep its backups content with heartbeats.
+    /// Sends a heartbeat, or leaves the view if this primary cannot commit. Such a primary must not keep its backups
+    /// content with heartbeats.
     pub(super) fn lead_or_resign(&mut self, out: &mut Out) {
         let has_quorum = self.configuration.has_quorum(|id| id == self.id || self.is_following(id));
         if !self.is_disk_working() {
@@ -37,7 +38,8 @@ impl Replica {
         }
     }
 
-    /// Step 1. The vote promises nothing: if the primary is heard again, the replica goes on as its backup.
+    /// Step 1: votes to leave the view. The vote promises nothing: if the primary is heard again, the replica goes on
+    /// as its backup.
     pub(super) fn vote_for_next_view(&mut self, out: &mut Out) {
         // Each view takes a record, so a cluster of full disks must not run through views.
         if self.is_disk_working() {
@@ -66,7 +68,7 @@ impl Replica {
         self.send_do_view_change(out);
     }
 
-    /// Step 2. The message goes to all replicas, so that they learn of the view even if its primary is down.
+    /// Step 2: sends `DoViewChange` to all replicas, so that they learn of the view even if its primary is down.
     pub(super) fn send_do_view_change(&mut self, out: &mut Out) {
         self.broadcast(&Body::DoViewChange(self.rank()), out);
         self.choose_log(out);
@@ -116,8 +118,8 @@ impl Replica {
         self.start_transfer(self.primary(), op_number, out);
     }
 
-    /// Steps 3 and 5: the replica has the log with which the view begins. One record drops what its own log has beyond
-    /// that, and makes it normal (invariants 3 and 4).
+    /// Steps 3 and 5: the replica has the log with which the view begins. One record drops the operations beyond that
+    /// log, and makes the replica's status normal (invariants 3 and 4).
     pub(super) fn become_normal(&mut self, out: &mut Out) {
         probe!("a view change drops operations", if self.log.op_number() > self.current.matched);
         self.log.truncate(self.current.matched);
