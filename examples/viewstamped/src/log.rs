@@ -7,11 +7,11 @@ use consensusctl_core::{Committed, Decode, Encode, Index, Lsn, Proposal, Snapsho
 use crate::{OpNumber, View};
 
 /// An upper bound for the bytes that an operation or a request takes in addition to its content.
-const OVERHEAD: usize = 40;
+const OVERHEAD_BYTES: usize = 40;
 
 /// The size of a request in bytes, as all limits count it.
 pub(crate) fn request_bytes(request: &Proposal) -> usize {
-    OVERHEAD + request.command.len()
+    OVERHEAD_BYTES + request.command.len()
 }
 
 /// The size of a batch of requests.
@@ -30,7 +30,7 @@ pub struct Op {
 
 impl Op {
     pub(crate) fn bytes(&self) -> usize {
-        OVERHEAD + batch_bytes(&self.requests)
+        OVERHEAD_BYTES + batch_bytes(&self.requests)
     }
 }
 

@@ -7,7 +7,7 @@ use crate::message::Message;
 
 /// The duration of each attack, in request timers: short enough to show all attacks within minutes, and long enough for
 /// each to cause a view change if it can.
-const TIMERS: u32 = 8;
+const TIMERS_PER_ATTACK: u32 = 8;
 
 /// A domain separator for [`FaultyReplica::choose`].
 const ATTACK: u64 = 1;
@@ -62,7 +62,7 @@ impl Any {
 
     /// The attack of the current period. Creates it if the period has just begun.
     fn current(&mut self, me: &FaultyReplica) -> Option<&mut Box<dyn AttackStrategy>> {
-        let length = me.options.request_timer() * TIMERS;
+        let length = me.options.request_timer() * TIMERS_PER_ATTACK;
         let period = me.now.since_origin().as_micros() / length.as_micros().max(1);
         let period = u64::try_from(period).unwrap_or(u64::MAX);
         if self.current.as_ref().is_none_or(|(current, _)| *current != period) {

@@ -14,22 +14,22 @@ pub(crate) const NUMBERS_END: u64 = u64::MAX / 2;
 /// sequence number after which the configuration begins, so the views of a cluster never go back. A cluster that
 /// changes its view every second uses up these views in eleven days, and then needs a new configuration. Honest
 /// replicas stop far earlier, because they wait longer each time.
-const VIEWS: u64 = 1_000_000;
+const VIEWS_PER_CONFIGURATION: u64 = 1_000_000;
 
 impl View {
     /// The first view of the configuration that begins after this slot.
     pub(crate) const fn first_after(sequence: Sequence) -> Self {
-        Self(sequence.0.saturating_mul(VIEWS))
+        Self(sequence.0.saturating_mul(VIEWS_PER_CONFIGURATION))
     }
 
     /// The index of the view's configuration: the slot after which it begins.
     pub const fn config_index(self) -> Sequence {
-        Sequence(self.0 / VIEWS)
+        Sequence(self.0 / VIEWS_PER_CONFIGURATION)
     }
 
     /// The view's number among the views of its configuration, from 0.
     pub const fn number(self) -> u64 {
-        self.0 % VIEWS
+        self.0 % VIEWS_PER_CONFIGURATION
     }
 }
 

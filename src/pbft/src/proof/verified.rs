@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 /// The number of signatures in one generation; two generations are kept. A NEW-VIEW of seven replicas with the default
 /// window has at most 6,500 signatures. The remaining room is for requests, which arrive from the client, from each
 /// relaying backup and in a batch.
-const GENERATION: usize = 32_768;
+const GENERATION_SIZE: usize = 32_768;
 
-/// A set of SHA-256 hashes that forgets the oldest ones. It has at most twice [`GENERATION`] entries, and contains
+/// A set of SHA-256 hashes that forgets the oldest ones. It has at most twice [`GENERATION_SIZE`] entries, and contains
 /// every hash that was used in this generation or the previous one. Only valid signatures are added. So an attacker who
 /// fills the set only causes others to be checked again.
 #[derive(Clone, Default)]
@@ -51,7 +51,7 @@ impl Verified {
 
 impl Entries {
     fn insert(&mut self, name: [u8; 32]) {
-        if self.young.len() >= GENERATION {
+        if self.young.len() >= GENERATION_SIZE {
             self.old = std::mem::take(&mut self.young);
         }
         self.young.insert(name);
@@ -73,12 +73,12 @@ mod tests {
         let verified = Verified::default();
         verified.insert(name(0));
         verified.insert(name(1));
-        for number in 2..3 * GENERATION as u64 {
+        for number in 2..3 * GENERATION_SIZE as u64 {
             verified.insert(name(number));
             assert!(verified.contains(&name(0)), "in constant use");
         }
         assert!(!verified.contains(&name(1)), "unused for two generations");
         let names = verified.0.lock().unwrap();
-        assert!(names.young.len() + names.old.len() <= 2 * GENERATION);
+        assert!(names.young.len() + names.old.len() <= 2 * GENERATION_SIZE);
     }
 }

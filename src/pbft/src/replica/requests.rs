@@ -34,7 +34,7 @@ const REPLY_RESULTS: usize = 4096;
 const RELAYED_AT_ONCE: usize = 256;
 
 /// The time within which a message is handled after it was checked.
-const IN_TRANSIT: Duration = Duration::from_secs(10);
+const MAX_HANDLING_DELAY: Duration = Duration::from_secs(10);
 
 /// The maximum number of requests that are relayed to the primary again in a status interval. These are the oldest,
 /// whose timers expire first.
@@ -104,7 +104,7 @@ impl Replica {
         let client = request.body.client;
         // It may have been checked before a membership change. The others would refuse it, and the proposal that
         // contains it.
-        if self.ctx.now.since(self.ctx.members_since) < IN_TRANSIT
+        if self.ctx.now.since(self.ctx.members_since) < MAX_HANDLING_DELAY
             && !self.ctx.configurations.latest().verifier.verify_once(&request)
         {
             return Err("its client is no longer known");

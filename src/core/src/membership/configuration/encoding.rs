@@ -8,7 +8,7 @@ use super::{Configuration, MembershipChange};
 use crate::{Decode, DecodeError, Encode, Index, KeyChanges, NodeId, Reader};
 
 /// The prefix that separates the operator's signatures of membership changes from all other signatures.
-const SIGNED: &[u8] = b"consensusctl members 1";
+const SIGNATURE_DOMAIN: &[u8] = b"consensusctl members 1";
 
 /// The bytes with which the command for a [`MembershipChange`] begins.
 pub(super) const CHANGE_COMMAND: [u8; 1] = [MembershipChange::COMMAND];
@@ -43,7 +43,7 @@ impl MembershipChange {
 
     /// The bytes that the operator signs.
     pub(super) fn signed_bytes(&self, cluster_id: u64) -> BytesMut {
-        let mut buf = BytesMut::from(SIGNED);
+        let mut buf = BytesMut::from(SIGNATURE_DOMAIN);
         buf.put_u64_le(cluster_id);
         self.encode_unsigned(&mut buf);
         buf

@@ -16,11 +16,11 @@ const FAULT: u64 = 4;
 const DELAY: u64 = 5;
 
 /// The number of bytes at the start of a piece that describe it. At least a quarter of the flipped bits are there.
-const HEADER: usize = 48;
+const HEADER_BYTES: usize = 48;
 /// The number of pieces of an endless state.
-const ENDLESS: u32 = 1 << 20;
+const ENDLESS_PIECES: u32 = 1 << 20;
 /// The size of a made-up piece, in bytes.
-const MADE_UP: usize = 1024;
+const MADE_UP_BYTES: usize = 1024;
 /// The maximum number of pieces that are held back. Further ones are not sent at all.
 const MAX_HELD: usize = 64;
 /// The longest time for which a piece is held back, in request timers: longer than any replica waits for a piece.
@@ -70,12 +70,12 @@ impl AttackStrategy for LyingState {
             Message::State(state) => match TransferFault::of(me, state.sequence.0, to) {
                 TransferFault::Wrong => Message::State(corrupted(me, state)),
                 TransferFault::Gone => Message::State(State { data: None, ..state }),
-                TransferFault::Endless => Message::State(State { pieces: ENDLESS, ..state }),
+                TransferFault::Endless => Message::State(State { pieces: ENDLESS_PIECES, ..state }),
                 TransferFault::Padded => {
                     if let Some(data) = &state.data {
                         self.last = Some((state.sequence, state.pieces, data.clone()));
                     }
-                    Message::State(State { pieces: ENDLESS, ..state })
+                    Message::State(State { pieces: ENDLESS_PIECES, ..state })
                 }
                 TransferFault::Late => {
                     return self.hold(me, Outgoing { to, message: Message::State(state), after });
@@ -95,14 +95,14 @@ impl AttackStrategy for LyingState {
         let Message::FetchState(FetchState { sequence, number, .. }) = *message else { return };
         let beyond = |(at, pieces, _): &&(Sequence, u32, Bytes)| *at == sequence && number >= *pieces;
         let data = match TransferFault::of(me, sequence.0, from) {
-            TransferFault::Endless if number > 0 => Bytes::from(vec![0; MADE_UP]),
+            TransferFault::Endless if number > 0 => Bytes::from(vec![0; MADE_UP_BYTES]),
             TransferFault::Padded => match self.last.as_ref().filter(beyond) {
                 Some((.., last)) => last.clone(),
                 None => return,
             },
             _ => return,
         };
-        let state = State { sequence, pieces: ENDLESS, number, data: Some(data) };
+        let state = State { sequence, pieces: ENDLESS_PIECES, number, data: Some(data) };
         out.push(immediate(from, Message::State(state)));
     }
 
@@ -134,7 +134,7 @@ fn corrupted(me: &FaultyReplica, state: State) -> State {
     // A wrong manifest is always noticed, and then the others ask another replica.
     let corrupts = me.choose(if state.number == 0 { 8 } else { 2 }, &about(IS_CORRUPTED)) == 0;
     let Some(data) = state.data.as_ref().filter(|data| corrupts && !data.is_empty()) else { return state };
-    let region = if me.choose(4, &about(REGION)) == 0 { data.len().min(HEADER) } else { data.len() };
+    let region = if me.choose(4, &about(REGION)) == 0 { data.len().min(HEADER_BYTES) } else { data.len() };
     let bit = me.choose(region as u64 * 8, &about(BIT)) as usize;
     let mut changed = BytesMut::from(data.as_ref());
     changed[bit / 8] ^= 1 << (bit % 8);

@@ -9,7 +9,7 @@ use crate::message::Message;
 
 /// How long the adversary holds messages back, in tenths of the request timer. The rest is the time that a busy machine
 /// needs to reach agreement.
-const TENTHS: u32 = 8;
+const DELAY_TENTHS: u32 = 8;
 
 /// The maximum number of messages that are held back. Above that, the oldest one is sent early.
 const MAX_HELD: usize = 4096;
@@ -26,7 +26,7 @@ impl AttackStrategy for Delay {
         if !is_held(me, &outgoing.message) {
             return out.push(outgoing);
         }
-        self.held.push_back((me.now + me.options.request_timer() * TENTHS / 10, outgoing));
+        self.held.push_back((me.now + me.options.request_timer() * DELAY_TENTHS / 10, outgoing));
         if self.held.len() > MAX_HELD {
             out.extend(self.held.pop_front().map(|(_, oldest)| oldest));
         }

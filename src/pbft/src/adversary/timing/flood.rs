@@ -7,7 +7,7 @@ use crate::adversary::attack::{AttackStrategy, FaultyReplica, Outbox, immediate}
 use crate::message::{Commit, FetchBatch, FetchState, Message, Prepare, Request, Sequence, Signed, Status};
 
 /// The number of bursts in a status interval.
-const BURSTS: u32 = 10;
+const BURSTS_PER_INTERVAL: u32 = 10;
 /// The number of messages in a burst, to all peers together. By default, this makes 4,800 messages per second: many
 /// times what a cluster needs, but few enough for a machine with two cores that runs all replicas.
 const MESSAGES: usize = 48;
@@ -16,7 +16,7 @@ const SEQUENCE: u64 = 1;
 /// The incarnation in which the adversary signs requests, different from that of its replica's own client.
 const INCARNATION: u64 = 1 << 40;
 /// The highest sequence number that the adversary votes for.
-const FAR: u64 = 4096;
+const MAX_SEQUENCE: u64 = 4096;
 
 /// Does everything that an honest replica does, and also keeps sending all replicas requests of its own, votes for
 /// distant slots, queries, STATUS messages and garbage. The rate depends only on the time, not on any answers.
@@ -32,7 +32,7 @@ impl AttackStrategy for Flood {
     }
 
     fn on_timeout(&mut self, me: &FaultyReplica, out: &mut Outbox) {
-        self.next = me.now + me.options.status_interval() / BURSTS;
+        self.next = me.now + me.options.status_interval() / BURSTS_PER_INTERVAL;
         for _ in 0..(MESSAGES / me.peers().count().max(1)).max(1) {
             self.sent += 1;
             let message = self.message(me);
@@ -43,7 +43,7 @@ impl AttackStrategy for Flood {
 
 impl Flood {
     fn message(&self, me: &FaultyReplica) -> Message {
-        let sequence = Sequence(1 + me.choose(FAR, &[SEQUENCE, self.sent]));
+        let sequence = Sequence(1 + me.choose(MAX_SEQUENCE, &[SEQUENCE, self.sent]));
         let (view, replica, digest) = (me.view, me.id(), me.other(Digest([self.sent as u8; 32])));
         match self.sent % 8 {
             0 => {

@@ -50,7 +50,7 @@ statements! {
 const LONG: usize = 1024;
 
 /// The flag that is set in the kind of a long statement, to show that only the statement's hash follows.
-const HASHED: u8 = 0x80;
+const HASHED_FLAG: u8 = 0x80;
 
 /// The bytes that a signature of `body` covers.
 fn signed_bytes<T: Statement>(cluster_id: u64, body: &T) -> BytesMut {
@@ -64,7 +64,7 @@ fn signed_bytes<T: Statement>(cluster_id: u64, body: &T) -> BytesMut {
     if bytes.len() - kind > LONG {
         let hash = Sha256::digest(&bytes[kind..]);
         bytes.truncate(kind);
-        bytes.put_u8(T::KIND | HASHED);
+        bytes.put_u8(T::KIND | HASHED_FLAG);
         bytes.put_slice(&hash);
     }
     bytes

@@ -52,10 +52,10 @@ use crate::state::context::{Context, Position};
 const WINDOW: usize = 8;
 /// How long a request may wait, as a multiple of the time that the agreement on a slot takes. The agreement has twice
 /// as many steps as a request's way through the primary.
-const AGREEMENTS: u32 = 4;
+const AGREEMENT_FACTOR: u32 = 4;
 /// How long a request may wait, as a multiple of the wait under the best of the replaced primaries. The factor allows
 /// for measurements that vary.
-const PREDECESSORS: u32 = 2;
+const PREDECESSOR_FACTOR: u32 = 2;
 
 /// What this replica measures about the primary's speed.
 #[derive(Debug, Default)]
@@ -174,9 +174,9 @@ impl Pace {
 
     /// How long requests may wait for the primary.
     fn allowed(&self, floor: Duration, primaries: usize) -> Duration {
-        let agreement = median(&self.agreements).unwrap_or_default() * AGREEMENTS;
+        let agreement = median(&self.agreements).unwrap_or_default() * AGREEMENT_FACTOR;
         let best = self.replaced.iter().min().filter(|_| self.replaced.len() >= primaries);
-        floor.max(agreement).max(best.copied().unwrap_or_default() * PREDECESSORS)
+        floor.max(agreement).max(best.copied().unwrap_or_default() * PREDECESSOR_FACTOR)
     }
 
     /// Handles the end of the view, which this replica or the others left.

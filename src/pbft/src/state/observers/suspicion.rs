@@ -9,7 +9,7 @@
 //! 1. A suspicion has no consequences: no replica is refused, excluded or accused because of it. Replicas leave a view
 //!    only for the reasons in `replica` (`judgement`, `conviction`, `views`).
 //! 2. The memory is bounded: one count and two times for each peer and kind.
-//! 3. Suspicions expire: an observation that does not occur again within [`FORGET`] is forgotten.
+//! 3. Suspicions expire: an observation that does not occur again within [`OBSERVATION_LIFETIME`] is forgotten.
 //!
 //! # Limits
 //!
@@ -26,17 +26,17 @@ use crate::state::context::Context;
 use crate::state::peers::{CATCHING_UP, Peers};
 
 /// The time after which an observation is forgotten, unless it occurs again.
-const FORGET: Duration = Duration::from_secs(30);
+const OBSERVATION_LIFETIME: Duration = Duration::from_secs(30);
 /// How long a peer must send nothing to count as silent. This is many STATUS intervals, and longer than a restart.
-const SILENCE: Duration = Duration::from_secs(3);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of messages in a status interval above which a peer may be flooding. An honest peer sends as many only
 /// under full load.
-const FLOOD: u64 = 120;
+const FLOOD_THRESHOLD: u64 = 120;
 /// The factor by which a peer's messages must outnumber the messages of any other peer to count as a flood.
 const FLOOD_FACTOR: u64 = 8;
 /// The number of messages without effect in a status interval above which a peer may be replaying. These messages must
 /// also be more than half of the peer's messages.
-const REPLAYED: u64 = 8;
+const REPLAY_THRESHOLD: u64 = 8;
 /// The factor by which a peer's messages without effect must outnumber those of any other peer to count as replays.
 /// When this replica is behind, all others send it everything twice.
 const REPLAY_FACTOR: u64 = 4;
@@ -167,7 +167,7 @@ impl Suspicions {
     fn observe(&mut self, id: NodeId, what: Symptom, times: u64, now: Time) {
         let observation =
             self.observations.entry((id, what)).or_insert(Observation { since: now, last: now, times: 0 });
-        if now.since(observation.last) >= FORGET {
+        if now.since(observation.last) >= OBSERVATION_LIFETIME {
             *observation = Observation { since: now, last: now, times: 0 };
         }
         (observation.last, observation.times) = (now, observation.times.saturating_add(times));
@@ -183,17 +183,17 @@ impl Suspicions {
         for (id, of) in traffic.iter().filter(|(id, _)| !excused.contains(id)) {
             let others = || traffic.iter().filter(|(other, _)| *other != id).map(|(_, of)| *of);
             let most = |of: fn(Traffic) -> u64| others().map(of).max().unwrap_or_default();
-            if of.messages > FLOOD && of.messages > FLOOD_FACTOR * most(|of| of.messages) {
+            if of.messages > FLOOD_THRESHOLD && of.messages > FLOOD_FACTOR * most(|of| of.messages) {
                 self.observe(*id, Symptom::Floods, 1, now);
             }
-            let many = of.without_effect > REPLAYED
+            let many = of.without_effect > REPLAY_THRESHOLD
                 && of.without_effect * 2 > of.messages
                 && now >= self.repeats_until;
             if many && of.without_effect > REPLAY_FACTOR * most(|of| of.without_effect) {
                 self.observe(*id, Symptom::Replays, 1, now);
             }
         }
-        self.observations.retain(|_, observation| now.since(observation.last) < FORGET);
+        self.observations.retain(|_, observation| now.since(observation.last) < OBSERVATION_LIFETIME);
     }
 
     /// The suspicions, as `status` shows them.
@@ -201,7 +201,7 @@ impl Suspicions {
         let ago = |time: Time| now.since(time).as_secs_f64();
         let mut suspected: Vec<Suspicion> = Vec::new();
         for ((id, what), observation) in &self.observations {
-            if observation.times >= what.least() && now.since(observation.last) < FORGET {
+            if observation.times >= what.least() && now.since(observation.last) < OBSERVATION_LIFETIME {
                 let (words, since, last) = (what.words(), ago(observation.since), ago(observation.last));
                 let why = format!("{words}; first {since:.1} s ago, last {last:.1} s ago");
                 suspected.push(Suspicion {
@@ -214,7 +214,7 @@ impl Suspicions {
         }
         for (id, _, heard) in peers.all() {
             let silence = now.since(heard);
-            if silence >= SILENCE {
+            if silence >= SILENCE_TIMEOUT {
                 let why = format!("not heard from for {} s", silence.as_secs());
                 suspected.push(Suspicion { id: id.0, what: Suspicion::SILENT.into(), why, times: 1 });
             }

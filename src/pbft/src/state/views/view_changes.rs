@@ -13,10 +13,10 @@ const KEPT_PER_REPLICA: usize = 3;
 
 /// The number of request timers for which a request's wait is remembered. A busy view must also last this long before
 /// the timers shrink.
-const LASTING: u32 = 4;
+const WAIT_MEMORY_TIMERS: u32 = 4;
 
 /// The least ratio of the request timer to the waits of requests. The timer shrinks no further, because waits vary.
-const MARGIN: u32 = 2;
+const TIMER_MARGIN_FACTOR: u32 = 2;
 
 /// The VIEW-CHANGEs, and the timer of the view change.
 #[derive(Debug, Default)]
@@ -89,7 +89,7 @@ impl ViewChanges {
         let waited = now.since(since.max(self.installed.unwrap_or(since)));
         let suffices = |backoff: &u32| {
             let timeout = with_backoff(options.request_timer(), *backoff, options);
-            timeout / MARGIN > waited || timeout == options.max_timer()
+            timeout / TIMER_MARGIN_FACTOR > waited || timeout == options.max_timer()
         };
         self.needed.insert((0..self.backoff).find(suffices).unwrap_or(self.backoff), now);
     }
@@ -106,7 +106,7 @@ impl ViewChanges {
             return;
         }
         let is_recent = |time: Time, backoff: u32| {
-            now.since(time) / LASTING < with_backoff(options.request_timer(), backoff, options)
+            now.since(time) / WAIT_MEMORY_TIMERS < with_backoff(options.request_timer(), backoff, options)
         };
         // While the cluster is slow, a longer wait is remembered for longer, because there are fewer slots to learn from.
         let is_slow = self.needed.range(1..).any(|(_, when)| is_recent(*when, 0));
