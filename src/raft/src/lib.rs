@@ -80,7 +80,7 @@
 //! 10. A server whose data directory the configuration does not name grants no vote and does not campaign, and neither
 //!     candidates nor leaders count it.
 //! 11. With strict protection, a server that has restarted makes no promise before every quorum to which it may have
-//!     belonged includes one that has told it what it knows.
+//!     belonged includes a server that has answered its recovery request.
 //!
 //! # Deviations from the paper
 //!

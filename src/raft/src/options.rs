@@ -8,19 +8,21 @@ use serde::{Deserialize, Serialize};
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
-/// The most entries, proposals or ids in one message, whatever the settings of its sender and its receiver.
+/// The maximum number of entries, proposals or ids in one message, whatever the settings of its sender and its
+/// receiver.
 pub(crate) const MAX_MESSAGE_ITEMS: usize = 4096;
 
 /// Raft's settings. Each limit bounds something that could otherwise grow without end. No setting limits what a server
-/// accepts from its leader, so the servers of a cluster may have different ones.
+/// accepts from its leader, so the servers of a cluster may have different settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Options {
     /// The shortest time without a leader before a follower tries to replace it. Also how long a server refuses its
     /// vote after it heard from the leader.
     pub election_timeout_min_ms: u64,
-    /// The longest such time. Each timeout is chosen at random between the two, so that votes rarely split (§5.2).
-    /// The first one after a message from the leader is in the lowest third.
+    /// The longest time without a leader before a follower campaigns. Each timeout is chosen at random between the
+    /// minimum and this maximum, so that votes rarely split (§5.2). The first timeout after a message from the leader
+    /// is in the lowest third of the range.
     pub election_timeout_max_ms: u64,
     /// The time between two heartbeats of the leader.
     pub heartbeat_interval_ms: u64,
@@ -28,12 +30,12 @@ pub struct Options {
     pub vote_retry_ms: u64,
     /// The maximum number of entries in one `AppendEntries`. Limits how long one message keeps a follower busy.
     pub max_append_entries: usize,
-    /// The maximum size of the entries in one `AppendEntries` or `Forward`, unless a single one is larger.
+    /// The maximum size of the entries in one `AppendEntries` or `Forward`, unless a single entry is larger.
     pub max_append_bytes: usize,
     /// The maximum number of unanswered `AppendEntries` to one follower. Limits how much a slow follower fills the
     /// leader's link queues.
     pub max_inflight_messages: usize,
-    /// The maximum size of the entries in them.
+    /// The maximum size of the entries in all unanswered `AppendEntries` to one follower.
     pub max_inflight_bytes: usize,
     /// The maximum size of one command.
     pub max_request_bytes: usize,
@@ -42,15 +44,17 @@ pub struct Options {
     pub max_pending_requests: usize,
     /// The maximum size of the waiting proposals.
     pub max_pending_bytes: usize,
-    /// The size of new entries after which a snapshot is taken, unless two thirds of the last snapshot are more.
+    /// The size of new entries after which a snapshot is taken. If two thirds of the last snapshot's size is more, that
+    /// size applies instead.
     pub snapshot_log_bytes: usize,
     /// The size of the committed entries that stay in memory, for followers that are slightly behind. At least as many
-    /// stay on disk below a snapshot.
+    /// bytes of entries stay on disk below a snapshot.
     pub keep_log_bytes: usize,
-    /// The maximum size of the entries in memory. Above it, a leader refuses proposals until entries are committed.
+    /// The maximum size of the entries in memory. Above this size, a leader refuses proposals until entries are
+    /// committed.
     pub max_log_bytes: usize,
-    /// The maximum size of the entries that a leader keeps on disk for a follower that is catching up from a snapshot,
-    /// unless four times the snapshot is more.
+    /// The maximum size of the entries that a leader keeps on disk for a follower that is catching up from a snapshot.
+    /// If four times the snapshot's size is more, that size applies instead.
     pub catch_up_log_bytes: usize,
     /// The maximum number of snapshot pieces in flight to one follower.
     pub max_inflight_pieces: u32,
@@ -63,12 +67,13 @@ pub struct Options {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RollbackProtection {
-    /// Only the server's rollback marker, if it has one: the directory's durable position, recorded outside of it.
+    /// The only protection is the server's rollback marker, if there is a marker. The marker records the data
+    /// directory's durable position outside the directory.
     #[default]
     #[serde(alias = "anchor")]
     Marker,
-    /// A server that restarts makes no promise until it has heard from so many others that all its promises are known.
-    /// For this, more servers must run than for a quorum.
+    /// A server that restarts makes no promise until enough other servers have answered to reveal all its earlier
+    /// promises. More servers must run for this recovery than for a quorum.
     Strict,
 }
 
@@ -98,7 +103,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Checks the settings. The error names the wrong one.
+    /// Checks the settings. The error names the invalid setting.
     pub fn validate(&self) -> Result<(), InvalidOption> {
         let positive = [
             ("heartbeat_interval_ms", self.heartbeat_interval_ms),

@@ -149,7 +149,7 @@ impl Protocol for Raft {
         self.server.configurations.decided(self.server.commit_index)
     }
 
-    /// An entry, with room for its header.
+    /// The size of the largest record, in bytes: an entry with the largest command, and room for its header.
     fn largest_record(options: &Options, _members: usize) -> u64 {
         options.max_request_bytes as u64 + 4096
     }
@@ -158,7 +158,7 @@ impl Protocol for Raft {
         options.election_timeout_min()
     }
 
-    /// The leader checks its quorum once in each timeout, so it may take two.
+    /// Allows for two election timeouts, because the leader checks its quorum only once in each timeout.
     fn grace_period(options: &Options) -> Duration {
         3 * options.election_timeout_max()
     }
@@ -282,7 +282,8 @@ impl Raft {
         }
     }
 
-    /// The state of the disk decides whether proposals are accepted, and whether this server should lead.
+    /// Handles a change in the state of the disk. That state decides whether proposals are accepted, and whether this
+    /// server should lead.
     fn on_storage(&mut self, pressure: Pressure, out: &mut Out) {
         let before = std::mem::replace(&mut self.server.disk.pressure, pressure);
         if before == pressure {

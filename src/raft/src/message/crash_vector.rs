@@ -1,4 +1,4 @@
-//! [`CrashVector`]: the newest incarnation of each server that one has heard of.
+//! [`CrashVector`]: the newest incarnation of each server that a server has heard of.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use consensusctl_core::{Decode, DecodeError, Encode, NodeId, Reader};
 
-/// The newest incarnation of each server that one has heard of, its own included. Empty unless a server of the cluster
-/// has [strict protection](crate::RollbackProtection::Strict).
+/// The newest incarnation of each server that a server has heard of, including its own incarnation. Empty unless a
+/// server of the cluster has [strict protection](crate::RollbackProtection::Strict).
 ///
 /// Source: Michael, Ports, Sharma and Szekeres, "Recovering Shared Objects Without Stable Storage", DISC 2017.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,7 +32,7 @@ impl CrashVector {
             .map(|(id, incarnation)| (*id, *incarnation))
     }
 
-    /// Notes an incarnation. Returns whether it is newer than those known before.
+    /// Notes an incarnation. Returns whether the incarnation is newer than all known incarnations of server `id`.
     pub(crate) fn note(&mut self, id: NodeId, incarnation: u64) -> bool {
         let is_newer = incarnation > self.incarnation_of(id);
         if is_newer {

@@ -16,13 +16,13 @@ pub use crash_vector::CrashVector;
 
 use crate::storage::record::{Entry, HEADER_BYTES, Term, proposal_size};
 
-/// A message. It always carries its sender's current term, so that the highest term spreads. Even a pre-vote does not
-/// carry the term that the sender wants to campaign in.
+/// A message between Raft servers. A message always carries its sender's current term, so that the highest term
+/// spreads. Even a pre-vote does not carry the term that the sender wants to campaign in.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     pub(crate) term: Term,
-    /// The incarnations that the sender has heard of. Only messages that count towards a quorum, or ask for that, have
-    /// it.
+    /// The incarnations that the sender has heard of. Only messages that count towards a quorum, or that ask for a
+    /// vote, carry a crash vector.
     pub(crate) crash_vector: CrashVector,
     pub(crate) body: Body,
 }
@@ -33,8 +33,8 @@ pub(crate) enum Body {
     /// A candidate asks for a vote, or a pre-candidate asks whether it would get one.
     RequestVote(RequestVote),
     RequestVoteResponse(RequestVoteResponse),
-    /// The response to [`RequestVote`] from a server that is no longer a member: the index of the configuration without
-    /// it.
+    /// The response to a [`RequestVote`] whose sender is no longer a member. Holds the index of a configuration without
+    /// that sender.
     Removed(Index),
     /// The leader replicates entries, sends its commit index, and shows that it is alive.
     AppendEntries(AppendEntries),
@@ -51,9 +51,9 @@ pub(crate) enum Body {
     /// A follower asks for a read point (Diss. §6.4).
     ReadIndex(Attempt),
     ReadIndexResponse(ReadIndexResponse),
-    /// The response to a request from an earlier term (§5.1): the message's own term is the current one. It repeats
-    /// nothing from the request, because it may arrive late, when the sender of the request leads again in a later
-    /// term.
+    /// The response to a request from an earlier term (§5.1): the message's own term is the current one. The response
+    /// repeats nothing from the request, because it may arrive late, when the sender of the request leads again in a
+    /// later term.
     TermOver(Rpc),
     /// A server that has restarted as this incarnation asks what the receiver knows (see `rollback`).
     Recovery(u64),
@@ -61,7 +61,7 @@ pub(crate) enum Body {
 }
 
 impl Body {
-    /// Whether quorums are formed from such messages, or from the answers to them in a later incarnation.
+    /// Whether this kind of message counts towards a quorum, or asks for a vote that will count.
     pub(crate) const fn counts(&self) -> bool {
         matches!(
             self,
@@ -86,9 +86,10 @@ pub(crate) enum Rpc {
 /// Asks for a vote (§5.2, §5.4.1; pre-vote: Diss. §9.6).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RequestVote {
-    /// Whether this only asks if a vote in the next term would be granted.
+    /// Whether the request only asks if a vote in the next term would be granted.
     pub(crate) pre_vote: bool,
-    /// Whether the old leader requested this election. If so, recent contact with it is no reason to refuse.
+    /// Whether the old leader requested this election. If so, recent contact with the old leader is no reason to
+    /// refuse.
     pub(crate) transfer: bool,
     /// The index of the candidate's last entry.
     pub(crate) last_index: Index,
@@ -98,7 +99,7 @@ pub(crate) struct RequestVote {
 /// The response to [`RequestVote`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RequestVoteResponse {
-    /// As in the request.
+    /// Whether the request was for a pre-vote.
     pub(crate) pre_vote: bool,
     pub(crate) granted: bool,
     /// The sender's data directory, which holds its vote. `None` from earlier versions.
@@ -115,7 +116,7 @@ pub(crate) struct AppendEntries {
     pub(crate) commit: Index,
     /// The leader's newest round of read confirmation at the time of sending; grows within a term.
     pub(crate) round: u64,
-    /// Whether the leader wants a response. It does not for a message that only announces a higher commit index.
+    /// Whether the leader wants a response. A message that only announces a higher commit index needs no response.
     pub(crate) reply: bool,
     /// The entries, with consecutive indices from `prev_index + 1`.
     pub(crate) entries: Vec<Entry>,
@@ -124,7 +125,8 @@ pub(crate) struct AppendEntries {
 /// The response to [`AppendEntries`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AppendEntriesResponse {
-    /// As in the request: it proves that the sender still followed this leader during that round.
+    /// The round of read confirmation, copied from the request. The copy proves that the sender still followed this
+    /// leader during that round.
     pub(crate) round: u64,
     /// The sender's data directory, which holds what it acknowledges.
     pub(crate) data: DataId,
@@ -138,11 +140,11 @@ pub(crate) enum AppendOutcome {
     Matched(Index),
     /// There is no entry at `prev_index` with `prev_term`.
     Conflict {
-        /// As in the request.
+        /// The `prev_index` of the request that did not match.
         prev_index: Index,
         /// The last index up to `prev_index` that could match, because its term is not above `prev_term`.
         index: Index,
-        /// The term at that index.
+        /// The term of the follower's entry at `index`.
         term: Term,
     },
     /// The disk is full, so no entries are accepted for now.
@@ -168,7 +170,7 @@ pub(crate) struct InstallSnapshotResponse {
 /// The result of an [`InstallSnapshot`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InstallOutcome {
-    /// All pieces below this one are stored.
+    /// The follower has stored all pieces with a lower number than this.
     Next(u32),
     /// Everything up to the snapshot's index is durable, through the snapshot or otherwise.
     Done,
@@ -179,8 +181,8 @@ pub(crate) enum InstallOutcome {
 /// Proposals on their way to the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Forward {
-    /// Grows with every forward of the sender. A leader accepts only increasing attempts, and only in its own term. So
-    /// it accepts a repeated message at most once, and its refusal is final.
+    /// Identifies this message, and grows with every forward of the sender. A leader accepts only increasing attempts,
+    /// and only in its own term. So the leader accepts a repeated message at most once, and a refusal is final.
     pub(crate) attempt: Attempt,
     pub(crate) proposals: Vec<Proposal>,
 }
@@ -196,24 +198,24 @@ pub(crate) struct ForwardRejected {
 /// an earlier attempt is not mistaken for an answer to this one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Attempt {
-    /// Grows with every start of the server.
+    /// The server's incarnation, which grows with every start.
     pub(crate) incarnation: u64,
-    /// The number of the attempt in that incarnation.
+    /// The number of the attempt within the server's incarnation.
     pub(crate) counter: u64,
 }
 
 /// The response to [`Body::ReadIndex`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ReadIndexResponse {
-    /// As in the request.
+    /// The attempt that this response answers.
     pub(crate) attempt: Attempt,
     pub(crate) index: Index,
 }
 
-/// What a server knows, for one that may have forgotten something.
+/// A server's answer to a restarted server, which may have forgotten promises.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RecoveryResponse {
-    /// As in the request.
+    /// The incarnation of the restarted server, copied from the request.
     pub(crate) incarnation: u64,
     pub(crate) last_index: Index,
     pub(crate) last_term: Term,
@@ -222,7 +224,7 @@ pub(crate) struct RecoveryResponse {
     /// The last entry that the sender knows to be committed.
     pub(crate) commit_index: Index,
     pub(crate) commit_term: Term,
-    /// As in [`RequestVoteResponse`].
+    /// The sender's data directory, as in [`RequestVoteResponse`].
     pub(crate) data: Option<DataId>,
 }
 

@@ -11,7 +11,7 @@ use crate::storage::record::Term;
 /// The state that a server has only while it campaigns.
 #[derive(Debug, Default)]
 pub(crate) struct Campaign {
-    /// Whether it only asks if it could win an election, without changing its term (Diss. §9.6).
+    /// Whether the server only asks if it could win an election, without changing its term (Diss. §9.6).
     pub(crate) pre_vote: bool,
     /// Whether the old leader requested the election.
     pub(crate) transfer: bool,
@@ -38,14 +38,14 @@ pub(crate) struct Campaigning<'a> {
     pub(crate) campaign: &'a mut Campaign,
 }
 
-/// What a quorum has granted to a server that campaigns.
+/// What a campaigning server has won from a quorum: the pre-vote or the election.
 #[derive(Debug)]
 enum Won {
     PreVote,
     Election(Elected),
 }
 
-/// The proof that a quorum has elected this server, without which it does not lead.
+/// The proof that a quorum has elected this server. A server cannot become the leader without this proof.
 #[derive(Debug)]
 pub(crate) struct Elected {
     handed_over: bool,
@@ -59,7 +59,7 @@ impl Elected {
 }
 
 impl Campaigning<'_> {
-    /// What the votes counted so far have won.
+    /// What the server has won with the votes counted so far; `None` without a quorum.
     fn won(&self) -> Option<Won> {
         let Self { server, campaign } = self;
         if !server.configuration().has_quorum(|id| campaign.granted.contains(&id)) {
@@ -75,8 +75,9 @@ impl Campaigning<'_> {
         is_durable.then_some(Won::Election(Elected { handed_over: campaign.transfer }))
     }
 
-    /// §5.2: counts the vote of another server, if it is from the data directory that the configuration names
-    /// (invariant 10). The sender cannot judge that: a deposed leader may have told it that its new directory counts.
+    /// §5.2: counts the vote of another server, if the vote is from the data directory that the configuration names
+    /// (invariant 10). The sender cannot judge its own directory: a deposed leader may have told the sender that its
+    /// new directory counts.
     fn count_vote(&mut self, from: NodeId, response: &RequestVoteResponse) -> Option<Won> {
         let is_trusted = response.data.is_none_or(|data| self.server.configuration().trusts(from, data));
         if response.granted && is_trusted {
@@ -97,7 +98,7 @@ impl Campaigning<'_> {
         self.won()
     }
 
-    /// Asks the servers that did not answer again.
+    /// Repeats the request for a vote to the servers that did not answer.
     fn on_timeout(&mut self, out: &mut Out) {
         let Self { server, campaign } = self;
         if server.now >= campaign.retry_deadline {
@@ -110,14 +111,14 @@ impl Campaigning<'_> {
 }
 
 impl Server {
-    /// Whether this server heard from a leader recently enough to refuse another one (Diss. §4.2.3). A leader counts as
+    /// Whether this server heard from a leader recently enough to refuse a candidate (Diss. §4.2.3). A leader counts as
     /// hearing from itself: it steps down on its own when a quorum does not respond.
     pub(crate) fn hears_from_leader(&self) -> bool {
         let heard = self.now.since(self.election.last_heard) < self.options.election_timeout_min();
         self.is_leader() || (self.election.leader.is_some() && heard)
     }
 
-    /// Why this server must not lead, if it has got an older copy of its data.
+    /// Why this server must not lead, if it may have restarted with an older copy of its data.
     pub(crate) fn may_have_forgotten(&self) -> Option<&'static str> {
         if self.recovery.is_in_doubt() {
             return Some("no campaign: it may have forgotten what it promised");
@@ -126,7 +127,8 @@ impl Server {
         lacks_entries.then_some("no campaign: it may have forgotten entries that others have had")
     }
 
-    /// A server whose disk has stalled could neither vote for itself nor write as a leader.
+    /// Why this server cannot campaign now: it may have forgotten promises, or its disk has stalled. With a stalled
+    /// disk, a server could neither vote for itself nor write as a leader.
     fn cannot_campaign(&self) -> Option<&'static str> {
         let forgotten = self.may_have_forgotten();
         if forgotten.is_some() {
@@ -151,8 +153,8 @@ impl Server {
         }
     }
 
-    /// A server that was removed gets no more messages, and may not know why. It asks for votes that it cannot use,
-    /// because the answer says whether it was removed.
+    /// Asks for votes that this server cannot use, because the answers say whether it was removed. A removed server
+    /// gets no more messages, and may not know why.
     fn ask_whether_removed(&self, out: &mut Out) {
         let believes = self.configuration().get(self.id).is_some() && self.election.removed.is_none();
         if believes && !self.messages_blocked() {
@@ -218,7 +220,7 @@ impl Raft {
         }
     }
 
-    /// Asks whether it could win an election, before it disturbs others with a higher term (Diss. §9.6).
+    /// Asks whether this server could win an election, before it disturbs others with a higher term (Diss. §9.6).
     fn become_pre_candidate(&mut self, out: &mut Out) {
         self.server.forget_silent_leader();
         // A pre-vote promises nothing, so the server's own one counts immediately.

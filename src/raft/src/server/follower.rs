@@ -69,9 +69,9 @@ impl Server {
         Some((AppendOutcome::Matched(self.acknowledged(last_new)), self.log.lsn_at(last_new)))
     }
 
-    /// What to acknowledge of the entries up to `matched`. A leader can read its log faster than a follower executes it,
-    /// and what waits for the state machine is in memory. So a follower that is too far behind acknowledges only what it
-    /// has executed, which closes the leader's window.
+    /// The index to acknowledge when the log matches up to `matched`. A leader can read its log faster than a follower
+    /// executes it, and what waits for the state machine is in memory. So a follower that is too far behind
+    /// acknowledges only what it has executed, which closes the leader's window.
     fn acknowledged(&self, matched: Index) -> Index {
         let is_behind =
             self.log.bytes_between(self.applied, self.commit_index) > self.options.max_log_bytes / 2;
@@ -79,7 +79,8 @@ impl Server {
         if is_behind { matched.min(self.applied) } else { matched }
     }
 
-    /// A committed entry is never replaced (State Machine Safety, §5.4.3); a peer that requests this is faulty.
+    /// Whether the entries contradict a committed entry. A committed entry is never replaced (State Machine Safety,
+    /// §5.4.3); a peer that requests a replacement is faulty.
     fn contradicts_committed(&self, entries: &[Entry]) -> bool {
         entries
             .iter()

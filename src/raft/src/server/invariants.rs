@@ -12,7 +12,7 @@ use super::{Out, Raft, RoleState, Server};
 use crate::message::{AppendOutcome, Body, InstallOutcome, Message};
 use crate::storage::record::{Record, Term};
 
-/// What the invariants compare with the state after an input.
+/// The server's state before an input, which the invariants compare with the state afterwards.
 #[derive(Debug)]
 pub(crate) struct Before {
     term: Term,
@@ -21,9 +21,11 @@ pub(crate) struct Before {
     configuration: Arc<Configuration>,
     /// The record of the entry at the commit index.
     commit_lsn: Lsn,
-    /// The numbers of records, messages and committed slots that were in the output.
+    /// The number of records that were in the output before the input.
     records: usize,
+    /// The number of messages that were in the output before the input.
     messages: usize,
+    /// The number of committed slots that were in the output before the input.
     committed: usize,
 }
 
@@ -63,7 +65,8 @@ impl Raft {
         self.server.log.assert_invariants();
     }
 
-    /// The leader's own entries count once they are durable, like those of its followers.
+    /// Asserts that a quorum holds what the leader commits. The leader's own entries count once they are durable, like
+    /// those of its followers.
     fn invariant_1_a_quorum_holds_what_a_leader_commits(&self, before: &Before) {
         let RoleState::Leader(leader) = &self.state else { return };
         let server = &self.server;
@@ -150,7 +153,8 @@ impl Server {
         assert!(self.commit_index >= before.commit_index, "invariant 4: the commit index never goes back");
     }
 
-    /// The record of an entry changes if the entry is replaced, or one before it.
+    /// Asserts that no committed entry was replaced. An entry gets another record if that entry or an earlier entry is
+    /// replaced.
     fn invariant_5_committed_entries_are_kept(&self, before: &Before) {
         let base = self.log.base_index();
         assert!(

@@ -26,9 +26,9 @@ pub(crate) struct Leader {
     pub(crate) heartbeat_deadline: Time,
     /// The newest round of read confirmation.
     pub(crate) round: u64,
-    /// The read point that this round confirms, and the requests that wait for it.
+    /// The read point that the current round confirms, and the requests that wait for it.
     pub(crate) confirming: Option<(Index, Vec<ReadRequest>)>,
-    /// The requests that wait for the next round.
+    /// The read requests that wait for the next round of read confirmation.
     pub(crate) reads: Vec<ReadRequest>,
     pub(crate) transfer: Option<Transfer>,
     /// The commands of the uncommitted entries: a repeated proposal is not appended again.
@@ -115,7 +115,7 @@ impl Leading<'_> {
     }
 
     /// Starts the term with a no-op (§5.3, Diss. §6.4). The first leader of a cluster appends the configuration
-    /// instead, for those that join later.
+    /// instead, for servers that join later.
     fn start_term(&mut self, handed_over: bool, out: &mut Out) {
         let configuration = self.server.configuration();
         if configuration.index == Index::ZERO {
@@ -155,7 +155,7 @@ impl Leading<'_> {
         Ok(())
     }
 
-    /// All servers that get the log: the members, and for a while those that have just left.
+    /// All servers that get the log: the members, and for a while the servers that have just left.
     pub(crate) fn followers(&self) -> Vec<NodeId> {
         self.leader.peers.keys().copied().collect()
     }

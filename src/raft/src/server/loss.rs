@@ -1,9 +1,10 @@
 //! Notices that committed entries were lost, which takes a fault outside the fault model.
 //!
-//! If a server forgets what it has acknowledged and nobody notices it, a leader can be elected that lacks committed
-//! entries. It then replaces them on the servers that still have them. These cannot undo that election, but they must
-//! not keep silent. The check needs no log, only a [`CommitPoint`]: by leader completeness (§5.4.3), the log of every
-//! leader from its term on goes through it, and terms never decrease along a log.
+//! If a server forgets what it has acknowledged and nobody notices, a leader can be elected that lacks committed
+//! entries. That leader then replaces the entries on the servers that still have them. Those servers cannot undo that
+//! election, but they must not keep silent. The check needs no log, only a [`CommitPoint`]: by leader completeness
+//! (§5.4.3), the log of every leader from the commit point's term on goes through that point, and terms never decrease
+//! along a log.
 //!
 //! Left out: a leader's snapshot that ends after the commit point says nothing about the entries in it.
 
@@ -23,7 +24,7 @@ impl Server {
         }
     }
 
-    /// The leader of the current term has an entry of `term` at `index`. Reports if that rules out a committed one.
+    /// Reports a loss if the current leader's entry of `term` at `index` rules out a committed entry.
     pub(crate) fn check_for_loss(&mut self, index: Index, term: Term, out: &mut Out) {
         let Some(point) = self.commit_point.filter(|point| point.epoch <= self.term) else { return };
         let fits = match index.cmp(&point.index) {

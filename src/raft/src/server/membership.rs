@@ -2,8 +2,8 @@
 //!
 //! A server uses the newest configuration in its log, whether or not it is committed. If the entry is replaced, the
 //! configuration before it applies again. [`Configuration`] decides what the next step of a change is. This module
-//! decides when the leader may take it: when the configuration before it is committed, and an entry of the leader's own
-//! term, too (erratum to §4.1, 2015).
+//! decides when the leader may take the step: when the previous configuration and an entry of the leader's own term are
+//! both committed (erratum to §4.1, 2015).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ use crate::storage::record::{Entry, Payload};
 /// The configurations in the log.
 #[derive(Debug)]
 pub(crate) struct Configurations {
-    /// In order of their indices. The first one applies at the log's base or at the snapshot, or was there from the start.
+    /// The configurations, in order of their indices. The first configuration applies at the log's base or at the
+    /// snapshot, or was there from the start.
     history: VecDeque<Arc<Configuration>>,
 }
 
@@ -29,25 +30,26 @@ impl Configurations {
         Self { history: VecDeque::from([Arc::new(first)]) }
     }
 
-    /// The newest one, which applies.
+    /// The newest configuration, which is the one in effect.
     pub(crate) fn latest(&self) -> &Arc<Configuration> {
         self.history.back().expect("there is always one")
     }
 
-    /// The newest one up to `index`.
+    /// The newest configuration up to `index`.
     pub(crate) fn at(&self, index: Index) -> &Arc<Configuration> {
         let later = self.history.iter().rev().skip_while(|one| one.index > index);
         later.chain(self.history.front()).next().expect("there is always one")
     }
 
-    /// The newest one that is known to be committed. A leader appends one only when the one before it is, so this holds
-    /// for the second newest even after a restart, when `commit_index` may be that of the snapshot.
+    /// The newest configuration that is known to be committed. A leader appends a configuration only when the previous
+    /// configuration is committed. So the second newest is known to be committed even after a restart, when
+    /// `commit_index` may be only the snapshot's index.
     pub(crate) fn decided(&self, commit_index: Index) -> &Arc<Configuration> {
         let second_newest = self.history.iter().rev().nth(1).map_or(Index::ZERO, |one| one.index);
         self.at(commit_index.max(second_newest))
     }
 
-    /// The newest one up to `index`, and all later ones.
+    /// The newest configuration up to `index`, and all later configurations.
     fn since(&self, index: Index) -> impl Iterator<Item = &Arc<Configuration>> {
         let first = self.at(index).index;
         self.history.iter().filter(move |one| one.index >= first)
@@ -65,7 +67,7 @@ impl Configurations {
         self.history.push_back(configuration);
     }
 
-    /// The entries from `index` on were removed.
+    /// Forgets the configurations from `index` on, because their entries were removed.
     pub(crate) fn truncate_from(&mut self, index: Index) {
         while self.history.len() > 1 && self.latest().index >= index {
             probe!("a configuration is truncated");
@@ -73,14 +75,14 @@ impl Configurations {
         }
     }
 
-    /// The log now begins after `base`.
+    /// Forgets the configurations that are no longer needed now that the log begins after `base`.
     pub(crate) fn compact_to(&mut self, base: Index) {
         while self.history.get(1).is_some_and(|second| second.index <= base) {
             self.history.pop_front();
         }
     }
 
-    /// An installed snapshot contains this configuration. Those after `index`, the snapshot's own, stay.
+    /// Adopts the configuration of a snapshot that was installed at `index`. Configurations after `index` stay.
     pub(crate) fn install(&mut self, configuration: &Configuration, index: Index) {
         self.history.retain(|later| later.index > index);
         self.history.push_front(Arc::new(configuration.clone()));
@@ -99,8 +101,8 @@ impl Server {
         self.configurations.since(self.commit_index).any(|one| one.trusts(self.id, self.data))
     }
 
-    /// Whether this server may still be needed as a leader. That includes one that removes itself: until this is
-    /// committed, it may be the only one whose log is up to date (Diss. §4.2.2).
+    /// Whether this server may still be needed as a leader. That includes a server that removes itself: until the
+    /// removal is committed, it may be the only server whose log is up to date (Diss. §4.2.2).
     pub(crate) fn may_lead(&self) -> bool {
         let votes = |one: &Arc<Configuration>| one.is_voter(self.id) && one.trusts(self.id, self.data);
         self.configurations.since(self.commit_index).any(votes)
@@ -111,13 +113,13 @@ impl Server {
         self.configuration().is_voter(self.id) && self.configuration().trusts(self.id, self.data)
     }
 
-    /// Whether another server counts. One that was not heard in this term has confirmed nothing yet, so it counts only
-    /// as reachable.
+    /// Whether another server counts towards quorums, judging by its data directory. A server that was not heard in
+    /// this term has confirmed nothing yet, so it counts only as reachable.
     pub(crate) fn counts(&self, id: NodeId, peer: &Progress) -> bool {
         peer.data.is_none_or(|data| self.configuration().trusts(id, data))
     }
 
-    /// Whether a server was removed, as far as this one knows for certain.
+    /// The index of the newest committed configuration, if that configuration shows that server `id` was removed.
     pub(crate) fn has_removed(&self, id: NodeId) -> Option<Index> {
         let committed = self.configurations.at(self.commit_index);
         let removed = committed.index > Index::ZERO && committed.index <= self.commit_index;
@@ -145,7 +147,7 @@ impl Leading<'_> {
         Ok(planned.next(|id| self.observe(id)).unwrap_or(planned))
     }
 
-    /// Takes the next step of a change, if there is one and it may be taken now.
+    /// Takes the next step of a membership change, if a step is left and may be taken now.
     pub(crate) fn advance_configuration(&mut self, out: &mut Out) {
         let server = &*self.server;
         let now = server.configuration();
@@ -167,15 +169,15 @@ impl Leading<'_> {
         }
     }
 
-    /// Whether a server has responded to this leader recently, with the data that the configuration names. If it was
-    /// not heard in this term, it may have lost its data, and a quorum that needs it would never agree.
+    /// Whether a server has responded to this leader recently, with the data that the configuration names. A server
+    /// that was not heard in this term may have lost its data, and a quorum that needs it would never agree.
     fn responds(&self, id: NodeId) -> bool {
         let trusted = |data| self.server.configuration().trusts(id, data);
         let responds = |peer: &Progress| self.server.is_active(peer) && peer.data.is_some_and(trusted);
         id == self.server.id || self.leader.peers.get(&id).is_some_and(responds)
     }
 
-    /// What this server knows about another one, or about itself.
+    /// What this server knows about another server, or about itself.
     fn observe(&self, id: NodeId) -> Observed {
         if id == self.server.id {
             return Observed { data: Some(self.server.data), caught_up: true };
@@ -212,7 +214,7 @@ impl Leading<'_> {
         }
     }
 
-    /// Members that have left get no more entries once that is committed and they were told.
+    /// Stops sending entries to removed members, once their removal is committed and they have been told.
     pub(crate) fn forget_removed_peers(&mut self) {
         let configuration = self.server.configurations.latest();
         if configuration.index <= self.server.commit_index {
@@ -232,7 +234,7 @@ impl Leading<'_> {
 }
 
 impl Raft {
-    /// Another server reports that this one was removed at `index`.
+    /// Handles another server's report that this server was removed at `index`.
     pub(crate) fn on_removed(&mut self, from: NodeId, index: Index, out: &mut Out) {
         let server = &mut self.server;
         if index > server.configuration().index && server.election.removed.is_none() {

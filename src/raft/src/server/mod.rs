@@ -67,7 +67,7 @@ pub(crate) enum RoleState {
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) id: NodeId,
-    /// Its data directory, which holds its promises.
+    /// The id of the server's data directory, which holds its promises.
     pub(crate) data: DataId,
     pub(crate) configurations: Configurations,
     pub(crate) options: Options,
@@ -81,7 +81,7 @@ pub(crate) struct Server {
     /// The commit index that a restart would find on disk.
     pub(crate) recorded_commit: Index,
     pub(crate) applied: Index,
-    /// The newest one of this incarnation, or of earlier ones.
+    /// The newest commit point known to this incarnation or to an earlier incarnation.
     pub(crate) commit_point: Option<CommitPoint>,
     pub(crate) lost: Option<LostCommit>,
 
@@ -94,7 +94,7 @@ pub(crate) struct Server {
 /// Whom the server has voted for and follows, and when it campaigns itself.
 #[derive(Debug)]
 pub(crate) struct Election {
-    /// Its vote in the current term.
+    /// The server's vote in the current term.
     pub(crate) voted_for: Option<NodeId>,
     /// The leader of the current term, if known.
     pub(crate) leader: Option<NodeId>,
@@ -103,9 +103,9 @@ pub(crate) struct Election {
     pub(crate) deadline: Time,
     /// The index at which this server was removed, if another server has said so.
     pub(crate) removed: Option<Index>,
-    /// Recovery had to assume a term, whose record must be written.
+    /// Whether recovery had to assume a term whose record is still to be written.
     pub(crate) term_pending: bool,
-    /// For random timeouts.
+    /// The random number generator for timeouts.
     pub(crate) rng: ChaCha8Rng,
 }
 
@@ -114,7 +114,7 @@ pub(crate) struct Election {
 pub(crate) struct Clients {
     pub(crate) proposals: Proposals,
     pub(crate) reads: Reads,
-    /// How long each may take.
+    /// How long each request may take.
     pub(crate) timeout: Duration,
     /// When to resend requests that the leader did not answer.
     pub(crate) retry_deadline: Time,
@@ -123,17 +123,17 @@ pub(crate) struct Clients {
 /// The snapshots that this server takes and receives.
 #[derive(Debug)]
 pub(crate) struct Snapshots {
-    /// The newest durable one.
+    /// The newest durable snapshot.
     pub(crate) newest: Option<SnapshotMeta>,
     pub(crate) size: SnapshotSize,
-    /// The entries up to this one are removed as soon as no follower needs them.
+    /// The entries up to this index are removed as soon as no follower needs them.
     pub(crate) compact_to: Index,
     /// The checkpoint that was requested and is not durable yet.
     pub(crate) requested: Option<Index>,
     pub(crate) receiving: Option<IncomingSnapshot>,
-    /// Recovery discarded the log, and the reset must be written to disk before the next entry.
+    /// Whether recovery discarded the log, so that the reset must be written to disk before the next entry.
     pub(crate) reset_pending: bool,
-    /// Whether the log on disk has not been told since the start which records it may drop.
+    /// Whether the log on disk still has to be told, for the first time since the start, which records it may drop.
     pub(crate) retention_pending: bool,
 }
 
@@ -191,7 +191,7 @@ impl Raft {
         self.server.log.last_index()
     }
 
-    /// The term of the entry at `index`; also known for the one before the first.
+    /// The term of the entry at `index`; also known for the index just before the first entry.
     pub(crate) fn term_at(&self, index: Index) -> Option<Term> {
         self.server.log.term_at(index)
     }
@@ -230,8 +230,8 @@ impl Server {
         }
     }
 
-    /// Sends a message that promises the records up to `promise`. Drops it if messages are blocked, because they would
-    /// pile up while they wait for the disk.
+    /// Sends a message that promises the records up to `promise`. Drops the message if messages are blocked, because
+    /// they would pile up while they wait for the disk.
     pub(crate) fn send(&self, to: NodeId, body: Body, promise: Lsn, out: &mut Out) {
         if !self.messages_blocked() {
             out.messages.push(self.outgoing(to, body, promise));
@@ -274,8 +274,9 @@ impl Server {
         self.draw_election_timeout(1);
     }
 
-    /// The same after a message from the leader. Clients wait for this timeout if the leader fails, so it is drawn from
-    /// the first third of the range. Should that split the vote, the next ones use all of it.
+    /// Restarts the election timer after a message from the leader. Clients wait for this timeout if the leader fails,
+    /// so the timeout is drawn from the first third of the range. If the vote then splits, later timeouts use the whole
+    /// range.
     pub(crate) fn await_leader(&mut self) {
         self.draw_election_timeout(3);
     }
@@ -301,7 +302,7 @@ pub(crate) fn ignore(out: &mut Out, from: NodeId, message: &Message, why: &'stat
     ignore_kind(out, from, message.kind(), why);
 }
 
-/// Like [`ignore`], for handlers that no longer have the whole message.
+/// Traces that a message is ignored, like [`ignore`], for handlers that no longer have the whole message.
 pub(crate) fn ignore_kind(out: &mut Out, from: NodeId, kind: &'static str, why: &'static str) {
     out.trace.push(TraceEvent::Ignored { from, kind, why });
 }

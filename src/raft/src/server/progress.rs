@@ -12,41 +12,41 @@ use crate::options::Options;
 pub(crate) struct Progress {
     /// The follower's data directory; `None` until it responds.
     pub(crate) data: Option<DataId>,
-    /// How far it has caught up, if it does not vote yet.
+    /// How far the follower has caught up, if it does not vote yet.
     pub(crate) catch_up: CatchUp,
     /// The highest index that is durable on the follower.
     pub(crate) match_index: Index,
     /// The next entry to send.
     pub(crate) next_index: Index,
     pub(crate) mode: Mode,
-    /// The follower's disk is full: it gets entries only with heartbeats.
+    /// Whether the follower's disk is full. The follower then gets entries only with heartbeats.
     pub(crate) full: bool,
-    /// Whether entries are being read from disk for it.
+    /// Whether entries are being read from disk for the follower.
     pub(crate) is_reading: bool,
-    /// Whether it was sent a snapshot in this term.
+    /// Whether the follower was sent a snapshot in this term.
     pub(crate) has_needed_snapshot: bool,
     /// The last index and the size in bytes of each unanswered message with entries.
     inflight: VecDeque<(Index, usize)>,
     inflight_bytes: usize,
-    /// When it last responded to any message.
+    /// When the follower last responded to any message.
     pub(crate) last_heard: Time,
-    /// The highest round that it confirmed.
+    /// The highest round of read confirmation that the follower confirmed.
     pub(crate) round: u64,
-    /// The highest commit index that was sent to it.
+    /// The highest commit index that was sent to the follower.
     pub(crate) commit_sent: Index,
 }
 
 /// How entries are sent to a follower.
 #[derive(Debug)]
 pub(crate) enum Mode {
-    /// One message at a time, until the position where the logs match is known.
+    /// The leader sends one message at a time, until the position where the logs match is known.
     Probe {
-        /// Whether that message is in flight.
+        /// Whether the probing message is in flight.
         waiting: bool,
     },
-    /// Messages in a row, without waiting for responses.
+    /// The leader sends messages in a row, without waiting for responses.
     Replicate,
-    /// The entries that it needs are gone, so it gets the snapshot.
+    /// The entries that the follower needs are gone, so the leader sends the snapshot.
     Snapshot(Sending),
 }
 
@@ -54,9 +54,9 @@ pub(crate) enum Mode {
 #[derive(Debug)]
 pub(crate) struct Sending {
     pub(crate) meta: SnapshotMeta,
-    /// The follower has stored all pieces below this one.
+    /// The number of the first piece that the follower has not confirmed as stored.
     pub(crate) next: u32,
-    /// All pieces below this one were requested from the engine.
+    /// The number of the first piece that was not yet requested from the engine.
     pub(crate) asked: u32,
     /// How many requested pieces have not been read yet.
     pub(crate) reading: u32,
@@ -98,8 +98,8 @@ impl Progress {
         }
     }
 
-    /// The maximum number of entries in a message. A follower whose disk was full gets a single one, to find out whether
-    /// it has space again.
+    /// The maximum number of entries in a message. A follower whose disk was full gets a single entry, to find out
+    /// whether it has space again.
     pub(crate) fn most_entries(&self, options: &Options) -> usize {
         if self.full { 1 } else { options.max_append_entries }
     }
@@ -177,13 +177,13 @@ impl Progress {
     }
 }
 
-/// How far a new member has caught up (Diss. §4.2.1). The leader replicates its log in rounds: each one ends when the
+/// How far a new member has caught up (Diss. §4.2.1). The leader replicates its log in rounds: each round ends when the
 /// member has everything that was in the log when the round began.
 #[derive(Debug, Default)]
 pub(crate) struct CatchUp {
-    /// The index at which the current round ends, and when it began.
+    /// The index at which the current round of catching up ends, and when the round began.
     round: Option<(Index, Time)>,
-    /// Whether the last round was short enough for the member not to delay the others.
+    /// Whether the last round of catching up was short enough for the member not to delay the others.
     pub(crate) done: bool,
 }
 

@@ -1,11 +1,11 @@
 //! Clients' proposals on their way into the leader's log.
 //!
-//! Every server keeps the proposals of its own clients until they are committed or time out. It passes them to the
-//! leader, and does so again after a leader change or when there is no answer for a while. That is safe, because an id
-//! is executed only once, however often it is in the log. Only the answer "never executed" needs care. It is given only
-//! when the proposal cannot be in any log. Either it never left this server and never entered its log, or it was
-//! forwarded once, and the leader that received it refused it. To make sure of the second case, a leader accepts each
-//! [`Forward`] at most once.
+//! Every server keeps the proposals of its own clients until they are committed or time out. The server passes the
+//! proposals to the leader, and does so again after a leader change or when there is no answer for a while. That is
+//! safe, because an id is executed only once, however often it is in the log. Only the answer "never executed" needs
+//! care. That answer is given only when the proposal cannot be in any log. Either the proposal never left this server
+//! and never entered its log, or it was forwarded once, and the leader that received it refused it. To make sure of the
+//! second case, a leader accepts each [`Forward`] at most once.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -23,7 +23,7 @@ use crate::storage::record::{Payload, proposal_size};
 #[derive(Debug)]
 pub(crate) struct Proposals {
     waiting: BTreeMap<RequestId, Waiting>,
-    /// In order of arrival. Answered proposals are removed when they reach the front.
+    /// The deadline of each proposal, in order of arrival. Answered proposals are removed when they reach the front.
     deadlines: VecDeque<(Time, RequestId)>,
     bytes: usize,
     attempt: Attempt,
@@ -32,10 +32,11 @@ pub(crate) struct Proposals {
 #[derive(Debug)]
 struct Waiting {
     proposal: Proposal,
-    /// How many times it was forwarded, and when it was last forwarded.
+    /// How many times the proposal was forwarded.
     forwards: u32,
+    /// When the proposal was last forwarded.
     forwarded_at: Time,
-    /// Whether it was ever in this server's own log.
+    /// Whether the proposal was ever in this server's own log.
     logged: bool,
 }
 
@@ -90,7 +91,7 @@ impl Raft {
 
 /// Appending.
 impl Leading<'_> {
-    /// Appends proposals of this server's clients. During a leadership transfer, they wait for its outcome.
+    /// Appends proposals of this server's clients. During a leadership transfer, the proposals wait for its outcome.
     fn append_own(&mut self, ids: &[RequestId], out: &mut Out) {
         if ids.is_empty() || self.leader.transfer.is_some() {
             return;
@@ -152,7 +153,8 @@ impl Leading<'_> {
         self.broadcast_append_entries(out);
     }
 
-    /// Takes up all waiting requests of this server's clients: its term begins, or it accepts proposals again.
+    /// Takes up all waiting requests of this server's clients. Called when the leader's term begins, or when the leader
+    /// accepts proposals again.
     pub(crate) fn append_all(&mut self, out: &mut Out) {
         self.append_own(&self.server.clients.proposals.ids(), out);
         self.server.clients.reads.forget_attempts();
@@ -206,7 +208,7 @@ impl Server {
     }
 
     /// Forwards proposals of this server's clients to the leader, if it is known. If messages are blocked, the retry
-    /// timer forwards them once the disk responds.
+    /// timer forwards the proposals once the disk responds.
     fn forward(&mut self, ids: &[RequestId], out: &mut Out) {
         let Some(leader) = self.election.leader.filter(|_| !self.messages_blocked()) else { return };
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -247,7 +249,7 @@ impl Server {
         }
     }
 
-    /// Passes all waiting requests of this server's clients to the leader, because there is a new one.
+    /// Passes all waiting requests of this server's clients to the leader, because there is a new leader.
     pub(crate) fn forward_all(&mut self, out: &mut Out) {
         self.forward(&self.clients.proposals.ids(), out);
         self.clients.reads.forget_attempts();

@@ -27,7 +27,7 @@ pub(crate) struct Reads {
 struct ReadGroup {
     ids: Vec<ReadId>,
     deadline: Time,
-    /// The current attempt to get a read point for them, and when it was made.
+    /// The current attempt to get a read point for this group of reads, and when the attempt was made.
     asked: Option<(Attempt, Time)>,
 }
 
@@ -120,7 +120,8 @@ impl Leading<'_> {
         self.join_round(ReadRequest { node: from, attempt }, out);
     }
 
-    /// Requests a read point for the reads of this server's own clients. They wait for the next round like all others.
+    /// Requests a read point for the reads of this server's own clients. These reads wait for the next round like all
+    /// other reads.
     pub(crate) fn request_own_reads(&mut self, out: &mut Out) {
         if let Some(attempt) = self.server.new_read_attempt() {
             self.join_round(ReadRequest { node: self.server.id, attempt }, out);
@@ -182,7 +183,7 @@ impl Server {
         }
     }
 
-    /// Starts a new attempt for all reads that have none, unless its messages would be blocked.
+    /// Starts a new attempt for all reads that have none, unless the server's messages would be blocked.
     fn new_read_attempt(&mut self) -> Option<Attempt> {
         if self.messages_blocked() { None } else { self.clients.reads.new_attempt(self.now) }
     }

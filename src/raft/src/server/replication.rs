@@ -20,8 +20,8 @@ impl Leading<'_> {
         }
     }
 
-    /// Sends `to` its missing entries, as far as its window allows. They do not wait for this server's own disk (Diss.
-    /// §10.2.1): sending an entry does not promise it.
+    /// Sends `to` its missing entries, as far as its window allows. The entries do not wait for this server's own disk
+    /// (Diss. §10.2.1): sending an entry does not promise it.
     pub(crate) fn send_append_entries(&mut self, to: NodeId, out: &mut Out) {
         loop {
             let Some(peer) = self.leader.peers.get(&to) else { return };
@@ -58,8 +58,8 @@ impl Leading<'_> {
         true
     }
 
-    /// Sends a follower the entries that were read for it, if it still needs them. If none could be read, its next
-    /// response leads to another attempt.
+    /// Sends a follower the entries that were read for it, if it still needs them. If no entry could be read, the
+    /// follower's next response leads to another attempt.
     pub(crate) fn on_records(&mut self, ReadRecords { peer: to, records }: ReadRecords, out: &mut Out) {
         let Server { log, options, .. } = &*self.server;
         let Some(peer) = self.leader.peers.get_mut(&to) else { return };
@@ -95,7 +95,7 @@ impl Leading<'_> {
     }
 
     /// Sends `to` a message without entries: a heartbeat, a round of read confirmation, or (without `reply`) a notice
-    /// of a higher commit index. The commit index that it carries does not exceed the entry that it asks the follower
+    /// of a higher commit index. The commit index in the message does not exceed the entry that the follower is asked
     /// to match.
     pub(crate) fn send_empty(&mut self, to: NodeId, reply: bool, out: &mut Out) {
         let (server, round) = (&*self.server, self.leader.round);
@@ -108,7 +108,7 @@ impl Leading<'_> {
         out.messages.push(server.outgoing(to, Body::AppendEntries(append), Lsn::ZERO));
     }
 
-    /// Sends `to` the commit index, if it has entries that it does not know to be committed.
+    /// Sends `to` the commit index, if that follower has entries that it does not know to be committed.
     fn send_commit(&mut self, to: NodeId, out: &mut Out) {
         let Some(peer) = self.leader.peers.get(&to) else { return };
         let news = self.server.commit_index.min(peer.next_index.prev()) > peer.commit_sent;
@@ -210,7 +210,7 @@ impl Leading<'_> {
         }
     }
 
-    /// Notifies the followers immediately, because their clients are waiting, too.
+    /// Notifies the followers of a new commit index immediately, because their clients are waiting, too.
     fn broadcast_commit(&mut self, out: &mut Out) {
         for to in self.followers() {
             self.send_append_entries(to, out);
@@ -218,8 +218,9 @@ impl Leading<'_> {
         }
     }
 
-    /// §5.3 (end), with the follower's hint: the last position that could match is the leader's last entry whose term
-    /// is not above the hint's. Each exchange skips at least one whole term on one side.
+    /// Moves a follower's next index back after a conflict, using the follower's hint (§5.3, end). The last position
+    /// that could match is the leader's last entry whose term is not above the hint's. Each exchange skips at least one
+    /// whole term on one side.
     fn back_off(&mut self, from: NodeId, prev_index: Index, hint: (Index, Term), out: &mut Out) {
         let log = &self.server.log;
         let Some(peer) = self.leader.peers.get_mut(&from) else { return };

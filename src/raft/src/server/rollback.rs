@@ -38,35 +38,35 @@ use crate::storage::record::Term;
 /// What a server knows about incarnations of servers, and about promises that it may have forgotten.
 #[derive(Debug)]
 pub(crate) struct RecoveryState {
-    /// The newest incarnation of each server that this one has heard of.
+    /// The newest incarnation of each server that this server has heard of.
     pub(crate) crash_vector: CrashVector,
-    /// This incarnation.
+    /// This server's current incarnation.
     incarnation: u64,
-    /// When to ask the others again. `None` if the server knows enough.
+    /// When to ask the other servers again about forgotten promises. `None` if the server knows enough.
     asks_at: Option<Time>,
     answers: BTreeMap<NodeId, RecoveryReport>,
-    /// The server may have voted in the terms up to this one.
+    /// The last term in which the server may have voted and forgotten the vote.
     last_forgotten: Term,
 }
 
-/// What another server has answered.
+/// Another server's answer to this server's recovery request.
 #[derive(Debug)]
 struct RecoveryReport {
     term: Term,
-    /// The term and the index of the last entry that a candidate must have. Later messages may lower it.
+    /// The term and the index of the last entry that a candidate must have. Later messages may lower this position.
     last: (Term, Index),
     response: RecoveryResponse,
 }
 
 impl RecoveryReport {
-    /// Whether it is from the data directory that holds the promises of member `id`.
+    /// Whether the answer is from the data directory that holds the promises of member `id`.
     fn counts(&self, id: NodeId, members: &Configuration) -> bool {
         self.response.data.is_none_or(|data| members.trusts(id, data))
     }
 }
 
 impl RecoveryState {
-    /// At the start of an incarnation. `crash_vector` are those on disk.
+    /// The state at the start of an incarnation. `crash_vector` holds the incarnations that were found on disk.
     pub(crate) fn new(setup: &Setup<Options>, mut crash_vector: CrashVector) -> Self {
         let is_strict = setup.options.rollback_protection == RollbackProtection::Strict;
         if is_strict || !crash_vector.is_empty() {
@@ -86,7 +86,7 @@ impl RecoveryState {
         self.asks_at.is_some()
     }
 
-    /// When to ask the others again.
+    /// When to ask the other servers again about forgotten promises.
     pub(crate) const fn deadline(&self) -> Option<Time> {
         self.asks_at
     }
@@ -101,7 +101,8 @@ impl RecoveryState {
         term <= self.last_forgotten
     }
 
-    /// Another server asks for a vote. If a later leader has replaced entries at its end, they were not committed.
+    /// Notes where the log of a server that asks for a vote ends. If a later leader has replaced entries at the end of
+    /// that log, the entries were not committed.
     pub(crate) fn on_log(&mut self, id: NodeId, term: Term, last: (Term, Index)) {
         if let Some(answer) = self.answers.get_mut(&id)
             && term > answer.term
@@ -112,8 +113,8 @@ impl RecoveryState {
 }
 
 impl Server {
-    /// The newest configuration in the most up-to-date log that this server has heard of. After a restart, it may have
-    /// to ask members that it does not know yet.
+    /// The newest configuration in the most up-to-date log that this server has heard of. After a restart, the server
+    /// may have to ask members that it does not know yet.
     pub(crate) fn newest_members(&self) -> &Arc<Configuration> {
         let own = (self.log.last_term(), self.log.last_index());
         let best = self.recovery.answers.values().max_by_key(|answer| answer.last);
@@ -127,7 +128,7 @@ impl Server {
         (self.log.term_at(index).unwrap_or_default(), index)
     }
 
-    /// Whether every quorum to which this server may have belonged includes one that has answered.
+    /// Whether every quorum to which this server may have belonged includes a server that has answered.
     fn knows_enough(&self) -> bool {
         let members = self.newest_members();
         let has_answered =
@@ -135,9 +136,10 @@ impl Server {
         members.quorums_include(self.id, has_answered)
     }
 
-    /// Of the log of a server that does not vote, or does not know that it does, a candidate needs only the committed
-    /// entries. To insist on the others would prevent every election, because that server cannot lead. An entry that it
-    /// helped to commit without knowing was committed by joint consensus, so the outgoing voters have it, too.
+    /// Reduces the answer of each server that does not vote, or does not know that it votes, to its committed entries.
+    /// Requiring the other entries of a candidate would prevent every election, because such a server cannot lead. An
+    /// entry that such a server unknowingly helped to commit was committed by joint consensus, so the outgoing voters
+    /// have the entry, too.
     fn discount_answers_of_non_voters(&mut self) {
         let members = Arc::clone(self.newest_members());
         for (id, answer) in &mut self.recovery.answers {
@@ -148,8 +150,8 @@ impl Server {
         }
     }
 
-    /// The servers to ask. Those who have answered are among them: a later leader may give them a better log, which
-    /// no longer names members that are gone.
+    /// The servers to ask about forgotten promises. Servers that have answered are included: a later leader may give
+    /// them a better log, which no longer names members that are gone.
     fn servers_to_ask(&self) -> BTreeSet<NodeId> {
         let members = self.configuration().ids().chain(self.newest_members().ids());
         members.chain(self.recovery.answers.keys().copied()).filter(|id| *id != self.id).collect()
@@ -162,20 +164,21 @@ impl Server {
         }
     }
 
-    /// Asks a server that this one does not know as a member. All those that it knows may have been replaced.
+    /// Sends a recovery request to a server that is not a known member, because all known members may have been
+    /// replaced.
     pub(crate) fn ask_unknown(&self, id: NodeId, out: &mut Out) {
         if !self.servers_to_ask().contains(&id) {
             self.send(id, Body::Recovery(self.recovery.incarnation), Lsn::ZERO, out);
         }
     }
 
-    /// Whether this server promises nothing before another one has told it what it may have forgotten.
+    /// Whether this server promises nothing before another server has told it what it may have forgotten.
     pub(crate) fn asks_others(&self) -> bool {
         self.recovery.is_in_doubt() && !self.knows_enough()
     }
 
-    /// Asks again those who had more entries than this server has. They may have got an older copy themselves since. If
-    /// these entries were never committed, nobody has them any longer, and nobody could be elected.
+    /// Asks again the servers that had more entries than this server has. Those servers may have been rolled back
+    /// themselves since. If the entries were never committed, nobody has them any longer, and nobody could be elected.
     pub(crate) fn ask_about_missing_entries(&self, out: &mut Out) {
         if self.recovery.is_in_doubt() || self.messages_blocked() {
             return;
@@ -200,7 +203,7 @@ impl Server {
 }
 
 impl Raft {
-    /// Asks the others again if that is due.
+    /// Repeats the recovery request to the other servers, if a repeat is due.
     pub(crate) fn on_doubt_timeout(&mut self, out: &mut Out) {
         if self.server.recovery.deadline().is_some_and(|deadline| self.server.now >= deadline) {
             self.server.ask_others(out);
@@ -208,7 +211,7 @@ impl Raft {
         }
     }
 
-    /// Another server has restarted, and asks what this one knows.
+    /// Handles the recovery request of another server that has restarted.
     pub(crate) fn on_recovery(&mut self, from: NodeId, incarnation: u64, out: &mut Out) {
         const KIND: &str = "Recovery";
         if incarnation < self.server.recovery.crash_vector.incarnation_of(from) {
@@ -233,7 +236,7 @@ impl Raft {
         server.send(from, Body::RecoveryResponse(response), log.lsn_at(log.last_index()), out);
     }
 
-    /// Another server says what it knows.
+    /// Handles another server's answer to this server's recovery request.
     pub(crate) fn on_recovery_response(
         &mut self,
         from: NodeId,
@@ -273,9 +276,9 @@ impl Raft {
         server.note("knows again what it may have promised", out);
     }
 
-    /// Notes the incarnations in a message that counts. Returns whether it does: not if it is from an earlier
-    /// incarnation of its sender, or a vote for an earlier incarnation of this server. A sender without strict
-    /// protection may have heard of no incarnations at all.
+    /// Notes the incarnations in a message that could count towards a quorum, and returns whether the message counts. A
+    /// message does not count if it is from an earlier incarnation of its sender, or is a vote for an earlier
+    /// incarnation of this server. A sender without strict protection may have heard of no incarnations at all.
     pub(crate) fn is_of_newest_incarnation(
         &mut self,
         from: NodeId,
@@ -297,7 +300,8 @@ impl Raft {
         true
     }
 
-    /// Notes incarnations of other servers. What earlier ones have promised to this server no longer counts.
+    /// Notes incarnations of other servers. What their earlier incarnations have promised to this server no longer
+    /// counts.
     fn note_incarnations(&mut self, crash_vector: &CrashVector, out: &mut Out) {
         let server = &mut self.server;
         let known = &mut server.recovery.crash_vector;

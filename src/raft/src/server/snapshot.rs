@@ -19,8 +19,8 @@ use crate::storage::record::{Record, Term};
 /// starts from the first piece.
 const RETRIES: u32 = 3;
 
-/// How many retry intervals a follower waits for the next piece. It should be longer than a leader with a slow disk
-/// needs to read the pieces for several followers: otherwise, the transfer starts again each time.
+/// How many retry intervals a follower waits for the next piece of a snapshot. The wait should be longer than a leader
+/// with a slow disk needs to read the pieces for several followers: otherwise, the transfer starts again each time.
 const PATIENCE: u32 = 8;
 
 /// A snapshot that this server is receiving from a leader.
@@ -28,8 +28,8 @@ const PATIENCE: u32 = 8;
 pub(crate) struct IncomingSnapshot {
     from: NodeId,
     meta: SnapshotMeta,
-    /// All pieces below this one were handed to the engine. Once it has them all, the installation cannot be cancelled:
-    /// it is about to replace the state, and must not get entries before it reports the result.
+    /// The number of pieces that were handed to the engine. Once the engine has all pieces, the installation cannot be
+    /// cancelled. The engine is then about to replace the state, and must not get entries before it reports the result.
     handed: u32,
     /// When to give up waiting for the next piece.
     deadline: Time,
@@ -44,7 +44,7 @@ impl IncomingSnapshot {
         (!self.is_complete()).then_some(self.deadline)
     }
 
-    /// For `status`.
+    /// Describes the snapshot's progress, for `status`.
     pub(crate) fn describe(&self) -> String {
         format!(
             "receiving the snapshot at index {} from node {}: {} of {}",
@@ -124,7 +124,7 @@ impl Server {
     }
 
     /// Writes the [`Record::Reset`] that is missing after a crash between the installation of a snapshot and that
-    /// record. It must be on disk before the next entry. So must a term that recovery had to assume.
+    /// record. The reset must be on disk before the next entry. So must a term that recovery had to assume.
     pub(crate) fn write_pending_records(&mut self, out: &mut Out) {
         if std::mem::take(&mut self.election.term_pending) {
             self.write_hard_state(out);
@@ -189,7 +189,7 @@ impl Leading<'_> {
     }
 
     /// Requests pieces from the engine, up to a limit of pieces that `to` has not confirmed. The same limit applies to
-    /// those that are not read yet: late answers can make the transfer begin again and again, faster than the disk
+    /// pieces that are not read yet: late answers can make the transfer begin again and again, faster than the disk
     /// reads.
     fn request_pieces(&mut self, to: NodeId, out: &mut Out) {
         let window = self.server.options.max_inflight_pieces;
@@ -267,9 +267,9 @@ impl Leading<'_> {
     }
 
     /// Resends pieces when none was confirmed for a while, unless some have not even been read. Switches to a newer
-    /// snapshot if that has not helped, or if the follower has no pieces of the older one. While the follower is not
-    /// heard, nothing is read for it: that would delay this server's own next snapshot. Heartbeats show when it is
-    /// back.
+    /// snapshot if that has not helped, or if the follower has no pieces of the older snapshot. While the follower is
+    /// not heard, nothing is read for it: that would delay this server's own next snapshot. Heartbeats show when the
+    /// follower is back.
     pub(crate) fn retry_snapshot(&mut self, to: NodeId, out: &mut Out) {
         let (now, newest) = (self.server.now, self.server.snapshot_index());
         let deadline = now + self.server.options.retry_interval();
@@ -327,8 +327,8 @@ impl Raft {
         }
     }
 
-    /// §7: the snapshot has replaced the replicated state. The log continues after it: with the entries that follow if
-    /// it has the snapshot's last entry, otherwise empty.
+    /// §7: the snapshot has replaced the replicated state. The log continues after the snapshot. If the log has the
+    /// snapshot's last entry, the later entries stay. Otherwise, the log is emptied.
     fn on_installed(&mut self, meta: SnapshotMeta, out: &mut Out) {
         assert!(
             meta.index > self.server.commit_index,

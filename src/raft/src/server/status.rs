@@ -37,7 +37,7 @@ impl Raft {
         }
     }
 
-    /// The state that Figures 6 to 8 draw.
+    /// The server's state, as Figures 6 to 8 of the Raft paper draw it.
     pub(crate) fn inspection(&self, now: Time) -> Inspection {
         let Server { log, election, options, .. } = &self.server;
         let slot = |index| {

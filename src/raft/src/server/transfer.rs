@@ -6,14 +6,14 @@ use super::leader::{Leading, StepDown};
 use super::{Out, Raft, ignore_kind};
 use crate::message::Body;
 
-/// The reason for a transfer, for traces.
+/// The text in traces for a leadership transfer that the leader's disk has caused.
 pub(crate) const BECAUSE_OF_DISK: &str = "transfers leadership because of its disk";
 
 /// A leadership transfer in progress.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Transfer {
     pub(crate) target: NodeId,
-    /// When the leader gives up and accepts proposals again.
+    /// When the leader gives up the transfer and accepts proposals again.
     pub(crate) deadline: Time,
 }
 
@@ -65,8 +65,8 @@ impl Leading<'_> {
         self.continue_transfer(target, out);
     }
 
-    /// Asks the target to start an election, once it has all entries. Repeats this with each heartbeat, because the
-    /// message may be lost. A duplicate is harmless, because the target is in a later term by then.
+    /// Asks the target to start an election, once it has all entries. Repeats the request with each heartbeat, because
+    /// the message may be lost. A duplicate is harmless, because the target is in a later term by then.
     pub(crate) fn continue_transfer(&mut self, peer: NodeId, out: &mut Out) {
         if self.leader.transfer.is_none_or(|transfer| transfer.target != peer) {
             return;

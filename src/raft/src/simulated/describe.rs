@@ -82,7 +82,7 @@ pub(crate) fn installed(outcome: InstallOutcome) -> String {
     }
 }
 
-/// The members, with their roles unless they simply vote.
+/// Describes the members, with their roles unless they simply vote.
 pub(crate) fn members(configuration: &Configuration) -> String {
     let member = |(id, member): (NodeId, &Member)| match member.role() {
         MemberRole::Voter => id.to_string(),
@@ -114,7 +114,7 @@ pub(crate) fn record(record: &Record) -> String {
     }
 }
 
-/// A record with its command instead of the request's id.
+/// Describes a record, showing its command instead of the request's id.
 pub(crate) fn stored(record: &Record, command: fn(&Bytes) -> String) -> String {
     let Record::Entry(Entry { index, term, payload }) = record else { return self::record(record) };
     let content = match payload {

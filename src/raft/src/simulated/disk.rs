@@ -74,13 +74,13 @@ pub(super) enum DiskWrite {
 /// What the invariant checker knows about a node.
 #[derive(Debug, Default)]
 pub(super) struct NodeView {
-    /// The data directory to which all of this refers.
+    /// The data directory that this view describes.
     pub(super) data: DataId,
     /// The incarnation in which the directory was replaced by an older copy with the same id.
     pub(super) incarnation: u64,
-    /// Whether the votes that were forgotten with it may still bind the server.
+    /// Whether the votes that were forgotten in a rollback may still bind the server.
     pub(super) forgot_votes: bool,
-    /// Whether no configuration that may still apply names its data directory.
+    /// Whether no configuration that may still apply names the node's data directory.
     pub(super) is_untrusted: bool,
     pub(super) durable: DiskState,
     pub(super) written: DiskState,
@@ -88,10 +88,13 @@ pub(super) struct NodeView {
     pub(super) pending: VecDeque<(Lsn, DiskWrite)>,
     /// The newest durable snapshot.
     pub(super) snapshot: (Index, Term),
-    /// The replica's state after the last step.
+    /// The replica's term after the last step.
     pub(super) term: Term,
+    /// The replica's commit index after the last step.
     pub(super) commit: Index,
+    /// The replica's last index after the last step.
     pub(super) last: Index,
+    /// Whether the replica was the leader after the last step.
     pub(super) leads: bool,
     /// The last entry, if the replica leads and its entries exceed the limit.
     pub(super) full_at: Option<Index>,

@@ -40,7 +40,7 @@ pub struct RaftInvariants {
     /// The entries known at each index, one per term. Indices start at 1.
     pub(super) entries: Vec<Vec<KnownEntry>>,
     /// For each index, starting at 1: the term of the committed entry, and the highest term that had a leader when the
-    /// entry was first seen as committed. It was committed in that term or an earlier one.
+    /// entry was first seen as committed. The entry was committed in that term or an earlier one.
     pub(super) committed: Vec<(Term, Term)>,
     /// The newest committed configuration.
     pub(super) configuration: Option<Arc<Configuration>>,
@@ -51,9 +51,9 @@ impl RaftInvariants {
         &mut self.views[node.prev().0 as usize]
     }
 
-    /// A response has the term of its request. It must not confirm a round of read confirmation that the leader of that
-    /// term has not started (Diss. §6.4), and must not grant or refuse a vote that was not requested in that term
-    /// (§5.2).
+    /// A response has the term of its request. The response must not confirm a round of read confirmation that the
+    /// leader of that term has not started (Diss. §6.4), and must not grant or refuse a vote that was not requested in
+    /// that term (§5.2).
     pub(super) fn answers_its_request(&mut self, node: NodeId, to: NodeId, message: &Message) -> CheckResult {
         let term = message.term;
         let newest = match &message.body {
@@ -91,8 +91,8 @@ impl RaftInvariants {
         }
     }
 
-    /// A server that has got an older copy of its disk may vote again in terms of which none of those who answered it
-    /// has heard: nobody counts the old votes any longer.
+    /// Lets a server with an older copy of its disk vote again in the terms that no answering server has heard of.
+    /// Nobody counts the old votes in those terms any longer.
     pub(super) fn release_forgotten_votes(&mut self, node: NodeId, replica: &Raft) {
         let recovery = &replica.server.recovery;
         let view = &mut self.views[node.prev().0 as usize];
@@ -254,8 +254,9 @@ impl RaftInvariants {
         Err(Violation::new("durable-before-counted", detail))
     }
 
-    /// Until its removal is committed, a voter may be the only one whose log is up to date (Diss. §4.2.2). The cluster
-    /// stalls only in the rarest schedules if it does not campaign, so this does not wait for one.
+    /// Until its removal is committed, a voter may be the only server whose log is up to date (Diss. §4.2.2). The
+    /// cluster stalls only in the rarest schedules if such a voter does not campaign, so this check does not wait for a
+    /// stall.
     pub(super) fn voters_may_lead(node: NodeId, replica: &Raft) -> CheckResult {
         let (server, committed) = (&replica.server, replica.configuration_at(replica.commit_index()));
         let votes = committed.is_voter(node) && committed.trusts(node, server.data);
@@ -266,7 +267,8 @@ impl RaftInvariants {
         Err(Violation::new("voters-may-lead", detail))
     }
 
-    /// Configurations that are committed one after another have quorums that meet, and there is one for each index.
+    /// Checks that the quorums of consecutive committed configurations overlap, and that each index has only one
+    /// configuration.
     pub(super) fn neighbours_overlap(&mut self, next: &Arc<Configuration>) -> CheckResult {
         if self.configuration.as_ref().is_some_and(|newest| newest.index >= next.index) {
             return Ok(());
@@ -315,8 +317,8 @@ impl RaftInvariants {
     }
 
     /// A leader's match index for a follower covers only entries on the follower's disk (Figure 2: matchIndex starts at
-    /// zero). A follower that knows a later term may have replaced them since. The leader never sends these entries
-    /// again.
+    /// zero). A follower that knows a later term may have replaced the entries since. The leader never sends these
+    /// entries again.
     pub(super) fn matched_is_held(&self, node: NodeId, replica: &Raft) -> CheckResult {
         for (peer, data, index, next) in replica.progress() {
             if data.is_some_and(|data| data != self.views[peer.prev().0 as usize].data) {

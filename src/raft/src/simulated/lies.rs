@@ -1,4 +1,4 @@
-//! For each check of an incoming message, a message that breaks only that one.
+//! For each check of an incoming message, a message that breaks only that check.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use consensusctl_core::{Configuration, Epoch, Index};
 use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome, Message};
 use crate::options::Options;
 
-/// More entries, proposals and ids than any message may have under the limits of the simulator.
+/// A number of entries, proposals or ids that is more than any message may have under the limits of the simulator.
 const TOO_MANY: usize = 4097;
 
 /// The variants of a valid message, each with its flaw.

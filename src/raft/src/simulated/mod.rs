@@ -50,14 +50,14 @@ impl Simulated for Raft {
         )
     }
 
-    /// For each follower: the entries, the commit index, a round for reads, forwarded requests, and heartbeats, all
-    /// with responses.
+    /// An upper bound on the number of messages. For each follower, the bound counts the entries, the commit index, a
+    /// round for reads, forwarded requests, and heartbeats, all with responses.
     fn most_messages(nodes: u64, calls: u64, time_us: u64) -> Option<u64> {
         let heartbeats = time_us / 1000 / Options::default().heartbeat_interval_ms;
         Some((nodes - 1) * (10 * calls + 2 * heartbeats))
     }
 
-    /// Those between the leader and its followers.
+    /// An upper bound on the number of links in use: the links between the leader and its followers.
     fn most_links(nodes: u64) -> u64 {
         nodes - 1
     }

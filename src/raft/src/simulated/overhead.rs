@@ -9,12 +9,12 @@ use crate::message::{AppendEntries, AppendOutcome, Body, InstallOutcome, Install
 use crate::options::Options;
 use crate::storage::record::{Entry, Term};
 
-/// How many times a leader may repeat entries, or a piece of a snapshot, while the follower answers nothing. It need
-/// not be zero, because an answer may have arrived while messages were waiting for the leader's own disk.
+/// How many times a leader may repeat entries, or a piece of a snapshot, while the follower answers nothing. The limit
+/// is above zero, because an answer may have arrived while messages were waiting for the leader's own disk.
 const MOST_REPEATS: u32 = 10;
 
-/// How many times a leader may go back before it finds where the logs match. Each time, it skips at least one term
-/// (§5.3), and few terms begin while a follower is away.
+/// How many times a leader may go back before it finds where the logs match. Each time, the leader skips at least one
+/// term (§5.3), and few terms begin while a follower is away.
 const MOST_STEPS: u32 = 20;
 
 /// What each leader has sent to each follower, and what the follower has answered.
@@ -22,7 +22,7 @@ const MOST_STEPS: u32 = 20;
 pub(super) struct Overhead {
     links: BTreeMap<(NodeId, NodeId), LinkState>,
     /// The newest incarnation of each other node that a node has heard of. A leader begins again with a follower that
-    /// has a new one.
+    /// has a new incarnation.
     incarnations: BTreeMap<(NodeId, NodeId), u64>,
     /// The number of steps of leaders so far.
     leader_steps: u64,
@@ -32,34 +32,35 @@ pub(super) struct Overhead {
 #[derive(Debug, Default)]
 struct LinkState {
     term: Term,
-    /// The follower's data directory. If it has another one, the leader begins again.
+    /// The follower's data directory. If the directory changes, the leader begins again.
     data: Option<DataId>,
     /// The highest index that the follower has confirmed.
     matched: Index,
     /// The last index and the size of each unanswered message with entries, if each begins where the one before ends.
     unanswered: VecDeque<(Index, usize)>,
-    /// The highest index sent since the last answer, where the last entries began, and how many times the leader has
-    /// started again at or before that position.
+    /// The highest index sent since the follower's last answer.
     sent: Index,
+    /// The position at which the last entries sent began.
     began: Index,
+    /// How many times the leader has started again at or before `began`.
     repeats: u32,
     /// The step of the last repeat. Messages that waited for the leader's own disk leave together, with those from
     /// before and after the leader has changed its mind, so only one repeat counts for each step.
     last_repeat: u64,
     /// How many times each piece of a snapshot was sent since the last answer.
     pieces: BTreeMap<(Index, u32), u32>,
-    /// Whether the follower's disk was full. Then it gets an entry with each heartbeat.
+    /// Whether the follower's disk was full. The follower then gets an entry with each heartbeat.
     full: bool,
-    /// Where the leader last assumed the logs to match, and how many times it has gone back since the follower last
-    /// confirmed that.
+    /// The index at which the leader last assumed the logs to match.
     assumed: Index,
+    /// How many times the leader has gone back since the follower last confirmed that the logs match.
     steps: u32,
-    /// The leader's step in which it last went back. As with repeats, only one counts for each.
+    /// The step in which the leader last went back in the log. Going back counts at most once in each step.
     last_step: u64,
 }
 
 impl Overhead {
-    /// `None` for a late message of an earlier term.
+    /// The state of the link from a leader to a follower; `None` for a late message of an earlier term.
     fn link(&mut self, leader: NodeId, follower: NodeId, term: Term) -> Option<&mut LinkState> {
         let link = self.links.entry((leader, follower)).or_default();
         if link.term < term {
@@ -68,7 +69,7 @@ impl Overhead {
         (link.term == term).then_some(link)
     }
 
-    /// A node has lost its data, and with it what it knew as a leader.
+    /// Forgets what a node knew as a leader, because the node has lost its data.
     pub(super) fn forget(&mut self, node: NodeId) {
         self.links.retain(|(leader, _), _| *leader != node);
     }
@@ -90,7 +91,8 @@ impl Overhead {
         })
     }
 
-    /// A node that is not `trusted`, because it was removed or has lost its data, ignores a `Recovery`.
+    /// Notes that a message has arrived at `node`. A node that is not `trusted`, because it was removed or has lost its
+    /// data, ignores a `Recovery`.
     pub(super) fn arrived(&mut self, node: NodeId, trusted: bool, from: NodeId, message: &Message) {
         let asks = match message.body {
             Body::Recovery(incarnation) if trusted => Some((from, incarnation)),
@@ -130,7 +132,7 @@ impl Overhead {
         link.map_or(Index::ZERO, |link| link.matched)
     }
 
-    /// Counts a step of a leader. After it, the unanswered messages to each follower are within its window.
+    /// Counts a step of a leader. After the step, the unanswered messages to each follower are within its window.
     pub(super) fn windows(&mut self, node: NodeId, options: &Options) -> CheckResult {
         self.leader_steps += 1;
         for ((_, to), link) in self.links.range((node, NodeId::ZERO)..(node.next(), NodeId::ZERO)) {

@@ -1,5 +1,5 @@
 //! The rules about members and quorums, checked at the step where they apply. Their violations rarely have a
-//! consequence, so a run that waited for one would find few of them.
+//! consequence, so a run that waited for a consequence would find few violations.
 //!
 //! Quorums are counted here, from the messages that a server has really got, and not by [`Configuration`].
 
@@ -17,7 +17,7 @@ use crate::storage::record::{Entry, Term};
 /// The position of an event among all that were observed.
 type Moment = u64;
 
-/// Whether a majority of the outgoing voters agrees, and one of the incoming ones (§6).
+/// Whether a majority of the outgoing voters agrees, and also a majority of the incoming voters (§6).
 pub(super) fn is_quorum(configuration: &Configuration, agrees: impl Fn(NodeId) -> bool) -> bool {
     let has_majority =
         |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(|id| agrees(**id)).count() > voters.len();
@@ -47,26 +47,29 @@ pub(super) struct Quorums {
 /// What a server has been told, and has asked, since its start.
 #[derive(Debug, Default)]
 struct Server {
-    /// The configurations that it has used, each with the last moment of its use.
+    /// The configurations that the server has used, each with the last moment of its use.
     used: Vec<(Arc<Configuration>, Moment)>,
-    /// The term and the index of its last entry.
+    /// The term and the index of the server's last entry.
     last: (Term, Index),
     term: Term,
-    /// Whether it believes that it was removed.
+    /// Whether the server believes that it was removed.
     is_removed: bool,
-    /// Until when it knows that a leader is alive.
+    /// Until when the server knows that a leader is alive.
     led_until: Option<Time>,
-    /// The requests for votes (`false`) and pre-votes (`true`) that it may grant.
+    /// The requests for votes (`false`) and pre-votes (`true`) that the server may grant.
     may_grant: BTreeSet<(Term, NodeId, bool)>,
     pre_votes: BTreeSet<(Term, NodeId)>,
-    /// When the reads of its clients arrived, and the requests of followers for a read point.
+    /// When each read of the server's clients arrived.
     reads: BTreeMap<ReadId, Moment>,
+    /// When each request of a follower for a read point arrived.
     requests: BTreeMap<(NodeId, Attempt), Moment>,
-    /// When it first sent each of its own requests, and when it sent the latest one that was answered.
+    /// When the server first sent each of its own requests for a read point.
     attempts: BTreeMap<Attempt, Moment>,
+    /// When the server sent its latest request for a read point that was answered.
     answered: Moment,
-    /// When it first sent each round of read confirmation, and when the latest one that each follower has confirmed.
+    /// When the server first sent each round of read confirmation.
     rounds: BTreeMap<(Term, u64), Moment>,
+    /// For each follower, when the server first sent the latest round that the follower has confirmed.
     confirmed: BTreeMap<(NodeId, DataId), Moment>,
 }
 
@@ -179,7 +182,7 @@ impl Quorums {
         Err(Violation::new("reads-rest-on-a-quorum", detail))
     }
 
-    /// `committed` has the term of each committed entry, from index 1 on.
+    /// Checks a server after a step. `committed` has the term of each committed entry, from index 1 on.
     pub(super) fn stepped(
         &mut self,
         node: NodeId,

@@ -12,7 +12,7 @@ use super::record::Record;
 pub(crate) struct Disk {
     /// The number of the next record. Never goes back (contract invariant 2).
     next: Lsn,
-    /// All records up to this one are durable.
+    /// The record up to which all records are durable.
     durable: Lsn,
     /// The newest record of term and vote.
     hard_state: Lsn,

@@ -32,8 +32,9 @@ pub(super) struct Cluster {
     pub(super) unread: Option<Vec<PieceRequest>>,
     /// All events and messages, for golden traces.
     pub(super) journal: String,
-    /// All committed entries, and the leader of each term.
+    /// All committed entries, by index.
     committed: BTreeMap<Index, (Term, Vec<RequestId>)>,
+    /// The leader of each term.
     leaders: BTreeMap<Term, u64>,
     requests: u64,
 }
@@ -351,7 +352,7 @@ impl Cluster {
         node.rejected.clear();
     }
 
-    /// Starts a server with an empty disk: a new one, or one that has lost its data. It knows no members.
+    /// Starts a server with an empty disk: a new one, or one that has lost its data. The server knows no members.
     pub(super) fn join(&mut self, id: u64) {
         self.requests += 1;
         let mut setup = self.node(1).copy_setup();

@@ -1,4 +1,4 @@
-//! §5.2, §5.4.1, Diss. §4.2.3, §6.2, §9.6.
+//! Elections: §5.2, §5.4.1, Diss. §4.2.3, §6.2, §9.6.
 
 use consensusctl_core::{DataId, Epoch, Index, Message as _, Protocol as _, Role};
 

@@ -1,4 +1,4 @@
-//! §5.3, §5.4.2, Diss. §10.2.
+//! Replication: §5.3, §5.4.2, Diss. §10.2.
 
 use consensusctl_core::{DataId, Epoch, Index, Input, Role};
 

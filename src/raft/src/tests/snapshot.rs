@@ -1,4 +1,4 @@
-//! §7, Diss. §5.
+//! Snapshots: §7, Diss. §5.
 
 use consensusctl_core::{
     Configuration, Digest, Epoch, Index, Input, NodeId, Role, SnapshotMeta, SnapshotSize,

@@ -5,19 +5,20 @@ use consensusctl_core::{Index, Message as _, Refused};
 use super::{AppendEntries, AppendOutcome, Body, InstallOutcome, Message};
 use crate::options::MAX_MESSAGE_ITEMS;
 
-/// Checks messages: a pure function of the limits. The links let only servers of this cluster in, and any of them may
-/// be a member by now.
+/// Checks messages: a pure function of the limits. The links let only servers of this cluster in, and any such server
+/// may be a member by now.
 #[derive(Clone, Debug)]
 pub struct Checker {
     max_entries: usize,
     max_proposals: usize,
 }
 
-/// Terms and the indices of snapshots are below this, so that counting on from them cannot overflow.
+/// The exclusive upper bound for terms and for the indices of snapshots. Counting on from a smaller number cannot
+/// overflow.
 const NUMBERS_END: u64 = 1 << 63;
 
 impl Checker {
-    /// The checker of every server. It takes no options, because the sender may have other ones.
+    /// Creates the checker. The checker takes no options, because a sender's options may differ from the receiver's.
     pub(crate) fn new() -> Self {
         Self { max_entries: MAX_MESSAGE_ITEMS, max_proposals: MAX_MESSAGE_ITEMS }
     }

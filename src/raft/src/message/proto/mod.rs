@@ -28,7 +28,7 @@ const FORWARD: usize = 4;
 const READ_INDEX: usize = 5;
 const RECOVERY: usize = 6;
 
-/// The longest list, and room for the other fields of a message.
+/// The maximum number of fields in an encoded message: enough for the longest list and all other fields.
 const MAX_FIELDS: usize = 2 * MAX_MESSAGE_ITEMS;
 
 /// Refuses a message with too many fields. An empty item of a list has two bytes, but takes dozens once it is decoded.

@@ -62,8 +62,8 @@ pub(super) fn append_entries(term: u64, body: &AppendEntries) -> pb::AppendEntri
     }
 }
 
-/// The entries in their on-disk encoding. They are slices of one buffer, because one allocation per entry would be
-/// measurably slower.
+/// The entries in their on-disk encoding. The encoded entries are slices of one buffer, because one allocation per
+/// entry would be measurably slower.
 fn entries(entries: &[Entry]) -> Vec<Bytes> {
     let mut buf = BytesMut::with_capacity(entries.iter().map(Entry::size).sum());
     let encode = |entry: &Entry| {

@@ -25,7 +25,7 @@ pub(super) fn message(term: u64, body: Body) -> Message {
     Message { term: Epoch(term), crash_vector: CrashVector::default(), body }
 }
 
-/// A message that counts.
+/// Builds a message that carries a crash vector.
 fn counted(term: u64, crash_vector: &[pb::ServerIncarnation], body: Body) -> Message {
     let crash_vector = crash_vector
         .iter()

@@ -33,9 +33,9 @@ pub(crate) struct Log {
     base_lsn: Lsn,
     /// The total size of all entries up to the base, since this log was created.
     base_end: u64,
-    /// The entries that were evicted from memory.
+    /// The entries that were evicted from memory, as runs.
     runs: VecDeque<Run>,
-    /// The entries after them.
+    /// The entries in memory, which follow the evicted entries.
     slots: VecDeque<LogSlot>,
     durable: Index,
 }
@@ -45,9 +45,9 @@ pub(crate) struct Log {
 struct Run {
     last: Index,
     term: Term,
-    /// The records from its first entry to its last. Other records may be between them.
+    /// The records from the run's first entry to its last. Other records may be in between.
     records: RangeInclusive<Lsn>,
-    /// As in [`LogSlot`], for the last entry.
+    /// The total size of all entries up to the run's last entry, as in [`LogSlot`].
     end: u64,
 }
 
@@ -55,8 +55,8 @@ struct Run {
 struct LogSlot {
     entry: Entry,
     lsn: Lsn,
-    /// The total size of all entries up to this one, since this log was created. The difference of two is the size of a
-    /// range.
+    /// The total size of all entries up to this entry, since this log was created. The difference of two such totals is
+    /// the size of a range.
     end: u64,
 }
 
@@ -161,13 +161,14 @@ impl Log {
         self.runs.front().map(|run| *run.records.start()).or_else(|| Some(self.slots.front()?.lsn))
     }
 
-    /// The records among which an evicted entry is, together with the others of its run.
+    /// The range of records that holds an evicted entry and the other entries of its run.
     pub(crate) fn records_around(&self, index: Index) -> Option<RangeInclusive<Lsn>> {
         self.run(index).map(|run| run.records.clone())
     }
 
     /// Picks this log's entries from `from` on out of entries that were read from disk, in the order of their records.
-    /// Some of those may have been replaced. One with the same index and term is the same entry (Log Matching, §5.3).
+    /// Some of the entries read may have been replaced. An entry with the same index and term is the same entry (Log
+    /// Matching, §5.3).
     pub(crate) fn pick(&self, from: Index, read: impl Iterator<Item = Entry>) -> impl Iterator<Item = Entry> {
         let mut next = from;
         read.filter(move |entry| {
@@ -177,7 +178,8 @@ impl Log {
         })
     }
 
-    /// The last index up to `up_to` for which `holds` does, or the base. It must hold for a prefix of the log.
+    /// The last index up to `up_to` for which `holds` is true, or the base. `holds` must be true for a prefix of the
+    /// log.
     fn last_where(&self, up_to: Index, holds: impl Fn(Index) -> bool) -> Index {
         let (mut low, mut high) = (self.base_index.0, up_to.min(self.last_index()).0);
         while low < high {
@@ -215,8 +217,8 @@ impl Log {
         self.durable = self.durable.min(self.last_index());
     }
 
-    /// Evicts the oldest entries from memory, as long as `keep` bytes of entries that could be evicted stay: those that
-    /// are durable, and that are `committed` and so cannot be replaced.
+    /// Evicts the oldest entries from memory, but leaves `keep` bytes of evictable entries. An entry is evictable if it
+    /// is durable, and is `committed` and so cannot be replaced.
     pub(crate) fn evict(&mut self, committed: Index, keep: usize, options: &Options) {
         let last = committed.min(self.durable);
         let end = self.end_at(last);
@@ -305,7 +307,7 @@ impl Log {
     }
 }
 
-/// Log invariants 1 to 3 for an entry and the one before it.
+/// Asserts log invariants 1 to 3 for an entry and the one before it.
 fn assert_follows(before: (Index, Term, Lsn), entry: &Entry, lsn: Lsn) {
     assert_eq!(entry.index, before.0.next(), "log invariant 1: entries are consecutive");
     assert!(entry.term >= before.1, "log invariant 2: terms never decrease");

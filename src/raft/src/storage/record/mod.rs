@@ -12,14 +12,14 @@ use crate::message::CrashVector;
 /// Raft's name for an epoch.
 pub type Term = Epoch;
 
-/// The approximate size of a message's fixed fields on the network.
+/// The approximate size of a message's fixed fields on the network, in bytes.
 pub(crate) const HEADER_BYTES: usize = 64;
 
 /// An entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Entry {
     pub(crate) index: Index,
-    /// The term in which a leader created it.
+    /// The term in which a leader created the entry.
     pub(crate) term: Term,
     pub(crate) payload: Payload,
 }
@@ -31,8 +31,8 @@ pub(crate) enum Payload {
     Noop,
     /// A client's command.
     Command(Proposal),
-    /// The configuration that applies from here on (§6), and the operator's request for it, if it is the first step of
-    /// a change.
+    /// The configuration that applies from here on (§6), and the operator's request, if the configuration is the first
+    /// step of a change.
     Configuration(Arc<Configuration>, Option<Proposal>),
 }
 
@@ -80,15 +80,16 @@ impl Entry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Record {
-    /// The current term and the vote in it: one record, because a crash between two would let a server vote twice. The
-    /// crash vector is empty without strict rollback protection.
+    /// The current term and the vote in it: one record, because a crash between two records would let a server vote
+    /// twice. The crash vector is empty without strict rollback protection.
     HardState { term: Term, voted_for: Option<NodeId>, crash_vector: CrashVector },
-    /// An entry. It replaces all earlier records of entries at its index and above.
+    /// A log entry. This record replaces all earlier records of entries at its index and above.
     Entry(Entry),
     /// Discards all earlier entries. The log continues after this position; the snapshot covers everything up to it.
     Reset { index: Index, term: Term },
-    /// The entries up to this index are committed. Raft does not need this record: it lets a server that restarts execute
-    /// them as it reads them, instead of keeping its whole log in memory until a leader commits it again.
+    /// The entries up to this index are committed. Raft does not need this record. The record lets a restarting server
+    /// execute the entries while reading them, instead of keeping its whole log in memory until a leader commits it
+    /// again.
     Commit(Index),
 }
 
@@ -100,7 +101,7 @@ pub(crate) fn proposal_size(proposal: &Proposal) -> usize {
 const HARD_STATE: u8 = 1;
 const ENTRY: u8 = 2;
 const RESET: u8 = 3;
-/// Like [`HARD_STATE`], followed by a crash vector that is not empty.
+/// The tag of a record like [`HARD_STATE`], followed by a crash vector that is not empty.
 const HARD_STATE_WITH_VECTOR: u8 = 4;
 const COMMIT: u8 = 5;
 

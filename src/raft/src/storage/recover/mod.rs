@@ -109,8 +109,8 @@ pub(crate) fn recover(
     Ok(server)
 }
 
-/// See [`consensusctl_core::Protocol::salvage`]. A log has every committed entry if it could win an election among the
-/// intact ones (§5.4.1).
+/// Finds the slots that the data of stopped servers still holds. See [`consensusctl_core::Protocol::salvage`]. A log
+/// has every committed entry if it could win an election among the intact logs (§5.4.1).
 pub(crate) fn salvage(
     trusted: &TrustedCluster,
     remains: Vec<Remains<Record>>,
@@ -159,7 +159,7 @@ struct Replay {
     hard_state: Option<(Term, Option<NodeId>)>,
     hard_state_lsn: Lsn,
     crash_vector: CrashVector,
-    /// `None` before the first entry or reset.
+    /// The log read so far; `None` before the first entry or reset.
     log: Option<Log>,
     /// Whether a reset has set the base. Otherwise older records were cut, and the base's term is unknown.
     is_reset: bool,
@@ -192,7 +192,7 @@ impl Replay {
         applied.map_err(|why| RecoverError { lsn, why })
     }
 
-    /// Terms never decrease, and a server votes at most once in each (§5.1, §5.2).
+    /// Replays a record of term and vote. Terms never decrease, and a server votes at most once in each (§5.1, §5.2).
     fn apply_hard_state(&mut self, term: Term, voted_for: Option<NodeId>) -> Result<(), String> {
         if let Some((before, vote)) = self.hard_state {
             if term < before {
@@ -206,7 +206,7 @@ impl Replay {
         Ok(())
     }
 
-    /// An entry follows the last one, or replaces one and all after it.
+    /// Replays an entry. The entry either follows the last entry, or replaces an entry and all later entries.
     fn apply_entry(&mut self, lsn: Lsn, entry: Entry) -> Result<(), String> {
         let Entry { index, term, .. } = entry;
         if index == Index::ZERO {
@@ -236,7 +236,8 @@ impl Replay {
         Ok(())
     }
 
-    /// A reset follows the installation of a snapshot, and the newest one is at least as new.
+    /// Replays a reset. A reset follows the installation of a snapshot, so the newest snapshot must be at least as new
+    /// as the reset.
     fn apply_reset(&mut self, index: Index, term: Term) -> Result<(), String> {
         if self.executed > self.snapshot.0.max(index) {
             return Err(format!("the log is reset to {index}, but entry {} was committed", self.executed));
@@ -279,8 +280,9 @@ impl Replay {
         self.log.as_ref().filter(|log| log.last_index() > log.base_index())
     }
 
-    /// The directory has a new id, because the end of its log was cut off, and perhaps the record of the term with it.
-    /// The server promises nothing before it has caught up, so any term will do. Returns whether the record is missing.
+    /// Assumes the term of the last entry if the record of that term is missing, and returns whether the record is
+    /// missing. The record can be lost when the end of the log is cut off, which gives the directory a new id. The
+    /// server then promises nothing before it has caught up, so any term will do.
     fn assume_term(&mut self) -> bool {
         let last = self.entries().map(Log::last_term);
         let missing = last.filter(|last| self.hard_state.is_none_or(|(term, _)| term < *last));
@@ -290,7 +292,7 @@ impl Replay {
         missing.is_some()
     }
 
-    /// Checks that need all records.
+    /// Runs the checks that need all records.
     fn check(&self) -> Result<(), RecoverError> {
         let (base, snapshot) = (self.log.as_ref().map_or(Index::ZERO, Log::base_index), self.snapshot.0);
         if base > snapshot {
@@ -310,7 +312,7 @@ impl Replay {
         }
     }
 
-    /// Returns the log, and whether the one on disk must be discarded because it does not continue the snapshot.
+    /// Returns the log, and whether the log on disk must be discarded because it does not continue the snapshot.
     fn finish(&mut self) -> Result<(Log, bool), RecoverError> {
         let (index, term) = self.snapshot;
         let (mut log, is_discarded) = match self.log.take() {
