@@ -7,8 +7,8 @@ use crate::{TxnRequest, TxnResponse};
 
 /// How deep transactions may nest. Each level uses two of the hundred levels that protobuf decoders accept, and a
 /// gateway or proxy may wrap a transaction in further messages. With this limit, a transaction is accepted either by
-/// all of them or by none. It is also small enough for recursion over transactions on any stack. etcd allows 128
-/// levels.
+/// all decoders or by none. The limit is also small enough for recursion over transactions on any stack. etcd allows
+/// 128 levels.
 pub const MAX_TXN_DEPTH: usize = 32;
 
 impl Decode for TxnRequest {
@@ -31,7 +31,7 @@ pub(crate) fn invalid(what: &'static str, value: impl Into<u64>) -> DecodeError 
     DecodeError::Invalid { what, value: value.into() }
 }
 
-/// Copies `bytes` to its own allocation. A slice would keep the whole message that contains it in memory.
+/// Copies `bytes` to its own allocation. A slice would keep the whole message that contains the bytes in memory.
 pub(crate) fn own(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(bytes)
 }

@@ -9,41 +9,42 @@ use crate::types::request::MAX_LEASES;
 use crate::types::response::MAX_RESULT_BYTES;
 use crate::types::validate::MAX_SCANS;
 
-/// How much work a step of a compaction usually does: a few milliseconds.
+/// The default number of keys and versions that a step of a compaction examines: a few milliseconds of work.
 pub const COMPACTION_STEP: usize = 10_000;
 
 /// The settings that must be the same for all stores of a cluster, because the state depends on them. Nodes use the
-/// default limits, and the simulator shrinks them, so that its runs reach them.
+/// default limits, and the simulator uses smaller limits that its runs can reach.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoreConfig {
-    /// The replicas, in ascending order: at most 64. Only they can ask for [maintenance](crate::Maintenance).
+    /// The replicas, in ascending order: at most 64. Only these replicas can ask for [maintenance](crate::Maintenance).
     pub members: Arc<[NodeId]>,
-    /// How many of them must have reported that a lease has expired before it ends. This is one more than the number of
-    /// Byzantine replicas tolerated, so that at least one honest clock agrees.
+    /// How many members must have reported that a lease has expired before the lease ends. This is one more than the
+    /// number of Byzantine replicas tolerated, so that at least one honest clock agrees.
     pub expiry_votes: usize,
     /// Whether replicas are trusted to vouch for a request's principal.
     pub trusts_nodes: bool,
-    /// How many sessions are kept. Beyond that, the user with the most sessions loses the least recently used one.
+    /// How many sessions are kept. Beyond this limit, the user with the most sessions loses the least recently used
+    /// session.
     pub max_sessions: usize,
-    /// See [`SESSION_WINDOW`].
+    /// How far a sequence number may lag behind the newest executed number of its session; see [`SESSION_WINDOW`].
     pub session_window: u64,
-    /// See [`SESSION_REPLY_BYTES`].
+    /// How many bytes of encoded replies a session keeps; see [`SESSION_REPLY_BYTES`].
     pub session_reply_bytes: usize,
-    /// See [`MAX_LEASES`].
+    /// The maximum number of leases; see [`MAX_LEASES`].
     pub max_leases: usize,
-    /// See [`MAX_RESULT_BYTES`].
+    /// The maximum size of a result, in bytes; see [`MAX_RESULT_BYTES`].
     pub max_result_bytes: usize,
     /// How many comparisons and operations of a transaction may examine a range of keys.
     pub max_scans: usize,
-    /// How many keys a transaction may examine, apart from those of its largest range. By default, about as many fit
-    /// into the largest result.
+    /// How many keys a transaction may examine, apart from those of its largest range. By default, about as many keys
+    /// fit into the largest result.
     pub max_examined: usize,
-    /// How many changes of one command are reported to watches. If there are more, the watches read them from a copy of
-    /// the store, so that other commands need not wait for it.
+    /// How many changes of one command are reported to watches. If there are more, the watches read the changes from a
+    /// copy of the store, so that other commands need not wait.
     pub max_reported_changes: usize,
     /// How much work a step of a compaction does, as the number of keys and versions that it examines.
     pub compaction_step: usize,
-    /// The same for the steps of large deletions and of digests, which change nothing that can be observed.
+    /// How much work a step of a large deletion or of a digest does. These steps change nothing that can be observed.
     pub background_step: usize,
 }
 
@@ -55,24 +56,25 @@ impl StoreConfig {
 
     /// How much work a compaction does after each slot. This is a small part of a step, because a caller may wait
     /// behind hundreds of slots. Whole steps are [commands](crate::Op::ContinueCompaction), which are interleaved with
-    /// the others.
+    /// other commands.
     pub(crate) fn compacted_after_slot(&self) -> usize {
         self.compaction_step.div_ceil(100)
     }
 
-    /// How many deletions are completed together with the command that made them. The others are completed
-    /// in the background, or when their keys are read.
+    /// How many deletions are completed together with the command that made them. The other deletions are completed in
+    /// the background, or when their keys are read.
     pub(crate) fn settled_at_once(&self) -> usize {
         self.background_step / 10
     }
 
-    /// Results up to this size are possible however large the others of their slot are: 64 KiB by default.
+    /// The size in bytes up to which a result is always allowed, however large the other results of its slot are: 64
+    /// KiB by default.
     pub(crate) fn small_result_bytes(&self) -> usize {
         self.max_result_bytes / (MAX_RESULT_BYTES / (64 << 10))
     }
 
-    /// How many changes are examined at a time for a watch that is behind, so that a read ends soon even if none of them
-    /// concerns it. More than those that are reported, which are read in the same way.
+    /// How many changes are examined at a time for a watch that is behind. With this limit, a read ends soon even if no
+    /// change concerns the watch. The limit is above the number of reported changes, which are read in the same way.
     pub(crate) fn max_visited_changes(&self) -> usize {
         5 * self.max_reported_changes
     }

@@ -62,13 +62,13 @@
 //!
 //! # Leases
 //!
-//! Time is not part of the state. The replicas measure it, and use commands to [report](Maintenance::ExpireLeases)
-//! expired leases. A lease ends when [enough](StoreConfig::expiry_votes) of them agree; see [`Leases`].
+//! Time is not part of the state. The replicas measure time, and use commands to [report](Maintenance::ExpireLeases)
+//! expired leases. A lease ends when [enough](StoreConfig::expiry_votes) replicas agree; see [`Leases`].
 //!
 //! # Authentication and authorization
 //!
 //! A proposal carries a [`Payload`]: the command of a client with its [`Credential`], or the [`Maintenance`] that a
-//! member asks for. The store authenticates and authorizes each command when it executes it, before it looks at its
+//! member asks for. The store authenticates and authorizes each command at execution, before looking at the command's
 //! session. A session belongs to the user who opened it. See also [`Token`].
 //!
 //! # Invariants

@@ -48,7 +48,8 @@ impl StateMachine for Store {
         Restore::new(empty, index, digest)
     }
 
-    /// Under BFT, only voters take part in maintenance, and one of those that report an expired lease must be honest.
+    /// Applies a membership change. Under BFT, only voters take part in maintenance, and one of the voters that report
+    /// an expired lease must be honest.
     fn reconfigure(&mut self, configuration: &Configuration, fault_model: FaultModel) {
         self.config.trusts_nodes = fault_model == FaultModel::Crash;
         let members =
@@ -84,7 +85,8 @@ impl StateMachine for Store {
         self.mvcc.settle(self.config.background_step);
     }
 
-    /// Hashes everything but the keys first, because clones do not share these digests once they have diverged.
+    /// Clones the store for computing a digest. Hashes everything but the keys first, because clones do not share these
+    /// digests once they have diverged.
     fn clone_for_digest(&mut self) -> Self {
         self.summary(&mut ClientTable::default());
         self.clone()

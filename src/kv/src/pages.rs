@@ -8,15 +8,17 @@ use crate::{KeyValue, RangeRequest, RangeResponse, SortOrder, SortTarget};
 /// The size that a page should have, in bytes.
 const PAGE_BYTES: usize = 2 << 20;
 
-/// The number of keys of the first page, of whose size nothing is known, and of the largest.
+/// The number of keys in the first page, which is read before anything is known about the sizes of the values.
 const FIRST_PAGE: usize = 16;
+/// The maximum number of keys in a page.
 const MAX_PAGE: usize = 10_000;
 
-/// By this factor at most, a page has more keys than the last. One that is too large shrinks by it.
+/// The largest factor by which the number of keys grows from one page to the next. A page that is too large shrinks by
+/// this factor.
 const STEP: usize = 8;
 
-/// A read in progress. Its result is the same as that of its request at the time of the first page. The caller executes
-/// each [`request`](Self::request), and passes the response on.
+/// A paged read in progress. The result is what the whole request would have returned at the time of the first page.
+/// The caller executes each [`request`](Self::request), and passes the response on.
 #[derive(Clone, Debug)]
 pub struct Pages {
     whole: RangeRequest,
@@ -69,14 +71,14 @@ impl Pages {
         self.next.as_ref()
     }
 
-    /// The page was too large. Returns whether there is a smaller one to try.
+    /// Shrinks the request after a page was too large. Returns whether there is a smaller page to try.
     pub fn shrink(&mut self) -> bool {
         let keys = self.next.as_ref().map_or(0, |next| next.limit as usize);
         self.resize(keys / STEP);
         keys > 1
     }
 
-    /// Adds the response to the request.
+    /// Adds a page: the response to the current request.
     pub fn add(&mut self, page: RangeResponse) {
         let Some(mut next) = self.next.take() else { return };
         if self.response.revision == 0 {

@@ -1,7 +1,7 @@
 //! Sessions: the executed commands of clients, with their replies.
 //!
-//! A session belongs to the principal that opened it. For everyone else it does not exist, so they can neither read its
-//! replies nor use up its sequence numbers. A user who opens too many sessions evicts their own.
+//! A session belongs to the principal that opened it. For everyone else the session does not exist, so they can neither
+//! read its replies nor use up its sequence numbers. A user who opens too many sessions evicts their own sessions.
 
 use std::collections::BTreeMap;
 
@@ -51,15 +51,15 @@ struct Session {
     owner: Owner,
     last_use: u64,
     replies: ReplyCache,
-    /// `None` if it must be recomputed.
+    /// The session's digest; `None` if it must be recomputed.
     digest: Option<Digest>,
 }
 
 /// What to do with a command of a session.
 pub(crate) enum Admission {
-    /// Execute it, then call [`Sessions::executed`].
+    /// Execute the command, then call [`Sessions::executed`].
     Execute,
-    /// It was executed earlier: return the same reply again.
+    /// The command was executed earlier: return the same reply again.
     Duplicate(Reply),
 }
 
@@ -105,7 +105,7 @@ impl Sessions {
         self.table.len()
     }
 
-    /// Decides what to do with a command of `sender`. It counts as a use of their session in any case.
+    /// Decides what to do with a command of `sender`. The command counts as a use of the sender's session in any case.
     pub(crate) fn admit(
         &mut self,
         tag: SessionTag,

@@ -55,7 +55,8 @@ pub struct Store {
     pub(crate) pinned: Vec<PinnedSnapshot>,
 }
 
-/// A state that is kept for a download. Each user has their own, so that nobody replaces the state of another's backup.
+/// A state that is kept for a download. Each user has a separate pinned state, so that nobody replaces the state of
+/// another user's backup.
 #[derive(Clone, Debug)]
 pub(crate) struct PinnedSnapshot {
     user: Option<String>,
@@ -178,8 +179,8 @@ impl Store {
         }
     }
 
-    /// The order is: authentication, authorization, reply cache, validation, execution. Nothing expensive and nothing
-    /// revealing comes before authorization.
+    /// Applies a client's command. The order of the steps is: authentication, authorization, reply cache, validation,
+    /// execution. Nothing expensive and nothing revealing comes before authorization.
     fn apply_command(
         &mut self,
         proposal: &Proposal,
@@ -204,8 +205,8 @@ impl Store {
         reply
     }
 
-    /// Authenticates and authorizes the sender of an operation. Returns their user, if auth is enabled and they have
-    /// one. `origin` has proposed the operation; `None` if a node reads its own state.
+    /// Authenticates and authorizes the sender of an operation. Returns the sender's user, if auth is enabled and the
+    /// sender has a user. `origin` has proposed the operation; `None` if a node reads its own state.
     fn authenticate_and_authorize<'a>(
         &self,
         credential: &'a Credential,
@@ -379,7 +380,8 @@ impl Store {
         reply
     }
 
-    /// Completes some of a command's deletions, unless others were still pending: it does not pay for those.
+    /// Completes some of a command's deletions, unless earlier deletions were still pending. A command does not pay for
+    /// the deletions of other commands.
     fn settle_own_deletions(&mut self, was_settled: bool) {
         if was_settled {
             self.mvcc.settle(self.config.settled_at_once());
@@ -477,8 +479,8 @@ impl Store {
         self.mvcc.changes(keys, from, max_bytes, self.config.max_visited_changes())
     }
 
-    /// Answers an operation from the current state. If it writes, it is answered as if it were executed, but nothing
-    /// changes.
+    /// Answers an operation from the current state. An operation that writes is answered as if it were executed, but
+    /// nothing changes.
     pub fn peek(&self, op: &Op) -> Reply {
         self.clone().execute(op)
     }
@@ -496,8 +498,8 @@ impl Store {
         Ok(keys.fold(Hasher::new(Domain::KeyValues), add).finish())
     }
 
-    /// The digest of the whole replicated state. It is the root of a Merkle tree, of which only the parts that have
-    /// changed since the last call are hashed again.
+    /// The digest of the whole replicated state. The digest is the root of a Merkle tree, of which only the parts that
+    /// have changed since the last call are hashed again.
     pub(crate) fn digest_with(&mut self, clients: &mut ClientTable) -> Digest {
         let tree = self.mvcc.tree.rehash();
         self.summary(clients).digest(&tree)

@@ -10,7 +10,7 @@ use crate::{
     TxnRequest,
 };
 
-/// The branch that a transaction takes. It is selected before anything is written.
+/// The branch that a transaction takes. The branch is selected before anything is written.
 struct Branch<'a> {
     succeeded: bool,
     steps: Vec<Step<'a>>,
@@ -24,8 +24,8 @@ enum Step<'a> {
     Txn(Branch<'a>),
 }
 
-/// Executes a transaction that [`check`](crate::types::validate::check) accepted. If it exceeds its [`Budget`], the
-/// caller must undo its writes.
+/// Executes a transaction that [`check`](crate::types::validate::check) accepted. If the transaction exceeds its
+/// [`Budget`], the caller must undo its writes.
 pub(crate) fn txn(mvcc: &mut Mvcc, request: &TxnRequest, mut budget: Budget) -> Result<Response, KvError> {
     let branch = decide(mvcc, request, &mut budget)?;
     branch.check_puts(mvcc)?;

@@ -80,7 +80,8 @@ pub(crate) fn authorize(auth: &Auth, leases: &Leases, user: Option<&str>, op: &O
 }
 
 impl Op {
-    /// Whether anonymous callers may execute it while auth is enabled. These reads show no data.
+    /// Whether anonymous callers may execute the operation while auth is enabled. Such operations are reads that show
+    /// no data.
     pub fn is_public(&self) -> bool {
         match self {
             Self::Range(range) => *range == RangeRequest::only_revision(),
@@ -89,7 +90,8 @@ impl Op {
     }
 }
 
-/// A principal that is not a user. The cluster's CA has certified it, so a node knows it without any replicated state.
+/// A principal that is not a user. The cluster's CA has certified the principal, so a node recognises it without any
+/// replicated state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SystemPrincipal {
     /// A current member of a cluster whose nodes are trusted.
@@ -99,7 +101,7 @@ pub enum SystemPrincipal {
 }
 
 impl Action {
-    /// Whether a principal that is not a user may do this.
+    /// Whether a principal that is not a user may request this action.
     pub fn is_open_to(&self, principal: SystemPrincipal) -> bool {
         match self {
             // The leader compares the data of the members.
@@ -142,7 +144,7 @@ impl Permissions<'_> {
         self.write(key, range_end) && (!prev_kv || self.read(key, range_end))
     }
 
-    /// Both branches must be allowed, whichever is taken.
+    /// Authorizes a transaction. Both branches must be allowed, whichever is taken.
     fn txn(&self, txn: &TxnRequest) -> bool {
         txn.compare.iter().all(|compare| self.read(&compare.key, &compare.range_end))
             && txn.success.iter().chain(&txn.failure).all(|op| match op {
@@ -153,7 +155,8 @@ impl Permissions<'_> {
             })
     }
 
-    /// A user who renews or revokes a lease decides how long all of its keys exist, so they must be writable.
+    /// Whether the user may use a lease. A user who renews or revokes a lease decides how long all of its keys exist,
+    /// so those keys must be writable.
     fn use_lease(&self, id: i64) -> bool {
         // A refusal ends the whole check, so a lease that was seen before has passed.
         id == 0 || !self.usable_leases.borrow_mut().insert(id) || self.covers_lease(&self.writable, id)

@@ -1,6 +1,6 @@
 //! [`Auth`]: users, roles and permissions, as in etcd.
 //!
-//! Users have roles, and roles have permissions for keys. While this is enabled, [`authorize`](authorize::authorize)
+//! Users have roles, and roles have permissions for keys. While auth is enabled, [`authorize`](authorize::authorize)
 //! checks every command when it is executed, so a revoked permission ends at the same log index on every replica.
 
 pub(crate) mod authorize;
@@ -25,7 +25,7 @@ use crate::types::interval::{Interval, KeyRange, KeySet};
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Auth {
     pub(crate) enabled: bool,
-    /// The number of changes, including the one that created this; 1 at first, as in etcd.
+    /// The number of changes to users, roles and permissions. As in etcd, the count starts at 1.
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, RolePermissions>,
@@ -33,7 +33,7 @@ pub(crate) struct Auth {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 struct User {
-    /// `None` for a user who is known only by a certificate.
+    /// The user's password; `None` for a user who is known only by a certificate.
     password: Option<Password>,
     roles: BTreeSet<String>,
 }
@@ -48,12 +48,12 @@ impl Default for Auth {
 }
 
 impl Auth {
-    /// The status, if this is the state after the slot `applied`.
+    /// The auth status, given that `applied` is the last slot executed.
     pub(crate) fn status(&self, applied: Index) -> AuthStatus {
         AuthStatus { enabled: self.enabled, revision: self.revision, applied }
     }
 
-    /// The password of a user, if there is such a user, and they have one.
+    /// The password of a user; `None` if the user does not exist or has no password.
     pub(crate) fn password_of(&self, name: &str) -> Option<Password> {
         self.users.get(name)?.password
     }
@@ -70,13 +70,13 @@ impl Auth {
         granted.map(|(keys, _)| Interval::new(&keys.key, &keys.range_end)).collect()
     }
 
-    /// Identifies a user as the owner of sessions. It changes with their password.
+    /// Identifies a user as the owner of sessions. The digest changes with the user's password.
     pub(crate) fn owner(&self, name: &str) -> Digest {
         let salt = self.password_of(name).map_or([0; 16], |password| password.salt);
         Hasher::new(Domain::Owner).bytes(&salt).bytes(name.as_bytes()).finish()
     }
 
-    /// The share of the leases that a user has. The role `root` needs none, because it may revoke every lease.
+    /// The share of the leases that a user has. The role `root` needs no share, because it may revoke every lease.
     pub(crate) fn grantee(&self, name: &str) -> Option<Grantee> {
         let roles = self.roles_of(name).filter(|roles| !roles.contains(ROOT))?;
         let mut permissions = roles.iter().filter_map(|role| self.roles.get(role)).flatten();
@@ -98,7 +98,8 @@ impl Auth {
         Ok(AuthResult::Done)
     }
 
-    /// Returns whether anything has changed. The checks are in etcd's order, so that the first error is the same.
+    /// Executes a change to users, roles or permissions, and returns whether anything has changed. The checks are in
+    /// etcd's order, so that the first error is the same.
     fn change(&mut self, op: &AuthOp) -> Result<bool, KvError> {
         let enabled = self.enabled;
         let protects = |user: &str, role: &str| enabled && (user, role) == (ROOT, ROOT);

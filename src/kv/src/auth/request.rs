@@ -8,19 +8,20 @@ use crate::types::interval::KeyRange;
 /// The user and the role that may do everything; the same as in etcd.
 pub const ROOT: &str = "root";
 
-/// The role that may save backups. Like [`ROOT`], it need not be created. The prefix keeps an existing role from gaining
-/// this right by accident.
+/// The role that may save backups. Like [`ROOT`], this role need not be created. The prefix keeps an existing role from
+/// gaining this right by accident.
 pub const BACKUP_ROLE: &str = "consensusctl-backup";
 
-/// The maximum size of all users, roles and permissions together, in bytes. They are part of a snapshot's first piece.
+/// The maximum size of all users, roles and permissions together, in bytes. This data is part of a snapshot's first
+/// piece.
 pub(crate) const MAX_AUTH_BYTES: usize = 512 << 10;
 
 /// The replicated state that decides which tokens are valid.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Validity {
-    /// Only tokens of this epoch are valid. It changes with `auth disable`, and when a backup is restored.
+    /// Only tokens of this epoch are valid. The epoch changes with `auth disable`, and when a backup is restored.
     pub epoch: u64,
-    /// The cluster's clock, in seconds since 1970. It advances in steps, and only while auth is enabled.
+    /// The cluster's clock, in seconds since 1970. The clock advances in steps, and only while auth is enabled.
     pub clock: u64,
 }
 
@@ -34,7 +35,7 @@ impl Validity {
 /// What a user needs to know in order to make a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Challenge {
-    /// The salt of their password.
+    /// The salt of the user's password.
     pub salt: [u8; 16],
     /// Which tokens are valid.
     pub validity: Validity,
@@ -43,7 +44,7 @@ pub struct Challenge {
 /// What the store keeps of a password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Password {
-    /// Makes equal passwords give different keys.
+    /// The salt, which makes equal passwords give different keys.
     pub salt: [u8; 16],
     /// The public key that belongs to the password and the salt.
     pub key: [u8; 32],
@@ -89,7 +90,7 @@ pub enum AuthOp {
     ShowRole(String),
     /// Reads the names of all roles.
     ListRoles,
-    /// Gives a permission to a role. Replaces one for the same keys.
+    /// Gives a permission to a role. Replaces the role's permission for the same keys.
     GrantPermission { role: String, permission: Permission },
     /// Revokes the permission of a role for exactly these keys.
     RevokePermission { role: String, keys: KeyRange },
@@ -106,11 +107,11 @@ pub enum Action {
     LogIn,
     /// Sends the changes of these keys.
     Watch(Vec<KeyRange>),
-    /// Shows its status, or the members.
+    /// Shows the server's status, or the members.
     Inspect,
-    /// Hashes its data.
+    /// Hashes the server's data.
     Hash,
-    /// Sends its whole state.
+    /// Sends the server's whole state.
     #[codec(tag = 6)]
     Snapshot,
     /// Defragments, transfers leadership, or begins a membership change.
@@ -121,7 +122,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// Whether it changes nothing.
+    /// Whether the action changes nothing.
     pub fn is_read_only(&self) -> bool {
         match self {
             Self::LogIn | Self::Watch(_) | Self::Inspect | Self::Hash | Self::Snapshot => true,
@@ -158,16 +159,16 @@ pub struct Permission {
 /// Whether keys may be read or written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum Access {
-    /// They may be read.
+    /// The keys may be read.
     Read,
-    /// They may be written and deleted.
+    /// The keys may be written and deleted.
     Write,
-    /// They may be read, written and deleted.
+    /// The keys may be read, written and deleted.
     ReadWrite,
 }
 
 impl Access {
-    /// Whether this includes another access.
+    /// Whether this access allows everything that `wanted` allows.
     pub(crate) fn includes(self, wanted: Self) -> bool {
         self == wanted || self == Self::ReadWrite
     }
@@ -176,7 +177,7 @@ impl Access {
 /// The result of an operation on users, roles and permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum AuthResult {
-    /// It is done, or the check has succeeded.
+    /// The change is done, or the check has succeeded.
     Done,
     /// Whether auth is enabled.
     Status(AuthStatus),
@@ -207,7 +208,7 @@ impl AuthStatus {
 }
 
 impl AuthResult {
-    /// The maximum size in any encoding, in bytes.
+    /// The maximum size of the result in any encoding, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Done | Self::Status(_) | Self::Challenge(_) => 48,

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! The store has only the public key of each user. A [`Token`] is a secret between a user and the servers that they
-//! call. A server does not pass it on: it signs a [`Delegation`] to itself, and orders commands with that.
+//! call. A server does not pass the token on. The server signs a [`Delegation`] to itself, and orders commands with the
+//! delegation.
 //!
 //! # Invariants
 //!
@@ -34,11 +35,14 @@ use crate::mvcc::hash::{Domain, Hasher};
 /// How long a token is valid by default, in seconds.
 pub const TOKEN_LIFETIME: u64 = 24 * 60 * 60;
 
-/// Separate these signatures from all others of the same keys.
+/// The domain separator for the signatures of certificates, which keeps them apart from other signatures of the same
+/// keys.
 const CERTIFICATE_DOMAIN: &[u8] = b"consensusctl token 2\0";
+/// The domain separator for the signatures of delegations.
 const DELEGATION_DOMAIN: &[u8] = b"consensusctl delegation\0";
 
-/// Marks the origin of a read-only proof. The other bits are the replica's id. No node or client has such an id.
+/// The bit that marks the origin of a read-only proof. The other bits are the replica's id. No node or client has such
+/// an id.
 const READ_ONLY: u64 = 1 << 63;
 
 /// How many verified delegations are remembered, with 32 bytes each.
@@ -49,11 +53,11 @@ const MAX_VERIFIED: usize = 65_536;
 struct Certificate {
     user: String,
     epoch: u64,
-    /// In seconds since 1970.
+    /// When the certificate expires, in seconds since 1970.
     expires: u64,
     /// The public key of the token.
     key: [u8; 32],
-    /// The user's signature of everything above.
+    /// The user's signature of all other fields of the certificate.
     signature: Signature,
 }
 
@@ -68,7 +72,7 @@ impl Certificate {
     }
 }
 
-/// The secret with which a user who has logged in makes calls. Whoever has it can act as that user.
+/// The secret with which a user who has logged in makes calls. Whoever has the token can act as that user.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Token {
     certificate: Certificate,
@@ -77,17 +81,19 @@ pub struct Token {
 }
 
 impl Token {
-    /// The user that it claims to be for.
+    /// The user that the token claims to be for.
     pub fn user(&self) -> &str {
         &self.certificate.user
     }
 
-    /// Certifies the key with this random `seed`. `now` is the time in seconds since 1970.
+    /// Creates a token with the default lifetime, by certifying the key with this random `seed`. `now` is the time in
+    /// seconds since 1970.
     pub fn new(user: String, user_key: &SecretKey, validity: Validity, now: u64, seed: [u8; 32]) -> Self {
         Self::lasting(TOKEN_LIFETIME, user, user_key, validity, now, seed)
     }
 
-    /// The same with this lifetime, in seconds.
+    /// Creates a token that is valid for `lifetime` seconds, by certifying the key with this random `seed`. `now` is
+    /// the time in seconds since 1970.
     pub fn lasting(
         lifetime: u64,
         user: String,
@@ -115,21 +121,22 @@ impl Token {
         Delegation { certificate: self.certificate.clone(), origin, signature }
     }
 
-    /// A proof for reads at one replica under BFT. It orders no command, and never enters the log. It lets that
-    /// replica read its own state, which the replica can do anyway.
+    /// A proof for reads at one replica under BFT. The proof orders no command, and never enters the log. The proof
+    /// lets that replica read its own state, which the replica can do anyway.
     pub fn read_only_at(&self, replica: NodeId) -> Delegation {
         self.delegate_to(NodeId(READ_ONLY | replica.0))
     }
 }
 
 impl fmt::Debug for Token {
-    /// Without the private key.
+    /// Formats the token without the private key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Token").field("user", &self.certificate.user).finish_non_exhaustive()
     }
 }
 
-/// The proof that an origin may act for a user. It is no secret, unless it is [read-only](Token::read_only_at).
+/// The proof that an origin may act for a user. A delegation is no secret, unless it is
+/// [read-only](Token::read_only_at).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct Delegation {
     certificate: Certificate,
@@ -139,12 +146,12 @@ pub struct Delegation {
 }
 
 impl Delegation {
-    /// The user that it claims to be from.
+    /// The user that the delegation claims to be from.
     pub fn user(&self) -> &str {
         &self.certificate.user
     }
 
-    /// When it expires, in seconds since 1970.
+    /// When the delegation expires, in seconds since 1970.
     pub fn expires(&self) -> u64 {
         self.certificate.expires
     }
@@ -157,18 +164,18 @@ impl Delegation {
         self.certificate.epoch
     }
 
-    /// Whether it was made by [`Token::read_only_at`] for this replica.
+    /// Whether the delegation was made by [`Token::read_only_at`] for this replica.
     pub fn is_read_only_at(&self, replica: NodeId) -> bool {
         self.origin == NodeId(READ_ONLY | replica.0)
     }
 
-    /// Whether it was made by [`Token::read_only_at`].
+    /// Whether the delegation was made by [`Token::read_only_at`].
     pub fn is_read_only(&self) -> bool {
         self.origin.0 & READ_ONLY != 0
     }
 
-    /// Whether it may be used now in a command of `origin`, or in a node's read of its own state if that is `None`.
-    /// Checks no signature.
+    /// Whether the delegation may be used now in a command of `origin`, or in a node's read of its own state if
+    /// `origin` is `None`. Checks no signature.
     pub(crate) fn applies(&self, origin: Option<NodeId>, validity: Validity) -> bool {
         origin.is_none_or(|origin| origin == self.origin)
             && self.certificate.epoch == validity.epoch
@@ -186,13 +193,14 @@ impl Delegation {
 }
 
 /// Checks the signatures of delegations, and remembers the valid ones, because a check takes longer than most commands.
-/// The result does not depend on what is remembered, so this is not part of the state, and all clones of a store share
-/// it.
+/// The result does not depend on what is remembered, so the verifier is not part of the state, and all clones of a
+/// store share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DelegationVerifier(Arc<Mutex<BTreeSet<Digest>>>);
 
 impl DelegationVerifier {
-    /// Whether the user with this public key has signed the delegation's certificate, and its key the delegation.
+    /// Whether the user with this public key has signed the delegation's certificate, and the certificate's key has
+    /// signed the delegation.
     pub(crate) fn verify(&self, delegation: &Delegation, user_key: &[u8; 32]) -> bool {
         let digest = Hasher::new(Domain::Delegation).bytes(user_key).bytes(&delegation.to_bytes()).finish();
         let verified = || self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,7 +1,7 @@
 //! [`Alarms`]: problems that an operator should know about, as in etcd.
 //!
-//! An alarm that concerns the whole cluster makes the store refuse writes until it is disarmed. One that concerns a
-//! single node refuses nothing, because the others can continue.
+//! An alarm that concerns the whole cluster makes the store refuse writes until it is disarmed. An alarm that concerns
+//! a single node refuses nothing, because the other nodes can continue.
 
 use std::collections::BTreeSet;
 
@@ -42,7 +42,7 @@ impl Alarms {
         }
     }
 
-    /// Refuses an operation if there is a reason.
+    /// Refuses an operation if an alarm forbids it.
     pub(crate) fn check(&self, op: &Op) -> Result<(), KvError> {
         match self.refusal() {
             Some(KvError::Corrupt) if changes_data(op) => Err(KvError::Corrupt),
@@ -72,7 +72,8 @@ fn changes_data(op: &Op) -> bool {
 }
 
 impl Op {
-    /// Whether the operation may need more space. Deletions do, too, but only until the next compaction.
+    /// Whether the operation may need more space. Deletions do not count: they need space only until the next
+    /// compaction.
     pub fn adds_data(&self) -> bool {
         match self {
             Self::Put(_) | Self::Lease(LeaseOp::Grant { .. }) => true,

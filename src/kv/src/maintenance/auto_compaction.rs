@@ -11,14 +11,14 @@ use crate::{Setting, Settings};
 /// for. But once the store has reached half of its quota, only the time counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HistoryLimits {
-    /// The number of revisions.
+    /// The number of revisions to keep.
     pub revisions: Option<u64>,
     /// How long old revisions stay readable.
     pub time: Option<Duration>,
 }
 
 impl HistoryLimits {
-    /// These limits of a member, unless the cluster's settings have others.
+    /// A member's own limits, with each limit replaced by the cluster-wide setting if that setting is set.
     #[must_use]
     pub fn overridden_by(self, settings: &Settings) -> Self {
         let limit = |setting| settings.get(&setting).map(|limit| Some(*limit).filter(|limit| *limit > 0));
@@ -30,10 +30,11 @@ impl HistoryLimits {
     }
 }
 
-/// A compaction waits until a tenth more than the limit has accumulated, so that each discards many revisions.
+/// The divisor that turns a history limit into its slack. A compaction waits until a tenth more than the limit has
+/// accumulated, so that each compaction discards many revisions.
 const SLACK: u32 = 10;
 
-/// Knows when the latest revisions were reached.
+/// Decides when to compact, and remembers when the latest revisions were reached.
 #[derive(Clone, Debug)]
 pub(crate) struct AutoCompaction {
     pub(crate) limits: HistoryLimits,
@@ -66,7 +67,7 @@ impl AutoCompaction {
         (oldest > compacted.max(1)).then_some(oldest)
     }
 
-    /// The revision that the store had reached this long ago; 0 if that is unknown.
+    /// The revision that the store had reached `time` before `now`; 0 if that is unknown.
     fn reached_before(&mut self, now: Time, time: Duration, revision: i64) -> i64 {
         if self.reached.back().is_none_or(|(last, _)| now.since(*last) >= time / SLACK) {
             self.reached.push_back((now, revision));

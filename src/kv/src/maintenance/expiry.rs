@@ -15,17 +15,17 @@ const REPEAT: Duration = Duration::from_secs(1);
 ///
 /// The time of a renewal starts when the replica first [sees](Self::check) it, which is after it was executed. So a
 /// finding may be late, but never early. After a restart of the node, all leases get their full time again. After the
-/// replica has fetched a state, so do leases with renewals that it had not seen.
+/// replica has fetched a state, leases with renewals that the replica had not seen also get their full time.
 #[derive(Clone, Debug)]
 pub struct Expiry {
     max_votes: usize,
     /// The least time that any lease gets.
     minimum: Duration,
-    /// All renewals up to this one have been seen.
+    /// The number up to which all renewals have been seen.
     seen: u64,
     /// The latest renewal seen of each lease, and when it expires.
     timers: BTreeMap<i64, (u64, Time)>,
-    /// The same leases, ordered by when they expire.
+    /// The leases in `timers`, ordered by when they expire.
     due: BTreeSet<(Time, i64)>,
 }
 
@@ -36,7 +36,7 @@ impl Default for Expiry {
 }
 
 impl Expiry {
-    /// Returns at most `max_votes` expiry votes at once, so that no command takes long.
+    /// Creates a tracker that returns at most `max_votes` expiry votes at once, so that no command takes long.
     pub fn new(max_votes: usize) -> Self {
         Self { max_votes, minimum: Duration::ZERO, seen: 0, timers: BTreeMap::new(), due: BTreeSet::new() }
     }
@@ -99,7 +99,7 @@ impl Expiry {
     }
 
     /// Forgets leases that have ended, and starts timers for unknown leases with old renewals, which appear when the
-    /// state is replaced. If the number of leases happens to be the same, this is noticed when one of the old ones is
+    /// state is replaced. If the number of leases happens to be the same, this is noticed when one of the old leases is
     /// due.
     fn reconcile(&mut self, now: Time, leases: &Leases) {
         let due = &mut self.due;

@@ -1,5 +1,5 @@
-//! [`Quota`]: how much memory the store may need. It is a part of the replicated state, and every write is checked against
-//! it when it is executed, so no burst of writes can overshoot it.
+//! [`Quota`]: how much memory the store may need. The quota is a part of the replicated state. Every write is checked
+//! against the quota at execution, so no burst of writes can overshoot.
 
 use std::collections::BTreeMap;
 
@@ -12,16 +12,18 @@ use crate::{Op, PutRequest, TxnOp, TxnRequest};
 /// The quota, and the members' votes on it. All sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Quota {
-    /// `None` until enough members have voted. It stays when they leave.
+    /// The quota in effect; `None` until enough members have voted. The quota stays when those members leave.
     pub(crate) bytes: Option<u64>,
-    /// The last quota that as many members have also wanted at least, so that a correct member is on each side of it.
+    /// The last quota for which enough members also voted that size or more. So a correct member's vote is on each side
+    /// of this quota.
     pub(crate) agreed: Option<u64>,
     pub(crate) votes: BTreeMap<NodeId, u64>,
 }
 
 impl Quota {
-    /// Counts the votes after they have changed. The quota becomes the lowest that `needed` members do not want to exceed, so fewer can neither
-    /// lower it below what the others want, nor keep them from raising it.
+    /// Counts the votes after they have changed. The quota becomes the lowest size that `needed` members do not want to
+    /// exceed. So fewer members can neither lower the quota below what the others want, nor keep the others from
+    /// raising it.
     pub(crate) fn count(&mut self, needed: usize) {
         let mut votes: Vec<u64> = self.votes.values().copied().collect();
         votes.sort_unstable();
@@ -32,7 +34,7 @@ impl Quota {
     }
 }
 
-/// Whether an operation has puts, and these could make the store larger than the quota.
+/// Whether an operation has puts that could make the store larger than the quota.
 pub(crate) fn exceeds(op: &Op, mvcc: &Mvcc, quota: u64) -> bool {
     let cost = match op {
         Op::Put(put) => cost_of_put(put, mvcc),
@@ -47,7 +49,7 @@ fn cost_of_put(put: &PutRequest, mvcc: &Mvcc) -> u64 {
     put.key.len() as u64 + Size::of_value(kept.map_or(put.value.len(), |kv| kv.value.len())).memory()
 }
 
-/// The cost of the more expensive branch.
+/// The cost of a transaction's more expensive branch.
 fn cost_of_txn(txn: &TxnRequest, mvcc: &Mvcc) -> u64 {
     let cost = |op: &TxnOp| match op {
         TxnOp::Put(put) => cost_of_put(put, mvcc),

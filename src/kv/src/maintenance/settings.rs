@@ -1,6 +1,7 @@
 //! [`Settings`]: what the operator has decided for the whole cluster.
 //!
-//! They are a part of the replicated state. For one that is not set, the members vote according to their own files.
+//! The settings are a part of the replicated state. For a setting that is not set, the members vote according to their
+//! own files.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -15,17 +16,19 @@ pub type Settings = BTreeMap<Setting, u64>;
 pub enum Setting {
     /// The most [memory](crate::Store::memory) that the store may need.
     QuotaBytes,
-    /// See [`HistoryLimits::revisions`](crate::HistoryLimits::revisions); 0 for no such limit.
+    /// How many revisions to keep: see [`HistoryLimits::revisions`](crate::HistoryLimits::revisions); 0 for no such
+    /// limit.
     KeepRevisions,
-    /// See [`HistoryLimits::time`](crate::HistoryLimits::time); 0 for no such limit.
+    /// How many minutes of history to keep: see [`HistoryLimits::time`](crate::HistoryLimits::time); 0 for no such
+    /// limit.
     KeepMinutes,
 }
 
 impl Setting {
-    /// In the order in which they are shown.
+    /// All settings, in the order in which they are shown.
     pub const ALL: [Self; 3] = [Self::QuotaBytes, Self::KeepRevisions, Self::KeepMinutes];
 
-    /// Its name in the configuration file and on the command line.
+    /// The setting's name in the configuration file and on the command line.
     pub const fn name(self) -> &'static str {
         match self {
             Self::QuotaBytes => "quota_bytes",
@@ -47,8 +50,8 @@ impl Setting {
 /// Sets a setting, or unsets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct SettingChange {
-    /// The one to change.
+    /// The setting to change.
     pub setting: Setting,
-    /// Within its [range](Setting::range); `None` to leave it to the members again.
+    /// The new value, within the setting's [range](Setting::range); `None` to leave the setting to the members again.
     pub value: Option<u64>,
 }

@@ -13,10 +13,10 @@
 /// raised, and between two early snapshots.
 const RESERVE: u64 = 64 << 20;
 
-/// The reserve is at most one of this many parts of the disk, so that a tiny disk stays usable.
+/// The divisor that limits the reserve to a fraction of the disk, so that a tiny disk stays usable.
 const RESERVE_PARTS: u64 = 6;
 
-/// The disk of a member, in bytes.
+/// The disk space of a member, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskSpace {
     /// The space for the next snapshot and for more log.

@@ -5,27 +5,28 @@ use consensusctl_core::{NodeId, Time, WallTime};
 use super::auto_compaction::{AutoCompaction, HistoryLimits};
 use crate::{DiskSpace, KvError, Maintenance, Store};
 
-/// How often a member votes on the time while auth is enabled, in seconds. The cluster's clock lags by up to this.
+/// How often a member votes on the time while auth is enabled, in seconds. The cluster's clock lags by up to this
+/// interval.
 const TIME_STEP: u64 = 10 * 60;
 
-/// No member votes on a large quota before the store needs this much memory, in bytes, so that the logs of a new cluster
-/// show only what its clients have done.
+/// The memory in bytes below which a store counts as small. No member votes on a large quota for a small store, so that
+/// the logs of a new cluster show only what its clients have done.
 const SMALL_STORE: u64 = 1 << 20;
 
-/// More than can be written between two checks, in bytes.
+/// The size in bytes from which a quota counts as large: more than can be written between two checks.
 const LARGE_QUOTA: u64 = 256 << 20;
 
 /// The quota that a member wants, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WantedQuota {
-    /// That of its configuration.
+    /// The quota in the member's configuration.
     Configured(u64),
-    /// That which the cluster has; this one if it has none yet.
+    /// The member wants the cluster's current quota, or this default if the cluster has no quota yet.
     Default(u64),
 }
 
 impl WantedQuota {
-    /// The size, for a member of a cluster whose quota is `current`.
+    /// The wanted quota in bytes, for a member of a cluster whose quota is `current`.
     pub fn bytes(self, current: Option<u64>) -> u64 {
         match self {
             Self::Configured(bytes) => bytes,
@@ -34,7 +35,8 @@ impl WantedQuota {
     }
 }
 
-/// A member's settings for the store. What it has voted for is in the store, so a vote that was lost is repeated.
+/// Decides from a member's settings which maintenance the member asks for. The member's votes are in the store, so a
+/// vote that was lost is repeated.
 #[derive(Clone, Debug)]
 pub struct MaintenanceVoter {
     member: NodeId,
@@ -59,7 +61,7 @@ impl MaintenanceVoter {
         }
     }
 
-    /// Takes a measurement of the member's disk; `None` if it has failed.
+    /// Takes a measurement of the member's disk; `None` if the measurement has failed.
     pub fn on_disk_space(&mut self, space: Option<DiskSpace>) {
         self.space = space;
     }
@@ -74,8 +76,8 @@ impl MaintenanceVoter {
         may_vote && self.space.is_some_and(|space| space.is_exhausted(store.memory()))
     }
 
-    /// The quota to vote for, unless the member has done so or can wait. Without a setting, it keeps its vote: if it
-    /// followed the quota, a single other member could move it step by step.
+    /// The quota to vote for, unless the member has done so or can wait. Without a setting, the member keeps its vote.
+    /// If the vote followed the quota, a single other member could move the quota step by step.
     fn quota_to_vote_for(&self, store: &Store) -> Option<u64> {
         let voted = store.quota_of(self.member);
         let known = voted.or(store.quota.agreed);
@@ -85,8 +87,8 @@ impl MaintenanceVoter {
         (voted != Some(wanted) && !can_wait).then_some(wanted)
     }
 
-    /// What to ask for now. Must be called regularly. `continues` is whether this member drives compactions to their
-    /// end.
+    /// The maintenance to ask for now. Must be called regularly. `continues` is whether this member drives compactions
+    /// to their end.
     pub fn next(&mut self, store: &Store, now: Time, wall: WallTime, continues: bool) -> Option<Maintenance> {
         self.compaction.limits = self.history.overridden_by(store.settings());
         let is_half_full = store.quota().is_some_and(|quota| store.memory() > quota / 2);

@@ -13,8 +13,8 @@ use consensusctl_core::{Decode, Encode, NodeId};
 pub struct Vote {
     /// The history before this revision may be compacted.
     pub compact: i64,
-    /// See [`Maintenance::NoSpace`](crate::Maintenance::NoSpace). Disarming the alarm withdraws this vote, and so does a
-    /// compaction before the alarm.
+    /// Whether the member's disk is nearly full; see [`Maintenance::NoSpace`](crate::Maintenance::NoSpace). Disarming
+    /// the alarm withdraws this vote, and so does a compaction before the alarm.
     pub no_space: bool,
     /// A lower bound of the current time, in seconds since 1970.
     pub time: u64,

@@ -23,7 +23,7 @@ pub(super) fn check(op: &Op, max_scans: usize) -> Result<(), KvError> {
     require(!all.iter().any(conflicts), KvError::DuplicateKey)
 }
 
-/// How many of its comparisons and operations examine a range of keys, at all levels.
+/// How many of a transaction's comparisons and operations examine a range of keys, at all levels.
 fn scans(txn: &TxnRequest) -> usize {
     let of_txn = |txn: &TxnRequest| txn.compare.iter().filter(|it| !it.range_end.is_empty()).count();
     let of_op = |op: &TxnOp| match op {
@@ -35,7 +35,8 @@ fn scans(txn: &TxnRequest) -> usize {
     of_txn(txn) + txn.success.iter().chain(&txn.failure).flat_map(within).map(of_op).sum::<usize>()
 }
 
-/// At most how many keys it examines in a store of so many: all for each range, and one for anything else.
+/// The maximum number of keys that a transaction examines in a store of `keys` keys: all keys for each range, and one
+/// key for anything else.
 pub(super) fn most_examined(txn: &TxnRequest, keys: usize) -> usize {
     let of_op = |op: &TxnOp| if let TxnOp::Txn(nested) = op { nested.compare.len() } else { 1 };
     let nested: usize = txn.success.iter().chain(&txn.failure).flat_map(within).map(of_op).sum();
@@ -62,7 +63,7 @@ fn check_fields(op: &TxnOp) -> Result<(), KvError> {
 }
 
 /// Whether one of these operations may put a key that another one puts or deletes. As in etcd, a put in a nested
-/// transaction does not conflict with deletions in later ones.
+/// transaction does not conflict with deletions in later nested transactions.
 fn conflict(ops: &[TxnOp]) -> bool {
     let nested: Vec<_> = ops.iter().map(within).collect();
     let pairs = (0..ops.len()).flat_map(|one| (0..ops.len()).map(move |other| (one, other)));

@@ -14,29 +14,31 @@ use crate::{
 };
 use crate::{Setting, SettingChange};
 
-/// One key is a prefix of another, and one is the immediate successor of another.
+/// The usual keys of requests. One key is a prefix of another, and one is the immediate successor of another.
 const KEYS: [&[u8]; 6] = [b"a", b"a\0", b"b", b"ba", b"c", b"\xff"];
 
-/// Most ranges have at most this many of the keys, so that a large store is not deleted all the time.
+/// The maximum number of keys in most ranges, so that a large store is not deleted all the time.
 const NEAR: u64 = 8;
 
-/// Draws requests with all options, on so few keys, revisions and names that they often conflict. Some are invalid.
+/// Draws requests with all options, on so few keys, revisions and names that they often conflict. Some requests are
+/// invalid.
 #[derive(Clone, Debug)]
 pub struct Generator {
     /// The keys in use, in ascending order. No write touches a key below `a`.
     pub keys: Arc<[Bytes]>,
-    /// Revisions are drawn near this one: some exist, some were compacted, and some are in the future.
+    /// The revision near which revisions are drawn. Some drawn revisions exist, some were compacted, and some are in
+    /// the future.
     pub revision: i64,
-    /// The ids of the leases that requests use, and of those that they grant.
+    /// The ids of the leases that requests use.
     pub leases: Vec<i64>,
-    /// See [`leases`](Self::leases).
+    /// The ids of the leases that requests grant; see also [`leases`](Self::leases).
     pub new_leases: Vec<i64>,
     /// The approximate size of the largest values, in bytes.
     pub padding: u64,
 }
 
 impl Default for Generator {
-    /// For a few dozen requests to a new store.
+    /// A generator for a few dozen requests to a new store.
     fn default() -> Self {
         let leases = vec![-1, 0, 1, 2];
         Self { keys: Self::keys_with([]), revision: 16, new_leases: leases.clone(), leases, padding: 0 }
@@ -45,14 +47,15 @@ impl Default for Generator {
 
 /// Keys.
 impl Generator {
-    /// The usual keys and these, in ascending order.
+    /// The usual keys and the keys in `more`, in ascending order.
     pub fn keys_with(more: impl IntoIterator<Item = Bytes>) -> Arc<[Bytes]> {
         let mut keys: Vec<Bytes> = KEYS.map(Bytes::from_static).into_iter().chain(more).collect();
         keys.sort();
         keys.into()
     }
 
-    /// Keys whose hashes collide in one bucket, enough for several blocks. Otherwise, that takes a million keys.
+    /// Keys whose hashes collide in one bucket, enough for several blocks. Without collisions, such a bucket takes a
+    /// million keys.
     pub fn colliding_keys() -> &'static [Bytes] {
         static KEYS: LazyLock<Vec<Bytes>> = LazyLock::new(|| {
             let keys = (0..u32::MAX).map(|number| format!("h{number:x}"));
@@ -80,7 +83,7 @@ impl Generator {
         KeyRange { key: self.keys[first as usize].clone(), range_end }
     }
 
-    /// A value that often equals others, or one that never does.
+    /// Draws either a value that often equals other values, or a unique value.
     pub fn value(&self, rng: &mut Rng) -> Bytes {
         if rng.chance(400) {
             return several(rng, 2, |rng| rng.below(3) as u8).into();

@@ -25,7 +25,7 @@ pub(super) type KeySpace = OrdMap<Bytes, KeyValue>;
 pub(super) struct ModelLease {
     ttl: i64,
     renewal: u64,
-    /// The user towards whose share it counts.
+    /// The user towards whose share the lease counts.
     owner: Option<String>,
     pub(super) voters: BTreeSet<NodeId>,
 }
@@ -75,8 +75,8 @@ fn select<'a>(state: &'a KeySpace, key: &Bytes, end: &Bytes) -> Vec<&'a KeyValue
 }
 
 impl Model {
-    /// The store's [bytes](crate::Store::bytes) and [memory](crate::Store::memory) once a compaction has ended. It keeps
-    /// the keys as of the compacted revision, and all changes from that revision on.
+    /// The store's [bytes](crate::Store::bytes) and [memory](crate::Store::memory) once a compaction has ended. The
+    /// compaction keeps the keys as of the compacted revision, and all changes from that revision on.
     pub fn size(&self) -> (u64, u64) {
         let oldest = self.states.values().take(1).flat_map(KeySpace::values);
         let older = oldest.filter(|kv| kv.mod_revision < self.compacted).map(|kv| (kv, false));

@@ -44,8 +44,9 @@ pub struct Model {
     slot_bytes: usize,
     states: BTreeMap<i64, KeySpace>,
     compacted: i64,
-    /// All changes so far, and where those of the last operation begin.
+    /// All changes so far.
     changes: Vec<Change>,
+    /// The position in `changes` at which the changes of the last operation begin.
     last_changes: usize,
     leases: BTreeMap<i64, ModelLease>,
     /// The number of the latest renewal of any lease.
@@ -57,7 +58,8 @@ pub struct Model {
     quota: Option<u64>,
     quota_setting: Option<u64>,
     quota_votes: BTreeMap<NodeId, u64>,
-    /// The memory that compactions have freed since one was last seen to end. The store may still count it.
+    /// The memory that compactions have freed since a compaction was last seen to end. The store may still count this
+    /// memory.
     unswept: u64,
 }
 
@@ -91,7 +93,7 @@ impl Model {
         }
     }
 
-    /// The owner of this public key has made a delegation. All others count as forged.
+    /// Notes that the owner of this public key has made a delegation. All other delegations count as forged.
     pub fn learn(&mut self, delegation: &Delegation, signer: [u8; 32]) {
         self.users.signers.insert(delegation.to_bytes(), signer);
     }
@@ -130,7 +132,7 @@ impl Model {
         self.leases.values_mut().for_each(|lease| lease.voters.clear());
     }
 
-    /// The following commands are those of this slot.
+    /// Begins the slot at `index`, to which the following commands belong.
     pub fn begin_slot(&mut self, index: Index) {
         (self.applied, self.slot_bytes) = (index, 0);
     }
@@ -269,7 +271,7 @@ impl Model {
         }
     }
 
-    /// How large the next result of this slot may be, in bytes. A small one always fits.
+    /// How large the next result of this slot may be, in bytes. A small result always fits.
     fn room(&self) -> usize {
         let most = self.config.max_result_bytes;
         most.saturating_sub(self.slot_bytes).max(most / 960)

@@ -9,7 +9,7 @@ use crate::{KvError, Reply, SessionTag, StoreConfig};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sessions {
-    /// The least recently used one first.
+    /// The open sessions, the least recently used first.
     open: Vec<Session>,
     last: Option<u64>,
 }
@@ -40,7 +40,7 @@ impl Sessions {
         self.open.retain(|session| session.owner != owner);
     }
 
-    /// The answer to a command that must not be executed; `None` if it must be.
+    /// The answer to a command that must not be executed; `None` if the command must be executed.
     pub(super) fn answer(&mut self, tag: SessionTag, owner: Owner, config: &StoreConfig) -> Option<Reply> {
         let found = self.open.iter().position(|session| (session.id, session.owner) == (tag.session, owner));
         let Some(found) = found else { return Some(Err(KvError::SessionExpired)) };

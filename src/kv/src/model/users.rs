@@ -18,8 +18,9 @@ pub(super) struct Users {
     changes: u64,
     passwords: BTreeMap<String, Option<Password>>,
     roles: BTreeSet<String>,
-    /// Users with their roles, and roles with their permissions.
+    /// Each pair of a user and a role that the user has.
     grants: BTreeSet<(String, String)>,
+    /// The access that each role has to each range of keys.
     permissions: BTreeMap<(String, KeyRange), Access>,
     pub(super) validity: Validity,
     /// The public key whose owner has made each delegation. The model checks no signatures.
@@ -75,7 +76,8 @@ impl Users {
         self.grants.contains(&(user.to_owned(), role.to_owned()))
     }
 
-    /// If some key of a range is not permitted, the lowest such key is its first, or follows a permitted range.
+    /// Whether the user has this access to all keys of a range. Only a few keys need testing: the lowest forbidden key
+    /// is the first key of the range, or directly follows a permitted range.
     fn permits(&self, user: &str, access: Access, keys: &KeyRange) -> bool {
         let applies =
             |role, granted| self.has_role(user, role) && (granted == access || granted == Access::ReadWrite);
@@ -211,7 +213,7 @@ impl Model {
         })
     }
 
-    /// Returns whether it counts as a change.
+    /// Executes an operation on users, roles or permissions. Returns whether the operation counts as a change.
     fn change_users(&mut self, op: &AuthOp) -> Result<bool, KvError> {
         let users = &mut self.users;
         match op.clone() {

@@ -17,7 +17,7 @@ pub(crate) const BLOCK: usize = 64;
 /// The number of bits in a [`HashPrefix`] that follow the number of its bucket.
 const PLACE_BITS: u32 = 52;
 
-/// The first bytes of a key's hash. They determine its place in the tree.
+/// The first bytes of a key's hash, also called the key's *name*. The prefix determines the key's place in the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct HashPrefix(u64);
 
@@ -41,7 +41,7 @@ impl HashPrefix {
         (self.0 >> PLACE_BITS) as usize
     }
 
-    /// How many of a bucket's `count` names are expected before this one.
+    /// How many of a bucket's `count` hash prefixes are expected to sort before this prefix.
     fn expected_position(self, count: usize) -> usize {
         let place = self.0 & ((1 << PLACE_BITS) - 1);
         ((u128::from(place) * count as u128) >> PLACE_BITS) as usize
@@ -51,7 +51,8 @@ impl HashPrefix {
 /// What was done to compact a bucket.
 #[derive(Debug)]
 pub(crate) struct Reclaimed {
-    /// One for the bucket, one for each key in it, and one for each version of the keys that were compacted.
+    /// The units of work: one for the bucket, one for each key in it, and one for each version of the keys that were
+    /// compacted.
     pub(crate) work: usize,
     /// The keys that no longer have a history.
     pub(crate) removed: Vec<Key>,
@@ -59,8 +60,8 @@ pub(crate) struct Reclaimed {
     pub(crate) freed: Size,
 }
 
-/// A history and its place in the bucket. The name and the chain are copies that avoid reading the key and the history,
-/// which are elsewhere in memory.
+/// A history and its place in the bucket. The hash prefix (`name`) and the chain are copies that avoid reading the key
+/// and the history, which are elsewhere in memory.
 #[derive(Clone, Debug)]
 pub(crate) struct BucketSlot {
     name: HashPrefix,
@@ -88,10 +89,10 @@ impl BucketSlot {
     }
 }
 
-/// A part of the histories, sorted by name, or by key if names collide.
+/// A part of the histories, sorted by hash prefix, or by key if prefixes collide.
 #[derive(Clone, Debug)]
 pub(crate) struct Bucket {
-    /// Computed when it is needed, by whichever clone of the store needs it first.
+    /// The bucket's digest. Computed when it is needed, by whichever clone of the store needs it first.
     digest: OnceLock<Digest>,
     slots: Vec<BucketSlot>,
 }
@@ -131,10 +132,11 @@ impl Bucket {
         self.slots[start..end].binary_search_by(order).map(|at| start + at).map_err(|at| start + at)
     }
 
-    /// A few slots, before which all names are lower than this one, and after which all are higher.
+    /// A short range of slots around `name`: all earlier slots have a lower hash prefix, and all later slots a higher
+    /// prefix.
     ///
-    /// In a large store, nearly every step of a binary search would wait for memory. Names are spread evenly, so
-    /// interpolation gets close in three steps. If someone has chosen keys whose names are not, the time is still
+    /// In a large store, nearly every step of a binary search would wait for memory. Hash prefixes are spread evenly,
+    /// so interpolation gets close in three steps. If someone has chosen keys with uneven prefixes, the time is still
     /// logarithmic.
     fn around(&self, name: HashPrefix) -> Range<usize> {
         let count = self.slots.len();
@@ -164,24 +166,24 @@ impl Bucket {
         self.digest.get().is_some()
     }
 
-    /// Inserts slots from a snapshot before the existing ones. Their order is not checked: if it is wrong, so is the
-    /// digest.
+    /// Inserts slots from a snapshot before the existing slots. The order is not checked, because a wrong order gives a
+    /// wrong digest.
     pub(crate) fn restore(&mut self, slots: Vec<BucketSlot>) {
         self.digest.take();
         self.make_room(slots.len());
         self.slots.splice(0..0, slots);
     }
 
-    /// Grows in small steps. All buckets have about the same size, so doubling would waste half of all their memory at
-    /// once.
+    /// Makes room for more slots, growing the bucket in small steps. All buckets have about the same size, so doubling
+    /// would waste half of all their memory at once.
     fn make_room(&mut self, slots: usize) {
         if self.slots.capacity() - self.slots.len() < slots {
             self.slots.reserve_exact(slots.max(self.slots.len() / 16));
         }
     }
 
-    /// Appends a version to a key's history, or starts the history if there is none. `version` creates it from the last
-    /// version. Returns the key in the history's own allocation, and the size that was added.
+    /// Appends a version to a key's history, or starts the history if there is none. `version` creates the new version
+    /// from the last version. Returns the key in the history's own allocation, and the size that was added.
     pub(crate) fn push<'a>(
         &mut self,
         hash: &Digest,
@@ -246,9 +248,9 @@ impl Bucket {
     }
 }
 
-/// The digests are hashed in order, not summed, because an attacker who can choose keys could otherwise forge a state
-/// with the same digest. Each block is chained to the ones before it, so that any block can be verified without the
-/// others.
+/// The digest of a bucket with these slots. The digests of the histories are hashed in order, not summed, because an
+/// attacker who can choose keys could otherwise forge a state with the same digest. Each block is chained to the ones
+/// before it, so that any block can be verified without the others.
 fn digest_of(slots: &[BucketSlot]) -> Digest {
     slots.chunks(BLOCK).fold(EMPTY, |before, block| block_digest(&before, chains(block)))
 }

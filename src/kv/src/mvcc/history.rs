@@ -11,14 +11,14 @@ use crate::codec::own;
 use crate::types::key::Key;
 use crate::{Change, KeyValue};
 
-/// How many versions share an allocation once a key has that many.
+/// The number of versions in a full chunk. The versions of a chunk share one allocation.
 const CHUNK: usize = 64;
 
-/// What the bookkeeping of a value takes, in bytes.
+/// The memory that the bookkeeping of a value takes, in bytes.
 const VALUE_MEMORY: u64 = 256;
 
-/// The versions before the last. Full chunks are shared between clones, so that the first write to a hot key after a
-/// snapshot copies a fraction of its history.
+/// The versions of a key before its last version. Full chunks are shared between clones, so that the first write to a
+/// hot key after a snapshot copies a fraction of its history.
 #[derive(Clone, Debug, Default)]
 struct Past {
     full: Vec<Arc<[Version]>>,
@@ -161,7 +161,7 @@ impl History {
     }
 
     /// What compacting at `revision` does to the history. The versions of `revision` itself are needed, because watches
-    /// may start there. Of the older ones, only the newest is needed, if it is still visible at `revision`.
+    /// may start there. Of the older versions, only the newest is needed, if it is still visible at `revision`.
     pub(crate) fn compaction(&self, revision: i64) -> Compaction {
         let older = self.count_until(revision - 1);
         let Some(newest) = older.checked_sub(1) else { return Compaction::Nothing };
@@ -213,7 +213,7 @@ impl Size {
     }
 
     /// The size of a value of this length. Allocators have four size classes for each power of two, and touch no page
-    /// that is not used. The quota is checked against this, so it is as fixed as a format.
+    /// that is not used. The quota is checked against this size, so the formula is as fixed as a format.
     pub(crate) fn of_value(length: usize) -> Self {
         let class = (length.next_power_of_two() / 8).clamp(1, 4096);
         Self {
@@ -246,7 +246,7 @@ impl SubAssign for Size {
 pub(crate) enum Compaction {
     /// All versions stay.
     Nothing,
-    /// This many of the oldest versions are dropped; the others stay.
+    /// The given number of oldest versions is dropped; the other versions stay.
     Oldest(usize),
     /// All versions are dropped, and the key with them.
     Everything,

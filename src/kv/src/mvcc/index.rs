@@ -12,11 +12,11 @@ use super::leaf::{Entry, LEAF, Leaf, Positions};
 use crate::types::interval::Bounds;
 use crate::types::key::Key;
 
-/// Keys in order: all that have a history, or those of a lease.
+/// Keys in order: all keys that have a history, or the keys of a lease.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KeyIndex {
-    /// A leaf has the keys from its name on, up to the name of the next one. The first leaf may have a name that is
-    /// lower than all keys.
+    /// The leaves by name. A leaf has the keys from its name on, up to the name of the next leaf. The first leaf may
+    /// have a name that is lower than all keys.
     leaves: OrdMap<Key, Leaf>,
 }
 
@@ -79,7 +79,7 @@ impl KeyIndex {
         self.leaves.get_prev_mut(key).expect("the key is in the index").1
     }
 
-    /// Marks the keys within these bounds as deleted. Returns those that existed, in order.
+    /// Marks the keys within these bounds as deleted. Returns the keys that existed, in order.
     pub(crate) fn delete(&mut self, bounds: Bounds<'_>) -> Vec<Leaf> {
         let select = |leaf: &Leaf| {
             let positions = leaf.existing_within(bounds);
@@ -89,7 +89,8 @@ impl KeyIndex {
         selected.into_iter().map(|(first, positions)| self.leaf_mut(&first).delete(positions)).collect()
     }
 
-    /// Like [`delete`](Self::delete), for the keys of a lease. `keys` must be all of them, in order.
+    /// Marks the keys of a lease as deleted, like [`delete`](Self::delete). `keys` must be all keys of the lease, in
+    /// order.
     pub(crate) fn delete_attached<'a>(
         &mut self,
         lease: i64,
@@ -131,7 +132,7 @@ impl KeyIndex {
 }
 
 impl FromIterator<(Entry, bool)> for KeyIndex {
-    /// Builds the index from entries that are in order, each with whether its key exists.
+    /// Builds the index from entries that are in order. The flag of each entry says whether its key exists.
     fn from_iter<I: IntoIterator<Item = (Entry, bool)>>(entries: I) -> Self {
         let mut entries = entries.into_iter();
         let leaves = std::iter::repeat_with(|| entries.by_ref().take(LEAF / 2).collect::<Leaf>());
@@ -150,7 +151,7 @@ mod tests {
     use crate::mvcc::bucket::HashPrefix;
     use crate::types::interval::Interval;
 
-    /// Keys that fill several leaves.
+    /// A number of keys that fills several leaves.
     const KEYS: u16 = 2 * LEAF as u16;
 
     fn key(number: u16) -> Key {

@@ -1,4 +1,4 @@
-//! [`Leaf`]: consecutive keys of the index, and [`Deleted`]: those of them that one command has deleted.
+//! [`Leaf`]: consecutive keys of the index, and [`Deleted`]: the keys of a leaf that one command has deleted.
 //!
 //! Which keys exist is a set of bits next to the entries. So a deletion neither changes nor copies the entries, and
 //! everything that needs to know the deleted keys later shares them with the index.
@@ -14,7 +14,7 @@ use crate::types::key::Key;
 /// A set of positions in a leaf, a bit for each.
 pub(crate) type Positions = u128;
 
-/// A leaf with this many keys is split. A write that creates a key copies a leaf if it is shared with a clone.
+/// The number of keys at which a leaf is split. A write that creates a key copies a leaf if it is shared with a clone.
 pub(crate) const LEAF: usize = Positions::BITS as usize;
 
 /// By how many entries a leaf grows. Doubling would leave much of the index's memory unused.
@@ -24,9 +24,9 @@ const GROWTH: usize = 16;
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) key: Key,
-    /// Where its history is.
+    /// The key's hash prefix, which locates the key's history in the tree.
     pub(crate) name: HashPrefix,
-    /// The lease that it is attached to, while it exists; 0 if there is none.
+    /// The lease that the key is attached to, while it exists; 0 if there is none.
     pub(crate) lease: i64,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct Leaf {
     existing: Positions,
 }
 
-/// The positions before this one.
+/// The set of all positions before `position`.
 const fn below(position: usize) -> Positions {
     (1 << position) - 1
 }
@@ -49,7 +49,7 @@ impl Leaf {
         self.existing.count_ones() as usize
     }
 
-    /// Whether it has no keys, not even deleted ones.
+    /// Whether the leaf has no keys, not even deleted ones.
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -161,7 +161,7 @@ impl Leaf {
         cut
     }
 
-    /// Removes a key, if it is here.
+    /// Removes a key, if it is in this leaf.
     pub(crate) fn remove(&mut self, key: &[u8]) {
         if let Ok(at) = self.find(key) {
             self.drain(at..at + 1);
@@ -170,7 +170,7 @@ impl Leaf {
 }
 
 impl FromIterator<(Entry, bool)> for Leaf {
-    /// Builds a leaf from entries that are in order, each with whether its key exists.
+    /// Builds a leaf from entries that are in order. The flag of each entry says whether its key exists.
     fn from_iter<I: IntoIterator<Item = (Entry, bool)>>(entries: I) -> Self {
         let mut existing = 0;
         let entries = entries.into_iter().enumerate().map(|(at, (entry, exists))| {
@@ -184,9 +184,9 @@ impl FromIterator<(Entry, bool)> for Leaf {
 /// Keys of one leaf that were deleted one after the other, in the same revision.
 #[derive(Debug)]
 pub(crate) struct Deleted {
-    /// When the first one was deleted.
+    /// When the first of the keys was deleted.
     pub(crate) at: Moment,
-    /// The result of [`Leaf::delete`].
+    /// The deleted keys: the result of [`Leaf::delete`].
     pub(crate) keys: Leaf,
 }
 

@@ -23,8 +23,8 @@ use crate::types::interval::Bounds;
 use crate::types::key::Key;
 use crate::{ExpiryVote, KvError};
 
-/// The shortest time to live, in seconds. A lease with a shorter one gets this one: it must outlast an election. The
-/// same as in etcd with its default settings.
+/// The shortest time to live of a lease, in seconds, as in etcd with its default settings. A shorter time is raised to
+/// this minimum, because a lease must outlast an election.
 pub const MIN_LEASE_TTL: i64 = 2;
 
 /// The longest time to live, in seconds: the same as in etcd.
@@ -33,10 +33,11 @@ pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
 /// How many sections the leases form. A lease's id determines its section, which is hashed and transferred as a whole.
 const SECTIONS: u64 = 64;
 
-/// The size of an encoded lease.
+/// The size of an encoded lease, in bytes.
 const LEASE_BYTES: usize = 41;
 
-/// How many leases a user may hold who can attach no key to them. etcd grants such leases, so a few are allowed.
+/// The maximum number of leases for a user who cannot attach any key to a lease. etcd grants such leases, so a few are
+/// allowed.
 pub(crate) const MAX_LEASES_WITHOUT_KEYS: usize = 100;
 
 /// A user whose share of the leases is limited: any user without the role `root`.
@@ -76,7 +77,7 @@ pub struct Leases {
 #[derive(Clone, Debug)]
 struct Lease {
     terms: LeaseState,
-    /// The keys that are attached to it. Not part of the digest, because it follows from the histories.
+    /// The keys that are attached to the lease. Not part of the digest, because the keys follow from the histories.
     keys: KeyIndex,
 }
 
@@ -87,9 +88,9 @@ struct LeaseState {
     ttl: i64,
     /// The number of the latest renewal.
     renewal: u64,
-    /// The replicas that have voted that it has expired: a bit for each position among the members.
+    /// The replicas that have voted that the lease has expired: a bit for each position among the members.
     voters: u64,
-    /// The [`Grantee`] towards whose share it counts. The owner has no special rights to it.
+    /// The [`Grantee`] towards whose share the lease counts. The owner has no special rights to the lease.
     owner: Option<u64>,
 }
 
@@ -105,7 +106,7 @@ pub struct Renewal {
 }
 
 impl Leases {
-    /// The renewals after the one with this number that are still the latest of their lease, in order.
+    /// The latest renewal of each lease that was renewed after renewal `number`, in order.
     pub fn renewed_after(&self, number: u64) -> impl Iterator<Item = Renewal> {
         let later = self.by_renewal.range(number.saturating_add(1)..);
         later.map(|(number, lease)| Renewal {
@@ -130,7 +131,7 @@ impl Leases {
         self.table.len()
     }
 
-    /// Whether there are none.
+    /// Whether there are no leases.
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()
     }
@@ -214,7 +215,7 @@ impl Leases {
         terms.voters.count_ones() as usize
     }
 
-    /// Applies a membership change, which moves the positions. The votes of the remaining members still count.
+    /// Applies a membership change, which moves the members' positions. The votes of the remaining members still count.
     pub(crate) fn change_members(&mut self, before: &[NodeId], now: &[NodeId]) {
         let found: Vec<i64> =
             self.table.iter().filter(|(_, lease)| lease.terms.voters != 0).map(|(id, _)| *id).collect();
@@ -350,7 +351,8 @@ fn section_of(id: i64) -> u64 {
 }
 
 impl LeaseState {
-    /// A lease without an owner has the same hash as in earlier formats. An owner follows a 0, which is no lease's id.
+    /// Hashes a lease. A lease without an owner has the same hash as in earlier formats. An owner follows a 0, which is
+    /// no lease's id.
     fn hash(&self, id: i64, mut hasher: Hasher) -> Hasher {
         if let Some(owner) = self.owner {
             hasher = hasher.u64(0).u64(owner);

@@ -15,14 +15,15 @@ use super::leaf::Deleted;
 use super::version::{Content, Version};
 use crate::types::key::Key;
 
-/// The number of children of the root and of each group. With a million keys, a bucket holds 250. This is few enough to
-/// rehash the bucket for a single write (8 KB of digests), and to copy it for the first write after a snapshot.
+/// The number of children of the root and of each group. With a million keys, a bucket holds 250 keys. This is few
+/// enough to rehash the bucket for a single write (8 KB of digests), and to copy it for the first write after a
+/// snapshot.
 const FANOUT: usize = 64;
 
 /// The number of buckets.
 pub(crate) const BUCKETS: usize = FANOUT * FANOUT;
 
-/// Hashing this many keys of a bucket takes as long as carrying out one deletion.
+/// The number of a bucket's keys that can be hashed in the time that one deletion takes.
 const HASHED_PER_DELETION: usize = 8;
 
 /// A bucket, and deletions that are not in its histories yet.
@@ -48,11 +49,12 @@ struct PendingDeletions {
 #[derive(Debug)]
 struct Deletions {
     leaves: Vec<Arc<Deleted>>,
-    /// Sorted by bucket.
+    /// The deleted keys, sorted by bucket.
     keys: Vec<DeletedKey>,
 }
 
-/// One of these keys. Small, because there can be millions, and other commands wait while they are sorted.
+/// A key that a command has deleted. The type is small, because there can be millions, and other commands wait while
+/// they are sorted.
 #[derive(Clone, Copy, Debug)]
 struct DeletedKey {
     bucket: u16,
@@ -102,7 +104,7 @@ impl LazyBucket {
         self.pending.as_ref().map_or(&self.bucket, |pending| pending.after(&self.bucket))
     }
 
-    /// Records the deletion of keys that exist. Returns whether no others are pending.
+    /// Records the deletion of keys that exist. Returns whether no other deletions are pending.
     fn note(&mut self, deletions: &Arc<Deletions>, part: Range<usize>) -> bool {
         let pending = Arc::make_mut(self.pending.get_or_insert_default());
         // Only now, because a clone on another thread may read the bucket as long as it shares `pending`.
@@ -178,9 +180,9 @@ pub(crate) fn digest_from_buckets(buckets: &[Digest]) -> Digest {
 #[derive(Clone, Debug)]
 pub(crate) struct Tree {
     groups: Vec<Arc<Group>>,
-    /// The size of all histories. Not part of the digest, because it follows from them.
+    /// The size of all histories. Not part of the digest, because the size follows from the histories.
     size: Size,
-    /// The buckets with deletions that are pending. Some may have been carried out since.
+    /// The buckets with deletions that are pending. Some of the deletions may have been carried out since.
     unsettled: Vec<usize>,
 }
 
@@ -243,8 +245,8 @@ impl Tree {
         compacted
     }
 
-    /// Appends a version to a key's history, or starts the history if there is none. `version` creates it from the last
-    /// version. Returns the key's name, and the key in the history's own allocation.
+    /// Appends a version to a key's history, or starts the history if there is none. `version` creates the new version
+    /// from the last version. Returns the key's hash prefix, and the key in the history's own allocation.
     pub(crate) fn push<'a>(
         &mut self,
         key: &[u8],

@@ -42,13 +42,13 @@ pub(crate) struct Mvcc {
     index: KeyIndex,
     /// The revision of the last write. From there on, the index alone shows which keys exist.
     last_write: i64,
-    /// All writes from the compacted revision on. There may be some older ones that were not removed yet.
+    /// All writes from the compacted revision on. There may be some older writes that were not removed yet.
     pub(crate) writes: Writes,
 }
 
-/// The progress of a compaction. It takes effect at once, but drops old versions bucket by bucket, a
-/// [step](crate::StoreConfig::compaction_step) at a time, so that it never delays other commands for long. This is part
-/// of the state, because replicas must drop the same versions at the same time.
+/// The progress of a compaction. A compaction takes effect at once, but drops old versions bucket by bucket, a
+/// [step](crate::StoreConfig::compaction_step) at a time, so that it never delays other commands for long. The progress
+/// is part of the state, because replicas must drop the same versions at the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) struct Sweep {
     /// The next bucket to compact.
@@ -155,7 +155,7 @@ impl Mvcc {
         Ok(())
     }
 
-    /// Continues a compaction, if there is one, with about this much work; see [`bucket::Reclaimed::work`].
+    /// Continues a compaction, if there is one, with about `work` units of work; see [`bucket::Reclaimed::work`].
     pub(crate) fn continue_compaction(&mut self, mut work: usize) {
         // This is much less work than anything else.
         self.writes.drop_before(self.compacted, 10 * work);
@@ -231,15 +231,16 @@ impl Mvcc {
     }
 }
 
-/// The first bytes of a key, as numbers that are in the same order as the keys. If these differ, a sort need not read
-/// the keys themselves, which are all over the memory.
+/// The first bytes of a key, as numbers that are in the same order as the keys. If the numbers differ, a sort need not
+/// read the keys themselves, which are all over the memory.
 fn front(key: &[u8]) -> [u64; 3] {
     let mut words = [[0; 8]; 3];
     words.as_flattened_mut().iter_mut().zip(key).for_each(|(to, from)| *to = *from);
     words.map(u64::from_be_bytes)
 }
 
-/// Writes that share one revision. They take effect immediately, and [`finish`](Self::finish) advances the revision.
+/// Writes that share one revision. The writes take effect immediately, and [`finish`](Self::finish) advances the
+/// revision.
 #[derive(Debug)]
 pub(crate) struct Writer<'a> {
     mvcc: &'a mut Mvcc,
@@ -251,7 +252,7 @@ impl Writer<'_> {
         self.mvcc
     }
 
-    /// The revision as these writes see it: from the first one on, it is one higher.
+    /// The revision that the writer sees, which is one higher from the first write on.
     pub(crate) fn current(&self) -> i64 {
         self.mvcc.revision + i64::from(self.changes > 0)
     }
@@ -264,7 +265,7 @@ impl Writer<'_> {
         moment
     }
 
-    /// Writes a key, and attaches it to this lease only; to none if it is 0.
+    /// Writes a key, and attaches it to `lease` only, or to no lease if `lease` is 0.
     pub(crate) fn put(&mut self, key: &[u8], value: &[u8], lease: i64) {
         let at = self.moment(1);
         let (mut existed, mut lease_before) = (false, 0);
@@ -312,7 +313,7 @@ impl Writer<'_> {
         i64::from(self.changes - before)
     }
 
-    /// Ends a lease and deletes its keys. Returns whether there was one.
+    /// Ends a lease and deletes its keys. Returns whether the lease existed.
     pub(crate) fn revoke(&mut self, lease: i64) -> bool {
         let Some(keys) = self.mvcc.leases.remove(lease) else { return false };
         let leaves = self.mvcc.index.delete_attached(lease, keys.keys());

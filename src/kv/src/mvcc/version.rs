@@ -22,23 +22,25 @@ pub(crate) struct Content<V> {
     pub(crate) at: Moment,
     /// The revision that created the key; zero in a tombstone.
     pub(crate) create: i64,
-    /// The number of writes since then; zero in a tombstone.
+    /// The number of writes since the key was created; zero in a tombstone.
     pub(crate) count: i64,
-    /// `None` is a tombstone: the key was deleted.
+    /// The value. `None` is a tombstone: the key was deleted.
     pub(crate) value: Option<V>,
     /// The lease that the key was attached to; 0 if there was none.
     pub(crate) lease: i64,
 }
 
-/// Values of at least this many bytes get an allocation of their own. Their sizes are often powers of two, which a header
-/// would push into the next size class of the allocator: that is a quarter larger.
+/// The size in bytes from which a value gets an allocation of its own. The sizes of large values are often powers of
+/// two. A header would push such a value into the allocator's next size class, which is a quarter larger.
 const LARGE_VALUE: usize = 1024;
 
-/// A version as the store keeps it: in one allocation with its value, unless that is large. All clones share it.
+/// A version as the store keeps it: in one allocation with its value, unless the value is large. All clones share the
+/// allocation.
 #[derive(Clone, Debug)]
 pub(crate) struct Version(ThinArc<VersionHeader, u8>);
 
-/// What precedes the value. The moment is taken apart, so that the flag fits into its padding.
+/// The fields that precede the value in a version's allocation. The moment is taken apart, so that the flag fits into
+/// its padding.
 #[derive(Debug)]
 struct VersionHeader {
     key: Key,
@@ -50,11 +52,11 @@ struct VersionHeader {
     extra: Option<Box<Extra>>,
 }
 
-/// What most versions with small values do not have.
+/// The fields that most versions do not need: a lease, and a large value.
 #[derive(Debug)]
 struct Extra {
     lease: i64,
-    /// Empty unless the value is large.
+    /// The value if it is large; otherwise empty.
     value: Box<[u8]>,
 }
 
@@ -68,7 +70,8 @@ impl AsRef<[u8]> for Value {
 }
 
 impl Version {
-    /// Copies the value. A slice would keep the whole message that contains it in memory.
+    /// Creates a version with a copy of the value. A slice would keep the whole message that contains the value in
+    /// memory.
     pub(crate) fn new(key: Key, content: &Content<impl AsRef<[u8]>>) -> Self {
         let Content { at: Moment { revision, sub }, create, count, lease, .. } = *content;
         let (small, large): (&[u8], &[u8]) =
@@ -100,7 +103,7 @@ impl Version {
         Moment { revision, sub }
     }
 
-    /// `None` for a tombstone.
+    /// The version's value; `None` for a tombstone.
     pub(crate) fn value(&self) -> Option<&[u8]> {
         self.content().value
     }
@@ -130,7 +133,7 @@ impl<V: AsRef<[u8]>> Content<V> {
         self.value.as_ref().map_or(&[], V::as_ref)
     }
 
-    /// Links the version to the chain of those before it.
+    /// Links the version to the chain of the earlier versions.
     pub(crate) fn link(&self, chain: &Digest) -> Digest {
         let mut fixed = [0; 37];
         fixed[..8].copy_from_slice(&self.at.revision.to_le_bytes());

@@ -9,7 +9,7 @@ use super::leaf::Deleted;
 use super::version::Moment;
 use crate::types::key::Key;
 
-/// Writes in the order in which they were made, for watches. Not part of the digest, because it follows from the
+/// Writes in the order in which they were made, for watches. Not part of the digest, because the list follows from the
 /// histories.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Writes(Vector<Write>);
@@ -25,12 +25,14 @@ enum Write {
 struct WriteRun {
     first: Moment,
     last: Moment,
-    /// Which writes begin the next revision. The others belong to the revision of the write before them.
+    /// A bit for each write, set if the write begins the next revision. Any other write belongs to the revision of the
+    /// previous write.
     steps: u64,
     keys: Vec<Key>,
 }
 
-/// The moment of the write after the one `at` this moment.
+/// The moment of the write that follows the write at `at`. `is_step` says whether the following write begins the next
+/// revision.
 fn following(at: Moment, is_step: bool) -> Moment {
     if is_step { Moment { revision: at.revision + 1, sub: 0 } } else { Moment { sub: at.sub + 1, ..at } }
 }

@@ -10,9 +10,8 @@ use crate::types::interval::Interval;
 use crate::{KeyValue, KvError, Store};
 
 impl Store {
-    /// The same data for a new cluster with this id, as its state after the slot `index`. What concerned
-    /// only the old cluster is left out: its sessions, tokens and alarms, and its members'
-    /// votes, also those on leases.
+    /// Turns the store into the state of a new cluster with this id, as of the slot `index`. What concerned only the
+    /// old cluster is left out: its sessions, tokens and alarms, and its members' votes, also those on leases.
     #[must_use]
     pub fn for_new_cluster(mut self, cluster_id: u64, index: Index) -> Self {
         self.mvcc.leases.change_members(&[], &[]);
@@ -27,7 +26,7 @@ impl Store {
         }
     }
 
-    /// Skips to a later revision. If the history is marked as compacted, no client can resume from an earlier one.
+    /// Skips to a later revision. If the history is marked as compacted, no client can resume from an earlier revision.
     pub fn skip_to(&mut self, revision: i64, mark_compacted: bool) {
         self.mvcc.revision = self.mvcc.revision.max(revision);
         if mark_compacted {
@@ -41,8 +40,8 @@ impl Store {
         Arc::make_mut(&mut self.auth).enabled = false;
     }
 
-    /// The same values, users and roles, as if the first command of a new store had written them. Leases and their keys
-    /// are left out.
+    /// A store with this store's values, users and roles, as if the first command of a new store had written them.
+    /// Leases and their keys are left out.
     #[must_use]
     pub fn without_history(&self) -> Self {
         const FIRST_WRITE: i64 = 2;

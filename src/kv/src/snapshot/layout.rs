@@ -37,7 +37,8 @@ enum PieceNode {
     Leases(u64),
     /// A block of a bucket with its histories, and the digest of what precedes it.
     Block(SlotRange, Digest),
-    /// The same with only the chains of the histories. The histories follow as nodes of their own.
+    /// A block of a bucket, and the digest of what precedes the block, but with only the chains of the histories. The
+    /// histories follow as nodes of their own.
     Outline(SlotRange, Digest),
     /// Versions of one key, with the chain of the versions before them; `None` if there are none.
     Run {
@@ -57,7 +58,7 @@ struct SlotRange {
 /// The nodes of each piece after the manifest.
 #[derive(Debug, Default)]
 pub(crate) struct Layout {
-    /// Those of buckets come last, in the order of the buckets.
+    /// The nodes of the piece. The nodes of buckets come last, in the order of the buckets.
     nodes: Vec<PieceNode>,
     pieces: Vec<Piece>,
 }
@@ -74,7 +75,7 @@ struct Piece {
 enum Fragment {
     /// Bytes of the piece.
     Literal(Bytes),
-    /// The node at a position among those of a bucket that the receiver has, too.
+    /// A node of a bucket that the receiver has, too. `position` counts among the nodes of that bucket.
     Shared { bucket: u32, position: u32 },
 }
 
@@ -83,7 +84,7 @@ const ABRIDGED: u32 = 0;
 
 impl Layout {
     /// Splits a store into pieces of about `bytes`. A piece is larger only if it contains a single version or part that
-    /// is.
+    /// is larger.
     pub(crate) fn of(store: &State<Store>, bytes: usize) -> Self {
         let mut builder = LayoutBuilder { limit: bytes, layout: Self::default() };
         for (part, weight) in store.clients.parts() {
@@ -115,7 +116,7 @@ impl Layout {
         Some(buf.freeze())
     }
 
-    /// The same without the content of the buckets that the receiver has.
+    /// Encodes a piece of `store` without the content of the buckets that the receiver has.
     pub(crate) fn abridge(
         &self,
         store: &State<Store>,

@@ -64,9 +64,9 @@ use crate::{Alarm, Settings, Validity};
 /// The version of the piece format.
 pub(crate) const FORMAT: u32 = 11;
 
-/// The versions that are read, because backups have them. Format 10 lacks the owners of leases.
-/// Format 9 also lacks the settings, and 8 also the quota. Format 7 also lacks the validity of
-/// tokens, the votes, and the owners of sessions. A state without these has the same digest in all.
+/// The versions of the piece format that can be read, because backups use them. Format 10 lacks the owners of leases.
+/// Format 9 also lacks the settings, and 8 also the quota. Format 7 also lacks the validity of tokens, the votes, and
+/// the owners of sessions. A state without these parts has the same digest in all formats.
 pub(crate) const READABLE_FORMATS: RangeInclusive<u32> = 7..=FORMAT;
 
 const _: () = assert!(BUCKETS / 8 <= MAX_SHARED_BYTES);
@@ -110,7 +110,7 @@ impl Snapshot for StoreSnapshot {
         self.digest
     }
 
-    /// The same state has the same pieces on every replica.
+    /// The number of pieces. The same state has the same pieces on every replica.
     fn pieces(&self) -> u32 {
         self.layout().len() as u32 + 1
     }
@@ -122,7 +122,8 @@ impl Snapshot for StoreSnapshot {
         }
     }
 
-    /// A bit for each bucket. The other sections change with almost every command.
+    /// A bit for each bucket, set if this snapshot and the manifest have the bucket in common. The other sections are
+    /// not compared, because they change with almost every command.
     fn shared_with(&self, manifest: Bytes) -> Bytes {
         let Ok(Manifest { buckets, .. }) = Manifest::from_bytes(manifest) else { return Bytes::new() };
         let mut bits = [0_u8; BUCKETS / 8];
@@ -216,7 +217,7 @@ fn sweep(reader: &mut Reader) -> Result<Sweep, DecodeError> {
     Ok(sweep)
 }
 
-/// The alarms must ascend, so that each manifest has only one encoding.
+/// Decodes the alarms of a manifest. The alarms must ascend, so that each manifest has only one encoding.
 fn alarms(reader: &mut Reader) -> Result<Alarms, DecodeError> {
     let mut alarms = Alarms::default();
     for alarm in reader.list::<Alarm>()? {

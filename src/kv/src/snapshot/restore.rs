@@ -43,8 +43,8 @@ enum MissingPart {
     },
 }
 
-/// A piece that was decoded and hashed, but not checked yet. This is most of the work, and needs none of the other
-/// pieces.
+/// A piece that was decoded and hashed, but not checked yet. Decoding and hashing are most of the work, and need none
+/// of the other pieces.
 #[derive(Debug)]
 pub struct DecodedPiece(Decoded);
 
@@ -111,7 +111,8 @@ impl machine::Restore<Store> for Restore {
         if found == expected { Ok(self.state) } else { Err(RestoreError::Inconsistent { found, expected }) }
     }
 
-    /// Decoding needs only the kind of its client table, which stays the same.
+    /// The state that is being restored, in place of an empty state. Decoding needs only the kind of the client table,
+    /// which stays the same.
     fn empty(&self) -> &State<Store> {
         &self.state
     }

@@ -59,7 +59,7 @@ fn txn() -> TxnRequest {
     TxnRequest { compare: compares.map(compare).into(), success: sorts.map(range).into(), failure }
 }
 
-/// The first five succeed in this order.
+/// Sample operations on users and roles. The first five succeed in this order.
 fn auth_ops() -> Vec<AuthOp> {
     let (user, role) = (|| "u".to_owned(), || "r".to_owned());
     let mut ops = vec![

@@ -15,7 +15,7 @@ use proptest::prelude::*;
 use super::{Store, apply_committed, generate, put, store_with};
 use crate::*;
 
-/// With this config, compactions take a few slots.
+/// A store whose compactions take a few slots.
 fn slow(fault_model: FaultModel) -> Store {
     super::store_under(StoreConfig { compaction_step: 1000, ..StoreConfig::default() }, fault_model)
 }
@@ -65,7 +65,7 @@ fn fault_models() -> impl Strategy<Value = FaultModel> {
     prop_oneof![Just(FaultModel::Crash), Just(FaultModel::Byzantine)]
 }
 
-/// From one part per piece up to the real size.
+/// Sizes of pieces, from one part per piece up to the real size.
 fn piece_sizes() -> impl Strategy<Value = usize> {
     prop_oneof![Just(1), Just(100), Just(1000), Just(PIECE_BYTES)]
 }

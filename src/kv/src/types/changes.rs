@@ -38,7 +38,7 @@ impl Change {
 /// Changes in order of revision. The changes of a revision are always together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
-    /// There are no other changes up to this revision.
+    /// The revision up to which the list of changes is complete.
     pub through: i64,
     /// The writes, oldest first.
     pub changes: Vec<Change>,

@@ -56,7 +56,7 @@ impl fmt::Display for Op {
 }
 
 impl Op {
-    /// The key that it is mainly about, if any.
+    /// The key that the operation is mainly about, if any.
     pub fn first_key(&self) -> Option<&Bytes> {
         match self {
             Self::Range(range) => Some(&range.key),
@@ -74,7 +74,8 @@ impl Op {
         }
     }
 
-    /// Describes it for the audit log, if it is administrative. Names users, but says nothing about passwords.
+    /// Describes the operation for the audit log, if it is administrative. Names users, but says nothing about
+    /// passwords.
     pub fn administration(&self) -> Option<String> {
         let op = match self {
             Self::Auth(op) => op,

@@ -44,7 +44,7 @@ pub enum KvError {
     /// There is no such lease.
     #[error("etcdserver: requested lease not found")]
     LeaseNotFound,
-    /// A new lease has the id of another one.
+    /// A new lease has the id of an existing lease.
     #[error("etcdserver: lease already exists")]
     LeaseExists,
     /// The time to live of a new lease exceeds the limit.
@@ -111,7 +111,7 @@ pub enum KvError {
     /// The user `root` does not have the role `root`.
     #[error("etcdserver: root user does not have root role")]
     RootRoleMissing,
-    /// A new user has the name of another one.
+    /// A new user has the name of an existing user.
     #[error("etcdserver: user name already exists")]
     UserExists,
     /// The name of a user is missing, or the caller is unauthenticated.
@@ -120,7 +120,7 @@ pub enum KvError {
     /// There is no such user.
     #[error("etcdserver: user name not found")]
     UserNotFound,
-    /// A new role has the name of another one.
+    /// A new role has the name of an existing role.
     #[error("etcdserver: role name already exists")]
     RoleExists,
     /// The name of a role is missing.
@@ -258,14 +258,14 @@ impl KvError {
         }
     }
 
-    /// Whether the caller failed authentication or authorization. This is checked before the reply cache, so it says
-    /// nothing about earlier attempts of a command.
+    /// Whether the caller failed authentication or authorization. Both are checked before the reply cache, so a denial
+    /// says nothing about earlier attempts of a command.
     pub fn is_denial(self) -> bool {
         matches!(self, Self::UserEmpty | Self::InvalidAuthToken | Self::PermissionDenied)
     }
 
-    /// Whether it is certain that the command was not executed, neither now nor, unless this is a
-    /// [denial](Self::is_denial), earlier.
+    /// Whether the command was certainly not executed. The answer also covers earlier attempts, unless the error is a
+    /// [denial](Self::is_denial).
     pub fn never_executed(self) -> bool {
         !matches!(self, Self::SessionExpired | Self::SessionReplyLost | Self::SessionSequenceTooOld)
     }

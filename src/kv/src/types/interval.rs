@@ -18,7 +18,7 @@ pub(crate) type Bounds<'a> = (Bound<&'a [u8]>, Bound<&'a [u8]>);
 pub(crate) enum Interval<'a> {
     /// One key: the range end is empty.
     One(&'a [u8]),
-    /// All keys from this one on: the range end is one zero byte.
+    /// All keys from the given key on: the range end is one zero byte.
     From(&'a [u8]),
     /// The keys from the first (included) to the second (excluded). Empty if the second is not greater.
     Between(&'a [u8], &'a [u8]),
@@ -41,7 +41,7 @@ impl<'a> Interval<'a> {
         }
     }
 
-    /// The interval's bounds in an ordered map. `None` if it is empty, because a map panics on such bounds.
+    /// The interval's bounds in an ordered map. `None` if the interval is empty, because a map panics on such bounds.
     pub(crate) fn bounds(&self) -> Option<Bounds<'a>> {
         match *self {
             Self::One(key) => Some((Bound::Included(key), Bound::Included(key))),
@@ -67,7 +67,8 @@ enum End<'a> {
     Never,
 }
 
-/// A union of intervals, as disjoint ones by their first keys. Each operation takes amortized logarithmic time.
+/// A union of intervals, stored as disjoint intervals by their first keys. Each operation takes amortized logarithmic
+/// time.
 #[derive(Debug, Default)]
 pub(crate) struct KeySet<'a>(BTreeMap<&'a [u8], End<'a>>);
 
@@ -77,8 +78,8 @@ impl<'a> KeySet<'a> {
         other.0.into_iter().for_each(|ends| self.insert(ends));
     }
 
-    /// Two stored keys are compared only if one of them is then dropped. Otherwise, each of many short intervals could
-    /// cost as much as the longest key.
+    /// Adds an interval to the set. Two stored keys are compared only if one of them is then dropped. Otherwise, each
+    /// of many short intervals could cost as much as the longest key.
     fn insert(&mut self, (first, given): (&'a [u8], End<'a>)) {
         if given <= End::Before(first.into()) {
             return;
@@ -101,7 +102,7 @@ impl<'a> KeySet<'a> {
         }
     }
 
-    /// Whether it contains the first key of an interval, and all others.
+    /// Whether the set contains the first key of an interval, and all other keys of the interval.
     pub(crate) fn covers(&self, interval: Interval<'_>) -> bool {
         let (Interval::One(first) | Interval::From(first) | Interval::Between(first, _)) = interval;
         let mut earlier = self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(first)));

@@ -6,8 +6,8 @@ use std::ops::Deref;
 
 use triomphe::ThinArc;
 
-/// A key, shared by its versions, the index and the list of writes. The size of a single pointer, because the store
-/// holds at least three of these for each key.
+/// A key, shared by its versions, the index and the list of writes. A key has the size of a single pointer, because the
+/// store holds at least three references to each key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Key(ThinArc<(), u8>);
 

@@ -47,7 +47,7 @@ pub enum Credential {
 }
 
 impl Credential {
-    /// The user that it claims to be.
+    /// The user that the credential claims to be from.
     pub fn user(&self) -> Option<&str> {
         match self {
             Self::Anonymous => None,
@@ -67,11 +67,11 @@ pub struct Read {
 }
 
 /// All that a member may ask of the store. No member decides alone what its own settings or its own clock suggest: most
-/// of these are votes, which take effect once [enough members](crate::StoreConfig::votes) agree.
+/// of these requests are votes, which take effect once [enough members](crate::StoreConfig::votes) agree.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Maintenance {
-    /// Reports that leases have expired. If [enough members](crate::StoreConfig::expiry_votes) agree, they end like
-    /// revoked ones.
+    /// Reports that leases have expired. If [enough members](crate::StoreConfig::expiry_votes) agree, the leases end as
+    /// if they were revoked.
     ExpireLeases(Vec<ExpiryVote>),
     /// Votes that the history before this revision may be compacted.
     Compact(i64),
@@ -83,7 +83,7 @@ pub enum Maintenance {
     Raise(Alarm),
     /// Votes for a lower bound of the current time, in seconds since 1970. Tokens expire by the resulting clock.
     Time(u64),
-    /// Withdraws all of the member's votes, except that on the quota.
+    /// Withdraws all of the member's votes, except the vote on the quota.
     Withdraw,
     /// Votes that the store may need this much [memory](crate::Store::memory), in bytes.
     Quota(u64),

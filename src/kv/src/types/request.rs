@@ -1,6 +1,6 @@
 //! The store's requests, with the same fields as in etcd's `rpc.proto`.
 //!
-//! Revisions, versions and limits are `i64`, as in etcd. Negative ones are valid there and have a defined answer, so
+//! Revisions, versions and limits are `i64`, as in etcd. Negative numbers are valid there and have a defined answer, so
 //! they must reach the store unchanged.
 
 use bytes::Bytes;
@@ -104,7 +104,8 @@ impl Op {
         }
     }
 
-    /// The memory that its lists take, in bytes. This can be thirty times the size of its encoding.
+    /// The memory that the operation's lists take, in bytes. This can be thirty times the size of the operation's
+    /// encoding.
     pub fn list_bytes(&self) -> usize {
         match self {
             Self::Txn(txn) => txn.list_bytes(),
@@ -123,23 +124,23 @@ impl Op {
     }
 }
 
-/// A problem that needs an operator. It stays until it is disarmed.
+/// A problem that needs an operator. An alarm stays until it is disarmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Alarm {
     /// Determines which requests are refused.
     pub kind: AlarmKind,
-    /// The node that it concerns; 0 for the whole cluster.
+    /// The node that the alarm concerns; 0 for the whole cluster.
     pub member: NodeId,
 }
 
 /// The problem that an alarm reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum AlarmKind {
-    /// The store has reached its quota, or a node's disk is full. For the whole cluster, everything that adds data is
-    /// refused.
+    /// The store has reached its quota, or a node's disk is full. If the alarm concerns the whole cluster, everything
+    /// that adds data is refused.
     NoSpace,
-    /// A state is not the one that the log leads to. For the whole cluster, all writes are refused, so that nothing
-    /// more is lost.
+    /// A state is not the one that the log leads to. If the alarm concerns the whole cluster, all writes are refused,
+    /// so that nothing more is lost.
     Corrupt,
 }
 
@@ -154,7 +155,7 @@ pub enum AlarmOp {
     List,
 }
 
-/// The maximum number of leases. A section of a snapshot could hold all of them.
+/// The maximum number of leases. A section of a snapshot could hold that many leases.
 pub const MAX_LEASES: usize = 50_000;
 
 /// What a command does with leases.
@@ -186,7 +187,7 @@ impl LeaseOp {
 pub struct ExpiryVote {
     /// The id of the lease that has expired.
     pub lease: i64,
-    /// The number of its latest renewal. Once it is renewed again, the vote has no effect.
+    /// The number of the lease's latest renewal. Once the lease is renewed again, the vote has no effect.
     pub renewal: u64,
 }
 
@@ -255,7 +256,7 @@ pub enum SortOrder {
     Descend,
 }
 
-/// The field by which a result is sorted. Entries that are equal in it stay in key order.
+/// The field by which a result is sorted. Entries that are equal in this field stay in key order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SortTarget {
@@ -335,7 +336,7 @@ impl TxnRequest {
         nested + own + self.compare.capacity() * size_of::<Compare>()
     }
 
-    /// Whether it may return more data than the request contains.
+    /// Whether the transaction may return more data than the request contains.
     fn may_return_much(&self) -> bool {
         self.success.iter().chain(&self.failure).any(|op| match op {
             TxnOp::Range(range) => !range.count_only,
@@ -345,7 +346,7 @@ impl TxnRequest {
         })
     }
 
-    /// Whether a branch contains a put, including nested ones.
+    /// Whether a branch contains a put, including the branches of nested transactions.
     pub(crate) fn puts(&self) -> bool {
         self.success.iter().chain(&self.failure).any(|op| match op {
             TxnOp::Put(_) => true,
@@ -354,7 +355,7 @@ impl TxnRequest {
         })
     }
 
-    /// Whether no branch contains a write, including nested ones.
+    /// Whether no branch contains a write, including the branches of nested transactions.
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| match op {
             TxnOp::Range(_) => true,
@@ -370,9 +371,9 @@ impl TxnRequest {
 pub enum TxnOp {
     /// Reads, including what the transaction has written so far.
     Range(RangeRequest),
-    /// Writes.
+    /// Writes one key.
     Put(PutRequest),
-    /// Deletes.
+    /// Deletes a key or a range of keys.
     DeleteRange(DeleteRangeRequest),
     /// A nested transaction. Its comparisons see the store as it was before the outermost transaction.
     Txn(TxnRequest),
@@ -404,11 +405,11 @@ pub enum CompareResult {
     /// The property equals the target.
     #[default]
     Equal,
-    /// It is greater.
+    /// The property is greater than the target.
     Greater,
-    /// It is less.
+    /// The property is less than the target.
     Less,
-    /// It differs.
+    /// The property differs from the target.
     NotEqual,
 }
 

@@ -10,8 +10,8 @@ use super::json::{is_default, text};
 use super::request::Alarm;
 use crate::auth::request::AuthResult;
 
-/// The maximum size of a result in bytes. It must fit into a message, including the fields around it, or no client
-/// could ever receive it.
+/// The maximum size of a result in bytes. A result must fit into a message, including the fields around it, or no
+/// client could ever receive it.
 pub const MAX_RESULT_BYTES: usize = 60 << 20;
 
 /// The answer to a command.
@@ -99,7 +99,7 @@ impl TxnResponse {
     }
 }
 
-/// An upper bound for the fields around keys and values: numbers, lengths, tags.
+/// An upper bound in bytes for the fields around keys and values: numbers, lengths, tags.
 const FIXED_BYTES: usize = 64;
 
 fn bytes_of(kvs: &[KeyValue]) -> usize {
@@ -107,7 +107,7 @@ fn bytes_of(kvs: &[KeyValue]) -> usize {
 }
 
 impl KeyValue {
-    /// How many bytes it counts towards the size of a result.
+    /// How many bytes the key-value pair counts towards the size of a result.
     pub fn bytes(&self) -> usize {
         FIXED_BYTES + self.key.len() + self.value.len()
     }
@@ -119,8 +119,9 @@ impl KeyValue {
 pub(crate) struct Budget {
     /// What is left of [`MAX_RESULT_BYTES`].
     bytes: usize,
-    /// The keys of the largest range so far, and those of all others.
+    /// The number of keys in the largest range examined so far.
     largest: usize,
+    /// The number of keys examined so far, apart from the keys of the largest range.
     examined: usize,
     max_examined: usize,
 }
@@ -171,7 +172,7 @@ pub struct KeyValue {
     pub mod_revision: i64,
     /// The number of writes since the key was created, including the first.
     pub version: i64,
-    /// Empty if only keys were requested.
+    /// The key's value; empty if only keys were requested.
     #[serde(with = "text")]
     pub value: Bytes,
     /// The lease that the key is attached to; 0 if there is none.
@@ -259,7 +260,7 @@ pub struct CompactionResponse {
     /// The store's revision.
     #[serde(skip_serializing_if = "is_default")]
     pub revision: i64,
-    /// Whether there are old versions that still have to be dropped. Nobody can read them any more.
+    /// Whether there are old versions that still have to be dropped. Nobody can read those versions any more.
     #[serde(skip)]
     pub pending: bool,
 }
@@ -341,16 +342,16 @@ pub enum LeaseResult {
 /// What the store knows about a lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct LeaseInfo {
-    /// Its time to live, in seconds.
+    /// The lease's time to live, in seconds.
     pub ttl: i64,
-    /// The number of its latest renewal.
+    /// The number of the lease's latest renewal.
     pub renewal: u64,
-    /// The keys that are attached to it, in ascending order, if they were requested.
+    /// The keys that are attached to the lease, in ascending order, if they were requested.
     pub keys: Vec<Bytes>,
 }
 
 impl LeaseResult {
-    /// The maximum size in any encoding, in bytes.
+    /// The maximum size of the result in any encoding, in bytes.
     fn bytes(&self) -> usize {
         FIXED_BYTES
             + match self {

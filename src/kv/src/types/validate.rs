@@ -8,10 +8,10 @@ use super::request::{Op, PutRequest, TxnOp, TxnRequest};
 use crate::codec::MAX_TXN_DEPTH;
 
 /// How many comparisons and operations of a transaction may examine a range of keys, at all levels together: as many as
-/// one without nesting can have in etcd. Each can take time in proportion to the store.
+/// a transaction without nesting can have in etcd. Each scan can take time in proportion to the store.
 pub(crate) const MAX_SCANS: usize = 3 * 128;
 
-/// The limits for requests to a node. Only the API applies them, before it proposes anything, so nodes can have
+/// The limits for requests to a node. Only the API applies the limits, before it proposes anything, so nodes can have
 /// different limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
@@ -33,8 +33,8 @@ pub fn validate(op: &Op, limits: &Limits) -> Result<(), KvError> {
     check_within(op, limits.max_txn_ops, MAX_TXN_DEPTH, MAX_SCANS)
 }
 
-/// The checks that do not depend on a node's configuration. The store repeats them when it executes a command, so that
-/// it does not have to trust the proposer.
+/// The checks that do not depend on a node's configuration. The store repeats the checks when it executes a command, so
+/// that it does not have to trust the proposer.
 pub(crate) fn check(op: &Op, max_scans: usize) -> Result<(), KvError> {
     check_within(op, usize::MAX, usize::MAX, max_scans)
 }

@@ -15,21 +15,21 @@ const MAX_BYTES: usize = 8 << 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Update {
     /// The store is now at this revision, but has not reported the changes that led there, for example because it
-    /// installed a snapshot. Watches have to read them.
+    /// installed a snapshot. Watches have to read the changes from the store.
     Jump(i64),
     /// The next changes.
     Changes(Changes),
-    /// Permissions may have changed. No later change may be sent to a watch before it was checked again.
+    /// Permissions may have changed. No later change may be sent to a watch before the watch was checked again.
     Permissions,
 }
 
-/// The latest changes of a store. Clones share them, and a clone costs next to nothing.
+/// The latest changes of a store. Clones share the changes, and a clone costs next to nothing.
 #[derive(Clone, Debug)]
 pub struct EventBuffer {
-    /// All changes after this revision, up to `through`, are here.
+    /// The buffer has all changes after this revision, up to `through`.
     after: i64,
     through: i64,
-    /// Behind a single pointer, because every stream takes a clone for every change.
+    /// The buffered changes. The list is behind a single pointer, because every stream takes a clone for every change.
     changes: Arc<Vector<Arc<Change>>>,
     bytes: usize,
     max_bytes: usize,
@@ -87,7 +87,7 @@ impl EventBuffer {
         self.permissions
     }
 
-    /// Whether all changes from `revision` on are here.
+    /// Whether all changes from `revision` on are in the buffer.
     pub fn has_all_from(&self, revision: i64) -> bool {
         revision > self.after
     }

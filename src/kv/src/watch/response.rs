@@ -33,7 +33,7 @@ pub struct WatchRequest {
 }
 
 impl WatchRequest {
-    /// Whether a change is of its keys, and passes its filters.
+    /// Whether a change concerns the watched keys, and passes the watch's filters.
     pub fn selects(&self, change: &Change) -> bool {
         self.keys.contains(&change.kv.key) && !(if change.is_deletion { self.no_delete } else { self.no_put })
     }
@@ -42,7 +42,7 @@ impl WatchRequest {
 /// A message to a client about a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchResponse {
-    /// The id of the watch; -1 if it concerns no single watch.
+    /// The id of the watch; -1 if the response concerns no single watch.
     pub id: i64,
     /// All changes up to this revision have been sent.
     pub revision: i64,
@@ -105,7 +105,7 @@ pub struct CatchUpRead {
     pub from: i64,
 }
 
-/// The name of an error's code, as etcd writes it here.
+/// The name of an error's code, as etcd writes it when it refuses a watch.
 fn code_of(error: KvError) -> &'static str {
     match error.class() {
         ErrorClass::PermissionDenied => "PermissionDenied",

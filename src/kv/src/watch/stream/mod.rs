@@ -2,8 +2,9 @@
 //!
 //! A watch that keeps up gets its changes from [`EventBuffer`], which all streams of a node share. A new watch that
 //! starts at an earlier revision, or one whose client was too slow, first reads the missing changes from the store. The
-//! caller passes in the event buffer, carries out the reads, and sends the responses. It asks for the next response
-//! only when the last one has been sent, so a client that does not read takes up no more memory than one response.
+//! caller passes in the event buffer, carries out the reads, and sends the responses. The caller asks for the next
+//! response only when the last one has been sent, so a client that does not read takes up no more memory than one
+//! response.
 //!
 //! # Invariants
 //!
@@ -25,13 +26,13 @@ use super::response::{
 };
 use crate::{Change, Changes, Compacted, KeyRange};
 
-/// The approximate size of a node's responses, in bytes. A response is larger only if a single revision is.
+/// The approximate size of a node's watch responses, in bytes. A response is larger only if a single revision is.
 pub const WATCH_RESPONSE_BYTES: usize = 128 << 10;
 
-/// The limits of a stream. Nodes use the defaults, and the simulator shrinks them, so that its runs reach them.
+/// The limits of a stream. Nodes use the defaults, and the simulator uses smaller limits that its runs can reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchLimits {
-    /// See [`WATCH_RESPONSE_BYTES`].
+    /// The approximate size of a response, in bytes; see [`WATCH_RESPONSE_BYTES`].
     pub response_bytes: usize,
     /// The size above which a response is split, if the client accepts fragments, as in etcd.
     pub fragment_bytes: usize,
@@ -40,7 +41,7 @@ pub struct WatchLimits {
     /// How many changes are compared with the ranges of watches at a time, counted for each range. By default, this
     /// takes about a millisecond.
     pub max_compared: usize,
-    /// How many watches there may be.
+    /// How many watches a stream may have.
     pub max_watches: usize,
 }
 
@@ -66,15 +67,17 @@ const MAX_SKIPPED: usize = 64;
 #[derive(Debug)]
 pub struct Watches {
     by_id: BTreeMap<i64, WatchState>,
-    /// The watches of each key, and those of each range.
+    /// The ids of the watches of each single key.
     by_key: BTreeMap<Bytes, BTreeSet<i64>>,
+    /// The ids of the watches of each range.
     by_range: BTreeMap<KeyRange, BTreeSet<i64>>,
     /// The watches that are not in `behind` have been sent everything up to this revision.
     position: i64,
     /// The watches that lack older changes, in the order in which they read.
     behind: VecDeque<i64>,
-    /// Whether changes are being read from the store, and for which watch, unless it was cancelled since then.
+    /// Whether changes are being read from the store.
     is_reading: bool,
+    /// The watch for which changes are being read, unless that watch has been cancelled since.
     reader: Option<i64>,
     next_id: i64,
     responses: VecDeque<WatchResponse>,
@@ -85,16 +88,16 @@ pub struct Watches {
 #[derive(Debug)]
 struct WatchState {
     request: WatchRequest,
-    /// Changes before this revision are not sent to it.
+    /// Changes before this revision are not sent to the watch.
     next: i64,
-    /// Whether it first needs older changes from the store.
+    /// Whether the watch first needs older changes from the store.
     is_behind: bool,
-    /// Whether it has been sent nothing since the last [`Watches::notify_progress`].
+    /// Whether the watch has been sent nothing since the last [`Watches::notify_progress`].
     is_quiet: bool,
 }
 
 impl WatchState {
-    /// Whether the stream has reached its first revision.
+    /// Whether the stream has reached the watch's first revision.
     fn has_begun(&self, position: i64) -> bool {
         self.next <= position + 1
     }
@@ -219,7 +222,8 @@ impl Watches {
         self.progress_requested = true;
     }
 
-    /// Sends a progress response for each watch that asked for them and has been sent nothing since the last call.
+    /// Sends a progress response for each watch that asked for such responses and has been sent nothing since the last
+    /// call.
     pub fn notify_progress(&mut self) {
         for (id, watch) in &mut self.by_id {
             let is_quiet = std::mem::replace(&mut watch.is_quiet, true);
@@ -289,7 +293,7 @@ impl Watches {
         skips
     }
 
-    /// One response for all watches, unless some have not begun.
+    /// Reports the progress: in one response for all watches, unless some watches have not begun.
     fn report_progress(&mut self) {
         let revision = self.position;
         let progress = |id| WatchResponse { id, revision, what: WatchResponseKind::Progress };
