@@ -18,21 +18,22 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{Attestation, KeptState};
 
-/// The first bytes.
+/// The first bytes of every backup file.
 const MAGIC: &[u8; 8] = b"CCTLCOPY";
-/// The version of the format.
+/// The version of the backup format.
 const FORMAT: u32 = 1;
 /// The bit in the format's field that stands for [`BackupOrigin::may_be_behind`]. A version that could not show this
 /// mark refuses the backup.
 const MAY_BE_BEHIND: u32 = 1 << 16;
 
-/// The length of everything before the checksum is a multiple of this. etcd's clients check it.
+/// The alignment of a backup, in bytes: the length of everything before the checksum is a multiple of this size. etcd's
+/// clients check the alignment.
 const SECTOR: usize = 512;
 
-/// The bytes of the header up to the name of the protocol.
+/// The size of a backup's header up to the name of the protocol, in bytes.
 const FIXED_BYTES: u64 = 64;
 
-/// How much to read at once. A damaged length must not reserve much memory.
+/// How many bytes of a backup to read at once. A damaged length must not reserve much memory.
 const READ_BYTES: u64 = 1 << 20;
 
 /// The maximum size of an attestation: enough for thousands of membership changes.
@@ -41,22 +42,23 @@ const MAX_ATTESTATION_BYTES: u64 = 64 << 20;
 /// The state of a replica, read from a backup and checked.
 #[derive(Debug)]
 pub struct Backup<M> {
-    /// The cluster that it was taken from.
+    /// The cluster that the backup was taken from.
     pub origin: BackupOrigin,
     /// The digest of the state.
     pub digest: Digest,
     /// The restored state, which matches `digest`.
     pub state: State<M>,
-    /// The signatures of replicas, if there are any. They were not checked.
+    /// The signatures of replicas, if there are any. The signatures were not checked.
     pub attestation: Option<Attestation>,
 }
 
 /// Where a backup comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackupOrigin {
-    /// The id of the cluster that it was taken from.
+    /// The id of the cluster that the backup was taken from.
     pub cluster_id: u64,
-    /// That cluster's protocol. No other can use the state: protocols need different data about past requests.
+    /// The protocol of the cluster that the backup was taken from. No other protocol can use the state: protocols need
+    /// different data about past requests.
     pub protocol: String,
     /// Whether the state was saved without a quorum, so that it may lack acknowledged writes.
     pub may_be_behind: bool,
@@ -76,16 +78,16 @@ pub enum BackupError {
     /// The file cannot be read.
     #[error("{0}")]
     Read(#[from] io::Error),
-    /// It begins with something else.
+    /// The file does not begin like a backup.
     #[error("it is not a backup")]
     NotABackup,
-    /// Another version of this program wrote it.
+    /// Another version of this program wrote the backup.
     #[error("it has format {found}, but this version reads format {FORMAT}: use the version that wrote it")]
     OtherFormat {
         /// The format of the backup.
         found: u32,
     },
-    /// This version does not know its protocol.
+    /// This version does not know the backup's protocol.
     #[error("it is from a cluster with the unknown protocol {0}")]
     UnknownProtocol(String),
     /// The file ends early.
@@ -145,7 +147,7 @@ pub fn write_attestation(attestation: &Attestation, output: &mut dyn Write) -> i
     output.write_all(&Sha256::digest(&bytes))
 }
 
-/// How many zeros follow this many bytes.
+/// The number of zeros that pad `bytes` bytes to a whole sector.
 fn padding(bytes: usize) -> usize {
     bytes.next_multiple_of(SECTOR) - bytes
 }
@@ -200,8 +202,8 @@ impl<M: StateMachine> Backup<M> {
         })
     }
 
-    /// Writes the state to a new data directory for `member`, one of the `bootstrap` members of a new cluster. All of
-    /// them must start with the same state. Returns the description of its snapshot.
+    /// Writes the state to a new data directory for `member`, one of the `bootstrap` members of a new cluster. All
+    /// bootstrap members must start with the same state. Returns the description of the snapshot that was written.
     pub fn restore_to<P: Protocol>(
         &mut self,
         disk: Arc<dyn Disk>,
@@ -257,7 +259,7 @@ impl<R: Read> BackupReader<R> {
         self.take(length)
     }
 
-    /// Checks the end, and returns the attestation that follows it.
+    /// Checks the end of the backup, and returns the attestation that follows it.
     fn finish(mut self) -> Result<Option<Attestation>, BackupError> {
         self.take(padding(self.bytes) as u64)?;
         let expected = self.checksum.clone().finalize();

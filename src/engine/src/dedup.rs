@@ -12,14 +12,14 @@ use consensusctl_core::{
 /// The result of a request in the order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApplyResult<R> {
-    /// It was applied now.
+    /// The request was applied now.
     Now {
         /// What the state machine returned.
         reply: R,
         /// The reply in its canonical encoding, if the client table keeps replies.
         encoded: Option<Bytes>,
     },
-    /// It was applied earlier, or may have been. Contains what is known about that.
+    /// The request was applied earlier, or may have been. Contains what is known about the outcome.
     Before(Outcome),
 }
 
@@ -34,7 +34,7 @@ impl<R: Encode> ApplyResult<R> {
 }
 
 /// Applies the next slot to a state, and returns the result of each of its requests. `observer` sees the state machine
-/// after each command, before the next one can undo its changes.
+/// after each command, before the next command can undo its changes.
 pub fn apply_slot<M: StateMachine>(
     state: &mut State<M>,
     slot: &Committed,

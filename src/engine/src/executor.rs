@@ -25,7 +25,7 @@ pub enum ExecutorWork<M: StateMachine> {
     Read { id: ReadId, read: M::Query, at: Index },
     /// Take a checkpoint at this index, the last one executed: compute the digest of the state, and keep the state.
     Checkpoint(Index),
-    /// Give the current state to the snapshot store, to compare it with a snapshot that is being received.
+    /// Give the current state to the snapshot store, to be compared with a snapshot that is being received.
     Compare,
     /// Do the next step of [unfinished](Executed::unfinished) work.
     Continue,
@@ -36,7 +36,7 @@ pub enum ExecutorWork<M: StateMachine> {
     Replace { meta: SnapshotMeta, state: Box<State<M>>, repair: bool },
 }
 
-/// Replies with their requests. As an alias, it keeps `derive(Default)` from requiring a default reply.
+/// Replies with their requests. The alias keeps `derive(Default)` from requiring a default reply.
 type Replies<M> = Vec<(Ticket, <M as StateMachine>::Reply)>;
 
 /// The results of the executor's work.
@@ -47,8 +47,8 @@ pub struct Executed<M: StateMachine> {
     /// Reads whose read point is reached but that may take a long time, to be answered in parallel with later work.
     pub queries: Vec<Query<M>>,
     /// Commands of this node's clients that appeared in the order again after they were, or may have been, executed.
-    /// The client table has no reply for them. A client that is still waiting, because the first execution came with a
-    /// snapshot, cannot learn the outcome.
+    /// The client table has no reply for these commands. A client that is still waiting, because the first execution
+    /// came with a snapshot, cannot learn the outcome.
     pub unanswered: Vec<Ticket>,
     /// The index executed so far, if anything was executed.
     pub applied: Option<Index>,
@@ -88,7 +88,7 @@ impl<M: StateMachine> Query<M> {
 pub struct Installed {
     /// The snapshot's index, digest and configuration.
     pub meta: SnapshotMeta,
-    /// Whether it was a repair, which may have rolled the state back.
+    /// Whether the installation was a repair, which may have rolled the state back.
     pub repair: bool,
 }
 
@@ -178,7 +178,8 @@ impl<M: StateMachine> Executor<M> {
         }
     }
 
-    /// Does a step of unfinished work. Both kinds advance, so that neither can starve the other.
+    /// Does a step of unfinished work. The checkpoint's digest and the background work both advance, so that neither
+    /// can starve the other.
     fn step(&mut self, done: &mut Executed<M>) {
         self.will_continue = false;
         self.continue_checkpoint(done);
@@ -215,7 +216,7 @@ impl<M: StateMachine> Executor<M> {
         apply_slot(&mut self.state, slot, self.fault_model, observer)
     }
 
-    /// Executes the next slot from the log of a stopped node. Nobody waits for its results.
+    /// Executes the next slot from the log of a stopped node. Nobody waits for the slot's results.
     pub(crate) fn replay(&mut self, slot: &Committed) {
         self.apply(slot, &mut ());
         while self.state.has_background_work() {
@@ -261,7 +262,7 @@ impl<M: StateMachine> Executor<M> {
         }
     }
 
-    /// Answers a read whose read point is reached. Hands it on as a [`Query`] if it may take a long time.
+    /// Answers a read whose read point is reached. Hands the read on as a [`Query`] if it may take a long time.
     fn read(&mut self, id: ReadId, read: M::Query, done: &mut Executed<M>) {
         if M::is_slow(&read) {
             done.queries.push(Query { id, read, machine: self.state.machine.clone() });

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use consensusctl_core::{NodeId, Time};
 
-/// A replica that misses a deadline by this much was frozen.
+/// How late a replica must be for a deadline to count as having been frozen.
 const FROZEN: Duration = Duration::from_millis(500);
 
 /// The time without a leader. A follower notices a failure only after a timeout, so that time begins in retrospect, with
@@ -13,7 +13,7 @@ const FROZEN: Duration = Duration::from_millis(500);
 pub(crate) struct Leaderless {
     pub(crate) total: Duration,
     leader: Option<NodeId>,
-    /// Up to when the time is accounted for.
+    /// The moment up to which the time without a leader has been counted.
     settled: Time,
     me: NodeId,
 }
@@ -23,14 +23,15 @@ impl Leaderless {
         Self { total: Duration::ZERO, leader: None, settled: now, me }
     }
 
-    /// Must be called before each input. A replica that was frozen has had no leader, even if it is the leader.
+    /// Notices whether the replica was frozen. Must be called before each input. A replica that was frozen has had no
+    /// leader, even if it is the leader.
     pub(crate) fn wake(&mut self, now: Time, deadline: impl FnOnce() -> Option<Time>) {
         if now.since(self.settled) > FROZEN && deadline().is_some_and(|due| now.since(due) > FROZEN) {
             self.leader = None;
         }
     }
 
-    /// The replica has this leader after an input, which may be a message from `sender`.
+    /// Notes which leader the replica has after an input, which may be a message from `sender`.
     pub(crate) fn observe(&mut self, now: Time, leader: Option<NodeId>, sender: Option<NodeId>) {
         if std::mem::replace(&mut self.leader, leader) != leader || leader.is_none() {
             self.total += now.since(self.settled);

@@ -9,7 +9,7 @@ use consensusctl_wal::{Counters, LogReader, Preparation, Prepared, Wal, WalError
 pub struct LogWork {
     /// Records to append, in order.
     pub records: Vec<(Lsn, Bytes)>,
-    /// Records below this one are no longer needed once `records` are durable.
+    /// Records below this number are no longer needed once `records` are durable.
     pub retain_from: Option<Lsn>,
     /// Check whether the disk still responds.
     pub probe: bool,
@@ -42,7 +42,7 @@ pub struct Logger {
     waiting: Vec<(Lsn, Bytes)>,
     retain_from: Option<Lsn>,
     probe: bool,
-    /// Whether the last preparation found no space, and it is not yet time to retry.
+    /// Whether the last preparation of a segment found no space, and it is not yet time to retry.
     out_of_room: bool,
 }
 
@@ -97,8 +97,8 @@ impl Logger {
         Ok(Logged { durable, pressure: self.wal.pressure() })
     }
 
-    /// Invariant 5: records that the protocol no longer needs are deleted once everything that it had written by then
-    /// is durable.
+    /// Invariant 5: records that the protocol no longer needs are deleted once everything that the protocol had written
+    /// by then is durable.
     fn forget(&mut self) {
         if self.waiting.is_empty()
             && self.wal.durable().next() == self.wal.next_lsn()
@@ -113,9 +113,9 @@ impl Logger {
         self.wal.pressure()
     }
 
-    /// The preparation of the next segment, if one is due. Run it elsewhere and pass the result to
-    /// [`prepared`](Self::prepared). If one found no space, none is due until [`retry`](Self::retry), because constant
-    /// attempts would keep the disk busy.
+    /// The preparation of the next segment, if one is due. Run the preparation elsewhere and pass the result to
+    /// [`prepared`](Self::prepared). If a preparation found no space, none is due until [`retry`](Self::retry), because
+    /// constant attempts would keep the disk busy.
     pub fn preparation(&mut self) -> Option<Preparation> {
         if self.out_of_room { None } else { self.wal.preparation() }
     }
@@ -133,7 +133,7 @@ impl Logger {
         Ok(self.wal.pressure())
     }
 
-    /// Reads records back, in parallel with this stage.
+    /// Returns a reader that reads records back, in parallel with this stage.
     pub fn reader(&self) -> RecordReader {
         RecordReader(self.wal.reader().clone())
     }
@@ -154,7 +154,7 @@ impl Logger {
 pub struct RecordReader(LogReader);
 
 impl RecordReader {
-    /// Answers a request. An error is final: the node must stop.
+    /// Reads the records that were requested for a peer. An error is final: the node must stop.
     pub fn read(&self, RecordRequest { peer, ranges }: RecordRequest) -> Result<ReadRecords, WalError> {
         // A slice would keep its whole batch in memory.
         let records = self.0.read(ranges).map(|read| read.map(|(_, record)| Bytes::copy_from_slice(&record)));

@@ -40,7 +40,8 @@ pub struct EngineConfig<P: Protocol> {
     pub set_aside: Option<DataId>,
     /// What an earlier incarnation knew to be committed.
     pub committed: Option<CommitPoint>,
-    /// The wall-clock time at startup, or later: above all its incarnations known outside the directory.
+    /// The wall-clock time at startup, or a later time. The time must be above all incarnations of the node that are
+    /// known outside the data directory.
     pub started: WallTime,
     /// The seed for the protocol's random numbers.
     pub seed: u64,
@@ -80,7 +81,7 @@ pub struct Opened<P: Protocol, M: StateMachine> {
 /// What was found on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovery {
-    /// Identifies this start of the node, and grows with each one.
+    /// Identifies this start of the node, and grows with each start.
     pub incarnation: u64,
     /// The index of the snapshot from which the state was loaded.
     pub snapshot: Option<Index>,
@@ -92,7 +93,7 @@ pub struct Recovery {
     pub torn: Option<TornTail>,
     /// Whether the directory is an older copy, so that the node has to catch up before it counts again.
     pub is_old_copy: bool,
-    /// As in [`Setup::key_is_spent`].
+    /// Whether the replica must no longer sign with its key; see [`Setup::key_is_spent`].
     pub key_is_spent: bool,
 }
 
@@ -222,8 +223,8 @@ pub fn open<P: Protocol, M: StateMachine>(
     })
 }
 
-/// Loads the newest snapshot, checking every piece against its digest. Without one, returns the empty state of the
-/// bootstrap members.
+/// Loads the newest snapshot, checking every piece against its digest. Without a snapshot, returns the empty state of
+/// the bootstrap members.
 pub(crate) fn load_state<M: StateMachine>(
     reader: Option<SnapshotReader>,
     empty: M,

@@ -1,6 +1,6 @@
 //! [`Salvage`]: recovers the state of a stopped cluster, to start a new one from.
 //!
-//! The protocol says which slots follow the snapshot of each node. They go through the same [`Executor`] as in a
+//! The protocol says which slots follow the snapshot of each node. The slots go through the same [`Executor`] as in a
 //! running node, so the result is a state that the replicas had, or were about to have.
 
 use std::path::PathBuf;
@@ -26,28 +26,28 @@ pub struct Survivor {
     pub id: NodeId,
     /// The directory with the node's log and snapshots.
     pub dir: PathBuf,
-    /// The file with its [`RollbackMarker`], which need not exist.
+    /// The file with the node's [`RollbackMarker`], which need not exist.
     pub marker: PathBuf,
-    /// Its current key, if the protocol signs.
+    /// The node's current key, if the protocol signs.
     pub key: Option<PublicKey>,
 }
 
 /// The newest state that can be reached from the snapshot of one node.
 #[derive(Debug)]
 pub struct Salvage<M> {
-    /// The node that these files belong to.
+    /// The node whose files lead to this state.
     pub id: NodeId,
-    /// The cluster to which it belonged.
+    /// The cluster to which the node belonged.
     pub origin: BackupOrigin,
     /// The state after the last slot.
     pub state: State<M>,
-    /// The digest of that state.
+    /// The digest of the salvaged state.
     pub digest: Digest,
     /// The epoch and the index of the last slot.
     pub last: (Epoch, Index),
-    /// The last slot that is known to be committed. Later ones may never have been acknowledged.
+    /// The last slot that is known to be committed. Later slots may never have been acknowledged.
     pub committed: Index,
-    /// Why it may lack an acknowledged write; `None` if it has all of them.
+    /// Why the state may lack an acknowledged write; `None` if the state has all acknowledged writes.
     pub incomplete: Option<Incomplete>,
     /// The members as of the last slot.
     pub configuration: Arc<Configuration>,
@@ -131,7 +131,7 @@ fn read<'a, P: Protocol>(
     Ok((Base { node, cluster_id: found.identity.cluster_id, snapshot: found.snapshot, damage }, remains))
 }
 
-/// Whether the node would find at its next start that it once got further than its directory.
+/// Whether the node would find at its next start that its data directory is an older copy.
 fn is_old_copy(disk: &dyn Disk, node: &Survivor, owner: &Identity, found: RollbackMarker) -> bool {
     let run = Run { found, ..Run::default() };
     let outside = RollbackMarker::read(disk, &node.marker, owner).ok().flatten();
@@ -176,7 +176,7 @@ fn execute<P: Protocol, M: StateMachine>(
 }
 
 /// Ranks a state that the data of `agree` nodes leads to. Under BFT, `adversaries` is f. A Byzantine replica can make
-/// its own state look complete, so a state that an honest node has ranks first. Among complete ones, the number of
+/// its own state look complete, so a state that an honest node has ranks first. Among complete states, the number of
 /// nodes decides.
 fn support(agree: usize, is_complete: bool, adversaries: Option<usize>) -> (bool, Option<usize>) {
     (
@@ -185,7 +185,7 @@ fn support(agree: usize, is_complete: bool, adversaries: Option<usize>) -> (bool
     )
 }
 
-/// Adds a state to the others, and sorts them best first: by [`support`], and then by the number of slots.
+/// Adds a state to `states`, and sorts the states best first: by [`support`], and then by the number of slots.
 fn keep<M>(states: &mut Vec<Salvage<M>>, mut new: Salvage<M>, adversaries: Option<usize>) {
     let rank = |state: &Salvage<M>| {
         (support(state.agree, state.incomplete.is_none(), adversaries), state.last, state.committed)

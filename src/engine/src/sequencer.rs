@@ -36,7 +36,7 @@ impl<T> From<Input<T>> for Event<T> {
     }
 }
 
-/// The actions that the sequencer requests. The caller empties it; each list is in order.
+/// The actions that the sequencer requests. The caller empties the lists, and each list is in order.
 #[derive(Debug)]
 pub struct Effects<P: Protocol, M: StateMachine> {
     /// Work for the logger.
@@ -193,7 +193,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
         Input::Read(ids)
     }
 
-    /// Invariant 1: only messages that waited for records up to `lsn` leave now.
+    /// Releases only the messages that waited for records up to `lsn` (invariant 1).
     fn on_durable(&mut self, lsn: Lsn, effects: &mut Effects<P, M>) -> Input<P::Message> {
         assert!(
             self.durable <= lsn && lsn <= self.last_lsn,
@@ -209,7 +209,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
     }
 
     /// A snapshot that replaced the state covers the slots up to its index. After a repair, the protocol commits the
-    /// slots beyond it again, too.
+    /// slots beyond that index again, too.
     fn on_installed(&mut self, Installed { meta, repair }: Installed) -> Input<P::Message> {
         if repair {
             self.committed = meta.index;
@@ -237,7 +237,8 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
         effects.trace.append(&mut self.out.trace);
     }
 
-    /// Invariant 3, for records; invariant 5.
+    /// Encodes the protocol's records and passes them to the logger. The records are numbered without gaps (invariant
+    /// 3). Permission to delete old records travels with the new records (invariant 5).
     fn take_records(&mut self, effects: &mut Effects<P, M>) {
         for (lsn, record) in self.out.records.drain(..) {
             assert_eq!(lsn, self.last_lsn.next(), "invariant 3: records are numbered without gaps");
@@ -253,7 +254,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
         effects.read_records.append(&mut self.out.read_records);
     }
 
-    /// Invariant 1.
+    /// Sends each message of the protocol whose record is durable, and holds back the other messages (invariant 1).
     fn take_messages(&mut self, effects: &mut Effects<P, M>) {
         for outgoing in self.out.messages.drain(..) {
             assert!(outgoing.after <= self.last_lsn, "a message waits for a record that was never written");
@@ -265,7 +266,7 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
         }
     }
 
-    /// Invariant 3, for slots.
+    /// Passes the committed slots to the executor. The slots are numbered without gaps (invariant 3).
     fn take_committed(&mut self, effects: &mut Effects<P, M>) {
         if self.out.committed.is_empty() {
             return;
@@ -280,7 +281,8 @@ impl<P: Protocol, M: StateMachine> Sequencer<P, M> {
         effects.execute.push(ExecutorWork::Commit(slots));
     }
 
-    /// Comes after the slots of the same output, so that the answer takes them into account.
+    /// Asks the executor for the status of requests. The question follows the slots of the same output, so that the
+    /// answer takes those slots into account.
     fn take_request_statuses(&mut self, effects: &mut Effects<P, M>) {
         if !self.out.request_status.is_empty() {
             effects.execute.push(ExecutorWork::RequestStatus(std::mem::take(&mut self.out.request_status)));

@@ -26,7 +26,7 @@ use consensusctl_wal::{SnapshotReader, SnapshotWriter, Snapshots, WalError};
 pub enum SnapshotWork {
     /// Keep this state of the replica in memory until it is released.
     Keep(KeptState),
-    /// Save the kept state at this index to disk. Does nothing if a peer's snapshot has overtaken it.
+    /// Save the kept state at this index to disk. Does nothing if a peer's snapshot has overtaken that state.
     Save(Index),
     /// Drop kept states.
     Release(Release),
@@ -36,21 +36,22 @@ pub enum SnapshotWork {
     Read(PieceRequest),
     /// Store a piece that a peer sent.
     Receive(Install),
-    /// Report what the snapshot that is being received shares with this state, and complete its pieces from that.
+    /// Report what the snapshot that is being received shares with this state, and complete the snapshot's pieces from
+    /// the shared data.
     Compare(Arc<dyn Snapshot>),
-    /// Discard what was received.
+    /// Discard the pieces of the snapshot that is being received.
     Abandon,
     /// The state at this index has lost half of its size.
     Shrunk(Index, SnapshotSize),
 }
 
-/// A state kept in memory. It shares data with the current state, so it takes up only as much memory as has been
-/// overwritten since.
+/// A state kept in memory. A kept state shares data with the current state, so it takes up only as much memory as has
+/// been overwritten since.
 #[derive(Clone, Debug)]
 pub struct KeptState {
     /// The epoch of the last executed slot.
     pub epoch: Epoch,
-    /// The members of the cluster as of that slot.
+    /// The members of the cluster as of the last executed slot.
     pub configuration: Arc<Configuration>,
     /// The snapshot, from which pieces are read.
     pub snapshot: Arc<dyn Snapshot>,
@@ -84,7 +85,7 @@ pub enum SnapshotResult<M> {
     Received { meta: SnapshotMeta, state: Box<State<M>>, repair: bool },
     /// The disk is full. Saving the snapshot was abandoned until the next [`SnapshotStore::retry`].
     Full,
-    /// The [size](SnapshotStore::size) has fallen.
+    /// The [size](SnapshotStore::size) of the state has fallen.
     Shrunk,
 }
 
@@ -92,28 +93,29 @@ pub enum SnapshotResult<M> {
 #[derive(Debug)]
 pub struct SnapshotStore<M: StateMachine> {
     snapshots: Snapshots,
-    /// The state machine before its first command, from which received ones take their settings.
+    /// The state machine before its first command, from which received states take their settings.
     empty: M,
     fault_model: FaultModel,
     waiting: VecDeque<SnapshotWork>,
     /// The states in memory. The protocol limits their number.
     kept: BTreeMap<Index, KeptState>,
-    /// The state to save after the current one. A newer one replaces it.
+    /// The state to save once the current snapshot is written. A newer state replaces a waiting state.
     to_save: Option<KeptState>,
     saving: Option<Saving>,
-    /// Whether a piece was read for a peer since the last one was saved.
+    /// Whether a piece was read for a peer since the last piece was saved.
     has_read: bool,
     /// A state that could not be saved because the disk was full.
     given_up: Option<KeptState>,
     receiving: Option<IncomingSnapshot<M>>,
-    /// The state from which the pieces of the snapshot at an index are completed. It stays the same if their transfer
-    /// starts again, because the peers were told what it has.
+    /// The state from which the pieces of the snapshot at an index are completed. The state stays the same if the
+    /// transfer starts again, because the peers were told what the state has.
     compared: Option<(Index, Arc<dyn Snapshot>)>,
     /// The size of the state at an index after the newest snapshot, if it has shrunk.
     shrunk: Option<(Index, SnapshotSize)>,
     /// Whether the last step has failed because the disk was full.
     lacks_room: bool,
-    /// The snapshot on disk that each peer is reading. It stays readable after a newer one has replaced it.
+    /// The snapshot on disk that each peer is reading. Such a snapshot stays readable after a newer snapshot has
+    /// replaced it.
     reading: BTreeMap<NodeId, PeerReader>,
 }
 
@@ -164,7 +166,8 @@ impl<M: StateMachine> SnapshotStore<M> {
         }
     }
 
-    /// Queues work. The callers limit it: they request few states at a time, and a window of pieces for each peer.
+    /// Queues work. The callers limit the queue: they request few states at a time, and a window of pieces for each
+    /// peer.
     pub fn push(&mut self, work: SnapshotWork) {
         self.waiting.push_back(work);
     }
@@ -194,8 +197,8 @@ impl<M: StateMachine> SnapshotStore<M> {
         }
     }
 
-    /// Whether only this replica's own snapshot is left to work on. Nobody waits for that, so the caller may rest between
-    /// its steps, and leave the disk to the log.
+    /// Whether only this replica's own snapshot is left to work on. Nobody waits for that snapshot, so the caller may
+    /// rest between its steps, and leave the disk to the log.
     pub fn is_only_saving(&self) -> bool {
         self.waiting.is_empty() && !self.is_idle()
     }
@@ -235,7 +238,7 @@ impl<M: StateMachine> SnapshotStore<M> {
     }
 
     /// Does one unit of work. Queued work comes first, then the next piece of this replica's own snapshot. Reads for
-    /// peers alternate with it: otherwise, the log would grow without limit during long transfers.
+    /// peers alternate with saving: otherwise, the log would grow without limit during long transfers.
     pub fn step(&mut self) -> Result<Option<SnapshotResult<M>>, WalError> {
         self.lacks_room = false;
         let is_saving = self.saving.is_some() || self.to_save.is_some();
@@ -408,7 +411,7 @@ impl<M: StateMachine> SnapshotStore<M> {
         Ok(())
     }
 
-    /// Stores the piece if it is the next one, and reports which one is needed next.
+    /// Stores the piece if it is the next one, and reports which piece is needed next.
     fn store_piece(&mut self, number: u32, data: &Bytes) -> Result<Option<SnapshotResult<M>>, WalError> {
         let Some(mut receiving) = self.receiving.take() else { return Ok(None) };
         let index = receiving.meta.index;
@@ -446,7 +449,8 @@ impl<M: StateMachine> SnapshotStore<M> {
         }
     }
 
-    /// If the disk is full or there is a newer snapshot, only the receiving ends. Any other error stops the node.
+    /// Handles an error while a snapshot is received. If the disk is full or there is a newer snapshot, only the
+    /// receiving ends. Any other error stops the node.
     fn failed(&mut self, index: Index, error: WalError) -> Result<Option<SnapshotResult<M>>, WalError> {
         self.lacks_room = error.shortage() == Some(Shortage::Disk);
         if error.shortage().is_some() || matches!(error, WalError::StaleSnapshot { .. }) {
