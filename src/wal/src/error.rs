@@ -8,12 +8,12 @@ use consensusctl_core::{Index, Shortage};
 
 use crate::directory::identity::Identity;
 
-/// The error numbers for too many open files, in the system and in the process. They have no [`io::ErrorKind`], and are
-/// the same on every Unix.
+/// The error number for too many open files in the system. Like `EMFILE`, its counterpart for a process, the number has
+/// no [`io::ErrorKind`] and is the same on every Unix.
 const ENFILE: i32 = 23;
 pub(crate) const EMFILE: i32 = 24;
 
-/// What to do if a node's data is lost or unusable.
+/// The advice in error messages if a node's data is lost or unusable.
 const FROM_SCRATCH: &str = "start the whole cluster from scratch: with `cluster up --fresh`, or with `node --create` \
                             and new data directories on all hosts, after `cluster new --replace-id`";
 
@@ -21,8 +21,8 @@ const FROM_SCRATCH: &str = "start the whole cluster from scratch: with `cluster 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum WalError {
-    /// An operation failed with the system's message `why`. No promise depends on it. `shortage` is the resource that
-    /// ran out, if that was the reason.
+    /// An operation failed with the system's message `why`. No promise depends on the operation. `shortage` is the
+    /// resource that ran out, if that was the reason.
     #[error("cannot {action} {path}: {why}")]
     Io { action: &'static str, path: PathBuf, shortage: Option<Shortage>, why: String },
     /// A write or sync of the live log failed. This is permanent: every later call returns the same error.
@@ -31,7 +31,7 @@ pub enum WalError {
          and the node must stop (check the disk, then start the node again)"
     )]
     Final { action: &'static str, path: PathBuf, why: String },
-    /// The batch has `needed` bytes, and only `room` are left. It was not written; retry after a preparation has
+    /// The batch has `needed` bytes, and only `room` are left. The batch was not written; retry after a preparation has
     /// succeeded.
     #[error("the disk is full: the log has {room} bytes left and needs {needed}; free some space")]
     Full { needed: u64, room: u64 },
@@ -56,7 +56,7 @@ pub enum WalError {
     /// A file belongs to another cluster, node or protocol; `what` says which of these differs.
     #[error("{path} belongs to {what} {found}, not {expected}; point the node at its own data directory")]
     OtherOwner { path: PathBuf, what: &'static str, found: String, expected: String },
-    /// The place of a node's rollback marker holds that of another node.
+    /// The file for a node's rollback marker holds the marker of another node.
     #[error(
         "{path} is the rollback marker of {owner}; give this node another file, or move that marker aside"
     )]

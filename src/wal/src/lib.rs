@@ -45,7 +45,8 @@
 //!
 //! # Invariants
 //!
-//! [`Wal`] and [`DataDir`] list their own, and [`Disk`]'s module lists what it expects of a disk. For the whole layer:
+//! [`Wal`] and [`DataDir`] list their own invariants, and [`Disk`]'s module lists what it expects of a disk. For the
+//! whole layer:
 //!
 //! 1. Everything that [`Wal::sync`] reported as durable, and every record that [`Wal::open`] found, survives any
 //!    crash.

@@ -15,8 +15,8 @@ pub struct WalOptions {
     pub reserve: u64,
     /// The largest small batch, in bytes.
     pub small: u64,
-    /// A number that clients cannot know, ideally a different one at each start of the node. It salts the checksums of
-    /// new segments, so that no value can be made to look like a batch.
+    /// A number that clients cannot know, ideally a different one at each start of the node. The number salts the
+    /// checksums of new segments, so that no value can be made to look like a batch.
     pub salt: u64,
 }
 

@@ -8,11 +8,11 @@ use serde::Serialize;
 
 use crate::error::WalError;
 
-/// The owner of a data directory. Every file in it names its owner, and other nodes refuse to read it. The
-/// order of the fields is that of a snapshot's header.
+/// The owner of a data directory. Every file in the directory names its owner, and other nodes refuse to read the file.
+/// The order of the fields is that of a snapshot's header.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Serialize)]
 pub struct Identity {
-    /// The same for all members of a cluster. Shown in hexadecimal.
+    /// The cluster's id, which is the same for all members of a cluster. Shown in hexadecimal.
     #[serde(serialize_with = "as_hexadecimal")]
     pub cluster_id: u64,
     /// The owner's id within the cluster.

@@ -27,7 +27,7 @@ use crate::options::WalOptions;
 use crate::snapshot::Snapshots;
 use crate::tools::clean::holds_data;
 
-/// Names of the entries in a data directory.
+/// The name of the lock file in a data directory.
 pub(crate) const LOCK: &str = "lock";
 pub(crate) const IDENTITY: &str = "identity";
 pub(crate) const BOOTS: &str = "boots";
@@ -41,7 +41,7 @@ pub(crate) const SNAPSHOTS: &str = "snapshots";
 /// The files that consist of lines with a checksum, apart from the lock.
 pub(crate) const SMALL_FILES: [&str; 6] = [IDENTITY, BOOTS, PEERS, SPENT_KEY, RESTORING, RESTORED];
 
-/// Ends the names of segments and snapshots that were [set aside](DataDir::set_aside).
+/// The suffix for the names of segments and snapshots that were [set aside](DataDir::set_aside).
 pub(crate) const SET_ASIDE: &str = ".old";
 
 /// The disk space that everything below `dir` uses, in bytes. Files removed while counting may or may not be included.
@@ -57,7 +57,7 @@ pub fn bytes_on_disk(dir: &Path) -> u64 {
     bytes.sum()
 }
 
-/// A node's data directory. It stays locked until this value is dropped.
+/// A node's data directory. The directory stays locked until this value is dropped.
 ///
 /// # Invariants
 ///
@@ -80,8 +80,9 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens the data directory at `path`. If it is missing or empty, it is created with the id `create`. Without one,
-    /// this returns [`WalError::Missing`], because a node that was in the cluster before must not forget its promises.
+    /// Opens the data directory at `path`. If the directory is missing or empty, it is created with the id `create`.
+    /// Without such an id, the call returns [`WalError::Missing`], because a node that was in the cluster before must
+    /// not forget its promises.
     pub fn open(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -132,8 +133,8 @@ impl DataDir {
         self.last_incarnation == self.data_id.first_incarnation()
     }
 
-    /// The directory has turned out to be an older copy, so its promises no longer count. It gets a new id, under which
-    /// the others treat the node like one that has lost its data.
+    /// Gives a new id to a directory that has turned out to be an older copy, so that its promises no longer count.
+    /// Under the new id, the other nodes treat this node as if it had lost its data.
     pub fn renew(&mut self, data_id: DataId) -> Result<(), WalError> {
         let data_id = data_id.above(self.last_incarnation);
         write_boots(&*self.disk, &self.path, &self.identity, 1, data_id)?;
@@ -143,8 +144,8 @@ impl DataDir {
     }
 
     /// Leaves the directory with an empty log and without a snapshot. The files stay for the operator, with the
-    /// directory's id and `.old` added to their names. If a crash interrupts this, it must be called again before the
-    /// log is opened.
+    /// directory's id and `.old` added to their names. If a crash interrupts the call, the call must be repeated before
+    /// the log is opened.
     pub fn set_aside(&self) -> Result<(), WalError> {
         let disk = &*self.disk;
         inventory::clear(disk, &self.path)?;
@@ -166,17 +167,17 @@ impl DataDir {
         Wal::create(&self.disk, &self.path.join(LOG), &self.identity, self.options)
     }
 
-    /// Where it is on its disk.
+    /// The path of the data directory on its disk.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The node that it belongs to.
+    /// The node that the data directory belongs to.
     pub fn owner(&self) -> &Identity {
         &self.identity
     }
 
-    /// The disk that it is on.
+    /// The disk that the data directory is on.
     pub fn disk(&self) -> &dyn Disk {
         &*self.disk
     }

@@ -16,9 +16,9 @@ use crate::error::WalError;
 /// A rollback marker that a node has reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SignedMarker {
-    /// The durable position that it reported.
+    /// The durable position that the node reported.
     pub marker: RollbackMarker,
-    /// Its signature, if the protocol signs.
+    /// The node's signature of the marker, if the protocol signs.
     pub signature: Option<Signature>,
 }
 
@@ -34,21 +34,22 @@ pub struct PeerMarkers {
     pub runs: Lineage,
     /// The id of this directory, if a peer has shown that it is an older copy.
     pub old_copy: Option<DataId>,
-    /// An incarnation of this node that the cluster knows, and that the next one must exceed.
+    /// An incarnation of this node that the cluster knows, and that the next incarnation must exceed.
     pub floor: Option<u64>,
-    /// The commit point that the node knew. Its log does not record it.
+    /// The commit point that the node knew. The log does not record the commit point.
     pub committed: Option<CommitPoint>,
     /// Whether the older copy has taken part in a decision, so that its log must be set aside.
     pub set_aside: bool,
-    /// The last command of its own clients that the node has committed: its incarnation then, and the index.
+    /// The last command of the node's own clients that the node has committed, as the node's incarnation at the time
+    /// and the command's index.
     pub answered: Option<(u64, Index)>,
-    /// The last such command of an older copy, which the cluster probably lacks. It stays until
-    /// the alarm is committed.
+    /// The index of the last command that the node committed for its own clients while it ran on an older copy. The
+    /// cluster probably lacks that command. The index is kept until the alarm is committed.
     pub lost: Option<Index>,
 }
 
 impl PeerMarkers {
-    /// Reads the file in a data directory. Without one, nothing is known.
+    /// Reads the file `peers` in a data directory. Without the file, nothing is known.
     pub fn read(disk: &dyn Disk, dir: &Path) -> Result<Self, WalError> {
         let path = dir.join(PEERS);
         let Some(file) = ChecksummedFile::read(disk, &path)? else { return Ok(Self::default()) };
@@ -67,7 +68,7 @@ impl PeerMarkers {
         })
     }
 
-    /// Durably replaces the file in a data directory.
+    /// Durably replaces the file `peers` in a data directory.
     pub fn write(&self, disk: &dyn Disk, dir: &Path, owner: &Identity) -> Result<(), WalError> {
         let peers = self.of.iter().map(|(id, SignedMarker { marker, signature })| {
             let signature = signature.map_or("-".to_owned(), |signature| BASE64_STANDARD.encode(signature.0));

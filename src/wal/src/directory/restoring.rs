@@ -1,8 +1,9 @@
 //! Marks a data directory while a backup is written to it.
 //!
 //! Without its snapshot, such a directory looks like that of a new cluster, and a node would serve an empty store from
-//! it. So the mark is durable before anything else is written, and is renamed last. It still names the backup, because
-//! bootstrap members with different states would agree on every command and still give different answers.
+//! it. So the mark is durable before anything else is written, and is renamed last. The renamed mark still names the
+//! backup, because bootstrap members with different states would agree on every command and still give different
+//! answers.
 
 use std::path::Path;
 

@@ -17,7 +17,7 @@ use crate::error::WalError;
 /// A node's durable position at some time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RollbackMarker {
-    /// The id of its data directory.
+    /// The id of the node's data directory.
     pub data_id: DataId,
     /// The incarnation that used the directory.
     pub incarnation: u64,
@@ -26,7 +26,7 @@ pub struct RollbackMarker {
 }
 
 impl RollbackMarker {
-    /// Stands for a peer's report that the directory with this id is an older copy.
+    /// A marker that stands for a peer's report that the directory with this id is an older copy.
     pub const fn beyond(data_id: DataId) -> Self {
         Self { data_id, incarnation: u64::MAX, last_lsn: Lsn::ZERO }
     }
@@ -63,10 +63,10 @@ impl RollbackMarker {
 pub struct Lineage(pub(crate) Vec<(u64, Lsn)>);
 
 impl Lineage {
-    /// How many incarnations are remembered. Of earlier ones, only the length of the log is known.
+    /// How many incarnations are remembered. Of earlier incarnations, only the length of the log is known.
     const MAX_INCARNATIONS: usize = 1024;
 
-    /// Adds an incarnation. This must be durable before its first handshake with a peer.
+    /// Adds an incarnation. The addition must be durable before the incarnation's first handshake with a peer.
     pub fn begin(&mut self, run: &Run) {
         self.0.drain(..(self.0.len() + 1).saturating_sub(Self::MAX_INCARNATIONS));
         self.0.push((run.incarnation, run.found.last_lsn));
@@ -116,8 +116,8 @@ impl Run {
         self.found.incarnation == self.found.data_id.first_incarnation()
     }
 
-    /// Whether `other` is ahead of what the directory holds. Each directory of a node has a higher id than those
-    /// before it.
+    /// Whether `other` is ahead of what the directory holds. Each directory of a node has a higher id than the node's
+    /// earlier directories.
     pub fn lacks(&self, other: &RollbackMarker) -> bool {
         match other.data_id.cmp(&self.found.data_id) {
             std::cmp::Ordering::Equal => {

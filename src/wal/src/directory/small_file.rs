@@ -15,7 +15,8 @@ use crate::log::segment::{UNFINISHED, crc32c};
 /// Durably replaces a file, so that a crash leaves either the old or the new content: writes and syncs a temporary
 /// file, renames it, and syncs the directory.
 ///
-/// Several processes may do this at once: the last one wins. A crash may leave a temporary file; see [`final_name`].
+/// Several processes may replace the file at once: the last process wins. A crash may leave a temporary file; see
+/// [`final_name`].
 #[cfg(unix)]
 pub fn replace_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> Result<(), WalError> {
     let unfinished = with_suffix(path, &format!(".{:016x}{UNFINISHED}", rand::random::<u64>()));
@@ -95,7 +96,7 @@ impl<'a> ChecksummedFile<'a> {
         found.map_or(Ok(()), |found| owner.check(path, &found))
     }
 
-    /// The node that the file belongs to. Earlier versions named it only in the identity file.
+    /// The node that the file belongs to. Earlier versions named the owner only in the identity file.
     pub(crate) fn owner(&self) -> Option<Identity> {
         Some(Identity {
             cluster_id: u64::from_str_radix(self.all("cluster").next()?, 16).ok()?,

@@ -5,7 +5,7 @@ use rand_chacha::rand_core::{Rng as _, SeedableRng as _};
 
 use super::change::FileChange;
 
-/// Disks read and write whole sectors of this many bytes.
+/// The size of a sector, in bytes. Disks read and write whole sectors.
 const SECTOR_BYTES: usize = 512;
 
 /// What a crash does to changes that are not durable, both to files' contents and to names in directories.
@@ -17,7 +17,8 @@ pub enum Crash {
     Keep,
     /// The first N bytes written survive, counted across all files in order of name; so do all names.
     Cut(u64),
-    /// Among the changes of each file, and among the changes of names, those whose bit is set survive.
+    /// A change survives if its bit in this mask is set. The changes of each file, and the changes of names, are
+    /// numbered separately.
     Subset(u64),
     /// A random outcome, from a seed. Any subset of the name changes survives; each sector of a file reflects any of
     /// the writes to it, in any order, or is torn between two states.

@@ -10,8 +10,8 @@ use serde::Serialize;
 use super::change::FileChange;
 use super::crash::{Crash, survivors};
 
-/// An in-memory disk. It is deterministic. Clones are handles to the same disk; [`crash`](Self::crash) makes a new disk
-/// from what would be left after a crash.
+/// A deterministic in-memory disk. Clones are handles to the same disk; [`crash`](Self::crash) makes a new disk from
+/// what would be left after a crash.
 #[derive(Clone, Debug, Default)]
 pub struct FaultyDisk(Arc<Mutex<DiskState>>);
 
@@ -22,7 +22,7 @@ pub struct DiskCounters {
     pub operations: u64,
     /// Writes to files.
     pub writes: u64,
-    /// Bytes in those writes.
+    /// The number of bytes written to files.
     pub bytes: u64,
     /// Syncs of files.
     pub syncs: u64,
@@ -32,7 +32,7 @@ pub struct DiskCounters {
 
 #[derive(Debug, Default)]
 pub(super) struct DiskState {
-    /// The current names.
+    /// The current names of files and directories.
     pub(super) names: BTreeMap<PathBuf, DirEntry>,
     /// The names that would be left after a crash that loses everything it can.
     pub(super) durable_names: BTreeMap<PathBuf, DirEntry>,
@@ -138,8 +138,8 @@ impl FaultyDisk {
         self.state().faults.fail_next_write = true;
     }
 
-    /// Makes the next sync of a file fail. The data that it should have made durable will not survive a crash, although
-    /// it can be read until then and a second sync succeeds.
+    /// Makes the next sync of a file fail. The data that the sync should have made durable will not survive a crash,
+    /// although the data can be read until then and a second sync succeeds.
     pub fn fail_next_sync(&self) {
         self.state().faults.fail_next_sync = true;
     }
@@ -154,7 +154,8 @@ impl FaultyDisk {
         self.state().faults.refuse_opens = refuse;
     }
 
-    /// Makes all operations fail after this many more: the power is off. [`crash`](Self::crash) returns what is left.
+    /// Makes all operations fail after `operations` more operations: the power is off. [`crash`](Self::crash) returns
+    /// what is left.
     pub fn power_off_after(&self, operations: u64) {
         let mut state = self.state();
         state.faults.power_off_after = Some(state.counters.operations + operations);

@@ -10,7 +10,8 @@ use super::{Disk, DiskFile, DiskLock, OpenMode};
 use crate::error::EMFILE;
 
 impl Disk for FaultyDisk {
-    /// Few operations, so that a power loss within the next few can hit every step of preparing a segment.
+    /// Fills a segment in few operations, so that a power loss within the next few operations can hit every step of
+    /// preparing a segment.
     fn fill_bytes(&self) -> u64 {
         256 << 10
     }

@@ -49,7 +49,7 @@ pub enum OpenMode {
 /// A file system.
 pub trait Disk: Debug + Send + Sync {
     /// How many zeros are written at once into a new segment: a page. Linux caches a larger write in larger folios, and
-    /// each batch would dirty a whole one.
+    /// each batch would dirty a whole folio.
     fn fill_bytes(&self) -> u64 {
         4 << 10
     }
@@ -60,7 +60,7 @@ pub trait Disk: Debug + Send + Sync {
     /// Renames a file within its directory, replacing any file with the new name.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 
-    /// Removes a file. It stays usable where it is already open.
+    /// Removes a file. The file stays usable where it is already open.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
     /// The names in a directory, in sorted order.
@@ -94,7 +94,7 @@ pub trait DiskFile: Debug + Send + Sync {
     /// Fills `buf` starting at `offset`. Returns fewer bytes than requested only at the end of the file.
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize>;
 
-    /// Writes all of `data` at `offset`. After an error, any part of it may have been written.
+    /// Writes all of `data` at `offset`. After an error, any part of `data` may have been written.
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()>;
 
     /// Makes written data durable, along with the file's length if that is needed to read the data back.
@@ -124,7 +124,7 @@ pub(crate) fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>, WalErro
     Ok(buf)
 }
 
-/// Creates or truncates a file, and makes `content` durable in it. Its name is not durable yet.
+/// Creates or truncates a file, and makes `content` durable in it. The file's name is not durable yet.
 pub(crate) fn write_file(disk: &dyn Disk, path: &Path, content: &[u8]) -> Result<(), WalError> {
     let file = disk.open(path, OpenMode::Create).map_err(cannot("create", path))?;
     file.write_at(0, content).map_err(cannot("write", path))?;

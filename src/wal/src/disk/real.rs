@@ -18,8 +18,8 @@ const OTHERS: u32 = 0o077;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk;
 
-/// Whether a file system or a file manager may have made an entry, such as `.nfs0001` or `.DS_Store`. No node makes such
-/// names. They are never listed, so they are in nobody's way, and nothing reads, changes or removes them.
+/// Whether a file system or a file manager may have made an entry, such as `.nfs0001` or `.DS_Store`. No node makes
+/// such names. Such entries are never listed, so they are in nobody's way, and nothing reads, changes or removes them.
 fn is_of_the_system(name: &str) -> bool {
     name.starts_with('.') || name == "lost+found"
 }

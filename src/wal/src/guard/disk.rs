@@ -25,9 +25,9 @@ pub struct GuardedDisk(Arc<Shared>);
 struct Shared {
     dir: PathBuf,
     owner: Identity,
-    /// Locked while names are changed or compared, so that no check sees half of a change.
+    /// The lock file. The mutex is held while names are changed or compared, so that no check sees half of a change.
     lock_file: Mutex<Option<LockFile>>,
-    /// The finished files. Never locked during I/O, because each sync of the log needs it.
+    /// The finished files. Never locked during I/O, because each sync of the log needs this map.
     files: Mutex<BTreeMap<PathBuf, KnownFile>>,
 }
 
@@ -39,7 +39,8 @@ pub(super) enum FileKind {
 }
 
 impl FileKind {
-    /// `None` for other files, such as those that are unfinished or set aside.
+    /// The kind of the file at `path`; `None` if a restart does not read the file, for example because it is unfinished
+    /// or set aside.
     pub(super) fn of(path: &Path) -> Option<Self> {
         let name = path.file_name()?.to_str()?;
         if SMALL_FILES.contains(&name) {
@@ -92,7 +93,7 @@ impl KnownFile {
     }
 }
 
-/// The lock file. While it is in its place, the directory is still this node's.
+/// The lock file. While the lock file is in its place, the directory is still this node's.
 #[derive(Debug)]
 struct LockFile {
     path: PathBuf,
@@ -120,7 +121,7 @@ impl LockFile {
 }
 
 impl GuardedDisk {
-    /// A disk for the data directory `dir`. It checks nothing yet.
+    /// A disk for the data directory `dir`. The disk checks nothing yet.
     pub fn new(dir: PathBuf, owner: Identity) -> Self {
         Self(Arc::new(Shared { dir, owner, lock_file: Mutex::default(), files: Mutex::default() }))
     }

@@ -21,7 +21,7 @@ use crate::snapshot::SnapshotReader;
 /// How long to leave a file alone that has not changed. Only a fault below the file system can damage such a file.
 const REREAD_AFTER: Duration = Duration::from_mins(10);
 
-/// The remaining checks of a file. Each reads one part, and yields its size in bytes.
+/// The remaining checks of a file. Each check reads one part of the file, and yields the part's size in bytes.
 type Parts = Box<dyn Iterator<Item = Result<u64, WalError>> + Send>;
 
 /// When the file system has last seen a change of a file, in seconds and nanoseconds.
@@ -34,7 +34,8 @@ struct Visit {
     changed: ChangeTime,
 }
 
-/// Rereads files in rounds. A round covers the files that have changed, and one that has not been read for a long time.
+/// Rereads files in rounds. A round covers the files that have changed, and one file that has not been read for a long
+/// time.
 pub struct Scrubber {
     disk: GuardedDisk,
     log: LogReader,

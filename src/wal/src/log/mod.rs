@@ -34,8 +34,8 @@ pub(crate) struct FullSegment {
 /// How many bytes a probe writes.
 const PROBE_BYTES: u64 = 8;
 
-/// A batch is written with zeros up to the next multiple of this (invariant 5). Before it writes only the start of a page
-/// that is no longer cached, the kernel reads that page from the disk, and the commit would wait for it.
+/// The size of a page, in bytes. A batch is written with zeros up to the next page boundary (invariant 5). Otherwise,
+/// the kernel would first read a page that is no longer cached, and the commit would wait for that read.
 const PAGE_BYTES: u64 = 4096;
 
 /// What a log has done since it was opened.
@@ -43,9 +43,9 @@ const PAGE_BYTES: u64 = 4096;
 pub struct Counters {
     /// Batches written.
     pub batches: u64,
-    /// Records in those batches.
+    /// The number of records in all batches written.
     pub records: u64,
-    /// Bytes in those batches, including headers and padding.
+    /// The number of bytes in all batches written, including headers and padding.
     pub bytes: u64,
     /// Syncs of batches.
     pub syncs: u64,
@@ -73,22 +73,23 @@ pub struct Wal {
     options: WalOptions,
     /// Segments older than `active` that are still needed, oldest first.
     full: VecDeque<FullSegment>,
-    /// Even older segments that are no longer needed, oldest first.
+    /// The segments that are no longer needed, oldest first.
     retired: VecDeque<u64>,
-    /// How many of them are kept for recycling.
+    /// How many retired segments are kept for recycling.
     keep_retired: usize,
     reader: LogReader,
     active: Segment,
     /// Segments that are ready for use after `active`, in order.
     spares: VecDeque<Segment>,
-    /// Whether a preparation is in progress.
+    /// Whether the preparation of a segment is in progress.
     preparing: bool,
     /// The resource that the last preparation ran out of.
     shortage: Option<Shortage>,
     next_batch: u64,
     next_lsn: Lsn,
-    /// The last durable record, and the segment of the last durable batch.
+    /// The last durable record.
     durable: Lsn,
+    /// The segment of the last durable batch.
     durable_segment: u64,
     /// Bytes of the batch that is written but not synced; zero if there is none.
     unsynced: u64,
@@ -171,13 +172,13 @@ impl Wal {
         }
     }
 
-    /// Keeps segments for about this many bytes of later records, and one more, when they are no longer needed. A new
-    /// segment has to be filled with zeros, which would double the bytes that the log writes.
+    /// Keeps unneeded segments for recycling: enough for about `bytes` bytes of later records, and one more segment. A
+    /// new segment has to be filled with zeros, which would double the bytes that the log writes.
     pub fn recycle_up_to(&mut self, bytes: u64) {
         self.keep_retired = 1 + bytes.div_ceil(self.options.segment_bytes) as usize;
     }
 
-    /// Reads the records back.
+    /// The reader that reads the log's records back.
     pub fn reader(&self) -> &LogReader {
         &self.reader
     }
@@ -263,7 +264,7 @@ impl Wal {
     }
 
     /// Checks the numbers of the records, and makes later segments long enough for each of them. The size of a record
-    /// follows from the settings of other nodes, so the log cannot refuse it.
+    /// follows from the settings of other nodes, so the log cannot refuse a record.
     fn admit(&mut self, records: &[(Lsn, Bytes)]) {
         for ((lsn, record), expected) in records.iter().zip(self.next_lsn.0..) {
             assert_eq!(lsn.0, expected, "invariant 2: records are numbered without gaps");
@@ -298,7 +299,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Whether a batch may use the rest of this segment while no other is ready: the reserve is for small batches.
+    /// Whether a batch may use the rest of this segment while no other segment is ready: the reserve is for small
+    /// batches.
     fn may_use_rest(&self, bytes: u64) -> bool {
         let reserve = if bytes <= self.options.small { 0 } else { self.options.reserve };
         bytes + reserve <= self.active.room()

@@ -57,7 +57,7 @@ pub struct Preparation {
     pub(crate) id: Option<u64>,
     /// Segments that are no longer needed, oldest first.
     pub(crate) retired: VecDeque<u64>,
-    /// How many of them stay, to be recycled later.
+    /// How many retired segments stay, to be recycled later.
     pub(crate) keep_retired: usize,
 }
 

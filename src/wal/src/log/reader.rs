@@ -12,7 +12,8 @@ use super::segment::{Batch, Parsed, Salt, parse_batch, records_of, segment_path}
 use crate::disk::{Disk, OpenMode};
 use crate::error::{WalError, cannot};
 
-/// A span ends once it has this fraction of a segment: 64 KiB by default. Each span takes 56 bytes of memory.
+/// The number of spans into which a segment is divided. By default, a span ends once it has 64 KiB. Each span takes 56
+/// bytes of memory.
 const SPANS_PER_SEGMENT: u64 = 128;
 
 /// Consecutive batches of one segment, which are read together.
@@ -31,7 +32,7 @@ pub struct LogReader {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     span_bytes: u64,
-    /// Where the records of the segments that are still needed are, in order. Never locked during I/O.
+    /// The locations of the records in the segments that are still needed, in order. Never locked during I/O.
     spans: Arc<Mutex<VecDeque<Span>>>,
 }
 
@@ -65,9 +66,9 @@ impl LogReader {
         while spans.pop_front_if(|span| span.segment == segment).is_some() {}
     }
 
-    /// The records in these ranges, which are read as the iterator advances. Those that are no longer in the log are
-    /// left out, together with the rest of their range. The iterator ends after an error, such as a batch that no longer
-    /// matches its checksum.
+    /// The records in these ranges, which are read as the iterator advances. Records that are no longer in the log are
+    /// left out, together with the rest of their range. The iterator ends after an error, such as a batch that no
+    /// longer matches its checksum.
     pub fn read(
         &self,
         ranges: Vec<RangeInclusive<Lsn>>,
@@ -102,7 +103,8 @@ impl LogReader {
         })
     }
 
-    /// Checks the batches of a segment, as far as the log needs them. Each item reads one span, and is its size in bytes.
+    /// Checks the batches of a segment, as far as the log needs them. Each item reads one span, and is the span's size
+    /// in bytes.
     #[cfg(unix)]
     pub(crate) fn reread(
         &self,
@@ -116,7 +118,7 @@ impl LogReader {
         wanted.into_iter().map(move |span| reader.read_span(&span).map(|_| span.bytes.end - span.bytes.start))
     }
 
-    /// The records of the span that has this one; none if it is not in the log.
+    /// The records of the span that contains record `lsn`; empty if that record is not in the log.
     fn read_around(&self, lsn: Lsn) -> Result<Vec<(Lsn, Bytes)>, WalError> {
         let Some(span) = self.span_of(lsn) else { return Ok(Vec::new()) };
         // The segment may have been removed or recycled in the meantime. Its checksums then have another salt.

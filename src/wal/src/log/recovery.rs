@@ -21,7 +21,7 @@ use crate::options::WalOptions;
 /// The contents of a log that was opened.
 #[derive(Clone, Debug)]
 pub struct Opened {
-    /// The numbers of all records that are still in the log. [`Wal::reader`] reads them.
+    /// The numbers of all records that are still in the log. [`Wal::reader`] reads the records.
     pub records: RangeInclusive<Lsn>,
     /// The number of the next record.
     pub next_lsn: Lsn,
@@ -29,7 +29,7 @@ pub struct Opened {
     pub torn: Option<TornTail>,
 }
 
-/// A write that a crash interrupted. It was never durable, so no promise depended on it.
+/// A write that a crash interrupted. The write was never durable, so no promise depended on it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct TornTail {
     /// The file of the segment that has the torn batch.
@@ -147,8 +147,8 @@ impl LogContents {
         Ok(found)
     }
 
-    /// Makes the end of the log durable and zeroes everything after it. Returns the last segment and those after it,
-    /// open.
+    /// Makes the end of the log durable and zeroes everything after it. Returns the last segment and the segments after
+    /// it, all opened.
     fn repair(&self, disk: &dyn Disk, end: &LogEnd) -> Result<VecDeque<Segment>, WalError> {
         let mut segments = VecDeque::new();
         for scan in &self.scans[end.segment..] {

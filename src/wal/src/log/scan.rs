@@ -99,7 +99,7 @@ pub(crate) fn segment_ids(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, WalEr
 pub(crate) struct LogEnd {
     /// The index, in the list of scans, of the segment with the last batch.
     pub(crate) segment: usize,
-    /// Where it ends in that segment.
+    /// The offset at which the last batch ends in its segment.
     pub(crate) offset: u64,
     /// The number of the next batch.
     pub(crate) next_batch: u64,
@@ -126,8 +126,8 @@ pub(crate) fn find_end(dir: &Path, scans: &[SegmentScan]) -> Result<LogEnd, WalE
     })
 }
 
-/// Follows the batches to the end, or to the first damage. `end` is then where that begins; `None` if there is no batch
-/// before it.
+/// Follows the batches to the end, or to the first damage. `end` is then where the damage begins; `None` if no batch
+/// precedes the damage.
 pub(crate) fn follow(dir: &Path, scans: &[SegmentScan], end: &mut Option<LogEnd>) -> Result<(), WalError> {
     let Some(oldest) = scans.first() else { return Ok(()) };
     // A log begins with segment 1, batch 1 and record 1; earlier segments that were dropped are not missing.

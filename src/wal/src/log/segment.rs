@@ -10,14 +10,15 @@ use crate::directory::identity::Identity;
 use crate::disk::{Disk, OpenMode};
 use crate::error::{WalError, cannot};
 
-/// The header fills its own sector, so that a torn first batch cannot damage it.
+/// The size of a segment's header, in bytes. The header fills its own sector, so that a torn first batch cannot damage
+/// it.
 pub(crate) const HEADER_BYTES: u64 = 512;
 /// Length of a batch without its payload.
 pub(crate) const BATCH_HEADER_BYTES: u64 = 40;
 /// Length of the field before each record that holds the record's length.
 pub(crate) const RECORD_HEADER_BYTES: u64 = 4;
-/// The format of segments, snapshots and data directories that this version writes and reads. It also changes if the
-/// same log would lead to another state.
+/// The format of segments, snapshots and data directories that this version writes and reads. The number also changes
+/// if the same log would lead to another state.
 pub const FORMAT: u32 = 7;
 
 /// Refuses a file with another format.
@@ -66,7 +67,7 @@ pub(crate) struct SegmentHeader {
     pub(crate) salt: u64,
     /// The file's length.
     pub(crate) bytes: u64,
-    /// Whether old batches of another segment may follow this one's.
+    /// Whether old batches of another segment may follow this segment's batches.
     pub(crate) recycled: bool,
 }
 
@@ -145,9 +146,9 @@ impl Salt {
 /// A readable batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Batch {
-    /// Where it begins in its segment.
+    /// Where the batch begins in its segment.
     pub(crate) offset: u64,
-    /// Its length in the segment, including padding.
+    /// The batch's length in the segment, including padding.
     pub(crate) bytes: u64,
     pub(crate) sequence: u64,
     pub(crate) first: Lsn,
@@ -159,7 +160,7 @@ impl Batch {
         self.offset + self.bytes
     }
 
-    /// The number after that of its last record.
+    /// The number of the first record after this batch.
     pub(crate) const fn next_lsn(&self) -> Lsn {
         Lsn(self.first.0.saturating_add(self.count as u64))
     }

@@ -42,7 +42,7 @@ struct Shared {
     dir: PathBuf,
     identity: Identity,
     newest: Mutex<Option<SnapshotMeta>>,
-    /// The size of its file.
+    /// The size of the newest snapshot's file, in bytes.
     bytes: AtomicU64,
     /// Gives each writer's temporary file a unique name.
     writers: AtomicU64,
@@ -86,7 +86,7 @@ impl Snapshots {
         SnapshotReader::open(&*self.0.disk, &path, &self.0.identity).map(Some)
     }
 
-    /// Starts writing a snapshot, which must not be older than the newest. One with the same index is replaced.
+    /// Starts writing a snapshot, which must not be older than the newest. A snapshot with the same index is replaced.
     pub fn begin(&self, meta: SnapshotMeta) -> Result<SnapshotWriter, WalError> {
         refuse_stale(&meta, self.lock().as_ref())?;
         let number = self.0.writers.fetch_add(1, Ordering::Relaxed);

@@ -6,8 +6,8 @@ use std::thread;
 /// How many results of a thread may wait to be taken.
 const AHEAD: usize = 4;
 
-/// Calls `make` for each number below `count`, on as many threads, and passes the results to `take` in order. Ends at
-/// the first error. Starts no thread unless there should be several.
+/// Calls `make` for each number below `count`, on `threads` threads, and passes the results to `take` in order. Ends at
+/// the first error. Starts no thread unless several threads are wanted.
 pub(super) fn map_in_order<T: Send, E>(
     count: u32,
     threads: usize,

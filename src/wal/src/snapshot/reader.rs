@@ -15,10 +15,10 @@ use crate::disk::{Disk, DiskFile, OpenMode};
 use crate::error::{WalError, cannot};
 use crate::log::segment::{check_format, crc32c};
 
-/// Another thread helps to read a snapshot for every 4 MiB, as long as there is a core for it.
+/// The number of bytes of a snapshot for each thread that reads it, as long as there is a core for each thread.
 const BYTES_PER_THREAD: u64 = 4 << 20;
 
-/// An open snapshot. It stays readable after its file has been replaced or removed.
+/// An open snapshot. The snapshot stays readable after its file has been replaced or removed.
 #[derive(Clone, Debug)]
 pub struct SnapshotReader {
     file: Arc<dyn DiskFile>,
@@ -61,7 +61,7 @@ impl SnapshotReader {
         decode_body(body).ok().map(|(owner, _)| owner)
     }
 
-    /// The size of its file.
+    /// The size of the snapshot's file, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.end + 8 * self.table.len() as u64 + FOOTER_BYTES
     }

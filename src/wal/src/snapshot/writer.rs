@@ -11,11 +11,11 @@ use crate::disk::{DiskFile, OpenMode};
 use crate::error::{WalError, cannot};
 use crate::log::segment::{FORMAT, crc32c};
 
-/// The snapshot is synced each time this many bytes were written, because a sync of the log waits for whatever the
-/// device was given before it.
+/// The number of bytes written between two syncs of a snapshot. Frequent syncs matter because a sync of the log waits
+/// for everything that the device was given earlier.
 const SYNC_BYTES: u64 = 1 << 20;
 
-/// A snapshot that is being written. If dropped before [`finish`](Self::finish), it leaves nothing behind.
+/// A snapshot that is being written. If dropped before [`finish`](Self::finish), the writer leaves nothing behind.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     snapshots: Snapshots,
@@ -85,7 +85,7 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Makes the snapshot durable and the newest one, and removes the previous one.
+    /// Makes the snapshot durable, publishes it as the newest snapshot, and removes the previous snapshot.
     pub fn finish(mut self) -> Result<SnapshotMeta, WalError> {
         if self.next() != self.meta.pieces {
             let why = format!("missing; expected {} in all", self.meta.pieces);

@@ -19,9 +19,9 @@ pub struct DataDirContents {
     pub dir: PathBuf,
     /// The directory's owner, if it can be read.
     pub identity: Option<Identity>,
-    /// Its files, in the order in which [`clean`] removes them.
+    /// The directory's files, in the order in which [`clean`] removes them.
     pub files: Vec<DataDirFile>,
-    /// Their total length, in bytes.
+    /// The total length of the files, in bytes.
     pub bytes: u64,
 }
 
@@ -30,7 +30,7 @@ pub struct DataDirContents {
 pub struct DataDirFile {
     /// The file's path, which begins with that of the data directory.
     pub path: PathBuf,
-    /// Its length, in bytes.
+    /// The file's length, in bytes.
     pub bytes: u64,
 }
 
@@ -47,7 +47,8 @@ pub fn in_use(disk: &dyn Disk, dir: &Path) -> Result<bool, WalError> {
     }
 }
 
-/// Whether a directory has any file of a node, apart from the lock. One that cannot be read may have.
+/// Whether a directory has any file of a node, apart from the lock. A directory that cannot be read counts as holding
+/// data.
 pub fn holds_data(disk: &dyn Disk, dir: &Path) -> bool {
     let has = |dir: &Path, is: fn(&str) -> bool| match disk.list(dir) {
         Ok(names) => names.iter().any(|name| is(name)),
@@ -80,7 +81,7 @@ pub fn list_data_dir(disk: &dyn Disk, dir: &Path) -> Result<DataDirContents, Wal
 }
 
 /// Removes a data directory with all its contents, and returns what was removed. This fails while a node is running. If
-/// a crash interrupts it, it can be called again.
+/// a crash interrupts the call, the call can be repeated.
 pub fn clean(disk: &dyn Disk, dir: &Path) -> Result<DataDirContents, WalError> {
     list_data_dir(disk, dir)?;
     let lock = lock(disk, dir)?;

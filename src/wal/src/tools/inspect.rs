@@ -41,19 +41,19 @@ pub enum Entry {
 /// A segment of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SegmentReport {
-    /// Its path, within the log's directory.
+    /// The segment's path, within the log's directory.
     pub file: PathBuf,
-    /// Its id, from the file's name.
+    /// The segment's id, from the file's name.
     pub id: u64,
     /// The length of the file.
     pub bytes: u64,
-    /// How many of those bytes are in use; the rest is for future batches.
+    /// How many bytes of the segment are in use; the rest is for future batches.
     pub used: u64,
-    /// How many batches it has.
+    /// How many batches the segment has.
     pub batches: u64,
-    /// Whether it was recycled from an older segment.
+    /// Whether the segment was recycled from an older segment.
     pub recycled: bool,
-    /// What is wrong with its header, if anything; its batches cannot be read then.
+    /// What is wrong with the segment's header, if anything; its batches cannot be read then.
     pub problem: Option<String>,
 }
 
@@ -61,7 +61,7 @@ pub struct SegmentReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BatchState {
-    /// It matches its checksum and follows the previous one.
+    /// The batch matches its checksum and follows the previous batch.
     Ok,
     /// A write at the end of the log that a crash interrupted: it was never durable, and is cut off when the log is
     /// opened.
@@ -75,17 +75,17 @@ pub enum BatchState {
 pub struct BatchReport {
     /// The segment's id.
     pub segment: u64,
-    /// Bytes from the start of the segment.
+    /// The batch's offset, in bytes from the start of the segment.
     pub offset: u64,
-    /// Its length there; zero if nothing is left of it.
+    /// The batch's length in the segment; zero if nothing is left of the batch.
     pub bytes: u64,
     /// The batch's number in the log, if known.
     pub batch: Option<u64>,
-    /// Its first record, if known.
+    /// The batch's first record, if known.
     pub first_lsn: Option<u64>,
-    /// How many records it has.
+    /// How many records the batch has.
     pub records: u32,
-    /// Whether it is intact, torn or damaged.
+    /// Whether the batch is intact, torn or damaged.
     pub state: BatchState,
 }
 
@@ -94,9 +94,9 @@ pub struct BatchReport {
 pub struct RecordReport {
     /// The log sequence number.
     pub lsn: u64,
-    /// Its length in bytes, without framing.
+    /// The record's length in bytes, without framing.
     pub bytes: u64,
-    /// Its content, as formatted by [`Inspection::render`].
+    /// The record's content, as formatted by [`Inspection::render`].
     pub text: String,
 }
 

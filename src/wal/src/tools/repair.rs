@@ -29,7 +29,7 @@ pub struct Readable {
     /// The directory's durable position, unless a file is missing, a small file is damaged, or its node is running and
     /// may get further.
     pub reached: Option<RollbackMarker>,
-    /// The newest snapshot. Its pieces were not checked.
+    /// The newest snapshot. The snapshot's pieces were not checked.
     pub snapshot: Option<SnapshotReader>,
     /// The records before the first damage, in order.
     pub records: Vec<(Lsn, Bytes)>,
@@ -44,8 +44,8 @@ pub struct Damage {
     pub error: WalError,
     /// The first record that is lost.
     pub first_lost: Lsn,
-    /// The records behind the damage that can still be read. They are of no use to the node, because others between
-    /// them are missing.
+    /// The records behind the damage that can still be read. These records are of no use to the node, because other
+    /// records in between are missing.
     pub readable: Vec<(Lsn, Bytes)>,
     /// Where the log can be cut off; `None` if nothing before the damage can be read.
     pub cut: Option<Cut>,
@@ -56,9 +56,9 @@ pub struct Damage {
 pub struct Cut {
     /// The last segment that stays.
     segment: PathBuf,
-    /// Where its content ends.
+    /// The offset at which the content of the last remaining segment ends.
     offset: u64,
-    /// The segments after it, which go.
+    /// The segments after the cut, which are removed.
     rest: Vec<PathBuf>,
 }
 

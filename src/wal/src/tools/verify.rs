@@ -28,7 +28,7 @@ pub struct Report {
     pub segments: u64,
     /// Number of readable batches.
     pub batches: u64,
-    /// Number of records in them.
+    /// Number of records in the readable batches.
     pub records: u64,
     /// The first record still in the log.
     pub first_lsn: Option<u64>,
@@ -50,15 +50,15 @@ fn as_messages<S: serde::Serializer>(errors: &[WalError], serializer: S) -> Resu
 /// A snapshot whose pieces all match their checksums.
 #[derive(Clone, Debug, Serialize)]
 pub struct SnapshotReport {
-    /// Its path, within the data directory.
+    /// The snapshot's path, within the data directory.
     pub file: PathBuf,
-    /// The last index that it covers.
+    /// The last index that the snapshot covers.
     pub index: u64,
-    /// The epoch of that index.
+    /// The epoch of the last index that the snapshot covers.
     pub epoch: u64,
-    /// How many pieces it has.
+    /// How many pieces the snapshot has.
     pub pieces: u32,
-    /// The total length of its pieces.
+    /// The total length of the snapshot's pieces.
     pub bytes: u64,
     /// The state's digest.
     pub digest: String,
@@ -71,7 +71,7 @@ pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<Report, WalError> {
     verify_as(disk, dir, None)
 }
 
-/// Like [`verify`]. If `owner` is given, the directory must belong to that node.
+/// Checks a data directory like [`verify`]. If `owner` is given, the directory must belong to that node.
 pub fn verify_as(disk: &dyn Disk, dir: &Path, owner: Option<&Identity>) -> Result<Report, WalError> {
     disk.list(dir).map_err(cannot("list", dir))?;
     let identity = owner.cloned().or_else(|| directory_owner(disk, dir).ok().flatten());
