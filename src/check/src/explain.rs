@@ -29,7 +29,7 @@ pub struct Summary {
     pub operations: usize,
     /// Number of operations with unknown outcomes that may have changed something.
     pub unknown: usize,
-    /// How many of those must have been executed to explain what others saw.
+    /// How many operations with unknown outcomes must have been executed to explain what other operations saw.
     pub unknown_executed: usize,
     /// The highest revision seen; zero for histories without revisions.
     pub revision: i64,
@@ -41,7 +41,7 @@ pub struct Summary {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Rule {
-    /// A linearizable operation missed one that had completed before it began.
+    /// A linearizable operation missed an operation that had completed before it began.
     RealTime,
     /// A reply contains a write that had not been requested yet.
     FromTheFuture,
@@ -61,7 +61,7 @@ pub enum Rule {
     WatchOrdered,
     /// A watch was sent an event twice.
     WatchUnique,
-    /// A watch was sent the events of one revision apart.
+    /// A watch was sent the events of one revision in separate responses.
     WatchAtomic,
     /// A watch missed an event, or was sent a wrong one.
     WatchReliable,
@@ -122,7 +122,7 @@ pub struct Explanation {
     pub story: String,
     /// The operations that contradict each other, by line in the file; the one at fault comes first.
     pub lines: Vec<usize>,
-    /// Descriptions of those operations, in the same order.
+    /// Descriptions of the operations that contradict each other, in the order of `lines`.
     pub operations: Vec<String>,
 }
 

@@ -37,7 +37,7 @@
 //!    replies prove about them comes first (`knowledge`), then the hints of a witness (`witness`).
 //!
 //! Histories without revisions are checked key by key, as registers (`register`). [`History::read`] turns Jepsen's
-//! histories into these.
+//! histories into such histories.
 //!
 //! # Invariants
 //!

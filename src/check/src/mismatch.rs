@@ -27,7 +27,7 @@ pub(crate) enum Mismatch {
     Gap(i64),
     /// No state during the operation explains its error.
     Error(usize),
-    /// This many watches were sent other events than the model's.
+    /// Some watches were sent other events than the model's. `watches` is their number.
     Watch { first: Difference, watches: usize },
 }
 
@@ -78,7 +78,8 @@ pub(crate) fn get(model: &Store, key: &Bytes, revision: i64) -> Option<KeyValue>
 }
 
 impl Mismatch {
-    /// How nearly its revision was explained. Watches are compared after replies, and the fewer differ, the better.
+    /// How close the replay came to explaining the revision of this mismatch; higher is closer. Watches are compared
+    /// after replies, and the fewer watches differ, the closer the replay came.
     pub(crate) fn depth(&self) -> usize {
         if let Self::Watch { watches, .. } = self { usize::MAX - watches } else { 0 }
     }
@@ -173,7 +174,8 @@ fn remover(run: &Run<'_>, key: &Bytes, index: usize) -> Option<usize> {
     })
 }
 
-/// No operation can have created the revision: names an operation that saw it, and one that wrote the same value.
+/// Explains that no operation can have created a revision. Names an operation that saw the revision, and an operation
+/// that wrote the same value.
 fn unexplained(run: &Run<'_>, knowledge: &Knowledge, gap: i64) -> Explanation {
     let proofs = knowledge.proofs.get(&gap).map_or(&[][..], Vec::as_slice);
     let Some(proof) = proofs.first() else { return unseen(run, knowledge, gap) };

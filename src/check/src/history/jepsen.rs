@@ -17,15 +17,17 @@ use consensusctl_kv::{
 use super::format::{FormatError, invalid};
 use super::{CallOutcome, Consistency, Fact, Header, History, Operation};
 
-/// The largest file, which is read into memory. No search decides a history of registers that is nearly this long.
+/// The maximum size of a Jepsen file, in bytes. The whole file is read into memory. No search decides a history of
+/// registers that is nearly this long.
 const MAX_BYTES: u64 = 256 << 20;
 
-/// Limits of one event; tags count as collections. The parser's time grows with the square of the nesting, and a value is
-/// compared and dropped recursively.
+/// The maximum size of one event, in bytes.
 const MAX_EVENT_BYTES: usize = 64 << 10;
+/// The maximum number of collections in one event; tags count as collections. The parser's time grows with the square
+/// of the nesting, and a value is compared and dropped recursively.
 const MAX_COLLECTIONS: usize = 1024;
 
-/// The key of the register, unless the operations name theirs.
+/// The key of the register, unless the operations name their registers.
 const REGISTER: &str = "register";
 
 /// The types of events, as a log has them.
@@ -35,8 +37,9 @@ const TYPES: [&str; 4] = [":invoke", ":ok", ":fail", ":info"];
 struct Event<'a> {
     line: usize,
     process: u64,
-    /// Jepsen's `:type` and `:f`, without their colons.
+    /// Jepsen's `:type`, without its colon.
     kind: &'a str,
+    /// Jepsen's `:f`, without its colon.
     function: &'a str,
     value: &'a Edn<'a>,
     has_error: bool,
@@ -48,7 +51,7 @@ struct Event<'a> {
 #[derive(Default)]
 struct Pairing {
     history: History,
-    /// By process.
+    /// The operation that each process has invoked and not completed yet.
     open: BTreeMap<u64, Operation>,
     /// The times and functions of the nemesis's events.
     nemesis: Vec<(u64, String)>,
@@ -83,8 +86,8 @@ pub(super) fn read(input: impl Read) -> Result<History, FormatError> {
     Ok(History { header: Header { source: "Jepsen".to_owned(), ..Header::default() }, ..history })
 }
 
-/// Pairs the functions of the nemesis that begin and end a fault. Each appears twice: when it is invoked, and when it
-/// completes. A fault that is not ended lasts until `end`.
+/// Pairs the functions of the nemesis that begin and end a fault. Each function appears twice: when it is invoked, and
+/// when it completes. A fault that is not ended lasts until `end`.
 fn faults(nemesis: &[(u64, String)], end: u64) -> Vec<Fact> {
     let has = |name: &str| nemesis.iter().any(|(_, function)| function == name);
     let start_restarts = has("kill") && !has("stop");
@@ -153,7 +156,7 @@ fn parse(line: usize, text: &str) -> Result<(Edn<'_>, &str), FormatError> {
 }
 
 impl Pairing {
-    /// Reads maps from `rest`, which is the end of `text`. They may be inside a vector or a list.
+    /// Reads maps from `rest`, which is the end of `text`. The maps may be inside a vector or a list.
     fn read_maps(&mut self, text: &str, mut rest: &str) -> Result<(), FormatError> {
         let (mut line, mut counted) = (1, 0);
         while !rest.is_empty()
@@ -192,7 +195,7 @@ impl Pairing {
         }
     }
 
-    /// Reads a line that ends with a process, a type, a function, a value, and perhaps an error. Skips all others.
+    /// Reads a line that ends with a process, a type, a function, a value, and perhaps an error. Skips all other lines.
     fn read_log_line(&mut self, line: usize, text: &str) -> Result<(), FormatError> {
         let (mut process, mut rest) = first_word(text);
         let kind = loop {
@@ -219,7 +222,7 @@ impl Pairing {
         self.add(&Event { line, process, kind, function, value: &value, has_error, time: None })
     }
 
-    /// The time of the next event, which is always later than the last. Without a time, it is the line.
+    /// The time of the next event, which is always later than the last. An event without a time uses its line number.
     fn advance(&mut self, line: usize, time: Option<u64>) -> u64 {
         self.now = time.map_or(line as u64, |nanoseconds| nanoseconds / 1000).max(self.now + 1);
         self.now
@@ -273,7 +276,7 @@ fn pair<'a, 'e>(value: &'a Edn<'e>) -> Option<(&'a Edn<'e>, &'a Edn<'e>)> {
     if let [first, second] = &items[..] { Some((first, second)) } else { None }
 }
 
-/// The content of a register, as its text in EDN. `nil` is a register without one.
+/// The content of a register, as its text in EDN. `nil` is a register without content.
 fn content(value: &Edn<'_>) -> Result<Option<Bytes>, String> {
     match value {
         Edn::Nil => Ok(None),
@@ -313,7 +316,8 @@ fn request(event: &Event<'_>) -> Result<Op, String> {
     })
 }
 
-/// As in Porcupine, a compare-and-set that fails without an error has found another value.
+/// The outcome of an operation, according to the event that completes it. As in Porcupine, a compare-and-set that fails
+/// without an error has found another value.
 fn outcome(op: &Op, event: &Event<'_>) -> Result<CallOutcome, String> {
     let swapped = |succeeded| Response::Txn(TxnResponse { succeeded, ..TxnResponse::default() });
     // A failure may also show its error in place of its value.

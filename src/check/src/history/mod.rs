@@ -15,7 +15,7 @@ pub struct History {
     pub header: Header,
     /// All operations, in the order in which they were recorded.
     pub operations: Vec<Operation>,
-    /// All watches, likewise.
+    /// All watches, in the order in which they were recorded.
     pub watches: Vec<WatchRecord>,
     /// Other events, such as faults: shown to people, but not checked.
     pub facts: Vec<Fact>,
@@ -37,11 +37,12 @@ pub struct Header {
 /// One call of one client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// Its line in the history file, counted from 1. Explanations refer to operations by line.
+    /// The operation's line in the history file, counted from 1. Explanations refer to operations by line.
     pub line: usize,
-    /// The client that made the call. A client has one call at a time; one with concurrent calls counts as several.
+    /// The client that made the call. A client has one call at a time; a client with concurrent calls counts as
+    /// several.
     pub client: u64,
-    /// The session and sequence number that make it safe to retry, if it has them.
+    /// The session and sequence number that make the call safe to retry, if it has them.
     pub session: Option<SessionTag>,
     /// What the client asked the store to do.
     pub op: Op,
@@ -51,9 +52,9 @@ pub struct Operation {
     pub node: Option<u64>,
     /// When the call began, in microseconds since the run began.
     pub invoked: u64,
-    /// When it returned; `None` if it never did.
+    /// When the call returned; `None` if it never did.
     pub completed: Option<u64>,
-    /// How it ended.
+    /// How the call ended.
     pub outcome: CallOutcome,
 }
 
@@ -81,13 +82,13 @@ pub enum Consistency {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CallOutcome {
-    /// It was executed, and returned this reply.
+    /// The operation was executed, and returned this reply.
     Ok(Response),
-    /// The store executed it and returned an error, so it changed nothing.
+    /// The store executed the operation and returned an error, so nothing changed.
     Error(KvError),
-    /// It was not executed and never will be, for this reason.
+    /// The operation was not executed and never will be, for this reason.
     Refused(String),
-    /// It may be executed at any time after its call, or never. The text says why the outcome is unknown.
+    /// The operation may be executed at any time after its call, or never. The text says why the outcome is unknown.
     Unknown(String),
 }
 
@@ -98,21 +99,21 @@ impl CallOutcome {
     }
 }
 
-/// One watch on one stream, with everything that it was sent. A client that resumes it makes a new one.
+/// One watch on one stream, with everything that it was sent. A client that resumes a watch starts a new record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WatchRecord {
-    /// Its line in the history file.
+    /// The watch's line in the history file.
     #[serde(skip)]
     pub line: usize,
-    /// The node that served it, for people.
+    /// The node that served the watch. Only shown to people.
     #[serde(default)]
     pub node: Option<u64>,
-    /// Its keys and options.
+    /// The watch's keys and options.
     pub request: WatchRequest,
-    /// The revision in the response that confirmed it.
+    /// The revision in the response that confirmed the watch.
     pub created: i64,
-    /// The later responses in order, with fragments joined, and without a cancellation.
+    /// The responses after the watch's confirmation, in order, with fragments joined, and without a cancellation.
     pub responses: Vec<Notification>,
 }
 
@@ -120,18 +121,18 @@ pub struct WatchRecord {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Notification {
-    /// Changes of its keys.
+    /// Changes of the watched keys.
     Events(Vec<Change>),
-    /// There are no others up to this revision.
+    /// There are no further changes up to this revision.
     Progress(i64),
 }
 
 /// An event in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fact {
-    /// When it happened, in microseconds since the run began.
+    /// When the event happened, in microseconds since the run began.
     pub at: u64,
-    /// When it ended, if it is a fault that lasted; `None` for a moment.
+    /// When the event ended, if it is a fault that lasted; `None` for an event without a duration.
     pub until: Option<u64>,
     /// What happened, such as `kill node 3`.
     pub what: String,

@@ -13,26 +13,26 @@ use crate::search::evidence::wrote;
 /// What a revision means where it appears.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
-    /// It changed one of the history's keys.
+    /// The revision changed one of the history's keys.
     Change,
-    /// All changes up to and including it.
+    /// The revision stands for all changes up to and including itself.
     Through,
-    /// All changes from it on.
+    /// The revision stands for its own change and all later changes.
     From,
-    /// The change that it made, if any.
+    /// The revision stands for only the change that it made, if any.
     Exactly,
 }
 
-/// Is called with each revision of a history.
+/// A function that is called with each revision of a history.
 struct Visitor<'a>(&'a mut dyn FnMut(&mut i64, Role));
 
 impl History {
     /// Turns a history that was recorded under a fresh key prefix, in a store that has other keys and other clients, into
     /// that of an empty store. The revisions that changed keys under the prefix become 2, 3, and so on.
     ///
-    /// `revisions` are those changes, according to a watch of the prefix. Those that replies and events show are added. If
-    /// a write of unknown outcome or the end of a lease is missing from both, although the history has a later revision, a
-    /// correct history may become a violation.
+    /// `revisions` are the revisions that changed such keys, according to a watch of the prefix. The revisions that
+    /// replies and events show are added. If a write of unknown outcome or the end of a lease is missing from both,
+    /// although the history has a later revision, a correct history may become a violation.
     ///
     /// Whether a revision is compacted, or does not exist yet, depends on the other clients. So such errors become refusals,
     /// and the outcome of a compaction becomes unknown.
@@ -68,7 +68,8 @@ impl History {
 }
 
 impl Visitor<'_> {
-    /// Zero and negative numbers are not revisions: they stand for none, or for the current one.
+    /// Calls the function with a revision. Skips zero and negative numbers, which stand for no revision or for the
+    /// current revision.
     fn visit(&mut self, revision: &mut i64, role: Role) {
         if *revision > 0 {
             self.0(revision, role);

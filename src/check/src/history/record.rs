@@ -32,7 +32,7 @@ pub struct Ticket(u64);
 pub struct Call {
     /// The client that makes the call. Each client has one call at a time.
     pub client: u64,
-    /// The session and sequence number that make it safe to retry. All retries count as one call.
+    /// The session and sequence number that make the call safe to retry. All retries count as one call.
     pub session: Option<SessionTag>,
     /// What the client asked the store to do.
     pub op: Op,

@@ -27,7 +27,7 @@ struct Compaction {
     index: usize,
     /// Everything below this revision was removed.
     below: i64,
-    /// Operations that certainly came after it.
+    /// Operations that certainly came after the compaction.
     until: Vec<usize>,
 }
 
@@ -134,8 +134,8 @@ fn refusals(run: &Run<'_>, chain: &mut [Compaction]) -> Result<(), Verdict> {
     Ok(())
 }
 
-/// Goes through the compactions in order: operations that must precede a compaction must have been called before it
-/// returned, and before the operations that saw it returned.
+/// Goes through the compactions in order: operations that must precede a compaction must have been called before the
+/// compaction returned, and before the operations that saw the compaction returned.
 fn in_time(run: &Run<'_>, chain: &[Compaction], served: &[(usize, i64, i64)]) -> Result<(), Verdict> {
     let mut before = LatestCall::default();
     let mut earlier: BTreeMap<i64, Vec<usize>> = BTreeMap::new();

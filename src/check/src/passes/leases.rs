@@ -1,8 +1,8 @@
 //! Adds the ends of leases to a history.
 //!
 //! When a lease ends, the keys that are attached to it are deleted. No client requests this, and no reply shows it. So
-//! for each lease, there is one more operation with an unknown outcome. It deletes the keys at some time after the
-//! first call that attaches a key to the lease, or never.
+//! for each lease, there is one more operation with an unknown outcome. That operation deletes the keys at some time
+//! after the first call that attaches a key to the lease, or never.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,9 +22,9 @@ pub(crate) struct LeaseEnds {
 /// What the history shows about a lease.
 #[derive(Debug)]
 struct LeaseUse {
-    /// The first call that may attach a key to it.
+    /// The time of the first call that may attach a key to the lease.
     invoked: u64,
-    /// The keys that may be attached to it.
+    /// The keys that may be attached to the lease.
     keys: BTreeSet<Bytes>,
     /// The last revision at which a key was certainly attached. The lease still existed then.
     last: i64,
@@ -52,7 +52,8 @@ impl LeaseEnds {
         ends
     }
 
-    /// An operation contains this transaction, at the top level or nested in another one.
+    /// Notes the keys that a transaction may attach to leases. `operation` contains the transaction, at the top level
+    /// or nested.
     fn attach_all(&mut self, operation: &Operation, txn: &TxnRequest, is_top: bool) {
         for (branch, ops) in [(true, &txn.success), (false, &txn.failure)] {
             let revision = match &operation.outcome {
@@ -71,7 +72,7 @@ impl LeaseEnds {
         }
     }
 
-    /// An operation attaches a key to a lease: certainly at `revision`, or perhaps if that is 0.
+    /// Notes that an operation attaches a key to a lease: certainly at `revision`, or perhaps if `revision` is 0.
     fn attach(&mut self, operation: &Operation, put: &PutRequest, revision: i64) {
         if put.lease == 0 {
             return;
@@ -99,7 +100,7 @@ impl LeaseEnds {
         self.operations = self.leases.iter().filter(|(_, lease)| !lease.keys.is_empty()).map(end).collect();
     }
 
-    /// A new store that has all of these leases.
+    /// A new store that has all leases of the history.
     pub(crate) fn store(&self) -> Store {
         let mut store = Store::new();
         self.leases.keys().for_each(|lease| grant(&mut store, *lease));
@@ -127,8 +128,8 @@ pub(crate) fn end_of(lease: i64) -> Op {
     Op::Lease(LeaseOp::Revoke(lease))
 }
 
-/// Executes an operation with an unknown outcome. If it ends a lease, the lease exists again afterwards, so that no
-/// later put fails because of it: [`LeaseEnds::allow`] has checked when the lease may have ended.
+/// Executes an operation with an unknown outcome. If the operation ends a lease, the lease exists again afterwards, so
+/// that no later put fails for lack of the lease. [`LeaseEnds::allow`] has checked when the lease may have ended.
 pub(crate) fn execute(store: &mut Store, op: &Op) -> Reply {
     let reply = store.execute(op);
     if let Op::Lease(LeaseOp::Revoke(lease)) = op {

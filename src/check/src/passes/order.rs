@@ -20,8 +20,8 @@ use crate::search::run::{Place, Run};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LatestCall {
     overall: Option<usize>,
-    /// By client: an operation that a client called after its own previous one returned is later, even in the same
-    /// microsecond.
+    /// The latest call of each client. An operation that a client called after its own previous operation returned is
+    /// later, even in the same microsecond.
     by_client: BTreeMap<u64, usize>,
 }
 
@@ -71,8 +71,8 @@ fn revisions_exist(run: &Run<'_>) -> Result<(), Verdict> {
     Ok(())
 }
 
-/// More revisions were seen than writes can have created: names one that no operation can have created, if there is
-/// one.
+/// Explains that more revisions were seen than writes can have created. Names a revision that no operation can have
+/// created, if there is one.
 fn too_many(run: &Run<'_>, index: usize, revision: i64, writes: usize) -> Explanation {
     // Skip this for absurd revisions: listing everything missing below them would be useless.
     let sane = 2 * run.ops.len() as i64 + 1_000;
@@ -124,7 +124,7 @@ fn order_in_time(run: &Run<'_>) -> Result<(), Verdict> {
     Ok(())
 }
 
-/// `early` returned before `late` was called, yet the revision of `late` is not higher.
+/// The verdict when `early` returned before `late` was called, yet the revision of `late` is not higher.
 fn went_back(run: &Run<'_>, early: usize, late: usize) -> Verdict {
     let (first, second) = (run.operation(early), run.operation(late));
     let (high, low) = (run.ops[early].place.revision(), run.ops[late].place.revision());
@@ -146,7 +146,7 @@ fn went_back(run: &Run<'_>, early: usize, late: usize) -> Verdict {
     Verdict::Violated(Explanation::new(Rule::RealTime, story, &[second, first]))
 }
 
-/// A read returned a revision that includes a write which had not been called yet.
+/// The verdict when a read returned a revision that includes a write which had not been called yet.
 fn from_the_future(run: &Run<'_>, reader: usize, writer: usize) -> Verdict {
     let (read, write) = (run.operation(reader), run.operation(writer));
     let story = format!(

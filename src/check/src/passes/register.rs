@@ -23,7 +23,8 @@ type Value = Option<Bytes>;
 pub(crate) enum RegisterOp {
     Write(Value),
     Read(Value),
-    /// A compare-and-set that succeeded, or may have. One with an unknown outcome that fails is never placed.
+    /// A compare-and-set that succeeded, or may have. A compare-and-set with an unknown outcome that fails is never
+    /// placed.
     Swap {
         old: Value,
         new: Value,
@@ -53,7 +54,8 @@ impl RegisterOp {
 struct RegisterAccess<'a> {
     operation: &'a Operation,
     action: RegisterOp,
-    /// When it returned; `u64::MAX` if that is unknown, in which case it may never have been executed.
+    /// When the operation returned. `u64::MAX` if the time is unknown, in which case the operation may never have been
+    /// executed.
     completed: u64,
 }
 
@@ -136,7 +138,8 @@ fn access(operation: &Operation) -> Result<Option<(Bytes, RegisterAccess<'_>)>, 
     Ok(Some((key.clone(), RegisterAccess { operation, action, completed })))
 }
 
-/// A transaction that writes or deletes one key if that has a certain value, or does not exist.
+/// Recognises a compare-and-set: a transaction that writes or deletes one key if the key has a certain value, or does
+/// not exist.
 pub(crate) fn compare_and_set(
     TxnRequest { compare, success, failure }: &TxnRequest,
 ) -> Option<(&Bytes, RegisterOp)> {
@@ -219,8 +222,9 @@ fn search(
     Ok(())
 }
 
-/// The memory for the states of one key, and roughly what a state needs besides its bitmap.
+/// The maximum memory for the states that the search remembers for one key, in bytes.
 const MAX_SEEN_BYTES: usize = 1 << 30;
+/// The approximate memory that a state needs besides its bitmap, in bytes.
 const BYTES_PER_STATE: usize = 200;
 
 /// How many full words a bitmap begins with, and the rest without the empty words at its end. Operations are placed nearly
@@ -231,8 +235,8 @@ fn trimmed(bits: &[u64]) -> (usize, &[u64]) {
     (full, &bits[full..end])
 }
 
-/// The next operation that can come now, and the value after it. An operation cannot come now if one that is not placed
-/// yet returned before it was called.
+/// The next operation that can come now, and the value after it. An operation cannot come now if another operation that
+/// is not placed yet returned before it was called.
 fn next(
     accesses: &[RegisterAccess<'_>],
     done: &Bits,
@@ -254,7 +258,8 @@ fn next(
         .map(|index| (index, accesses[index].action.written().map_or(value, Option::as_ref).cloned()))
 }
 
-/// Names the operation that could not be placed when most others were, and the one that wrote the value before it.
+/// Names the operation that could not be placed when most others were, and the operation that wrote the value before
+/// it.
 fn no_order(
     key: &Bytes,
     accesses: &[RegisterAccess<'_>],

@@ -4,7 +4,7 @@
 //! operations of unknown outcome may explain them. So events after the last revision in any reply are not compared.
 //!
 //! A watch with a wrong event is compared no further, so that one mistake is one finding. After a wrong progress
-//! notification, its events still are.
+//! notification, the watch's events are still compared.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -20,7 +20,7 @@ use crate::search::run::{Place, Run};
 
 /// The watches of a history.
 pub(crate) struct Watches<'a> {
-    /// Those that are still compared with the model, by their position in the history.
+    /// The watches that are still compared with the model, by their position in the history.
     compared: BTreeMap<usize, Watched<'a>>,
     /// By revision: a compaction that was executed, or may have been.
     compactions: BTreeMap<i64, &'a Operation>,
@@ -30,9 +30,9 @@ pub(crate) struct Watches<'a> {
 
 struct Watched<'a> {
     record: &'a WatchRecord,
-    /// It must have been sent everything of these revisions.
+    /// The revisions for which the watch must have been sent all its events.
     revisions: RangeInclusive<i64>,
-    /// The last revision with an event. The later ones are only claimed by progress notifications.
+    /// The last revision with an event. Later revisions are only claimed by progress notifications.
     last_event: i64,
     events: BTreeMap<i64, Vec<&'a Change>>,
 }
@@ -40,10 +40,11 @@ struct Watched<'a> {
 /// How the events of a watch differ from the model's at one revision.
 #[derive(Clone, Debug)]
 pub(crate) struct Difference {
-    /// Its position in the history.
+    /// The watch's position in the history.
     pub(crate) watch: usize,
     pub(crate) key: Bytes,
-    /// Whether the reply of the revision's writer proves it, whatever the operations of unknown outcome did.
+    /// Whether the reply of the revision's writer proves the difference, whatever the operations of unknown outcome
+    /// did.
     pub(crate) is_proven: bool,
     pub(crate) explanation: Explanation,
 }
@@ -247,7 +248,8 @@ impl<'a> Watched<'a> {
 }
 
 impl Revision<'_> {
-    /// Whether a reply shows which keys it changed. That of the deletion of a range only counts them.
+    /// Whether a reply shows which keys the revision changed. The reply to the deletion of a range only counts the
+    /// keys.
     fn has_certain_keys(&self) -> bool {
         self.writer.is_some_and(|writer| {
             let writes = Footprint::of(&writer.op).writes;
@@ -256,7 +258,7 @@ impl Revision<'_> {
     }
 }
 
-/// A progress notification is below `through`, up to which the watch needs nothing more.
+/// The broken rule and its story for a progress notification below `through`, up to which the watch needs nothing more.
 fn early_progress(start_revision: i64, progress: i64, through: i64) -> (Rule, String) {
     if start_revision > 0 && progress < start_revision - 1 {
         let story = format!(
@@ -291,7 +293,7 @@ fn in_full(change: &Change) -> String {
     after + &before.unwrap_or_default()
 }
 
-/// `writer` created the revision that the story is about.
+/// Explains how a watch broke a rule. `writer` created the revision that the story is about.
 fn explain(record: &WatchRecord, rule: Rule, story: &str, writer: Option<&Operation>) -> Explanation {
     let WatchRecord { line, node, request, .. } = record;
     let node = node.map(|node| format!(" at node {node}")).unwrap_or_default();

@@ -5,27 +5,32 @@ use std::fmt::Write as _;
 use super::{Clock, Kind, WIDTH, escape, shortened};
 use crate::{Fact, History};
 
-/// The margins beside a plot, and its height, in pixels.
+/// The position of a plot's left edge, in pixels.
 const LEFT: f64 = 70.0;
+/// The position of a plot's right edge, in pixels.
 const RIGHT: f64 = WIDTH - 32.0;
+/// The height of a plot, in pixels.
 const HEIGHT: f64 = 170.0;
-/// The labels of facts above a plot: how many rows they may take, and the size of a row and of a character.
+/// The maximum number of rows for the labels of facts above a plot.
 const MAX_ROWS: usize = 4;
+/// The height of a row of labels, in pixels.
 const ROW: f64 = 17.0;
+/// The width of a character in a label, in pixels.
 const CHARACTER: f64 = 6.4;
-/// The most intervals, each a few pixels wide.
+/// The maximum number of intervals in a chart, each a few pixels wide.
 const MAX_INTERVALS: u64 = 160;
 
 /// The operations of one interval of time.
 #[derive(Clone, Default)]
 struct Interval {
-    /// By [`Kind`]: the latencies of those that began in it. It is `u64::MAX` if one never returned.
+    /// By [`Kind`]: the latencies of the operations that began in the interval. The latency is `u64::MAX` if an
+    /// operation never returned.
     latencies: [Vec<u64>; 3],
-    /// By [`Kind`]: how many ended in it. One that never returned counts where it began.
+    /// By [`Kind`]: how many operations ended in the interval. An operation that never returned counts where it began.
     ended: [u64; 3],
 }
 
-/// What both charts share.
+/// What the charts of latency and throughput share.
 struct Charts<'a> {
     intervals: Vec<Interval>,
     /// The length of an interval.
@@ -216,7 +221,7 @@ impl Charts<'_> {
     }
 }
 
-/// The next of 1, 2, 5, 10, 20, and so on.
+/// Rounds a number up to the next of 1, 2, 5, 10, 20, and so on.
 fn round_up(number: u64) -> u64 {
     let power = 10_u64.pow(number.max(1).ilog10());
     let mut round = [1, 2, 5, 10].into_iter().map(|factor| power.saturating_mul(factor));

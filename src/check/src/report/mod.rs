@@ -12,11 +12,11 @@ use consensusctl_core::text::{counted, is_hidden};
 
 use crate::{CallOutcome, Explanation, Fact, History, Verdict};
 
-/// The most facts that are drawn and listed. More would cover the charts.
+/// The maximum number of facts that are drawn and listed. More would cover the charts.
 const MAX_FACTS: usize = 150;
-/// The most operations of one violation that are drawn and listed.
+/// The maximum number of operations of one violation that are drawn and listed.
 const MAX_CONFLICTING: usize = 8;
-/// The longest text, in characters.
+/// The longest text in a report, in characters.
 const MAX_TEXT: usize = 1500;
 /// The width of all drawings, in pixels.
 const WIDTH: f64 = 960.0;

@@ -14,15 +14,19 @@ use crate::passes::register::{RegisterOp, compare_and_set};
 use crate::search::evidence::Footprint;
 use crate::{CallOutcome, Explanation, History, Operation};
 
-/// Sizes in pixels: the margins, the height of a lane, the least distance between two events, and a character.
+/// The left margin of a timeline, in pixels.
 const LEFT: f64 = 110.0;
+/// The right margin of a timeline, in pixels.
 const RIGHT: f64 = 44.0;
+/// The height of a client's lane, in pixels.
 const LANE: f64 = 64.0;
+/// The least distance between two events, in pixels.
 const GAP: f64 = 16.0;
+/// The width of a character, in pixels.
 const CHARACTER: f64 = 7.3;
 /// The longest line of a label, in characters.
 const MAX_LABEL: usize = 32;
-/// The most operations that are shown for context.
+/// The maximum number of operations that are shown for context.
 const MAX_CONTEXT: usize = 5;
 
 pub(super) fn draw(out: &mut String, history: &History, finding: &Explanation, clock: Clock) {
@@ -149,7 +153,8 @@ fn end(operation: &Operation) -> u64 {
     operation.completed.unwrap_or(0).max(operation.invoked)
 }
 
-/// Operations on the same keys during the conflict, and the last writes before it; the nearest to the one at fault first.
+/// Operations on the same keys during the conflict, and the last writes before the conflict. The operations nearest to
+/// the operation at fault come first.
 fn context<'a>(history: &'a History, conflicting: &[&Operation]) -> Vec<&'a Operation> {
     let from = conflicting.iter().map(|it| it.invoked).min().unwrap_or(0);
     let until = conflicting.iter().map(|it| end(it)).max().unwrap_or(0);

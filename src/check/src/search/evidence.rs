@@ -10,24 +10,24 @@ use consensusctl_kv::{
 /// What a write does to its keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum WriteEffect {
-    /// It writes this value.
+    /// The write stores this value.
     Put(Bytes),
-    /// It keeps the current value.
+    /// The write keeps the current value.
     Keep,
-    /// It deletes the key.
+    /// The write deletes the key.
     Delete,
 }
 
 /// The keys that an operation concerns.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Footprint {
-    /// What it may write, in any branch.
+    /// What the operation may write, in any branch.
     pub(crate) writes: Vec<(KeyRange, WriteEffect)>,
-    /// The keys that decide whether it writes.
+    /// The keys that decide whether the operation writes.
     pub(crate) compares: Vec<KeyRange>,
-    /// The keys that it reads.
+    /// The keys that the operation reads.
     pub(crate) reads: Vec<KeyRange>,
-    /// The lowest revision that it asks for explicitly, if any.
+    /// The lowest revision that the operation asks for explicitly, if any.
     pub(crate) asks_for: Option<i64>,
 }
 
@@ -91,12 +91,12 @@ impl Footprint {
         }
     }
 
-    /// Whether it may write the key.
+    /// Whether the operation may write the key.
     pub(crate) fn may_write(&self, key: &[u8]) -> bool {
         self.writes.iter().any(|(span, _)| span.contains(key))
     }
 
-    /// Whether it may put this value into the key, or any value if `None` is given.
+    /// Whether the operation may put this value into the key, or any value if `None` is given.
     pub(crate) fn may_put(&self, key: &[u8], value: Option<&Bytes>) -> bool {
         self.writes.iter().any(|(span, effect)| {
             span.contains(key)
@@ -109,7 +109,7 @@ impl Footprint {
         })
     }
 
-    /// All keys and ranges that it concerns.
+    /// All keys and ranges that the operation concerns.
     pub(crate) fn spans(&self) -> impl Iterator<Item = &KeyRange> {
         self.writes.iter().map(|(span, _)| span).chain(&self.compares).chain(&self.reads)
     }
@@ -141,7 +141,8 @@ fn txn_wrote(reply: &TxnResponse) -> bool {
     })
 }
 
-/// The state of a key as shown by a reply. It was valid from `kv.mod_revision` up to and including revision `at`.
+/// The state of a key as shown by a reply. The state was valid from `kv.mod_revision` up to and including revision
+/// `at`.
 #[derive(Clone, Debug)]
 pub(crate) struct Observation {
     pub(crate) kv: KeyValue,
@@ -192,7 +193,8 @@ impl Observations {
         }
     }
 
-    /// A transaction's reads see its own writes; only older versions reveal the state before it.
+    /// Adds what the reply to a transaction shows. A transaction's reads see its own writes; only older versions reveal
+    /// the state before the transaction.
     fn txn(&mut self, request: &TxnRequest, reply: &TxnResponse, revision: i64, before: i64) {
         let branch = if reply.succeeded { &request.success } else { &request.failure };
         for (op, part) in branch.iter().zip(&reply.responses) {

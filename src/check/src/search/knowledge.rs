@@ -28,18 +28,20 @@ pub(crate) struct KeyProof {
 pub(crate) struct Knowledge {
     /// The revisions without a known writer, called gaps.
     pub(crate) gaps: BTreeSet<i64>,
-    /// The operations that may have created them, in the order of their calls, with the keys that they may write.
+    /// The operations that may have created the gaps, in the order of their calls, with the keys that they may write.
     pub(crate) maybe_writes: BTreeMap<usize, Footprint>,
-    /// By gap: the keys that show what it wrote.
+    /// For each gap (a revision without a known writer), the keys that show what the revision wrote.
     pub(crate) proofs: BTreeMap<i64, Vec<KeyProof>>,
-    /// By gap: the keys that must not have existed after it.
+    /// For each gap (a revision without a known writer), the keys that must not have existed after the revision.
     pub(crate) absent: BTreeMap<i64, BTreeSet<Bytes>>,
-    /// By gap: its candidates, the latest call first.
+    /// For each gap (a revision without a known writer), the operations that may have created the revision, the latest
+    /// call first.
     candidates: BTreeMap<i64, Vec<usize>>,
-    /// By key: the key was written at the first revision, and not again up to and including the second.
+    /// Pairs of revisions for each key. The key was written at the first revision of a pair, and not again up to and
+    /// including the second.
     unchanged: BTreeMap<Bytes, BTreeMap<i64, i64>>,
-    /// By key, in the order of replay: once the first revision is replayed, the key's state is certain up to the
-    /// second.
+    /// Pairs of revisions for each key, in the order of replay. Once the first revision of a pair is replayed, the
+    /// key's state is certain up to the second.
     certain: BTreeMap<Bytes, BTreeMap<i64, i64>>,
     /// By the revision that created a key, and the key: the versions seen, and the revisions that wrote them.
     lifetimes: BTreeMap<(i64, Bytes), BTreeMap<i64, i64>>,
@@ -97,7 +99,7 @@ impl Knowledge {
         }
     }
 
-    /// The key was written at revision `written`, and not again up to and including `until`.
+    /// Notes that the key was written at revision `written`, and not again up to and including `until`.
     fn mark_unchanged(&mut self, key: &Bytes, written: i64, until: i64) {
         let known = self.unchanged.entry(key.clone()).or_default().entry(written).or_insert(until);
         *known = (*known).max(until);
@@ -186,8 +188,9 @@ impl Knowledge {
         proven && if footprint.compares.is_empty() { !spans.any(unchanged) } else { !spans.all(unchanged) }
     }
 
-    /// A key did not exist right before it was created. If the revisions right before are gaps, the key must not exist
-    /// after the last of them that may write it. Checking this at that gap saves the search everything in between.
+    /// Finds the keys that must be absent after each gap. A key did not exist right before it was created. If the
+    /// revisions right before are gaps, the key must not exist after the last gap that may write it. Checking this at
+    /// that gap saves the search everything in between.
     fn find_absent(&mut self) {
         for (created, key) in self.lifetimes.keys() {
             let gaps = (2..*created).rev().take_while(|revision| self.gaps.contains(revision));
@@ -219,7 +222,8 @@ fn reserve(candidates: &mut BTreeMap<i64, Vec<usize>>) {
     }
 }
 
-/// For each gap, the first return of an operation that saw it or a later revision. Its writer was called before that.
+/// For each gap, the first return of an operation that saw the gap or a later revision. The gap's writer was called
+/// before that return.
 fn returned(run: &Run<'_>, gaps: &BTreeSet<i64>) -> BTreeMap<i64, u64> {
     let mut seen: Vec<(i64, u64)> =
         run.ops.iter().filter_map(|op| Some((op.place.revision()?, op.completed))).collect();

@@ -37,7 +37,7 @@ use crate::passes::leases;
 use crate::passes::watches::{Difference, Watches};
 use crate::{Limits, Summary};
 
-/// A gap that is filled with a candidate.
+/// A gap (a revision without a known writer) that is filled with a candidate operation.
 struct Choice {
     gap: i64,
     /// The model before the gap.
@@ -59,9 +59,9 @@ struct DeadEnd {
 /// Why the search ended without success.
 enum Stop {
     Violated(Box<Explanation>),
-    /// No order is left, and this watch ended the longest one.
+    /// No order is left, and this watch ended the longest order that was tried.
     Watch(Box<Difference>),
-    /// The text says how far the search got.
+    /// The search has reached its limits. The text says how far the search got.
     OutOfBudget(String),
 }
 
@@ -73,7 +73,8 @@ enum Heeded {
     None,
 }
 
-/// How many watches are rejected that only a whole search proves wrong. Each costs two more replays.
+/// The maximum number of watches to reject where only a whole search proves the watch wrong. Each such watch costs two
+/// more replays.
 const MAX_SEARCHED_WATCHES: usize = 8;
 
 struct Search<'a, 'w> {
@@ -124,7 +125,7 @@ pub(crate) fn judge(
     if matches!(alone, Verdict::Violated(_)) || !watches.findings.is_empty() { alone } else { together }
 }
 
-/// The operations have an order, but none that all watches agree with. Finds the watches that are at fault.
+/// Finds the watches that are at fault when the operations have an order, but no order that all watches agree with.
 fn find_culprits(run: &Run<'_>, watches: &mut Watches<'_>, witness: &Witness, limits: &Limits<'_>) {
     let hedged = |found: Explanation| {
         let story = format!("no order explains all replies and events; in the best one, {}", found.story);
@@ -289,7 +290,8 @@ impl Search<'_, '_> {
         Err(self.differs(reader, expected, actual, revision, until))
     }
 
-    /// A reply differs from the model's, which reflects the state up to and including revision `until`.
+    /// The dead end for a reply that differs from the model's reply. The model reflects the state up to and including
+    /// revision `until`.
     fn differs(
         &self,
         index: usize,

@@ -12,17 +12,17 @@ use crate::passes::leases::LeaseEnds;
 /// The place of an operation in the order of revisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// It created this revision.
+    /// The operation created this revision.
     Write(i64),
-    /// It changed nothing, and comes after this revision and before the next. Compactions count as reads.
+    /// The operation changed nothing, and comes after this revision and before the next. Compactions count as reads.
     Read(i64),
-    /// It saw this revision on a node that may have lagged behind.
+    /// The operation saw this revision on a node that may have lagged behind.
     Serializable(i64),
-    /// It returned an error without a revision, and changed nothing.
+    /// The operation returned an error without a revision, and changed nothing.
     Floating,
-    /// It may have created a revision.
+    /// The operation may have created a revision.
     MaybeWrite,
-    /// It had no effect and reveals nothing.
+    /// The operation had no effect and reveals nothing.
     NoEffect,
 }
 
@@ -41,9 +41,9 @@ impl Place {
 pub(crate) struct PlacedOp<'a> {
     pub(crate) operation: &'a Operation,
     pub(crate) place: Place,
-    /// When its command was first called.
+    /// When the operation's command was first called.
     pub(crate) invoked: u64,
-    /// When its reply first arrived; `u64::MAX` if it never did.
+    /// When the operation's reply first arrived; `u64::MAX` if it never did.
     pub(crate) completed: u64,
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
-    /// Classifies a history. Returns a verdict if it contradicts itself before anything is replayed.
+    /// Classifies a history. Returns a verdict if the history contradicts itself before anything is replayed.
     pub(crate) fn new(history: &'a History, ends: &'a LeaseEnds) -> Result<Self, Verdict> {
         let mut ops: Vec<_> = history.operations.iter().chain(&ends.operations).map(classify).collect();
         ops.sort_by_key(|op| op.invoked);
@@ -80,8 +80,8 @@ impl<'a> Run<'a> {
         self.ops.iter().enumerate().filter(move |(_, op)| op.place == place).map(|(index, _)| index)
     }
 
-    /// Several calls with the same session and sequence number are one command: it is executed at most once, after its
-    /// first call, and all its replies must be equal.
+    /// Merges the calls with the same session and sequence number into one command. The command is executed at most
+    /// once, after its first call, and all its replies must be equal.
     fn merge_sessions(&mut self) -> Result<(), Verdict> {
         let mut commands: BTreeMap<SessionTag, Vec<usize>> = BTreeMap::new();
         for (index, op) in self.ops.iter().enumerate() {

@@ -69,8 +69,8 @@ pub(crate) fn windows(run: &Run<'_>) -> Vec<ErrorWindow> {
     errors.collect()
 }
 
-/// `compaction` checks errors about compacted revisions. A history does not show leases, alarms, permissions, or which
-/// commands shared a slot.
+/// Whether the replay can judge an error by the keys and the revision. `compaction` checks errors about compacted
+/// revisions. A history does not show leases, alarms, permissions, or which commands shared a slot.
 fn depends_on_keys(error: KvError) -> bool {
     use KvError::{Compacted, Corrupt, LeaseNotFound, NoSpace, SlotResultsTooLarge};
     !matches!(error, Compacted | LeaseNotFound | NoSpace | Corrupt | SlotResultsTooLarge)

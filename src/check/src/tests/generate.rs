@@ -69,7 +69,7 @@ struct World {
     invalid: bool,
     witness: Witness,
     changes: Vec<Change>,
-    /// The current lease. Some keys are attached to it.
+    /// The current lease. Some keys are attached to this lease.
     lease: i64,
 }
 
@@ -143,7 +143,7 @@ impl World {
         self.begin_lease();
     }
 
-    /// The store has changed since this state.
+    /// Records that the store has changed since the state `before`.
     fn replaced(&mut self, now: u64, before: Store) {
         let changes = self.store.changes(&KeyRange::ALL, before.revision() + 1, usize::MAX).unwrap();
         self.changes.extend(changes.changes);
