@@ -17,7 +17,7 @@ use crate::messages::{Call, Request, ToApply};
 use crate::reply::{NodeError, NodeReply, Responder};
 use crate::runtime::CLIENT_THREADS;
 
-/// The largest batch. This limits how long the receiver's other work waits for it.
+/// The maximum number of items in a batch. The limit bounds how long the receiver's other work waits for a batch.
 const MAX_BATCH: usize = 256;
 
 /// Passes items to another thread. The permits of requests limit how many can wait.
@@ -51,7 +51,7 @@ impl<M: StateMachine> Receiver for mpsc::Sender<ToApply<M>> {
 }
 
 impl<R: Receiver> Batcher<R> {
-    /// Starts a task that runs until this is dropped, or the receiver has stopped.
+    /// Starts a task that runs until the batcher is dropped, or the receiver has stopped.
     pub(crate) fn start(receiver: R) -> Self {
         let (waiting, mut arrived) = unbounded_channel();
         let batcher = Self { receiver: receiver.clone(), waiting };
@@ -78,7 +78,7 @@ impl<R: Receiver> Batcher<R> {
     }
 }
 
-/// Sends answers to those of their callers that are `waiting`.
+/// Sends each answer to its caller, if the caller is in `waiting`.
 pub(crate) fn answer_all<R: Send + 'static>(
     answers: &mut Vec<(Ticket, R)>,
     waiting: &mut BTreeMap<Ticket, Responder<R>>,

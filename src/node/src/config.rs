@@ -23,9 +23,9 @@ pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its node id, unique in the cluster.
+    /// The member's node id, unique in the cluster.
     pub id: NodeId,
-    /// The address on which it listens for peers, clients and control, as `host:port`.
+    /// The address on which the member listens for peers, clients and control, as `host:port`.
     pub address: String,
 }
 
@@ -42,13 +42,14 @@ pub struct NodeConfig {
     pub members: Vec<Member>,
     /// The bootstrap members: the cluster's first configuration.
     pub bootstrap: Configuration,
-    /// The names of members and their addresses for clients, as far as known. Each member tells the others its own.
+    /// The names of members and their addresses for clients, as far as known. Each member tells the other members its
+    /// own name and addresses.
     pub advertised: BTreeMap<NodeId, Advertised>,
     /// The node's credentials for TLS.
     pub credentials: Credentials,
     /// Which clients may connect.
     pub clients: ClientPolicy,
-    /// The node's secret key, and the public ones of all bootstrap members and clients. Empty if the protocol does not
+    /// The node's secret key, and the public keys of all bootstrap members and clients. Empty if the protocol does not
     /// sign.
     pub keys: Keys,
     /// The node's data directory.

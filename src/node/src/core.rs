@@ -34,12 +34,13 @@ use crate::tasks::rollback_markers::SharedCommits;
 /// How many items of one kind are processed in one pass. This limits how long the other kinds wait.
 const MAX_BATCH: usize = 1024;
 
-/// How many requests of one pass are recorded. Under load, this shows the whole path of a few instead of only the start
-/// of many.
+/// How many requests of one pass are recorded. Under load, this shows the whole path of a few requests instead of only
+/// the start of many.
 const MAX_RECORDED: usize = 2;
 
-/// How often the counters are sampled, and how many samples are kept: the ten minutes that the web UI's charts show.
+/// The time between two samples of the counters, for the web UI's charts.
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+/// How many samples of the counters are kept: the ten minutes that the web UI's charts show.
 const SAMPLES: usize = 600;
 
 /// The core's inputs.
@@ -71,10 +72,11 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) configuration: Arc<Configuration>,
     pub(crate) removals: Removals,
     pub(crate) commits: SharedCommits,
-    /// The last command that an earlier incarnation has acknowledged although it had an older copy.
+    /// The index of the last command that an earlier incarnation acknowledged while it ran on an older copy of its
+    /// data.
     pub(crate) lost: Option<Index>,
     pub(crate) quarantine: Arc<Quarantine>,
-    /// Ends the node.
+    /// Ends the node, with the failure that is sent.
     pub(crate) failed: watch::Sender<Option<NodeFailure>>,
     pub(crate) clock: Clock,
     pub(crate) gate: Gate,
@@ -84,7 +86,7 @@ pub(crate) struct Core<P: Wire, M: StateMachine> {
     pub(crate) counters: Arc<Counters>,
     pub(crate) recorder: Recorder,
     pub(crate) samples: VecDeque<Sample>,
-    /// When the last sample was taken.
+    /// When the last sample of the counters was taken.
     pub(crate) sampled: Time,
     pub(crate) proposer: Proposer,
     /// The reply channels of requests that the protocol is working on.
@@ -104,7 +106,7 @@ struct InputBatch<P: Protocol, M: StateMachine> {
 }
 
 impl<P: Wire, M: StateMachine> Core<P, M> {
-    /// Runs until its inputs are closed, or until it is dropped.
+    /// Runs the core until its inputs are closed, or until it is dropped.
     pub(crate) async fn run(mut self, mut inputs: Inputs<P, M>) {
         let (reports, messages, refused, requests) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let mut batch = InputBatch { reports, messages, refused, requests };
@@ -143,7 +145,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         }
     }
 
-    /// Cuts off former members, and ends the node if it is one.
+    /// Cuts off former members, and ends the node if it is a former member itself.
     fn follow_removals(&mut self) {
         let (decided, links) = (self.sequencer.protocol().decided_configuration(), &mut self.links);
         let Some(removed) = self.removals.poll(self.clock.now(), decided, || links.reporting_removal())
@@ -353,7 +355,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         self.handle_caused(event.into(), None);
     }
 
-    /// Handles an event. `cause` is the message that it consists of, if any.
+    /// Handles an event. `cause` is the message that the event consists of, if any.
     fn handle_caused(&mut self, event: Event<P::Message>, cause: Option<(NodeId, MessageId)>) {
         let before = self.effects.trace.len();
         self.sequencer.handle(self.clock.now(), event, &mut self.effects);
@@ -417,7 +419,8 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         self.work.apply.send(ToApply::Reads(reads)).map_err(|_| Disconnected)
     }
 
-    /// Takes the reply channels for these slots. Under BFT, they stay here, because the protocol decides the replies.
+    /// Takes the reply channels for these slots. Under BFT, the channels stay with the core, because the protocol
+    /// decides the replies.
     fn take_replies(&mut self, slots: &[Committed]) -> Vec<(Ticket, Responder<M::Reply>)> {
         if let (Some(first), Some(last)) = (slots.first(), slots.last()) {
             let (first, last) = (first.index, last.index);

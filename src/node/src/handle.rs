@@ -32,7 +32,7 @@ use crate::runtime::clock::Clock;
 use crate::runtime::counters::{Counters, Timings, free_bytes, total_bytes};
 use crate::tasks::quarantine::Quarantine;
 
-/// How many requests a node may have in progress. Further ones are refused immediately instead of queued.
+/// How many requests a node may have in progress. Further requests are refused immediately instead of queued.
 pub(crate) const MAX_REQUESTS: usize = 16_384;
 
 /// How much longer than the protocol the handle waits for a read, so that the protocol's own error comes first.
@@ -133,7 +133,7 @@ impl<M: StateMachine> Handle<M> {
         self.shared.parts.proposer.incarnation
     }
 
-    /// The faults that its protocol tolerates.
+    /// The faults that the node's protocol tolerates.
     pub fn fault_model(&self) -> FaultModel {
         self.shared.parts.fault_model
     }
@@ -148,7 +148,7 @@ impl<M: StateMachine> Handle<M> {
         self.shared.parts.reconfigurable
     }
 
-    /// See [`NodeConfig::is_static`].
+    /// Whether the cluster's members are fixed; see [`NodeConfig::is_static`].
     pub fn is_static(&self) -> bool {
         self.shared.config.is_static
     }
@@ -158,8 +158,8 @@ impl<M: StateMachine> Handle<M> {
         self.shared.parts.clock.now()
     }
 
-    /// Whether the node has found a fault in its files. It then rejects commands and linearizable reads, and takes no
-    /// part in the protocol. Its state can still be read, and its [status](Self::status) names the file.
+    /// Whether the node has found a fault in its files. A quarantined node rejects commands and linearizable reads, and
+    /// takes no part in the protocol. Its state can still be read, and its [status](Self::status) names the file.
     pub fn is_quarantined(&self) -> bool {
         self.shared.parts.quarantine.has_begun()
     }
@@ -234,8 +234,8 @@ impl<M: StateMachine> Handle<M> {
         answer.await.unwrap_or(Err(NodeError::Stopped))
     }
 
-    /// Calls `look` with this replica's current state, which may be behind, between two commands. It blocks the apply
-    /// thread, so it must be quick. This call queues it, even if the result is not awaited.
+    /// Calls `look` with this replica's current state, which may be behind, between two commands. `look` blocks the
+    /// apply thread, so it must be quick. This call queues `look`, even if the result is not awaited.
     pub fn inspect<T, F>(&self, look: F) -> impl Future<Output = Result<T, NodeError>> + Send + use<M, T, F>
     where
         T: Send + 'static,
@@ -248,8 +248,8 @@ impl<M: StateMachine> Handle<M> {
         async { result.await.map_err(|_| NodeError::Stopped) }
     }
 
-    /// Like [`inspect`](Self::inspect), for work that may take long: it gets a clone of the state, on another thread.
-    /// It is not started if the caller has given up.
+    /// Calls `look` with a clone of the state, on another thread. Use this instead of [`inspect`](Self::inspect) for
+    /// work that may take long. `look` is not started if the caller has given up.
     pub async fn scan<T: Send + 'static>(
         &self,
         look: impl FnOnce(&State<M>) -> T + Send + 'static,
@@ -324,12 +324,13 @@ impl<M: StateMachine> Handle<M> {
         })
     }
 
-    /// See [`Protocol::grace_period`](consensusctl_core::Protocol::grace_period).
+    /// The grace period of the node's protocol; see
+    /// [`Protocol::grace_period`](consensusctl_core::Protocol::grace_period).
     pub fn grace_period(&self) -> Duration {
         self.shared.parts.grace_period
     }
 
-    /// The measurements of its links and its disk, which [`status`](Self::status) leaves out.
+    /// The measurements of the node's links and disk, which [`status`](Self::status) leaves out.
     pub async fn measurements(&self) -> Result<Measurements, NodeError> {
         let (links, Shared { config, parts, .. }) = (self.ask(Request::Links).await?, &*self.shared);
         let disk = parts.counters.disk(parts.clock.now());
@@ -393,7 +394,7 @@ impl<M: StateMachine> Handle<M> {
         MAX_REQUESTS - self.shared.permits.available_permits()
     }
 
-    /// How many bytes its data takes on disk.
+    /// How many bytes the node's data takes on disk.
     pub async fn bytes_on_disk(&self) -> u64 {
         let dir = self.shared.config.data_dir.clone();
         // This fails only if the runtime is shutting down.
@@ -425,13 +426,13 @@ impl<M: StateMachine> Handle<M> {
         self.shared.parts.recorder.read(from, limit)
     }
 
-    /// The end of its log, and the samples of its counters after this time, in microseconds since the Unix epoch. It
-    /// takes one each second, and keeps those of the last ten minutes.
+    /// The end of the node's log, and the samples of its counters after `after_us`, in microseconds since the Unix
+    /// epoch. The node takes a sample each second, and keeps the samples of the last ten minutes.
     pub async fn inspection(&self, after_us: u64) -> Result<NodeInspection, NodeError> {
         self.ask(|reply| Request::Inspect(after_us, reply)).await
     }
 
-    /// Records that a fault was injected, or if there is no text for it, that it was removed.
+    /// Records that a fault was injected. If `fault` is `None`, records the text `healed` instead.
     fn note_fault(&self, fault: Option<String>, healed: &str) {
         tracing::info!("fault injection: {}", fault.as_deref().unwrap_or(healed));
         self.shared.parts.recorder.record(|| match fault {
@@ -450,8 +451,8 @@ impl<M: StateMachine> Handle<M> {
         self.shared.config.keys.sign(statement)
     }
 
-    /// Attests that this node has had the state with this digest. `None` unless `has_had` confirms it, and the node has
-    /// a key.
+    /// Attests that this node has had the state with this digest. `None` unless `has_had` confirms the state, and the
+    /// node has a key.
     pub async fn attest(
         &self,
         state: Digest,
@@ -474,9 +475,9 @@ impl<M: StateMachine> Handle<M> {
         self.send(Request::TransferLeadership(to))
     }
 
-    /// Replaces the replica's attack; `None` makes it honest again. Returns once the change is in effect. If the
-    /// protocol refuses it, nothing changes, and the inner error says why. The caller must check that the node runs in
-    /// laboratory mode.
+    /// Replaces the replica's attack; `None` makes the replica honest again. Returns once the change is in effect. If
+    /// the protocol refuses the attack, nothing changes, and the inner error says why. The caller must check that the
+    /// node runs in laboratory mode.
     pub async fn set_attack(&self, attack: Option<Attack>) -> Result<Result<(), String>, NodeError> {
         self.ask(|reply| Request::SetAttack(attack, reply)).await
     }

@@ -44,14 +44,14 @@ pub(crate) enum Request<M: StateMachine> {
 }
 
 impl<M: StateMachine> Request<M> {
-    /// How many requests this stands for.
+    /// How many requests this message stands for.
     pub(crate) fn count(&self) -> usize {
         if let Self::Calls(calls) = self { calls.len() } else { 1 }
     }
 }
 
-/// The applied index. If the apply thread answers clients itself, nothing waits for the core to learn this, so it is
-/// not woken up: it looks here before it handles anything else.
+/// The applied index. If the apply thread answers clients itself, nothing waits for the core to learn the index. So the
+/// core is not woken up, and reads the index here before it handles anything else.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct QuietProgress(Arc<AtomicU64>);
 
@@ -60,7 +60,7 @@ impl QuietProgress {
         self.0.store(index.0, Ordering::Release);
     }
 
-    /// The index, if it was set since the last call.
+    /// The applied index, if it was set since the last call.
     pub(crate) fn take(&self) -> Option<Index> {
         Some(Index(self.0.swap(0, Ordering::Acquire))).filter(|index| *index > Index::ZERO)
     }
@@ -73,7 +73,7 @@ pub(crate) enum ToLog {
     Prepared(Prepared),
     /// Try again: a full disk may have space now.
     Retry,
-    /// The last message.
+    /// Ends the log thread.
     Stop,
 }
 
@@ -82,7 +82,7 @@ pub(crate) enum ToLog {
 pub(crate) enum ToSegments {
     Prepare(Preparation),
     Read(RecordRequest),
-    /// The last message.
+    /// Ends the segment thread.
     Stop,
 }
 
@@ -93,7 +93,7 @@ pub(crate) type Inspection<M> = Box<dyn FnOnce(&State<M>) + Send>;
 #[derive(Clone, Debug)]
 pub(crate) struct Progress {
     pub(crate) applied: Index,
-    /// The members as of that slot.
+    /// The members as of the last applied slot.
     pub(crate) configuration: Arc<Configuration>,
 }
 
@@ -115,7 +115,7 @@ pub(crate) enum ToApply<M: StateMachine> {
     Inspect(Inspection<M>),
     /// Looks at a clone of the state, on the query thread.
     Scan(Inspection<M>),
-    /// The last message.
+    /// Ends the apply thread.
     Stop,
 }
 
@@ -129,7 +129,7 @@ pub(crate) enum ToQueries<M: StateMachine> {
 #[derive(Debug)]
 pub(crate) enum ToSnapshotStore {
     Work(SnapshotWork),
-    /// The last message.
+    /// Ends the snapshot thread.
     Stop,
 }
 

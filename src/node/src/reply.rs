@@ -16,23 +16,23 @@ use crate::runtime::counters::Counters;
 pub struct NodeReply<R> {
     /// The state machine's reply; an error is a definite answer too.
     pub reply: R,
-    /// The replica's epoch at that time.
+    /// The replica's epoch when the reply was sent.
     pub epoch: u64,
 }
 
 /// Why a request got no answer from the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NodeError {
-    /// The protocol rejected it. The rejection says whether it may have been executed.
+    /// The protocol rejected the request. The rejection says whether the request may have been executed.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// The node stopped while the request was in progress, so it may have been executed.
+    /// The node stopped while the request was in progress, so the request may have been executed.
     #[error("the node stopped")]
     Stopped,
 }
 
-/// Carries the answer to a caller. It travels with the request and holds the request's permit, so a caller that gives
-/// up makes no room for another request while its own is still in progress.
+/// Carries the answer to a caller. The responder travels with the request and holds the request's permit. So a caller
+/// that gives up makes no room for another request while its own request is still in progress.
 #[derive(Debug)]
 pub(crate) struct Responder<R> {
     channel: oneshot::Sender<Result<NodeReply<R>, NodeError>>,
@@ -41,13 +41,13 @@ pub(crate) struct Responder<R> {
     /// When the request was accepted.
     began: Instant,
     counters: Arc<Counters>,
-    /// Set if the request has a span.
+    /// The phases of the request, if the request has a tracing span.
     phases: Option<Phases>,
     _permit: OwnedSemaphorePermit,
     pub(crate) held: Option<RequestGuard>,
 }
 
-/// Something of the caller's that is kept for as long as its request is in progress.
+/// A value, such as a permit, that is kept for as long as a caller's request is in progress.
 pub(crate) type RequestGuard = Arc<dyn std::fmt::Debug + Send + Sync>;
 
 /// The receiving end for the answer.
@@ -76,7 +76,7 @@ impl<R> Responder<R> {
         self.record = Some((recorder.clone(), request));
     }
 
-    /// The request is committed.
+    /// Notes that the request is committed.
     pub(crate) fn committed(&self) {
         self.counters.timings.commit.add(self.began.elapsed());
         if let Some(phases) = &self.phases {

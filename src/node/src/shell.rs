@@ -32,7 +32,7 @@ use crate::runtime::threads::ThreadContext;
 use crate::tasks::quarantine::Quarantine;
 use crate::tasks::rollback_markers::{MarkerFiles, ToMarkers, watch_incarnation};
 
-/// How many messages of each peer and client may wait for the core. At this limit, its links are not read.
+/// How many messages of each peer and client may wait for the core. At this limit, the sender's links are not read.
 const INBOX: usize = 1024;
 
 /// Why a node could not be started.
@@ -56,7 +56,7 @@ pub enum StartError {
     Thread(#[from] std::io::Error),
 }
 
-/// A running node, with its tasks and threads. Dropping it kills it.
+/// A running node, with its tasks and threads. Dropping this value kills the node.
 #[derive(Debug)]
 pub struct Node<M: StateMachine> {
     handle: Handle<M>,
@@ -76,13 +76,13 @@ pub struct Node<M: StateMachine> {
 }
 
 impl<M: StateMachine> Node<M> {
-    /// Recovers the replica from its disk and starts it. Its peers reach it once it [listens](Self::listen). Must be
+    /// Recovers the replica from its disk and starts it. Peers reach the node once it [listens](Self::listen). Must be
     /// called within a tokio runtime, and blocks while it reads the log.
     pub fn start<P: Wire>(config: NodeConfig) -> Result<Self, StartError> {
         Self::start_observed::<P>(config, Box::new(()))
     }
 
-    /// Like [`start`](Self::start), with an observer of the state machine.
+    /// Starts a node like [`start`](Self::start), with an observer of the state machine.
     #[expect(
         clippy::too_many_lines,
         reason = "it only connects the parts, each of which needs several others"
@@ -246,7 +246,7 @@ impl<M: StateMachine> Node<M> {
         })
     }
 
-    /// Serves its peers on this port until the node ends. Only members can open links, but anybody can open
+    /// Serves the node's peers on this port until the node ends. Only members can open links, but anybody can open
     /// connections, and nothing limits them. A port that others can reach, or that also serves clients, needs a server
     /// of its own for the [`peer_routes`](Self::peer_routes).
     pub fn listen(&mut self, listener: TcpListener) {
@@ -268,7 +268,7 @@ impl<M: StateMachine> Node<M> {
         self.acceptor.clone()
     }
 
-    /// Paused while the node is. Whoever serves the node's port must stop, too.
+    /// A gate that is paused while the node is paused. Whoever serves the node's port must pause, too.
     pub fn gate(&self) -> Gate {
         self.gate.clone()
     }
@@ -301,7 +301,8 @@ impl<M: StateMachine> Node<M> {
         self.end().await;
     }
 
-    /// Kills the node as SIGKILL would: nothing more is written or sent. Returns when its lock is free.
+    /// Kills the node as SIGKILL would: nothing more is written or sent. Returns when the lock on the data directory is
+    /// free.
     pub async fn kill(mut self) {
         self.abort();
         self.end().await;
@@ -324,7 +325,8 @@ impl<M: StateMachine> Node<M> {
         let _ = tokio::task::spawn_blocking(join).await;
     }
 
-    /// Each thread stops when it has finished the work queued so far. A thread that has already ended needs no message.
+    /// Tells the threads to stop. Each thread stops when it has finished the work queued so far. A thread that has
+    /// already ended needs no message.
     fn stop_threads(&self) {
         let _ = self.markers.send(ToMarkers::Stop);
         let _ = self.stop_scrubbing.send(());

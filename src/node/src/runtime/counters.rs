@@ -10,7 +10,7 @@ use consensusctl_core::{Keys, Time};
 use consensusctl_telemetry::{DiskReport, Histogram, Latency, LinkCounters, Totals};
 use consensusctl_wal as wal;
 
-/// Shared by the node's tasks and threads. Each counter has only one writer.
+/// The counters of a node, shared by the node's tasks and threads. Each counter has only one writer.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     /// The keys, which count their own use.
@@ -65,13 +65,13 @@ pub(crate) fn total_bytes(dir: &Path) -> Option<u64> {
 /// Latency histograms of a node's stages.
 #[derive(Debug, Default)]
 pub struct Timings {
-    /// Syncs of the log.
+    /// The duration of each sync of the log.
     pub fsync: Histogram,
-    /// Commands of this node's clients, until they are committed.
+    /// The time until a command of this node's clients is committed.
     pub commit: Histogram,
-    /// The execution of everything that is committed together.
+    /// The time to execute everything that is committed together.
     pub apply: Histogram,
-    /// Requests of this node's clients, until they are answered.
+    /// The time until a request of this node's clients is answered.
     pub request: Histogram,
 }
 
@@ -125,7 +125,7 @@ impl Counters {
 
     /// Describes a slow sync that is running at `now` or ended recently.
     pub(crate) fn slow_sync(&self, now: Time) -> Option<String> {
-        /// A sync that takes this long is slower than the shortest election timeout.
+        /// A sync that takes longer than this duration counts as slow: it outlasts the shortest election timeout.
         const SLOW: Duration = Duration::from_millis(300);
         /// How long a slow sync is reported after it ended.
         const RECENT: Duration = Duration::from_secs(10);

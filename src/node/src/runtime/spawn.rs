@@ -25,7 +25,7 @@ pub(crate) struct Stages<M: StateMachine> {
     pub(crate) data_dir: Arc<DataDir>,
 }
 
-/// Starts the threads. Returns them and the channels for their work.
+/// Starts the threads. Returns the threads and the channels for their work.
 pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     id: NodeId,
     context: &Arc<ThreadContext<P>>,
@@ -87,8 +87,8 @@ pub(crate) fn start_threads<P: Protocol, M: StateMachine>(
     Ok((vec![log_thread, segment_thread, apply_thread, query_thread, snapshot_thread], work))
 }
 
-/// Runs the core as a task. A panic in it means a broken invariant, and becomes the node's failure. It ends once any
-/// part of the node is broken, so that no request waits for a thread that is gone.
+/// Runs the core as a task. A panic in the core means a broken invariant, and becomes the node's failure. The task ends
+/// once any part of the node is broken, so that no request waits for a thread that is gone.
 pub(crate) fn spawn_core(
     core: impl Future<Output = ()> + Send + 'static,
     failed: watch::Sender<Option<NodeFailure>>,

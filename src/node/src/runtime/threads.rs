@@ -41,25 +41,25 @@ const FULL_DISK_RETRY: Duration = Duration::from_millis(500);
 /// How often an idle node tests its disk.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time between two samples of the disk, and between two tests of one that seems slow.
+/// The time between two samples of the disk, and between two tests of a disk that seems slow.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How many times as long as a step of a snapshot has taken the snapshot thread rests after it. So a snapshot takes at
-/// most a quarter of the disk's time and of a core, and few syncs of the log meet one of its own.
+/// How long the snapshot thread rests after a step, as a multiple of the step's duration. So a snapshot takes at most a
+/// quarter of the disk's time and of a core, and few syncs of the log coincide with a sync of the snapshot.
 const REST_PER_STEP: u32 = 3;
 
-/// The longest such rest. A step that took longer has mostly waited for other work.
+/// The longest rest of the snapshot thread after a step. A step that took longer has mostly waited for other work.
 const LONGEST_REST: Duration = Duration::from_millis(30);
 
-/// Whether a snapshot has to go on without a rest, given its bytes so far and those of the log since it began. Until it
-/// is saved, memory holds the values that are overwritten, and the disk holds their log.
+/// Whether a snapshot has to go on without a rest, given its bytes so far and those of the log since it began. Until
+/// the snapshot is saved, memory holds the values that are overwritten, and the disk holds their log.
 const fn is_urgent(saved: u64, logged: u64) -> bool {
     logged > (16 << 20) + saved / 16
 }
 
 /// State that every thread needs.
 pub(crate) struct ThreadContext<P: Protocol> {
-    /// For reports to the core.
+    /// The channel for reports to the core.
     pub(crate) reports: UnboundedSender<Event<P::Message>>,
     pub(crate) applied: QuietProgress,
     pub(crate) gate: Gate,
@@ -84,7 +84,8 @@ impl<P: Protocol> ThreadContext<P> {
         !self.killed.load(Ordering::Acquire)
     }
 
-    /// Like [`may_continue`](Self::may_continue), for the threads that use the data directory.
+    /// Whether a thread may use the data directory: the node [`may_continue`](Self::may_continue), and is not in
+    /// quarantine.
     fn may_use_disk(&self) -> bool {
         self.may_continue() && !self.quarantine.has_begun()
     }
@@ -238,7 +239,7 @@ fn report_pressure<P: Protocol>(context: &ThreadContext<P>, before: Pressure, no
 
 /// Where the results of the apply thread go, apart from the core and the callers.
 pub(crate) struct ApplyOutputs<M: StateMachine> {
-    /// Its own queue, for work that is done in steps.
+    /// The apply thread's own queue, for work that is done in steps.
     pub(crate) apply: Sender<ToApply<M>>,
     pub(crate) queries: Sender<ToQueries<M>>,
     pub(crate) snapshot_store: Sender<ToSnapshotStore>,
@@ -252,7 +253,7 @@ impl<M: StateMachine> ApplyOutputs<M> {
     }
 }
 
-/// Executes commands and reads, and sends the replies. Returns when the node stops, or has to.
+/// Executes commands and reads, and sends the replies. Returns when the node stops, or has to stop.
 pub(crate) fn run_apply<P: Protocol, M: StateMachine>(
     context: &ThreadContext<P>,
     mut executor: Executor<M>,

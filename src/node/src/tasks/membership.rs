@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::handle::Handle;
 use crate::reply::NodeError;
 
-/// How long to wait before a change is tried again.
+/// How long to wait before a membership change is tried again.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// How often a node tries to tell the others its new address.
@@ -24,7 +24,7 @@ pub enum MembershipRequestError {
     /// The request does not fit the current configuration.
     #[error(transparent)]
     Unsuitable(#[from] InvalidMembershipRequest),
-    /// The nodes are not trusted to do this.
+    /// The nodes are not trusted to change the members themselves.
     #[error("membership changes in a {0} cluster need the operator's signature: use `consensusctl member`")]
     NeedsSignature(&'static str),
     /// The node or the leader refused.
@@ -55,7 +55,7 @@ impl<M: StateMachine> Handle<M> {
         }
     }
 
-    /// Tells the other members this node's address. Retries until they know it, or the node stops.
+    /// Tells the other members this node's address. Retries until the members know the address, or the node stops.
     pub(crate) async fn publish_address(self, address: String) {
         while !self.try_to_publish(&address).await && self.inspect(|_| ()).await.is_ok() {
             tokio::time::sleep(PUBLISH_INTERVAL).await;
@@ -82,7 +82,7 @@ impl<M: StateMachine> Handle<M> {
     }
 }
 
-/// Whether the same change may succeed soon.
+/// Whether a membership change that failed with this error may succeed soon.
 fn is_temporary(error: &NodeError) -> bool {
     let NodeError::Rejected(Rejection { reason, never_executed: true, .. }) = error else { return false };
     let temporary = [MembershipError::Outdated, MembershipError::InProgress, MembershipError::NewLeader];

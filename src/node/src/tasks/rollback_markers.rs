@@ -19,7 +19,7 @@ use crate::failure::NodeFailure;
 use crate::handle::Handle;
 use crate::runtime::counters::Counters;
 
-/// How often to write the rollback markers. An older copy is noticed if it lacks records from before the last time.
+/// How often to write the rollback markers. An older copy is noticed if it lacks records from before the last write.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// Ends the thread that writes the rollback markers.
@@ -27,7 +27,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) enum ToMarkers {
     /// This peer has shown that the node must start again. The handshake knows why.
     Outdated(NodeId),
-    /// The client table has this incarnation of the node, so no command of the current one is executed.
+    /// The client table has this incarnation of the node, so no command of the current incarnation is executed.
     Superseded(u64),
     Stop,
 }
@@ -78,8 +78,8 @@ impl MarkerFiles {
         })
     }
 
-    /// Records that an incarnation of `replica` begins. Its handshake tells the thread through `alarm` if the node must
-    /// restart.
+    /// Records that an incarnation of `replica` begins. The incarnation's handshake tells the thread through `alarm` if
+    /// the node must restart.
     pub(crate) fn begin<P: Protocol>(
         &mut self,
         config: &NodeConfig,
@@ -179,7 +179,8 @@ impl MarkerFiles {
         Err(failure)
     }
 
-    /// Also replaces a marker that was removed or damaged, but not that of another node.
+    /// Writes the node's own rollback marker. Also replaces a marker that was removed or damaged, but not the marker of
+    /// another node.
     fn write_own(&self, marker: Option<RollbackMarker>) -> Result<(), WalError> {
         let Some((path, marker)) = self.own_file.as_ref().zip(marker) else { return Ok(()) };
         match RollbackMarker::read(&RealDisk, path, self.disk.owner()) {
