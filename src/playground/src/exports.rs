@@ -1,7 +1,7 @@
 //! The functions of the WebAssembly module. `page/engine.js` is the other side.
 //!
-//! There is one buffer: the caller writes a request into it, and [`call`] replaces that by the response. After a trap,
-//! it has the message of the panic, and the instance must not be used for another call.
+//! There is one buffer: the caller writes a request into it, and [`call`] replaces the request by the response. After a
+//! trap, the buffer has the message of the panic, and the instance must not be used for another call.
 
 #![expect(unsafe_code, reason = "exports need fixed names; no other symbol has these")]
 

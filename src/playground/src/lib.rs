@@ -1,7 +1,7 @@
 //! The engine of the playground: a [`Session`] of the simulator behind a JSON interface.
 //!
-//! The script `build` compiles it to WebAssembly, and puts it behind the web UI as a static site. `page/engine.js` calls
-//! it there. It also builds natively, for its tests.
+//! The script `build` compiles this crate to WebAssembly, and puts it behind the web UI as a static site.
+//! `page/engine.js` calls the compiled module. The crate also builds natively, for its tests.
 //!
 //! | `call` | other fields | response |
 //! |---|---|---|
@@ -50,7 +50,7 @@ fn protocols() -> [(ProtocolInfo, Opener); 2] {
     [of::<Raft>(), of::<Pbft>()]
 }
 
-/// Times are floating-point numbers, as in JavaScript. They are rounded down.
+/// A request to the playground. Times are floating-point numbers, as in JavaScript. They are rounded down.
 #[derive(Deserialize)]
 #[serde(tag = "call", rename_all = "kebab-case")]
 enum Call {
@@ -97,7 +97,7 @@ struct Frame {
     /// All actions of the link, also those that are still scheduled.
     actions: Vec<(u64, String)>,
     failure: Option<Failure>,
-    /// After `act`, the commands that do the same to a real cluster.
+    /// After `act`, the commands that have the same effect on a real cluster.
     commands: Vec<String>,
 }
 
@@ -108,7 +108,7 @@ pub struct Playground {
 }
 
 impl Playground {
-    /// Answers a call. Both are JSON.
+    /// Answers a call. The call and the answer are JSON.
     pub fn call(&mut self, call: &[u8]) -> Vec<u8> {
         let call =
             serde_json::from_slice(call).map_err(|error| Invalid::new(format!("invalid request: {error}")));

@@ -6,7 +6,7 @@ use consensusctl_scenario::{AttackSpec, Fault, Invalid};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// The same JSON as for a real cluster.
+/// A request of the web UI, in the JSON that the web UI also sends to a real cluster.
 #[derive(Clone, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub(crate) enum Request {
@@ -40,7 +40,8 @@ impl Request {
         request.map_err(|error| Invalid::new(format!("the playground cannot do this: {error}")))
     }
 
-    /// The words of the action. The session parses them as it parses a link, so the two cannot differ.
+    /// The words of the action. The session parses the words as it parses a link, so a request and its link cannot
+    /// differ.
     pub(crate) fn words(&self) -> Vec<String> {
         let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
         let fault = match self.clone() {

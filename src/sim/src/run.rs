@@ -29,7 +29,8 @@ use crate::world::participants::Participants;
 pub struct RunOptions {
     /// Determines all random choices.
     pub seed: u64,
-    /// Keeps the seed's cluster, settings and faults, but changes the timing and the requests, unless it is 0.
+    /// The variant of the seed. Any variant but 0 keeps the cluster, settings and faults, but changes the timing and
+    /// the requests.
     pub variant: u64,
     /// The number of nodes; determined by the seed if it is `None`.
     pub nodes: Option<usize>,
@@ -114,7 +115,7 @@ impl RunOptions {
         Self { seed: report.seed, variant: report.variant, ..self.clone() }
     }
 
-    /// The same options, with the participants named instead of determined by the seed.
+    /// A copy of the options, with the participants named instead of determined by the seed.
     #[must_use]
     pub(crate) fn with(&self, participants: &Participants) -> Self {
         let malicious = participants.is_bft.then(|| participants.malicious.clone());
@@ -188,17 +189,17 @@ pub struct Report {
     pub unknown: Option<String>,
     /// The faults that were due before the end.
     pub schedule: Vec<Injection>,
-    /// The same faults as they were planned, before their targets were known.
+    /// The faults of `schedule` as they were planned, before their targets were known.
     pub(crate) planned: Vec<Injection>,
-    /// The situations that it reached, if requested.
+    /// The situations that the run reached, if requested.
     pub coverage: Coverage,
     /// The requested part of the trace.
     pub trace: Vec<Event>,
-    /// The last change of each node's role before that part.
+    /// The last change of each node's role before `trace` begins.
     pub earlier_roles: Vec<Event>,
     /// The cluster at the end, or at the failure. Only if the run is traced.
     pub scene: Option<Scene>,
-    /// The verified evidence that its nodes hold then. Only if the run is traced.
+    /// The verified evidence that the nodes hold at the end, or at the failure. Only if the run is traced.
     pub evidence: Vec<Charge>,
     /// The clients' history.
     pub history: History,
@@ -211,7 +212,7 @@ pub struct Failure {
     pub invariant: &'static str,
     /// What was observed.
     pub detail: String,
-    /// When, in microseconds of the run.
+    /// When the invariant was violated, in microseconds of the run.
     #[serde(rename = "at_us")]
     pub at: u64,
 }

@@ -18,7 +18,7 @@ use crate::world::participants::check_adversaries;
 /// The Byzantine nodes and their attacks.
 type Adversaries = [(NodeId, String)];
 
-/// Gets each result of an exhaustive search, and says whether it should go on.
+/// A callback that gets each result of an exhaustive search, and says whether the search should go on.
 type Progress<'a> = &'a mut dyn FnMut(&Explored) -> bool;
 
 /// Runs one protocol with one state machine.
@@ -81,7 +81,7 @@ impl Simulator {
         (self.explore)(bounds, progress)
     }
 
-    /// The probes in the code that it runs, in order.
+    /// The probes in the code that the simulator runs, in order.
     pub fn probes(self) -> Vec<&'static Probe> {
         (self.probes)()
     }

@@ -105,8 +105,8 @@ fn probes_have_different_names() {
     }
 }
 
-/// With some other seeds, commands take seconds to execute, so that calls time out; or the log is so short that a
-/// follower gets a snapshot instead of the entries whose replies its callers wait for.
+/// The seed matters. With some other seeds, commands take seconds to execute, so that calls time out; or the log is so
+/// short that a follower gets a snapshot instead of the entries whose replies its callers wait for.
 #[test]
 fn a_calm_run_answers_everything() {
     let report = passes(&RunOptions { faults: FaultMix::none(), ..short(2) });

@@ -8,11 +8,11 @@ use consensusctl_telemetry::{Event, MessageId};
 /// run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tracing {
-    /// Nothing.
+    /// Nothing is traced.
     Off,
-    /// The last lines, at most this many.
+    /// Only the last lines are kept, up to the given number.
     Last(usize),
-    /// Everything.
+    /// The whole run is traced.
     All,
 }
 
@@ -21,7 +21,7 @@ pub(crate) fn marked(name: &str, byzantine: bool) -> String {
     format!("{name}{}", if byzantine { " (lies)" } else { "" })
 }
 
-/// The lines so far.
+/// The lines of a run's trace so far.
 #[derive(Debug)]
 pub(crate) struct Trace {
     tracing: Tracing,
@@ -52,12 +52,12 @@ impl Trace {
         self.lines.push_back(line);
     }
 
-    /// The lines of the last instant, newest first, if that is `now`.
+    /// The lines of the last instant, newest first, if that instant is `now`.
     pub(crate) fn at(&self, now: u64) -> impl Iterator<Item = &Event> {
         self.lines.iter().rev().take_while(move |line| line.at_us == now)
     }
 
-    /// Takes the lines, preceded by the roles that the nodes have when these begin.
+    /// Takes the lines, preceded by the roles that the nodes have at the first line.
     pub(crate) fn take_with_roles(&mut self) -> Vec<Event> {
         let begin = self.lines.front().map_or(0, |line| line.at_us);
         let earlier = |line: Event| Event {

@@ -8,15 +8,16 @@ use crate::{DiskFault, Fault, Partition, Process, View};
 /// A fault with its duration, for reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// What it was, such as `node 2 is down`.
+    /// What the fault was, such as `node 2 is down`.
     pub what: String,
-    /// When it began, since the script did.
+    /// When the fault began, measured from the start of the script.
     pub from: Duration,
-    /// When it ended.
+    /// When the fault ended, measured from the start of the script.
     pub until: Duration,
 }
 
-/// What a fault affects. A second fault of the same thing replaces the first. They are healed in this order.
+/// What a fault affects. A second fault of the same thing replaces the first. Faults are healed in the order of the
+/// variants.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Affected {
     Partition,
@@ -29,7 +30,7 @@ enum Affected {
 
 #[derive(Debug, Default)]
 pub(crate) struct ActiveFaults {
-    /// Each with its description and its start.
+    /// The active faults, each with its description and its start time.
     active: BTreeMap<Affected, (String, Duration)>,
     ended: Vec<Span>,
     /// The nodes that may have stopped because of a disk fault, and were not restarted since.
@@ -89,7 +90,8 @@ impl ActiveFaults {
         self.ended.extend(ended.map(|(_, (what, from))| Span { what, from, until }));
     }
 
-    /// What ends all faults. A node that has failed without a reason stays down, so that this is noticed.
+    /// The commands that end all faults. A node that has failed without a reason stays down, so that the failure is
+    /// noticed.
     pub(crate) fn healing(&self, view: &View, ends_attacks: bool) -> Vec<Fault> {
         let is_down = |id: &u64| match view.process(*id) {
             Some(Process::Failed) if self.may_have_failed.contains(id) => true,
@@ -116,7 +118,7 @@ impl ActiveFaults {
         faults
     }
 
-    /// All faults so far. Those that are still active count as ending now.
+    /// All faults so far. Faults that are still active count as ending now.
     pub(crate) fn into_spans(mut self, now: Duration) -> Vec<Span> {
         self.end(|_| true, now);
         self.ended

@@ -12,7 +12,7 @@ use toml::Spanned;
 use crate::step::{Step, duration};
 use crate::{Invalid, Mistake, Result, line_at};
 
-/// The largest cluster. The simulator's limit is the lowest.
+/// The maximum number of nodes in a scenario. This is the simulator's limit, which is the lowest of all engines.
 const MAX_NODES: u64 = 15;
 /// The most clients of one kind. Each has its own connections.
 pub const MAX_CLIENTS: u64 = 200;
@@ -20,19 +20,19 @@ pub const MAX_CLIENTS: u64 = 200;
 /// A cluster, a workload, steps and expectations.
 #[derive(Clone, Debug)]
 pub struct Scenario {
-    /// Its name on the command line: that of a built-in scenario, or a path.
+    /// The scenario's name on the command line: a built-in name, or a path.
     pub name: String,
     /// The whole file.
     pub text: String,
-    /// What it shows, in a sentence.
+    /// What the scenario shows, in a sentence.
     pub shows: String,
-    /// The cluster that it needs.
+    /// The cluster that the scenario needs.
     pub cluster: ClusterSpec,
     /// The clients that run from the start.
     pub workload: Workload,
     /// What must hold, apart from the steps.
     pub expect: Expectations,
-    /// A run of the simulator, which takes the place of the steps there.
+    /// A saved run, which the simulator repeats instead of following the steps.
     pub replay: Option<Replay>,
     pub(crate) steps: Vec<Step>,
 }
@@ -79,7 +79,7 @@ enum Size {
 }
 
 impl ClusterSpec {
-    /// How many nodes it has. The default is the fewest that tolerate a fault.
+    /// How many nodes the cluster has. The default is the fewest that tolerate a fault.
     pub fn nodes(&self, fault_model: FaultModel) -> u64 {
         match (self.nodes, fault_model) {
             (None, _) => fault_model.nodes_per_fault() as u64 + 1,
@@ -89,7 +89,7 @@ impl ClusterSpec {
         }
     }
 
-    /// Replaces its size.
+    /// Replaces the cluster's size.
     pub const fn set_nodes(&mut self, nodes: u64) {
         self.nodes = Some(Size::Fixed(nodes));
     }
@@ -124,7 +124,7 @@ fn adversaries<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<u6
 pub enum ClientKind {
     /// Puts, deletes and compare-and-swaps on a few shared keys.
     Writes,
-    /// Linearizable and serializable reads of these keys.
+    /// Linearizable and serializable reads of the shared keys.
     Reads,
     /// Increments of a counter, and rows of a ledger.
     Transactions,
@@ -150,7 +150,7 @@ const CLIENTS: [(ClientKind, &str, u64); 7] = [
 ];
 
 impl ClientKind {
-    /// The kind with this name, if it can have this many clients.
+    /// Parses the name of a kind of client, and checks that `count` clients of that kind are allowed.
     pub(crate) fn parse(name: &str, count: u64) -> Result<Self> {
         let kinds = joined(CLIENTS.map(|(_, name, _)| name));
         let unknown = Invalid::new(format!("there are no clients for `{name}`")).hint(format!("use {kinds}"));
@@ -194,7 +194,7 @@ impl Workload {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Expectations {
-    /// Whether a violated history fails the scenario. It is checked and shown in any case.
+    /// Whether a violated history fails the scenario. The history is checked and shown in any case.
     pub linearizable: bool,
     /// The longest time without an acknowledged write.
     #[serde(deserialize_with = "some_time")]
@@ -231,19 +231,19 @@ pub struct Replay {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplayedFault {
-    /// Its name, as in `sim --faults`.
+    /// The fault's name, as in `sim --faults`.
     pub fault: String,
-    /// The node that it affects; `None` for the leader.
+    /// The node that the fault affects; `None` for the leader.
     pub node: Option<u64>,
-    /// When it begins, or begins to wait.
+    /// When the fault begins, or begins to wait.
     #[serde(deserialize_with = "time")]
     pub at: Duration,
-    /// The code probe that it waits for.
+    /// The code probe that the fault waits for.
     pub when: Option<String>,
-    /// How long it lasts.
+    /// How long the fault lasts.
     #[serde(deserialize_with = "time")]
     pub lasts: Duration,
-    /// Determines its details.
+    /// Determines the fault's details.
     #[serde(deserialize_with = "seed")]
     pub seed: u64,
 }
@@ -300,7 +300,7 @@ impl Scenario {
         Ok(scenario)
     }
 
-    /// Whether it has clients of this kind, or a step that starts some.
+    /// Whether the scenario has clients of this kind, or a step that starts some.
     pub fn may_start(&self, kind: ClientKind) -> bool {
         let starts = |step: &Step| {
             let name = step.text.strip_prefix("start ").and_then(|rest| rest.split_whitespace().last());

@@ -97,7 +97,7 @@ impl Invalid {
 pub struct Mistake {
     /// The line, counted from 1.
     pub line: usize,
-    /// What is wrong there.
+    /// What is wrong in the line.
     pub why: Invalid,
 }
 
@@ -120,7 +120,7 @@ pub struct Failure {
     pub expected: String,
     /// What was found instead.
     pub found: String,
-    /// The step during which it happened, with its line.
+    /// The step during which the failure happened, with its line.
     pub step: Option<String>,
 }
 

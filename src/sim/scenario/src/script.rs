@@ -18,13 +18,16 @@ use crate::{
 /// The stream of a seed that random faults use. The simulator's own streams have lower numbers.
 const RNG_STREAM: u64 = 10_000;
 
-/// A rehearsal takes this many rounds of a loop, repeats no loop after this many steps, and knows this many ids. That keeps it
-/// short for any file.
+/// The maximum number of rounds that a rehearsal takes of each loop. The limit keeps the rehearsal of any file short.
 const REHEARSED_ROUNDS: usize = 32;
+
+/// The number of steps after which a rehearsal repeats no more loops.
 const REHEARSED_STEPS: usize = 500;
+
+/// The maximum number of node ids that a rehearsal knows.
 const REHEARSED_NODES: u64 = 200;
 
-/// What a script needs to know about that which it runs on.
+/// What a script needs to know about the engine that runs it: a real cluster, the simulator or another system.
 #[derive(Clone, Debug)]
 pub struct Engine {
     /// The name of the protocol or system.
@@ -35,7 +38,7 @@ pub struct Engine {
     pub attacks: &'static [AttackKind],
     /// The types of messages that link faults can name.
     pub message_kinds: &'static [MessageKind],
-    /// Whether it can do a rolling restart. If not, the script restarts one node after another.
+    /// Whether the engine can do a rolling restart. If not, the script restarts one node after another.
     pub rolls: bool,
     /// Whether nodes report their snapshots, and when they are candidates.
     pub has_details: bool,
@@ -68,7 +71,7 @@ impl Engine {
 /// What an engine has to do next.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Next {
-    /// Carry this out, and ask again with a new view.
+    /// Carry out the action, and ask again with a new view.
     Do(Action),
     /// Ask again a little later.
     Wait,
@@ -83,14 +86,14 @@ pub struct Script {
     steps: Vec<Step>,
     /// How many of the steps have begun.
     begun: usize,
-    /// Steps into which the current one has expanded.
+    /// The steps into which the current step has expanded.
     expansion: VecDeque<String>,
     /// The open loops: the position of the first step, the variable, and its remaining values.
     loops: Vec<(usize, String, vec::IntoIter<String>)>,
     variables: BTreeMap<String, String>,
     last_leader: Option<u64>,
     actions: VecDeque<Action>,
-    /// A condition, when the wait began, and how long it may take.
+    /// The condition that the script waits for, when the wait began, and the wait's timeout.
     waiting: Option<(Condition, Duration, Duration)>,
     /// The current step `random`, and when it ends.
     random: Option<(RandomArgs, Duration)>,
@@ -175,7 +178,7 @@ impl Script {
         }
     }
 
-    /// The total of acknowledged writes that it waits for. Until then, only its time limits depend on the view.
+    /// The total of acknowledged writes that the script waits for. Until then, only its time limits depend on the view.
     pub fn awaited_writes(&self) -> Option<u64> {
         if let Some((Condition::Writes(before, more), ..)) = self.waiting {
             Some(before + more)
@@ -313,7 +316,7 @@ impl Scenario {
         all.and_then(|all| all.into_iter().rev().max_by_key(|mistake| mistake.line)).map_or(Ok(()), Err)
     }
 
-    /// Refuses any other protocol or system than the one that it names.
+    /// Refuses any other protocol or system than the one that the scenario names.
     pub fn check_protocol(&self, name: &str) -> Result<(), Mistake> {
         let other = self.cluster.protocol.as_ref().filter(|protocol| *protocol != name);
         other.map_or(Ok(()), |protocol| {
@@ -321,7 +324,7 @@ impl Scenario {
         })
     }
 
-    /// The nodes that steps make lie, whoever leads at the time; `None` if they depend on that.
+    /// The nodes that the steps turn into adversaries; `None` if the answer depends on which node leads.
     pub fn later_adversaries(&self, engine: &Engine) -> Option<BTreeSet<u64>> {
         let nodes = self.cluster.nodes(engine.fault_model);
         let with = |leader| {

@@ -17,7 +17,7 @@ use crate::{ClientKind, Engine, Fault, Invalid, Mistake, Process, Result, STEP_T
 const MAX_TIME: Duration = Duration::from_hours(24);
 /// The most rounds of one `repeat`.
 const MAX_ROUNDS: u64 = 10_000;
-/// A node keeps a few entries below its snapshot, but fewer than this.
+/// An upper bound on the number of log entries that a node keeps below its snapshot.
 const KEPT_ENTRIES: u64 = 100;
 
 /// The first words of all steps, for hints.
@@ -30,9 +30,9 @@ const CONDITIONS: &str = "wait for a time such as `2s`, or for `N writes`, `N lo
 /// A line of a script.
 #[derive(Clone, Debug)]
 pub(crate) struct Step {
-    /// Its line in the file.
+    /// The step's line in the file.
     pub(crate) line: usize,
-    /// Its text without a comment. Variables are not replaced yet.
+    /// The step's text without a comment. Variables are not replaced yet.
     pub(crate) text: String,
 }
 
@@ -61,11 +61,11 @@ impl Step {
 pub enum Action {
     /// Injects or ends a fault.
     Fault(Fault),
-    /// Adds or removes nodes until this many vote.
+    /// Adds or removes nodes until the cluster has the given number of voters.
     Scale(u64),
     /// Replaces this node by a new one.
     Replace(u64),
-    /// Starts this many more clients.
+    /// Starts the given number of additional clients of one kind.
     Start(ClientKind, u64),
     /// Checks that each of these nodes serves a client.
     ExpectServed(Vec<u64>),
@@ -88,9 +88,9 @@ pub(crate) enum Instruction {
     Random(RandomArgs),
 }
 
-/// Why a step has no meaning.
+/// Why a step cannot be evaluated.
 pub(crate) enum Unclear {
-    /// It depends on the leader, and there is none now. It may wait this long for one.
+    /// The step depends on the leader, but no node leads. The field is how long the step may wait for a leader.
     NoLeader(Duration),
     Invalid(Invalid),
 }
@@ -141,7 +141,7 @@ enum ClusterCommand {
     },
 }
 
-/// What gives steps their meaning.
+/// The state that is needed to evaluate a step.
 pub(crate) struct Context<'a> {
     pub(crate) view: &'a View,
     pub(crate) engine: &'a Engine,
@@ -385,14 +385,15 @@ fn variable(name: &str) -> Result<String> {
 /// What a step waits for. It is displayed as a statement.
 #[derive(Debug)]
 pub(crate) enum Condition {
-    /// This time since the script began.
+    /// The given time has passed since the script began.
     Time(Duration),
-    /// The count at the start, and how many more are needed.
+    /// Enough writes are acknowledged. The fields are the count when the wait began, and how many more are needed.
     Writes(u64, u64),
+    /// The lock is taken often enough. The fields are the count when the wait began, and how many more are needed.
     Locks(u64, u64),
-    /// A leader other than these nodes.
+    /// A node leads that is not in the list.
     Leader(Vec<u64>),
-    /// A leader, and a node with whose progress the others can be compared.
+    /// The cluster has a leader, and a reference node against which the progress of the other nodes is measured.
     Reference,
     Candidate,
     Agreement,
@@ -434,7 +435,7 @@ impl Condition {
         }
     }
 
-    /// What there is instead.
+    /// Describes what `view` shows instead of the condition.
     pub(crate) fn found(&self, view: &View) -> String {
         let state = match (self, view.leader) {
             (Self::Writes(before, _), _) => format!("there were {}", view.writes.count - before),

@@ -29,38 +29,38 @@ pub struct View {
 /// A member at one moment.
 #[derive(Clone, Debug)]
 pub struct NodeView {
-    /// Its id.
+    /// The node's id.
     pub id: u64,
-    /// Whether it runs.
+    /// Whether the node runs.
     pub process: Process,
-    /// What it reports, if it answers.
+    /// What the node reports, if it answers.
     pub status: Option<Status>,
 }
 
 /// The state of a node's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Process {
-    /// It is running.
+    /// The process is running.
     Running,
-    /// It is paused.
+    /// The process is paused.
     Paused,
-    /// It was stopped on purpose.
+    /// The process was stopped on purpose.
     Stopped,
-    /// It has exited by itself.
+    /// The process has exited by itself.
     Failed,
 }
 
 /// Counts acknowledged writes, and measures the gaps between them.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Writes {
-    /// How many there were.
+    /// The number of acknowledged writes.
     pub count: u64,
     last: Duration,
     longest_gap: Duration,
 }
 
 impl Writes {
-    /// A write was acknowledged at this time since the script began.
+    /// Counts a write that was acknowledged at `now`, measured from the start of the script.
     pub fn acknowledge(&mut self, now: Duration) {
         *self = Self { count: self.count + 1, last: now, longest_gap: self.longest_gap(now) };
     }

@@ -10,7 +10,7 @@ use super::cluster::{Action, Place};
 pub(super) struct Case {
     pub(super) name: &'static str,
     pub(super) about: &'static str,
-    /// The node at each place. One that occurs twice is a pair of twins, and counts as Byzantine.
+    /// The node at each place. A node that occurs twice is a pair of twins, and counts as Byzantine.
     pub(super) nodes: &'static [NodeId],
     pub(super) script: Vec<Vec<Choice>>,
 }
@@ -30,7 +30,7 @@ const TWINS: &[NodeId] = &[NodeId(1), NodeId(2), NodeId(3), NodeId(4), NodeId(1)
 /// The place of the second twin.
 pub(super) const TWIN: Place = 4;
 
-/// A line that one of these places takes.
+/// A line of a script in which any one of `places` takes `action`.
 fn at(places: &[Place], action: Action) -> Vec<Choice> {
     places.iter().map(|place| Choice::At(*place, action)).collect()
 }

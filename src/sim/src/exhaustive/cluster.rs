@@ -29,23 +29,23 @@ pub type Place = usize;
 /// What can happen at a node, apart from the arrival of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Action {
-    /// Its records become durable.
+    /// The node's records become durable.
     Sync,
-    /// Its clock advances to its next deadline. Nothing else moves the clock.
+    /// The node's clock advances to its next deadline. Nothing else moves the clock.
     Timer,
     /// A client proposes a command that differs from all others.
     Propose,
     /// A client requests a linearizable read.
     Read,
-    /// The operator asks it to remove this member.
+    /// The operator asks the node to remove this member.
     Remove(NodeId),
-    /// The operator asks it to hand over its leadership.
+    /// The operator asks the node to hand over its leadership.
     Resign,
-    /// It loses all that is not durable, and restarts.
+    /// The node loses all that is not durable, and restarts.
     Crash,
 }
 
-/// What a step of an honest node means for all others.
+/// A result of an honest node's step, which no other node may contradict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Claim {
     /// The slot with this fingerprint is committed at this index.
@@ -136,9 +136,9 @@ struct Host<P: Simulated> {
     stages: Opened<P, Journal>,
     /// The number of commands and reads so far.
     requests: u64,
-    /// The last epoch that it has led.
+    /// The last epoch that the node has led.
     led: Option<u64>,
-    /// Covers what the sequencer does not show: records, snapshots, claims and restarts.
+    /// A hash of what the sequencer does not show: records, snapshots, claims and restarts.
     history: Fingerprint,
 }
 
@@ -194,7 +194,7 @@ impl<P: Simulated> SteppedCluster<P> {
         step.finish()
     }
 
-    /// Something else happens at a place.
+    /// Lets the node at `place` take a step other than receiving a message.
     pub fn act(&mut self, place: Place, action: Action) -> CheckResult<Reaction<P::Message>> {
         let mut step = self.step(place);
         match action {
@@ -242,7 +242,7 @@ impl<P: Simulated> SteppedCluster<P> {
 struct Step<'a, P: Simulated> {
     host: &'a mut Host<P>,
     setup: &'a ClusterSetup<P>,
-    /// `None` for an adversary.
+    /// The checker of the protocol's invariants; `None` for an adversary.
     invariants: Option<&'a mut P::InvariantChecker>,
     inputs: VecDeque<Event<P::Message>>,
     reaction: Reaction<P::Message>,

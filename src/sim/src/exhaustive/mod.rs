@@ -39,7 +39,7 @@ use self::search::Search;
 pub struct Bounds {
     /// The maximum number of deviations in a run.
     pub deviations: u8,
-    /// A case ends when it has this many states. Each takes about 70 bytes.
+    /// The number of states at which the search of a case ends. Each state takes about 70 bytes.
     pub states: usize,
 }
 
@@ -48,7 +48,7 @@ pub struct Bounds {
 pub struct Explored {
     /// The name of the case.
     pub case: &'static str,
-    /// What happens in it.
+    /// What happens in the case.
     pub about: &'static str,
     /// The maximum number of deviations in a run.
     pub deviations: u8,

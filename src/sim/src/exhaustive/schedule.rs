@@ -16,7 +16,7 @@ const PLACES: usize = TWIN + 1;
 /// The cause of a node's step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Stimulus {
-    /// The search numbers all distinct messages.
+    /// A message arrives. The search identifies each distinct message by a number.
     Message {
         from: Place,
         number: usize,
@@ -36,16 +36,16 @@ pub(super) struct State {
     pub(super) read_floor: Index,
     /// The messages and syncs that are under way, in the order of the plain schedule.
     queue: Vec<Step>,
-    /// Those that are held back, sorted.
+    /// The steps that are held back, sorted.
     delayed: Vec<Step>,
     isolated: Option<Place>,
-    /// As in [`Choice::Split`].
+    /// A bit for each place that talks to the second twin, as in [`Choice::Split`].
     split: u8,
     /// The next line of the script.
     line: usize,
 }
 
-/// A way from one state to another.
+/// A transition from one state of the cluster to another.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Move {
     /// The first step in the queue.
@@ -54,7 +54,7 @@ pub(super) enum Move {
     Line(Choice),
     /// A step that was held back. It is possible whenever the cluster is at rest, and need never come.
     Release(Step),
-    /// The end of an isolation, likewise.
+    /// The end of an isolation. It is possible whenever the cluster is at rest, and need never come.
     Heal,
     /// A deviation: the first step in the queue is held back. This stands for loss and reordering, and for a stalled
     /// disk.
@@ -134,7 +134,7 @@ impl State {
         }
     }
 
-    /// A node has one sync under way if it needs one, and none otherwise.
+    /// Ensures that the node at `place` has one sync under way if `is_needed`, and none otherwise.
     pub(super) fn set_sync(&mut self, place: Place, is_needed: bool) {
         let sync = (place, Stimulus::Action(Action::Sync));
         if !is_needed {
@@ -145,7 +145,7 @@ impl State {
         }
     }
 
-    /// The queue is sorted by link, and each link keeps its order.
+    /// Adds a step to the queue. The queue is sorted by link, and each link keeps its order.
     fn enqueue(&mut self, step: Step) {
         let link = |(to, stimulus): Step| match stimulus {
             Stimulus::Message { from, .. } => (to, from),

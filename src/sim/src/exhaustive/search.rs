@@ -22,14 +22,14 @@ use super::{Counterexample, Explored};
 use crate::invariants::agreement::Agreement;
 use crate::run::catching;
 
-/// A run with more steps is taken for an endless exchange of messages.
+/// The maximum number of steps in a run. A longer run counts as an endless exchange of messages.
 const MOST_STEPS: usize = 1000;
 
 /// The result of a node's step.
 struct Transition {
     /// The node's new fingerprint.
     node: u64,
-    /// Receivers, and numbers of messages.
+    /// The messages that the node has sent, each as its receiver and the message's number.
     sent: Vec<(NodeId, usize)>,
     needs_sync: bool,
     claims: Vec<Claim>,
@@ -38,9 +38,10 @@ struct Transition {
 /// How a state was reached.
 #[derive(Clone, Copy)]
 struct Visit {
-    /// The fewest deviations that lead there. Earlier rounds have found all states with fewer than the current bound.
+    /// The fewest deviations that lead to the state. Earlier rounds have found all states with fewer than the current
+    /// bound.
     deviations: u8,
-    /// The last round that has continued from there.
+    /// The last round that has continued from the state.
     round: u8,
 }
 
@@ -53,7 +54,7 @@ pub(super) struct Search<'a, P: Simulated> {
     leaders: usize,
     slots: Index,
     visited: HashMap<u64, Visit>,
-    /// By the node's fingerprint before the step.
+    /// The result of each known step, by the node's fingerprint before the step and the stimulus.
     transitions: HashMap<(u64, Stimulus), Rc<Transition>>,
     messages: Vec<P::Message>,
     /// The positions in `messages`, by lane and encoding.
@@ -66,7 +67,7 @@ pub(super) struct Search<'a, P: Simulated> {
 /// The way to the current state.
 #[derive(Default)]
 struct Run {
-    /// With whether each is a deviation.
+    /// Each move of the run, and whether the move is a deviation.
     moves: Vec<(Move, bool)>,
     steps: Vec<Step>,
     claims: Vec<(NodeId, Claim)>,
@@ -90,7 +91,8 @@ impl<'a, P: Simulated> Search<'a, P> {
         }
     }
 
-    /// Checks all runs with up to this many deviations. The rounds with fewer must have been run before.
+    /// Checks all runs with at most `deviations` deviations. The rounds with fewer deviations must have been run
+    /// before.
     pub(super) fn run(&mut self, deviations: u8) -> Explored {
         self.round = deviations;
         let ended = catching(|| {
@@ -183,7 +185,7 @@ impl<'a, P: Simulated> Search<'a, P> {
         Ok(())
     }
 
-    /// Takes the run's last step on real nodes. They start again unless they are still on this run.
+    /// Takes the run's last step on real nodes. The nodes start again unless they are still on this run.
     fn execute(&mut self, (place, _): Step) -> CheckResult<Transition> {
         let is_on_this_run =
             |taken: &Vec<Step>| self.run.steps[..self.run.steps.len() - 1].starts_with(taken);

@@ -6,7 +6,8 @@ use consensusctl_raft::Raft;
 
 use super::*;
 
-/// Commits each command at once, and then tells the others. That works only while no message is late.
+/// A protocol that commits each command at once, and then tells the other nodes. That works only while no message is
+/// late.
 #[derive(Debug)]
 struct Hasty {
     id: NodeId,

@@ -17,7 +17,7 @@ pub(crate) fn fingerprint(slot: &Committed) -> u64 {
 pub(crate) struct Agreement {
     /// The epoch and fingerprint of each slot, and the first node that executed it. Index 1 comes first.
     slots: Vec<(Epoch, u64, NodeId)>,
-    /// The slots themselves.
+    /// The agreed slots, in order.
     order: Vec<Committed>,
     digests: BTreeMap<Index, (Digest, NodeId)>,
     pub(crate) compared: u64,
@@ -78,7 +78,7 @@ impl Agreement {
         ))
     }
 
-    /// A snapshot has the members as of its own index, not those that its node has learned since.
+    /// Checks that a snapshot has the members as of its own index, not the members that its node has learned since.
     pub(crate) fn snapshot(&self, node: NodeId, meta: &SnapshotMeta) -> CheckResult {
         let covered = self.order.iter().take(meta.index.0 as usize);
         let applies = covered.rev().find_map(|slot| slot.configuration.as_deref());

@@ -5,8 +5,8 @@ use std::fmt::Debug;
 /// The longest text of a value, in characters.
 const SHOWN: usize = 80;
 
-/// Such as `Ok.Range.kvs[2].version is 3, but should be 4`. Works on the values' `Debug` output, which has one field on
-/// each line.
+/// Describes the first field that differs, such as `Ok.Range.kvs[2].version is 3, but should be 4`. Works on the
+/// values' `Debug` output, which has one field on each line.
 pub(crate) fn first_difference(found: &impl Debug, expected: &impl Debug) -> String {
     let (found, expected) = (format!("{found:#?}"), format!("{expected:#?}"));
     // The lines that are open, each with the number of its items that are complete.

@@ -1,22 +1,24 @@
 //! Limits on overhead in the calm phase. A cluster that does far more than necessary can still give the right answers.
 //!
-//! The limits are about twice the highest values that were measured; `docs/reference/simulator.md` lists these.
+//! The limits are about twice the highest values that were measured; `docs/reference/simulator.md` lists the measured
+//! values.
 
 use consensusctl_core::simulation::{CheckResult, InvariantChecker as _, Simulated, Violation};
 
 use crate::workload::Workload;
 use crate::world::World;
 
-/// The messages from each node to each other one in addition to those for calls, for nodes that catch up.
+/// The number of extra messages that each link may carry, so that nodes can catch up.
 const MESSAGES_TO_CATCH_UP: u64 = 350;
 
-/// The bytes over each link in addition to those for calls, for the states and logs of nodes that catch up.
+/// The number of extra bytes that each link may carry, for the states and logs of nodes that catch up.
 const BYTES_TO_CATCH_UP: u64 = 500_000;
 
-/// The bytes over each link per second in addition, for heartbeats and status messages.
+/// The number of extra bytes per second that each link may carry, for heartbeats and status messages.
 const IDLE_BYTES: u64 = 5_000;
 
-/// The syncs of each node in addition to those for slots. A leader also tests its disk about once per second.
+/// The number of syncs that each node may make in addition to the syncs for slots. A leader also tests its disk about
+/// once per second.
 const SYNCS_TO_CATCH_UP: u64 = 100;
 
 /// What a run has cost so far.
@@ -48,7 +50,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// At the end of a run: since the faults ended, the nodes have done no more than the calls needed.
+    /// Checks at the end of a run that, since the faults ended, the nodes have done no more than the calls needed.
     pub(crate) fn overhead_is_bounded(&self) -> CheckResult {
         let Some(before) =
             self.progress.overhead_until_calm.filter(|_| !self.plan.participants.outside_the_fault_model)

@@ -72,7 +72,7 @@ pub enum Fault {
     StolenKey,
     /// The operator saves a backup. Some runs also begin with a restore.
     Backup,
-    /// The operator recovers the data from copies of the disks, as after a blackout that some did not survive.
+    /// The operator recovers the data from copies of the disks, as after a blackout that some disks did not survive.
     Recover,
 }
 

@@ -19,7 +19,7 @@ use crate::world::node::{
 };
 use crate::world::{DATA_DIR, World};
 
-/// How many commands a leader gets at once, at most.
+/// The maximum number of commands that a leader gets at once after it has been cut off.
 const MOST_BACKLOG: u64 = 300;
 
 impl<P: Simulated, W: Workload> World<P, W> {
@@ -32,8 +32,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// A node's protocol has handled an input, and the effects have not happened yet. Each probe that it has reached
-    /// sets off one of the faults that wait for it: a partition before the effects, or any fault shortly after them.
+    /// A node's protocol has handled an input, and the effects have not happened yet. Each probe that the protocol has
+    /// reached sets off one fault that waits for the probe. A partition may begin before the effects, and any fault
+    /// shortly after them.
     pub(crate) fn pull_triggers(&mut self, n: usize) -> CheckResult {
         for probe in self.count_probes() {
             let waits = |position: &usize| self.plan.schedule[*position].trigger == Some(probe.name);
@@ -178,7 +179,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.reset_timer(n);
     }
 
-    /// After a change of the clock, the deadline is reached at another time.
+    /// Sets a node's timer again, because a change of its clock has moved the deadline.
     fn reset_timer(&mut self, n: usize) {
         if let Some(replica) = self.nodes[n].replica.as_mut() {
             replica.core.timer_at = None;
@@ -449,7 +450,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 /// The partitions that may stay, because they leave some nodes connected to each other.
 const PARTIAL: [Fault; 4] = [Fault::Bridge, Fault::Ring, Fault::OneWay, Fault::SeesAll];
 
-/// The number of the fault that stays. All others have lower ones.
+/// The number that identifies a fault which stays until the end of the run. All other faults have lower numbers.
 const STAYS: usize = usize::MAX;
 
 impl<P: Simulated, W: Workload> World<P, W> {
@@ -494,7 +495,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The largest group of honest nodes in service that all hear each other. One with a quorum is preferred.
+    /// The largest group of honest nodes in service that all hear each other. A group with a quorum is preferred.
     pub(crate) fn connected_nodes(&self) -> Vec<usize> {
         let able: Vec<usize> =
             self.plan.endpoints.iter().copied().filter(|n| !self.nodes[*n].is_lost()).collect();

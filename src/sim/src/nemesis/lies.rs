@@ -11,15 +11,16 @@ use crate::workload::Workload;
 use crate::world::{CLUSTER_ID, World};
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// Whether the next valid message of this kind is varied: the 1st, 4th, 16th and so on, so that rare kinds are as
-    /// well covered as frequent ones. The count begins again with each configuration.
+    /// Whether the next valid message of this kind is turned into lies. The 1st, 4th, 16th and so on are, so that rare
+    /// kinds are covered as well as frequent kinds. The count begins again with each configuration.
     pub(crate) fn is_varied(&mut self, message: &P::Message, to_client: bool) -> bool {
         let count = self.observed.accepted.entry((message.kind(), to_client)).or_default();
         *count += 1;
         count.is_power_of_two() && count.ilog2().is_multiple_of(2)
     }
 
-    /// A valid message survives the wire, and `checker` accepts none of its variants.
+    /// Checks that a valid message survives encoding and decoding, and that `checker` accepts no lie made from the
+    /// message.
     pub(crate) fn vary(&mut self, checker: &P::Checker, from: NodeId, message: &P::Message) -> CheckResult {
         let mut bytes = BytesMut::new();
         P::encode(message.clone(), &mut bytes);

@@ -9,27 +9,27 @@ use super::faults::Fault;
 /// A scheduled fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Injection {
-    /// Its number in the whole schedule, which `--keep` uses.
+    /// The fault's number in the whole schedule, which `--keep` uses.
     pub number: usize,
-    /// When it starts, or begins to wait for its trigger, in microseconds of the run.
+    /// When the fault starts, or begins to wait for its trigger, in microseconds of the run.
     pub at: u64,
-    /// The [probe](consensusctl_core::simulation::Probe) that it waits for. The node that reaches it is the target,
-    /// unless that is the leader.
+    /// The [probe](consensusctl_core::simulation::Probe) that the fault waits for. The node that reaches the probe
+    /// becomes the target, unless the fault targets the leader.
     pub trigger: Option<&'static str>,
-    /// How long it lasts, in microseconds. For a crash, this is the time until the restart.
+    /// How long the fault lasts, in microseconds. For a crash, this is the time until the restart.
     pub lasts: u64,
     /// The kind of fault.
     pub fault: Fault,
     /// The affected node.
     pub target: Target,
-    /// Determines all other choices, so that omitting one fault does not change the others.
+    /// The seed of the fault's other random choices, so that omitting one fault does not change the other faults.
     pub seed: u64,
 }
 
 /// The node that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The leader at that time, or the first node if there is none.
+    /// The leader when the fault starts, or the first node if there is none.
     Leader,
     /// The node at this position.
     Node(usize),
@@ -118,7 +118,7 @@ fn theme(rng: &mut Rng, usual: impl Iterator<Item = u32>) -> Vec<u32> {
     weights
 }
 
-/// Short and long durations: close to an election timeout, and far above it.
+/// Draws how long a fault lasts, in microseconds. Some durations are close to an election timeout, and some far above.
 fn duration(rng: &mut Rng, fault: Fault) -> u64 {
     let long = rng.chance(250);
     let (low, high) = match fault {

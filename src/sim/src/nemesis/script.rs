@@ -26,10 +26,12 @@ use crate::world::node::{ClientRequest, ReplyTo};
 const POLL_US: u64 = 10_000;
 /// How often a node is asked whether it serves clients, in microseconds.
 const ASK_EVERY_US: u64 = 500_000;
-/// For how long nodes must refuse writes, and how long they may take to serve one, in microseconds.
+/// How long nodes must keep refusing writes in a step `expect`, in microseconds.
 const REFUSED_US: u64 = 3_000_000;
+
+/// How long nodes may take to serve a write in a step `expect`, in microseconds.
 const SERVED_US: u64 = 20_000_000;
-/// Longer than any run, in microseconds.
+/// A duration longer than any run, in microseconds.
 const FOREVER: u64 = u64::MAX / 4;
 /// The rate of a workload that names none, in calls per second.
 const DEFAULT_RATE: u64 = 200;
@@ -39,7 +41,7 @@ const DRAWS: usize = 50;
 /// A script in progress.
 pub(crate) struct Scripted {
     script: Script,
-    /// When it began: as on real clusters, once there was a leader.
+    /// When the script began. As on real clusters, a script begins once there is a leader.
     began: Option<u64>,
     writes: Writes,
     asking: Option<Asking>,
@@ -62,7 +64,7 @@ impl Injected {
 
 /// A step `expect` in progress.
 struct Asking {
-    /// When it began. That also tells its answers from those of earlier steps.
+    /// When the step began. The time also tells the step's answers from the answers to earlier steps.
     since: u64,
     next: u64,
     /// The nodes that have not served a request yet.
@@ -324,7 +326,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// A node that has lied once counts as an adversary until the end of the run: what it has signed stays valid.
+    /// Sets or ends a node's attack. A node that has lied once counts as an adversary until the end of the run: what it
+    /// has signed stays valid.
     fn set_attack(&mut self, n: usize, attack: Option<Attack>) -> CheckResult {
         let node = &mut self.nodes[n];
         if let Some(attack) = &attack
@@ -344,7 +347,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// The node stays down until it is restarted.
+    /// Stops a node, which stays down until it is restarted.
     fn stop(&mut self, n: usize, kind: Fault) {
         self.nodes[n].pause.faults = 0;
         if self.nodes[n].replica.is_some() {

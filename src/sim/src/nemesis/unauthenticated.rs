@@ -13,7 +13,7 @@ use crate::workload::Workload;
 use crate::world::event::SimEvent;
 use crate::world::{CLUSTER_ID, World};
 
-/// The longest time between two attempts, in microseconds.
+/// The longest time between two attempts of unauthenticated peers to open a link, in microseconds.
 const PAUSE_US: u64 = 1_000_000;
 
 /// What is wrong with an unauthenticated peer's handshake.
@@ -24,9 +24,9 @@ enum Flaw {
     CertificateOfAnotherMember,
     OtherCluster,
     OtherProtocol,
-    /// Sent to another node earlier.
+    /// The introduction was sent to another node earlier.
     OtherCallee,
-    /// A client's, signed for another node, or not at all. Only for protocols with keys.
+    /// The signature is a client's, was made for another node, or is missing. Only for protocols with keys.
     WrongSignature,
 }
 
@@ -45,7 +45,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// A node that has started can open links to all others.
+    /// Checks that a node that has started can open links to all others.
     pub(crate) fn open_links(&self, n: usize) -> CheckResult {
         let starting = self.identity(n);
         let (me, proved) = (starting.me, Some(Subject::Node(starting.me)));

@@ -1,6 +1,6 @@
 //! Backups, restores and `cluster recover`.
 //!
-//! Some runs begin with a restore. The other two are drills: they work on copies, and the cluster goes on.
+//! Some runs begin with a restore. Backups and recoveries are drills: they work on copies, and the cluster goes on.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use crate::workload::Workload;
 use crate::world::event::SimEvent;
 use crate::world::{CLUSTER_ID, DATA_DIR, RngStream, World};
 
-/// How many drills a run has at most. Each copies all the data.
+/// The maximum number of backups and recoveries in a run. Each of these drills copies all the data.
 const MAX_DRILLS: u32 = 8;
 
 /// How many forged variants of a state are tried.
@@ -79,7 +79,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// From then on, the node starts as after a crash.
+    /// Writes a backup to a node's disk. From then on, the node starts as after a crash.
     fn restore_node(&mut self, n: usize, backup: &mut Backup<W::Machine>) -> CheckResult {
         let EngineConfig { id, keys, configuration, wal, .. } = self.engine_config(n);
         let (member, node) = (BootstrapMember { id, cluster_id: CLUSTER_ID, keys }, &mut self.nodes[n]);
@@ -126,7 +126,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(true)
     }
 
-    /// Whatever is done to the pieces of a state, they are refused, or still give the same state.
+    /// Checks that forged pieces of a state are either refused, or still give the same state.
     fn forge_state(&mut self, snapshot: &dyn Snapshot, rng: &mut Rng) -> CheckResult {
         let empty = State::new(self.workload.machine(), &Configuration::default(), P::FAULT_MODEL);
         let restored = |pieces: &[Bytes]| {
@@ -147,8 +147,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// A recovery often follows what makes it hardest: a membership change that no snapshot covers yet, or an older copy
-    /// whose node has not started yet.
+    /// May schedule a recovery drill. Called in the situations that make a recovery hardest: a membership change that
+    /// no snapshot covers yet, or an older copy whose node has not started yet.
     pub(crate) fn plan_recovery(&mut self) {
         if self.plan.options.faults.has(Fault::Recover) && self.operator.rng.chance(250) {
             let (delay, seed) = (self.operator.rng.below(300_000), self.operator.rng.any());
@@ -196,7 +196,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Under crash faults, data is complete only if a quorum can vouch for it. An older copy cannot.
+    /// Checks that, under crash faults, recovered data counts as complete only if a quorum can vouch for it. An older
+    /// copy cannot.
     fn check_witnesses(&self, best: &Salvage<W::Machine>, survivors: &[Survivor]) -> CheckResult {
         let vouches = |id: NodeId| {
             let storage = &self.nodes[id.prev().0 as usize].storage;
@@ -214,7 +215,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Err(Violation::new("recovery-loses-nothing", detail))
     }
 
-    /// What is recovered is a state that the cluster had, and lacks nothing unless it says so.
+    /// Checks that the recovered state is a state that the cluster had, and lacks nothing unless the recovery says so.
     fn judge_recovery(&self, best: &Salvage<W::Machine>) -> CheckResult {
         let (order, (_, last)) = (self.observed.agreement.order(), best.last);
         let (committed, is_complete) = (self.observed.agreement.last(), best.incomplete.is_none());
@@ -256,7 +257,7 @@ fn pieces_of(snapshot: &dyn Snapshot) -> Vec<Bytes> {
     (0..snapshot.pieces()).filter_map(|number| snapshot.piece(number)).collect()
 }
 
-/// The state in `pieces`, unless they are refused as those of `snapshot`.
+/// Reads the state in `pieces`; `None` if the pieces are refused when they are checked against `snapshot`.
 fn read_state<M: StateMachine>(
     empty: State<M>,
     snapshot: &dyn Snapshot,
@@ -267,7 +268,7 @@ fn read_state<M: StateMachine>(
     restore.finish().ok()
 }
 
-/// Changes the pieces of a state in one way. `older` are those of an earlier state.
+/// Changes the pieces of a state in one way. `older` are the pieces of an earlier state.
 fn forge(mut pieces: Vec<Bytes>, older: &[Bytes], rng: &mut Rng) -> (&'static str, Vec<Bytes>) {
     let [at, other] = [(); 2].map(|()| rng.below(pieces.len() as u64) as usize);
     let mut bytes = pieces[at].to_vec();

@@ -19,8 +19,8 @@ use crate::world::{CLUSTER_ID, World};
 /// The client whose key a forged change adds. That change is signed with a revoked operator key.
 const THIEF: NodeId = NodeId(6666);
 
-/// For how many microseconds a leader may still count on a node that has lost its disk. After that, it must itself refuse
-/// a change that needs this node.
+/// For how many microseconds a leader may still count on a node that has lost its disk. After that, the leader must
+/// itself refuse a change that needs this node.
 const UNNOTICED: u64 = 1_000_000;
 
 /// What was observed about the members so far.
@@ -46,8 +46,8 @@ impl Members {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// The groups of voters that may have to decide from now on, until the next change is requested: those that decide
-    /// now, and those that should decide once the changes so far are complete.
+    /// The groups of voters that may have to decide from now on, until the next change is requested. These are the
+    /// current voters, and the voters after all changes so far.
     fn groups(&self) -> Vec<BTreeSet<NodeId>> {
         let Members { committed, requested, .. } = &self.observed.members;
         let mut groups = committed.voters();
@@ -114,8 +114,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.observed.members.committed.trusts(id, self.nodes[n].storage.data)
     }
 
-    /// Whether a disk may be replaced by an older copy. If nobody notices it, this may happen to only one node at a
-    /// time.
+    /// Whether a disk may be replaced by an older copy. If nobody notices such a copy, only one node may have an older
+    /// copy at a time.
     pub(crate) fn may_get_old_copy(&self) -> bool {
         let is_first = !self.restarts_in_doubt() || !(0..self.nodes.len()).any(|n| self.is_behind(n));
         is_first && self.may_lose_data()
@@ -140,8 +140,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
             })
     }
 
-    /// Whether a node knows that it is a member, and that others vote. With a copy from before that, it would not know
-    /// whom to ask, so this is outside the fault model of protocols that restart in doubt.
+    /// Whether a node knows that it is a member, and that others vote. A node with a copy from before that time would
+    /// not know whom to ask. Such a copy is outside the fault model of protocols that restart in doubt.
     pub(crate) fn knows_its_place(&mut self, n: usize) -> bool {
         let node = &mut self.nodes[n];
         let Some(replica) = &mut node.replica else { return false };
@@ -151,8 +151,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         latest.trusts(node.id, node.storage.data) && others_vote(latest) && others_vote(applied)
     }
 
-    /// Whether a node lacks something that it had before its disk was replaced by an older copy. Until then, the others
-    /// must not forget it, too.
+    /// Whether a node lacks something that it had before its disk was replaced by an older copy. While the node lacks
+    /// that data, the other nodes must not lose it, too.
     fn is_behind(&self, n: usize) -> bool {
         let applied = self.nodes[n].replica.as_ref().map(|replica| replica.executor.state().applied);
         self.nodes[n].storage.had.is_some_and(|had| applied.is_none_or(|applied| applied < had))
@@ -181,7 +181,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.are_quorum(nodes, &groups)
     }
 
-    /// A membership change must end if all who should vote are among these nodes.
+    /// The violation if a membership change has not ended although all desired voters are among `nodes`.
     pub(crate) fn unfinished_change(&self, nodes: &[usize]) -> Option<Violation> {
         if P::FAULT_MODEL == FaultModel::Byzantine {
             return self.unfinished_command();
@@ -227,7 +227,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(true)
     }
 
-    /// A `member` command begins. Those with `true` are to vote.
+    /// Begins a `member` command. The members that are paired with `true` are to be voters.
     pub(crate) fn begin_command(&mut self, members: impl Iterator<Item = (NodeId, bool)>) {
         // Bootstrap members may get other stale addresses.
         let (bootstrap, rng) = (self.plan.participants.bootstrap(), &mut self.operator.rng);
@@ -240,7 +240,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.wake_operator();
     }
 
-    /// The address of a node in the operator's file. Those of the bootstrap are stale.
+    /// The address of a node in the operator's file. The addresses in the bootstrap configuration are stale.
     pub(super) fn listed_address(&self, id: NodeId) -> String {
         let is_late = id.0 > self.plan.participants.bootstrap().len() as u64;
         if is_late { address_of(id) } else { String::new() }
@@ -278,7 +278,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         if current == Some(&Some(second.public())) { [second, first] } else { [first, second] }
     }
 
-    /// Half of the time, one node more or less. Otherwise, any others. Nodes that were removed never return.
+    /// Draws the next voters: half of the time one node more or less, and otherwise any other set. Nodes that were
+    /// removed never return.
     fn draw_voters(&self, rng: &mut Rng) -> BTreeSet<NodeId> {
         let all = self.plan.participants.nodes as u64;
         let mut voters: BTreeSet<NodeId> = self.observed.members.committed.voters().swap_remove(0);
@@ -294,7 +295,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         (1..=all).map(NodeId).filter(|id| rng.chance(odds) && is_free(id)).collect()
     }
 
-    /// Some of the nodes that do not vote, and are not to: they become learners, or stay so.
+    /// Draws the learners from the nodes that neither vote now nor are among `voters`.
     fn draw_learners(&self, voters: &BTreeSet<NodeId>, rng: &mut Rng) -> Vec<(NodeId, bool)> {
         let committed = &self.observed.members.committed;
         let is_free = |id: &NodeId| {

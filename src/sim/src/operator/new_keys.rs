@@ -18,7 +18,7 @@ const PAUSE_US: u64 = 1_500_000;
 /// How many commands a thief starts after the operator has begun to replace the key.
 const UNNOTICED: u64 = 25;
 
-/// How long each of them runs at most, in microseconds.
+/// How long each of a thief's commands runs at most, in microseconds.
 const THIEF_WAITS_US: u64 = 200_000;
 
 impl<P: Simulated, W: Workload> World<P, W> {
@@ -73,7 +73,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Somebody steals the clients' key, unless that of the last theft is still valid, and starts commands at a node.
+    /// Somebody steals the clients' key and starts commands at a node, unless the last stolen key is still valid.
     pub(crate) fn steal_key(&mut self, n: usize, rng: &mut Rng) -> bool {
         let generation = self.clients.generation();
         if !W::HAS_VOTING_CLIENTS || self.clients.stolen.as_ref().is_some_and(|(_, last)| *last == generation)
@@ -85,7 +85,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         true
     }
 
-    /// The thief starts a command. The operator notices this before the last ones, or when the faults end.
+    /// The thief starts a command. The operator notices the theft before the thief's last commands, or when the faults
+    /// end.
     pub(crate) fn on_thief(&mut self, n: usize, left: u64) {
         let is_calm = self.progress.calm.is_some();
         if left == UNNOTICED || (is_calm && left > UNNOTICED) {
@@ -105,7 +106,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The keys of `id` with another secret one.
+    /// The keys of `id` with another secret key.
     fn keys_with(&self, id: NodeId, new: SecretKey) -> Keys {
         let old = &self.plan.keys[&id];
         Keys::new(new, old.ids().filter_map(|id| Some((id, *old.public(id)?))).collect())

@@ -1,4 +1,4 @@
-//! The operator's `member` commands under crash faults, with the steps of the real ones: see [`RequestedChange`].
+//! The operator's `member` commands under crash faults, with the steps of the real commands: see [`RequestedChange`].
 
 use consensusctl_coordination::{DesiredMembers, RequestStep, RequestedChange};
 use consensusctl_core::simulation::{CheckResult, Simulated, Violation};
@@ -25,7 +25,7 @@ impl MemberCommand {
 }
 
 impl<P: Simulated, W: Workload> World<P, W> {
-    /// The running command looks at a node. Once its change has begun, that may be one with former members.
+    /// The running command looks at a node. Once its change has begun, the node may still have the former members.
     pub(super) fn follow_request(&mut self) -> CheckResult {
         let n = *self.operator.rng.pick(&self.plan.endpoints);
         let has_begun = self.operator.request.as_ref().is_some_and(|command| command.has_begun);
@@ -106,7 +106,7 @@ fn goal_of(votes: bool) -> Goal {
     if votes { Goal::Voter } else { Goal::Learner }
 }
 
-/// A request names only what should change. That must lead to exactly the desired members.
+/// A request names only what should change. Checks that the request leads to exactly the desired members.
 fn checked_change(
     now: &Configuration,
     request: &MembershipRequest,

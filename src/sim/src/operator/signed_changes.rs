@@ -1,4 +1,4 @@
-//! The operator's commands under BFT, with the steps of the real ones: see [`CurrentMembers`].
+//! The operator's commands under BFT, with the steps of the real commands: see [`CurrentMembers`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,20 +24,21 @@ use crate::world::{CLUSTER_ID, World};
 /// The longest time between two polls of a command, in microseconds.
 const POLL_US: u64 = 400_000;
 
-/// After how long a step is taken again, in microseconds.
+/// How long a command waits for the effect of a step before it repeats the step, in microseconds.
 const EFFECT_US: u64 = 1_500_000;
 
 /// The operator's file, and the commands that are running.
 #[derive(Debug)]
 pub(crate) struct Operator {
-    /// The trusted checkpoint in the file, and how many times it has changed.
+    /// The trusted checkpoint in the operator's file.
     pub(crate) checkpoint: TrustedCheckpoint,
+    /// How many times the trusted checkpoint in the file has changed.
     pub(crate) version: u64,
     /// The members that a `member` command is to bring about.
     pub(crate) desired: Option<DesiredMembers>,
-    /// Under crash faults, the steps of that command.
+    /// Under crash faults, the steps of the running `member` command.
     pub(super) request: Option<MemberCommand>,
-    /// The key that is to replace that of the clients.
+    /// The key that is to replace the clients' key.
     pub(crate) client_key: Option<SecretKey>,
     /// The base of the last change that was sent, and when that was.
     pub(crate) ordered: Option<(Index, u64)>,
@@ -52,7 +53,7 @@ pub(crate) struct Operator {
 }
 
 impl Operator {
-    /// The operator of a cluster that starts with this f.
+    /// The operator of a cluster that starts with `min_faults` as its f.
     pub(crate) fn new(min_faults: usize, rng: Rng) -> Self {
         let checkpoint = TrustedCheckpoint { min_faults, ..TrustedCheckpoint::default() };
         let (desired, client_key, ordered, last_backup) = Default::default();
@@ -159,8 +160,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(Some(current))
     }
 
-    /// Whatever others claim, a command does not wait for an honest node that has all that was committed. And it gives
-    /// none a vote before it has executed the change that has added it.
+    /// Checks two rules for a command's step. Whatever other nodes claim, the command does not wait for an honest node
+    /// that has all that was committed. An honest node gets no vote before it has executed the change that added it.
     fn check_step(&mut self, now: &Configuration, step: &ChangeStep) -> CheckResult {
         let committed = self.observed.agreement.last();
         for n in self.plan.endpoints.clone() {
@@ -184,7 +185,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// What a node says about itself, if it responds. A Byzantine one may be far ahead, or have nothing.
+    /// What a node says about itself, if it responds. A Byzantine node may claim to be far ahead, or to have nothing.
     fn claim_of(&mut self, n: usize) -> Option<Claim> {
         let node = &self.nodes[n];
         let replica = node.replica.as_ref().filter(|_| node.pause.faults == 0)?;
@@ -204,8 +205,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         })
     }
 
-    /// The limit in the file rises only once no honest member can be deceived by the weaker configuration. Then the
-    /// replicas that are compromised only later begin to lie.
+    /// Writes a trusted checkpoint to the operator's file. The limit in the file rises only once no honest member can
+    /// be deceived by the weaker configuration. Then the replicas that are compromised only later begin to lie.
     fn write_checkpoint(&mut self, checkpoint: TrustedCheckpoint) -> CheckResult {
         let before = std::mem::replace(&mut self.operator.checkpoint, checkpoint);
         self.operator.version += 1;
@@ -236,7 +237,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Signs a change and sends it, unless one for the same configuration is still under way.
+    /// Signs a change and sends it, unless a change for the same configuration is still under way.
     fn order(&mut self, change: MembershipChange) -> CheckResult {
         let (base, mut running) = (change.base, self.endpoints());
         running.retain(|n| self.nodes[*n].replica.is_some());
@@ -254,7 +255,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// A command must end if all nodes that it needs are honest and connected.
+    /// The violation if a command has not ended although all nodes that it needs are honest and connected.
     pub(super) fn unfinished_command(&self) -> Option<Violation> {
         let (desired, connected) = (self.operator.desired.as_ref()?.roles(), self.connected_nodes());
         let is_able = |id: &NodeId| connected.contains(&(id.prev().0 as usize));

@@ -15,14 +15,14 @@ use crate::trace::Tracing;
 /// How many times a run is continued from each moment.
 const CONTINUATIONS: u64 = 20;
 
-/// The share of continuations that must fail for a failure to count as inevitable, in percent. Some get around it by
-/// chance.
+/// The share of continuations that must fail for a failure to count as inevitable, in percent. Some continuations avoid
+/// the failure by chance.
 const INEVITABLE: u64 = 95;
 
-/// How many times the interval in which it becomes inevitable is halved.
+/// How many times the interval in which the failure becomes inevitable is halved.
 const HALVINGS: usize = 12;
 
-/// The shortest interval that is of interest, in microseconds.
+/// The shortest interval that causality analysis still halves, in microseconds.
 const SHORTEST: u64 = 100;
 
 /// How often a run fails in the same way if it continues differently from some moment on.
@@ -48,13 +48,13 @@ impl Chance {
 pub struct Chances {
     /// The chances from several moments, in order of time.
     pub moments: Vec<Chance>,
-    /// What happened while it became inevitable.
+    /// What happened while the failure became inevitable.
     pub events: Vec<Event>,
 }
 
 impl Chances {
-    /// The last moment at which the failure could still be avoided, and the first one at which it could not; `None` if
-    /// it was inevitable from the start, or never.
+    /// The last moment at which the failure could still be avoided, and the first moment at which it could not; `None`
+    /// if the failure was inevitable from the start, or never.
     pub fn turning_point(&self) -> Option<(u64, u64)> {
         let avoidable = self.moments.iter().rposition(|chance| !chance.is_inevitable())?;
         Some((self.moments[avoidable].at, self.moments.get(avoidable + 1)?.at))

@@ -19,7 +19,7 @@ pub(crate) struct Guide {
 #[derive(Debug)]
 struct Tried {
     seed: u64,
-    /// The number of its variants that were run.
+    /// The number of the seed's variants that were run.
     variants: u64,
     /// How much new coverage the next variant is expected to bring.
     promise: usize,

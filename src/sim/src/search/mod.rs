@@ -1,4 +1,4 @@
-//! Many runs: sweeps that look for a failure, and tools that reduce one to its cause.
+//! Many runs: sweeps that look for a failure, and tools that reduce a failure to its cause.
 
 pub(crate) mod causality;
 pub(crate) mod coverage;

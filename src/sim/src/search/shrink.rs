@@ -4,7 +4,7 @@ use crate::Simulator;
 use crate::run::{Report, RunOptions};
 use crate::trace::Tracing;
 
-/// The maximum number of runs. They take about a minute.
+/// The maximum number of runs for shrinking one failure. These runs take about a minute.
 const BUDGET: usize = 300;
 
 /// The number of trace lines of the failed run.
@@ -13,9 +13,9 @@ const TRACE_LINES: usize = 80;
 /// A failed run, reduced to few faults.
 #[derive(Clone, Debug)]
 pub struct Shrunk {
-    /// The options that repeat it.
+    /// The options that repeat the shrunk run.
     pub options: RunOptions,
-    /// Its report, with the last steps as a trace.
+    /// The report of the shrunk run, with the last steps as a trace.
     pub report: Report,
     /// The number of faults in the original schedule.
     pub faults_before: usize,

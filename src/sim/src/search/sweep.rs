@@ -13,10 +13,10 @@ use crate::stats::Stats;
 /// and so the results do not, either.
 const ROUND: u64 = 16;
 
-/// Selects the runs.
+/// Selects the runs of a sweep.
 #[derive(Clone, Debug)]
 pub struct Sweep {
-    /// The common options. Their seed is the first one.
+    /// The options that all runs share. The sweep begins with the seed in these options.
     pub options: RunOptions,
     /// The number of seeds.
     pub seeds: u64,

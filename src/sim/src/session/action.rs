@@ -23,9 +23,9 @@ const ACTIONS: &str = "the actions are kill, pause, resume, cluster restart, par
 #[derive(Clone, Debug)]
 pub(super) struct Action {
     pub(super) at_us: u64,
-    /// Its words as in a shell.
+    /// The action's words as in a shell.
     pub(super) text: String,
-    /// Its time and its words as in a link.
+    /// The action's time and its words as in a link.
     pub(super) encoded: String,
     pub(super) effect: Effect,
 }
@@ -158,7 +158,7 @@ impl<P: Simulated> World<P, User> {
         }
     }
 
-    /// What ends all faults and attacks, and lets all nodes run.
+    /// The commands that end all faults and attacks, and let all nodes run.
     pub(super) fn healing(&self) -> Vec<Fault> {
         let those = |is_affected: fn(&Node<P, User>) -> bool| {
             let ids: BTreeSet<u64> =

@@ -11,13 +11,13 @@ use super::action::Action;
 
 /// The longest session, in microseconds. Rewinding replays it from the start.
 pub(super) const MAX_TIME_US: u64 = 3_600_000_000;
-/// More nodes do not fit on a screen.
+/// The maximum number of nodes in a session. More nodes do not fit on a screen.
 const MAX_NODES: u64 = 9;
-/// More than anyone does by hand, and few enough to replay quickly.
+/// The maximum number of actions in a link: more than anyone does by hand, and few enough to replay quickly.
 const MAX_ACTIONS: usize = 1000;
 /// The longest link, in bytes. All browsers take it, and it fits into one argument of a command.
 const MAX_BYTES: usize = 64 << 10;
-/// How much of that is reserved for the parameters other than `do`.
+/// How many bytes of a link are reserved for the parameters other than `do`.
 const RESERVED_BYTES: usize = 256;
 
 /// The characters of a word that are percent-encoded.

@@ -34,11 +34,11 @@ use crate::{Failure, FaultMix, Report, RunOptions, Tracing};
 
 const SECOND_US: u64 = 1_000_000;
 
-/// After this many events, a session goes no further. That bounds the time and the memory of a replay, also under an
+/// The maximum number of events in a session. The limit bounds the time and the memory of a replay, also under an
 /// attack that floods the cluster. Nine idle nodes need fewer in ten minutes.
 const MAX_STEPS: u64 = 1_000_000;
 
-/// How many samples of a node wait to be taken: ten minutes, which is more than a chart shows.
+/// The maximum number of samples that a session keeps for each node: ten minutes, which is more than a chart shows.
 const MAX_SAMPLES: usize = 600;
 
 /// A simulated cluster that a user can break, write to and look at, at any virtual time.
@@ -47,7 +47,7 @@ pub struct Session<P: Simulated> {
     link: Link,
     /// How many of the link's actions have happened.
     performed: usize,
-    /// A violation ends the session.
+    /// The result of the invariant checks so far. A violation ends the session.
     checked: CheckResult,
     samples: BTreeMap<u64, VecDeque<Sample>>,
 }
@@ -80,7 +80,8 @@ impl<P: Simulated> Session<P> {
         Self { world, link, performed: 0, checked, samples: BTreeMap::new() }
     }
 
-    /// The same session at another time, in microseconds. Later actions stay scheduled until the user acts.
+    /// A copy of the session, replayed up to another time, in microseconds. Later actions stay scheduled until the user
+    /// acts.
     pub fn rewound(&self, to_us: u64) -> Result<Self, Invalid> {
         let mut link = self.link.clone();
         link.until_us = to_us.min(MAX_TIME_US);
@@ -116,8 +117,9 @@ impl<P: Simulated> Session<P> {
         })
     }
 
-    /// Carries out an action now, and drops those that were scheduled for later. [`Link`] lists the words. Returns the
-    /// words of the commands that have the same effect on a real cluster, if it is a fault or ends faults.
+    /// Carries out an action now, and drops the actions that were scheduled for later. [`Link`] lists the words.
+    /// Returns the words of the commands that have the same effect on a real cluster, if the action is a fault or ends
+    /// faults.
     pub fn act(&mut self, words: &[&str]) -> Result<Vec<String>, Invalid> {
         if self.checked.is_err() {
             return Err(Invalid::new("the run has ended with a violation").hint("rewind it"));

@@ -21,7 +21,7 @@ const TIMEOUT_US: u64 = REAL_REQUEST_TIMEOUT.as_micros() as u64 + 1_000_000;
 /// The result of a user's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Answer {
-    /// Whether it has succeeded.
+    /// Whether the request has succeeded.
     pub ok: bool,
     /// The result, or why there is none.
     pub text: String,
@@ -40,7 +40,7 @@ pub(super) struct User {
 struct Call {
     op: Op,
     began: u64,
-    /// Set once the node has accepted it.
+    /// Set once the node has accepted the request.
     ticket: Option<Ticket>,
     /// Whether the user still waits. A node that was paused may answer later.
     is_awaited: bool,
@@ -181,7 +181,7 @@ impl Workload for User {
         true
     }
 
-    /// A session may end during a fault, so only the invariants apply.
+    /// Judges nothing more. A session may end during a fault, so only the invariants apply.
     fn judge<P: Simulated>(_: &World<P, Self>, _: &mut Report) -> CheckResult {
         Ok(())
     }

@@ -30,17 +30,17 @@ pub(crate) struct WorkloadSetup<'a> {
 /// positions.
 pub(crate) trait Workload: Sized {
     type Machine: StateMachine;
-    /// The next step of one of its tasks at a node.
+    /// The next step of one of the workload's tasks at a node.
     type Task;
 
-    /// The crates that its clients and tasks run, apart from that of the state machine.
+    /// The crates that the workload's clients and tasks run, apart from the state machine's crate.
     const CRATES: &[&str] = &[];
 
-    /// Whether some of its clients have a key of their own under BFT.
+    /// Whether some of the workload's clients have a key of their own under BFT.
     const HAS_VOTING_CLIENTS: bool = false;
 
-    /// Whether a user is watching. Then the nodes have the settings of real ones, and no delay or fault occurs that the
-    /// user has not asked for.
+    /// Whether a user is watching. Then the nodes have the settings of real nodes, and no delay or fault occurs that
+    /// the user has not asked for.
     const IS_INTERACTIVE: bool = false;
 
     fn new(setup: &WorkloadSetup<'_>) -> Self;
@@ -50,7 +50,7 @@ pub(crate) trait Workload: Sized {
         Self::Machine::default()
     }
 
-    /// Whether its states are so large that their snapshots need large pieces and quick disks.
+    /// Whether the workload's states are so large that their snapshots need large pieces and quick disks.
     fn is_large(&self) -> bool {
         false
     }
@@ -121,7 +121,7 @@ pub(crate) trait Workload: Sized {
         Ok(())
     }
 
-    /// The results of that work leave the thread.
+    /// The results of a piece of work leave a node's apply thread.
     fn on_results<P: Simulated>(_world: &mut World<P, Self>, _node: usize) -> CheckResult {
         Ok(())
     }
@@ -158,7 +158,7 @@ pub(crate) trait Workload: Sized {
         1
     }
 
-    /// The same for a read that got this reply.
+    /// How many keys, or other units of work, a read with this reply takes.
     fn work_of_read(_reply: &ReplyOf<Self>) -> u64 {
         1
     }

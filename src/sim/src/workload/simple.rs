@@ -31,7 +31,7 @@ pub trait SimulatedMachine: SimpleStateMachine {
 pub(crate) struct Simple<M: SimulatedMachine> {
     clients: Vec<Client<M>>,
     pause: u64,
-    /// The calls that were answered: when, by the last committed slot, and with which encoded reply.
+    /// The answered calls, each with the last slot that was committed at its answer, and with its encoded reply.
     answered: Vec<(Call<M>, Index, Bytes)>,
 }
 
@@ -44,7 +44,7 @@ struct Client<M: SimulatedMachine> {
 
 struct Call<M: SimulatedMachine> {
     request: Request<M>,
-    /// The last slot that was committed when it began.
+    /// The last slot that was committed when the call began.
     after: Index,
     began: u64,
 }
@@ -70,7 +70,7 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
         }
     }
 
-    /// A call has one attempt, at a random node.
+    /// Starts a client's next call. A call has one attempt, at a random node.
     fn on_client<P: Simulated>(world: &mut World<P, Self>, client: usize) {
         if world.progress.quiet.is_some() {
             return;
@@ -128,8 +128,8 @@ impl<M: SimulatedMachine> Workload for Simple<M> {
         self.clients[client].served
     }
 
-    /// Applies the agreed slots to a single copy. Each reply must be that of its command in a slot that was committed
-    /// during the call, or that of its query in a state of that time. No execution explains two calls.
+    /// Applies the agreed slots to a single copy. A command's reply must come from a slot that was committed during the
+    /// call. A query's reply must come from a state of that time. No execution explains two calls.
     fn judge<P: Simulated>(world: &World<P, Self>, _: &mut Report) -> CheckResult {
         let mut state = State::new(M::default(), &Configuration::default(), P::FAULT_MODEL);
         let (mut states, mut executions) = (vec![M::default()], BTreeMap::<_, Vec<Index>>::new());

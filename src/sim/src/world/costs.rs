@@ -15,17 +15,17 @@ use crate::workload::Workload;
 #[derive(Clone, Copy, Debug)]
 struct Prices {
     command: u64,
-    /// For each key that is read or written.
+    /// The time for each key that is read or written, in microseconds.
     key: u64,
-    /// This many commands and listings in a thousand are heavy.
+    /// How many commands and listings in a thousand are heavy, which means slow to execute.
     heavy_per_mille: u64,
-    /// How long a heavy one takes.
+    /// The shortest and the longest time of a heavy command or listing, in microseconds.
     heavy: (u64, u64),
-    /// How many others are between two heavy ones, at least.
+    /// The minimum number of light commands and listings between two heavy ones.
     apart: u64,
 }
 
-/// Heavy commands keep the apply thread busy for less than a quarter of the time.
+/// The prices from which a run draws. Heavy commands keep the apply thread busy for less than a quarter of the time.
 const PRICES: [Prices; 5] = [
     Prices { command: 5, key: 1, heavy_per_mille: 0, heavy: (0, 0), apart: 0 },
     Prices { command: 20, key: 5, heavy_per_mille: 0, heavy: (0, 0), apart: 0 },
@@ -34,7 +34,7 @@ const PRICES: [Prices; 5] = [
     Prices { command: 20, key: 5, heavy_per_mille: 2, heavy: (500_000, 4_000_000), apart: 250 },
 ];
 
-/// How long it may take to verify a signature, in microseconds. The last one is that of a very slow machine.
+/// How long it may take to verify a signature, in microseconds. The last value stands for a very slow machine.
 const SIGNATURES: [u64; 4] = [0, 0, 50, 200];
 
 /// The simulated cost of execution and signature verification, for all nodes.

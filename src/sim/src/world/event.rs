@@ -14,20 +14,20 @@ use super::voting_clients::ProcessStep;
 use crate::workload::{ReplyOf, Workload};
 
 pub(crate) enum SimEvent<P: Simulated, W: Workload> {
-    /// For a node, if it has not crashed since.
+    /// A step of a node. It is dropped if the node has crashed since the step was scheduled.
     Node {
         node: usize,
         incarnation: u32,
         step: Step<P, W>,
     },
-    /// A message reaches a node, whether or not it has crashed since.
+    /// A message reaches a node, whether or not the node has crashed since the message was sent.
     Deliver {
         from: usize,
         to: usize,
         id: MessageId,
         message: P::Message,
     },
-    /// A request reaches a node, whether or not it has crashed since.
+    /// A request reaches a node, whether or not the node has crashed since the request was sent.
     Request {
         node: usize,
         caller: ReplyTo,
@@ -46,8 +46,9 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     },
     /// A client starts its next call, or the next attempt.
     Client(usize),
-    /// A fault is due, starts after its trigger, or ends.
+    /// The fault at this position in the schedule is due.
     Due(usize),
+    /// A fault starts after its trigger.
     Triggered(usize),
     Heal(usize),
     /// The steps of a scenario continue. If `polls`, this is the event that recurs.
@@ -65,9 +66,10 @@ pub(crate) enum SimEvent<P: Simulated, W: Workload> {
     RecoveryDrill(u64),
     /// The operator's commands poll the cluster.
     Operator,
-    /// The thief of the clients' key starts a command at this node, and will start this many more.
+    /// The thief of the clients' key starts a command at a node. The fields are the node's position and the number of
+    /// commands that are left.
     Thief(usize, u64),
-    /// For the client process with this pid, if it still runs.
+    /// A step of the client process with this pid, if it still runs.
     Process(u32, ProcessStep<P::Message>),
     /// An unauthenticated peer tries to open a link.
     Unauthenticated,
@@ -115,7 +117,7 @@ pub(crate) enum Step<P: Simulated, W: Workload> {
     Task(W::Task),
 }
 
-/// Which message it is, and the position of the node that sent it. Twins have the same id.
+/// The id of a message, and the position of the node that sent it. Twins have the same node id.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sent {
     pub(crate) by: usize,

@@ -20,7 +20,7 @@ use super::stages::{REAL_REQUEST_TIMEOUT, REQUEST_TIMEOUT};
 use super::{CLUSTER_ID, DATA_DIR, World};
 use crate::workload::Workload;
 
-/// How far an incarnation may be ahead of a right clock: starts within one millisecond count up.
+/// How far an incarnation may be ahead of a correct clock, in milliseconds. Starts within one millisecond count up.
 const MAX_AHEAD_MS: u64 = 100;
 
 impl<P: Simulated, W: Workload> World<P, W> {
@@ -160,7 +160,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.open_links(n)
     }
 
-    /// A node must refuse to start if its disk is damaged. It also cannot start if the disk is full or fails.
+    /// Checks why a node did not start. A node must refuse to start if its disk is damaged. It also cannot start if the
+    /// disk is full or fails.
     fn did_not_start(&mut self, n: usize, error: &OpenError) -> CheckResult {
         let node = &mut self.nodes[n];
         if std::mem::take(&mut node.storage.rotten) {

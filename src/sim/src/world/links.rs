@@ -4,8 +4,8 @@
 //! one end restarts or refuses the other. The whole cluster has moved since its start: the replicated configuration has
 //! stale addresses for the bootstrap members, and only the hints in the nodes' files lead to them.
 //!
-//! Byzantine nodes have all the links that they want. They tell honest callers that these were removed, and remember
-//! markers that these never had.
+//! Byzantine nodes have all the links that they want. They tell an honest caller that it was removed, and claim to
+//! remember markers that the caller never had.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -28,26 +28,28 @@ use crate::workload::Workload;
 /// How often a node calls the peers to which it has no connection, in microseconds.
 const TICK_US: u64 = 250_000;
 
-/// After how many ticks it writes its markers, and probes its connections: as often as a real node.
+/// After how many ticks a node writes its rollback markers: as often as a real node.
 const WRITE_TICKS: u64 = 2;
+
+/// After how many ticks a node probes its connections: as often as a real node.
 const PROBE_TICKS: u64 = 4;
 
 /// The links of a running node.
 pub(crate) struct Links {
-    /// What is on its disk.
+    /// The rollback markers on the node's disk.
     markers: Markers,
     handshake: Handshake,
     pub(crate) commits: Commits,
     addresses: AddressBook,
     /// The configuration that the addresses follow.
     configuration: Arc<Configuration>,
-    /// The nodes in its file.
+    /// The members that are listed in the node's configuration file.
     listed: BTreeSet<NodeId>,
     removals: Removals,
     cut_off: BTreeSet<NodeId>,
     /// The peers that have said that this node was removed.
     reporting: BTreeSet<NodeId>,
-    /// The connections that it has opened: the position of each peer, and the number of that one's crashes by then.
+    /// The connections that the node has opened: each peer's position, and how often the peer had crashed by then.
     connections: BTreeMap<usize, u32>,
     /// The addresses that callers have named.
     named: BTreeMap<NodeId, String>,
@@ -57,7 +59,8 @@ pub(crate) struct Links {
 }
 
 impl Links {
-    /// A node calls each other member at the address in its configuration, unless it knows that the member was removed.
+    /// Checks that a node calls each other member at the address in its configuration, unless it knows that the member
+    /// was removed.
     fn check_addresses(&self, me: NodeId) -> CheckResult {
         let mut others =
             self.configuration.members().filter(|(id, _)| *id != me && !self.cut_off.contains(id));
@@ -118,7 +121,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Writes a node's markers if they have changed. With a `floor`, its next incarnation must be above that.
+    /// Writes a node's markers if they have changed. With a `floor`, the node's next incarnation must be above the
+    /// floor.
     pub(super) fn write_markers(&mut self, n: usize, floor: Option<u64>) -> Result<(), WalError> {
         let node = &mut self.nodes[n];
         let replica = node.replica.as_mut().expect("only running nodes have links");
@@ -132,7 +136,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Whether a message can leave. If it needs a connection to a caller, the sender opens one for the next time.
+    /// Whether a message can leave. If the message needs a connection to a caller, the sender opens one for the next
+    /// time.
     pub(super) fn has_link(&mut self, from: usize, to: usize, message: &P::Message) -> bool {
         let (lane, id) = (P::lane(message), self.nodes[to].id);
         let Links { addresses, named, .. } = &mut self.replica(from).links;
@@ -290,7 +295,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         self.replica(caller).links.reporting.insert(liar);
     }
 
-    /// A peer that will call a node as soon as it has started, and that remembers more than is in its older copy.
+    /// A peer that will call a node as soon as the node has started, and that remembers more than is in the node's
+    /// older copy.
     pub(super) fn witness_against(&self, n: usize) -> Option<usize> {
         let node = &self.nodes[n];
         let (data, last_lsn) = node.storage.rolled_back?;
@@ -358,8 +364,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// A former member must end if it calls these nodes, which know of its removal: one of them, or under BFT, more than
-    /// can be Byzantine among all nodes, of those that it knows as voters and has in its file.
+    /// The violation if a former member still runs although it calls enough of `members`, which know of its removal.
+    /// Under crash faults, one of `members` is enough. Under BFT, it takes more than can be Byzantine among all nodes,
+    /// and only known voters in the former member's file count.
     pub(super) fn unfinished_removal(&self, members: &[usize]) -> Option<Violation> {
         let is_told = |n: &usize| {
             let Some(replica) = &self.nodes[*n].replica else { return false };

@@ -49,7 +49,7 @@ use crate::workload::{ReplyOf, Workload, WorkloadSetup};
 /// How long each sender reaches the same twin, in microseconds: several request timers.
 const TWINS_PERIOD_US: u64 = 2_000_000;
 
-/// No run needs more steps per simulated second. Above this, something is looping.
+/// The maximum number of steps per simulated second. If a run needs more, something is looping.
 const STEPS_PER_SECOND: u64 = 200_000;
 
 /// What a correct wall clock shows at the beginning of a run, in milliseconds since 1970. Incarnations follow it, so a
@@ -57,7 +57,7 @@ const STEPS_PER_SECOND: u64 = 200_000;
 const WALL_CLOCK_START_MS: u64 = 1_000_000;
 
 /// The size of a log segment in an interactive run, in bytes: enough for any record of nine nodes with small requests.
-/// Real segments are four times as large, but these are in memory.
+/// Real segments are four times as large, but simulated segments are in memory.
 const INTERACTIVE_SEGMENT_BYTES: u64 = 2 << 20;
 
 /// The node's data directory on its disk.
@@ -123,7 +123,7 @@ pub(crate) struct RunPlan<P: Simulated> {
     pub(crate) wal: WalOptions,
     /// The longest time that the snapshot store needs for a piece of a snapshot, in microseconds.
     pub(crate) piece_delay: u64,
-    /// The approximate size of these pieces. If they are small, a state has many.
+    /// The approximate size of a snapshot's pieces, in bytes.
     pub(crate) piece_bytes: usize,
 }
 
@@ -132,7 +132,7 @@ pub(crate) struct RunPlan<P: Simulated> {
 pub(crate) struct RunProgress {
     /// When the faults ended.
     pub(crate) calm: Option<u64>,
-    /// What the run had cost until then.
+    /// What the run had cost until the faults ended.
     pub(crate) overhead_until_calm: Option<Overhead>,
     /// When the clients stopped.
     pub(crate) quiet: Option<u64>,
@@ -451,7 +451,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 
     /// The nodes that a message reaches: if the receiver runs twice, one of the twins or both. Each sender reaches the
-    /// same ones for a while, so that each twin sees a different part of the cluster.
+    /// same twins for a while, so that each twin sees a different part of the cluster.
     pub(crate) fn places(&self, from: usize, to: usize) -> Vec<usize> {
         let id = self.nodes[to].id;
         let twin = (self.plan.participants.nodes..self.nodes.len()).find(|twin| self.nodes[*twin].id == id);
@@ -495,7 +495,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         (0..self.nodes.len()).filter(|n| leads(n).is_some()).max_by_key(|n| leads(n))
     }
 
-    /// Where most messages were sent.
+    /// Describes the link over which the most messages were sent.
     pub(crate) fn busiest_link(&self) -> String {
         let busiest = self.observed.traffic.iter().max_by_key(|(_, count)| **count);
         busiest.map_or("no messages were sent".to_owned(), |((from, to, kind), count)| {

@@ -11,13 +11,13 @@ use crate::nemesis::schedule::Injection;
 /// What the network does with a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delivery {
-    /// It is lost.
+    /// The message is lost.
     Lost(Fault),
-    /// It is dropped, because there is no connection.
+    /// The message is dropped, because there is no connection.
     Unconnected,
-    /// It arrives at this time, in microseconds of the run.
+    /// The message arrives at this time, in microseconds of the run.
     At(u64),
-    /// It arrives twice, at these times.
+    /// The message arrives twice, at these times.
     Twice(u64, u64),
 }
 
@@ -35,8 +35,9 @@ pub(crate) struct Network {
     link_faults: Vec<LinkFault>,
     /// The number of messages so far.
     pub(crate) sent: u64,
-    /// The number of delayed messages, and of those that arrive out of order.
+    /// The number of delayed messages.
     pub(crate) delayed: u64,
+    /// The number of messages that arrive out of order.
     pub(crate) reordered: u64,
 }
 
@@ -46,7 +47,7 @@ struct LinkFault {
     number: usize,
     fault: Fault,
     links: Vec<bool>,
-    /// The types of messages that it affects; all if this is empty.
+    /// The types of messages that the fault affects; all if this is empty.
     kinds: BTreeSet<String>,
     /// How many messages in a thousand are affected.
     per_mille: u64,

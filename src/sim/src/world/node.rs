@@ -22,10 +22,11 @@ use crate::workload::Workload;
 /// A node's clock. It has its own rate and can jump forward.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SimClock {
-    /// When it was last set, in microseconds of the run, and the time that it showed then.
+    /// When the clock was last set, in microseconds of the run.
     set_at: u64,
+    /// The time that the clock showed when it was last set.
     showed: u64,
-    /// Its rate, in thousandths of the simulated time.
+    /// The clock's rate, in thousandths of the simulated time.
     pub(crate) rate: u64,
 }
 
@@ -55,7 +56,7 @@ impl SimClock {
         *self = Self { set_at: now, showed: self.micros(now) + jump, rate };
     }
 
-    /// Since when it has shown the right amount of time; `u64::MAX` if it does not.
+    /// Since when the clock has measured time correctly; `u64::MAX` if it is wrong now.
     pub(crate) fn exact_since(&self) -> u64 {
         if self.rate == 1000 { self.set_at } else { u64::MAX }
     }
@@ -77,7 +78,7 @@ pub(crate) enum ClientRequest<M: StateMachine> {
 pub(crate) enum ReplyTo {
     /// A client, with one of its attempts.
     Client { client: usize, attempt: u64 },
-    /// The gateway, which has asked a voter for a summary with this limit, in an attempt of a client.
+    /// The gateway, which has asked a voter for the summary of a range during a client's attempt.
     Summary { client: usize, attempt: u64, limit: usize },
     /// A program at a node, with one of its calls.
     Program { node: usize, number: u64 },
@@ -90,22 +91,22 @@ pub(crate) enum ReplyTo {
 /// Whether a node takes part in the run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Availability {
-    /// It is running, or will be after its restart.
+    /// The node is running, or will be after its restart.
     InService,
-    /// It refused to start because its disk is damaged, and is lost permanently.
+    /// The node refused to start because its disk is damaged, and is lost permanently.
     Damaged,
-    /// It stays down until the end of the run.
+    /// The node stays down until the end of the run.
     Retired,
-    /// It has ended, because it is no longer a member.
+    /// The node has ended, because it is no longer a member.
     Removed,
 }
 
 /// Whether a node's state was damaged in memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WrongState {
-    /// It was not.
+    /// The node's state was not damaged.
     Correct,
-    /// The digest of its next checkpoint will be wrong.
+    /// The digest of the node's next checkpoint will be wrong.
     Due,
     /// A wrong digest was reported, so the node counts as faulty until the end of the run.
     Reported,
@@ -114,24 +115,25 @@ pub(crate) enum WrongState {
 /// Whether a node may use its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeyState {
-    /// It may.
+    /// The node may use its key.
     Valid,
-    /// It has forgotten some of what it signed with it.
+    /// The node has forgotten some of what it signed with its key.
     Spent,
-    /// It has a new one, which the members have not accepted yet.
+    /// The node has a new key, which the members have not accepted yet.
     New,
 }
 
 /// A scheduled crash.
 #[derive(Clone, Debug)]
 pub(crate) struct PendingCrash {
-    /// The number of effects before it occurs.
+    /// The number of effects before the crash occurs.
     pub(crate) effects: u64,
-    /// They are counted once the node is in a later epoch than this one: while it votes, if all goes well.
+    /// The effects are counted only once the node is past this epoch, so that the crash is likely to come during a
+    /// vote.
     pub(crate) after: Option<u64>,
     /// The older copy by which the disk is replaced.
     pub(crate) copy: Option<DiskCopy>,
-    /// What happens then.
+    /// What the crash does to the disk, and how long the node stays down.
     pub(crate) crash: NodeCrash,
 }
 
@@ -148,7 +150,7 @@ pub(crate) struct DiskCopy {
 /// What a crash does to unsynced data, and how long the node stays down.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeCrash {
-    /// `None` if only the process dies, so that written data survives.
+    /// What the crash does to the disk; `None` if only the process dies, so that written data survives.
     pub(crate) disk: Option<consensusctl_wal::Crash>,
     pub(crate) away: u64,
     pub(crate) why: &'static str,
@@ -158,23 +160,23 @@ pub(crate) struct NodeCrash {
 pub(crate) struct Node<P: Simulated, W: Workload> {
     pub(crate) id: NodeId,
     name: String,
-    /// Whether it is an adversary, to which no invariant applies.
+    /// Whether the node is an adversary, to which no invariant applies.
     pub(crate) byzantine: bool,
-    /// Whether it is one that behaves well until the cluster tolerates it.
+    /// Whether the node is an adversary that behaves well until the cluster is large enough to tolerate it.
     pub(crate) is_dormant: bool,
-    /// What it does while it lies. Twins have no attack.
+    /// What the node does while it lies. Twins have no attack.
     pub(crate) attack: Option<Attack>,
     pub(crate) disk: FaultyDisk,
     pub(crate) storage: Storage,
     pub(crate) key: KeyState,
     pub(crate) clock: SimClock,
-    /// How far its wall clock is ahead, in milliseconds; `None` if it has always been right.
+    /// How far the node's wall clock is ahead, in milliseconds; `None` if it has always been right.
     pub(crate) wall_clock_error: Option<i64>,
-    /// The number of its crashes. Events of an earlier incarnation are dropped.
+    /// The number of the node's crashes. Events of an earlier incarnation are dropped.
     pub(crate) incarnation: u32,
     pub(crate) replica: Option<Box<Replica<P, W>>>,
     pub(crate) availability: Availability,
-    /// Whether a digest of its state is wrong.
+    /// Whether a digest of the node's state is wrong.
     pub(crate) wrong_state: WrongState,
     pub(crate) pause: Pause<P, W>,
     pub(crate) pending_crash: Option<PendingCrash>,
@@ -184,42 +186,43 @@ pub(crate) struct Node<P: Simulated, W: Workload> {
 #[derive(Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct Storage {
-    /// The id of its data directory. If its disk was replaced by an older copy, the id that the directory gets when the
-    /// node notices it.
+    /// The id of the node's data directory. If the disk was replaced by an older copy, this is the id that the
+    /// directory gets when the node notices the copy.
     pub(crate) data: DataId,
-    /// The rollback marker on its host, outside the disk.
+    /// The rollback marker on the node's host, outside the disk.
     pub(crate) marker: Option<RollbackMarker>,
-    /// The marker that was lost with its whole host, until it has a higher incarnation and a higher data id again.
+    /// The rollback marker that was lost with the node's whole host. It is kept until the node has a higher incarnation
+    /// and a higher data id again.
     pub(crate) forgotten: Option<RollbackMarker>,
-    /// Whether a peer has told it since its last start that it has an older copy.
+    /// Whether a peer has told the node since its last start that it has an older copy.
     pub(crate) is_exposed: bool,
-    /// An older copy of its disk.
+    /// An older copy of the node's disk.
     pub(crate) copy: Option<DiskCopy>,
-    /// The data id and the last record of the copy by which it was replaced since the last start.
+    /// The data id and the last record of the copy by which the disk was replaced since the last start.
     pub(crate) rolled_back: Option<(DataId, Lsn)>,
-    /// When it was last replaced.
+    /// When the disk was last replaced.
     pub(crate) lost_at: Option<u64>,
-    /// The last slot that may have been on it when it was replaced.
+    /// The last slot that may have been on the disk when it was replaced.
     pub(crate) had: Option<Index>,
     /// Whether the node has a data directory, so that a missing one is an error.
     pub(crate) initialised: bool,
     /// If the disk will be damaged before the next start, the seed that determines where.
     pub(crate) rot: Option<u64>,
-    /// Whether it was damaged since the last start.
+    /// Whether the disk was damaged since the last start.
     pub(crate) rotten: bool,
     pub(crate) full: bool,
-    /// The disk is about to fail; this is what happens then.
+    /// The crash that follows when the disk fails, if the disk is about to fail.
     pub(crate) armed: Option<NodeCrash>,
     /// How much longer than usual a sync takes, in microseconds.
     pub(crate) slow_sync: u64,
-    /// The number of faults that stall its syncs.
+    /// The number of faults that stall the disk's syncs.
     pub(crate) stalled: u32,
     /// The highest record number that was durable in any incarnation.
     pub(crate) highest_lsn: Lsn,
 }
 
 impl Storage {
-    /// Its most severe fault.
+    /// The disk's most severe fault.
     pub(crate) fn fault(&self) -> Option<DiskFault> {
         let faults = [
             (self.armed.is_some(), DiskFault::Fail),
@@ -239,7 +242,7 @@ impl Storage {
 /// The faults that pause a node.
 pub(crate) struct Pause<P: Simulated, W: Workload> {
     pub(crate) faults: u32,
-    /// The events that arrived in the meantime.
+    /// The events that arrived while the node was paused.
     pub(crate) events: Vec<SimEvent<P, W>>,
 }
 
@@ -271,13 +274,13 @@ impl<P: Simulated, W: Workload> Node<P, W> {
         Self { name: format!("n{id}'"), ..Self::new(id, shows, true) }
     }
 
-    /// Its name in traces and messages.
+    /// The node's name in traces and messages.
     pub(crate) fn name(&self) -> &str {
         &self.name
     }
 
-    /// Whether it is one of the faulty nodes that the protocol must tolerate: until the end of the run, or until it has
-    /// a new key.
+    /// Whether the node is one of the faulty nodes that the protocol must tolerate: until the end of the run, or until
+    /// it has a new key.
     pub(crate) fn is_faulty(&self) -> bool {
         self.byzantine
             || self.is_lost()
@@ -286,17 +289,17 @@ impl<P: Simulated, W: Workload> Node<P, W> {
             || self.wrong_state != WrongState::Correct
     }
 
-    /// Whether it is an adversary that has begun its attack.
+    /// Whether the node is an adversary that has begun its attack.
     pub(crate) fn is_lying(&self) -> bool {
         self.byzantine && !self.is_dormant
     }
 
-    /// Whether it is lost permanently, or will be when it tries to start.
+    /// Whether the node is lost permanently, or will be when it tries to start.
     pub(crate) fn is_lost(&self) -> bool {
         self.availability != Availability::InService || self.storage.rot.is_some()
     }
 
-    /// Whether it is running and has not crashed since this incarnation started.
+    /// Whether the node is running and has not crashed since this incarnation started.
     pub(crate) fn runs(&self, incarnation: u32) -> bool {
         self.incarnation == incarnation && self.replica.is_some()
     }
@@ -313,14 +316,14 @@ pub(crate) struct Replica<P: Simulated, W: Workload> {
     pub(crate) core: CoreThread<P, W>,
     pub(crate) log: LogThread,
     pub(crate) apply: ApplyThread<W::Machine>,
-    /// What it has done since it started, for charts.
+    /// What the node has done since it started, for charts.
     pub(crate) totals: Totals,
     /// Keeps the directory locked.
     pub(crate) data_dir: DataDir,
 }
 
 impl<P: Simulated, W: Workload> Replica<P, W> {
-    /// A node that has just started. Its log has this many segments.
+    /// A node that has just started. Its log has `old_segments` segments.
     pub(crate) fn new(opened: Opened<P, W::Machine>, links: Links, old_segments: usize) -> Self {
         let Opened { sequencer, logger, executor, snapshot_store, checker, data_dir, recovery } = opened;
         Self {
@@ -360,7 +363,7 @@ pub(crate) struct CoreThread<P: Simulated, W: Workload> {
     /// requested.
     pub(crate) asked_at: BTreeMap<ReadId, Index>,
     pub(crate) contact: Contact,
-    /// The last leader that it has seen, and its epoch.
+    /// The last leader that the node has seen, and its epoch.
     pub(crate) leader: Option<(NodeId, Epoch)>,
 }
 
@@ -400,7 +403,7 @@ impl<P: Simulated, W: Workload> CoreThread<P, W> {
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct LogThread {
     pub(crate) last_lsn: Lsn,
-    /// The records that are not durable yet as far as the log thread has reported, and their bytes.
+    /// The records that are not durable yet as far as the log thread has reported, each with its size in bytes.
     pub(crate) undurable: VecDeque<(Lsn, usize)>,
     pub(crate) undurable_bytes: usize,
     /// The records of this incarnation that the protocol still needs, with the bytes that they take in the log.

@@ -18,7 +18,7 @@ use super::voting_clients::CLIENT;
 use crate::nemesis::faults::Fault;
 use crate::run::RunOptions;
 
-/// Of ten seeds in a row, this many have an adversary.
+/// How many of ten seeds in a row have an adversary.
 const WITH_ADVERSARY: u64 = 7;
 
 /// How many runs in a thousand have several adversaries, if the cluster tolerates that.
@@ -49,11 +49,12 @@ pub struct Participants {
     pub malicious: Vec<(NodeId, String)>,
     /// How many nodes join only later. The cluster starts with the others.
     pub late: usize,
-    /// Whether these are too few to tolerate an adversary, which lies only once the cluster has grown.
+    /// Whether the bootstrap members are too few to tolerate an adversary. If so, the adversary lies only once the
+    /// cluster has grown.
     pub(crate) starts_weak: bool,
     /// Whether the protocol has adversaries.
     pub(crate) is_bft: bool,
-    /// Whether there are more of them than the protocol tolerates, so that nothing is guaranteed.
+    /// Whether there are more adversaries than the protocol tolerates, so that nothing is guaranteed.
     pub outside_the_fault_model: bool,
 }
 
@@ -167,18 +168,19 @@ enum AdversaryPlace {
     Backup,
 }
 
-/// What follows from a seed's number.
+/// The cluster's size and the adversary, as they follow from a seed's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SeedRotation {
     /// The position of the cluster's size among the possible ones.
     size: usize,
-    /// The position of the attack, and the place; `None` if all nodes are honest.
+    /// The position of the attack among all attacks, and the adversary's place; `None` if all nodes are honest.
     adversary: Option<(usize, AdversaryPlace)>,
 }
 
 impl SeedRotation {
-    /// Attacks change with each seed, and places once all attacks have had their turn. The sizes advance by a step
-    /// that has no divisor in common with their number, and by one more when all combinations have had their turn.
+    /// The rotation for a seed. Attacks change with each seed, and places once all attacks have had their turn. The
+    /// sizes advance by a step that has no divisor in common with their number, and by one more when all combinations
+    /// have had their turn.
     fn of(seed: u64, sizes: usize, attacks: usize) -> Self {
         const SIZE_STEP: usize = 7;
         let (ten, rest) = (seed / 10, seed % 10);
@@ -261,7 +263,7 @@ fn check(adversaries: &[(NodeId, String)], nodes: usize, attacks: &[AttackKind])
 }
 
 /// The keys of all nodes, of the clients and of the operator, each with its own secret key. Everyone knows the public
-/// ones, except those of the nodes that join later.
+/// keys, except the keys of the nodes that join later.
 pub(crate) fn keys(seed: u64, scheme: Scheme, all: &[NodeId], bootstrap: usize) -> BTreeMap<NodeId, Keys> {
     let mut rng = Rng::new(seed, ParticipantStream::Keys as u64);
     let secrets: BTreeMap<NodeId, SecretKey> = all

@@ -23,8 +23,8 @@ const CONVERGED_BOUND: u64 = 30_000_000;
 /// How often convergence is checked, in microseconds.
 const CONVERGE_EVERY: u64 = 50_000;
 
-/// How many segments a log may have in addition to those that its records fill: the current one, the next one, and
-/// those at both ends of what was deleted.
+/// How many segments a log may have in addition to the segments that its records fill: the current segment, the next
+/// one, and the segments at both ends of what was deleted.
 const SPARE_SEGMENTS: usize = 4;
 
 /// How many snapshots a node may have on its disk: the newest one, its next one and a received one.
@@ -51,7 +51,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The clients stop once each has been served, and no membership change is in progress: it must end under their load.
+    /// The clients stop once each has been served, and no membership change is in progress: a change must end under
+    /// their load.
     fn stop_clients(&mut self) -> CheckResult {
         let able = self.able_to_converge();
         let unfinished = self.unfinished_change(&able).filter(|_| self.suffice(&able));
@@ -159,8 +160,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// The first of these replicas that has no leader although another one has one in the same epoch or a later one. A
-    /// replica in a later epoch than the others is not left behind: they may follow it later.
+    /// The first replica in `able` that has no leader although another replica has a leader in the same or a later
+    /// epoch. A replica in a later epoch than all others is not left behind, because the others may still follow it.
     fn left_behind(&self, able: &[usize]) -> Option<usize> {
         let status = |n: &usize| Some(self.nodes[*n].replica.as_ref()?.sequencer.status());
         let led = able.iter().filter_map(status).filter(|status| status.leader.is_some());
@@ -179,8 +180,9 @@ impl<P: Simulated, W: Workload> World<P, W> {
         able.filter(|n| !self.nodes[*n].is_lost() && self.hear_each_other(*n, leader)).collect()
     }
 
-    /// The logs contain only what the last snapshot lacks, and have no more segments than these records need. Snapshots
-    /// replace each other. A log may be longer on nodes that are cut off, or whose disk is still writing.
+    /// Checks that the logs contain only what the last snapshot lacks, and have no more segments than these records
+    /// need. Snapshots replace each other. A log may be longer on nodes that are cut off, or whose disk is still
+    /// writing.
     fn logs_are_short(&self, connected: &[usize]) -> CheckResult {
         let most = P::most_logged(&self.plan.settings, self.plan.participants.nodes).unwrap_or(usize::MAX);
         for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.byzantine) {

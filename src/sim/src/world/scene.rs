@@ -53,7 +53,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// Like a real node, one that is paused does not answer.
+    /// A node as the web UI shows it. A paused node does not answer, as in a real cluster.
     fn scene_node(&self, node: &Node<P, W>) -> SceneNode {
         let replica = node.replica.as_ref().filter(|_| node.pause.faults == 0);
         let status = replica.map(|replica| replica.sequencer.status());

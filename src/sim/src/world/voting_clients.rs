@@ -1,8 +1,8 @@
 //! The clients that have a key of their own, under BFT: the [`QuorumCalls`] of real gateways and commands.
 //!
-//! All of them share one key. A gateway runs for a long time, for many callers. A command starts for one call, with
-//! nothing but the checkpoints on disk. During the faults, a process has the links and the wall clock of the node at which
-//! it was started.
+//! All these clients share one key. A gateway runs for a long time, for many callers. A command starts for one call,
+//! with nothing but the checkpoints on disk. During the faults, a process has the links and the wall clock of the node
+//! at which it was started.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,18 +53,19 @@ pub(crate) enum ProcessStep<M> {
     Timer(u64),
 }
 
-/// All processes, and their files.
+/// All client processes that have a key, and their files.
 pub(crate) struct VotingClients<P: Simulated> {
     running: BTreeMap<u32, Process<P>>,
     last_pid: u32,
     gateway: Option<u32>,
-    /// The checkpoint that a process has saved, and the index of the operator's from which it follows.
+    /// The checkpoint that a process has saved, and the index of the operator's checkpoint from which the saved
+    /// checkpoint follows.
     saved: (TrustedCheckpoint, Index),
     /// The key that was stolen last, and how many times the key had been replaced by then.
     pub(crate) stolen: Option<(Keys, usize)>,
-    /// The configurations that have replaced the key.
+    /// The configurations that have replaced the clients' key.
     replaced: Vec<Index>,
-    /// For each incarnation, how many times the key had been replaced before its own.
+    /// For each incarnation, the generation of its key: how many times the clients' key had been replaced before.
     generations: BTreeMap<u64, usize>,
     rng: Rng,
 }
@@ -72,29 +73,31 @@ pub(crate) struct VotingClients<P: Simulated> {
 struct Process<P: Simulated> {
     kind: ProcessKind,
     calls: QuorumCalls<P>,
-    /// Its links get this once, as real ones do.
+    /// The checker of incoming messages. The process's links get the checker only once, as real links do.
     checker: P::Checker,
     host: Host,
-    /// The node at which it was started.
+    /// The node at which the process was started.
     node: usize,
     generation: usize,
-    /// The replicas to which it has links.
+    /// The replicas to which the process has links.
     members: Vec<NodeId>,
-    /// The operator's checkpoint at its start, and the version of the file that it has read last.
+    /// The index of the operator's checkpoint when the process started.
     given: Index,
+    /// The version of the operator's file that the process has read last.
     version: Option<u64>,
     callers: BTreeMap<u64, Caller>,
     timer_at: u64,
-    /// How many of a thousand replies it misses during the faults, so that calls stay open with too few of them.
+    /// How many of a thousand replies the process misses during the faults, so that calls stay open with too few
+    /// replies.
     loss: u64,
-    /// When it last handed a command to the protocol's client.
+    /// When the process last handed a command to the protocol's client.
     proposed_at: u64,
 }
 
 struct Caller {
     reply_to: ReplyTo,
     reads: bool,
-    /// The id under which its command was last proposed.
+    /// The id under which the caller's command was last proposed.
     id: Option<RequestId>,
     answers: Answers,
 }
@@ -136,7 +139,7 @@ impl<P: Simulated> VotingClients<P> {
         Self { running, last_pid: 0, gateway: None, saved, stolen: None, replaced, generations, rng }
     }
 
-    /// How many times the key has been replaced.
+    /// How many times the clients' key has been replaced.
     pub(crate) fn generation(&self) -> usize {
         self.replaced.len()
     }
@@ -153,7 +156,7 @@ impl<P: Simulated> VotingClients<P> {
         gateway.is_some_and(|it| it.calls.witnesses() == Ok(None))
     }
 
-    /// Only the current key has commands executed.
+    /// Checks that a slot has no command that was signed with a replaced key.
     pub(crate) fn check_keys(&self, slot: &Committed) -> CheckResult {
         let current = self.replaced.partition_point(|index| *index < slot.index);
         let is_void =
@@ -246,14 +249,14 @@ impl<P: Simulated, W: Workload> World<P, W> {
         }
     }
 
-    /// The configuration at `index` has replaced the clients' key. The gateway starts again with the new one.
+    /// The configuration at `index` has replaced the clients' key. The gateway starts again with the new key.
     pub(crate) fn on_client_key(&mut self, index: Index, keys: Keys) {
         self.plan.keys.insert(CLIENT, keys);
         self.clients.replaced.push(index);
         self.stop_gateway();
     }
 
-    /// The gateway may be on the host of a node that crashes.
+    /// May crash the gateway together with node `n`, as if the two shared a host.
     pub(super) fn crash_gateway(&mut self, n: usize) {
         let gateway = self.clients.gateway.and_then(|pid| self.clients.running.get(&pid));
         if gateway.is_some_and(|gateway| gateway.node == n) && self.clients.rng.chance(300) {
@@ -436,7 +439,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// An answer needs f + 1 voters of one configuration that was committed.
+    /// Checks that an accepted answer came from f + 1 voters of one configuration that was committed.
     fn recount(&self, accepted: &Bytes, answers: &Answers) -> CheckResult {
         let bootstrap = Configuration::without_addresses(self.plan.participants.bootstrap());
         let is_quorum = |((answer, index), senders): (&(Bytes, Index), &BTreeSet<NodeId>)| {

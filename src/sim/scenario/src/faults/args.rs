@@ -119,7 +119,7 @@ struct DiskFaultArgs {
 }
 
 impl DiskArgs {
-    /// The fault that they describe.
+    /// The fault that the arguments describe.
     pub fn fault(&self) -> DiskFault {
         match &self.fault {
             DiskFaultArgs { slow: Some(time), .. } => DiskFault::Slow(time.as_millis() as u64),
@@ -182,7 +182,7 @@ struct EffectArgs {
 }
 
 impl LinkArgs {
-    /// The faults that they describe, given the nodes that `from` and `to` stand for.
+    /// The faults that the arguments describe, given the nodes that `from` and `to` stand for.
     pub fn faults(&self, from: &BTreeSet<u64>, to: &BTreeSet<u64>) -> Vec<LinkFault> {
         let fault = |(from, to): (&BTreeSet<u64>, &BTreeSet<u64>)| LinkFault {
             from: from.clone(),
@@ -251,7 +251,7 @@ impl PartitionArgs {
         self.sides == ["show"]
     }
 
-    /// The groups of targets that it names.
+    /// The groups of targets that the arguments name.
     pub fn targets(&self) -> crate::Result<Vec<Vec<Target>>> {
         let ShapeArgs { isolate, bridge, sees_all, .. } = &self.shape;
         if self.sides.is_empty() || self.sides == ["heal"] {
@@ -276,7 +276,7 @@ impl PartitionArgs {
 }
 
 impl AttackArgs {
-    /// The attack that they describe.
+    /// The attack that the arguments describe.
     pub fn attack(&self) -> AttackSpec {
         let client = self.client.map(|id| format!("client={id}"));
         let key = self.key.as_ref().map(|prefix| format!("key={prefix}"));

@@ -15,7 +15,7 @@ pub struct AttackSpec {
     pub per_mille: u16,
     /// The first epoch of the attack.
     pub from_epoch: u64,
-    /// The seed of its random choices. `None` gives each node its own seed.
+    /// The seed of the attack's random choices. `None` gives each node its own seed.
     pub seed: Option<u64>,
 }
 
@@ -25,7 +25,7 @@ impl AttackSpec {
         Self { attack_kind, aim: None, per_mille: Attack::ALWAYS, from_epoch: 0, seed: None }
     }
 
-    /// The attack, with this kind and this seed unless it names its own.
+    /// Builds the attack, with `default` as its kind and `default_seed` as its seed unless the user has named others.
     pub fn complete(&self, default: &str, default_seed: u64) -> Attack {
         let Self { attack_kind, aim, per_mille, from_epoch, seed } = self.clone();
         let attack_kind = attack_kind.unwrap_or_else(|| default.to_owned());

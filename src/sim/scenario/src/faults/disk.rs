@@ -1,4 +1,4 @@
-//! [`DiskFault`].
+//! [`DiskFault`]: the ways in which a node's disk can be made to fail.
 
 use std::fmt;
 use std::time::Duration;

@@ -18,7 +18,7 @@ pub struct LinkFault {
     pub to: BTreeSet<u64>,
     /// The types of messages affected, by their names in the protocol. If empty, all types.
     pub kinds: BTreeSet<String>,
-    /// What happens to these messages.
+    /// What happens to the affected messages.
     pub effect: LinkEffect,
 }
 
@@ -39,7 +39,7 @@ pub enum LinkEffect {
     Duplicate(u16),
     /// Some messages are held back, so that later ones overtake them.
     Reorder {
-        /// The probability, in thousandths.
+        /// The probability that a message is held back, in thousandths.
         per_mille: u16,
         /// The delay, in milliseconds.
         by_ms: u64,
@@ -48,7 +48,7 @@ pub enum LinkEffect {
     Throttle(u64),
 }
 
-/// All messages, in thousandths.
+/// The share that means all messages, in thousandths.
 const ALL: u16 = 1000;
 
 impl LinkEffect {
@@ -57,7 +57,7 @@ impl LinkEffect {
 }
 
 impl LinkFault {
-    /// Checks that the links exist, and that `protocol`, whose types of messages are `known`, has those that it names.
+    /// Checks that the fault's links exist, and that its types of messages are among the `known` types of `protocol`.
     pub fn check(&self, protocol: &str, known: &[&str], members: &BTreeSet<u64>) -> Result<()> {
         if let Some(id) = self.from.union(&self.to).find(|id| !members.contains(id)) {
             return Err(Invalid::no_such_node(*id, members));
@@ -72,12 +72,12 @@ impl LinkFault {
         }
     }
 
-    /// Whether it affects the link from one node to another.
+    /// Whether the fault affects the link from one node to another.
     pub fn affects(&self, from: u64, to: u64) -> bool {
         from != to && self.from.contains(&from) && self.to.contains(&to)
     }
 
-    /// Adds it to `faults`, in place of one with the same type of effect on the same messages and links.
+    /// Adds this fault to `faults`. It replaces any fault with the same type of effect on the same messages and links.
     pub fn add_to(self, faults: &mut Vec<Self>) {
         let effect = |fault: &Self| std::mem::discriminant(&fault.effect);
         faults.retain(|other| {

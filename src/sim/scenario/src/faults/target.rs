@@ -39,13 +39,13 @@ impl Target {
         text.split(',').map(|part| part.trim().parse()).collect()
     }
 
-    /// Whether it depends on which node leads.
+    /// Whether the target depends on which node leads.
     pub fn is_role(self) -> bool {
         matches!(self, Self::Leader | Self::Follower)
     }
 
-    /// The ids that `targets` name, in their order and each once. `nodes` are all ids in ascending order, each with
-    /// whether it is running. The error is the first target that names no node.
+    /// The ids that `targets` name, in their order and each once. `nodes` are all ids in ascending order, each with a
+    /// flag that is true if the node is running. The error is the first target that names no node.
     pub fn resolve(targets: &[Self], nodes: &[(u64, bool)], leader: Option<u64>) -> Result<Vec<u64>, Self> {
         let mut ids = Vec::new();
         for &target in targets {

@@ -23,8 +23,10 @@ use crate::world::event::{AttemptResult, SimEvent};
 use crate::world::node::ReplyTo;
 use crate::world::voting_clients::{CLIENT, ProcessKind};
 
-/// How long a client waits for its first attempt, and for a whole call: at least and at most, in microseconds.
+/// The minimum and the maximum time that a client waits for the first attempt of a call, in microseconds.
 const FIRST_ATTEMPT: (u64, u64) = (150_000, 1_500_000);
+
+/// The minimum and the maximum time that a client waits for a whole call, in microseconds.
 const CALL: (u64, u64) = (500_000, 4_000_000);
 
 /// The longest time that a client waits for an attempt if disks are slow once the faults have ended, in microseconds.
@@ -39,28 +41,28 @@ pub(super) struct Client {
     pub(super) rng: Rng,
     pub(super) requests: Requests,
     pub(super) user: &'static str,
-    /// Which of the sessions it uses, if any.
+    /// Which of the sessions the client uses, if any.
     pub(super) session: Option<usize>,
-    /// The process with a key through which it calls, if it does not trust a node.
+    /// The process with a key through which the client calls, if the client does not trust a single node.
     process: Option<ProcessKind>,
     /// The mean time between an answer and the next call, in microseconds.
     pause: u64,
-    /// Whether it knows which node has which id, so that it can turn to the leader.
+    /// Whether the client knows which node has which id, so that it can turn to the leader.
     follows_hints: bool,
-    /// The node that it tries first.
+    /// The node that the client tries first.
     node: usize,
     pub(super) attempt: u64,
     /// The range that the gateway reads in this attempt, unless it orders the read.
     pub(super) reading: Option<GatewayRead>,
     current: Option<PendingCall>,
-    /// Whether the store has answered a command that it began after the faults had ended.
+    /// Whether the store has answered a command that the client began after the faults had ended.
     pub(super) served: bool,
 }
 
 /// A call in progress.
 #[derive(Debug)]
 struct PendingCall {
-    /// Its place in the history.
+    /// The call's place in the history.
     ticket: Option<Ticket>,
     command: Command,
     consistency: Consistency,
@@ -68,7 +70,7 @@ struct PendingCall {
     attempts: Attempts,
 }
 
-/// The history has only the operations on keys and sessions.
+/// Whether the history records this operation. Only the operations on keys and sessions are recorded.
 pub(super) fn is_recorded(op: &Op) -> bool {
     !matches!(op, Op::Lease(_) | Op::Alarm(_) | Op::Auth(_) | Op::Configure(_) | Op::PinSnapshot)
 }
@@ -82,7 +84,7 @@ fn micros(time: Time) -> u64 {
 }
 
 impl Client {
-    /// One of `clients`, whose calls are `pause` microseconds apart on average.
+    /// Creates client `number` of `clients`, whose calls are `pause` microseconds apart on average.
     pub(super) fn new(
         (number, clients): (usize, usize),
         mut rng: Rng,
@@ -120,7 +122,7 @@ impl Client {
         }
     }
 
-    /// What it asks for next. If its session is not among those that are `open`, it opens one first.
+    /// What the client asks for next. If its session is not among those that are `open`, it opens one first.
     pub(super) fn next_request(&mut self, open: &BTreeMap<usize, Session>) -> (Op, Consistency) {
         if self.session.is_some_and(|session| !open.contains_key(&session)) {
             return (Op::OpenSession, Consistency::Linearizable);

@@ -18,15 +18,16 @@ use super::settings::Settings;
 use super::{Asker, Kv};
 use crate::world::World;
 
-/// How many watches it adds to a stream over time.
+/// The maximum number of watches that an eavesdropper adds to a stream over time.
 const MOST_WATCHES: usize = 6;
 
 #[derive(Debug)]
 pub(super) struct Eavesdropper {
     rng: Rng,
     generator: Generator,
-    /// What was committed when its node started, and the node's first read point since then.
+    /// The index that was committed when the eavesdropper's node started.
     started: Index,
+    /// The node's first read point since its start.
     first: Option<Index>,
     attempt: Option<Attempt>,
     pub(super) sights: Vec<Sight>,
@@ -35,16 +36,16 @@ pub(super) struct Eavesdropper {
 #[derive(Debug)]
 struct Attempt {
     credential: Credential,
-    /// The keys of each watch. Its id is its position plus one.
+    /// The keys of each watch. A watch's id is its position plus one.
     keys: Vec<KeyRange>,
-    /// No older state may decide.
+    /// The index of the oldest state that may decide whether the attempt is permitted.
     since: Index,
     stage: Stage,
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// It waits for a read point.
+    /// The eavesdropper waits for a read point.
     Reading,
     CatchingUp(Index),
     /// The check has passed, and the watch is created the next time that the stream is served.
@@ -55,11 +56,12 @@ enum Stage {
 /// Changes that an eavesdropper was sent.
 #[derive(Debug)]
 pub(super) struct Sight {
-    /// Asks whether it may watch the keys.
+    /// Asks whether the eavesdropper may watch the keys.
     question: Read,
-    /// The last of the changes.
+    /// The revision of the last change that was sent.
     revision: i64,
-    /// It must have had the permission at some index between these, and not before that revision.
+    /// The first index at which the permission counts. The eavesdropper must have had the permission at some index from
+    /// `since` to `until`, and not before `revision`.
     since: Index,
     until: Index,
 }
@@ -83,7 +85,7 @@ impl Eavesdropper {
         Self { rng, generator, started: Index::ZERO, first: None, attempt: None, sights: Vec::new() }
     }
 
-    /// Its node has started, when this was committed.
+    /// Notes that the eavesdropper's node has started, and which index was committed then.
     pub(super) fn on_start(&mut self, committed: Index) {
         (self.started, self.first, self.attempt) = (committed, None, None);
     }
@@ -110,7 +112,7 @@ impl Eavesdropper {
         read_point.is_none()
     }
 
-    /// The read for its attempt has ended.
+    /// The read for the eavesdropper's attempt has ended.
     pub(super) fn on_read_point(&mut self, reply: Option<&Reply>) {
         let Some(Ok(Response::Auth(AuthResponse { result: AuthResult::Status(status), .. }))) = reply else {
             self.attempt = None;
@@ -120,7 +122,8 @@ impl Eavesdropper {
         self.attempt.iter_mut().for_each(|attempt| attempt.stage = Stage::CatchingUp(status.applied));
     }
 
-    /// With `events` that are as new as the store, a stream that is not due for a check has its permissions.
+    /// Checks that a stream which is not due for a check still has its permissions. `events` must be as new as the
+    /// store.
     pub(super) fn check_access(&self, store: &Store, events: &EventBuffer) -> CheckResult {
         let Some(Attempt { credential, stage: Stage::Watching(watches, access), .. }) = &self.attempt else {
             return Ok(());
@@ -138,7 +141,7 @@ impl Eavesdropper {
         Err(Violation::new("permissions-hold", detail))
     }
 
-    /// Takes the next step of its stream, or ends it.
+    /// Takes the next step of the eavesdropper's stream, or ends it.
     pub(super) fn serve(&mut self, store: &Store, events: &EventBuffer) -> CheckResult {
         let Some(Attempt { credential, keys, since, stage }) = &mut self.attempt else { return Ok(()) };
         let passes = |check: &WatchCheck| store.query(&question(credential, check.action.clone())).is_ok();
@@ -211,7 +214,7 @@ impl Eavesdropper {
     }
 }
 
-/// The sights that are not justified yet, the one with the highest revision first.
+/// The sights for which no permission has been found yet, in descending order of revisions.
 pub(super) struct OpenSights<'a>(Vec<&'a Sight>);
 
 impl<'a> OpenSights<'a> {
@@ -221,7 +224,7 @@ impl<'a> OpenSights<'a> {
         Self(sights)
     }
 
-    /// Judges them by the model's state after this slot.
+    /// Judges the open sights by the model's state after the slot at `index`.
     pub(super) fn judge(&mut self, model: &mut Model, index: Index) -> CheckResult {
         for sight in self.0.split_off(self.0.partition_point(|sight| sight.revision > model.revision())) {
             if index >= sight.since && model.read(&sight.question, &Err(KvError::Malformed)).is_ok() {

@@ -18,12 +18,12 @@ pub(super) struct GatewayRead {
     range: RangeRequest,
     /// The command to order if the voters do not agree, the node at which it would begin, and its deadline.
     fallback: (Bytes, usize, u64),
-    /// With the voters, once the barrier is answered.
+    /// The agreement on the range, and the voters that take part. Set once the barrier is answered.
     agreement: Option<(ReadAgreement, Vec<NodeId>)>,
 }
 
 impl<P: Simulated> World<P, Kv> {
-    /// The command that the gateway orders for this one: a barrier if it reads a range, and otherwise the same.
+    /// The command that the gateway orders: a barrier if `command` reads a range, and otherwise `command` itself.
     pub(super) fn begin_read(
         &mut self,
         c: usize,

@@ -9,18 +9,20 @@ use super::Kv;
 use super::watchers::{Expected, WatchSpan};
 use crate::world::World;
 
-/// The size of a report, in bytes, and how many a node sends at a time: enough to keep up with the clients, even if the
-/// store reads only a few changes for each.
+/// The maximum size of a replica's report of changes, in bytes.
 const REPORT_BYTES: usize = 1 << 20;
+
+/// How many reports a node sends at a time: enough to keep up with the clients, even if the store reads only a few
+/// changes for each report.
 const MOST_REPORTS: usize = 20;
 
 /// What the gateway has accepted, and its watches at the current members.
 #[derive(Debug, Default)]
 pub(super) struct GatewayWatch {
     current: Option<ReplicaWatches>,
-    /// The last one continues.
+    /// What the gateway has accepted, in spans without gaps. The last span is still growing.
     spans: Vec<WatchSpan>,
-    /// The highest revision before which it believes everything to be compacted.
+    /// The highest revision before which the gateway believes everything to be compacted.
     compacted: i64,
     was_ended_by_liars: bool,
 }
@@ -40,7 +42,7 @@ impl GatewayWatch {
         self.spans.last().map_or(1, |span| span.next)
     }
 
-    /// It was sent exactly the changes that happened, and skipped only what was compacted.
+    /// Checks that the gateway was sent exactly the changes that happened, and skipped only what was compacted.
     pub(super) fn judge(&self, expected: &Expected) -> CheckResult {
         let wrong = |detail| Violation::new("watches-miss-nothing", format!("at the gateway, {detail}"));
         if self.compacted > expected.compactions.last().map_or(0, |last| 0.max(*last)) {
@@ -68,7 +70,8 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// Returns whether the node has more to report; `None` if the gateway takes no report from it.
+    /// Sends the gateway one report of a node. Returns whether the node has more to report; `None` if the gateway takes
+    /// no report from it.
     fn send_report(&mut self, n: usize) -> Option<bool> {
         let members = self.clients.members_of_gateway()?;
         let (node, watch) = (&self.nodes[n], &mut self.workload.gateway_watch);
@@ -115,7 +118,7 @@ impl<P: Simulated> World<P, Kv> {
         Some(has_more)
     }
 
-    /// The gateway must get all changes if no more than f of its replicas are missing among these.
+    /// The violation if the gateway lacks changes although at most f of its replicas are missing from `nodes`.
     pub(super) fn uninformed_gateway(&self, nodes: &[usize]) -> Option<Violation> {
         if self.clients.gateway_lacks_proof() {
             return Some(Violation::new(

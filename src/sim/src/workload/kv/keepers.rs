@@ -17,7 +17,7 @@ use crate::world::World;
 use crate::world::event::Step;
 use crate::world::node::{ClientRequest, ReplyTo};
 
-/// The first id in the history of the members' votes for compactions.
+/// The first client id under which the history records the members' votes for compactions.
 const MEMBERS: u64 = 2000;
 
 /// By how many seconds a member's vote on the time may differ from its clock.
@@ -34,8 +34,9 @@ pub(super) struct Keepers {
     revisions: Vec<(Time, i64)>,
     /// Whether the cluster's settings have ever replaced the time in `limits`.
     had_other_time: bool,
-    /// Whether the lease keeper and the maintainer wait for the outcome of a proposal.
+    /// Whether the lease keeper waits for the outcome of a proposal.
     is_expiring: bool,
+    /// Whether the maintainer waits for the outcome of a proposal.
     is_maintaining: bool,
 }
 

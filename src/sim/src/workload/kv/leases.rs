@@ -17,13 +17,13 @@ use super::Kv;
 use crate::world::World;
 use crate::world::node::ReplyTo;
 
-/// The first id in the history of the programs that hold leases.
+/// The first client id under which the history records the programs that hold leases.
 const HOLDERS: u64 = 1000;
 
 /// After how long a vote to expire a lease must be repeated.
 const REPEAT: Duration = Duration::from_secs(1);
 
-/// The keys that the programs attach to their leases. No other client writes keys that are so low.
+/// The keys that the programs attach to their leases. No other client writes keys that sort so early.
 const KEYS: [&str; 3] = ["#0", "#1", "#2"];
 
 /// A program at a node that keeps a lease alive for a while, then lets it expire, and begins again. In the meantime, it
@@ -32,11 +32,11 @@ const KEYS: [&str; 3] = ["#0", "#1", "#2"];
 pub(crate) struct LeaseHolder {
     rng: Rng,
     node: NodeId,
-    /// Whether it attaches keys to its leases.
+    /// Whether the program attaches keys to its leases.
     attaches: bool,
-    /// How many leases it has requested.
+    /// How many leases the program has requested.
     requested: i64,
-    /// Until when it keeps its lease alive, in microseconds of the run.
+    /// Until when the program keeps its lease alive, in microseconds of the run.
     until: u64,
 }
 
@@ -49,7 +49,7 @@ impl LeaseHolder {
         self.node.0 as i64 * 1000 + self.requested
     }
 
-    /// What it asks for next, if anything.
+    /// What the program asks for next, if anything.
     pub(crate) fn next(&mut self, now: u64, leases: &Leases) -> Option<Op> {
         if now < self.until {
             let uses = self.attaches && self.rng.chance(300);
@@ -67,7 +67,8 @@ impl LeaseHolder {
         Some(Op::Lease(LeaseOp::Grant { id: self.lease(), ttl: self.rng.between(1, 4) as i64 }))
     }
 
-    /// Writes a key that is deleted with the lease. Half of the time, only if nobody has it: then it is a lock.
+    /// Writes a key that is deleted with the lease. Half of the time, the write succeeds only if the key is free, as
+    /// for a lock.
     fn attach(&mut self) -> Op {
         let (key, lease) = (Bytes::from_static(self.rng.pick(&KEYS).as_bytes()), self.lease());
         let put = PutRequest { key: key.clone(), lease, ..PutRequest::default() };
@@ -104,18 +105,20 @@ impl<P: Simulated> World<P, Kv> {
 /// The simulator's own measure of a node's leases.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTimes {
-    /// As of the last check: the node's time without a leader, and whether it leaves the votes to its leader.
+    /// The node's time without a leader, as of the last check.
     leaderless: Duration,
+    /// Whether the node leaves the expiry votes to its leader, as of the last check.
     abstains: bool,
     /// When all leases last got their full time again.
     since: Time,
-    /// All renewals up to this one have been noted.
+    /// The number of the last renewal that has been noted.
     noted: u64,
-    /// When the node first executed each renewal, by its own clock. When its state is repaired, it executes the latest
-    /// ones again.
+    /// When the node first executed each renewal, by its own clock. When its state is repaired, the node executes the
+    /// latest renewals again.
     executed: BTreeMap<ExpiryVote, Time>,
-    /// By when the node must vote to expire each renewal that its keeper has seen, and the latest of these.
+    /// By when the node must vote to expire each renewal that its keeper has seen.
     deadlines: BTreeMap<ExpiryVote, Time>,
+    /// The number of the latest renewal that the keeper has seen.
     seen: u64,
 }
 
@@ -131,7 +134,7 @@ impl LeaseTimes {
         self.noted = leases.latest_renewal();
     }
 
-    /// Clients may have been unable to keep their leases alive until now.
+    /// Gives all leases their full time again, because clients may have been unable to keep them alive until now.
     pub(crate) fn start_over(&mut self, now: Time) {
         self.since = now;
         self.deadlines.clear();
@@ -147,8 +150,8 @@ impl LeaseTimes {
         }
     }
 
-    /// The keeper has looked at the leases, and proposes these votes. It must not let a lease outlive its TTL, and must
-    /// know how much of that is left.
+    /// The keeper has looked at the leases, and proposes these votes. Checks that the keeper lets no lease outlive its
+    /// TTL, and knows how much of each TTL is left.
     pub(crate) fn check_deadlines(
         &mut self,
         now: Time,
@@ -186,7 +189,8 @@ impl LeaseTimes {
         Ok(())
     }
 
-    /// An honest node votes to expire a lease only after its TTL has passed since it first executed the last renewal.
+    /// Checks that an honest node votes to expire a lease only after the TTL has passed since the node first executed
+    /// the last renewal.
     pub(crate) fn check(&self, now: Time, votes: &Maintenance, leases: &Leases) -> CheckResult {
         let (Maintenance::ExpireLeases(expiry_votes), true) = (votes, !self.abstains) else {
             return Err(Violation::new("leases-last", format!("a follower proposes {votes:?}")));
@@ -223,14 +227,14 @@ impl ExpiryVotes {
         Self { adversaries, honest: BTreeSet::new() }
     }
 
-    /// These leases were renewed.
+    /// Notes that the leases with these ids were renewed.
     pub(crate) fn renewed(&mut self, ids: &[i64]) {
         for id in ids {
             self.honest.remove(id);
         }
     }
 
-    /// Adversaries alone cannot end a lease.
+    /// Notes a node's expiry votes, and checks that adversaries alone have ended no lease.
     pub(crate) fn reported(
         &mut self,
         by: NodeId,

@@ -10,11 +10,13 @@ use super::{Asker, Kv, outcome_of};
 use crate::world::World;
 use crate::world::event::SimEvent;
 
-/// The first id in the history of the requests for a lock.
+/// The first client id under which the history records the requests for a lock.
 const FIRST_CLIENT: u64 = 1_000_000;
 
-/// How often a write is held up on its way, per mille, and for how long at most, in microseconds.
+/// How often a write for a lock is held up on its way, per mille.
 const LATE_WRITES: u64 = 120;
+
+/// The longest time for which a write for a lock is held up, in microseconds.
 const MAX_LATENESS: u64 = 1_500_000;
 
 /// How often a caller leaves during a step although its timeout has not passed, per mille.
@@ -25,7 +27,7 @@ const EARLY_CANCELLATIONS: u64 = 40;
 pub(super) struct NodeCall {
     /// The position of the program that has called.
     pub(super) program: usize,
-    /// Counts the calls of that program.
+    /// The number of this call among the calls of its program.
     pub(super) number: u64,
     /// The position of the node that serves the call.
     pub(super) node: usize,
@@ -167,7 +169,8 @@ impl<P: Simulated> World<P, Kv> {
         sleeping.into_iter().try_for_each(|running| self.advance_lock_call(running))
     }
 
-    /// After a call has seen all changes of its node, the key that it waits for still exists, or does not exist yet.
+    /// Checks that no call sleeps through its turn: once a call has seen all changes of its node, its reason to wait
+    /// must still hold.
     pub(super) fn check_sleep(&self, node: usize) -> CheckResult {
         let store = self.store(node);
         for running in &self.workload.programs[node].sleeping {

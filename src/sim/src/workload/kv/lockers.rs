@@ -18,7 +18,7 @@ use super::Kv;
 use super::lock_calls::{NodeCall, Purpose};
 use crate::world::World;
 
-/// The name of the lock. No other client writes keys that are so low.
+/// The name of the lock. No other client writes keys that sort so early.
 const LOCK: &[u8] = b"!lock";
 
 /// How long a program waits for a lease before it requests another one, in microseconds.
@@ -34,7 +34,7 @@ pub(super) struct Locker {
     queue: WaitQueue,
     /// The id of the last lease that the program has requested.
     lease_id: i64,
-    /// When the program requested that lease.
+    /// When the program requested its last lease.
     requested: u64,
     lease: Option<HeldLease>,
     /// The number of calls so far, which is also the number of the last call.
@@ -49,7 +49,7 @@ pub(super) struct Locker {
 enum Belief {
     /// The oldest key was created at this revision, or there is none.
     Oldest(Option<i64>),
-    /// This key from this revision exists, or not.
+    /// Whether the given key, created at the given revision, exists.
     Exists(Bytes, i64, bool),
 }
 
@@ -201,7 +201,8 @@ impl Locker {
         is_granted
     }
 
-    /// All that it was told is true. So each time that it got the lock, its key was the oldest one.
+    /// Checks that all that the program was told is true. So each time that the program got the lock, its key was the
+    /// oldest one.
     pub(super) fn judge(&self, node: &str, changes: &[Change]) -> CheckResult {
         let mut changes =
             changes.iter().filter(|change| self.queue.keys().contains(&change.kv.key)).peekable();
@@ -270,8 +271,8 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// A program gets the reply to its call. While it has the lock, no other program may have it, unless a clock was
-    /// wrong and ended the other one's lease early.
+    /// A program gets the reply to its call. While the program has the lock, no other program may have it, unless a
+    /// clock was wrong and ended the other program's lease early.
     pub(super) fn on_queue_reply(&mut self, n: usize, reply: QueueReply) -> CheckResult {
         let locker = &mut self.workload.programs[n].locker;
         let is_granted = locker.on_reply(reply);

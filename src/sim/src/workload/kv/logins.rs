@@ -78,7 +78,8 @@ impl Logins {
     }
 }
 
-/// Flips a bit of a valid delegation, or copies a few of its bytes, such as its origin or its epoch, into another one.
+/// Flips a bit of a valid delegation, or copies a few of its bytes, such as its origin or its epoch, into another
+/// delegation.
 fn alter(valid: &Delegation, other: &Delegation, rng: &mut Rng) -> Credential {
     let (valid, mut bytes) = (valid.to_bytes(), other.to_bytes().to_vec());
     let at = rng.below(valid.len() as u64) as usize;
@@ -96,7 +97,7 @@ fn alter(valid: &Delegation, other: &Delegation, rng: &mut Rng) -> Credential {
     Delegation::from_bytes(bytes.into()).map_or(Credential::Anonymous, |it| Credential::Delegation(it.into()))
 }
 
-/// `None` while auth is not enabled.
+/// The challenge for a user's login; `None` while auth is not enabled.
 fn challenge(store: &Store, user: &str) -> Option<Challenge> {
     match store.auth_status().enabled.then(|| store.peek(&Op::Auth(AuthOp::Challenge(user.to_owned()))))? {
         Ok(Response::Auth(AuthResponse { result: AuthResult::Challenge(challenge), .. })) => Some(challenge),

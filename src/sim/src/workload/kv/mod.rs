@@ -56,7 +56,7 @@ pub(crate) struct Kv {
     clients: Vec<Client>,
     sessions: BTreeMap<usize, Session>,
     logins: Logins,
-    /// For each node.
+    /// The programs at each node.
     programs: Vec<Programs>,
     gateway_watch: GatewayWatch,
     former: FormerCluster,
@@ -78,8 +78,9 @@ struct Programs {
     feed: ChangeFeed,
     /// The watcher's stream, unless the node is Byzantine.
     stream: Option<WatchStream>,
-    /// Who waits for the answer to each request, and the number of the last one.
+    /// Who waits for the answer to each request, by the request's number.
     asked: BTreeMap<u64, Asker>,
+    /// The number of the last request.
     last: u64,
 }
 
@@ -100,7 +101,7 @@ impl Programs {
 }
 
 pub(crate) enum Task {
-    /// The tasks and programs that act at an interval do so.
+    /// The periodic tasks and programs take their next step.
     Tick,
     /// The lease keeper learns whether its proposal was ordered.
     ExpiryOutcome(bool),
@@ -131,12 +132,12 @@ impl<P: Simulated> World<P, Kv> {
         self.nodes[n].replica.as_ref().expect("the node is running").executor.state()
     }
 
-    /// The credential of a user at a node; with `abuse`, any other.
+    /// The credential of a user at a node; with `abuse`, a credential that may be stolen or forged.
     fn credential(&mut self, n: usize, user: &'static str, abuse: Option<&mut Rng>) -> Credential {
         self.credential_for(self.nodes[n].id, n, user, abuse)
     }
 
-    /// The same for the commands of `origin`.
+    /// The credential of a user at node `n`, for the commands of `origin`. With `abuse`, it may be stolen or forged.
     fn credential_for(
         &mut self,
         origin: NodeId,
@@ -154,7 +155,8 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// A command, unless it is a read with this consistency that need not be ordered.
+    /// The request for a command: a read with `consistency` if the command need not be ordered, and otherwise the
+    /// encoded command.
     fn request_for(
         credential: Credential,
         command: Command,
@@ -285,7 +287,7 @@ impl Workload for Kv {
         self.clients[client].served
     }
 
-    /// The order that the nodes agreed on only guides the checker's search.
+    /// Judges the run's answers and history. The order that the nodes agreed on only guides the checker's search.
     fn judge<P: Simulated>(world: &World<P, Self>, report: &mut Report) -> CheckResult {
         let (witness, expected) = world.replay()?;
         for (node, programs) in world.nodes.iter().zip(&world.workload.programs) {

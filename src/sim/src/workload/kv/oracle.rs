@@ -38,7 +38,7 @@ pub(super) struct Answers {
 }
 
 impl Answers {
-    /// `committed` is the last slot that any node has committed.
+    /// Notes a request to a node. `committed` is the last slot that any node has committed.
     pub(super) fn asked(
         &mut self,
         node: usize,
@@ -91,7 +91,8 @@ impl Answers {
         }
     }
 
-    /// The caller of a command that was executed has got its reply or none, and no assurance that it had no effect.
+    /// Checks that the caller of an executed command got the right reply or none, and was never told that the command
+    /// had no effect.
     fn judge_caller(&self, proposal: &Proposal, payload: &Payload, reply: &Reply) -> CheckResult {
         let what = match self.commands.get(&proposal.id) {
             Some((command, _)) if *command != proposal.command => "has the id of another command".to_owned(),
@@ -110,7 +111,7 @@ impl Answers {
     }
 }
 
-/// An answer that should have been a denial, or the other way round, is a violation of its own.
+/// Compares an answer with the model's answer. A missing or a wrong denial is reported as a violation of its own kind.
 fn compare(request: &impl std::fmt::Display, index: Index, found: &Reply, expected: &Reply) -> CheckResult {
     if found == expected {
         return Ok(());
@@ -123,7 +124,7 @@ fn compare(request: &impl std::fmt::Display, index: Index, found: &Reply, expect
     Err(Violation::new(invariant, detail))
 }
 
-/// Follows the agreed order.
+/// Replays the agreed slots on the model, to judge the answers.
 struct Oracle<'a> {
     model: Model,
     answers: &'a Answers,

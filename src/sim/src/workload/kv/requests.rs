@@ -26,15 +26,15 @@ pub(super) struct Requests {
     /// The weights of: puts, reads, serializable reads, compare-and-swaps, any operation on keys, bulk puts, compactions,
     /// leases, users, alarms, the end of alarms, rare requests.
     weights: [u32; 12],
-    /// What it asks for before anything else, the last one first.
+    /// What the client asks for before anything else, the last one first.
     planned: Vec<Op>,
     written: u64,
-    /// The last key that it read, with its revision and value.
+    /// The last key that the client read, with its revision and value.
     seen: Option<(Bytes, i64, Bytes)>,
 }
 
 impl Requests {
-    /// The first of the `clients` is the administrator.
+    /// Creates the requests of one client. The first of the `clients` is the administrator.
     pub(super) fn new(client: usize, clients: usize, settings: &Settings, rng: &mut Rng) -> Self {
         let generator = Generator {
             keys: Arc::clone(&settings.keys),
@@ -100,7 +100,7 @@ impl Requests {
         (op, if is_serializable { Consistency::Serializable } else { Consistency::Linearizable })
     }
 
-    /// Makes this the next request.
+    /// Makes `op` the next request.
     pub(super) fn put_back(&mut self, op: Op) {
         self.planned.push(op);
     }
@@ -132,7 +132,7 @@ impl Requests {
         Op::Txn(TxnRequest { success: vec![TxnOp::Put(put), TxnOp::Range(list)], ..TxnRequest::default() })
     }
 
-    /// No id is granted twice, because a history does not show when a lease ends.
+    /// Draws an operation on a lease. No id is granted twice, because a history does not show when a lease ends.
     fn lease_op(&mut self, rng: &mut Rng) -> LeaseOp {
         let op = self.generator.lease_op(rng);
         if let LeaseOp::Grant { id, .. } = op {
@@ -183,7 +183,7 @@ impl Requests {
     }
 }
 
-/// Creates the users, gives each a role with some of the keys, and enables auth; the last step first.
+/// The operations that create the users, give each a role with some of the keys, and enable auth, in reverse order.
 fn enable_auth(rng: &mut Rng) -> Vec<Op> {
     let add =
         |name: &str| AuthOp::AddUser { name: name.to_owned(), password: Some(Generator::password(1).0) };

@@ -1,6 +1,7 @@
 //! [`FormerCluster`]: the cluster from whose backup some runs start.
 //!
-//! It has the run's own clients. They stay connected, so they go on with its sessions and leases, and try its logins.
+//! The former cluster has the run's own clients. The clients stay connected, so they go on with their old sessions and
+//! leases, and try their old logins.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use super::Kv;
 use super::leases::expiry_vote;
 use crate::world::{CLUSTER_ID, World};
 
-/// The incarnation of its nodes. No wall clock of a run gets that far.
+/// The incarnation of the former cluster's nodes. No wall clock of a run gets that far.
 const INCARNATION: u64 = 1 << 60;
 
 /// What the former cluster has done. Its nodes had the ids of the bootstrap members.
@@ -26,14 +27,15 @@ const INCARNATION: u64 = 1 << 60;
 pub(super) struct FormerCluster {
     /// The slots that the backup covers.
     pub(super) order: Vec<Committed>,
-    /// The sessions that it has opened, before and after the backup.
+    /// The sessions that the former cluster has opened, before and after the backup.
     sessions: BTreeSet<u64>,
-    /// The delegations that its users have made.
+    /// The delegations that the former cluster's users have made.
     pub(super) logins: Vec<Arc<Delegation>>,
 }
 
 impl FormerCluster {
-    /// A client that is still connected would get the cached replies of another.
+    /// Checks that no session id of the former cluster is given out again. Otherwise, a client that is still connected
+    /// would get another client's cached replies.
     pub(super) fn check_reply(&self, reply: &Reply) -> CheckResult {
         match reply {
             Ok(Response::OpenSession(new)) if self.sessions.contains(&new.session) => {

@@ -15,7 +15,7 @@ use super::requests::BULK;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MemberLimits {
     pub(super) history: HistoryLimits,
-    /// In bytes.
+    /// The store's quota, in bytes.
     pub(super) quota: u64,
 }
 
@@ -32,7 +32,7 @@ pub(super) struct Settings {
     pub(super) has_locks: bool,
     /// Whether the first client enables auth, and keeps changing the permissions of the others.
     pub(super) has_users: bool,
-    /// Whether it raises alarms.
+    /// Whether the first client raises alarms.
     pub(super) has_alarms: bool,
     /// Whether the clients of a user share a session, as the callers of a gateway do.
     pub(super) shares_sessions: bool,

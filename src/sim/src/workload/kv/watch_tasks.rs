@@ -64,7 +64,7 @@ impl<P: Simulated> World<P, Kv> {
         }
     }
 
-    /// Does the same as the task in production each time that it wakes up.
+    /// Serves a node's stream of watches, as the task in production does each time that it wakes up.
     pub(super) fn serve_watches(&mut self, n: usize) -> CheckResult {
         let (is_calm, response_bytes) =
             (self.progress.calm.is_some(), self.workload.settings.watches.response_bytes);

@@ -21,7 +21,7 @@ pub(super) const WATCHES: usize = 4;
 
 /// The maximum number of revisions that a watch goes back when it is created again.
 const GOES_BACK: u64 = 200;
-/// The maximum number of revisions that it goes forward.
+/// The maximum number of revisions that a watch goes forward when it is created again.
 const GOES_FORWARD: u64 = 20;
 
 /// The node's side of a client's stream, until the node crashes.
@@ -33,7 +33,7 @@ pub(crate) struct WatchStream {
     pub(crate) past: Option<Result<Changes, Compacted>>,
     /// Whether the stream will be served soon.
     pub(crate) is_due: bool,
-    /// Another stream at the same node.
+    /// A careless client, with a stream of its own at the same node.
     pub(super) careless: CarelessClient,
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct Expected {
 #[derive(Debug)]
 pub(crate) struct Watcher {
     pub(super) rng: Rng,
-    /// The id of a watch is its position plus one.
+    /// The client's watches. The id of a watch is its position plus one.
     watches: Vec<Watched>,
     /// The revisions that were compacted, according to the node.
     compactions: Vec<i64>,
@@ -67,13 +67,13 @@ pub(crate) struct Watcher {
 
 #[derive(Debug)]
 struct Watched {
-    /// Its keys and options.
+    /// The watch's keys and options.
     request: WatchRequest,
     /// The fragments of a response so far.
     fragments: Vec<Arc<Change>>,
-    /// Whether the node has confirmed it. Until then, responses are about an earlier watch with the same id.
+    /// Whether the node has confirmed the watch. Until then, responses are about an earlier watch with the same id.
     is_created: bool,
-    /// What it was sent, in parts without gaps. The last one continues.
+    /// What the watch was sent, in parts without gaps. The last part is still growing.
     parts: Vec<WatchSpan>,
 }
 
@@ -128,17 +128,18 @@ impl Watcher {
         Self { rng, watches, compactions: Vec::new(), fragment_bytes: settings.watches.fragment_bytes }
     }
 
-    /// Whether it relies on periodic progress notifications, instead of asking for progress.
+    /// Whether the client relies on periodic progress notifications, instead of asking for progress.
     pub(crate) fn is_notified(&self) -> bool {
         self.watches.iter().all(|watch| watch.request.progress_notify)
     }
 
-    /// How long it takes, in microseconds, to receive what was sent. In the meantime, the node sends nothing else.
+    /// How long the client takes, in microseconds, to receive what was sent. In the meantime, the node sends nothing
+    /// else.
     pub(crate) fn delay(&mut self, may_be_slow: bool) -> u64 {
         if may_be_slow && self.rng.chance(100) { self.rng.below(3_000_000) } else { self.rng.below(1000) }
     }
 
-    /// How long it takes to read changes for it, in microseconds.
+    /// How long the node takes to read past changes for this client, in microseconds.
     pub(crate) fn reading_time(&mut self) -> u64 {
         self.rng.below(20_000)
     }
@@ -154,7 +155,7 @@ impl Watcher {
         WatchRequest { start_revision: watch.current().next, ..watch.request.clone() }
     }
 
-    /// Whether it asks now up to which revision it has seen everything.
+    /// Whether the client asks now up to which revision it has seen everything.
     pub(crate) fn asks_for_progress(&mut self) -> bool {
         self.rng.chance(50)
     }
@@ -243,17 +244,17 @@ impl Watcher {
         }
     }
 
-    /// Whether it knows that all watches have been sent everything up to a revision.
+    /// Whether the client knows that all watches have been sent everything up to a revision.
     pub(crate) fn has_seen(&mut self, revision: i64) -> bool {
         self.watches.iter_mut().all(|watch| watch.is_created && watch.current().next > revision)
     }
 
-    /// The number of changes that it was sent.
+    /// The number of changes that the client was sent.
     pub(crate) fn changes(&self) -> u64 {
         self.watches.iter().flat_map(|watch| &watch.parts).map(|part| part.changes.len() as u64).sum()
     }
 
-    /// Each watch was sent the changes to its keys, once and in order, and compactions were not invented.
+    /// Checks that each watch was sent the changes to its keys, once and in order, and compactions were not invented.
     pub(crate) fn judge(&self, node: &str, expected: &Expected) -> CheckResult {
         let wrong = |detail| Err(Violation::new("watches-miss-nothing", format!("at {node}, {detail}")));
         if let Some(invented) = self.compactions.iter().find(|at| !expected.compactions.contains(at)) {

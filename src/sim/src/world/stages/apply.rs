@@ -87,7 +87,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// The next piece of work, and since when it has been waiting. Slots are executed only up to the next one at which
+    /// The next piece of work, and since when it has been waiting. Slots are executed only up to the next slot at which
     /// digests are compared.
     fn next_work(&mut self, n: usize) -> Option<(u64, ExecutorWork<W::Machine>)> {
         let replica = self.replica(n);
@@ -102,7 +102,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Some((since, work))
     }
 
-    /// After the same slot, all honest nodes have the same state.
+    /// Checks that, after the same slot, all honest nodes have the same state.
     fn compare_states(&mut self, n: usize, done: &Executed<W::Machine>) -> CheckResult {
         let Some(index) = done.applied.filter(|_| !self.nodes[n].byzantine) else { return Ok(()) };
         let id = self.nodes[n].id;

@@ -186,8 +186,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// The timer that was set for `at` expires. An earlier timer is ignored: if it set another one, there would be more
-    /// and more timers.
+    /// The timer that was set for `at` expires. An outdated timer is ignored: if it set a new timer, the timers would
+    /// multiply.
     pub(super) fn on_timer(&mut self, n: usize, at: u64) -> CheckResult {
         let (clock, now) = (self.nodes[n].clock, self.now);
         let replica = self.replica(n);
@@ -258,7 +258,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// Record numbers are never reused. The protocol's own invariants also see every record.
+    /// Checks that record numbers are never reused. The protocol's own invariants also see every record.
     pub(super) fn check_records(&mut self, n: usize, effects: &Effects<P, W::Machine>) -> CheckResult {
         if effects.log.is_empty() {
             return Ok(());
@@ -475,5 +475,5 @@ pub(crate) const RECORD_OVERHEAD: usize = 64;
 /// How long a node waits before it rejects an unanswered request.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The same for a real node, and in an interactive run.
+/// How long a real node, or a node in an interactive run, waits before it rejects an unanswered request.
 pub(crate) const REAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -50,7 +50,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         Ok(())
     }
 
-    /// The stages of a running node. Steps of other nodes have been dropped.
+    /// The stages of a running node. Steps of nodes that are down have been dropped.
     pub(crate) fn replica(&mut self, n: usize) -> &mut Replica<P, W> {
         self.nodes[n].replica.as_mut().expect("steps reach only running nodes")
     }

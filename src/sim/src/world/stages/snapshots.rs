@@ -10,7 +10,7 @@ use crate::workload::Workload;
 use crate::world::World;
 use crate::world::event::Step;
 
-/// The longest time for work that reads or writes no piece, in microseconds.
+/// The longest time for work of the snapshot store that reads or writes no piece, in microseconds.
 const QUICK: u64 = 50;
 
 impl<P: Simulated, W: Workload> World<P, W> {

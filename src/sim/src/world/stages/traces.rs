@@ -191,7 +191,8 @@ impl<P: Simulated, W: Workload> World<P, W> {
     }
 }
 
-/// An interactive run does without the most frequent details, and its workload reports the user's requests itself.
+/// Whether events of this kind are traced. An interactive run does without the most frequent details, and its workload
+/// reports the user's requests itself.
 pub(super) fn is_traced<W: Workload>(kind: EventKind) -> bool {
     !W::IS_INTERACTIVE || !matches!(kind, EventKind::Timer | EventKind::Disk | EventKind::Request)
 }
