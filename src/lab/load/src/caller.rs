@@ -32,7 +32,7 @@ pub struct BenchTarget {
 /// A connection, which all clones share.
 #[derive(Clone, Debug)]
 pub enum Caller {
-    /// To the etcd API of one node.
+    /// A connection to the etcd API of one node.
     Node(NodeClient),
     /// A client of the library, which works as the protocol requires.
     Library(Client),
@@ -128,9 +128,9 @@ pub(crate) async fn put_batch(client: &Client, load: &Load, number: u64, value: 
 /// A watch of keys of the load.
 #[derive(Debug)]
 pub(crate) enum BenchWatch {
-    /// At one node.
+    /// A watch at one node.
     Node(Box<NodeWatch>),
-    /// By a client of the library.
+    /// A watch through a client of the library.
     Library(Watch),
 }
 
@@ -159,7 +159,7 @@ pub(crate) fn name_under(prefix: &str, key: u64) -> Bytes {
     format!("{prefix}{key:08}").into()
 }
 
-/// A transaction that writes a key whether or not it exists, after checking this.
+/// A transaction that checks whether a key exists, and writes the key in either case.
 pub(crate) fn check_and_put(put: PutRequest) -> Op {
     let (result, target) = (CompareResult::Greater, CompareTarget::Version(0));
     let exists = Compare { result, target, key: put.key.clone(), range_end: Bytes::new() };

@@ -26,7 +26,7 @@ use crate::BenchTarget;
 /// What the paths of etcd's `KV` service begin with.
 const KV: &str = "/etcdserverpb.KV/";
 
-/// A running server. It stops when this is dropped.
+/// A running server that answers every call immediately. Dropping this value stops the server.
 #[derive(Debug)]
 pub struct Echo {
     address: String,

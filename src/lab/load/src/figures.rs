@@ -115,7 +115,7 @@ impl LatencyRecorder {
 pub struct Figures {
     /// The length of the measurement window.
     pub seconds: f64,
-    /// How many commands were answered in it.
+    /// How many commands were answered in the measurement window.
     pub commands: u64,
     /// How many commands were answered per second.
     pub per_second: f64,
@@ -135,14 +135,15 @@ pub struct Figures {
     pub changes: Option<Arrivals>,
     /// The lists of [`Operation::Kubernetes`](crate::Operation::Kubernetes), each with all its pages.
     pub lists: Option<Arrivals>,
-    /// For [`Operation::Growth`](crate::Operation::Growth), if the nodes are processes on this machine.
+    /// The disk writes and the memory for each byte of values. Measured only for
+    /// [`Operation::Growth`](crate::Operation::Growth), if the nodes are processes on this machine.
     pub footprint: Option<Footprint>,
 }
 
 /// How quickly changes reach their watchers, or lists their callers.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Arrivals {
-    /// The number of changes per second, counted once for each watch.
+    /// The number of changes or lists per second. A change is counted once for each watch.
     pub per_second: f64,
     /// The time from sending a write until its change arrived.
     pub latency_ms: Latency,

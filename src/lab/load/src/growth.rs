@@ -13,13 +13,13 @@ use crate::{Caller, Meter};
 /// How often progress is checked.
 const POLL: Duration = Duration::from_millis(50);
 
-/// The history is compacted once it is this fraction of the store.
+/// The history is compacted once its size is that of the store divided by this number.
 const HISTORY_FRACTION: u64 = 16;
 
 /// The shortest time between two compactions.
 const COMPACTION_PAUSE: Duration = Duration::from_secs(1);
 
-/// More than a node with a small store writes between two snapshots, in bytes.
+/// An upper bound on what a node with a small store writes between two snapshots, in bytes.
 const SMALL_CYCLE_BYTES: u64 = 32 << 20;
 
 /// The number of keys that an earlier, smaller load has written.
@@ -37,7 +37,7 @@ pub(crate) async fn keep_compacting(caller: &Caller, shared: &LoadState) {
     }
 }
 
-/// Waits until a snapshot cycle of the full store begins. Another system, which has none, overwrites enough
+/// Waits until a snapshot cycle of the full store begins. Another system, which has no such cycle, overwrites enough
 /// keys for two compactions instead.
 pub(crate) async fn warm_up(meter: &Meter, shared: &LoadState) {
     if meter.snapshot().await.is_none() {
@@ -48,8 +48,8 @@ pub(crate) async fn warm_up(meter: &Meter, shared: &LoadState) {
     next_snapshot(meter, shared).await;
 }
 
-/// Waits until a node has finished its next snapshot. Another system, which does not report that, overwrites half of its
-/// keys instead.
+/// Waits until a node has finished its next snapshot. Another system, which does not report snapshots, overwrites half
+/// of its keys instead.
 pub(crate) async fn next_snapshot(meter: &Meter, shared: &LoadState) {
     let load = &shared.load;
     let Some(last) = meter.snapshot().await else { return calls(shared, load.keys / 2).await };
@@ -66,7 +66,7 @@ pub(crate) async fn next_snapshot(meter: &Meter, shared: &LoadState) {
     }
 }
 
-/// Waits until this many further calls have begun.
+/// Waits until `count` further calls have begun.
 async fn calls(shared: &LoadState, count: u64) {
     let end = shared.calls() + count;
     while shared.calls() < end {

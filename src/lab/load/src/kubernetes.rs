@@ -17,7 +17,7 @@ use crate::caller::{compare, name, names};
 use crate::measure::LoadState;
 use crate::{Caller, Load, MIN_WATCHED_BYTES};
 
-/// The number of kinds.
+/// The number of kinds of objects.
 const KINDS: u64 = 20;
 
 /// The number of objects in a page, as `kubectl` asks for.
@@ -29,7 +29,8 @@ const LIST_PAUSE: Duration = Duration::from_millis(250);
 /// The time between two compactions, unless the measurement is too short for it.
 const COMPACTION_INTERVAL: Duration = Duration::from_mins(3);
 
-/// A prime above the number of keys. Its multiples visit every key, and all kinds in between.
+/// The distance between two keys that are updated in a row. It is a prime above the number of keys, so the updates
+/// visit every key, and alternate between the kinds.
 const STRIDE: u128 = 2_147_483_647;
 
 /// The last revision of each object that the callers have seen, like the API server's cache.
@@ -41,7 +42,7 @@ impl Objects {
         Self((0..keys).map(|_| AtomicI64::new(0)).collect())
     }
 
-    /// Writes the object whose turn it is, unless it has changed. If it has, tries again with its new revision.
+    /// Updates the next object with a conditional write. If the object has changed, tries again with its new revision.
     pub(crate) async fn update(&self, caller: &Caller, number: u64, largest: Bytes) -> Result<(), Error> {
         let key = (u128::from(number) * STRIDE % self.0.len() as u128) as u64;
         let bytes = (largest.len() * (1 + key as usize % 8) / 8).max(MIN_WATCHED_BYTES.min(largest.len()));
@@ -61,7 +62,7 @@ impl Objects {
     }
 }
 
-/// The keys of the kind whose turn it is.
+/// The keys of one kind of object. Successive values of `number` select the kinds in turn.
 pub(crate) fn kind(number: u64, load: &Load) -> Range<u64> {
     let kinds = KINDS.min(load.keys);
     let start = |kind| load.keys * kind / kinds;
@@ -78,7 +79,7 @@ pub(crate) async fn keep_listing(caller: &Caller, shared: &LoadState) {
     }
 }
 
-/// Reads keys in pages, all at the revision of the first.
+/// Reads keys in pages, all at the revision of the first page.
 async fn list(caller: &Caller, keys: Range<u64>) -> Result<(), Error> {
     let KeyRange { key, range_end } = names(keys);
     let mut request = RangeRequest { key, range_end, limit: PAGE, ..RangeRequest::default() };
@@ -92,7 +93,7 @@ async fn list(caller: &Caller, keys: Range<u64>) -> Result<(), Error> {
     }
 }
 
-/// Again and again, compacts the history up to the revision of the time before.
+/// Compacts the history periodically, each time up to the revision that the store had one period earlier.
 pub(crate) async fn keep_compacting(caller: &Caller, shared: &LoadState) {
     let interval =
         Duration::from_secs_f64(shared.load.seconds / 2.0).clamp(Duration::from_secs(2), COMPACTION_INTERVAL);

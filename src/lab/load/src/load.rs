@@ -30,8 +30,8 @@ pub enum Operation {
     Mixed,
     /// Check whether a key exists, and write it, in one transaction.
     Txn,
-    /// Write all keys, then overwrite them and compact, so that the store keeps its size. The window covers whole cycles
-    /// from one snapshot to the next, and calls that fail before it count, too.
+    /// Write all keys, then overwrite them and compact, so that the store keeps its size. The window covers whole
+    /// cycles from one snapshot to the next, and calls that fail before the window count, too.
     Growth,
     /// What Kubernetes' API server does: conditional updates, watches of kinds, paged lists, and compactions.
     Kubernetes,
@@ -60,9 +60,9 @@ impl Operation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Api {
-    /// Each through the etcd API of one node, whose answers it trusts.
+    /// Each caller connects through the etcd API of one node, and trusts that node's answers.
     Etcd,
-    /// Through the protocol's own client.
+    /// Callers connect through the protocol's own client.
     Client,
 }
 
@@ -71,7 +71,7 @@ pub enum Api {
 pub struct Load {
     /// What the callers do.
     pub operation: Operation,
-    /// How they connect.
+    /// How the callers connect.
     pub api: Api,
     /// Use serializable reads, which may be stale, instead of linearizable ones.
     pub serializable: bool,
@@ -84,14 +84,14 @@ pub struct Load {
     pub connections: usize,
     /// The length of the measurement window, in seconds.
     pub seconds: f64,
-    /// The length of the warm-up before it, in seconds.
+    /// The length of the warm-up before the measurement window, in seconds.
     pub warm_up_seconds: f64,
-    /// The size of values, in bytes. For [`Operation::Kubernetes`], that of the largest.
+    /// The size of values, in bytes. For [`Operation::Kubernetes`], the size of the largest value.
     pub value_size: usize,
     /// The number of keys. Callers use them in turn.
     pub keys: u64,
-    /// How many watches there are in the meantime: of all keys, or each of one kind of Kubernetes. If there are any, values must have at least
-    /// [`MIN_WATCHED_BYTES`].
+    /// How many watches run during the load. Each watches all keys, or one kind of object in the Kubernetes load. With
+    /// watches, values must have at least [`MIN_WATCHED_BYTES`].
     pub watchers: usize,
     /// How many commands a call contains. More than one only for puts through [`Api::Client`].
     pub batch: usize,

@@ -25,12 +25,12 @@ use crate::{
 
 /// How long a caller pauses after a failed call, so that refused calls do not become a load of their own.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
-/// For how long the measurement window is extended by its length while no call has ended in it. A stall then counts as low
-/// throughput.
+/// The limit on extending the measurement window. While no call has ended in the window, the window is extended by its
+/// own length. A stall then counts as low throughput.
 const MAX_EXTENSION: Duration = Duration::from_secs(30);
 /// How many callers write the keys before a read benchmark: enough for large batches, but too few to overload a node.
 const FILLERS: usize = 64;
-/// How many times writing such a key is attempted.
+/// How many times a write is attempted while the keys are written before a measurement.
 const FILL_ATTEMPTS: usize = 20;
 
 /// What all callers of a load share.
@@ -41,7 +41,8 @@ pub(crate) struct LoadState {
     next: AtomicU64,
     /// Whether the measurement window is open.
     counting: AtomicBool,
-    /// Shared, because a histogram for each of thousands of callers would take a gigabyte.
+    /// The latencies and errors of all callers. The recorder is shared, because a histogram for each of thousands of
+    /// callers would take a gigabyte.
     tally: Mutex<LatencyRecorder>,
     /// The changes that have arrived at watches.
     arrivals: Mutex<LatencyRecorder>,
@@ -315,7 +316,7 @@ async fn keep_watching(mut watcher: BenchWatch, shared: Arc<LoadState>) {
     }
 }
 
-/// Waits for this time, or until the measurement is interrupted.
+/// Waits for `seconds`, or until the measurement is interrupted.
 async fn pause(seconds: f64, interrupted: &mut watch::Receiver<bool>) {
     unless(interrupted, sleep(Duration::from_secs_f64(seconds))).await;
 }
@@ -335,15 +336,16 @@ struct Schedule {
 }
 
 impl Schedule {
-    /// The calls of all callers are spread evenly.
+    /// The schedule of one caller, if the load has a rate. The calls of all callers are spread evenly.
     fn of(caller: usize, load: &Load) -> Option<Self> {
         let rate = load.rate?;
         let next = Instant::now() + Duration::from_secs_f64(caller as f64 / rate);
         Some(Self { next, interval: Duration::from_secs_f64(load.concurrency as f64 / rate) })
     }
 
-    /// Waits until the next call is due. Returns the time from which its latency counts: when it was due, or later if
-    /// the caller was ready then, because the system wakes it up to a millisecond late.
+    /// Waits until the next call is due. Returns the time from which its latency counts, which is normally the due
+    /// time. If the caller was ready in time, the latency counts from its wake-up, because the system wakes it up to a
+    /// millisecond late.
     async fn wait(&mut self) -> Instant {
         let due = self.next;
         self.next += self.interval;

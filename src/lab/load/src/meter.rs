@@ -29,7 +29,7 @@ pub(crate) type Reading = BTreeMap<String, (u64, Totals)>;
 pub struct Costs {
     /// Messages sent between nodes, and to clients that use the same links.
     pub messages: f64,
-    /// Bytes in these messages.
+    /// Bytes in the messages that the nodes sent.
     pub message_bytes: f64,
     /// Signatures made.
     pub signatures: f64,
@@ -41,14 +41,15 @@ pub struct Costs {
     pub wal_bytes: f64,
 }
 
-/// What a node needs for a byte of values.
+/// The disk writes and the memory that a node needs for each byte of values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Footprint {
     /// Bytes written to disk for each byte that is put, as the operating system counts them.
     pub disk: f64,
     /// Resident memory for each stored byte, once all keys were written.
     pub memory_filled: f64,
-    /// The same at the end of the measurement, with history and what a snapshot has held.
+    /// Resident memory for each stored byte at the end of the measurement, including the history and what a snapshot
+    /// has held.
     pub memory_loaded: f64,
 }
 

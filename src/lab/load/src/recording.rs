@@ -18,12 +18,14 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::caller::{OPTIONS, PREFIX};
 use crate::{Caller, Load, Operation};
 
-/// The memory for a history, roughly. Checking it takes about as much again.
+/// The approximate maximum memory of a recorded history, in bytes. Checking the history takes about as much again.
 pub const MAX_HISTORY_BYTES: usize = 512 << 20;
-/// What a call takes besides its values.
+/// The memory that a recorded call takes besides its values, in bytes.
 const CALL_BYTES: usize = 768;
-/// How long the watch may take to catch up after the load, and how often its last key is written in the meantime.
+/// How long the watch of the prefix may take to catch up after the load.
 const CATCH_UP: Duration = Duration::from_secs(30);
+
+/// How often the key that marks the end is written while the watch catches up.
 const END_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The history of a load.
@@ -48,7 +50,8 @@ pub(crate) struct Recording {
 struct Calls {
     recorder: Recorder,
     count: usize,
-    /// A client of a history makes one call at a time, so each call takes the number of an idle one.
+    /// The numbers of the idle clients. A client of a history makes one call at a time, so each call takes the number
+    /// of an idle client.
     idle: Vec<u64>,
     clients: u64,
 }
@@ -107,7 +110,7 @@ impl Recording {
         Some((client, calls.recorder.invoke(self.now(), call)))
     }
 
-    /// `revisions` are those that changed keys under the prefix.
+    /// Ends the recording. `revisions` are the revisions that changed keys under the prefix.
     pub(crate) fn finish(&self, revisions: &BTreeSet<i64>) -> Recorded {
         let Calls { recorder, count, .. } = std::mem::take(&mut *self.calls());
         let header = Header { about: format!("the keys under {}", self.prefix), ..Header::default() };

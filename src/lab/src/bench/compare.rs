@@ -27,7 +27,7 @@ pub enum System {
     Protocol(&'static Entry),
     /// A cluster of etcd, with the path of its program.
     Etcd(PathBuf),
-    /// A server that only answers, as a limit for all others.
+    /// A server that only answers, which gives an upper bound for all other systems.
     Echo,
 }
 
@@ -41,7 +41,7 @@ impl System {
         }
     }
 
-    /// Whether its program can be run.
+    /// Whether the system's program can be run.
     pub fn is_installed(&self) -> bool {
         let Self::Etcd(program) = self else { return true };
         Command::new(program).arg("--version").stdin(Stdio::null()).output().is_ok()
@@ -78,13 +78,13 @@ pub struct Plan {
 pub struct Measurement {
     /// The cluster's protocol, or the [name](System::name) of another system.
     pub protocol: String,
-    /// How many nodes it has.
+    /// How many nodes the cluster has.
     pub nodes: usize,
-    /// How many of them were down.
+    /// How many of the nodes were down.
     pub fault: Fault,
     /// How many callers there were.
     pub concurrency: usize,
-    /// How many keys they used.
+    /// How many keys the callers used.
     pub keys: u64,
     /// The round, starting at 1.
     pub round: u32,
@@ -129,9 +129,9 @@ fn faults_of<'a>(system: &System, faults: &'a [Fault]) -> impl Iterator<Item = F
     faults.iter().copied().filter(move |fault| can_fail || *fault == Fault::None)
 }
 
-/// Runs a plan round by round, and in each round one system after the other. Every second round has the opposite
-/// order, so that none is always first. Stops when `interrupted` turns true. Each measurement is passed to
-/// `on_update` as soon as it is finished.
+/// Runs a plan round by round, and in each round one system after the other. Every second round has the opposite order,
+/// so that no system is always first. Stops when `interrupted` turns true. Each measurement is passed to `on_update` as
+/// soon as it is finished.
 pub async fn compare(
     plan: &Plan,
     interrupted: watch::Receiver<bool>,
@@ -224,7 +224,7 @@ async fn measure_loads(
     Ok(())
 }
 
-/// Measures one protocol in one round. The cluster exists only for this.
+/// Measures one protocol in one round. The cluster exists only for this round.
 async fn measure_protocol(
     plan: &Plan,
     protocol: &'static Entry,

@@ -27,7 +27,7 @@ pub use summary::{ArrivalsSummary, Ratio, Summary, ratios, summarize};
 pub enum Fault {
     /// All nodes are running.
     None,
-    /// One, which is not the leader and was killed before.
+    /// One node, which is not the leader, was killed before the measurement.
     One,
 }
 

@@ -9,7 +9,7 @@ use super::{Fault, Load, Operation, Summary};
 /// The size of the figure, in pixels.
 const SIZE: (u32, u32) = (960, 400);
 const FONT: &str = "sans-serif";
-/// One for each protocol. They can also be distinguished by colour-blind readers and in print.
+/// One colour for each protocol. The colours can also be distinguished by colour-blind readers and in print.
 const COLOURS: [RGBColor; 4] =
     [RGBColor(0, 90, 160), RGBColor(200, 80, 0), RGBColor(0, 130, 90), RGBColor(130, 60, 130)];
 
@@ -23,7 +23,7 @@ type Values = fn(&Summary) -> (f64, f64, f64);
 #[derive(Clone, Copy)]
 enum Over {
     Callers,
-    /// With values of this size, in bytes.
+    /// The axis shows the size of the store. The field is the size of each value, in bytes.
     Stored(usize),
 }
 

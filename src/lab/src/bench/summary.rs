@@ -11,11 +11,11 @@ pub struct Summary {
     pub protocol: String,
     /// How many nodes the cluster has.
     pub nodes: usize,
-    /// How many of them were down.
+    /// How many of the nodes were down.
     pub fault: Fault,
     /// How many callers there were.
     pub concurrency: usize,
-    /// How many keys they used.
+    /// How many keys the callers used.
     pub keys: u64,
     /// The number of rounds.
     pub rounds: usize,
@@ -44,7 +44,7 @@ pub struct Summary {
 /// [`Arrivals`] in all rounds.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct ArrivalsSummary {
-    /// The number of changes per second, counted once for each watch.
+    /// The number of changes or lists per second. A change is counted once for each watch.
     pub per_second: Spread,
     /// The time from sending a write until its change arrived, summarized like the latency of commands.
     pub latency_ms: Latency,
@@ -56,13 +56,13 @@ pub struct ArrivalsSummary {
 pub struct Ratio {
     /// The protocol that is compared. Its figures are divided by those of `to`.
     pub protocol: String,
-    /// The protocol that it is compared to.
+    /// The protocol that serves as the baseline of the ratios.
     pub to: String,
     /// How many nodes were down.
     pub fault: Fault,
     /// How many callers there were.
     pub concurrency: usize,
-    /// How many keys they used.
+    /// How many keys the callers used.
     pub keys: u64,
     /// Commands per second. Above 1, `protocol` is faster.
     pub per_second: Spread,

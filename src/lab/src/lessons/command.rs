@@ -74,7 +74,7 @@ const OPTIONS: &[&str] = &[
     ENDPOINTS,
 ];
 
-/// Its value must be the address of a node.
+/// The option whose value must be the address of a node.
 const ENDPOINTS: &str = "--endpoints";
 
 /// The placeholder for the address at which the cluster's [liar](super::liar) answers.
@@ -91,19 +91,20 @@ pub(super) fn place_of(id: u64) -> String {
 pub struct Command {
     /// The command line, without the name of the program. `{node 3}` stands for the address of node 3.
     pub run: String,
-    /// Whether it must fail, because this is what the lesson shows.
+    /// Whether the command must fail, because this is what the lesson shows.
     #[serde(default)]
     pub(super) fails: bool,
-    /// Whether it may succeed or fail.
+    /// Whether the command may succeed or fail.
     #[serde(default)]
     pub(super) may_fail: bool,
-    /// A text that its output must contain.
+    /// A text that the command's output must contain.
     #[serde(default)]
     pub(super) prints: String,
-    /// What the lesson waits for afterwards. All of it must hold at the same time.
+    /// What the lesson waits for afterwards. All conditions must hold at the same time.
     #[serde(default)]
     pub(super) until: Vec<Condition>,
-    /// The choices that all this proves wrong, of the question of this step or of the previous one.
+    /// The choices that this command proves wrong. They belong to the question of the command's step, or of the
+    /// previous step.
     #[serde(default)]
     pub(super) refutes: Vec<String>,
 }

@@ -34,8 +34,8 @@ impl From<Condition> for String {
 }
 
 impl Condition {
-    /// Checks the condition against the output of `status`. It never holds for a field that does not exist, nor for
-    /// one that is null, unless that is compared with `null`.
+    /// Checks the condition against the output of `status`. The condition never holds for a missing field. It holds for
+    /// a null field only in a comparison with `null`.
     pub(super) fn check(&self, status: &Value) -> Result<(), String> {
         let value = |text| value(text, status).ok_or_else(|| format!("the status has no {text}"));
         let (left, right) = (value(&self.left)?, value(&self.right)?);

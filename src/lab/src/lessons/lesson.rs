@@ -39,9 +39,9 @@ built_in!(
 pub struct Lesson {
     /// The heading in lists and at the start of the lesson.
     pub title: String,
-    /// What it shows, in a sentence.
+    /// What the lesson shows, in a sentence.
     pub summary: String,
-    /// At least one, and at most one for each protocol.
+    /// The lesson's clusters: at least one, and at most one for each protocol.
     #[serde(rename = "cluster")]
     pub(super) clusters: Vec<ClusterSpec>,
     /// The steps in order; at least one.
@@ -70,9 +70,9 @@ pub(super) struct ClusterSpec {
 pub struct Step {
     /// What is about to happen, and why.
     pub say: String,
-    /// The protocol of the cluster that it acts on, if that is not the first one.
+    /// The protocol of the cluster that the step acts on, if that is not the lesson's first cluster.
     on: Option<String>,
-    /// What makes it happen.
+    /// The commands that the step runs.
     #[serde(default, deserialize_with = "command::list")]
     pub run: Vec<Command>,
     /// A question about what happened, or about what the next step will show.
@@ -90,9 +90,9 @@ pub struct Question {
     pub choices: Vec<String>,
     /// The text of the right choice.
     pub(super) answer: Option<String>,
-    /// Where to find the answer otherwise.
+    /// Where to find the answer if the question has no choices.
     pub(super) from: Option<AnswerSource>,
-    /// Why this is so. Shown after the answer.
+    /// Why the answer is right. Shown after the answer.
     pub because: String,
 }
 
@@ -102,7 +102,7 @@ pub struct Question {
 pub(super) struct AnswerSource {
     /// A command, which is run with `--output json`.
     pub(super) run: String,
-    /// The field of its output, as a JSON pointer, such as `/leader`.
+    /// The field of the command's output, as a JSON pointer, such as `/leader`.
     pub(super) field: String,
 }
 
@@ -122,7 +122,7 @@ impl Lesson {
         lesson.check().map(|()| lesson)
     }
 
-    /// The protocols of its clusters, in order.
+    /// The protocols of the lesson's clusters, in order.
     pub fn protocols(&self) -> Vec<&str> {
         self.clusters.iter().map(|cluster| cluster.protocol.as_str()).collect()
     }
@@ -132,12 +132,13 @@ impl Lesson {
         self.clusters.iter().position(|cluster| step.on.as_ref() == Some(&cluster.protocol)).unwrap_or(0)
     }
 
-    /// Its length for display, such as `5 steps`.
+    /// The lesson's length for display, such as `5 steps`.
     pub fn length(&self) -> String {
         counted(self.steps.len() as u64, "step", "steps")
     }
 
-    /// The choices that commands refute for the question of the step at this position: its own and those of the next.
+    /// The choices of the question at step `position` that are refuted by the commands of that step and of the next
+    /// step.
     pub(super) fn refuted(&self, position: usize) -> Vec<&String> {
         self.steps[position..].iter().take(2).flat_map(Step::refutes).collect()
     }

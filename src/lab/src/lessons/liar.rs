@@ -1,7 +1,7 @@
 //! [`Liar`]: makes a node of any protocol lie to a client.
 //!
 //! Only BFT protocols have attacks. So this lie is told from outside, by a proxy in front of the node that changes its
-//! answers. A client cannot tell the two from a node that lies.
+//! answers. A client cannot tell such a proxy from a node that lies.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,7 +11,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-/// Far more than the answers in a lesson. A word that is split between two reads is passed on unchanged.
+/// How many bytes the proxy reads at once: far more than the answers in a lesson. A word that is split between two
+/// reads is passed on unchanged.
 const READ_BYTES: usize = 64 << 10;
 
 /// A node that answers with one word in place of another.
@@ -24,7 +25,7 @@ pub(super) struct Liar {
 }
 
 impl Liar {
-    /// The words must be equally long, because messages state their length.
+    /// Checks that the two words are equally long, because messages state their length.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.says.is_empty() || self.says.len() != self.instead_of.len() {
             return Err("the two words of a liar must have the same length, greater than 0".to_owned());

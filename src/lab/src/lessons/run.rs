@@ -25,7 +25,7 @@ const MAX_CLUSTERS: usize = 20;
 const PATIENCE: Duration = Duration::from_secs(30);
 /// The exit code of a command that is used wrongly.
 const USAGE_EXIT_CODE: i32 = 2;
-/// How often it checks.
+/// How often a lesson checks a condition that it waits for.
 const POLL: Duration = Duration::from_millis(50);
 
 /// A lesson in progress. Dropping it ends its clusters in the background.
@@ -40,9 +40,9 @@ pub struct LessonRun {
 pub struct Ran {
     /// The command line, as one could type it.
     pub command: String,
-    /// What it printed: results, and then messages.
+    /// What the command printed: results, and then messages.
     pub output: String,
-    /// Whether it succeeded.
+    /// Whether the command succeeded.
     pub succeeded: bool,
 }
 
@@ -66,7 +66,7 @@ impl LessonRun {
         join_all(self.clusters.into_iter().map(|cluster| cluster.tether.cut())).await.into_iter().collect()
     }
 
-    /// What is being carried out.
+    /// The lesson that is being carried out.
     pub fn lesson(&self) -> &Lesson {
         &self.lesson
     }
@@ -76,7 +76,8 @@ impl LessonRun {
         self.clusters.iter().map(|cluster| &cluster.dir)
     }
 
-    /// Runs the commands of a step. Stops at one that does not do what the lesson says; the error names it.
+    /// Runs the commands of a step. Stops at a command that does not do what the lesson says; the error names that
+    /// command.
     pub async fn run(&self, step: &Step, on_command: impl FnMut(&Ran)) -> Result<()> {
         self.clusters[self.lesson.cluster_of(step)].run_all(&step.run, on_command).await
     }

@@ -86,7 +86,7 @@ pub static SCENARIOS: LazyLock<Vec<Scenario>> = LazyLock::new(|| {
     scenarios
 });
 
-/// The scenario for an attack. It waits for evidence only if that is due.
+/// The scenario for an attack. It waits for evidence only if the attack is expected to leave some.
 fn for_attack(attack: &AttackKind) -> String {
     let result = match attack.proof {
         Proof::Due => "tolerated and convicted",

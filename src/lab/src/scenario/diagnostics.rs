@@ -12,7 +12,7 @@ use serde::Serialize;
 
 /// How many lines of each log are shown.
 const TAIL_LINES: usize = 12;
-/// How many bytes at the end of a log are searched for them.
+/// How many bytes at the end of a log are searched for its last lines.
 const TAIL_BYTES: u64 = 16 * 1024;
 
 /// What was found before the cluster was shut down.

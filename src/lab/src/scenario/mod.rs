@@ -10,10 +10,10 @@
 //! # Invariants
 //!
 //! 1. The built-in scenarios wait for conditions, not for fixed times, wherever their result depends on it.
-//! 2. Nothing that a correct cluster may do fails them, such as an additional election or a refused write during a
-//!    fault.
+//! 2. Nothing that a correct cluster may do fails the built-in scenarios, such as an additional election or a refused
+//!    write during a fault.
 //! 3. No observed status of our own protocols ever shows two leaders in one epoch.
-//! 4. Nor does it show evidence against an honest node, or one whose attack leaves no proof.
+//! 4. No such status shows evidence against an honest node, or against a node whose attack leaves no proof.
 //! 5. A finished scenario leaves no process, socket or fault behind, and keeps its directory only if it did not pass or
 //!    if that was requested. On a cluster that it has not started, it touches only keys under a random prefix.
 //! 6. A violated history is reported as a violation, whatever else went wrong. The exception is a scenario in which
@@ -39,7 +39,7 @@ use load::Clients;
 pub use report::{Report, TestResult};
 pub use run::{RunError, TestSetup, run};
 
-/// How often a condition is polled: often enough to see most leaders, but no load of its own.
+/// How often a condition is polled: often enough to see most leaders, but too rarely to be a load.
 const POLL: Duration = Duration::from_millis(50);
 
 /// The result of a step.
@@ -57,7 +57,7 @@ pub enum Subject {
 }
 
 impl Subject {
-    /// Its name in reports.
+    /// The subject's name in reports.
     pub fn name(&self) -> &str {
         match self {
             Self::Protocol(entry) => entry.name,
@@ -66,7 +66,7 @@ impl Subject {
         }
     }
 
-    /// How many nodes it has in a scenario.
+    /// How many nodes the subject has in a scenario.
     pub fn nodes(&self, scenario: &Scenario) -> u64 {
         match self {
             Self::Running(cluster) => cluster.endpoints.len() as u64,
@@ -74,7 +74,7 @@ impl Subject {
         }
     }
 
-    /// Finds the first mistake in a scenario, or the first thing in it that cannot be done here.
+    /// Finds the first mistake in a scenario, or the first thing in it that cannot be done to this subject.
     pub fn check(&self, scenario: &Scenario) -> Result<(), Mistake> {
         let (mut scenario, engine) = (scenario.clone(), self.engine());
         scenario.cluster.set_nodes(self.nodes(&scenario));

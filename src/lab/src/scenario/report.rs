@@ -43,11 +43,11 @@ pub struct Report {
     pub scenario: String,
     /// What the scenario shows, in a sentence.
     pub shows: String,
-    /// The protocol or system that it ran on.
+    /// The protocol or system that the scenario ran on.
     pub protocol: String,
     /// The seed of the load and of the random faults.
     pub seed: u64,
-    /// How long it took, including the cluster's start and shutdown.
+    /// How long the scenario took, including the cluster's start and shutdown.
     pub took: Duration,
     /// Why a violated history does not count as a failure: there were more adversaries than the protocol tolerates, or
     /// the scenario says so.

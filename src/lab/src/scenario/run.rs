@@ -37,7 +37,8 @@ pub struct TestSetup {
     pub keep: bool,
     /// A directory for the histories of all scenarios, including those that passed.
     pub histories: Option<PathBuf>,
-    /// A directory for the HTML reports. Without it, there is one only in a directory that is kept.
+    /// A directory for the HTML reports. If it is `None`, a report is written only to a cluster's directory that is
+    /// kept.
     pub reports: Option<PathBuf>,
     /// Determines the random faults, and which requests the clients send.
     pub seed: u64,
@@ -45,7 +46,7 @@ pub struct TestSetup {
     pub log: Option<String>,
 }
 
-/// Why there is no report.
+/// Why a scenario has produced no report.
 #[derive(Debug)]
 pub enum RunError {
     /// The run was interrupted. Nothing is left behind.
@@ -69,7 +70,7 @@ pub(super) struct Run<'a> {
     on_progress: &'a dyn Fn(&str),
 }
 
-/// What is known once the cluster is gone.
+/// What is known about a scenario's run once its cluster is gone.
 pub(super) struct Ended {
     pub(super) failure: Option<Failure>,
     pub(super) history: Recorded,
@@ -80,7 +81,7 @@ pub(super) struct Ended {
 /// What the clients saw.
 pub(super) struct Recorded {
     pub(super) history: History,
-    /// Why it cannot be judged.
+    /// Why the history cannot be judged.
     pub(super) flaw: Option<String>,
 }
 
@@ -95,7 +96,7 @@ impl Recorded {
     }
 }
 
-/// Keeps a cluster's directory, which is otherwise removed when this is dropped, and returns its path.
+/// A function that keeps a cluster's directory, and returns its path. Dropping the function removes the directory.
 pub(super) type Keep = Box<dyn FnOnce() -> PathBuf>;
 
 /// Runs a scenario that has passed [`Subject::check`]. `on_progress` is called with a description of each step.

@@ -35,10 +35,10 @@ enum DirectAction {
     Heal,
 }
 
-/// What was done.
+/// The response to a request of the web UI that has succeeded.
 #[derive(Serialize)]
 pub(super) struct Done {
-    /// The commands that do the same.
+    /// The commands that have the same effect as the request.
     commands: Vec<String>,
     /// The result, in words.
     text: Option<String>,
@@ -116,8 +116,8 @@ fn done(cluster: &AnyCluster, (command, words): (&str, Vec<String>), began: Inst
     Done { commands: vec![command], text: Some(format!("{text} ({took:.1} ms)")) }
 }
 
-/// A client that asks only this node, so that one can see what it does. It opens no session, which would be a write of
-/// its own.
+/// A client that asks only this node, so that the user can see what the node does. The client opens no session, which
+/// would be a write of its own.
 pub(super) async fn client(cluster: &mut AnyCluster, node: u64) -> Result<consensusctl_client::Client> {
     let status = cluster.status(false).await?;
     let node = status.node(node).ok_or_else(|| Error::usage("there is no such node"))?;

@@ -33,7 +33,7 @@ pub(super) async fn index() -> Response {
     file(Path("index.html".to_owned())).await
 }
 
-/// Serves one of its files.
+/// Serves one of the web UI's files.
 pub(super) async fn file(Path(name): Path<String>) -> Response {
     let Some((_, text)) = MODULES.iter().chain(FILES).find(|(known, _)| *known == name) else {
         return (StatusCode::NOT_FOUND, "the web UI has no such file\n").into_response();

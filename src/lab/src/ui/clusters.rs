@@ -3,7 +3,8 @@
 use axum::extract::FromRef;
 use consensusctl_cluster::{AnyCluster, Cluster, Result, StateDir};
 
-/// All clusters in a state directory, and perhaps one without a supervisor, which hides a local one of its name.
+/// All clusters in a state directory, and perhaps one cluster without a supervisor. That cluster hides a local cluster
+/// of the same name.
 #[derive(Clone, Debug)]
 pub(super) struct Clusters {
     pub(super) state: StateDir,

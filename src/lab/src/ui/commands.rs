@@ -9,10 +9,10 @@ use consensusctl_core::text::shell_word;
 use serde::Deserialize;
 use tokio::process::Command;
 
-/// How long the web UI waits for a membership change. Without a quorum, it would never end.
+/// How long the web UI waits for a membership change. Without a quorum, the change would never end.
 const CHANGE_TIMEOUT: &str = "5m";
 
-/// A command that the web UI can run. It supplies only numbers, and so cannot choose options or files.
+/// A command that the web UI can run. The web UI supplies only numbers, and so cannot choose options or files.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case")]
 pub(super) enum UiCommand {

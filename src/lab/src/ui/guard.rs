@@ -11,8 +11,8 @@ use axum::response::{IntoResponse, Response};
 
 use super::peer::PeerUser;
 
-/// The browser loads nothing from elsewhere, runs no code that is not in the web UI's own files, and does not let
-/// other pages embed it.
+/// The content security policy. The browser loads nothing from elsewhere, runs no code that is not in the web UI's own
+/// files, and does not let other pages embed the web UI.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 

@@ -11,9 +11,10 @@ use tokio::time::timeout;
 
 use super::actions::{client, failed};
 
-/// The page shows only the beginnings of values, and asks again each second while the store changes.
+/// How many bytes of values are read for one listing. The page shows only the beginnings of values, and asks again each
+/// second while the store changes.
 const MAX_BYTES: usize = 1 << 20;
-/// A node that takes longer for one of its own values has probably been paused.
+/// How long the key browser waits for a node's own values. A node that takes longer has probably been paused.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// Answers a [`KeyQuery`]. The reads of keys are serializable: they need no quorum, and show what this node has.
@@ -55,7 +56,8 @@ struct Values<'a> {
 }
 
 impl Values<'_> {
-    /// `None` also if the key did not exist then, or that revision is compacted. A read that takes long is the last one.
+    /// Reads a key at a revision. `None` if no more values may be read, the key did not exist then, or the revision is
+    /// compacted. After a slow read, no more values are read.
     async fn get(&mut self, key: &Bytes, revision: i64) -> Option<KeyValue> {
         if self.bytes >= MAX_BYTES {
             return None;
@@ -75,7 +77,7 @@ fn version(kv: &KeyValue) -> KeyVersion {
     KeyVersion::new(&kv.key, &kv.value, (kv.mod_revision, kv.version), kv.lease)
 }
 
-/// The leases of these keys. Reading a lease needs a quorum, so the first one that fails ends the list.
+/// The leases of these keys. Reading a lease needs a quorum, so the first read that fails ends the list.
 async fn leases(client: &Client, kvs: &[KeyValue]) -> Vec<(String, i64, usize)> {
     let ids: std::collections::BTreeSet<_> = kvs.iter().map(|kv| kv.lease).filter(|id| *id != 0).collect();
     let mut leases = Vec::new();

@@ -122,7 +122,7 @@ pub(super) async fn run(Extension(runs): Extension<Runs>, Path((id, step)): Path
     respond(ran.await)
 }
 
-/// Judges an answer. One that is not understood reveals nothing, because the reader is asked again.
+/// Judges an answer. An answer that is not understood reveals nothing, because the reader is asked again.
 pub(super) async fn answer(
     Extension(runs): Extension<Runs>,
     Path((id, step)): Path<(u64, usize)>,

@@ -16,26 +16,33 @@ use super::scene::scene;
 /// How often the web UI gets new events.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-/// The status is fetched again after this many intervals; logs and timers after each.
+/// The number of intervals between two fetches of the status. Logs and timers are fetched in every interval.
 const STATUS_EVERY: u64 = 2;
 
-/// How many events of a node are fetched at once: all that fit into a response, because a view change begins a burst, or only
-/// the newest while the cluster is busy.
+/// How many events of a node are fetched at once unless the cluster is busy: all that fit into a response, because a
+/// view change begins a burst.
 const ALL_EVENTS: u32 = 4096;
+
+/// How many of a node's newest events are fetched at once while the cluster is busy.
 const NEWEST_EVENTS: u32 = 300;
 
-/// The web UI keeps no more events than this, so it gets a [`sample`] of the rest of a larger burst.
+/// The largest burst of events that the web UI gets in full. The web UI keeps no more events, so it gets a [`sample`]
+/// of the rest of a larger burst.
 const TOO_MANY: usize = 2000;
 
-/// If there were more events per second than this in so many intervals in a row, the web UI gets only a [`sample`]. Short
-/// bursts stay as they are. Events that a node has skipped count; heartbeats and lost messages, which a partition
-/// causes without end, do not.
+/// The number of events per second above which an interval counts as busy. After several busy intervals in a row, the
+/// web UI gets only a [`sample`]. Short bursts stay as they are. Events that a node has skipped count; heartbeats and
+/// lost messages, which a partition causes without end, do not.
 const BUSY_RATE: f64 = 400.0;
+
+/// The number of busy intervals in a row after which the web UI gets only a sample.
 const BUSY_INTERVALS: u32 = 5;
 
-/// A busy cluster's sample has this many messages, once in this many intervals. A browser's memory grows with the rate at
-/// which it gets events.
+/// The number of messages in a sample of a busy cluster. A browser's memory grows with the rate at which it gets
+/// events.
 const SAMPLE_MESSAGES: usize = 40;
+
+/// The number of intervals between two samples of a busy cluster's messages.
 const SAMPLE_EVERY: u64 = 25;
 
 /// The most events in one message. A browser needs several times the size of a message to read it.
@@ -58,7 +65,7 @@ pub(super) struct Live {
     collected: Instant,
     /// In how many intervals in a row there were many events.
     busy: u32,
-    /// How many events these intervals had together.
+    /// How many events the current series of busy intervals has had.
     burst: usize,
 }
 
@@ -67,7 +74,7 @@ struct Followed {
     events: EventCollector,
     /// The last status, and the nodes at that time.
     known: Option<(ClusterStatus, Roster)>,
-    /// Whether its past events have yet to be collected.
+    /// Whether the cluster's past events have yet to be collected.
     is_new: bool,
 }
 

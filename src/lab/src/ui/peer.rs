@@ -20,7 +20,7 @@ const ATTEMPTS: usize = 3;
 /// The other end of a connection to the web UI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PeerUser {
-    /// Whether it is known to belong to this user or to root.
+    /// Whether the other end of the connection is known to belong to this user or to root.
     pub(super) is_this_user: bool,
 }
 
@@ -66,7 +66,7 @@ fn owner_in_table(
     socket.map(|socket| Uid::from_raw(socket.uid))
 }
 
-/// For systems without `/proc`, such as macOS.
+/// Asks `lsof` which user owns the socket `client`. For systems without `/proc`, such as macOS.
 fn ask_lsof(client: SocketAddrV4, server: SocketAddrV4) -> Option<Uid> {
     let list = |program| {
         let selection = format!("-iTCP:{}", client.port());

@@ -14,17 +14,18 @@ use super::scene::protocol_info;
 pub struct Caption {
     /// The heading, and the title of the HTML document.
     pub title: String,
-    /// Paragraphs below it, such as the violated invariant.
+    /// Paragraphs below the heading, such as the violated invariant.
     pub notes: Vec<String>,
     /// The time to focus on, in the events' own time.
     pub moment: Option<u64>,
     /// The cluster at the end of the run, if that is known.
     pub scene: Option<Scene>,
-    /// The evidence that its nodes held then.
+    /// The evidence that the cluster's nodes held at the end of the run.
     pub evidence: Vec<Charge>,
 }
 
-/// Draws the events as a page with the views of the live one. `kinds` are those of the run's protocol.
+/// Draws the events as a page with the views of the live web UI. `kinds` are the types of messages of the run's
+/// protocol.
 pub fn html(caption: &Caption, events: &[Event], kinds: &'static [MessageKind]) -> String {
     let Caption { title, notes, moment, scene, evidence } = caption;
     let protocol = protocols().find(|entry| entry.message_kinds == kinds);
@@ -46,7 +47,7 @@ pub fn html(caption: &Caption, events: &[Event], kinds: &'static [MessageKind]) 
     page.replace(r#"<script type="module" src="live.js"></script>"#, &scripts)
 }
 
-/// A module's code without imports and exports, so that all modules fit into one.
+/// A module's code without imports and exports, so that all modules fit into one script.
 fn inline(module: &str) -> String {
     let lines = module.lines().filter(|line| !line.starts_with("import "));
     lines.flat_map(|line| [line.strip_prefix("export ").unwrap_or(line), "\n"]).collect()

@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use consensusctl_core::{Heartbeat, MessageKind, MessagePhase};
 use consensusctl_telemetry::{Event, EventKind, MessageId};
 
-/// Enough for an election among nine nodes. A liar may send any number of such messages.
+/// The maximum number of election events in a sample: enough for an election among nine nodes. A liar may send any
+/// number of such messages.
 const MAX_ELECTION_EVENTS: usize = 200;
 
-/// Only so many of the newest heartbeats are kept. Raft's reads cause any number of them.
+/// The maximum number of heartbeats that are kept. Raft's reads cause any number of heartbeats.
 const MAX_HEARTBEATS: usize = 200;
 
-/// Drops the events from before all nodes' reports begin, if some have reached the `limit`. Half of an election would
-/// tell a wrong story.
+/// If the report of some node was cut off at `limit`, drops the early events that not all reports cover. Half of an
+/// election would tell a wrong story.
 pub(super) fn drop_incomplete(events: &mut Vec<Event>, limit: usize) {
     let mut reports = BTreeMap::new();
     for event in &*events {
@@ -73,7 +74,7 @@ pub(super) fn sample<'a>(events: &'a [Event], kinds: &[MessageKind], kept: usize
     sample
 }
 
-/// The sender, receiver and id of the message of which this is an end.
+/// The sender, receiver and id of the message whose sending or arrival `event` records.
 fn message_of(event: &Event) -> Option<(&str, &str, MessageId)> {
     let (place, peer, id) = (event.place.as_str(), event.peer.as_deref()?, event.id?);
     match event.kind {

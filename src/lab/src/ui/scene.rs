@@ -20,7 +20,8 @@ pub(super) fn protocol_info(entry: &Entry) -> ProtocolInfo {
     )
 }
 
-/// `clock_leads_us` is how far the clock of each place is at least ahead of the slowest one.
+/// Builds the scene of a real cluster. `clock_leads_us` is how far the clock of each place is at least ahead of the
+/// slowest clock.
 pub(super) fn scene(
     status: &ClusterStatus,
     roster: &Roster,

@@ -24,13 +24,14 @@ use super::peer::PeerUser;
 use super::respond::respond;
 use super::{actions, assets, guard, keys, lessons, scene};
 
-/// Serves the web UI until the runtime ends, on behalf of this cluster but for all in its state directory. Port 0 picks
-/// a free one. Returns the address to open, which contains the token.
+/// Serves the web UI until the runtime ends, on behalf of this cluster but for all clusters in its state directory.
+/// Port 0 picks a free port. Returns the address to open, which contains the token.
 pub async fn serve(dir: ClusterDir, port: u16) -> Result<String> {
     serve_all(Clusters { state: dir.state_dir(), other: None }, dir.lesson().exists(), port).await
 }
 
-/// The same for a cluster without a supervisor, beside those in a state directory.
+/// Serves the web UI for a cluster without a supervisor, and for the clusters in a state directory. Returns the address
+/// to open.
 pub async fn serve_unsupervised(cluster: AnyCluster, state: StateDir, port: u16) -> Result<String> {
     serve_all(Clusters { state, other: Some(cluster) }, false, port).await
 }

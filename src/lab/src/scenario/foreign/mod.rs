@@ -69,7 +69,7 @@ trait Control {
 
 struct Foreign<C> {
     control: C,
-    /// By id, which is the position counted from 1.
+    /// The nodes by id. A node's id is its position, counted from 1.
     nodes: BTreeMap<u64, Node>,
     links: Links,
 }
@@ -78,9 +78,9 @@ struct Node {
     address: String,
     client: NodeClient,
     process: Process,
-    /// It stays paused if a kill fails.
+    /// Whether the node may be paused. A paused node stays paused if a kill fails.
     may_be_paused: bool,
-    /// The id that it has in its own cluster, once it has told.
+    /// The node's member id in its own cluster, once the node has reported that id.
     member: Option<u64>,
 }
 

@@ -23,17 +23,19 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Links;
 
-/// The most bytes that are read at once, and how many such chunks may be under way in one direction of a connection.
+/// The maximum number of bytes that the relay reads at once.
 const CHUNK_BYTES: usize = 16 << 10;
+
+/// How many chunks may be under way in one direction of a connection.
 const CHUNKS: usize = 1024;
-/// Longer delays are cut to this, so that no time overflows.
+/// The maximum delay of a link. Longer delays are shortened, so that no time overflows.
 const MAX_DELAY: Duration = Duration::from_hours(24);
 /// How long the nodes may take to connect to each other.
 const FIRST_CONNECTION: Duration = Duration::from_secs(10);
 /// How many new connections may wait until their origins are known.
 const MAX_QUESTIONS: usize = 1024;
 
-/// The local and the remote port of a socket, and who wants to know the node that has it.
+/// A question about which node owns a socket: the socket's local and remote port, and the channel for the answer.
 type Question = ((u16, u16), oneshot::Sender<u64>);
 
 /// The relays of all nodes. Dropping this closes their connections.
@@ -101,7 +103,8 @@ impl Relay {
         });
     }
 
-    /// Fails if the nodes connect to each other directly, so that the faults would have no effect.
+    /// Replaces the faults of all links. Fails if the nodes connect to each other directly, so that the faults would
+    /// have no effect.
     pub(super) async fn set(&self, links: Links) -> Result<(), Error> {
         let (mut is_used, has_links) = (self.is_used.subscribe(), self.groups.borrow().len() > 1);
         if has_links && timeout(FIRST_CONNECTION, is_used.wait_for(|is_used| *is_used)).await.is_err() {

@@ -31,7 +31,7 @@ use crate::scenario::{Diagnostics, POLL, RunError, STEP_TIMEOUT};
 pub struct RunningCluster {
     /// The nodes, as `host:port`. The first is node 1.
     pub endpoints: Vec<String>,
-    /// How to connect to them.
+    /// How to connect to the nodes.
     pub access: Access,
     /// The commands that cause and end faults.
     pub hooks: Hooks,
@@ -50,7 +50,7 @@ pub struct Hooks {
 }
 
 impl Hooks {
-    /// Reads a file.
+    /// Parses the text of a file with hooks.
     pub fn parse(text: &str) -> Result<Self, Mistake> {
         let hooks: Self = toml::from_str(text).map_err(|error| Mistake::of_toml(text, &error))?;
         let (node, link) =
@@ -239,7 +239,7 @@ pub(crate) async fn run_on(running: &RunningCluster, run: &Run<'_>) -> Result<(E
     Ok((Ended { failure, history, diagnostics, outside_the_fault_model: None }, Box::new(|| temp.keep())))
 }
 
-/// Deletes keys, once the cluster is back, and again until no write that was under way has brought one back.
+/// Deletes a range of keys once the cluster is back. Repeats the deletion until no late write has brought a key back.
 async fn delete(
     client: &Client,
     KeyRange { key, range_end }: KeyRange,

@@ -11,7 +11,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 use toml::Spanned;
 
-/// Refuses a command in `file` that has another placeholder than these. `${NAME}` is left to the shell.
+/// Refuses a command in `file` that has a placeholder which is not in `known`. `${NAME}` is left to the shell.
 pub(super) fn check(file: &str, command: &Spanned<String>, known: &[&str]) -> Result<(), Mistake> {
     let text = command.get_ref();
     let starts = text.match_indices('{').filter(|(at, _)| !text[..*at].ends_with('$'));

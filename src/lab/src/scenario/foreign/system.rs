@@ -23,9 +23,9 @@ use super::{Control, Foreign, Links, NodeFault, shell};
 use crate::scenario::run::{Ended, Keep, Recorded, Run};
 use crate::scenario::{Diagnostics, POLL, RunError, STEP_TIMEOUT, StepResult};
 
-/// Runs the command in `$1`, beside a process that kills their whole group once its standard input is closed. So no
-/// node outlives this program, however that ends. If the group is paused then, the kernel sends it SIGHUP and SIGCONT.
-/// After SIGTERM, the shell waits until the command has ended.
+/// A shell script that runs the command in `$1`, beside a process that kills their whole group once its standard input
+/// is closed. So no node outlives this program, however the program ends. If the group is paused then, the kernel sends
+/// it SIGHUP and SIGCONT. After SIGTERM, the shell waits until the command has ended.
 const WRAPPER: &str = r#"exec 3<&0 </dev/null; (trap "" HUP TERM; read -r _ <&3; kill -KILL 0) & exec sh -c "trap 'exit 143' TERM; $1" 3<&-"#;
 
 /// The placeholders for a node.
@@ -35,10 +35,10 @@ const OF_NODE: [&str; 6] = ["node", "dir", "client", "peer", "relay", "members"]
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct System {
-    /// Its name in reports.
+    /// The system's name in reports.
     #[serde(skip)]
     pub(crate) name: String,
-    /// Its name on the command line.
+    /// The system's name on the command line.
     #[serde(skip)]
     pub(crate) source: String,
     start: Spanned<String>,
@@ -52,7 +52,7 @@ impl System {
         (name == "etcd").then_some(include_str!("../../../systems/etcd.toml"))
     }
 
-    /// Reads a file. `source` is its path, or the name of a built-in system.
+    /// Parses the file that describes a system. `source` is its path, or the name of a built-in system.
     pub fn parse(source: &str, text: &str) -> Result<Self, Mistake> {
         let system: Self = toml::from_str(text).map_err(|error| Mistake::of_toml(text, &error))?;
         system
@@ -96,7 +96,7 @@ struct Processes {
     dir: PathBuf,
     /// The command that starts each node.
     commands: BTreeMap<u64, String>,
-    /// Closing the pipe kills the group.
+    /// The process, the process group and the input pipe of each running node. Closing the pipe kills the group.
     running: BTreeMap<u64, (Child, Pid, Option<ChildStdin>)>,
     relay: Relay,
 }
@@ -209,7 +209,8 @@ pub(crate) async fn run_system(system: &System, run: &Run<'_>) -> Result<(Ended,
     }
 }
 
-/// `ready` has the command that tells whether each node is ready, if the system has one.
+/// Starts the nodes, and runs the scenario on them. `ready` has the command that tells whether each node is ready, if
+/// the system has one.
 async fn drive(
     cluster: &mut Foreign<Processes>,
     ready: &BTreeMap<u64, String>,

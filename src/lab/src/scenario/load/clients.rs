@@ -25,8 +25,10 @@ pub(super) const TALLY: &str = "tally";
 pub(super) const LEDGER_PREFIX: &str = "ledger/";
 /// The minimum length of values. A few hundred writes then fill a log that a scenario keeps short.
 const VALUE_BYTES: usize = 96;
-/// The longest pause between two compactions, and the most revisions that one of them keeps.
+/// The longest pause between two compactions.
 const COMPACTION_PAUSE: Duration = Duration::from_millis(400);
+
+/// The maximum number of revisions that a compaction keeps.
 const KEPT_REVISIONS: i64 = 20;
 
 /// A client of the load.
@@ -189,7 +191,7 @@ impl LoadClient for LinearizableReader {
 
 /// Reads the writers' keys from single nodes, with serializable reads.
 pub(super) struct SerializableReader {
-    /// One for each node. They share an id, since only one call is made at a time.
+    /// One client for each node. The clients share an id, since only one call is made at a time.
     pub(super) callers: Vec<RecordingClient>,
 }
 

@@ -47,9 +47,9 @@ pub(crate) struct Observations {
 /// Increments of a number.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Increments {
-    /// How many were acknowledged.
+    /// How many increments were acknowledged.
     pub(crate) increments: i64,
-    /// How many have an unknown outcome.
+    /// How many increments have an unknown outcome.
     pub(crate) unknown: i64,
 }
 
@@ -84,7 +84,7 @@ impl Journal {
         KeyRange::prefix(self.key(folder))
     }
 
-    /// A read of these keys.
+    /// A read of the keys of all names that begin with `folder`.
     pub(crate) fn range(&self, folder: &str) -> RangeRequest {
         let KeyRange { key, range_end } = self.keys(folder);
         RangeRequest { key, range_end, ..RangeRequest::default() }

@@ -135,8 +135,8 @@ async fn until_lost(caller: &RecordingClient, lease: i64) {
     }
 }
 
-/// Keeps a lease alive for a while, and then waits until it ends. A key that is attached to it must exist until the
-/// time to live has passed since the last keep-alive was sent, and must be deleted some time after that.
+/// Keeps a lease alive for a while, and then waits until it ends. A key that is attached to the lease must exist until
+/// the time to live has passed since the last keep-alive was sent, and must be deleted some time after that.
 pub(super) struct LeaseHolder {
     pub(super) caller: RecordingClient,
 }

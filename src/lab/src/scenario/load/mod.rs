@@ -56,18 +56,20 @@ use watcher::Watcher;
 use super::run::Run;
 use super::{STEP_TIMEOUT, StepResult};
 
-/// Long enough to outlast a fault and the election after it, so that few outcomes stay unknown.
-/// Calls are made in a session, so that writes can be repeated safely.
+/// The options of patient clients. The timeout is long enough to outlast a fault and the election after it, so that few
+/// outcomes stay unknown. Calls are made in a session, so that writes can be repeated safely.
 pub(crate) const PATIENT: Options = Options {
     timeout: Duration::from_secs(20),
     attempt_timeout: Duration::from_millis(500),
     ..Options::DEFAULT
 };
-/// Without a session, a client can turn to another node only by giving up its write.
+/// The options of clients that use only etcd's standard API. Without a session, a client can turn to another node only
+/// by giving up its write.
 const STANDARD: Options = Options { timeout: Duration::from_secs(2), sessions: false, ..PATIENT };
-/// A client of a single node has no other node to turn to, and should not wait long for a dead one.
+/// The options of a client of a single node. Such a client has no other node to turn to, and should not wait long for a
+/// dead one.
 const BRIEF: Options = Options { timeout: Duration::from_millis(500), ..STANDARD };
-/// For calls to a node without a quorum: the timeout is long enough for several elections.
+/// The options for calls to a node without a quorum: the timeout is long enough for several elections.
 const NO_QUORUM: Options = Options { timeout: Duration::from_secs(3), ..STANDARD };
 /// How many reads are pending when a paused node resumes.
 const PENDING_READS: usize = 4;
@@ -80,7 +82,7 @@ pub(crate) struct Clients {
     pub(crate) connector: Connector,
     /// The addresses of the nodes.
     pub(crate) nodes: BTreeMap<u64, String>,
-    /// The nodes that no client trusts by themselves.
+    /// The nodes on whose word alone no client relies, because they are adversaries.
     untrusted: BTreeSet<u64>,
     /// Whether only etcd's standard API may be used.
     is_standard: bool,
@@ -101,7 +103,7 @@ fn cannot_connect(error: Error) -> Failure {
 }
 
 impl Clients {
-    /// No clients yet. The run's seed determines their requests, not their timing.
+    /// Creates an empty set of clients. The run's seed determines the clients' requests, not their timing.
     pub(super) fn new(
         run: &Run<'_>,
         journal: Arc<Journal>,
@@ -129,7 +131,7 @@ impl Clients {
         }
     }
 
-    /// Starts more clients. Where a kind has several sorts of them, these take turns.
+    /// Starts `count` more clients of one kind. If the kind has several sorts of clients, the sorts take turns.
     pub(crate) async fn start(&mut self, kind: ClientKind, count: u64) -> StepResult {
         for _ in 0..count {
             let number = *self.started.entry(kind).and_modify(|number| *number += 1).or_default();
@@ -182,7 +184,7 @@ impl Clients {
         Ok(())
     }
 
-    /// A client with a short timeout for each trusted node, after the node's id.
+    /// A client with a short timeout for each trusted node, paired with the node's id.
     fn node_clients(&self) -> Result<Vec<(u64, NodeClient)>, Failure> {
         let tls = self.connector.access().store.as_ref();
         let connect = |(id, address)| Ok((id, NodeClient::new(address, tls, BRIEF.timeout)?));
@@ -203,7 +205,7 @@ impl Clients {
         self.tasks.spawn(run_client(client, rng, interval, self.stop.subscribe()));
     }
 
-    /// A number by which the history can know a client.
+    /// A new id for a client in the history.
     pub(crate) const fn new_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
@@ -274,8 +276,8 @@ impl Clients {
         }
     }
 
-    /// Sends linearizable reads to paused nodes, which will handle them first. They may fail. If they are answered, the
-    /// checker sees whether they were stale.
+    /// Sends linearizable reads to paused nodes, which will handle them first. The reads may fail. If they are
+    /// answered, the checker sees whether they were stale.
     pub(crate) async fn send_reads(&mut self, ids: &BTreeSet<u64>) -> StepResult {
         for id in ids
             .iter()

@@ -17,8 +17,8 @@ use super::clients::LoadClient;
 /// How long each watch lasts.
 const DURATION: Duration = Duration::from_millis(200);
 
-/// Begins each watch now, at the oldest revision that is kept, or near that at which the last one ended: in the past or in
-/// the future.
+/// A client that opens one short watch after another. Each watch begins at the current revision, at the oldest revision
+/// that is kept, or near the revision at which the last watch ended, which may be in the future.
 pub(super) struct RecordedWatches {
     pub(super) nodes: Vec<(u64, NodeClient)>,
     pub(super) journal: Arc<Journal>,

@@ -19,7 +19,7 @@ use super::{Journal, Watcher};
 #[derive(Clone, Debug)]
 pub(crate) struct RecordingClient {
     id: u64,
-    /// The node that it uses, if it uses only one.
+    /// The node that the client uses, if it uses only one.
     node: Option<u64>,
     client: Client,
     journal: Arc<Journal>,
@@ -148,8 +148,8 @@ impl RecordingClient {
         Call { client: self.id, session: None, op, consistency: check::Consistency::Linearizable }
     }
 
-    /// Records a watch of all changes so far in the queue of a lock. Without it, the checker would have to search for
-    /// the calls that have written these keys.
+    /// Records a watch of all changes so far in the queue of a lock. Without this watch, the checker would have to
+    /// search for the calls that have written these keys.
     pub(crate) async fn record_queue(&self, name: &str) -> Result<(), WatchEnd> {
         let keys = self.journal.keys(&format!("{name}/"));
         let created = self.client.revision().await.map_err(WatchEnd::Refused)?;

@@ -47,7 +47,8 @@ impl Watcher {
         Self { copy, _task: task, _client: client.clone() }
     }
 
-    /// Waits for everything up to the revision of `store`, which contains all keys, and compares.
+    /// Waits until the watch has reached the revision of `store`, a read of all keys. Then compares the copy with
+    /// `store`.
     pub(crate) async fn compare(&mut self, store: &RangeResponse) -> StepResult {
         let there = |copy: &StoreCopy| copy.error.is_some() || copy.revision >= store.revision;
         // The watch is over if this fails, and the copy says why.

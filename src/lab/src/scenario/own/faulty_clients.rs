@@ -23,7 +23,7 @@ const UNKNOWN_CLIENT: u64 = 4711;
 const FORGED: &str = "forged";
 /// How many writes each impostor tries.
 const TRIES: u64 = 10;
-/// Short timeouts, since no answer should come.
+/// The options of impostors: short timeouts, since no answer should come.
 const IMPOSTOR_OPTIONS: Options = Options {
     timeout: Duration::from_millis(300),
     attempt_timeout: Duration::from_millis(300),
@@ -33,8 +33,8 @@ const IMPOSTOR_OPTIONS: Options = Options {
 
 impl OwnCluster {
     /// Runs a client that writes a key and equivocates each time: it sends two different requests with the same id, one
-    /// to half of the nodes and the other to the rest. The history shows two calls each time. The one whose value is not
-    /// read back was never executed. Checks that one of each pair was.
+    /// to half of the nodes and the other to the rest. The history shows two calls each time. The call whose value is
+    /// not read back was never executed. Checks that one call of each pair was executed.
     pub(super) async fn write_equivocating(&self, key: &str, clients: &mut Clients) -> StepResult {
         let failed = |why: String| Failure::new("one of two requests with the same id is answered", why);
         let connector = self.equivocating_connector().map_err(|error| failed(error.to_string()))?;

@@ -11,8 +11,10 @@ use super::routines::write_once;
 use super::{Failure, OwnCluster, StepResult};
 use crate::scenario::load::{Clients, PATIENT};
 
-/// How many callers write at the same time, and how often each does.
+/// How many callers write through the gateway at the same time.
 const CALLERS: usize = 4;
+
+/// How many times each caller writes through the gateway.
 const TIMES: u64 = 15;
 
 /// A gateway to the cluster that runs in this process until this value is dropped.

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::{OwnCluster, POLL, STEP_TIMEOUT, StepResult, step_failed};
 
 impl OwnCluster {
-    /// Replaces a node by a new one, and kills `victim` as soon as the change has begun. Restarts it afterwards.
+    /// Replaces a node by a new one, and kills `victim` as soon as the change has begun. Restarts `victim` afterwards.
     pub(super) async fn replace_while_killing(&mut self, old: u64, victim: u64) -> StepResult {
         let known = self.wait_until("a leader reports the members", |status| status.configuration.is_some());
         let index = known.await?.configuration.map_or(0, |members| members.index);
@@ -68,7 +68,7 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Adds or removes nodes until this many vote.
+/// Adds or removes nodes until the cluster has `nodes` voters.
 pub(super) async fn scale(dir: &ClusterDir, nodes: u64) -> Result<()> {
     change(dir, |desired, now| desired.scale(nodes as usize, now)).await
 }

@@ -132,7 +132,7 @@ struct OwnCluster {
     cluster: Cluster,
     protocol: &'static Entry,
     adversaries: BTreeSet<u64>,
-    /// Whether the status has marked exactly these since the last attack began.
+    /// Whether the status has marked exactly the current adversaries since the last attack began.
     are_adversaries_shown: bool,
     /// The nodes that have ever run an attack that can leave proof.
     may_be_convicted: BTreeSet<u64>,

@@ -13,7 +13,7 @@ use crate::scenario::load::{Clients, RecordingClient, one, put};
 /// How often a client in a new incarnation writes.
 const RENEWED_WRITES: u64 = 5;
 
-/// `docs/reference/scenarios.md` describes them.
+/// A routine that the step `run` can name. `docs/reference/scenarios.md` describes each routine.
 pub(super) enum Routine {
     ReplaceWhileKilling { old: u64, victim: u64 },
     LoseData(u64),
