@@ -8,7 +8,7 @@ use consensusctl_scenario::Invalid;
 use nix::unistd::{Uid, User};
 use serde::{Deserialize, Serialize};
 
-/// The kind of an error. Scripts distinguish them by exit code.
+/// The kind of an error. Scripts distinguish the kinds by exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ErrorKind {
@@ -62,7 +62,7 @@ impl Error {
         self
     }
 
-    /// Turns it into an [`ErrorKind::Unreachable`].
+    /// Turns the error into an [`ErrorKind::Unreachable`].
     #[must_use]
     pub(crate) fn into_unreachable(self) -> Self {
         Self { kind: ErrorKind::Unreachable, ..self }

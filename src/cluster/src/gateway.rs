@@ -17,9 +17,9 @@ use crate::pki::gateway::{GatewayTls, follow_trust};
 use crate::pki::keys::{self, Claim};
 use crate::{Access, ClusterDir, Connector, Error, Result};
 
-/// A connector to the cluster of `config` as a client that no other process on this machine uses: the first one whose
-/// private key exists, in `dir` or where the configuration says, and is not in use. The key stays reserved as long as
-/// the claim is held. If the protocol does not sign, nothing is claimed.
+/// A connector to the cluster of `config` as a client that no other process on this machine uses. Takes the first
+/// client whose private key exists, in `dir` or where the configuration says, and is not in use. The key stays reserved
+/// as long as the claim is held. If the protocol does not sign, nothing is claimed.
 pub fn gateway_connector(
     config: &ClusterConfig,
     dir: Option<&ClusterDir>,
@@ -68,8 +68,8 @@ fn candidates(config: &ClusterConfig, dir: Option<&ClusterDir>) -> Vec<(u64, Pat
 }
 
 /// Serves the etcd API on `listener` until `shutdown`, then lets calls in progress finish. The cluster need not be
-/// running yet. Callers can use TLS if `tls` is given. With `shares_user`, those with a listed subject
-/// act as the connector's user.
+/// running yet. Callers can use TLS if `tls` is given. With `shares_user`, callers with a listed subject act as the
+/// connector's user.
 pub async fn serve_gateway(
     connector: &Connector,
     options: Options,

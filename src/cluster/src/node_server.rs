@@ -33,25 +33,25 @@ pub struct NodeStart {
     pub data_dir: PathBuf,
     /// The id of the data directory if it is empty and may be initialised: zero in a new cluster.
     pub create: Option<u64>,
-    /// See [`NodeConfig::is_static`].
+    /// Whether the members are fixed. See [`NodeConfig::is_static`].
     #[serde(default)]
     pub is_static: bool,
-    /// Its rollback marker, a file outside the data directory.
+    /// The node's rollback marker, a file outside the data directory.
     #[serde(rename = "anchor")]
     pub marker: Option<PathBuf>,
     /// Whether faults can be injected.
     pub laboratory: bool,
-    /// The peers from which it is cut off.
+    /// The peers from which the node is cut off.
     pub blocked: BTreeSet<u64>,
     /// The faults of all links, not only of this node's.
     pub links: Vec<LinkFault>,
-    /// The fault of its disk.
+    /// The fault of the node's disk.
     pub disk: DiskFault,
-    /// The file with its certificate.
+    /// The file with the node's certificate.
     pub certificate: PathBuf,
-    /// The file with its private key, if the protocol signs.
+    /// The file with the node's private key, if the protocol signs.
     pub key_file: Option<PathBuf>,
-    /// Its attack. Ignored outside laboratory mode.
+    /// The node's attack. Ignored outside laboratory mode.
     pub malicious: Option<Attack>,
 }
 
@@ -62,7 +62,7 @@ pub struct SupervisedNode {
     pub config: PathBuf,
     /// The log filter, if it overrides the configuration's.
     pub log: Option<String>,
-    /// The file that is its standard error.
+    /// The file that is the node's standard error.
     #[serde(default)]
     pub log_file: Option<PathBuf>,
     /// The settings that are specific to this node.
@@ -159,7 +159,7 @@ fn cannot_listen(address: &str, error: &io::Error) -> Error {
     )
 }
 
-/// A node that has no data does not start, however often it is tried.
+/// The error for a node that cannot start. A node that has no data does not start, however often it is tried.
 fn cannot_start(error: &StartError) -> Error {
     match error {
         StartError::Open(
@@ -177,7 +177,7 @@ pub struct NodeServer {
     server: JoinHandle<std::result::Result<(), String>>,
     shutdown: oneshot::Sender<()>,
     source: watch::Sender<CredentialSource>,
-    /// How to start it again.
+    /// How to start the node again.
     started: Box<(&'static Entry, ServerConfig)>,
 }
 
@@ -279,7 +279,7 @@ impl NodeServer {
         self.node.replica.resume();
     }
 
-    /// Drains its calls, and shuts the node down cleanly. See also [`Handle::retire`].
+    /// Drains the node's calls, and shuts the node down cleanly. See also [`Handle::retire`].
     pub async fn stop(self) {
         let Self { node, server, shutdown, .. } = self;
         // An error means that the server has already stopped.

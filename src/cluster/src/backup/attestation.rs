@@ -19,8 +19,8 @@ use crate::{Connector, Error, Result};
 /// How long to wait before a replica is asked again. It may not have reached the state yet.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Asks all replicas to sign a pinned snapshot, until enough have. `None` if they have not within `limit`, or if the
-/// protocol does not sign.
+/// Asks all replicas to sign a pinned snapshot, until enough have. `None` if too few have signed within `limit`, or if
+/// the protocol does not sign.
 pub async fn collect_attestation(
     connector: &Connector,
     state: Digest,
@@ -107,8 +107,8 @@ pub fn check_attestation(config: &ClusterConfig, backup: &Backup<Store>) -> Resu
     Ok(ids(signers))
 }
 
-/// Combines the answers of single replicas, some of which may be Byzantine, into a valid attestation. Only the newest
-/// configuration counts that one of them can prove and that the trusted checkpoint admits.
+/// Combines the answers of single replicas, some of which may be Byzantine, into a valid attestation. The configuration
+/// that counts is the newest that some replica can prove and that the trusted checkpoint admits.
 fn combine(
     entry: &Entry,
     trusted: &TrustedCluster,

@@ -1,8 +1,8 @@
 //! [`RevisionBump`]: keeps a restore from taking history back silently.
 //!
-//! Clients remember revisions that are later than the backup. If the new cluster used those again, watches would skip its
-//! changes, and caches would keep keys that no longer exist. So it begins above them, with everything before marked as
-//! compacted: an error that tells clients to read again.
+//! Clients remember revisions that are later than the backup. If the new cluster used those revisions again, watches
+//! would skip its changes, and caches would keep keys that no longer exist. So the new cluster begins above them, with
+//! everything before marked as compacted: an error that tells clients to read again.
 //!
 //! A fixed bump would repeat revisions if one backup is restored twice. So the default follows from the time at which the new
 //! cluster got its id, which all hosts find in the configuration.
@@ -15,13 +15,14 @@ const EPOCH_MS: u64 = 1_735_689_600_000;
 
 const DAY_MS: u64 = 86_400_000;
 
-/// More than a cluster writes on average. Revisions keep to 14 digits until 2056; some clients print no more.
+/// By how many revisions the default bump grows each millisecond: more than a cluster writes on average. Revisions keep
+/// to 14 digits until 2056; some clients print no more.
 const REVISIONS_PER_MS: u64 = 100;
 
 /// The bump if the time is unknown or wrong; the one that etcd's documentation suggests.
 const FALLBACK: i64 = 1_000_000_000;
 
-/// Readers of JSON round larger numbers.
+/// The largest revision bump. Readers of JSON round larger numbers.
 const MAX_BUMP: i64 = 1 << 52;
 
 /// At which revision a restored cluster begins.
@@ -37,7 +38,7 @@ pub struct RevisionBump {
 }
 
 impl RevisionBump {
-    /// The same revision and history, for data that has lost nothing.
+    /// No bump: keeps the backup's revision and history. For data that has lost nothing.
     pub const NONE: Self = Self { bump_revision: Some(0), mark_compacted: None };
 
     /// The first revision of a cluster that was created at this time, from a backup at `revision`.

@@ -29,7 +29,7 @@ pub struct FirstStarts {
 struct Record {
     cluster_id: u64,
     node: u64,
-    /// Clients take all clusters at one address for the same.
+    /// The member's address for clients. Clients cannot tell two clusters at the same address apart.
     client_address: String,
     restore: Option<Revisions>,
 }
@@ -46,7 +46,8 @@ impl Revisions {
         self.first.saturating_sub(self.saved)
     }
 
-    /// Whether this restore would run into the revisions of an earlier one. An operator who asks for no bump accepts that.
+    /// Whether this restore would run into the revisions of an earlier restore. An operator who asks for no bump
+    /// accepts that.
     fn repeats(self, earlier: Self) -> bool {
         let goes_back = self.saved < earlier.first;
         goes_back && self.bump() > 0 && (self.first <= earlier.first || self.bump() == earlier.bump())
@@ -132,7 +133,8 @@ impl FirstStarts {
             .hint(format!("{remedy}; only if the earlier data was never in use: rm -f {}", files.join(" "))))
     }
 
-    /// A place may be read-only, as in containers. That must not prevent a recovery.
+    /// Writes a record to each place, and tolerates failures. A place may be read-only, as in containers, and that must
+    /// not prevent a recovery.
     fn write(&self, record: &Record) {
         let name = format!("node-{}-of-{:016x}", record.node, record.cluster_id);
         let text = serde_json::to_string(record).expect("a record has only numbers and strings");

@@ -65,17 +65,17 @@ pub fn read_backup<R: Read>(file: &Path, observe: impl FnOnce(File) -> R) -> Res
 /// A member of a new cluster whose data directory is to be restored.
 #[derive(Clone, Debug)]
 pub struct RestoreTarget {
-    /// Its id in the new cluster's configuration.
+    /// The member's id in the new cluster's configuration.
     pub id: u64,
-    /// Its data directory, which must be empty or missing.
+    /// The member's data directory, which must be empty or missing.
     pub data_dir: PathBuf,
-    /// The file with its private key, if the protocol signs.
+    /// The file with the member's private key, if the protocol signs.
     pub key_file: Option<PathBuf>,
 }
 
 /// Writes the data of a backup to the data directories of members of a new cluster. All members in `config` vote from
-/// the start, so the cluster never tolerates fewer faults than the operator asked for. Each needs the same backup and bump.
-/// Returns where the backup comes from.
+/// the start, so the cluster never tolerates fewer faults than the operator asked for. Each member needs the same
+/// backup and bump. Returns where the backup comes from.
 pub fn restore(
     file: &Path,
     config: &ClusterConfig,

@@ -6,7 +6,7 @@ use toml::Spanned;
 
 use super::error::{ParseError, error_at};
 
-/// The section in the file.
+/// The trusted checkpoint as it is written in the configuration file.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct FileCheckpoint {
@@ -27,7 +27,7 @@ impl FileCheckpoint {
     }
 }
 
-/// The settings of the section.
+/// The lines that describe a trusted checkpoint in the configuration file.
 pub(super) fn lines(TrustedCheckpoint { index, digest, min_faults }: &TrustedCheckpoint) -> String {
     format!("index = {index}\ndigest = \"{digest}\"\nmin_faults = {min_faults}\n")
 }

@@ -14,7 +14,7 @@ use super::{ClusterConfig, ConfigError};
 #[derive(Clone, Debug, PartialEq)]
 pub struct Draft {
     file: PathBuf,
-    /// With a newly generated id if the file has none.
+    /// The configuration, with a newly generated id if the file has none.
     config: ClusterConfig,
     /// The id's position in the file.
     id: Option<Range<usize>>,

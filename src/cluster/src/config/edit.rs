@@ -62,8 +62,8 @@ pub fn write_checkpoint(path: &Path, checkpoint: Option<&TrustedCheckpoint>) -> 
     })
 }
 
-/// Replaces the text of a configuration file, unless the new one is invalid. The file keeps its permissions, and a
-/// symbolic link to it stays one.
+/// Replaces the text of a configuration file, unless the new text is invalid. The file keeps its permissions, and a
+/// symbolic link to it stays a link.
 pub fn rewrite(
     path: &Path,
     edit: impl FnOnce(&str) -> Result<String, ConfigError>,

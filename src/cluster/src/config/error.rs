@@ -15,7 +15,7 @@ pub struct ConfigError {
     pub line: Option<usize>,
     /// The problem, without the file and line.
     pub message: String,
-    /// How to fix it, if known.
+    /// How to fix the problem, if known.
     pub hint: Option<String>,
 }
 

@@ -70,7 +70,7 @@ struct ConfigFile {
     record_events: Option<bool>,
     #[serde(default)]
     client_tls: FileClientTls,
-    /// In files of earlier versions. It has no effect, since only the operator can inject faults.
+    /// A setting in files of earlier versions. It has no effect, since only the operator can inject faults.
     #[serde(default, rename = "faults_over_network")]
     _faults_over_network: bool,
     operator_key: Option<Spanned<String>>,
@@ -304,7 +304,7 @@ fn client_policy(section: &FileClientTls, members: &[MemberConfig]) -> Result<Cl
     }
 }
 
-/// Checks the [`NUMBERS`]. Quotes around one are left to [`not_valid`], which shows how to write it.
+/// Checks the [`NUMBERS`]. Quotes around a number are left to [`not_valid`], which shows how to write it.
 fn check_numbers(settings: &DeTable<'_>) -> Result<(), ParseError> {
     for (key, value) in settings.iter().filter(|(key, _)| NUMBERS.contains(&key.get_ref().as_ref())) {
         // This type holds no numbers above `i64::MAX`, but a cluster id may be one.
@@ -338,8 +338,8 @@ fn take_sections(
     Ok(sections)
 }
 
-/// The position of an invalid setting in its section. If it has its default there, the position of the setting that
-/// does not go with it, or else of the section.
+/// The position of an invalid setting in its section. If the section leaves the setting at its default, returns the
+/// position of the conflicting setting, or else of the section.
 fn position_of(invalid: &InvalidOption, section: &Spanned<DeValue<'_>>) -> Range<usize> {
     let names = [Some(invalid.name.as_str()), invalid.other];
     let table = section.get_ref().as_table();

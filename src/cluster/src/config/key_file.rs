@@ -22,11 +22,12 @@ use zeroize::Zeroizing;
 
 /// The start of the line with the key.
 const SCHEME: &str = "ed25519:";
-/// Longer than any key file or certificate.
+/// The maximum size of a file that is read, in bytes: more than any key file or certificate has.
 const MAX_BYTES: u64 = 1 << 20;
 /// The permission bits of everyone but the owner.
 const OTHERS: u32 = 0o077;
-/// Of these, the one that a file of root may have: container platforms give secrets to a program through its group.
+/// The permission bit that lets the group read. A file that root owns may have this bit, because container platforms
+/// give secrets to a program through its group.
 const GROUP_CAN_READ: u32 = 0o040;
 
 /// An error with a key file.
@@ -37,7 +38,7 @@ pub struct KeyFileError {
     pub path: PathBuf,
     /// The problem, without the path.
     pub why: String,
-    /// How to fix it, if known.
+    /// How to fix the problem, if known.
     pub hint: Option<String>,
 }
 

@@ -183,7 +183,7 @@ impl ClusterConfig {
         members.chain(self.other_keys()).collect()
     }
 
-    /// The keys that the cluster started with. They prove all later ones.
+    /// The keys that the cluster started with. All later keys are proved from these keys.
     pub fn bootstrap_keys(&self) -> BTreeMap<u64, PublicKey> {
         let bootstrap_members =
             if self.bootstrap_members.is_empty() { &self.members } else { &self.bootstrap_members };
@@ -193,7 +193,7 @@ impl ClusterConfig {
         bootstrap_members.chain(unchanged).chain(self.first_keys.clone()).collect()
     }
 
-    /// Gives a client or the operator another key. Without one, a client is removed.
+    /// Gives a client or the operator another key. If `key` is `None`, the client is removed.
     pub(crate) fn set_key(&mut self, id: u64, key: Option<(PublicKey, PathBuf)>) {
         if self.first_keys.is_empty() {
             self.first_keys = self.other_keys().collect();

@@ -7,24 +7,25 @@ use serde::{Deserialize, Serialize};
 
 use super::{ClusterConfig, MemberConfig, check_address, check_listen_address, host_of, is_valid_name};
 
-/// What a member has besides its replicated address. Addresses are `host:port`; it can listen on several, separated by commas.
+/// A member's name, and its addresses besides its replicated address. Addresses are `host:port`. A member can listen on
+/// several addresses, separated by commas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
-    /// Its name, for people.
+    /// The member's name, for people.
     pub name: Option<String>,
-    /// Where it listens, instead of its address.
+    /// Where the member listens, instead of its address.
     pub listen: Option<String>,
-    /// Where clients reach it, if its address is only for peers.
+    /// Where clients reach the member, if its address is only for peers.
     pub client_address: Option<String>,
-    /// Where it listens for clients, instead of that.
+    /// Where the member listens for clients, instead of its `client_address`.
     pub client_listen: Option<String>,
-    /// Where it serves metrics and health checks without TLS.
+    /// Where the member serves metrics and health checks without TLS.
     pub metrics_listen: Option<String>,
 }
 
 impl Endpoints {
-    /// The endpoints for a member at `address`, with those that all `models` have: at their own hosts, or on the same
-    /// interfaces.
+    /// The endpoints for a new member at `address`. The member gets each endpoint that all `models` have at their own
+    /// hosts, or on the same interfaces.
     pub(crate) fn like(models: &[MemberConfig], address: &str) -> Self {
         let common = |field: fn(&Self) -> &Option<String>| {
             let mut all = models.iter().map(|model| {
@@ -83,10 +84,10 @@ pub struct LogConfig {
     /// The form of each line.
     #[serde(rename = "log_format")]
     pub format: LogFormat,
-    /// Instead of standard error. It may contain `{id}`.
+    /// The file to log to, instead of standard error. The path may contain `{id}`.
     #[serde(rename = "log_file")]
     pub file: Option<PathBuf>,
-    /// The size at which the file is rotated.
+    /// The size at which the log file is rotated, in bytes.
     #[serde(rename = "log_max_bytes")]
     pub max_bytes: u64,
 }
@@ -103,7 +104,7 @@ impl Default for LogConfig {
 pub enum LogFormat {
     /// The time, the level, the target, the message and its fields.
     Text,
-    /// The same as one object.
+    /// One JSON object with the time, the level, the target, the message and its fields.
     Json,
 }
 
@@ -135,7 +136,8 @@ impl ClusterConfig {
         settings
     }
 
-    /// Takes those settings from `new` that can change while a node runs. Returns the names of the others that differ.
+    /// Takes those settings from `new` that can change while a node runs. Returns the names of the other settings that
+    /// differ.
     pub fn reload(&mut self, new: &Self, id: u64) -> Vec<String> {
         (self.quota_bytes, self.history, self.slow_request) =
             (new.quota_bytes, new.history, new.slow_request);

@@ -65,15 +65,15 @@ pub const FIRST_CLIENT: u64 = NodeId::FIRST_CLIENT.0;
 /// A member of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberConfig {
-    /// Its id, starting at 1.
+    /// The member's id, starting at 1.
     pub id: u64,
-    /// Where others reach it, as `host:port`.
+    /// Where others reach the member, as `host:port`.
     pub address: String,
-    /// Its name and further addresses.
+    /// The member's name and further addresses.
     pub endpoints: Endpoints,
-    /// The key that verifies its signatures, if the protocol signs.
+    /// The key that verifies the member's signatures, if the protocol signs.
     pub public_key: Option<PublicKey>,
-    /// The file with its private key, if configured.
+    /// The file with the member's private key, if configured.
     pub key_file: Option<PathBuf>,
 }
 
@@ -89,25 +89,25 @@ impl MemberConfig {
         }
     }
 
-    /// Whether it serves the store only at addresses of this machine, which other hosts cannot reach. A name other than
-    /// `localhost` may be that of any host.
+    /// Whether the member serves the store only at addresses of this machine, which other hosts cannot reach. A name
+    /// other than `localhost` may be that of any host.
     pub fn is_local(&self) -> bool {
         self.exposed_address().is_none()
     }
 
-    /// The first address for which that does not hold.
+    /// The first address at which the member serves the store and which other hosts may be able to reach.
     pub fn exposed_address(&self) -> Option<&str> {
         let Endpoints { listen, client_address, client_listen, .. } = &self.endpoints;
         let all = [client_listen, client_address, listen].into_iter().flatten().chain([&self.address]);
         all.flat_map(|it| it.split(',')).find(|address| !is_local(address))
     }
 
-    /// Where clients reach it.
+    /// Where clients reach the member.
     pub fn client_address(&self) -> &str {
         self.endpoints.client_address.as_ref().unwrap_or(&self.address)
     }
 
-    /// The host in its address.
+    /// The host in the member's address.
     pub fn host(&self) -> &str {
         host_of(&self.address)
     }
@@ -125,26 +125,27 @@ pub(crate) fn host_of(address: &str) -> &str {
 /// A client that signs its requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientConfig {
-    /// Its id, starting at [`FIRST_CLIENT`].
+    /// The client's id, starting at [`FIRST_CLIENT`].
     pub id: u64,
-    /// The key that verifies its signatures.
+    /// The key that verifies the client's signatures.
     pub public_key: PublicKey,
-    /// The file with its private key, if configured.
+    /// The file with the client's private key, if configured.
     pub key_file: Option<PathBuf>,
 }
 
 /// The configuration of a cluster, validated and with all defaults filled in.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClusterConfig {
-    /// Its name, which is also the name of its directory.
+    /// The cluster's name, which is also the name of its directory.
     pub name: String,
-    /// Its id. A node refuses data and peers of a cluster with another id. Never 0.
+    /// The cluster's id. A node refuses data and peers of a cluster with another id. Never 0.
     pub cluster_id: u64,
-    /// When it got that id, in milliseconds since 1970, if its file says so. See [`RevisionBump`](crate::RevisionBump).
+    /// When the cluster got its id, in milliseconds since 1970, if its file says so. See
+    /// [`RevisionBump`](crate::RevisionBump).
     pub created_ms: Option<u64>,
-    /// The name of its protocol in [`consensusctl_server::registry`].
+    /// The name of the cluster's protocol in [`consensusctl_server::registry`].
     pub protocol: &'static str,
-    /// Its members, sorted by id.
+    /// The cluster's members, sorted by id.
     pub members: Vec<MemberConfig>,
     /// The bootstrap members, if they differ from `members`. Then no node starts with `--create`. Under BFT, their keys
     /// are the root of trust for all later configurations.
@@ -169,7 +170,7 @@ pub struct ClusterConfig {
     pub request_timeout: Duration,
     /// The size of a log segment on disk, in bytes.
     pub segment_bytes: u64,
-    /// The memory that the store may need, in bytes. `None` leaves it as it is; see [`StoreLimits`].
+    /// The memory that the store may need, in bytes. `None` leaves the quota unchanged; see [`StoreLimits`].
     pub quota_bytes: Option<u64>,
     /// The memory that the calls of clients may take in each node and gateway, in bytes.
     pub call_memory_bytes: u64,
@@ -179,7 +180,7 @@ pub struct ClusterConfig {
     pub data_dir: Option<PathBuf>,
     /// How nodes log.
     pub log: LogConfig,
-    /// Requests that take this long are logged.
+    /// Requests that take at least this long are logged as slow.
     pub slow_request: Duration,
     /// Whether nodes record what happens, for `ui`, `top` and `trace`.
     pub record_events: bool,
@@ -188,7 +189,8 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
-    /// The end of a hint about a missing private key. It is empty if the cluster has keys, which new ones would not match.
+    /// The end of a hint about a missing private key. It is empty if the cluster has keys, because new keys would not
+    /// match them.
     pub fn how_to_make_keys(&self) -> String {
         if self.members.iter().any(|member| member.public_key.is_some()) {
             String::new()
@@ -226,8 +228,9 @@ impl ClusterConfig {
         }
     }
 
-    /// The same for a configuration that is written for a user. It has the quota that suits this machine, and compacts the
-    /// history, so that a cluster that is left alone does not reach the quota. Kubernetes needs five minutes of it.
+    /// The defaults for a configuration that is written for a user. The configuration has the quota that suits this
+    /// machine, and compacts the history, so that a cluster that is left alone does not reach the quota. Kubernetes
+    /// needs five minutes of history.
     pub fn generated(protocol: &'static Entry) -> Self {
         let config = Self::defaults(protocol);
         let quota = (config.store_limits().default_quota() >> 20 << 20).max(MIN_QUOTA_BYTES);
@@ -293,7 +296,7 @@ impl ClusterConfig {
         self.checkpoint = None;
     }
 
-    /// The owner that the files of this member name.
+    /// The identity that this member's files record as their owner.
     pub fn identity_of(&self, id: u64) -> Identity {
         Identity { cluster_id: self.cluster_id, node: NodeId(id), protocol: self.protocol.to_owned() }
     }

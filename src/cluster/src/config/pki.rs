@@ -65,7 +65,7 @@ struct Server {
 }
 
 impl Pki {
-    /// Checks what the types cannot, for a cluster with these members.
+    /// Checks the rules of the section that parsing cannot enforce, for a cluster with these members.
     pub(super) fn check(&self, mut ids: impl Iterator<Item = u64>) -> std::result::Result<(), String> {
         let Members { subject, subjects, .. } = &self.members;
         let clients = self
@@ -94,7 +94,7 @@ impl Pki {
         }
     }
 
-    /// The files that a node needs, also to check the others as a client would.
+    /// The files that a node needs, including the files with which it checks other nodes as a client would.
     fn node_paths(&mut self) -> impl Iterator<Item = &mut PathBuf> {
         let Self { crls, members: Members { ca, crl, cert, key, .. }, operators, clients, server, .. } = self;
         let server = server.iter_mut().flat_map(|Server { ca, cert, key }| [ca, cert, key]);
@@ -156,7 +156,7 @@ impl Pki {
         Ok(CredentialFiles { member: pair(&members.cert, &members.key)?, server, policy })
     }
 
-    /// Adds its revocations to the files of a client, as far as the lists are on the client's host.
+    /// Adds this section's revocations to the files of a client, as far as the lists are on the client's host.
     pub(crate) fn add_revocations(&self, files: &mut ClientFiles) -> Result<()> {
         files.revoked.extend(self.revoked.iter().filter_map(|text| serial(text)));
         for path in self.crls.iter().filter(|path| path.exists()) {

@@ -1,4 +1,4 @@
-//! The section `[pki]` for etcd's flags, and the certificates that these do not provide.
+//! The section `[pki]` for etcd's flags, and the certificates that the flags do not provide.
 
 use std::collections::BTreeSet;
 use std::fs::File;

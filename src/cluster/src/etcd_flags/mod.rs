@@ -36,11 +36,11 @@ use crate::{
 /// A node that is ready to start.
 #[derive(Debug)]
 pub struct EtcdNode {
-    /// What the flags say.
+    /// The configuration into which the flags were translated.
     pub config: ClusterConfig,
-    /// Which of its members this is.
+    /// Which member of the configuration this node is, and its own settings.
     pub start: NodeStart,
-    /// Keeps other processes from replacing its files.
+    /// Keeps other processes from replacing the node's files.
     pub lock: File,
 }
 
@@ -261,7 +261,7 @@ impl EtcdFlags {
         Ok(())
     }
 
-    /// Everything but the members and the certificates.
+    /// Translates all flags except those for the members and the certificates.
     fn settings(&mut self) -> Result<ClusterConfig> {
         let mut config = ClusterConfig::defaults(registry::default_protocol());
         "etcd".clone_into(&mut config.name);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::{Error, Result};
 
-/// The flags that take effect: name, default and help. Those with the default `false` are switches.
+/// The flags that take effect: name, default and help. Flags with the default `false` are switches.
 const HONOURED: &[(&str, &str, &str)] = &[
     ("name", "default", "The name of this member"),
     ("data-dir", "", "Its directory [default: NAME.etcd]"),
@@ -105,7 +105,7 @@ fn default_of(name: &str) -> Option<&'static str> {
 #[derive(Debug, Default)]
 pub struct EtcdFlags {
     values: BTreeMap<String, String>,
-    /// What has no effect, or another one than in etcd.
+    /// Warnings about flags that have no effect, or another effect than in etcd.
     pub warnings: Vec<String>,
 }
 

@@ -12,12 +12,12 @@ use crate::config::{check_listen_address, host_of};
 #[derive(Clone, Debug, Default)]
 pub(super) struct Urls {
     pub(super) uses_tls: bool,
-    /// As `host:port`.
+    /// The addresses in the URLs, as `host:port`.
     addresses: Vec<String>,
 }
 
 impl Urls {
-    /// Reads a list with commas. The port 0 becomes one that is free.
+    /// Parses a comma-separated list of URLs. Port 0 is replaced by a free port.
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let mut urls = Self::default();
         for url in text.split(',').map(str::trim).filter(|url| !url.is_empty()) {

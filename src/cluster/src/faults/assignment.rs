@@ -95,7 +95,7 @@ impl Adversaries {
         Ok(Self(adversaries))
     }
 
-    /// Loads the nodes saved in a cluster's directory, if any.
+    /// Loads the adversaries saved in a cluster's directory, if any.
     pub fn load(dir: &ClusterDir) -> Result<Self> {
         let path = dir.malicious();
         let failed = |why: String| Error::failed(format!("cannot read {}: {why}", path.display()));
@@ -106,7 +106,7 @@ impl Adversaries {
         }
     }
 
-    /// Saves the nodes for the next `up`.
+    /// Saves the adversaries for the next `up`.
     pub(crate) fn save(&self, dir: &ClusterDir) -> Result<()> {
         if self.0.is_empty() {
             return remove_if_there(&dir.malicious());

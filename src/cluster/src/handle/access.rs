@@ -14,9 +14,9 @@ use crate::{Error, Result};
 /// How to connect to a cluster's nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
-    /// For the store; `None` without TLS.
+    /// The TLS settings for the store; `None` without TLS.
     pub store: Option<ClientTls>,
-    /// For status, evidence and faults. They need the operator's certificate.
+    /// The TLS settings for status, evidence and faults. These calls need the operator's certificate.
     pub control: Option<ClientTls>,
     /// The files that the user has named.
     named: Option<Box<ClientSource>>,

@@ -32,7 +32,7 @@ struct Saved {
     cluster_id: u64,
     index: u64,
     digest: String,
-    /// The index of the operator's checkpoint from which it follows.
+    /// The index of the operator's checkpoint from which the saved checkpoint follows.
     given: u64,
 }
 
@@ -48,8 +48,8 @@ impl CheckpointFiles {
         self.saved().map_or(self.given, |(saved, given)| self.given.or_saved(saved, given))
     }
 
-    /// The client's own checkpoint, and the index of the operator's from which it follows. A key can outlive its cluster,
-    /// so the file may be that of another one.
+    /// The client's own checkpoint, and the index of the operator's checkpoint from which it follows. A key can outlive
+    /// its cluster, so the file may belong to another cluster.
     fn saved(&self) -> Option<(TrustedCheckpoint, Index)> {
         let Saved { cluster_id, index, digest, given } =
             serde_json::from_slice(&fs::read(&self.own).ok()?).ok()?;

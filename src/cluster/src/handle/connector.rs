@@ -22,7 +22,7 @@ const RETRY_OPTION: &str = "client_retry_ms";
 #[derive(Clone, Debug, Default)]
 pub struct Connector {
     addresses: Vec<String>,
-    /// Its id, if its configuration is known.
+    /// The cluster's id, if its configuration is known.
     cluster_id: Option<u64>,
     /// Under BFT: how to create a quorum client.
     quorum: Option<(Connect, QuorumConfig)>,
@@ -135,7 +135,7 @@ impl Connector {
         &self.addresses
     }
 
-    /// How it connects to the nodes.
+    /// How the connector connects to the nodes.
     pub fn access(&self) -> &Access {
         &self.access
     }

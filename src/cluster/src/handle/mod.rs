@@ -36,7 +36,7 @@ const ROLE: Duration = Duration::from_secs(5);
 pub enum AnyCluster {
     /// A cluster with a supervisor on this machine.
     Supervised(Cluster),
-    /// A cluster without one. Only its nodes can be asked.
+    /// A cluster without a supervisor. Only its nodes can be asked.
     Unsupervised(UnsupervisedCluster),
 }
 
@@ -59,7 +59,7 @@ impl AnyCluster {
         self
     }
 
-    /// The command-line options that select it, whatever the environment says.
+    /// The command-line options that select the cluster, whatever the environment says.
     pub fn options(&self) -> Vec<String> {
         match self {
             Self::Supervised(cluster) => {
@@ -88,7 +88,7 @@ impl AnyCluster {
         }
     }
 
-    /// Its configuration file, unless it was found by the addresses of its nodes.
+    /// The cluster's configuration file, unless the cluster was found by the addresses of its nodes.
     pub fn file(&self) -> Option<PathBuf> {
         match self {
             Self::Supervised(cluster) => Some(cluster.dir().config()),
@@ -96,13 +96,13 @@ impl AnyCluster {
         }
     }
 
-    /// Its configuration, and the directory of the file.
+    /// The cluster's configuration, and the directory of the file.
     pub(crate) fn config(&self) -> Result<(ClusterConfig, PathBuf)> {
         let file = self.required_file()?;
         Ok((ClusterConfig::load(&file)?, file.parent().unwrap_or(Path::new("")).to_owned()))
     }
 
-    /// Writes changed members and keys into its configuration file.
+    /// Writes changed members and keys into the cluster's configuration file.
     pub(crate) fn update(&mut self, config: &ClusterConfig) -> Result<()> {
         config.update_file(&self.required_file()?)?;
         if let Self::Unsupervised(cluster) = self {
@@ -111,7 +111,7 @@ impl AnyCluster {
         Ok(())
     }
 
-    /// Like [`file`](Self::file), for commands that cannot do without it.
+    /// The cluster's configuration [`file`](Self::file), or an error if the cluster has none.
     pub fn required_file(&self) -> Result<PathBuf> {
         self.file().ok_or_else(|| {
             Error::usage("this needs the keys of the cluster")
@@ -119,7 +119,7 @@ impl AnyCluster {
         })
     }
 
-    /// How to connect to its nodes.
+    /// How to connect to the cluster's nodes.
     pub fn access(&self) -> &Access {
         match self {
             Self::Supervised(cluster) => cluster.access(),
@@ -186,7 +186,7 @@ impl AnyCluster {
         self.roster().await
     }
 
-    /// The nodes in its configuration file, whether or not they are members.
+    /// The nodes in the cluster's configuration file, whether or not they are members.
     pub(crate) async fn listed_nodes(&self) -> Result<Roster> {
         match self {
             Self::Supervised(_) => self.roster().await,

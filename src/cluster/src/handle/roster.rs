@@ -9,14 +9,15 @@ use crate::config::ClusterConfig;
 use crate::{DiskFault, Fault, Info, LinkFault, NodeInfo, NodeState, Partition};
 
 /// The nodes of a cluster, and what is known about them before they are asked. A supervisor knows a lot about its
-/// nodes; of nodes that were started without one, only the addresses are known.
+/// nodes; of nodes that were started without a supervisor, only the addresses are known.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Roster {
     /// The cluster's name.
     pub name: String,
-    /// The name of its protocol in the registry.
+    /// The name of the cluster's protocol in the registry.
     pub protocol: String,
-    /// Its id. A node that reports another id is not part of the cluster. `None` if a supervisor vouches for the nodes.
+    /// The cluster's id. A node that reports another id is not part of the cluster. `None` if a supervisor vouches for
+    /// the nodes.
     #[serde(skip)]
     pub cluster_id: Option<u64>,
     /// The injected partition.
@@ -61,7 +62,7 @@ impl Roster {
         self.nodes.iter().map(|node| node.id).collect()
     }
 
-    /// What ends all faults and attacks, and lets all nodes run.
+    /// The commands that end all faults and attacks, and let all nodes run.
     pub fn healing(&self) -> Vec<Fault> {
         let with = |is: &dyn Fn(&NodeInfo) -> bool| -> BTreeSet<u64> {
             self.nodes.iter().filter(|node| is(node)).map(|node| node.id).collect()

@@ -62,7 +62,7 @@ impl Cluster {
         Ok(Self { dir, collector: StatusCollector::new(access) })
     }
 
-    /// How to connect to its nodes.
+    /// How to connect to the cluster's nodes.
     pub fn access(&self) -> &Access {
         self.collector.access()
     }
@@ -126,7 +126,7 @@ impl Cluster {
         until(conditions, limit, &doctor, async |with_digest| self.status(with_digest).await).await
     }
 
-    /// See [`AnyCluster::resolve`].
+    /// The ids of the nodes that `targets` name. See [`AnyCluster::resolve`].
     pub async fn resolve(&mut self, targets: &[Target]) -> Result<BTreeSet<u64>> {
         AnyCluster::Supervised(self.clone()).resolve(targets).await
     }
@@ -236,7 +236,7 @@ async fn sweep(dir: &ClusterDir) -> Result<bool> {
 }
 
 impl ClusterDir {
-    /// Whether a supervisor is known to hold its lock.
+    /// Whether a supervisor is known to hold the cluster's lock.
     pub fn is_running(&self) -> bool {
         Lock::holder(&self.lock()).is_ok_and(|holder| holder.is_some())
     }

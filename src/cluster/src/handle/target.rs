@@ -6,7 +6,8 @@ use consensusctl_core::text::joined;
 
 use crate::{ClusterStatus, Error, NodeState, Result, Target};
 
-/// The ids of the nodes that `targets` name, given the status of their cluster. `command` makes a command line for it.
+/// The ids of the nodes that `targets` name, given the status of their cluster. `command` makes a command line for that
+/// cluster.
 pub(crate) fn resolve(
     targets: &[Target],
     status: &ClusterStatus,

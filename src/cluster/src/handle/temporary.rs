@@ -36,7 +36,7 @@ impl TemporaryCluster {
         Ok(Self { temp, dir, config: path, _ports: ports })
     }
 
-    /// The default parameters of its supervisor.
+    /// The default parameters of the cluster's supervisor.
     pub fn boot(&self, program: &Path, in_process: bool) -> Boot {
         let options = LaunchOptions { config: Some(self.config.clone()), ..LaunchOptions::default() };
         Boot { in_process, ..Boot::new(self.dir.clone(), options, program.to_owned()) }
@@ -67,7 +67,8 @@ impl TemporaryCluster {
 }
 
 impl Drop for TemporaryCluster {
-    /// Only has an effect after a panic. Otherwise the cluster is already down and its lock is free.
+    /// Stops a supervisor that still runs. This only has an effect after a panic. Otherwise the cluster is already down
+    /// and its lock is free.
     fn drop(&mut self) {
         if let Ok(Some(supervisor)) = Lock::holder(&self.dir.lock()) {
             let _ = supervisor.signal(Signal::SIGTERM);

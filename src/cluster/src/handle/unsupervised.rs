@@ -1,13 +1,14 @@
 //! [`UnsupervisedCluster`]: a cluster of which only the nodes can be asked.
 //!
-//! A supervisor knows its nodes and their faults. Without one, the nodes are the record: the configuration file only says
-//! where to begin, each status follows the members that they report, and injected faults are read back from them. So
-//! commands on different machines see the same cluster, and a fault ends when its node exits.
+//! A supervisor knows its nodes and their faults. Without a supervisor, the nodes are the record: the configuration
+//! file only says where to begin, each status follows the members that they report, and injected faults are read back
+//! from them. So commands on different machines see the same cluster, and a fault ends when its node exits.
 //!
-//! Under BFT, members are followed only if f + 1 nodes report the same configuration. That proves nothing, because some of
-//! these may not vote, so it only adds nodes to ask, and hides former members that do not answer. Membership changes rely
-//! on proofs, and certificates on a [majority](crate::follow_live_members). A status shows a partition only if f + 1 nodes
-//! accept faults, and what one node reports of its faults is never applied to another.
+//! Under BFT, members are followed only if f + 1 nodes report the same configuration. That proves nothing, because some
+//! of these nodes may not vote. So following the members only adds nodes to ask, and hides former members that do not
+//! answer. Membership changes rely on proofs, and certificates on a [majority](crate::follow_live_members). A status
+//! shows a partition only if f + 1 nodes accept faults, and what one node reports of its faults is never applied to
+//! another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -33,21 +34,21 @@ const HOPS: usize = 4;
 /// A cluster whose nodes were started without a supervisor, for example on several hosts.
 #[derive(Clone, Debug)]
 pub struct UnsupervisedCluster {
-    /// The nodes in its file, or those that were found through its endpoints.
+    /// The nodes in the cluster's file, or those that were found through its endpoints.
     pub(super) listed: Roster,
-    /// Its configuration file, if it was found by one.
+    /// The cluster's configuration file, if the cluster was selected by a file.
     pub(super) file: Option<PathBuf>,
-    /// The command-line options that select it.
+    /// The command-line options that select the cluster.
     pub(super) options: Vec<String>,
     pub(super) collector: StatusCollector,
-    /// The newest members that its nodes have reported.
+    /// The newest members that the cluster's nodes have reported.
     members: ConfigurationReport,
-    /// The members that did not answer at their listed address, and have another one.
+    /// The members that did not answer at their listed address, and have another address.
     moved: BTreeSet<u64>,
     /// The former members that did not answer last time.
     gone: BTreeSet<u64>,
     partition: Partition,
-    /// Of the nodes in laboratory mode that answered last time.
+    /// The faults of the nodes in laboratory mode that answered last time.
     faults: BTreeMap<u64, NodeFaults>,
     silent: BTreeSet<u64>,
 }
@@ -91,7 +92,7 @@ impl UnsupervisedCluster {
     }
 
     /// The current members, and the listed nodes that may still become members. A listed address is preferred, because
-    /// the members may use others among themselves.
+    /// the members may use other addresses among themselves.
     pub(super) fn roster(&self) -> Roster {
         let members = self.members.members.iter().map(|member| (member.id, &member.address));
         let listed = self
@@ -313,7 +314,7 @@ impl UnsupervisedCluster {
     }
 }
 
-/// Gives a node its faults, and any new partition. The disk comes last, because a failing one stops the node.
+/// Gives a node its faults, and any new partition. The disk comes last, because a failing disk stops the node.
 pub(crate) async fn hand_faults(
     access: &Access,
     partition: Option<&Partition>,

@@ -76,7 +76,7 @@ impl ClusterStatus {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PendingChange {
     command: String,
-    /// Only what differs from the members at that time.
+    /// How the desired members differ from the members at the start of the change.
     difference: DesiredMembers,
 }
 
@@ -99,7 +99,7 @@ impl PendingChange {
         replace(&Self::file(config), &serde_json::to_string(&pending).unwrap_or_default())
     }
 
-    /// The desired members of this command, if it was the last one and was interrupted.
+    /// The desired members of this command, if the command was the last to run and was interrupted.
     pub fn resume(config: &Path, command: &str, now: &ConfigurationReport) -> Option<DesiredMembers> {
         let pending: Self = serde_json::from_slice(&std::fs::read(Self::file(config)).ok()?).ok()?;
         let (DesiredMembers { members, removed }, mut all) =

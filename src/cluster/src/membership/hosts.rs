@@ -43,7 +43,8 @@ pub fn link_host_folders(config: &ClusterConfig, file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The files that the host of a node may need, relative to the directory of the configuration `file`, which comes first.
+/// The files that the host of a node may need, relative to the directory of the configuration `file`. The configuration
+/// file comes first.
 pub fn host_files(config: &ClusterConfig, file: &Path, id: u64) -> Vec<PathBuf> {
     let dir = std::path::absolute(file).unwrap_or_default().with_file_name("");
     let below = |path: PathBuf| {

@@ -49,7 +49,7 @@ type OnProgress<'a> = &'a mut (dyn FnMut(ChangeProgress) + Send);
 
 impl AnyCluster {
     /// Waits a few seconds for a leader. Under BFT, replicas replace a leader only if it ignores a request, so this
-    /// sends one.
+    /// function sends a request.
     pub async fn await_leader(&mut self) -> Result<ClusterStatus> {
         let status = self.status(false).await?;
         if status.leader.is_some() {
@@ -76,8 +76,8 @@ impl AnyCluster {
         status.configuration.ok_or_else(|| Error::failed("the leader has not reported the members"))
     }
 
-    /// The nodes in the configuration file that are not members: new ones, or ones that have left, if a command was
-    /// interrupted before the change was complete.
+    /// The nodes in the configuration file that are not members. An interrupted command leaves such nodes behind: they
+    /// are new, or have left the cluster.
     pub async fn leftovers(&self, now: &ConfigurationReport) -> Result<BTreeSet<u64>> {
         let nodes = self.listed_nodes().await?.nodes;
         Ok(nodes.iter().map(|node| node.id).filter(|id| now.get(*id).is_none()).collect())

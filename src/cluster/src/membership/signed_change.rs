@@ -1,4 +1,5 @@
-//! Membership changes under BFT: each step is a command that the operator signs. [`CurrentMembers`] decides which.
+//! Membership changes under BFT: each step is a command that the operator signs. [`CurrentMembers`] decides which step
+//! comes next.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,8 +18,8 @@ use crate::faults::node_list;
 use crate::pki::keys;
 use crate::{AnyCluster, ClusterStatus, Connector, Error, Result};
 
-/// How long to wait until a step has taken effect. After that, it is taken again, because the members may have changed
-/// in the meantime.
+/// How long to wait until a step has taken effect. After that, the step is taken again, because the members may have
+/// changed in the meantime.
 const EFFECT: Duration = Duration::from_secs(5);
 /// How many times a step is taken before it is clear that the replicas ignore it.
 const ATTEMPTS: usize = 6;
@@ -42,7 +43,8 @@ impl AnyCluster {
         }
     }
 
-    /// Makes proven members the trusted checkpoint in the configuration file, unless it has got later ones since.
+    /// Makes proven members the trusted checkpoint in the configuration file, unless the file has got a later
+    /// checkpoint in the meantime.
     fn record(&self, now: CurrentMembers) -> Result<CurrentMembers> {
         if let Some(checkpoint) = now.new_checkpoint(self.config()?.0.trusted()) {
             write_checkpoint(&self.required_file()?, Some(&checkpoint))?;
@@ -171,7 +173,7 @@ impl AnyCluster {
     }
 
     /// The operator as a client, and the private key with which the operator signs changes. No other client's key
-    /// delivers them: its thief could prevent the very change that replaces it.
+    /// delivers the changes, because a thief of that key could prevent the very change that replaces the key.
     fn operator(&self) -> Result<(Connector, SecretKey)> {
         let ((config, dir), id) = (self.config()?, NodeId::OPERATOR.0);
         if config.operator_key.is_none() {

@@ -11,14 +11,14 @@ use tokio::task::JoinSet;
 
 use crate::{Access, NodeInfo, NodeState, Roster};
 
-/// How long a node may take to answer. A paused one must not delay the others.
+/// How long a node may take to answer. A paused node must not delay the others.
 const TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Collects the events of a cluster's nodes, each event once.
 #[derive(Debug)]
 pub struct EventCollector {
     access: Access,
-    /// All members, even those that are down: a node that comes back goes on where it was.
+    /// The source of each member's events. A member that is down keeps its source, so that it continues where it was.
     sources: BTreeMap<u64, Source>,
     clocks: Clocks,
     has_begun: bool,
@@ -29,15 +29,15 @@ struct Source {
     address: String,
     client: ControlClient,
     position: Position,
-    /// Whether it has events from before the collector.
+    /// Whether the node has events from before the collector was created.
     has_older: bool,
     state: NodeState,
-    /// The time of its last sample that was returned.
+    /// The time of the node's last sample that was returned.
     sampled_us: u64,
 }
 
-/// The most events to fetch from a node at once. Under load there may be more: then these are the latest, from about
-/// the same moment at all nodes, so that most messages still have both ends.
+/// The most events to fetch from a node at once. Under load there may be more events. Then the latest are fetched, from
+/// about the same moment at all nodes, so that most messages still have both ends.
 #[derive(Clone, Copy, Debug)]
 pub struct EventLimits {
     /// The limit for the first request, which also covers earlier events.
@@ -47,7 +47,7 @@ pub struct EventLimits {
 }
 
 impl EventCollector {
-    /// A collector that connects to nodes like this.
+    /// A collector that connects to nodes with `access`.
     pub fn new(access: Access) -> Self {
         Self { access, sources: BTreeMap::new(), clocks: Clocks::default(), has_begun: false }
     }
@@ -83,7 +83,7 @@ impl EventCollector {
         (all, left_out)
     }
 
-    /// The logs of the nodes that answer, and their samples since the last call. It asks those that
+    /// The logs of the nodes that answer, and their samples since the last call. Asks the nodes that
     /// [`collect`](Self::collect) has asked last.
     pub async fn inspect(&mut self) -> BTreeMap<u64, NodeInspection> {
         let mut asked = JoinSet::new();
@@ -126,7 +126,7 @@ impl EventCollector {
     }
 }
 
-/// The new state of a node that was in another one `before`, as an event, unless the node reports it itself.
+/// The event for a node whose state has changed from `before`, unless the node reports the change itself.
 fn change_of(before: NodeState, node: &NodeInfo) -> Option<Event> {
     let place = Event::place_of(NodeId(node.id));
     let (text, role) = match node.state {

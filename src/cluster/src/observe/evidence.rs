@@ -14,7 +14,7 @@ use crate::{AnyCluster, Result, VerifiedEvidence};
 pub struct HeldEvidence {
     /// The evidence, verified against the configuration.
     pub evidence: VerifiedEvidence,
-    /// The ids of the nodes that returned it.
+    /// The ids of the nodes that returned the evidence.
     pub nodes: Vec<u64>,
 }
 

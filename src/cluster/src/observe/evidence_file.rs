@@ -26,7 +26,7 @@ pub struct VerifiedEvidence {
     pub piece: Bytes,
     /// Proves who the later members are; see [`Proofs`](consensusctl_core::Proofs).
     pub members: Bytes,
-    /// What they prove.
+    /// What the signed bytes prove.
     pub judgement: Judgement,
 }
 
@@ -47,7 +47,7 @@ struct EvidenceFile<'a> {
 
 struct JsonStatement<'a>(&'a Statement);
 
-/// The fields that a verifier reads. It computes all others, and compares them.
+/// The fields that a verifier reads. The verifier computes all other fields of the file, and compares them.
 #[derive(Deserialize)]
 struct EvidenceHeader {
     format: String,

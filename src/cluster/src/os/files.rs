@@ -46,8 +46,8 @@ pub(crate) fn runtime_dir() -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Creates a directory in a place where others can write, too. Makes sure that it is ours: an existing one may belong
-/// to another user, or be a link to something that they want overwritten.
+/// Creates a directory in a place where others can write, too. Makes sure that the directory is ours: an existing
+/// directory may belong to another user, or be a link to something that another user wants overwritten.
 fn create_ours(path: &Path) -> Result<()> {
     let cannot = |error: &io::Error| Error::io(format!("cannot use {}", path.display()), error);
     match DirBuilder::new().mode(0o700).create(path) {

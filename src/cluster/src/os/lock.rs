@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use crate::{Error, ProcessId, Result};
 
-/// How many times, and at which interval, to retry before a lock counts as held. A process that [checks](Lock::holder)
-/// a lock left by a killed holder takes it for a moment, and a new holder needs a moment to write its pid into the
-/// file.
+/// How many times to retry before a lock counts as held. A process that [checks](Lock::holder) a lock left by a killed
+/// holder takes it for a moment, and a new holder needs a moment to write its pid into the file.
 const RETRIES: u32 = 50;
+
+/// The pause between two attempts to take a lock.
 const RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The lock that a supervisor holds as long as it runs. Dropping it removes the file.
@@ -30,7 +31,7 @@ pub struct Lock {
 pub enum Attempt {
     /// The lock was taken.
     Locked(Lock),
-    /// Another process holds the lock. It is named if the file says which.
+    /// Another process holds the lock. The process is given if the lock file names it.
     Held(Option<ProcessId>),
 }
 

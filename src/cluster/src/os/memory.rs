@@ -12,15 +12,17 @@ pub fn usable_memory() -> Option<u64> {
     machine.into_iter().chain(cgroup_limit(&cgroups, Path::new("/sys/fs/cgroup"))).min()
 }
 
-/// Stops the use of transparent huge pages in this process and its future children. They cut the time in which a node
-/// loads a large store. But once it serves, clearing one would hold up the request that happens to touch it first.
+/// Stops the use of transparent huge pages in this process and its future children. Huge pages cut the time in which a
+/// node loads a large store. But once the node serves, clearing a huge page would hold up the request that happens to
+/// touch it first.
 pub(crate) fn stop_using_huge_pages() {
     // If this fails, only latency suffers.
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_thp_disable(true);
 }
 
-/// `cgroups` has a line `ID:CONTROLLERS:PATH` for each hierarchy; version 2 names no controllers.
+/// The lowest memory limit of a process's cgroups and their ancestors, in bytes. `cgroups` has a line
+/// `ID:CONTROLLERS:PATH` for each hierarchy; version 2 names no controllers.
 fn cgroup_limit(cgroups: &str, root: &Path) -> Option<u64> {
     let limit = |line: &str| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;

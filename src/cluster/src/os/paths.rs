@@ -18,8 +18,8 @@ const MAX_SOCKET_PATH: usize = 103;
 pub struct StateDir(PathBuf);
 
 impl StateDir {
-    /// `chosen` if given, else `$XDG_STATE_HOME/consensusctl`, else `~/.local/state/consensusctl`. The default does not
-    /// depend on the current directory, so clusters are found from anywhere.
+    /// The state directory: `chosen` if given, else `$XDG_STATE_HOME/consensusctl`, else `~/.local/state/consensusctl`.
+    /// The default does not depend on the current directory, so clusters are found from anywhere.
     pub fn new(chosen: Option<PathBuf>) -> Result<Self> {
         let path = match chosen {
             Some(path) => path,
@@ -119,7 +119,7 @@ impl ClusterDir {
         &self.path
     }
 
-    /// The state directory that contains it.
+    /// The state directory that contains this cluster's directory.
     pub fn state_dir(&self) -> StateDir {
         StateDir(self.path.parent().unwrap_or(&self.path).to_owned())
     }

@@ -19,12 +19,12 @@ const FREE_RANGE: std::ops::Range<u16> = 20_000..32_000;
 /// How many ports [`free_ports`] reserves beyond those that it returns. New members get them from [`next_free`].
 const SPARE_PORTS: u16 = 8;
 
-/// Checks that every member can listen on its address. If not, the error names the process that uses it.
+/// Checks that every member can listen on its address. If not, the error names the process that uses the address.
 pub(crate) fn check_free(members: &[MemberConfig]) -> Result<()> {
     members.iter().try_for_each(check_member)
 }
 
-/// The address with the lowest free port above those of the members, on the host of the first one.
+/// The address with the lowest free port above the ports of the members, on the host of the first member.
 pub(crate) fn next_free<'a>(members: impl Iterator<Item = &'a MemberConfig>) -> Result<String> {
     let members: Vec<&MemberConfig> = members.collect();
     let port = |member: &&MemberConfig| member.address.rsplit_once(':')?.1.parse::<u16>().ok();
@@ -43,8 +43,8 @@ fn check_member(member: &MemberConfig) -> Result<()> {
         .map(drop)
 }
 
-/// Listens on `address` for `who`. If that fails, the error names the process that uses it, and the hint suggests
-/// `option`.
+/// Listens on `address` for `who`. If that fails, the error names the process that uses the address, and the hint
+/// suggests `option`.
 pub fn listen(who: &str, address: &str, option: &str) -> Result<TcpListener> {
     bind(
         who,

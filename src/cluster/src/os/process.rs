@@ -35,7 +35,7 @@ pub(crate) fn keep_inherited_files() {
 pub struct ProcessId {
     /// The pid, which another process may have by now.
     pub pid: u32,
-    /// When it was started, in a format of the operating system. Useful only to compare for equality.
+    /// When the process was started, in a format of the operating system. Useful only to compare for equality.
     pub started: String,
 }
 
@@ -52,12 +52,12 @@ impl ProcessId {
         Self::of(pid).unwrap_or_else(|| Self { pid, started: String::new() })
     }
 
-    /// Whether it still exists, running or stopped.
+    /// Whether the process still exists, running or stopped.
     pub fn is_alive(&self) -> bool {
         Self::of(self.pid).as_ref() == Some(self)
     }
 
-    /// Whether it is stopped by a signal.
+    /// Whether the process is stopped by a signal.
     pub fn is_paused(&self) -> bool {
         look_up(self.pid)
             .is_some_and(|(state, started)| matches!(state, 'T' | 't') && started == self.started)
@@ -71,13 +71,13 @@ impl ProcessId {
         signal::kill(Pid::from_raw(self.pid as i32), signal)
     }
 
-    /// Waits until it has exited. Returns `false` if it still exists after `limit`.
+    /// Waits until the process has exited. Returns `false` if it still exists after `limit`.
     pub(crate) async fn wait_gone(&self, limit: Duration) -> bool {
         wait_until(limit, || !self.is_alive()).await
     }
 
-    /// Kills it with SIGKILL, and SIGCONT for systems where a stopped process does not react to SIGKILL. Returns
-    /// whether it is gone within `limit`.
+    /// Kills the process with SIGKILL, and SIGCONT for systems where a stopped process does not react to SIGKILL.
+    /// Returns whether it is gone within `limit`.
     pub async fn kill(&self, limit: Duration) -> bool {
         let _ = self.signal(Signal::SIGKILL);
         let _ = self.signal(Signal::SIGCONT);

@@ -1,6 +1,6 @@
 //! The certificates with which a cluster's nodes authenticate each other.
 //!
-//! They are in the directory `keys` next to the configuration:
+//! The certificates are in the directory `keys` next to the configuration:
 //!
 //! | file | contents | needed by |
 //! |---|---|---|
@@ -11,7 +11,7 @@
 //! | `clients.txt` | the serial number and name of each client's certificate, and which are revoked | whoever issues certificates |
 //! | `node-N.pem` | the private key and certificate of a node, and the CA's certificate | this node |
 //!
-//! While the CA is being [replaced](rotate), there is also a file for the other one.
+//! While the CA is being [replaced](rotate), there is also a file for the other CA.
 //!
 //! `up` issues all certificates anew, so they always fit the configuration. For clusters that span several hosts,
 //! `cluster new` and `keys certify` do this.
@@ -34,16 +34,17 @@ use crate::{Error, Result};
 
 /// The directory for keys and certificates, next to the configuration.
 pub const KEYS: &str = "keys";
-/// The private key of the cluster's CA, in this directory.
+/// The name of the file with the private key of the cluster's CA, in the directory `keys`.
 pub const CA_KEY: &str = "authority.key";
 const CA_CERTIFICATE: &str = "authority.crt";
-/// The private key of the CA that will replace the current one.
+/// The name of the file with the private key of the CA that will replace the current one.
 const NEXT_KEY: &str = "next-authority.key";
-/// The certificate of the CA that was replaced, while some nodes may still need it.
+/// The name of the file with the certificate of the CA that was replaced, while some nodes may still need it.
 const PREVIOUS: &str = "previous-authority.crt";
 /// The beginning of the names of clients' certificates.
 const CLIENT_PREFIX: &str = "client-";
-/// Has a line `SERIAL NAME` for each certificate of a client, and a line with [`REVOKED`] for those that are.
+/// The name of the file that has a line `SERIAL NAME` for each certificate of a client, and a line with [`REVOKED`] for
+/// each revoked certificate.
 const CLIENTS: &str = "clients.txt";
 /// The command that issues certificates.
 const CERTIFY: &str = "consensusctl keys certify";
@@ -55,7 +56,7 @@ pub struct CertificateTerms {
     pub hosts: Vec<String>,
     /// Whether a node keeps the names and addresses of its last certificate.
     pub keeps_hosts: bool,
-    /// For how long they are valid, instead of [`VALIDITY`].
+    /// For how long the certificates are valid, instead of [`VALIDITY`].
     pub validity: Option<Duration>,
 }
 
@@ -120,7 +121,7 @@ pub fn certify(config: &ClusterConfig, dir: &Path, terms: &CertificateTerms) -> 
     config.members.iter().try_for_each(|member| certify_node(dir, member, &terms))
 }
 
-/// Fails if the file for the CA's certificate has one that this program has not made.
+/// Fails if the file for the CA's certificate holds a certificate that this program has not made.
 pub fn refuse_foreign_ca(dir: &Path) -> Result<()> {
     match std::fs::read(ca_file(dir)) {
         Ok(file) if !CertificateAuthority::has_made(&file) => Err(Error::usage(format!(
@@ -143,16 +144,16 @@ pub(crate) fn certify_node(dir: &Path, member: &MemberConfig, terms: &Certificat
     replace(&certificate_file(dir, member.id), &with_revocations(dir, &certificate)?)
 }
 
-/// A PEM file with a line for each revoked certificate. Other programs skip such lines. They come first, so that a file
-/// that is copied only in part cannot lack them.
+/// A PEM file with a line for each revoked certificate. Other programs skip such lines. The lines come first, so that a
+/// file that is copied only in part cannot lack them.
 fn with_revocations(dir: &Path, pem: &str) -> Result<String> {
     let clients = clients(dir)?;
     let revoked = clients.split_inclusive('\n').filter(|line| line.starts_with(REVOKED));
     Ok(revoked.chain([pem]).collect())
 }
 
-/// A step of replacing the CA of a running cluster. After each, all nodes get their new certificates. Nodes with old
-/// and new certificates can authenticate each other throughout.
+/// A step of replacing the CA of a running cluster. After each step, all nodes get their new certificates. Nodes with
+/// old and new certificates can authenticate each other throughout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rotation {
     /// Nodes begin to trust the new CA.
@@ -202,7 +203,8 @@ pub fn certify_client(dir: &Path, name: &str, terms: &CertificateTerms) -> Resul
     Ok(file)
 }
 
-/// Revokes all certificates of a client so far, and returns their number. Nodes learn of it with their next certificate.
+/// Revokes all certificates of a client so far, and returns their number. Nodes learn of the revocation with their next
+/// certificate.
 pub fn revoke_client(dir: &Path, name: &str) -> Result<usize> {
     load_ca(dir, &CertificateTerms::default())?;
     let (known, suffix) = (clients(dir)?, format!(" {name}"));
@@ -252,7 +254,7 @@ pub(crate) fn generate_ca(key_file: &Path) -> Result<()> {
     replace(key_file, &ca.to_pem())
 }
 
-/// The CA of the cluster in `dir`. While it is being replaced, it also trusts the other one.
+/// The CA of the cluster in `dir`. While one CA is replacing another, both CAs are trusted.
 fn load_ca(dir: &Path, terms: &CertificateTerms) -> Result<CertificateAuthority> {
     refuse_foreign_ca(dir)?;
     let keys = dir.join(KEYS);
@@ -287,7 +289,7 @@ pub(crate) fn cannot_issue(error: &rcgen::Error) -> Error {
 #[derive(Clone, Debug)]
 pub struct CredentialSource {
     id: u64,
-    /// The file with its certificate.
+    /// The file with the node's certificate.
     pub file: PathBuf,
     pki: Option<Box<Pki>>,
 }
@@ -299,7 +301,7 @@ impl CredentialSource {
         Self { id, file, pki: config.pki.clone() }
     }
 
-    /// Reads and checks them.
+    /// Reads and checks the credentials.
     pub fn load(&self) -> Result<Credentials> {
         let credentials = Credentials::new(Subject::Node(NodeId(self.id)), &self.read()?)
             .map_err(|why| self.invalid(why))?;

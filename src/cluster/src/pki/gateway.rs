@@ -30,7 +30,7 @@ pub struct GatewayTlsSource {
     pub key: PathBuf,
     /// The CA from which callers need a certificate, if they need one.
     pub client_ca: Option<PathBuf>,
-    /// The [subjects](Subjects::clients) that these certificates may have.
+    /// The [subjects](Subjects::clients) that the callers' certificates may have.
     pub client_subjects: BTreeSet<String>,
 }
 
@@ -47,7 +47,7 @@ pub struct GatewayTls {
     source: GatewayTlsSource,
     /// The last files that could be used.
     files: Files,
-    /// `None` until the nodes have answered.
+    /// The revocations that the nodes have reported; `None` until the nodes have answered.
     revocations: Option<Revocations>,
 }
 
@@ -79,7 +79,8 @@ impl GatewayTlsSource {
 }
 
 impl GatewayTls {
-    /// Keeps the port equal to its files, and to the revocations that the nodes report or that `upstream` has read.
+    /// Keeps the port up to date with its files, and with the revocations that the nodes report or that `upstream` has
+    /// read.
     async fn follow(
         mut self,
         mut reported: watch::Receiver<Option<Revocations>>,

@@ -1,7 +1,7 @@
 //! New signing keys on a running cluster: for a client, for the operator, or for a member that has lost its data.
 //!
-//! Keys are part of the replicated configuration, so an old one is revoked at the same point on all replicas. The new
-//! private key is written first, under another name, and replaces the old one last. So no key that the cluster knows is
+//! Keys are part of the replicated configuration, so an old key is revoked at the same point on all replicas. The new
+//! private key is written first, under another name, and replaces the old key last. So no key that the cluster knows is
 //! ever lost, and an interrupted command can be given again.
 
 use std::path::PathBuf;

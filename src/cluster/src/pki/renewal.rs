@@ -29,7 +29,7 @@ const CHECK: Duration = Duration::from_secs(10);
 /// How long a node may take to store a certificate.
 const STORE: Duration = Duration::from_secs(10);
 
-/// Keeps a node's credentials equal to their files. While these are not usable, the node reports that.
+/// Keeps a node's credentials equal to their files. While the files are not usable, the node reports that.
 pub(crate) async fn follow_files(node: Handle, source: watch::Receiver<CredentialSource>) -> Infallible {
     let mut last = None;
     let mut is_unusable = false;
@@ -54,7 +54,8 @@ pub(crate) async fn follow_files(node: Handle, source: watch::Receiver<Credentia
     }
 }
 
-/// Renews the certificates of a cluster on this machine whenever one has less than half of the usual time left.
+/// Renews the certificates of a cluster on this machine whenever a certificate has less than half of the usual time
+/// left.
 pub(crate) async fn keep_valid(dir: &ClusterDir) -> Infallible {
     loop {
         sleep(CHECK).await;
@@ -78,13 +79,13 @@ fn renew_if_due(dir: &ClusterDir) -> Result<()> {
     Ok(())
 }
 
-/// Updates the members in `config`, but not in its `file`, to those that need certificates. Returns warnings.
+/// Updates the members in `config`, but not in its `file`, to the members that need certificates. Returns warnings.
 ///
 /// A member is sent a private key, and a rotation is the remedy for a node that was broken into. So on any protocol, only
 /// a majority of the nodes in the file can add a member to the list, or take one from it.
 ///
-/// # Errors
-/// If there is no such majority, and either it `is_required` or a node reports a member that the file lacks.
+/// # Errors If there is no such majority, and either a majority `is_required` or a node reports a member that the file
+/// lacks.
 pub async fn follow_live_members(
     config: &mut ClusterConfig,
     file: &Path,
@@ -146,7 +147,7 @@ fn follow_majority(
 }
 
 /// Sends each node the certificate that was issued for it next to the configuration in `dir`. Returns the nodes that
-/// did not take theirs, with the reasons.
+/// did not take their certificates, with the reasons.
 pub async fn hand_out_certificates(config: &ClusterConfig, dir: &Path) -> Result<BTreeMap<u64, String>> {
     let access = Access::of(config, dir)?;
     let hand = async |member: &MemberConfig| {

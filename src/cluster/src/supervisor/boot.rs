@@ -52,8 +52,8 @@ pub struct Boot {
 }
 
 /// Brings a cluster up, calls `served`, and supervises it until a shutdown is requested or `interrupted` completes.
-/// `serve_web_ui` is called when someone asks for the web UI.
-/// When it returns, no node is running, and the lock and the socket are gone.
+/// `serve_web_ui` is called when someone asks for the web UI. When this function returns, no node is running, and the
+/// lock and the socket are gone.
 pub async fn run(
     boot: Boot,
     serve_web_ui: ServeWebUi,

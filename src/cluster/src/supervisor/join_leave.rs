@@ -158,7 +158,7 @@ impl Supervisor {
         }
     }
 
-    /// Replaces the configuration file, unless the new one would not be valid.
+    /// Replaces the configuration file, unless the new configuration would not be valid.
     fn save(&self, config: &ClusterConfig) -> Result<()> {
         let text = config.to_toml();
         Draft::parse(&text, &self.setup.dir.config(), None)?;
@@ -173,7 +173,8 @@ impl Supervisor {
         Err(Error::usage(format!("the members of a {} cluster cannot be changed", entry.name)))
     }
 
-    /// The first status that is `settled`, or the last one if an election does not bring that about.
+    /// Polls until a status is `settled`, and returns that status. Returns the last status if the time for an election
+    /// passes first.
     async fn after_election(&self, settled: impl Fn(&ClusterStatus) -> bool) -> ClusterStatus {
         let mut collector = self.collector();
         let limit = Instant::now() + ELECTION;
@@ -204,8 +205,8 @@ impl Supervisor {
         })
     }
 
-    /// The others must be able to decide that the node no longer counts. If it was the leader, they first elect another
-    /// one.
+    /// Fails unless the other nodes can decide that node `id` no longer counts. If that node was the leader, they first
+    /// elect a new leader.
     async fn require_quorum_without(&self, id: u64) -> Result<ClusterStatus> {
         let status = self.after_election(|status| status.has_quorum_without(id)).await;
         if status.has_quorum_without(id) {

@@ -54,8 +54,8 @@ pub(crate) struct SupervisorSetup {
     serve_web_ui: ServeWebUi,
 }
 
-/// Serves the web UI (`consensusctl_lab::ui`) on behalf of this cluster on this port, or on any if it is 0. Returns its
-/// address.
+/// Serves the web UI (`consensusctl_lab::ui`) on behalf of this cluster on this port, or on any port for 0. Returns the
+/// web UI's address.
 pub type ServeWebUi = fn(ClusterDir, u16) -> Pin<Box<dyn Future<Output = Result<String>> + Send>>;
 
 /// Runs the nodes of a cluster and injects faults into them.
@@ -63,8 +63,8 @@ pub type ServeWebUi = fn(ClusterDir, u16) -> Pin<Box<dyn Future<Output = Result<
 pub(crate) struct Supervisor {
     setup: SupervisorSetup,
     state: Mutex<SupervisorState>,
-    /// Held by every operation that changes the cluster, so that changes do not overlap. Reading its state does not
-    /// need it.
+    /// Held by every operation that changes the cluster, so that changes do not overlap. Reading the cluster's state
+    /// does not need this lock.
     changing: tokio::sync::Mutex<()>,
     phase: watch::Sender<Phase>,
     page: OnceCell<String>,
@@ -85,15 +85,15 @@ struct SupervisorState {
 #[derive(Debug, Default)]
 struct NodeSlot {
     member: Option<NodeHandle>,
-    /// Why it was stopped on purpose; `None` if it should run.
+    /// Why the node was stopped on purpose; `None` if it should run.
     ended_by: Option<String>,
-    /// Why it is not running.
+    /// Why the node is not running.
     why: Option<String>,
-    /// When it last started, stopped, or was paused or resumed, in microseconds since the Unix epoch.
+    /// When the node last started, stopped, or was paused or resumed, in microseconds since the Unix epoch.
     since_us: Option<u64>,
-    /// Whether it may start with an empty data directory, because it has joined, or has lost its data.
+    /// Whether the node may start with an empty data directory, because it has joined, or has lost its data.
     joins: bool,
-    /// Whether it has exited because it is no longer a member. Then it is not started again.
+    /// Whether the node has exited because it is no longer a member. Then it is not started again.
     is_removed: bool,
     disk: DiskFault,
 }
@@ -173,8 +173,8 @@ impl Supervisor {
         Ok(ClusterConfig::load(&self.setup.dir.config())?)
     }
 
-    /// Adopts the members of this configuration. New ones may join with an empty data directory. Those that
-    /// have left are down.
+    /// Adopts the members of this configuration. New members may join with an empty data directory. Members that have
+    /// left are down.
     pub(crate) fn set_members(&self, config: &ClusterConfig) {
         let mut state = self.state();
         state.slots.retain(|id, _| config.member(*id).is_some());
@@ -184,7 +184,7 @@ impl Supervisor {
         state.members.clone_from(&config.members);
     }
 
-    /// These nodes have a data directory now, which must not get lost unnoticed.
+    /// Notes that these nodes have a data directory now, which must not get lost unnoticed.
     pub(crate) fn has_joined(&self, ids: &BTreeSet<u64>) {
         for (_, slot) in self.state().slots.iter_mut().filter(|(id, _)| ids.contains(id)) {
             slot.joins = false;
@@ -196,7 +196,7 @@ impl Supervisor {
         self.state().slots.keys().copied().collect()
     }
 
-    /// What it knows about the cluster.
+    /// What the supervisor knows about the cluster.
     pub(crate) fn info(&self) -> Info {
         let SupervisorSetup { config, dir, in_process, .. } = &self.setup;
         let state = self.state();
@@ -364,7 +364,7 @@ impl Supervisor {
         Some(member.watch())
     }
 
-    /// Replaces the adversaries, and saves it for the next `up`.
+    /// Replaces the adversaries, and saves them for the next `up`.
     pub(crate) fn set_adversaries(&self, adversaries: Adversaries) -> Result<()> {
         adversaries.save(&self.setup.dir)?;
         self.state().adversaries = adversaries;

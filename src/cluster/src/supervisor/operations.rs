@@ -128,8 +128,8 @@ impl Supervisor {
         self.require_none(&paused, "paused", done, "resume")
     }
 
-    /// Fails unless `ids` is empty: these nodes are in a `state` in which something cannot be `done`, until the command
-    /// `remedy` is run for them.
+    /// Fails unless `ids` is empty. The error says that these nodes are in a `state` in which something cannot be
+    /// `done`, and suggests the command `remedy`.
     fn require_none(&self, ids: &BTreeSet<u64>, state: &str, done: &str, remedy: &str) -> Result<()> {
         if ids.is_empty() {
             return Ok(());

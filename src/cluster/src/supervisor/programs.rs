@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// The programs of a cluster's nodes. They differ only during an upgrade.
 #[derive(Clone, Debug)]
 pub(crate) struct Programs {
-    /// For nodes that were not upgraded, and for new ones.
+    /// The program for nodes that were not upgraded, and for new nodes.
     usual: PathBuf,
     upgraded: BTreeMap<u64, PathBuf>,
 }
@@ -22,7 +22,8 @@ impl Programs {
         self.upgraded.get(&id).unwrap_or(&self.usual)
     }
 
-    /// The programs once the nodes `ids` run another one. When `all` nodes do, new ones will, too.
+    /// The programs after the nodes `ids` have changed to `program`. Once `all` nodes run `program`, new nodes will,
+    /// too.
     pub(crate) fn with(&self, ids: &BTreeSet<u64>, program: &Path, all: &BTreeSet<u64>) -> Self {
         let mut next = self.clone();
         next.upgraded.extend(ids.iter().map(|id| (*id, program.to_owned())));

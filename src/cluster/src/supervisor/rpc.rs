@@ -19,7 +19,7 @@ pub const VERSION: u32 = 8;
 /// A request with the client's version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Call {
-    /// [`VERSION`].
+    /// The client's [`VERSION`].
     pub version: u32,
     /// The request, as JSON that every version can parse.
     pub request: serde_json::Value,
@@ -67,11 +67,11 @@ pub enum Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Phase {
-    /// It is starting the cluster.
+    /// The supervisor is starting the cluster.
     Starting,
     /// The cluster is up.
     Running,
-    /// It is taking the cluster down.
+    /// The supervisor is taking the cluster down.
     Stopping,
 }
 
@@ -91,11 +91,11 @@ impl Phase {
 pub struct Info {
     /// The cluster's name.
     pub name: String,
-    /// The name of its protocol in the registry.
+    /// The name of the cluster's protocol in the registry.
     pub protocol: String,
     /// The supervisor's pid.
     pub pid: u32,
-    /// The phase it is in.
+    /// The supervisor's current phase.
     pub phase: Phase,
     /// Whether nodes run as tasks in the supervisor instead of as processes.
     pub in_process: bool,
@@ -113,7 +113,7 @@ pub struct Info {
 }
 
 impl Info {
-    /// The registry entry of its protocol.
+    /// The registry entry of the cluster's protocol.
     pub fn entry(&self) -> &'static Entry {
         entry_of(&self.protocol)
     }
@@ -129,15 +129,15 @@ pub(crate) fn entry_of(protocol: &str) -> &'static Entry {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum NodeState {
-    /// It is running.
+    /// The node is running.
     Running,
-    /// It is paused.
+    /// The node is paused.
     Paused,
-    /// It was stopped on purpose.
+    /// The node was stopped on purpose.
     Stopped,
-    /// It exited by itself, or could not start.
+    /// The node exited by itself, or could not start.
     Failed,
-    /// It has no supervisor. Whether it is running is known only if it answers.
+    /// The node has no supervisor. Whether it is running is known only if it answers.
     #[default]
     Unknown,
 }
@@ -165,23 +165,23 @@ impl NodeState {
 pub struct NodeInfo {
     /// The member id, starting at 1.
     pub id: u64,
-    /// Where it listens.
+    /// Where the node listens.
     pub address: String,
-    /// The pid of its process, if it has one.
+    /// The pid of the node's process, if it has one.
     pub pid: Option<u32>,
-    /// Its state as seen by the supervisor.
+    /// The node's state as seen by the supervisor.
     pub state: NodeState,
-    /// When it got into this state, in microseconds since the Unix epoch, if it is known.
+    /// When the node entered its current state, in microseconds since the Unix epoch, if it is known.
     pub(crate) since_us: Option<u64>,
-    /// Why it is not running.
+    /// Why the node is not running.
     pub why: Option<String>,
-    /// Its log file, if known.
+    /// The node's log file, if known.
     pub log: Option<PathBuf>,
     /// The injected disk fault.
     pub disk: DiskFault,
-    /// The name of its attack, if it is an injected adversary.
+    /// The name of the node's attack, if it is an injected adversary.
     pub malicious: Option<String>,
-    /// All settings of that attack.
+    /// All settings of the node's attack.
     #[serde(rename = "misbehaviour")]
     pub attack: Option<Attack>,
 }

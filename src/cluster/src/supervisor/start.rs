@@ -23,7 +23,7 @@ const START: Duration = Duration::from_mins(1);
 const SERVE: Duration = Duration::from_secs(20);
 /// How long to wait until all honest nodes follow the leader. After that, it is enough if the cluster answers a read.
 const SETTLE: Duration = Duration::from_secs(3);
-/// How long such a read may take.
+/// How long the read that tests whether a cluster serves may take.
 const ANSWER: Duration = Duration::from_secs(5);
 
 /// The nodes that could not be started, with the reasons.
@@ -48,7 +48,7 @@ impl Supervisor {
         running as u64 >= if is_new { all } else { self.setup.config.entry().quorum(all) }
     }
 
-    /// Starts nodes in parallel, unless they are already running, and waits until they serve. Returns those that
+    /// Starts nodes in parallel, unless they are already running, and waits until they serve. Returns the nodes that
     /// failed.
     pub(crate) async fn start(self: &Arc<Self>, ids: &BTreeSet<u64>) -> Failed {
         let mut failed = Failed::new();
@@ -104,10 +104,10 @@ impl Supervisor {
         Err(Error { kind, message, hint: Some(hint) })
     }
 
-    /// Waits until the cluster serves writes and linearizable reads: until a leader has committed everything that its
-    /// log contained when it was first seen leading, including its own no-op, and all running, honest nodes in `ids`
-    /// follow it. If that takes long, a test read is enough. A quorum can serve while a node lags behind, and a silent
-    /// primary is replaced only once there is a request.
+    /// Waits until the cluster serves writes and linearizable reads. A cluster does so once a leader has committed
+    /// everything that its log contained when it was first seen leading, including its own no-op, and all running,
+    /// honest nodes in `ids` follow that leader. If that takes long, a test read is enough. A quorum can serve while a
+    /// node lags behind, and a silent primary is replaced only once there is a request.
     pub(crate) async fn await_leader(&self, ids: &BTreeSet<u64>, limit: Duration) -> Result<ClusterStatus> {
         let mut collector = self.collector();
         let mut seen: Option<(u64, Option<u64>, Option<u64>)> = None;

@@ -16,7 +16,7 @@ use crate::{Boot, Cluster, Error, Lock, Phase, ProcessId, Reply, Result, remove}
 
 /// How long `up` waits for a cluster that is already starting or stopping.
 const BUSY: Duration = Duration::from_mins(1);
-/// How often it checks such a cluster.
+/// How often `up` checks a cluster that is already starting or stopping.
 const POLL: Duration = Duration::from_millis(20);
 /// How long a supervisor may take to exit after it was told to.
 const EXIT: Duration = Duration::from_secs(30);

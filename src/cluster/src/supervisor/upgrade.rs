@@ -16,7 +16,8 @@ use crate::{ClusterStatus, Error, Result, Supervisor};
 const ANSWER: Duration = Duration::from_secs(20);
 
 impl Supervisor {
-    /// Restarts nodes with another program. If that fails, those that were just restarted get their old program back.
+    /// Restarts nodes with another program. If that fails, the nodes that were just restarted get their old program
+    /// back.
     pub(crate) async fn upgrade(
         self: &Arc<Self>,
         ids: &BTreeSet<u64>,

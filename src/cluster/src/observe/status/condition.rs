@@ -14,11 +14,12 @@ const POLL: Duration = Duration::from_millis(20);
 pub enum Condition {
     /// There is a leader that a quorum follows.
     Leader,
-    /// See the [module](super).
+    /// A quorum follows a leader, and every node that should be running keeps up. See the [module](super).
     Ready,
-    /// It is ready, and has no faults but nodes that were stopped on purpose, and Byzantine ones.
+    /// The cluster is ready. Its only faults, if any, are nodes that were stopped on purpose, and Byzantine nodes.
     Healthy,
-    /// See the [module](super).
+    /// The leader has nothing left to commit or execute, and all nodes that should be running have its state. See the
+    /// [module](super).
     Converged,
     /// All honest nodes that should be running have executed everything up to this index.
     Applied(u64),

@@ -16,13 +16,13 @@ use crate::{NodeState, node_list};
 /// Something that is wrong with a cluster. Findings sort by urgency.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Finding {
-    /// It follows from the kind.
+    /// How urgent the finding is. The severity follows from the kind.
     pub severity: Severity,
-    /// For scripts; `what` is for people.
+    /// The kind of the finding, for scripts. `what` describes the finding for people.
     pub kind: FindingKind,
     /// The place: the nodes concerned, or the two ends of a link, the sender first. Empty for the whole cluster.
     pub nodes: Vec<u64>,
-    /// A sentence, with the measurements.
+    /// A sentence that describes the finding, with the measurements.
     pub what: String,
     /// The file that the finding is about.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -33,11 +33,11 @@ pub struct Finding {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Severity {
-    /// Writes fail, or may.
+    /// Writes fail, or may fail.
     Critical,
     /// The cluster is degraded.
     Fault,
-    /// It may become a fault.
+    /// The finding may become a fault.
     Warning,
     /// A setting could be better.
     Advice,
@@ -91,7 +91,7 @@ impl FindingKind {
         (Self::Corrupt..=Self::Partition).contains(&self)
     }
 
-    /// Whether only measurements show it, so that the reasons of the nodes may not.
+    /// Whether only measurements reveal this kind of finding, so that the nodes' own reasons may not mention it.
     pub fn is_measured(self) -> bool {
         (Self::FullDisk..=Self::SlowLink).contains(&self)
             || matches!(self, Self::NodeIsolated | Self::NodeUntrusted | Self::Corrupt | Self::Storage)
@@ -294,7 +294,7 @@ fn missed_revocations(status: &ClusterStatus) -> Option<Finding> {
     Some(Finding::new(FindingKind::MissedRevocation, ids, what))
 }
 
-/// The settings that should be the same in all files, and are not. The place is the nodes with the rarer values.
+/// The settings that should be the same in all files, and are not. Each finding names the nodes with the rarer values.
 fn differing_settings(status: &ClusterStatus) -> Vec<Finding> {
     let is_local = |name: &str| {
         ["log", "member.", "data_dir", "slow_", "record_"].iter().any(|it| name.starts_with(it))

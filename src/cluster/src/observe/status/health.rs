@@ -13,18 +13,18 @@ use super::types::{ClusterStatus, ObservedNode, Silence};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Health {
-    /// It has no fault.
+    /// The cluster has no fault.
     Healthy,
-    /// It serves in spite of faults.
+    /// The cluster serves in spite of faults.
     Degraded,
-    /// It accepts no writes.
+    /// The cluster accepts no writes.
     Unavailable,
-    /// Too few nodes tell this asker their status, and the others may be well.
+    /// Too few nodes report their status to this caller. The silent nodes may be healthy.
     Unknown,
 }
 
-/// The leader that a quorum follows although it does not confirm that. It may be out of the asker's reach only. A faulty
-/// primary also keeps its role until a request waits for it, which then succeeds.
+/// The node that a quorum follows, although the node does not confirm that it leads. Perhaps only the caller cannot
+/// reach the node. A faulty primary also keeps its role until a request waits for it, which then succeeds.
 pub(super) fn absent_leader(status: &ClusterStatus) -> Option<u64> {
     let (entry, voters) = (status.entry(), || status.nodes.iter().filter(|node| node.votes()));
     let quorum = entry.quorum(voters().count() as u64) as usize;
@@ -45,7 +45,7 @@ pub(super) fn absent_leader(status: &ClusterStatus) -> Option<u64> {
     voters().find(is_followed).map(|leader| leader.id).filter(|_| status.leader.is_none())
 }
 
-/// Fills in the findings and the verdict. `no_leader` says why there is none.
+/// Fills in the findings and the verdict. `no_leader` says why there is no leader.
 pub(super) fn judge(status: &mut ClusterStatus, no_leader: Option<&String>) {
     let network = Network::of(status);
     let mut found = [findings::of(status), network.findings()].concat();

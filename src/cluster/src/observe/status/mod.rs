@@ -1,17 +1,16 @@
 //! The status of a cluster, with reasons. It combines what the supervisor knows with what the nodes report.
 //!
-//! Its [`Health`] follows from its [`Finding`]s. Commands wait for less.
+//! A cluster's [`Health`] follows from its [`Finding`]s. Commands wait for the conditions below.
 //!
-//! A cluster is **ready** if it has a leader that a quorum follows, and every node that should be running is
-//! reachable and, within two heartbeats, has executed everything that the leader had committed when it was asked. Nodes
-//! at the same index must have the same digest. It is **converged** if it has a leader with nothing left to commit or
+//! A cluster is **ready** if it has a leader that a quorum follows, and every node that should be running is reachable
+//! and, within two heartbeats, has executed everything that the leader had committed when it was asked. Nodes at the
+//! same index must have the same digest. A cluster is **converged** if it has a leader with nothing left to commit or
 //! execute, and all nodes are at its index with its digest. Nodes that were stopped on purpose are ignored. Paused,
 //! cut-off and failed nodes should be running, so they keep the cluster from being ready or converged.
 //!
-//! Injected adversaries do not affect that. Quorums are determined among the other nodes,
-//! and if the leader is an adversary, the most advanced honest node replaces it in comparisons. So a cluster is ready
-//! if its honest nodes are, which is all that the protocol promises. It is not ready while its leader is a node that
-//! provably lied.
+//! Injected adversaries do not affect these conditions. Quorums are determined among the other nodes, and if the leader
+//! is an adversary, the most advanced honest node replaces it in comparisons. So a cluster is ready if its honest nodes
+//! are, which is all that the protocol promises. It is not ready while its leader is a node that provably lied.
 //!
 //! Outside laboratory mode, the adversaries are unknown. So under BFT, a claim that would make *other* nodes look bad,
 //! such as a higher index, a later view or other members, counts only as far as f + 1 nodes make it: see `vouched`.
@@ -56,12 +55,12 @@ use crate::{Access, DiskFault, NodeInfo, NodeState, Partition, Roster};
 
 /// How long a healthy node may take to catch up with the leader: about two heartbeats.
 const HEALTHY_LAG: Duration = Duration::from_millis(100);
-/// How often to ask a node that lags behind again within that time.
+/// How often a lagging node is asked again while it has time to catch up.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a node may take to report its status. This is ample, as a node needs neither its disk nor its peers for
 /// that.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
-/// The same for a node that may be far away. A connection takes four round trips.
+/// How long a node that may be far away may take to report its status. A connection takes four round trips.
 const REMOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Collects the status of nodes. Reuses its connections, so that repeated calls are cheap.
@@ -76,17 +75,17 @@ pub struct StatusCollector {
 }
 
 impl StatusCollector {
-    /// A collector for nodes on this machine, which connects like this.
+    /// A collector for nodes on this machine, which connects with `access`.
     pub fn new(access: Access) -> Self {
         Self { access, clients: BTreeMap::new(), timeout: ANSWER_TIMEOUT, silent: BTreeMap::new() }
     }
 
-    /// The same for nodes anywhere.
+    /// A collector for nodes that may be on other hosts, which connects with `access`.
     pub(crate) fn remote(access: Access) -> Self {
         Self { timeout: REMOTE_TIMEOUT, ..Self::new(access) }
     }
 
-    /// How it connects.
+    /// How the collector connects.
     pub fn access(&self) -> &Access {
         &self.access
     }
@@ -209,7 +208,7 @@ fn unknown_adversaries(info: &Roster) -> usize {
     entry_of(&info.protocol).adversaries(info.nodes.len()).saturating_sub(known)
 }
 
-/// The committed index reported by the leader, or 0 without a leader. Under BFT, the highest one that an honest node
+/// The committed index reported by the leader, or 0 without a leader. Under BFT, the highest index that an honest node
 /// has reached.
 fn committed(info: &Roster, answers: &StatusReplies) -> u64 {
     let lies = |id: u64| info.nodes.iter().any(|node| node.id == id && node.malicious.is_some());
@@ -225,7 +224,8 @@ fn committed(info: &Roster, answers: &StatusReplies) -> u64 {
     }
 }
 
-/// The newest members that an honest node knows. Of several with that index, those that most nodes report.
+/// The newest members that an honest node knows. If reports with the same index differ, the most frequent report
+/// counts.
 fn newest_members<'a>(
     entry: &Entry,
     info: &Roster,

@@ -19,7 +19,7 @@ pub(super) struct Network<'a> {
 }
 
 impl<'a> Network<'a> {
-    /// Leaves out nodes that have only just started, and so may not have connected yet.
+    /// The links in a status. Leaves out nodes that have only just started, and so may not have connected yet.
     pub(super) fn of(status: &'a ClusterStatus) -> Self {
         let reports = || status.reports().filter(|it| it.measurements.is_settled());
         let ids: BTreeSet<u64> = reports().map(|report| report.id).collect();
@@ -34,7 +34,7 @@ impl<'a> Network<'a> {
         }
     }
 
-    /// Whether packets are lost in this direction. TCP then stalls in the other one, too.
+    /// Whether packets are lost in this direction. TCP then stalls in the other direction, too.
     fn is_cut(&self, (from, to): Link) -> bool {
         let silent = |link| self.links.get(&link).filter(|it| !it.is_heard());
         silent((from, to))
@@ -136,7 +136,8 @@ impl<'a> Network<'a> {
         }
     }
 
-    /// One finding for all links with the same kind of fault. Its place is what they have in common, if anything.
+    /// One finding for all links with the same kind of fault. The finding's place is what the links have in common, if
+    /// anything.
     fn locate(&self, kind: FindingKind, links: &[(Link, String)]) -> Finding {
         const SHOWN: usize = 4;
         let count = |id: u64| links.iter().filter(|((from, to), _)| [*from, *to].contains(&id)).count();
@@ -150,7 +151,7 @@ impl<'a> Network<'a> {
         Finding::new(kind, place, all.join("; "))
     }
 
-    /// A clock is wrong if it differs from those of most peers.
+    /// The finding that a node's clock is wrong, if the clock differs from the clocks of most peers.
     fn clock_of(&self, id: u64) -> Option<Finding> {
         let views = self.links.iter().filter(|((from, _), link)| *from == id && link.round_trip.is_some());
         let (by, offsets): (Vec<u64>, Vec<i64>) = views

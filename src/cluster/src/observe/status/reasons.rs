@@ -83,7 +83,8 @@ pub(super) fn compare_nodes(entry: &Entry, status: &mut ClusterStatus) {
     }
 }
 
-/// The links of a node that has just started are not judged. An adversary could claim that for ever.
+/// Under BFT, adds a reason to each node that says that it has just started, and that its peers do not hear. The links
+/// of such a node are not judged otherwise, and an adversary could claim for ever to have just started.
 pub(super) fn add_unconnected(status: &mut ClusterStatus) {
     let is_new = |report: &&NodeStatus| status.adversaries() > 0 && !report.measurements.is_settled();
     let is_missed = |id: &u64| {

@@ -21,23 +21,23 @@ use crate::{NodeState, Partition};
 pub struct ClusterStatus {
     /// The name that `--cluster` selects.
     pub name: String,
-    /// The name of its protocol in the registry.
+    /// The name of the cluster's protocol in the registry.
     pub protocol: String,
-    /// How many faulty nodes its protocol tolerates, given the number of nodes.
+    /// How many faulty nodes the cluster's protocol tolerates, given the number of nodes.
     pub tolerates: u64,
     /// The leader: the node that claims to lead and that a quorum follows.
     pub leader: Option<u64>,
-    /// The verdict.
+    /// The verdict on the cluster, in one word.
     pub health: Health,
-    /// Whether that is [`Health::Healthy`].
+    /// Whether `health` is [`Health::Healthy`].
     pub healthy: bool,
-    /// How many more faults it tolerates; `None` unless it serves.
+    /// How many more faults the cluster tolerates; `None` unless it serves.
     pub tolerates_more: Option<u64>,
     /// What is wrong, the most urgent first.
     pub findings: Vec<Finding>,
-    /// Its status in one line, without its name: for example `leader 1, healthy`.
+    /// The cluster's status in one line, without its name: for example `leader 1, healthy`.
     pub headline: String,
-    /// The reasons why it is not [ready](super::Condition::Ready).
+    /// The reasons why the cluster is not [ready](super::Condition::Ready).
     pub why: Vec<String>,
     /// The injected partition.
     pub partition: Partition,
@@ -47,10 +47,10 @@ pub struct ClusterStatus {
     pub convicted: Vec<ConvictedNode>,
     /// Nodes that honest nodes suspect without proof. Sorted by id.
     pub suspicions: Vec<SuspectedNode>,
-    /// Its members, as the leader knows them; under BFT, as f + 1 nodes do. They may differ from `nodes` during a
-    /// membership change.
+    /// The cluster's members, as the leader knows them; under BFT, as f + 1 nodes do. They may differ from `nodes`
+    /// during a membership change.
     pub configuration: Option<ConfigurationReport>,
-    /// Its nodes, sorted by id.
+    /// The cluster's nodes, sorted by id.
     pub nodes: Vec<ObservedNode>,
 }
 
@@ -59,49 +59,49 @@ pub struct ClusterStatus {
 pub struct ObservedNode {
     /// The member id, starting at 1.
     pub id: u64,
-    /// Where it listens.
+    /// Where the node listens.
     pub address: String,
-    /// Its name, if it has one, and it or a peer says so.
+    /// The node's name, if the node or a peer reports a name.
     pub name: Option<String>,
-    /// Its member role: `voter`, or another name of a [`MemberRole`]; `none` if it is not a member. `None` if no node
-    /// has reported a configuration.
+    /// The node's member role: `voter`, or another name of a [`MemberRole`]; `none` if it is not a member. `None` if no
+    /// node has reported a configuration.
     #[serde(rename = "standing")]
     pub member_role: Option<String>,
-    /// The pid of its process, if it has one.
+    /// The pid of the node's process, if it has one.
     pub pid: Option<u32>,
-    /// Its state as seen from outside.
+    /// The node's state as seen from outside.
     pub state: NodeState,
-    /// Whether it answers.
+    /// Whether the node answers.
     pub reachable: bool,
-    /// How it has failed to answer, if it was asked.
+    /// How the node has failed to answer, if it was asked.
     #[serde(skip)]
     pub(crate) silence: Option<Silence>,
-    /// What it says about itself, if it answers.
+    /// What the node says about itself, if it answers.
     #[serde(flatten, serialize_with = "serialize_report")]
     pub report: Option<NodeStatus>,
-    /// How many indices it is behind the highest one that an honest node has certainly applied.
+    /// How many indices the node is behind the highest index that an honest node has certainly applied.
     pub behind: Option<u64>,
-    /// The peers from which a partition cuts it off.
+    /// The peers from which a partition cuts the node off.
     pub(crate) cut_off_from: Vec<u64>,
-    /// The name of its attack, if it is an injected adversary.
+    /// The name of the node's attack, if it is an injected adversary.
     pub malicious: Option<String>,
-    /// All settings of that attack.
+    /// All settings of the node's attack.
     #[serde(rename = "misbehaviour")]
     pub attack: Option<Attack>,
-    /// The reasons why it is not healthy.
+    /// The reasons why the node is not healthy.
     pub why: Vec<String>,
-    /// Its log file, if known.
+    /// The node's log file, if known.
     pub log: Option<PathBuf>,
 }
 
 /// How a node has failed to answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Silence {
-    /// Its host refuses connections to the port.
+    /// The node's host refuses connections to the port.
     Closed,
-    /// Its host does not respond.
+    /// The node's host does not respond.
     Unreachable,
-    /// Its host accepts connections, but nothing answers on them.
+    /// The node's host accepts connections, but nothing answers on them.
     Frozen,
     /// Something answers, but not with the status, for example because the asker has no certificate.
     Denied,
@@ -121,8 +121,8 @@ const SUPERSEDED: [&str; 10] = [
     "configuration",
 ];
 
-/// Writes the fields of a report. Without one, they are null or empty, so that scripts find the same fields in every
-/// node.
+/// Writes the fields of a report. Without a report, the fields are null or empty, so that scripts find the same fields
+/// in every node.
 #[expect(clippy::ref_option, reason = "the signature that serde expects")]
 fn serialize_report<S: Serializer>(report: &Option<NodeStatus>, serializer: S) -> Result<S::Ok, S::Error> {
     let json =
@@ -157,14 +157,14 @@ pub struct SuspectedNode {
     pub what: String,
     /// A description of what one of the nodes observed.
     pub why: String,
-    /// The largest number of times that one node observed it.
+    /// The largest number of times that one node observed the fault.
     pub times: u64,
-    /// The honest nodes that suspect it.
+    /// The honest nodes that suspect the node.
     pub by: Vec<u64>,
 }
 
 impl ClusterStatus {
-    /// The registry entry of its protocol.
+    /// The registry entry of the cluster's protocol.
     pub fn entry(&self) -> &'static Entry {
         rpc::entry_of(&self.protocol)
     }
@@ -182,19 +182,20 @@ impl ClusterStatus {
             .filter_map(|node| node.report.as_ref())
     }
 
-    /// Whether they hear this node.
+    /// Whether the members that have answered hear node `id`.
     pub(super) fn is_heard(&self, id: u64) -> bool {
         self.links_show(id, LinkReport::is_heard)
     }
 
-    /// Whether it has failed to answer, but runs and is connected to them.
+    /// Whether a node has failed to answer, but runs and is connected to the members that have answered.
     pub(super) fn is_only_unobserved(&self, node: &ObservedNode) -> bool {
         // A process that has just ended was heard a moment ago, but its connections are closed.
         node.silence.is_some()
             && self.links_show(node.id, |link| link.is_heard() && !link.is_deaf && link.dial_error.is_none())
     }
 
-    /// Whether this holds for the link from a node to an honest one of them, or to all if they are too few to tell.
+    /// Whether `holds` is true for the link from node `id` to an honest member that has answered. If too few members
+    /// have answered to include an honest one for certain, `holds` must be true for the links to all of them.
     pub(super) fn links_show(&self, id: u64, holds: fn(&LinkReport) -> bool) -> bool {
         let hears = |report: &&NodeStatus| {
             report.measurements.links.iter().any(|link| link.peer == id && holds(link))
@@ -209,7 +210,7 @@ impl ClusterStatus {
         self.entry().adversaries(self.nodes.len()).saturating_sub(known)
     }
 
-    /// Whether an honest node holds evidence against this one.
+    /// Whether an honest node holds evidence against node `id`.
     pub(super) fn is_convicted(&self, id: u64) -> bool {
         let is_injected = self.node(id).is_some_and(|node| !node.is_honest());
         self.convicted.iter().any(|it| it.id == id && (is_injected || it.held_by.len() > self.adversaries()))
@@ -247,7 +248,7 @@ impl ClusterStatus {
         voters.iter().filter(follows).count() as u64 >= entry.quorum(voters.len() as u64)
     }
 
-    /// What to do if that does not hold.
+    /// What to do if the voters have no quorum without node `id`.
     pub(crate) fn how_to_do_without(&self, id: u64) -> String {
         let down: Vec<u64> =
             self.nodes.iter().filter(|node| node.id != id && !node.reachable).map(|node| node.id).collect();
@@ -301,7 +302,7 @@ impl ClusterStatus {
 pub(super) const NOT_A_MEMBER: &str = "none";
 
 impl ObservedNode {
-    /// Where clients reach it, as far as it says.
+    /// Where clients reach the node, according to the node's own report.
     pub fn client_address(&self) -> &str {
         self.report
             .as_ref()
@@ -309,42 +310,42 @@ impl ObservedNode {
             .unwrap_or(&self.address)
     }
 
-    /// Its part in the protocol. Like the methods below, returns `None` if the node does not answer.
+    /// The node's status in the protocol; `None` if the node does not answer.
     pub fn replica(&self) -> Option<&Status> {
         Some(&self.report.as_ref()?.replica)
     }
 
-    /// The role that it claims.
+    /// The role that the node claims.
     pub fn role(&self) -> Option<Role> {
         Some(self.replica()?.role)
     }
 
-    /// Its term (Raft) or view (PBFT).
+    /// The node's term (Raft) or view (PBFT).
     pub fn epoch(&self) -> Option<u64> {
         Some(self.replica()?.epoch)
     }
 
-    /// The node that it follows as leader.
+    /// The leader that this node follows.
     pub fn leader(&self) -> Option<u64> {
         self.replica()?.leader
     }
 
-    /// The highest index in its log.
+    /// The highest index in the node's log.
     pub fn last(&self) -> Option<u64> {
         Some(self.replica()?.last)
     }
 
-    /// The highest index that it knows is committed.
+    /// The highest index that the node knows is committed.
     pub fn committed(&self) -> Option<u64> {
         Some(self.replica()?.committed)
     }
 
-    /// The highest index that its store has executed.
+    /// The highest index that the node's store has executed.
     pub fn applied(&self) -> Option<u64> {
         Some(self.replica()?.applied)
     }
 
-    /// The digest of its state.
+    /// The digest of the node's state.
     pub fn digest(&self) -> Option<&str> {
         self.report.as_ref()?.digest.as_deref()
     }
@@ -354,45 +355,45 @@ impl ObservedNode {
         self.report.as_ref()?.digest_at
     }
 
-    /// Whether it votes, as far as known.
+    /// Whether the node votes, as far as known.
     pub fn votes(&self) -> bool {
         let voters = [MemberRole::Voter, MemberRole::Leaving].map(MemberRole::name);
         self.member_role.as_ref().is_none_or(|member_role| voters.contains(&&**member_role))
     }
 
-    /// Whether it does not hear another node, which has been running for long enough to connect.
+    /// Whether the node does not hear another node, which has been running for long enough to connect.
     pub(super) fn has_lost(&self, other: &Self) -> bool {
         let (Some(own), Some(other)) = (&self.report, &other.report) else { return false };
         other.measurements.is_settled()
             && own.measurements.links.iter().any(|link| link.peer == other.id && !link.is_heard())
     }
 
-    /// Whether it says that it has forgotten what it signed.
+    /// Whether the node says that it has forgotten what it signed.
     pub fn needs_key(&self) -> bool {
         self.replica().is_some_and(|replica| replica.needs_key)
     }
 
-    /// The fault that has put it into quarantine.
+    /// The fault that has put the node into quarantine.
     pub fn quarantine(&self) -> Option<&StorageFault> {
         self.report.as_ref()?.quarantine.as_ref()
     }
 
-    /// Whether it still runs, but cannot count on its files for a restart.
+    /// Whether the node still runs, but cannot count on its files for a restart.
     pub(crate) fn has_lost_files(&self) -> bool {
         self.quarantine().is_some_and(|fault| fault.kind != StorageFaultKind::Io)
     }
 
-    /// Whether it belongs to the cluster, as far as known.
+    /// Whether the node belongs to the cluster, as far as known.
     pub fn is_member(&self) -> bool {
         self.member_role.as_deref() != Some(NOT_A_MEMBER)
     }
 
-    /// Whether it is not an injected adversary.
+    /// Whether the node is not an injected adversary.
     pub fn is_honest(&self) -> bool {
         self.malicious.is_none()
     }
 
-    /// Whether the cluster should be able to rely on it: it is honest and was not stopped on purpose.
+    /// Whether the cluster should be able to rely on the node: it is honest and was not stopped on purpose.
     pub(super) fn counts(&self) -> bool {
         self.state != NodeState::Stopped && self.is_honest()
     }

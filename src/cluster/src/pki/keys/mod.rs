@@ -149,7 +149,7 @@ fn no_private_key(id: u64, file: &Path, fresh: bool, fresh_command: &str) -> Err
     ))
 }
 
-/// Generates the missing keys of a cluster, and adds the public ones to the configuration.
+/// Generates the missing keys of a cluster, and adds the public keys to the configuration.
 pub(crate) fn complete(config: &mut ClusterConfig, dir: &ClusterDir) -> Result<()> {
     for member in config.members.iter_mut().filter(|member| member.public_key.is_none()) {
         member.public_key = Some(create_key(&dir.key(member.id), member.id)?);
@@ -171,8 +171,8 @@ pub(crate) fn complete(config: &mut ClusterConfig, dir: &ClusterDir) -> Result<(
     Ok(())
 }
 
-/// Copies the operator's key from beside the configuration `file`, if it is there and the cluster's directory lacks it. Unlike
-/// other keys, it has no `key_file`. Returns what the operator has to know about it.
+/// Copies the operator's key from beside the configuration `file`, if it is there and the cluster's directory lacks it.
+/// Unlike other keys, the operator's key has no `key_file`. Returns what the operator has to know about the key.
 pub(crate) fn adopt_operator_key(
     config: &ClusterConfig,
     file: &Path,
@@ -192,7 +192,7 @@ pub(crate) fn adopt_operator_key(
     Ok(Some(format!("copied the operator's key to {}", to.display())))
 }
 
-/// Generates a key pair, stores the private key in `file` and returns the public one. Uses the existing private key if
+/// Generates a key pair, stores the private key in `file` and returns the public key. Uses the existing private key if
 /// an interrupted command has left one.
 pub(crate) fn create_key(file: &Path, id: u64) -> Result<PublicKey> {
     if file.exists() {

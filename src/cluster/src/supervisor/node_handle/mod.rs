@@ -26,27 +26,27 @@ pub(crate) enum Order {
 /// The state of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RunState {
-    /// It was started but does not serve yet.
+    /// The node was started but does not serve yet.
     Starting,
-    /// It serves.
+    /// The node serves.
     Running,
-    /// It is paused.
+    /// The node is paused.
     Paused,
-    /// It has exited, for this reason.
+    /// The node has exited, for this reason.
     Ended(String),
 }
 
 /// A node that was started. Dropping it kills the node.
 #[derive(Debug)]
 pub(crate) struct NodeHandle {
-    /// Its process. For a task this is the supervisor's own.
+    /// The node's process. For a task this is the supervisor's own.
     pub process: ProcessId,
     orders: mpsc::UnboundedSender<Order>,
     state: watch::Receiver<RunState>,
 }
 
 impl NodeHandle {
-    /// A channel that watches its state without borrowing the member.
+    /// A channel that watches the node's state without borrowing the member.
     pub(crate) fn watch(&self) -> watch::Receiver<RunState> {
         self.state.clone()
     }

@@ -20,7 +20,7 @@ use crate::{Adversaries, AdversaryChoice, Attempt, ClusterDir, Error, Lock, Proc
 /// How long a process may take to exit after SIGKILL.
 const REAP: Duration = Duration::from_secs(10);
 
-/// The options for launching a cluster. Missing ones are taken from the existing data, or else from the defaults.
+/// The options for launching a cluster. Missing options are taken from the existing data, or else from the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LaunchOptions {
     /// The name of a protocol in the registry.
@@ -186,7 +186,8 @@ impl LaunchOptions {
     }
 }
 
-/// Copies this machine's own client from the existing configuration if the new one lacks it, so that it keeps its key.
+/// Copies this machine's own client from the existing configuration if the new configuration lacks the client, so that
+/// the client keeps its key.
 fn take_local_client(config: &mut ClusterConfig, existing: &ClusterConfig) {
     let local = |client: &&ClientConfig| client.id == FIRST_CLIENT;
     if config.clients.iter().any(|client| client.id == FIRST_CLIENT) {
@@ -198,7 +199,7 @@ fn take_local_client(config: &mut ClusterConfig, existing: &ClusterConfig) {
 }
 
 /// Copies the history of membership and key changes from the existing configuration. The nodes' data can be checked
-/// only with them.
+/// only with that history.
 fn take_history(config: &mut ClusterConfig, existing: &ClusterConfig) {
     config.bootstrap_members.clone_from(&existing.bootstrap_members);
     config.first_keys.clone_from(&existing.first_keys);
@@ -215,8 +216,8 @@ pub(crate) fn existing(dir: &ClusterDir) -> Result<Option<ClusterConfig>> {
     Ok(path.exists().then(|| ClusterConfig::load(&path)).transpose()?)
 }
 
-/// Kills processes left behind by a killed supervisor, and returns them. The caller holds the cluster's lock, so they
-/// cannot belong to a running one.
+/// Kills processes left behind by a killed supervisor, and returns them. The caller holds the cluster's lock, so the
+/// processes cannot belong to a running supervisor.
 pub async fn reap(dir: &ClusterDir) -> Result<Vec<ProcessId>> {
     let path = dir.children();
     let Some(text) = read_if_there(&path)? else { return Ok(Vec::new()) };
