@@ -63,9 +63,9 @@ use tokio::signal::unix::{SignalKind, signal};
 /// What distinguishes one binary with this command line from another.
 #[derive(Clone, Copy, Debug)]
 pub struct Program {
-    /// Its protocols, each with its simulator if it has one. The first is the default.
+    /// The binary's protocols, each with its simulator if it has one. The first is the default.
     pub protocols: &'static [(&'static Entry, Option<Simulator>)],
-    /// The commit that it was built from, for the reports of failed simulations.
+    /// The commit that the binary was built from, for the reports of failed simulations.
     pub commit: Option<&'static str>,
 }
 
@@ -133,7 +133,7 @@ fn execute(cli: Cli, program: Program, output: &mut Output) -> CliResult {
 }
 
 /// Raises the limit on open files as far as allowed: each connection takes a descriptor, and the usual limit is low.
-/// Child processes inherit it.
+/// Child processes inherit the limit.
 fn raise_descriptor_limit() {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return };
     if soft < hard {

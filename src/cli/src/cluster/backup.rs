@@ -130,7 +130,8 @@ pub(crate) async fn run(context: &mut Context<'_>, command: BackupCommand) -> Cl
     }
 }
 
-/// The backup with these changes, and the protocol that it comes from.
+/// Reads a backup, drops its history if `anew`, and disables auth if `disable_auth`. Returns the resulting file, and
+/// the protocol that the backup comes from.
 fn prepare(
     context: &mut Context<'_>,
     file: &Path,
@@ -154,8 +155,8 @@ fn prepare(
     Ok((file, origin.protocol))
 }
 
-/// Downloads to a temporary file of its own, checks it, and only then gives it its name, unless another file has taken
-/// that name in the meantime.
+/// Downloads a backup to a temporary file, and checks the backup. Only then renames the file to `file`, unless another
+/// file has taken that name in the meantime.
 async fn save(context: &mut Context<'_>, connector: &Connector, timeout: Duration, file: &Path) -> CliResult {
     let interrupted = interrupted()?;
     let new = NewFile::begin(file, context.out)?;
@@ -234,8 +235,8 @@ fn truncate(part: &NamedTempFile) -> CliResult {
         .map_err(|error| CliError::cannot("write", part.path(), error))
 }
 
-/// Downloads the state from the first node that has the right one.
-/// The inner error is that of the last node, if none has sent the state.
+/// Downloads the state from the first node that has the right state. The inner error is that of the last node, if no
+/// node has sent the state.
 async fn download(
     connector: &Connector,
     timeout: Duration,

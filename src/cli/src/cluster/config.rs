@@ -96,7 +96,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: AuthArgs<ConfigCommand>
 struct Row<'a> {
     setting: &'a str,
     value: String,
-    /// `cluster`, `votes` or `file`, which includes defaults.
+    /// Where the value comes from: `cluster`, `votes` or `file`, which includes defaults.
     source: &'static str,
     nodes: Vec<u64>,
 }

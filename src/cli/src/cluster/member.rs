@@ -186,7 +186,7 @@ fn plan(
     Ok(desired)
 }
 
-/// `cluster scale`: adds or removes nodes until this many vote.
+/// `cluster scale`: adds or removes nodes until the cluster has `nodes` voters.
 pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
     let cluster = AnyCluster::Supervised(context.supervised().await?);
     let plan = |now: &ConfigurationReport, _: &BTreeSet<u64>| {

@@ -119,7 +119,7 @@ struct LaunchArgs {
 }
 
 impl LaunchArgs {
-    /// The options that have no effect on a running cluster, except those that it already satisfies.
+    /// The options that have no effect on a running cluster, except the options that the cluster already satisfies.
     fn ignored(&self, boot: &Boot, running: &Info) -> Vec<&'static str> {
         let first = running.nodes.first().and_then(|node| node.address.rsplit(':').next()?.parse().ok());
         let all = [
@@ -333,7 +333,7 @@ fn confirm_wipe(context: &mut Context<'_>, dir: &ClusterDir) -> CliResult {
 }
 
 async fn has_last_copy_in_memory(dir: &ClusterDir) -> bool {
-    /// A supervisor that does not answer must still be stopped.
+    /// How long to wait for the cluster's status. A supervisor that does not answer must still be stopped.
     const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
     let status = async { Cluster::open(dir.clone()).await?.status(false).await };
     matches!(tokio::time::timeout(TIMEOUT, status).await, Ok(Ok(status)) if status.last_copies().next().is_some())

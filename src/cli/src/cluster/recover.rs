@@ -174,7 +174,7 @@ fn candidates(
     owners(config, &found.into_values().collect::<Vec<_>>())
 }
 
-/// Data directories by their nodes. Two copies of one must not count as two nodes of a quorum.
+/// Data directories by their nodes. Two copies of one directory must not count as two nodes of a quorum.
 fn owners(config: &ClusterConfig, dirs: &[PathBuf]) -> CliResult<BTreeMap<u64, PathBuf>> {
     let mut owners = BTreeMap::new();
     for dir in dirs {
@@ -212,7 +212,7 @@ fn describe(config: &ClusterConfig, data: &Salvage<Store>) -> String {
     text
 }
 
-/// Says what the new cluster may lack or have in addition, compared with what the old one has acknowledged.
+/// Says what the new cluster may lack or have in addition, compared with what the old cluster has acknowledged.
 fn what_may_be_missing(config: &ClusterConfig, found: &Salvage<Store>) -> String {
     let entry = config.entry();
     let missing = match found.incomplete {

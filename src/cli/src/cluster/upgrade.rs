@@ -41,7 +41,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: UpgradeArgs) -> CliResu
     restart(context, cluster, ids.len(), Request::Upgrade { ids, program, rolling: args.rolling }).await
 }
 
-/// Refuses to restart a node that has lost files, unless a quorum still has its own.
+/// Refuses to restart a node that has lost files, unless a quorum still has intact files.
 pub(crate) async fn keep_last_copy(cluster: &mut Cluster, ids: &BTreeSet<u64>) -> CliResult {
     let status = cluster.status(false).await?;
     let Some(id) = status.last_copies().find(|id| ids.contains(id)) else { return Ok(()) };
@@ -51,7 +51,7 @@ pub(crate) async fn keep_last_copy(cluster: &mut Cluster, ids: &BTreeSet<u64>) -
     .hint(format!("`kill` gives that copy up; to save it, see: {}", cluster.dir().command("doctor"))))
 }
 
-/// Has the supervisor restart this many nodes, with the same program or another one, and shows the status.
+/// Has the supervisor restart `nodes` nodes, with the same program or another one, and shows the status.
 pub(crate) async fn restart(
     context: &mut Context<'_>,
     mut cluster: Cluster,
@@ -65,7 +65,7 @@ pub(crate) async fn restart(
     status::show(context, &cluster.status(true).await?)
 }
 
-/// `version`.
+/// `version`: prints the version of this program.
 pub(crate) fn version(context: &mut Context<'_>) -> CliResult {
     let version = consensusctl_server::version();
     let text = format!("consensusctl {}: {}, {}", version.release, version.wire, version.formats());

@@ -99,7 +99,7 @@ fn byzantine_protocol(name: &str) -> CliResult<&'static Entry> {
     Ok(entry)
 }
 
-/// Sets the attack of these nodes, or clears it, and prints the new state of those that have changed.
+/// Sets the attack of these nodes, or clears it, and prints the new state of the nodes that have changed.
 async fn apply(context: &mut Context<'_>, targets: Vec<Target>, attack: Option<AttackSpec>) -> CliResult {
     let mut cluster = context.cluster().await?;
     let ids = cluster.resolve(&targets).await?;

@@ -99,8 +99,8 @@ fn show_partition(context: &mut Context<'_>, info: &Roster) -> CliResult {
     context.out.line(&format!("partition: {}", info.partition))
 }
 
-/// Injects a fault, and prints the new state of the nodes that it has changed. If there are none, it says of each
-/// that it was `unchanged`.
+/// Injects a fault, and prints the new state of the nodes that it has changed. If no node has changed, says of each
+/// node that it was `unchanged`.
 async fn change(
     context: &mut Context<'_>,
     mut cluster: AnyCluster,

@@ -18,10 +18,10 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::shell::{files, parse};
 use crate::{CliError, CliResult, Context, interrupted};
 
-/// Polling interval. The nodes buffer far more events than occur in this time.
+/// How often the nodes are asked for events. The nodes buffer far more events than occur in this time.
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// All events that a node has buffered, but not more than fits into a response.
+/// How many events to fetch at once: all that a node has buffered, but not more than fits into a response.
 const EVENTS: EventLimits = EventLimits { first: 1, later: 4096 };
 
 #[derive(Debug, Subcommand)]

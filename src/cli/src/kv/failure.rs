@@ -36,7 +36,7 @@ pub(crate) enum KvFailure {
 }
 
 impl KvFailure {
-    /// See [`Error::of_read`].
+    /// Turns this into the failure of a read, whose outcome is never unknown. See [`Error::of_read`].
     pub(crate) fn of_read(self) -> Self {
         match self {
             Self::Call(error) => Self::Call(error.of_read()),

@@ -30,10 +30,10 @@ use crate::{CliError, CliResult, Exit};
 /// foreground.
 const POLL: Duration = Duration::from_millis(20);
 
-/// How long to wait for killed processes. One that no parent reaps stays in its group for ever, but does nothing.
+/// How long to wait for killed processes. A process that no parent reaps stays in its group for ever, but does nothing.
 const KILLED: Duration = Duration::from_secs(1);
 
-/// Reads the id of a process group from standard input, and kills the group when the input ends.
+/// A shell script that reads the id of a process group from standard input, and kills the group when the input ends.
 const GUARD: &str =
     r#"trap '' HUP INT QUIT TERM; read -r group && { read -r _; kill -s KILL -- "-$group"; }"#;
 
@@ -53,7 +53,7 @@ impl Guard {
 }
 
 impl Drop for Guard {
-    /// The id of a group that has ended may be reused, so the guard must not act any more.
+    /// Ends the guard. The id of a group that has ended may be reused, so the guard must not act any more.
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

@@ -127,7 +127,7 @@ async fn keep_alive(client: &Client, id: i64) -> Result<i64, KvFailure> {
 /// Why a lease is no longer kept alive.
 pub(super) struct Lapse {
     pub(super) failure: KvFailure,
-    /// The lease can be relied on until then.
+    /// The time until which the lease can be relied on.
     pub(super) lasts_until: Instant,
 }
 
@@ -171,7 +171,7 @@ pub(super) async fn keep_alive_forever(
     }
 }
 
-/// Whether it is useless to try again.
+/// Whether the store itself has refused the call, so that trying again is useless.
 fn is_refused_by_store(error: &Error) -> bool {
     matches!(error, Error::Refused { reason: Some(Reason::Store(_)), .. })
 }

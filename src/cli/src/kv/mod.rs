@@ -311,7 +311,7 @@ async fn keys_with(connector: &Connector, timeout: Duration, prefix: &OsStr) -> 
     found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).chain(more).collect()
 }
 
-/// Compacts at a revision, or at the current one, and returns it.
+/// Compacts at a revision, or at the current revision. Returns the revision.
 async fn compact(client: &Client, revision: Option<i64>) -> Result<i64, Error> {
     let (at, is_current) = match revision {
         Some(revision) => (revision, false),

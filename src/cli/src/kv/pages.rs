@@ -6,8 +6,8 @@ use consensusctl_kv::{RangeRequest, RangeResponse};
 
 use crate::CliResult;
 
-/// The number of keys in the first page, and in a page that is read again because its values were too large. This many
-/// fit into one result even if each has the size of the largest request.
+/// The number of keys in the first page, and in a page that is read again because its values were too large. Such a
+/// page fits into one result even if each value has the size of the largest request.
 const FEW: i64 = 32;
 
 /// The maximum number of keys in a page.

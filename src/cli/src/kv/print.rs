@@ -11,7 +11,8 @@ use serde_json::{Map, Value, json};
 
 use crate::{CliResult, Output};
 
-/// Shorter listings show no progress: they are quick, and a bar would get between the lines that a pipeline prints.
+/// The number of keys above which a listing shows its progress. Shorter listings are quick, and a bar would get between
+/// the lines that a pipeline prints.
 const MANY_KEYS: i64 = 10_000;
 
 /// Prints the result of a write.
@@ -47,7 +48,7 @@ pub(super) struct Listing<'a> {
     more: bool,
     /// The most keys that are wanted; 0 for all.
     limit: i64,
-    /// Created with the first page, which tells how many keys there are.
+    /// The progress bar. It is created with the first page, which tells how many keys there are.
     bar: Option<ProgressBar>,
 }
 

@@ -76,7 +76,8 @@ impl IssueArgs {
         Ok((config, file))
     }
 
-    /// The same with the members that the nodes report. One that a rotation left out would be cut off.
+    /// The configuration with the members that the nodes report, and its file. A member that a rotation left out would
+    /// be cut off.
     async fn load_live(
         &self,
         context: &mut Context<'_>,

@@ -17,7 +17,7 @@ use super::certificates::{self, CertifyArgs, IssueArgs, RotateArgs};
 use super::rekey::{self, RekeyArgs};
 use crate::{CliError, CliResult, Context};
 
-/// Far more clients than any configuration written by hand has.
+/// The maximum number of clients: far more than any configuration written by hand has.
 const MAX_CLIENTS: u64 = 1000;
 
 #[derive(Debug, Subcommand)]

@@ -40,7 +40,7 @@ pub(crate) struct Context<'a> {
     state: Result<StateDir, Error>,
     /// The options that choose a cluster.
     pub(crate) select: SelectArgs,
-    /// The cluster that they stand for, once that was needed.
+    /// The cluster that the options select, once a command has needed the cluster.
     pub(super) chosen: Option<Selection>,
     /// Whether `--yes` was given.
     pub(crate) is_confirmed: bool,

@@ -64,7 +64,7 @@ impl CliError {
 }
 
 impl From<io::Error> for CliError {
-    /// For errors while writing to standard output; other I/O errors need their own message.
+    /// Converts errors that occur while writing to standard output; other I/O errors need their own message.
     fn from(error: io::Error) -> Self {
         if error.kind() == io::ErrorKind::BrokenPipe {
             return Self::closed();

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 pub(crate) enum Exit {
     /// The command succeeded.
     Done,
-    /// It failed or was refused, with a certain outcome.
+    /// The command failed or was refused, with a certain outcome.
     Failed,
     /// The command line, or a file that it names, is invalid.
     Usage,

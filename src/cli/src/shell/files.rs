@@ -40,7 +40,7 @@ pub(crate) fn write(path: &Path, text: &str) -> CliResult {
     }
 }
 
-/// A file that is read several times, or by other processes. Standard input is copied to a temporary one.
+/// A file that is read several times, or by other processes. Standard input is copied to a temporary file.
 pub(crate) fn stored(path: &Path) -> CliResult<Box<dyn AsRef<Path>>> {
     if !is_standard(path) {
         return Ok(Box::new(path.to_owned()));
@@ -78,7 +78,7 @@ impl NewFile {
         })
     }
 
-    /// Makes it durable under its name, unless another file has taken that in the meantime.
+    /// Makes the file durable under its name, unless another file has taken that name in the meantime.
     pub(crate) fn finish(self) -> CliResult {
         let Self { part, path } = self;
         let finish = || {

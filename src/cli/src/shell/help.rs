@@ -19,7 +19,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("This program", &["version", "completions"]),
 ];
 
-/// The command line with that help.
+/// The command line with a top-level help that lists the subcommands in groups.
 pub(crate) fn grouped() -> Command {
     let cli = Cli::command();
     let (header, literal) = (cli.get_styles().get_header(), cli.get_styles().get_literal());

@@ -11,7 +11,7 @@ pub(crate) fn address(text: &str) -> Result<String, String> {
     check_address(text).map(|()| text.to_owned())
 }
 
-/// The same, but the host may stand for all interfaces.
+/// Parses a `host:port` to listen on. The host may stand for all interfaces.
 pub(crate) fn listen_address(text: &str) -> Result<String, String> {
     check_listen_address(text).map(|()| text.to_owned())
 }

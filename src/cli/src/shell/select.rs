@@ -48,14 +48,14 @@ pub(crate) struct SelectArgs {
 /// The cluster that was chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Selection {
-    /// One in the state directory: by name, or else the only one.
+    /// A cluster in the state directory: the cluster with this name, or else the only cluster.
     Local(Option<String>),
     File(PathBuf),
     Endpoints(Vec<String>),
 }
 
-/// A variable of this program. This does not use clap's `env` attribute, with which an option would conflict with the
-/// variable of another one instead of overriding it.
+/// An environment variable of this program. This does not use clap's `env` attribute, with which an option would
+/// conflict with the variable of another option instead of overriding it.
 fn variable(name: &str) -> Option<String> {
     let value = env::var_os(format!("CONSENSUSCTL_{name}")).filter(|value| !value.is_empty())?;
     Some(value.to_string_lossy().into_owned())
@@ -90,7 +90,7 @@ impl SelectArgs {
         at_most_one(variables, ["CONSENSUSCTL_CLUSTER", "CONSENSUSCTL_CONFIG", "CONSENSUSCTL_ENDPOINTS"])
     }
 
-    /// Refuses those of these options that were given, because they would have no effect.
+    /// Fails if any of `options` was given, because the option would have no effect.
     pub(crate) fn refuse(&self, options: &[&str], why: &str) -> CliResult {
         let given = [
             ("--cluster", self.cluster.is_some()),
@@ -129,13 +129,14 @@ impl SelectArgs {
         Ok(Access::with_files(ca.as_deref(), own.as_deref())?)
     }
 
-    /// How to connect according to the options alone, if there are any. The variables are meant neither for a cluster of
-    /// this machine nor for another system.
+    /// How to connect according to the options alone, if there are any. The environment variables are meant neither for
+    /// a cluster of this machine nor for another system.
     pub(crate) fn given_access(&self) -> CliResult<Option<Access>> {
         (self.cacert.is_some() || self.cert.is_some()).then(|| self.access()).transpose()
     }
 
-    /// How to connect to the nodes in a configuration file. The keys next to it come before the variables.
+    /// How to connect to the nodes in a configuration file. The keys next to the file take precedence over the
+    /// environment variables.
     pub(crate) fn access_to(&self, config: &ClusterConfig, file: &Path) -> CliResult<Access> {
         let dir = file.parent().unwrap_or(Path::new(""));
         if let Some(access) = self.given_access()? {
@@ -150,7 +151,7 @@ impl SelectArgs {
         }
     }
 
-    /// This option, and those for TLS.
+    /// The command-line arguments for `option` with `value`, and for the TLS options.
     fn options(&self, option: &str, value: String) -> Vec<String> {
         let tls = ["--cacert", "--cert"].into_iter().zip([self.cacert.as_ref(), self.cert.as_ref()]);
         let tls = tls.filter_map(|(name, file)| Some([name.to_owned(), file?.display().to_string()]));
@@ -159,7 +160,8 @@ impl SelectArgs {
 }
 
 impl Context<'_> {
-    /// The chosen cluster. It is chosen only once, so that a command does not turn to another when one starts or stops.
+    /// The chosen cluster. It is chosen only once, so that a command does not turn to another cluster when a cluster
+    /// starts or stops.
     pub(crate) fn selection(&mut self) -> CliResult<Selection> {
         if let Some(chosen) = &self.chosen {
             return Ok(chosen.clone());
@@ -191,7 +193,8 @@ impl Context<'_> {
         Ok(Selection::File(file.to_owned()))
     }
 
-    /// Fails if `./cluster.toml` was chosen over a cluster that is down, for a command that is meant for such a one.
+    /// Fails if `./cluster.toml` was chosen over a cluster that is down, for a command that is meant for a stopped
+    /// cluster.
     pub(crate) fn refuse_ambiguity(&mut self) -> CliResult {
         let is_file = self.select.given()?.is_none() && matches!(self.selection()?, Selection::File(_));
         if is_file && !self.local_clusters().is_empty() {
@@ -250,7 +253,7 @@ impl Context<'_> {
         })
     }
 
-    /// The directory of the chosen cluster if it is one of `cluster up`, running or not.
+    /// The directory of the chosen cluster if it was started by `cluster up`, running or not.
     pub(crate) fn local_dir(&mut self) -> CliResult<Option<ClusterDir>> {
         Ok(match self.selection()? {
             Selection::Local(name) => Some(self.state()?.choose(name.as_deref())?),
@@ -259,7 +262,8 @@ impl Context<'_> {
         })
     }
 
-    /// The same for a command that needs a supervisor.
+    /// The directory of the chosen cluster, for a command that needs a supervisor. Fails unless `cluster up` started
+    /// the cluster.
     pub(crate) fn dir(&mut self) -> CliResult<ClusterDir> {
         Ok(self.local_dir()?.ok_or_else(needs_supervisor)?)
     }

@@ -11,11 +11,12 @@ use tokio::task::JoinSet;
 
 use crate::{CliError, CliResult};
 
-/// Receives Ctrl-C, SIGTERM and the hangup of the terminal. Once one of these has existed, they no longer end the process.
+/// Receives Ctrl-C, SIGTERM and the hangup of the terminal. Once a `Signals` has been created, these signals no longer
+/// end the process.
 pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    /// Starts listening, also for `more`.
+    /// Starts listening for the signals that ask a command to end, and for the signals in `more`.
     pub(crate) fn listen(more: &[Signal]) -> CliResult<Self> {
         // Under `nohup`, it stays ignored, also for child processes. A second look would remove the handler.
         static HANGUP: LazyLock<Option<Signal>> =
@@ -23,7 +24,7 @@ impl Signals {
         Self::of(HANGUP.iter().chain(more))
     }
 
-    /// A node always listens for SIGHUP, on which it reloads its settings.
+    /// Starts listening for a node's signals. A node always listens for SIGHUP, on which it reloads its settings.
     pub(crate) fn of_node() -> CliResult<Self> {
         Self::of([Signal::SIGHUP].iter())
     }

@@ -101,8 +101,8 @@ fn put_of(KeyValue { key, value, lease, .. }: &KeyValue) -> PutRequest {
     PutRequest { key: key.clone(), value: value.clone(), lease: *lease, ..PutRequest::default() }
 }
 
-/// Writes one key at a time in the order of their creation, which decides who holds a lock. Those with a lease come last,
-/// because its time runs from its grant.
+/// Writes one key at a time in the order of their creation, which decides who holds a lock. Keys with a lease come
+/// last, because a lease's time runs from its grant.
 async fn write(etcd: &Client, contents: &Contents, bar: ProgressBar) -> Result<(), Error> {
     let (mut keys, mut leases) = (Vec::from_iter(&contents.keys), contents.leases.clone());
     keys.sort_by_key(|kv| (kv.lease != 0, kv.create_revision));

@@ -99,8 +99,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: &ImportArgs) -> CliResu
     Ok(())
 }
 
-/// Adds the users and roles, if the caller may read them. Enables auth if one of them has `logged_in`, who is then known to
-/// have the role root. Returns the names of the others.
+/// Adds the users and roles, if the caller may read them. Enables auth if the caller has `logged_in` as one of the
+/// users, who is then known to have the role root. Returns the names of the other users.
 async fn copy_users(etcd: &Side, logged_in: Option<&User>, store: &mut Store) -> CliResult<Vec<String>> {
     let ops = match etcd.client.maintenance().users_and_roles().await {
         Err(Error::Refused { message, .. }) if message.contains("permission denied") => return Ok(Vec::new()),

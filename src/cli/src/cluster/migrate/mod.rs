@@ -51,13 +51,13 @@ impl Side {
         explained(read.map_err(|error| KvFailure::from(error).of_read()), &self.connector).await
     }
 
-    /// Reads everything as of one revision: the current one, unless it is given.
+    /// Reads everything as of `revision`, or else as of the current revision.
     async fn read(&self, revision: Option<i64>, bar: ProgressBar) -> CliResult<Contents> {
         explained(read_from(&self.client, revision, &bar).await.map_err(KvFailure::of_read), &self.connector)
             .await
     }
 
-    /// Warns unless this source, which has this name, is still at the revision that was copied.
+    /// Warns if the source has changed since the `revision` that was copied. The warning calls the source `name`.
     async fn warn_of_changes(&self, context: &mut Context<'_>, name: &str, revision: i64) {
         match self.client.revision().await {
             Ok(now) if now <= revision => {}

@@ -30,7 +30,8 @@ pub(crate) struct EtcdArgs {
     flags: Vec<String>,
 }
 
-/// The arguments of this process. Those for `etcd` are hidden from the parser, whose global options would capture `--name`.
+/// The arguments of this process. The arguments for `etcd` are hidden from the parser, whose global options would
+/// capture `--name`.
 pub(crate) fn arguments() -> Vec<OsString> {
     let mut args: Vec<_> = env::args_os().collect();
     if args.first().is_some_and(|program| Path::new(program).ends_with(NAME)) {

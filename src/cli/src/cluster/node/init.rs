@@ -76,7 +76,7 @@ impl Origin {
     }
 }
 
-/// Whether a directory belongs to a node. One that cannot be read may.
+/// Whether a directory belongs to a node. A directory that cannot be read counts as a node's.
 pub(super) fn has_data(dir: &Path) -> bool {
     !matches!(read_identity(&RealDisk, dir), Ok(None))
 }

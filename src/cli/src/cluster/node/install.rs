@@ -248,7 +248,8 @@ type Access = (u32, u32, u32);
 const PUBLIC: Access = (0, 0, 0o644);
 const PRIVATE: Access = (0, 0, 0o600);
 
-/// The service's user could have put a link or a pipe in the place of a file.
+/// Reads a file only if it is a regular file. The service's user could have put a link or a pipe in the place of a
+/// file.
 fn read_regular(file: &Path) -> Option<String> {
     file.symlink_metadata().ok().filter(fs::Metadata::is_file).and_then(|_| fs::read_to_string(file).ok())
 }

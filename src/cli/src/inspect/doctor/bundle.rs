@@ -35,7 +35,7 @@ pub(super) fn write(archive: NewFile, findings: &Value, details: &Value, logs: &
     archive.finish()
 }
 
-/// Cuts the message of a panic from a line of JSON: it is why a node has failed, and may quote data.
+/// Cuts the message of a panic from a line of JSON. The message says why a node has failed, and may quote data.
 fn without_panic(line: &str) -> String {
     match line.split_once("panicked") {
         Some((before, _)) => format!("{before}panicked\"{}\n", if line.ends_with(',') { "," } else { "" }),
@@ -43,7 +43,8 @@ fn without_panic(line: &str) -> String {
     }
 }
 
-/// Whether a line is known to name no key, value or user. Libraries, debug lines and the messages of panics may.
+/// Whether a line is known to name no key, value or user. Libraries, debug lines and the messages of panics may name
+/// them.
 fn is_shareable(line: &str) -> bool {
     let has = |parts: &[&str]| parts.iter().any(|part| line.contains(part));
     let is_ours = has(&[

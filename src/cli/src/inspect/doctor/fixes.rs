@@ -179,7 +179,8 @@ fn repair(finding: &Finding, status: &ClusterStatus, cluster: &AnyCluster) -> St
     }
 }
 
-/// The quota, or the size of the store if that is larger. A few replicas may lie.
+/// The median of the nodes' quotas, because a few replicas may lie. A store that exceeds its quota counts with its
+/// size.
 fn median_quota(status: &ClusterStatus) -> u64 {
     let mut quotas: Vec<u64> = status.reports().map(|it| it.quota_bytes.max(it.store_bytes)).collect();
     quotas.sort_unstable();

@@ -19,8 +19,10 @@ use super::status::headline;
 use crate::shell::files::NewFile;
 use crate::{CliError, CliResult, Context, Exit, Page, Span, Tone};
 
-/// How often, and after what pause, to look again at what may be over in a moment, such as an election.
+/// How many times `doctor` looks at a problem that may be over in a moment, such as an election.
 const LOOKS: usize = 5;
+
+/// The pause between two looks at the cluster.
 const PAUSE: Duration = Duration::from_millis(400);
 
 #[derive(Debug, Args)]
@@ -113,7 +115,8 @@ pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResul
     })
 }
 
-/// `None` unless the chosen cluster is one of `cluster up`, is down, and has a fault in its files.
+/// The faults in the files of the chosen cluster. `None` unless the cluster was started by `cluster up`, is down, and
+/// has such a fault.
 fn damage_of_stopped_cluster(context: &mut Context<'_>) -> Option<Vec<Diagnosis>> {
     let dir = context.local_dir().ok()??;
     Some(storage::examine_stopped_cluster(&dir)).filter(|found| !found.is_empty())
@@ -128,7 +131,8 @@ fn own_certificate(access: &Access) -> Option<Finding> {
     ))
 }
 
-/// The first status that is either without faults, or has more than the symptoms of a busy machine; or else the last one.
+/// The first status that is either without faults, or has more than the symptoms of a busy machine; or else the last
+/// status.
 async fn settled_status(cluster: &mut AnyCluster) -> CliResult<ClusterStatus> {
     use FindingKind::{NoQuorum, NodeUnobserved, NodeUnwell, Unknown};
     for _ in 1..LOOKS {

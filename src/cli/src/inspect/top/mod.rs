@@ -22,7 +22,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// How many events to fetch from a node at once: only the last ones fit on a screen.
 const EVENTS: EventLimits = EventLimits { first: 100, later: 200 };
 
-/// Keyboard polling interval.
+/// How often the keyboard is polled.
 const KEYS: Duration = Duration::from_millis(100);
 
 pub(crate) const HELP: &str = "\

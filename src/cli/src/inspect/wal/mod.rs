@@ -306,7 +306,7 @@ fn clean_all(context: &mut Context<'_>, args: &CleanArgs) -> CliResult {
     show_cleaned(context.out, &held, args.dry_run)
 }
 
-/// Whoever names a directory means the data of one cluster.
+/// Fails if a directory has data of several clusters. Whoever names a directory means the data of one cluster.
 fn refuse_mixed_clusters(dir: &Path) -> CliResult {
     let owners = file_owners(&RealDisk, dir);
     let named = directory_owner(&RealDisk, dir).ok().flatten();

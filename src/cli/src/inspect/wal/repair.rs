@@ -127,7 +127,8 @@ fn start_empty(context: &mut Context<'_>, args: &RepairArgs) -> CliResult<String
     Ok("move its data aside, and start it with --join; a service needs only a restart".to_owned())
 }
 
-/// The quorum of another cluster would say nothing about this data.
+/// Checks that the data belongs to node `id` of the chosen cluster. The quorum of another cluster would say nothing
+/// about this data.
 async fn check_owner(cluster: &AnyCluster, dir: &Path, id: u64, owner: &Identity) -> CliResult {
     let cluster_id = match cluster {
         AnyCluster::Supervised(cluster) => Some(ClusterConfig::load(&cluster.dir().config())?.cluster_id),
@@ -192,7 +193,8 @@ fn show(context: &mut Context<'_>, dir: &Path, found: &Readable, damage: &Damage
     })
 }
 
-/// Refuses a repair that might lose acknowledged writes. A leader that a quorum of the others follows has all of them.
+/// Refuses a repair that might lose acknowledged writes. A leader that a quorum of the others follows has all
+/// acknowledged writes.
 async fn require_quorum_without(cluster: &mut AnyCluster, id: u64) -> CliResult {
     // Without a leader, the error below says more.
     let status = match cluster.await_leader().await {

@@ -20,8 +20,10 @@ use crate::{CliError, CliResult};
 const CONNECTIONS: usize = 8;
 /// The default number of rounds when protocols are compared: enough for a median.
 const ROUNDS: u32 = 3;
-/// The lowest and highest number of calls per second. No machine makes more.
+/// The lowest rate that can be requested, in calls per second.
 const MIN_RATE: f64 = 0.1;
+
+/// The highest rate that can be requested, in calls per second. No machine makes more calls.
 const MAX_RATE: f64 = 1_000_000.0;
 /// The longest measurement window: an hour.
 const MAX_SECONDS: f64 = 3600.0;
@@ -86,7 +88,7 @@ pub(crate) struct LoadArgs {
     history: Option<PathBuf>,
 }
 
-/// An option as `growth` has it.
+/// Adapts an option to `bench growth`.
 pub(super) fn of_growth(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "value_size" => arg.default_value("4096"),
@@ -98,7 +100,7 @@ pub(super) fn of_growth(arg: Arg) -> Arg {
     }
 }
 
-/// An option as `kubernetes` has it.
+/// Adapts an option to `bench kubernetes`.
 pub(super) fn of_kubernetes(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "value_size" => {
@@ -110,7 +112,7 @@ pub(super) fn of_kubernetes(arg: Arg) -> Arg {
     }
 }
 
-/// An option of a benchmark that always runs on temporary clusters.
+/// Adapts an option to a benchmark that always runs on temporary clusters.
 fn of_temporary(arg: Arg) -> Arg {
     match arg.get_id().as_str() {
         "protocol" => arg.help("Measure these protocols in turn, on temporary clusters [default: raft]"),
@@ -138,7 +140,7 @@ enum FaultArg {
 #[derive(Debug)]
 pub(super) struct Settings {
     pub(super) target: Clusters,
-    /// The load, whose numbers of callers and keys the next two replace.
+    /// The load. Each measurement replaces the load's numbers of callers and keys.
     pub(super) load: Load,
     pub(super) concurrency: Vec<usize>,
     keys: Vec<u64>,
@@ -441,7 +443,8 @@ fn value_size(text: &str) -> Result<usize, String> {
     }
 }
 
-/// The reply cache holds only a limited number of incarnations per key, so no more may be used at a time.
+/// Refuses too many connections. The reply cache holds only a limited number of incarnations per key, so no more may be
+/// used at a time.
 pub(super) fn check_connections(api: Api, connections: usize, counts_votes: bool) -> CliResult {
     if api == Api::Client && counts_votes && connections > MAX_INCARNATIONS {
         let message =

@@ -342,8 +342,8 @@ async fn local_target(context: &mut Context<'_>) -> CliResult<(BenchTarget, usiz
     Ok((BenchTarget { endpoints, connector: Connector::to_local(cluster.dir())?, processes }, nodes))
 }
 
-/// The protocol, as reported by the first node that does so. Nodes that answer but cannot report one belong to another
-/// program with the same API.
+/// The protocol, as reported by the first node that does so. Nodes that answer but cannot report a protocol belong to
+/// another program with the same API.
 async fn protocol_of(BenchTarget { endpoints, connector, .. }: &BenchTarget) -> CliResult<String> {
     let mut asked = JoinSet::new();
     for endpoint in endpoints {

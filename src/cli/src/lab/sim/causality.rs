@@ -20,7 +20,7 @@ struct Document<'a> {
     at_us: u64,
     /// How many of the continuations from each moment failed.
     moments: &'a [Chance],
-    /// The last moment at which the failure could be avoided, and the first one at which it could not.
+    /// The last moment at which the failure could be avoided, and the first moment at which it could not.
     turn_us: Option<(u64, u64)>,
     events: &'a [Event],
 }

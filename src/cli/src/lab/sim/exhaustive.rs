@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::{CliError, CliResult, Exit, Output};
 
-/// The states of one case take about two gigabytes then.
+/// The maximum number of states in the search of one case. At this limit, the states take about two gigabytes.
 const MOST_STATES: usize = 25_000_000;
 
 /// What is printed with `--output json`.

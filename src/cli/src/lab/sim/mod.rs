@@ -49,7 +49,7 @@ printed with the command that repeats it; --save writes it as a scenario file.
 Exit codes: 0 all passed, 2 wrong usage, 3 an invariant was violated, 4 no verdict on a history, a required probe was not reached, or \
 an exhaustive check has too many states.";
 
-/// How many seeds to run.
+/// How many seeds to run by default.
 const DEFAULT_SEEDS: u64 = 100;
 
 #[derive(Debug, clap::Args)]
@@ -237,7 +237,7 @@ struct SweepSummary<'a> {
 #[derive(Debug, Serialize)]
 struct Unreached {
     probe: &'static str,
-    /// Whether only a long sweep is expected to reach it.
+    /// Whether only a long sweep is expected to reach the probe.
     rare: bool,
 }
 
@@ -405,7 +405,7 @@ fn options(args: &SimArgs) -> RunOptions {
     }
 }
 
-/// The options of a scenario, with those of the command line that do not contradict it.
+/// The options of a scenario, with the options of the command line that do not contradict the scenario.
 fn options_for(
     scenario: &Scenario,
     (entry, simulator): (&'static registry::Entry, Simulator),

@@ -53,7 +53,7 @@ pub(super) fn write(
     Ok(())
 }
 
-/// The last events, with the roles that the nodes have when they begin.
+/// The last events, with the roles that the nodes have at the first of these events.
 fn last(report: &Report) -> Vec<Event> {
     let Report { trace, earlier_roles, .. } = report;
     let (earlier, shown) = trace.split_at(trace.len().saturating_sub(EVENTS));

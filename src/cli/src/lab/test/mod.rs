@@ -163,7 +163,7 @@ pub(crate) fn mistake(name: &str, text: &str, Mistake { line, why }: Mistake) ->
     why.hint.into_iter().fold(error, CliError::hint)
 }
 
-/// The built-in scenarios that `what` selects, or else the one in that file.
+/// The built-in scenarios that `what` selects, or else the scenario in the file `what`.
 fn scenarios(what: &str) -> CliResult<Vec<Scenario>> {
     let built_in: Vec<Scenario> = select(what).into_iter().cloned().collect();
     if !built_in.is_empty() {
@@ -180,7 +180,7 @@ fn scenarios(what: &str) -> CliResult<Vec<Scenario>> {
     Scenario::parse(what, &text).map(|scenario| vec![scenario]).map_err(|found| mistake(what, &text, found))
 }
 
-/// The same, if that is a single scenario.
+/// The scenario that `what` names, built in or in a file. Fails unless `what` selects exactly one scenario.
 pub(crate) fn one(what: &str) -> CliResult<Scenario> {
     let several = |_| {
         CliError::usage(format!("`{what}` is a suite: name one scenario"))

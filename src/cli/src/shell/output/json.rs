@@ -5,7 +5,8 @@ use std::fmt::Write as _;
 /// The largest integer that `jq` and JavaScript keep exact (RFC 7493, §2.2).
 const MAX_EXACT: u128 = (1 << 53) - 1;
 
-/// Turns larger integers into strings. This works on the text, because a `Value` would lose the order of the fields.
+/// Turns integers above `MAX_EXACT` into strings. This works on the text, because a `Value` would lose the order of the
+/// fields.
 pub(super) fn quote_large_integers(json: &str) -> String {
     let (mut quoted, mut rest) = (String::with_capacity(json.len()), json);
     while let Some(start) = rest.find(|c| matches!(c, '"' | '-' | '0'..='9')) {

@@ -103,7 +103,7 @@ impl Output {
         }
     }
 
-    /// Leaves standard output to one of these files if that is `-`. Results then go to standard error.
+    /// Reserves standard output for a file if one of `outputs` is `-`. Results then go to standard error.
     pub(crate) fn yield_to(&mut self, outputs: impl IntoIterator<Item: AsRef<Path>>) -> CliResult {
         match outputs.into_iter().filter(|file| files::is_standard(file.as_ref())).count() {
             0 => {}
@@ -285,8 +285,8 @@ impl Output {
         self.planned_progress(length, 0.0, text)
     }
 
-    /// The same for steps that each take at least this many seconds, so that the time left is known during the first
-    /// one.
+    /// A progress bar for steps that each take at least `step_seconds`, so that the time left is known during the first
+    /// step.
     pub(crate) fn planned_progress(&self, length: u64, step_seconds: f64, text: &str) -> ProgressBar {
         let style = style("[{bar:20}] {pos}/{len} {elapsed}{outlook} {wide_msg}").with_key(
             "outlook",
@@ -303,7 +303,7 @@ impl Output {
         self.indicator(style, Some(length), text)
     }
 
-    /// The same for a number of bytes.
+    /// A progress bar for a number of bytes. Shown only on a terminal.
     pub(crate) fn byte_progress(&self, bytes: u64, text: &str) -> ProgressBar {
         let style = style("[{bar:20}] {bytes}/{total_bytes}, {bytes_per_sec}, {eta} left: {wide_msg}");
         self.indicator(style, Some(bytes), text)
@@ -366,12 +366,13 @@ fn visible(text: &str) -> Cow<'_, str> {
     escape_hidden(text, |c| matches!(c, '\n' | '\t'), |c| c.escape_unicode().to_string())
 }
 
-/// The same for JSON, with its own escapes. Control characters below 0x20 are already escaped there.
+/// Escapes control characters and changes of the writing direction in JSON text, with JSON's escapes. Control
+/// characters below 0x20 are already escaped there.
 fn json_visible(text: &str) -> Cow<'_, str> {
     escape_hidden(text, |c| c < ' ', |c| format!("\\u{:04x}", u32::from(c)))
 }
 
-/// The same for a table cell, where line breaks and tabs are escaped, too.
+/// Escapes control characters and changes of the writing direction in a table cell, including line breaks and tabs.
 fn cell_visible(text: &str) -> Cow<'_, str> {
     escape_hidden(text, |_| false, |c| c.escape_default().to_string())
 }

@@ -14,7 +14,7 @@ pub(crate) enum Tone {
     Plain,
     /// Everything is fine.
     Good,
-    /// Not as it should be, but known and reversible.
+    /// A problem that is known and reversible.
     Warning,
     /// Broken.
     Bad,
@@ -51,7 +51,7 @@ impl Span {
         Self::new(text, Tone::Plain)
     }
 
-    /// The number of columns it takes.
+    /// The number of columns the span takes.
     pub(crate) fn width(&self) -> usize {
         self.text.width()
     }
@@ -114,15 +114,15 @@ impl Page {
         }
     }
 
-    /// Adds paragraphs, wrapped between words at `columns`. A line break begins a new one.
+    /// Adds paragraphs, wrapped between words at `columns`. A line break begins a new paragraph.
     pub(crate) fn prose(&mut self, text: &str, tone: Tone, columns: usize) {
         for line in text.lines().flat_map(|line| wrap(line, columns, "")) {
             self.line(Span::new(&line, tone));
         }
     }
 
-    /// Adds a table: a header and rows, each column as wide as its widest cell, with two spaces between columns. If it
-    /// is wider than `columns`, the last column is wrapped.
+    /// Adds a table: a header and rows, each column as wide as its widest cell, with two spaces between columns. If the
+    /// table is wider than `columns`, the last column is wrapped.
     pub(crate) fn table(&mut self, header: &[&str], rows: Vec<Vec<Span>>, columns: Option<usize>) {
         let header = header.iter().map(|title| Span::plain(&title.to_uppercase())).collect();
         let rows: Vec<Vec<Span>> = std::iter::once(header).chain(rows).collect();
@@ -174,7 +174,8 @@ fn wrap(text: &str, columns: usize, indent: &str) -> Vec<String> {
     lines
 }
 
-/// Divides rows whose last column does not fit into several, unless hardly any room is left for it.
+/// Wraps a last column that does not fit, by continuing it in further rows, unless hardly any room is left for the
+/// column.
 fn wrap_last(rows: Vec<Vec<Span>>, widths: &[usize], columns: Option<usize>) -> Vec<Vec<Span>> {
     const MIN_COLUMNS: usize = 20;
     let last = widths.len() - 1;
