@@ -15,7 +15,7 @@ use crate::shell::files;
 use crate::{CliError, CliResult, Context, interrupted};
 
 /// How often files are checked for new lines.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How much of a file's end is searched for its last lines.
 const TAIL_BYTES: u64 = 4 << 20;
 
@@ -72,7 +72,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: LogsArgs) -> CliResult 
                 show(context, &name, &line, several)?;
             }
             // There may be no next line on which a write would fail.
-            if tokio::time::timeout(POLL, context.out.closed()).await.is_ok() {
+            if tokio::time::timeout(POLL_INTERVAL, context.out.closed()).await.is_ok() {
                 return Err(CliError::closed());
             }
         }

@@ -19,7 +19,7 @@ use crate::shell::{files, parse};
 use crate::{CliError, CliResult, Context, interrupted};
 
 /// How often the nodes are asked for events. The nodes buffer far more events than occur in this time.
-const INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How many events to fetch at once: all that a node has buffered, but not more than fits into a response.
 const EVENTS: EventLimits = EventLimits { first: 1, later: 4096 };
@@ -130,7 +130,7 @@ async fn record(context: &mut Context<'_>, args: RecordArgs) -> CliResult {
         None => context.out.spinner("recording"),
     };
     let recording = async {
-        let mut interval = interval(INTERVAL);
+        let mut interval = interval(POLL_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             interval.tick().await;

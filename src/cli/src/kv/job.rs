@@ -28,10 +28,10 @@ use crate::{CliError, CliResult, Exit};
 
 /// How often to poll for what no signal announces: the end of a process group, and a change of the terminal's
 /// foreground.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long to wait for killed processes. A process that no parent reaps stays in its group for ever, but does nothing.
-const KILLED: Duration = Duration::from_secs(1);
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A shell script that reads the id of a process group from standard input, and kills the group when the input ends.
 const GUARD: &str =
@@ -153,7 +153,7 @@ impl Job {
             }
             tokio::select! {
                 _ = self.children.recv() => {}
-                () = sleep(POLL), if self.needs_terminal => {}
+                () = sleep(POLL_INTERVAL), if self.needs_terminal => {}
             }
         }
     }
@@ -167,7 +167,7 @@ impl Job {
         }
         if !self.is_gone {
             let _ = killpg(self.group, Signal::SIGKILL);
-            let _ = timeout(KILLED, self.gone()).await;
+            let _ = timeout(KILL_TIMEOUT, self.gone()).await;
         }
     }
 
@@ -178,7 +178,7 @@ impl Job {
             if self.is_gone {
                 return;
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -4,7 +4,7 @@
 //!
 //! | event | the job | the lock |
 //! |---|---|---|
-//! | the program ends | what is left of it gets SIGTERM, and SIGKILL after [`GRACE`] | is released after that |
+//! | the program ends | what is left of it gets SIGTERM, and SIGKILL after [`GRACE_PERIOD`] | is released after that |
 //! | SIGHUP, SIGINT, SIGQUIT, SIGTERM | gets the signal | is held until the job ends |
 //! | SIGKILL | is killed by the guard | ends with its lease |
 //! | the lease cannot be renewed | gets SIGTERM, and SIGKILL before the lease can end | ends with its lease |
@@ -30,10 +30,10 @@ use crate::shell::signals::Signals;
 use crate::{CliError, Exit, Output};
 
 /// How long a job may take to end after SIGTERM, at most.
-const GRACE: Duration = Duration::from_secs(2);
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// How often to read the lock's key while it cannot be watched.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Acquires the lock, runs the program, and releases the lock. Without a program, prints the key of the lock and holds
 /// it until this process is interrupted.
@@ -50,7 +50,7 @@ pub(super) async fn run(
     let (lease, ttl) = grant(client, None, ttl).await?;
     let mut signals = Signals::listen(&[Signal::SIGQUIT])?;
     // The job's time to end comes out of the lease. The last quarter of it is for SIGKILL to take effect.
-    let margin = GRACE.min(Duration::from_secs(ttl.unsigned_abs()) / 5);
+    let margin = GRACE_PERIOD.min(Duration::from_secs(ttl.unsigned_abs()) / 5);
     let mut kept_alive = pin!(keep_alive_forever(client, lease, ttl, asked, margin));
     let held = tokio::select! {
         biased;
@@ -105,7 +105,7 @@ async fn supervise(
                 signal = signals.next() => job.signal(signal),
             }
         };
-        job.end(Instant::now() + GRACE).await;
+        job.end(Instant::now() + GRACE_PERIOD).await;
         exit
     };
     let Lapse { failure, lasts_until } = tokio::select! {
@@ -136,7 +136,7 @@ async fn deleted(client: &Client, held: &HeldLock) {
             // Without a quorum, the lease cannot be renewed either.
             Err(_) => {}
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

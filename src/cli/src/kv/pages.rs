@@ -8,10 +8,10 @@ use crate::CliResult;
 
 /// The number of keys in the first page, and in a page that is read again because its values were too large. Such a
 /// page fits into one result even if each value has the size of the largest request.
-const FEW: i64 = 32;
+const FIRST_PAGE_KEYS: i64 = 32;
 
 /// The maximum number of keys in a page.
-const MANY: i64 = 10_000;
+const MAX_PAGE_KEYS: i64 = 10_000;
 
 /// The approximate size of a page.
 const PAGE_BYTES: usize = 1 << 20;
@@ -24,13 +24,13 @@ pub(crate) async fn each_page(
     mut take: impl FnMut(RangeResponse) -> CliResult,
 ) -> Result<CliResult, Error> {
     let mut left = if range.limit > 0 { range.limit } else { i64::MAX };
-    let mut size = FEW;
+    let mut size = FIRST_PAGE_KEYS;
     loop {
         range.limit = size.min(left);
         let found = match get(range.clone()).await {
             // Perhaps it was too large: each server says this in its own way, and some not at all.
-            Err(_) if size > FEW => {
-                size = FEW;
+            Err(_) if size > FIRST_PAGE_KEYS => {
+                size = FIRST_PAGE_KEYS;
                 continue;
             }
             found => found?,
@@ -60,7 +60,7 @@ fn key_after(key: &[u8]) -> Bytes {
 fn next_size(found: &RangeResponse) -> i64 {
     let bytes: usize = found.kvs.iter().map(|kv| kv.key.len() + kv.value.len() + 1).sum();
     let fit = found.kvs.len() * PAGE_BYTES / bytes.max(1);
-    (fit as i64).clamp(FEW, MANY)
+    (fit as i64).clamp(FIRST_PAGE_KEYS, MAX_PAGE_KEYS)
 }
 
 #[cfg(test)]
@@ -78,9 +78,9 @@ mod tests {
     #[test]
     fn the_size_of_the_next_page_follows_from_the_size_of_the_last_keys() {
         assert_eq!(next_size(&page(32, 1022)), 1024);
-        assert_eq!(next_size(&page(32, 0)), MANY);
-        assert_eq!(next_size(&page(32, 1 << 20)), FEW);
-        assert_eq!(next_size(&page(0, 0)), FEW);
+        assert_eq!(next_size(&page(32, 0)), MAX_PAGE_KEYS);
+        assert_eq!(next_size(&page(32, 1 << 20)), FIRST_PAGE_KEYS);
+        assert_eq!(next_size(&page(0, 0)), FIRST_PAGE_KEYS);
     }
 
     #[tokio::test]

@@ -17,7 +17,7 @@ use crate::observe::evidence_file::trusted_cluster;
 use crate::{Connector, Error, Result};
 
 /// How long to wait before a replica is asked again. It may not have reached the state yet.
-const RETRY: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Asks all replicas to sign a pinned snapshot, until enough have. `None` if too few have signed within `limit`, or if
 /// the protocol does not sign.
@@ -33,7 +33,7 @@ pub async fn collect_attestation(
         loop {
             match client.sign_state(state).await {
                 Ok(attestation) => return attestation,
-                Err(_) => tokio::time::sleep(RETRY).await,
+                Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
             }
         }
     };

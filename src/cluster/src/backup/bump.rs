@@ -20,7 +20,7 @@ const DAY_MS: u64 = 86_400_000;
 const REVISIONS_PER_MS: u64 = 100;
 
 /// The bump if the time is unknown or wrong; the one that etcd's documentation suggests.
-const FALLBACK: i64 = 1_000_000_000;
+const FALLBACK_BUMP: i64 = 1_000_000_000;
 
 /// The largest revision bump. Readers of JSON round larger numbers.
 const MAX_BUMP: i64 = 1 << 52;
@@ -47,7 +47,7 @@ impl RevisionBump {
         let by_time = i64::try_from(ticks).ok().filter(|ticks| (revision + 1..MAX_BUMP).contains(ticks));
         match (self.bump_revision, by_time) {
             (None, Some(ticks)) => ticks,
-            (bump, _) => revision.saturating_add(bump.unwrap_or(FALLBACK)),
+            (bump, _) => revision.saturating_add(bump.unwrap_or(FALLBACK_BUMP)),
         }
     }
 
@@ -79,7 +79,7 @@ mod tests {
         let first = at(50, Some(now));
         assert_eq!([at(50, Some(now + 1000)), at(first + 9, Some(now + 1000))], [first + 100_000; 2]);
         for wrong in [None, Some(0), Some(now), Some(u64::MAX)] {
-            assert_eq!(at(first, wrong), first + FALLBACK);
+            assert_eq!(at(first, wrong), first + FALLBACK_BUMP);
         }
         assert_eq!(RevisionBump::NONE.revision(50, Some(now)), 50);
         let is_outdated = |ms| RevisionBump::default().is_outdated(ms, now);

@@ -25,7 +25,7 @@ const SCHEME: &str = "ed25519:";
 /// The maximum size of a file that is read, in bytes: more than any key file or certificate has.
 const MAX_BYTES: u64 = 1 << 20;
 /// The permission bits of everyone but the owner.
-const OTHERS: u32 = 0o077;
+const NON_OWNER_BITS: u32 = 0o077;
 /// The permission bit that lets the group read. A file that root owns may have this bit, because container platforms
 /// give secrets to a program through its group.
 const GROUP_CAN_READ: u32 = 0o040;
@@ -88,7 +88,7 @@ pub fn read_private(path: &Path) -> Result<Zeroizing<String>, KeyFileError> {
     let metadata = file.metadata().map_err(unreadable)?;
     let mode = metadata.mode();
     let allowed = if metadata.uid() == 0 { GROUP_CAN_READ } else { 0 };
-    if mode & OTHERS & !allowed != 0 {
+    if mode & NON_OWNER_BITS & !allowed != 0 {
         let error =
             KeyFileError::new(path, format!("others can access it (its mode is {:03o})", mode & 0o777));
         return Err(KeyFileError { hint: Some(format!("run: chmod 600 {}", shell_path(path))), ..error });

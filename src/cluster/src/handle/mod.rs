@@ -28,7 +28,7 @@ use crate::{
 /// How long a node may take to list the members of its cluster.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for a leader if a target like `leader` needs one.
-const ROLE: Duration = Duration::from_secs(5);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A running cluster, wherever its nodes are.
 #[derive(Clone, Debug)]
@@ -211,7 +211,7 @@ impl AnyCluster {
     /// The ids of the nodes that `targets` name. Waits a few seconds for a leader if a target needs one.
     pub async fn resolve(&mut self, targets: &[Target]) -> Result<BTreeSet<u64>> {
         let status = if targets.iter().any(|target| target.is_role())
-            && let Ok(status) = self.wait(&[Condition::Leader], ROLE).await
+            && let Ok(status) = self.wait(&[Condition::Leader], LEADER_TIMEOUT).await
         {
             status
         } else {

@@ -19,14 +19,14 @@ use crate::{
 };
 
 /// How long a supervisor may take to answer a request for information.
-const INFO: Duration = Duration::from_secs(5);
+const INFO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a supervisor may hold its lock without having a socket. It normally does so only for a moment at its start
 /// and end.
-const LISTEN: Duration = Duration::from_secs(1);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a supervisor may take to exit after it has reported that the cluster is down.
-const EXIT: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to try to connect to a supervisor that has no socket yet.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A cluster with a supervisor.
 #[derive(Clone, Debug)]
@@ -74,7 +74,7 @@ impl Cluster {
 
     /// Asks the supervisor what it knows about the cluster.
     pub async fn info(&self) -> Result<Info> {
-        let asked = tokio::time::timeout(INFO, self.call(Request::Info, |_| {})).await;
+        let asked = tokio::time::timeout(INFO_TIMEOUT, self.call(Request::Info, |_| {})).await;
         asked.unwrap_or_else(|_| {
             let message = format!("the supervisor of the cluster {} does not answer", self.dir.name());
             Err(Error::unreachable(message)
@@ -201,7 +201,7 @@ impl Cluster {
 /// Connects to the supervisor of the cluster in `dir`.
 pub(crate) async fn connect(dir: &ClusterDir) -> Result<UnixStream> {
     let path = dir.socket()?;
-    let limit = tokio::time::Instant::now() + LISTEN;
+    let limit = tokio::time::Instant::now() + LISTEN_TIMEOUT;
     loop {
         let error = match UnixStream::connect(&path).await {
             Ok(stream) => return Ok(stream),
@@ -218,7 +218,7 @@ pub(crate) async fn connect(dir: &ClusterDir) -> Result<UnixStream> {
         if tokio::time::Instant::now() >= limit {
             return Err(socket_missing(dir, &path, &holder));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -260,7 +260,7 @@ impl ClusterDir {
         {
             tracing::debug!("told the supervisor to exit with a signal, as it did not answer: {error}");
         }
-        if !holder.wait_gone(EXIT).await {
+        if !holder.wait_gone(EXIT_TIMEOUT).await {
             return Err(Error::failed(format!("the supervisor (pid {}) does not exit", holder.pid))
                 .hint(format!("its log is {}", self.supervisor_log().display())));
         }

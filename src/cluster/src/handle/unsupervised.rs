@@ -27,9 +27,9 @@ use crate::{
 };
 
 /// How long a node may take to apply a fault.
-const INJECT: Duration = Duration::from_secs(5);
+const INJECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times a status asks the members of which it has just learned.
-const HOPS: usize = 4;
+const MAX_HOPS: usize = 4;
 
 /// A cluster whose nodes were started without a supervisor, for example on several hosts.
 #[derive(Clone, Debug)]
@@ -119,7 +119,7 @@ impl UnsupervisedCluster {
         self.gone.clear();
         self.moved.clear();
         let mut answers = BTreeMap::new();
-        for _ in 0..HOPS {
+        for _ in 0..MAX_HOPS {
             let mut new = self.roster();
             new.nodes.retain(|node| !answers.contains_key(&node.id));
             answers.extend(self.collector.ask_all(&new, with_digest).await);
@@ -322,7 +322,7 @@ pub(crate) async fn hand_faults(
     node: &NodeInfo,
 ) -> Result<()> {
     let hand = async {
-        let client = access.control_client(&node.address)?.with_timeout(INJECT);
+        let client = access.control_client(&node.address)?.with_timeout(INJECT_TIMEOUT);
         if let Some(partition) = partition {
             client
                 .set_partition(&partition.blocked(node.id).into_iter().map(NodeId).collect::<Vec<_>>())

@@ -27,9 +27,9 @@ use crate::supervisor::rpc::entry_of;
 use crate::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Request, Result};
 
 /// How long to wait for a leader.
-const LEADER: Duration = Duration::from_secs(5);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to try to begin a change.
-const BEGIN: Duration = Duration::from_secs(20);
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The progress polling interval.
 const POLL: Duration = Duration::from_millis(50);
 
@@ -57,9 +57,9 @@ impl AnyCluster {
         }
         if status.entry().signs {
             // The result is ignored: the status below is more informative.
-            let _ = tokio::time::timeout(LEADER, self.linearizable_read()).await;
+            let _ = tokio::time::timeout(LEADER_TIMEOUT, self.linearizable_read()).await;
         }
-        self.wait(&[Condition::Leader], LEADER).await
+        self.wait(&[Condition::Leader], LEADER_TIMEOUT).await
     }
 
     /// The members, as the leader knows them. Under BFT, as they can be proved with the
@@ -173,7 +173,7 @@ impl AnyCluster {
     /// Begins a change. If it remains unclear whether it has begun, for example because the leader has died, reads the
     /// configuration again.
     async fn begin(&mut self, change: &mut RequestedChange, mut now: ConfigurationReport) -> Result<()> {
-        let limit = Instant::now() + BEGIN;
+        let limit = Instant::now() + BEGIN_TIMEOUT;
         while let RequestStep::Request(request) = change.next_step(&now) {
             let Err(refused) = self.request(request).await.map(|begun| change.on_begun(&begun)) else {
                 break;
@@ -203,7 +203,7 @@ impl AnyCluster {
             let node = roster.nodes.iter().find(|node| node.id == member.id.0);
             member.address = node.map(|node| node.address.clone());
         }
-        let status = self.wait(&[Condition::Leader], LEADER).await.map_err(unreachable)?;
+        let status = self.wait(&[Condition::Leader], LEADER_TIMEOUT).await.map_err(unreachable)?;
         let leader = status.leader.and_then(|id| status.node(id));
         let address = leader.map(|leader| leader.address.clone()).unwrap_or_default();
         self.access().control_client(&address)?.change_members(&change).await

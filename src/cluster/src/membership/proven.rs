@@ -11,7 +11,7 @@ use crate::observe::evidence_file::trusted_cluster;
 use crate::{Access, ClusterStatus, ObservedNode};
 
 /// How long a node may take to send its proofs.
-const ANSWER: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The current members of the cluster in `config`, or why they are not known.
 pub(crate) async fn proven_members(
@@ -22,7 +22,7 @@ pub(crate) async fn proven_members(
     let claims = status.nodes.iter().filter_map(claim_of).collect();
     let mut search = MemberSearch::new(config.trusted(), config.bootstrap(), config.members.len(), claims);
     let ask = |address: String| async move {
-        access.control_client(&address)?.with_timeout(ANSWER).member_proofs().await
+        access.control_client(&address)?.with_timeout(ANSWER_TIMEOUT).member_proofs().await
     };
     let asked = search.provers().into_iter().filter_map(|id| status.node(id.0));
     let mut answers: FuturesUnordered<_> = asked.map(|node| ask(node.address.clone())).collect();

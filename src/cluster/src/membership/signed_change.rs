@@ -20,14 +20,14 @@ use crate::{AnyCluster, ClusterStatus, Connector, Error, Result};
 
 /// How long to wait until a step has taken effect. After that, the step is taken again, because the members may have
 /// changed in the meantime.
-const EFFECT: Duration = Duration::from_secs(5);
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times a step is taken before it is clear that the replicas ignore it.
 const ATTEMPTS: usize = 6;
 
 impl AnyCluster {
     /// Waits for [proven members](super::proven) whose index is at least `from`.
     pub(crate) async fn await_proven(&mut self, from: Index) -> Result<CurrentMembers> {
-        let limit = Instant::now() + EFFECT;
+        let limit = Instant::now() + EFFECT_TIMEOUT;
         loop {
             let status = self.status(false).await?;
             let why = match proven_members(&self.config()?.0, self.access(), &status).await {
@@ -84,7 +84,7 @@ impl AnyCluster {
                         node_list(&behind.iter().map(|id| id.0).collect::<BTreeSet<_>>())
                     );
                     let since = waiting_since.get_or_insert(Some(Instant::now()));
-                    progress(match since.take_if(|since| since.elapsed() > EFFECT) {
+                    progress(match since.take_if(|since| since.elapsed() > EFFECT_TIMEOUT) {
                         Some(_) => ChangeProgress::Instruction(format!(
                             "{why}: start, replace or remove what is down"
                         )),

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::Error;
 
 /// How often to poll for conditions that the operating system cannot notify us of.
-const POLL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Prevents child processes from inheriting the files that this process inherited. A supervisor and its nodes outlive
 /// the caller of `up`, and would otherwise keep the caller's locks taken and its pipes open.
@@ -89,7 +89,7 @@ impl ProcessId {
 pub(crate) async fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     let poll = async {
         while !condition() {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::time::timeout(limit, poll).await.is_ok()

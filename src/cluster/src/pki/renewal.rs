@@ -25,9 +25,9 @@ use crate::config::{ClusterConfig, MemberConfig};
 use crate::{Access, ClusterDir, Error, Result, StatusCollector, node_list};
 
 /// How often a supervisor checks whether certificates are due.
-const CHECK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a node may take to store a certificate.
-const STORE: Duration = Duration::from_secs(10);
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Keeps a node's credentials equal to their files. While the files are not usable, the node reports that.
 pub(crate) async fn follow_files(node: Handle, source: watch::Receiver<CredentialSource>) -> Infallible {
@@ -58,7 +58,7 @@ pub(crate) async fn follow_files(node: Handle, source: watch::Receiver<Credentia
 /// left.
 pub(crate) async fn keep_valid(dir: &ClusterDir) -> Infallible {
     loop {
-        sleep(CHECK).await;
+        sleep(CHECK_INTERVAL).await;
         if let Err(error) = renew_if_due(dir) {
             tracing::warn!("cannot renew the certificates: {error}");
         }
@@ -153,7 +153,7 @@ pub async fn hand_out_certificates(config: &ClusterConfig, dir: &Path) -> Result
     let hand = async |member: &MemberConfig| {
         let pem = read_private(&certificate_file(dir, member.id)).map_err(|error| error.to_string())?;
         let client = access.control_client(&member.address).map_err(ClientError::of_one_node)?;
-        client.with_timeout(STORE).set_certificate(&pem).await.map_err(ClientError::of_one_node)
+        client.with_timeout(STORE_TIMEOUT).set_certificate(&pem).await.map_err(ClientError::of_one_node)
     };
     let results = join_all(config.members.iter().map(hand)).await;
     let results = config.members.iter().zip(results);

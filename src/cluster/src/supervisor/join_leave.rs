@@ -25,7 +25,7 @@ use crate::pki::keys;
 use crate::{ClusterStatus, Error, KillSignal, ObservedNode, Result, Supervisor, foreign_file};
 
 /// How long to wait until the others have elected a leader.
-const ELECTION: Duration = Duration::from_secs(5);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Supervisor {
     /// Starts new nodes with empty data directories, which wait until the cluster adds them. A node without an address
@@ -177,7 +177,7 @@ impl Supervisor {
     /// passes first.
     async fn after_election(&self, settled: impl Fn(&ClusterStatus) -> bool) -> ClusterStatus {
         let mut collector = self.collector();
-        let limit = Instant::now() + ELECTION;
+        let limit = Instant::now() + ELECTION_TIMEOUT;
         loop {
             let status = collector.collect(&self.info().into(), false).await;
             if settled(&status) || Instant::now() >= limit {

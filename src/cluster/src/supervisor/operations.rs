@@ -19,9 +19,9 @@ use crate::{
 /// How long a node may take to exit, including the time for a clean shutdown.
 const END: Duration = Duration::from_secs(20);
 /// How long a restarted node may take to catch up before a rolling restart gives up.
-const CATCH_UP: Duration = Duration::from_mins(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a control call may take.
-const CONTROL: Duration = Duration::from_secs(5);
+const CONTROL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often to poll nodes while waiting for them.
 pub(crate) const POLL: Duration = Duration::from_millis(10);
 
@@ -176,7 +176,7 @@ impl Supervisor {
         let status = self.collector().collect(&self.info().into(), false).await;
         let Some(node) = status.node(id).filter(|_| status.leader == Some(id)) else { return };
         let Ok(client) = self.access().control_client(&node.address) else { return };
-        match client.with_timeout(CONTROL).transfer_leadership(None).await {
+        match client.with_timeout(CONTROL_TIMEOUT).transfer_leadership(None).await {
             Ok(leader) => progress(format!("node {id} transferred leadership to node {leader}")),
             Err(error) => progress(format!("node {id} could not transfer leadership: {error}")),
         }
@@ -199,10 +199,10 @@ impl Supervisor {
                 tokio::time::sleep(POLL).await;
             }
         };
-        if tokio::time::timeout(CATCH_UP, caught_up).await.is_err() {
+        if tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await.is_err() {
             let look = self.setup.dir.command("status");
             return Err(Error::failed(format!(
-                "node {id} did not become healthy within {CATCH_UP:?}: {last}"
+                "node {id} did not become healthy within {CATCH_UP_TIMEOUT:?}: {last}"
             ))
             .hint(format!("the remaining nodes were not restarted; show details with: {look}")));
         }

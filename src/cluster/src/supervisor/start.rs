@@ -18,13 +18,13 @@ use super::operations::POLL;
 use crate::{ClusterStatus, Connector, Error, ErrorKind, NodeState, Result, Supervisor};
 
 /// How long nodes may take to start, as they may have to read a long log.
-const START: Duration = Duration::from_mins(1);
+const START_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a cluster may take to start serving.
-const SERVE: Duration = Duration::from_secs(20);
+const SERVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait until all honest nodes follow the leader. After that, it is enough if the cluster answers a read.
-const SETTLE: Duration = Duration::from_secs(3);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the read that tests whether a cluster serves may take.
-const ANSWER: Duration = Duration::from_secs(5);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The nodes that could not be started, with the reasons.
 pub(crate) type Failed = BTreeMap<u64, String>;
@@ -38,7 +38,7 @@ impl Supervisor {
         if !self.suffices(ids.len() - failed.len()) {
             self.all_started(&failed, failed.len())?;
         }
-        self.await_leader(&ids, SERVE).await
+        self.await_leader(&ids, SERVE_TIMEOUT).await
     }
 
     /// Whether the cluster may start with this number of running nodes; see the [module](self).
@@ -57,7 +57,7 @@ impl Supervisor {
                 failed.insert(*id, error.message);
             }
         }
-        let limit = tokio::time::Instant::now() + START;
+        let limit = tokio::time::Instant::now() + START_TIMEOUT;
         for id in ids.iter().filter(|id| !failed.contains_key(id)).copied().collect::<Vec<_>>() {
             if let Err(why) = self.await_start(id, limit).await {
                 failed.insert(id, why);
@@ -75,7 +75,7 @@ impl Supervisor {
         match tokio::time::timeout_at(limit, serving).await {
             Ok(RunState::Ended(why)) => Err(why),
             Ok(_) => Ok(()),
-            Err(_) => Err(format!("it did not start within {START:?}")),
+            Err(_) => Err(format!("it did not start within {START_TIMEOUT:?}")),
         }
     }
 
@@ -112,7 +112,7 @@ impl Supervisor {
         let mut collector = self.collector();
         let mut seen: Option<(u64, Option<u64>, Option<u64>)> = None;
         let mut last = None;
-        let settles = tokio::time::Instant::now() + SETTLE;
+        let settles = tokio::time::Instant::now() + SETTLE_TIMEOUT;
         let served = async {
             loop {
                 let status = collector.collect(&self.info().into(), false).await;
@@ -158,7 +158,7 @@ impl Supervisor {
 
     /// Whether the cluster answers a linearizable read.
     async fn answers(&self) -> bool {
-        let options = Options { timeout: ANSWER, ..Options::default() };
+        let options = Options { timeout: ANSWER_TIMEOUT, ..Options::default() };
         let Ok(connector) = Connector::to_local(&self.setup.dir) else { return false };
         let Ok(client) = connector.connect(options).await else { return false };
         let anything = RangeRequest { key: Bytes::from_static(b"\0"), ..RangeRequest::default() };

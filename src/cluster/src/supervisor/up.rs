@@ -15,11 +15,11 @@ use crate::os::process::keep_inherited_files;
 use crate::{Boot, Cluster, Error, Lock, Phase, ProcessId, Reply, Result, remove};
 
 /// How long `up` waits for a cluster that is already starting or stopping.
-const BUSY: Duration = Duration::from_mins(1);
+const BUSY_TIMEOUT: Duration = Duration::from_mins(1);
 /// How often `up` checks a cluster that is already starting or stopping.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a supervisor may take to exit after it was told to.
-const EXIT: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of an `up`.
 #[derive(Debug)]
@@ -114,11 +114,11 @@ async fn running(boot: &Boot) -> Result<Option<Cluster>> {
             {
                 return Ok(Some(cluster));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(None)
     };
-    tokio::time::timeout(BUSY, looked).await.unwrap_or_else(|_| {
+    tokio::time::timeout(BUSY_TIMEOUT, looked).await.unwrap_or_else(|_| {
         let (name, log) = (boot.dir.name(), boot.dir.supervisor_log());
         let pid = Lock::holder(&boot.dir.lock())?.map_or_else(String::new, |by| format!(" (pid {})", by.pid));
         let message =
@@ -173,7 +173,7 @@ async fn terminate(child: &mut Child) {
     if let Some(process) = child.id().and_then(ProcessId::of) {
         let _ = process.signal(Signal::SIGTERM);
     }
-    if tokio::time::timeout(EXIT, child.wait()).await.is_err() {
+    if tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await.is_err() {
         let _ = child.kill().await;
     }
 }

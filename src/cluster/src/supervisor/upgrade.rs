@@ -13,7 +13,7 @@ use super::operations::Progress;
 use crate::{ClusterStatus, Error, Result, Supervisor};
 
 /// How long a program may take to print its version.
-const ANSWER: Duration = Duration::from_secs(20);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Supervisor {
     /// Restarts nodes with another program. If that fails, the nodes that were just restarted get their old program
@@ -61,7 +61,7 @@ async fn version_of(program: &Path) -> Result<Version> {
     let mut command = Command::new(program);
     let output =
         command.args(["version", "--output", "json"]).stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = tokio::time::timeout(ANSWER, output).await.ok().transpose();
+    let output = tokio::time::timeout(ANSWER_TIMEOUT, output).await.ok().transpose();
     let output =
         output.map_err(|error| Error::usage(format!("cannot run {}: {error}", program.display())))?;
     output.and_then(|output| serde_json::from_slice(&output.stdout).ok()).ok_or_else(|| {

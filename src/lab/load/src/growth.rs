@@ -11,7 +11,7 @@ use crate::measure::LoadState;
 use crate::{Caller, Meter};
 
 /// How often progress is checked.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The history is compacted once its size is that of the store divided by this number.
 const HISTORY_FRACTION: u64 = 16;
@@ -55,7 +55,7 @@ pub(crate) async fn next_snapshot(meter: &Meter, shared: &LoadState) {
     let Some(last) = meter.snapshot().await else { return calls(shared, load.keys / 2).await };
     let changed = async {
         while meter.snapshot().await.is_none_or(|snapshot| snapshot == last) {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
     // If the calls fail, there is none.
@@ -70,6 +70,6 @@ pub(crate) async fn next_snapshot(meter: &Meter, shared: &LoadState) {
 async fn calls(shared: &LoadState, count: u64) {
     let end = shared.calls() + count;
     while shared.calls() < end {
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -21,7 +21,7 @@ use crate::{Caller, Load, MIN_WATCHED_BYTES};
 const KINDS: u64 = 20;
 
 /// The number of objects in a page, as `kubectl` asks for.
-const PAGE: i64 = 500;
+const PAGE_OBJECTS: i64 = 500;
 
 /// The pause between two lists.
 const LIST_PAUSE: Duration = Duration::from_millis(250);
@@ -82,7 +82,7 @@ pub(crate) async fn keep_listing(caller: &Caller, shared: &LoadState) {
 /// Reads keys in pages, all at the revision of the first page.
 async fn list(caller: &Caller, keys: Range<u64>) -> Result<(), Error> {
     let KeyRange { key, range_end } = names(keys);
-    let mut request = RangeRequest { key, range_end, limit: PAGE, ..RangeRequest::default() };
+    let mut request = RangeRequest { key, range_end, limit: PAGE_OBJECTS, ..RangeRequest::default() };
     loop {
         let page = caller.range(request.clone(), Consistency::Linearizable).await?;
         let Some(last) = page.kvs.last().filter(|_| page.more) else { return Ok(()) };

@@ -22,11 +22,11 @@ use super::lesson::{AnswerSource, ClusterSpec, Lesson, Question, Step};
 /// How many clusters of lessons a state directory can hold.
 const MAX_CLUSTERS: usize = 20;
 /// How long a lesson waits for something to happen. An idle machine needs a few seconds at most.
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The exit code of a command that is used wrongly.
 const USAGE_EXIT_CODE: i32 = 2;
 /// How often a lesson checks a condition that it waits for.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A lesson in progress. Dropping it ends its clusters in the background.
 #[derive(Debug)]
@@ -171,7 +171,7 @@ impl LessonCluster {
         line: &str,
         read: impl Fn(&Value) -> std::result::Result<T, String>,
     ) -> Result<T> {
-        let (line, limit) = (format!("{line} --output json"), Instant::now() + PATIENCE);
+        let (line, limit) = (format!("{line} --output json"), Instant::now() + WAIT_TIMEOUT);
         loop {
             let output = self.run(&line).await?.output;
             // What it prints to standard error follows the document.
@@ -179,7 +179,7 @@ impl LessonCluster {
             match read(&document.and_then(std::result::Result::ok).unwrap_or_default()) {
                 Ok(found) => return Ok(found),
                 Err(why) if Instant::now() >= limit => return Err(unexpected(why)),
-                Err(_) => sleep(POLL).await,
+                Err(_) => sleep(POLL_INTERVAL).await,
             }
         }
     }

@@ -15,7 +15,7 @@ use super::actions::{client, failed};
 /// second while the store changes.
 const MAX_BYTES: usize = 1 << 20;
 /// How long the key browser waits for a node's own values. A node that takes longer has probably been paused.
-const PATIENCE: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers a [`KeyQuery`]. The reads of keys are serializable: they need no quorum, and show what this node has.
 pub(super) async fn list(cluster: &mut AnyCluster, body: &[u8]) -> Result<KeyListing> {
@@ -63,7 +63,7 @@ impl Values<'_> {
             return None;
         }
         let range = RangeRequest { key: key.clone(), revision, ..RangeRequest::default() };
-        let Ok(read) = timeout(PATIENCE, self.client.get(range, Consistency::Serializable)).await else {
+        let Ok(read) = timeout(READ_TIMEOUT, self.client.get(range, Consistency::Serializable)).await else {
             self.bytes = MAX_BYTES;
             return None;
         };

@@ -14,7 +14,7 @@ use super::sample::{drop_incomplete, sample, split_off_heartbeats};
 use super::scene::scene;
 
 /// How often the web UI gets new events.
-const INTERVAL: Duration = Duration::from_millis(200);
+const UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The number of intervals between two fetches of the status. Logs and timers are fetched in every interval.
 const STATUS_EVERY: u64 = 2;
@@ -28,7 +28,7 @@ const NEWEST_EVENTS: u32 = 300;
 
 /// The largest burst of events that the web UI gets in full. The web UI keeps no more events, so it gets a [`sample`]
 /// of the rest of a larger burst.
-const TOO_MANY: usize = 2000;
+const MAX_BURST: usize = 2000;
 
 /// The number of events per second above which an interval counts as busy. After several busy intervals in a row, the
 /// web UI gets only a [`sample`]. Short bursts stay as they are. Events that a node has skipped count; heartbeats and
@@ -93,7 +93,7 @@ impl Followed {
 
 impl Live {
     pub(super) fn new(all: Clusters, name: String) -> Self {
-        let mut interval = interval(INTERVAL);
+        let mut interval = interval(UPDATE_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self { all, name, cluster: None, interval, ticks: 0, collected: Instant::now(), busy: 0, burst: 0 }
     }
@@ -120,7 +120,7 @@ impl Live {
         let since_us = events.first().map(|event| event.at_us);
         let (notable, heartbeats) = split_off_heartbeats(events, status.entry().message_kinds);
         // An interval takes longer if a node does not answer.
-        let took = std::mem::replace(&mut self.collected, Instant::now()).elapsed().max(INTERVAL);
+        let took = std::mem::replace(&mut self.collected, Instant::now()).elapsed().max(UPDATE_INTERVAL);
         let load = notable.iter().filter(|event| event.lost.is_none()).count() as u64 + skipped;
         let is_busy = load as f64 > BUSY_RATE * took.as_secs_f64();
         let mut updates = Vec::new();
@@ -140,7 +140,7 @@ impl Live {
         } else {
             (0, 0)
         };
-        let is_sampled = self.busy >= BUSY_INTERVALS || self.burst.max(notable.len()) > TOO_MANY;
+        let is_sampled = self.busy >= BUSY_INTERVALS || self.burst.max(notable.len()) > MAX_BURST;
         let kept = if self.ticks.is_multiple_of(SAMPLE_EVERY) || self.busy < BUSY_INTERVALS {
             SAMPLE_MESSAGES
         } else {

@@ -451,7 +451,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
 const PARTIAL: [Fault; 4] = [Fault::Bridge, Fault::Ring, Fault::OneWay, Fault::SeesAll];
 
 /// The number that identifies a fault which stays until the end of the run. All other faults have lower numbers.
-const STAYS: usize = usize::MAX;
+const LASTING_FAULT: usize = usize::MAX;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     /// In some runs, a partial partition, a slow disk and different clocks stay to the end. A quorum is still
@@ -467,7 +467,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             let (fault, target) = (*rng.pick(&partitions), Target::Node(n));
             let lasts = u64::MAX - self.now;
             let injection = Injection {
-                number: STAYS,
+                number: LASTING_FAULT,
                 at: self.now,
                 trigger: None,
                 lasts,
@@ -479,7 +479,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             if self.will_suffice(&self.connected_nodes()) {
                 self.trace_at(n, EventKind::Fault, || format!("✗ {} stays", fault.name()));
             } else {
-                self.network.end(STAYS);
+                self.network.end(LASTING_FAULT);
             }
         }
         if faults.has(Fault::SlowSync) && rng.chance(500) {

@@ -36,7 +36,7 @@ const FOREVER: u64 = u64::MAX / 4;
 /// The rate of a workload that names none, in calls per second.
 const DEFAULT_RATE: u64 = 200;
 /// How often to draw a protocol's options until they fit a scenario.
-const DRAWS: usize = 50;
+const MAX_DRAWS: usize = 50;
 
 /// A script in progress.
 pub(crate) struct Scripted {
@@ -134,7 +134,7 @@ pub(crate) fn options_for<P: Simulated>(scenario: &Scenario) -> Result<RunOption
 /// Draws options with a scenario's settings, under which a minority may be down while other nodes restart.
 pub(crate) fn protocol_options<P: Simulated>(scenario: &Scenario, rng: &mut Rng) -> P::Options {
     let fits = |options: &P::Options| P::check_options(options).is_ok() && !P::restarts_in_doubt(options);
-    let drawn = (0..DRAWS).filter_map(|_| scenario.cluster.configure(P::small_options(rng))).find(fits);
+    let drawn = (0..MAX_DRAWS).filter_map(|_| scenario.cluster.configure(P::small_options(rng))).find(fits);
     drawn.or_else(|| scenario.cluster.configure(P::Options::default())).unwrap_or_default()
 }
 

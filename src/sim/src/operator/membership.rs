@@ -21,7 +21,7 @@ const THIEF: NodeId = NodeId(6666);
 
 /// For how many microseconds a leader may still count on a node that has lost its disk. After that, the leader must
 /// itself refuse a change that needs this node.
-const UNNOTICED: u64 = 1_000_000;
+const UNNOTICED_LOSS_US: u64 = 1_000_000;
 
 /// What was observed about the members so far.
 #[derive(Debug)]
@@ -214,7 +214,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         let repeated = members.requested.as_ref().filter(|(before, _)| *before == base);
         let voters = repeated.map_or_else(|| self.draw_voters(rng), |(_, voters)| voters.clone());
         let has_just_lost =
-            |node: &Node<P, W>| node.storage.lost_at.is_some_and(|at| self.now < at + UNNOTICED);
+            |node: &Node<P, W>| node.storage.lost_at.is_some_and(|at| self.now < at + UNNOTICED_LOSS_US);
         let nodes = voters.iter().map(|id| &self.nodes[id.prev().0 as usize]);
         let faulty = nodes.filter(|node| node.is_faulty() || has_just_lost(node)).count();
         if voters.is_empty() || faulty > P::FAULT_MODEL.max_faulty(voters.len()) {

@@ -16,7 +16,7 @@ use crate::world::{RngStream, World};
 const PAUSE_US: u64 = 1_500_000;
 
 /// How many commands a thief starts after the operator has begun to replace the key.
-const UNNOTICED: u64 = 25;
+const LATE_COMMANDS: u64 = 25;
 
 /// How long each of a thief's commands runs at most, in microseconds.
 const THIEF_WAITS_US: u64 = 200_000;
@@ -81,7 +81,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             return false;
         }
         self.clients.stolen = Some((self.plan.keys[&CLIENT].clone(), generation));
-        self.on_thief(n, rng.between(UNNOTICED, 2 * UNNOTICED + MAX_INCARNATIONS as u64));
+        self.on_thief(n, rng.between(LATE_COMMANDS, 2 * LATE_COMMANDS + MAX_INCARNATIONS as u64));
         true
     }
 
@@ -89,7 +89,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
     /// end.
     pub(crate) fn on_thief(&mut self, n: usize, left: u64) {
         let is_calm = self.progress.calm.is_some();
-        if left == UNNOTICED || (is_calm && left > UNNOTICED) {
+        if left == LATE_COMMANDS || (is_calm && left > LATE_COMMANDS) {
             let key = SecretKey::from_seed(self.plan.options.signatures, secret(&mut self.operator.rng));
             self.operator.client_key = Some(key);
             self.observed.members.rekeyed.insert(CLIENT);

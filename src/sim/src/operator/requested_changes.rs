@@ -9,7 +9,7 @@ use crate::world::World;
 use crate::world::links::address_of;
 
 /// After how many requests a command gives up.
-const REQUESTS: u32 = 3;
+const MAX_REQUESTS: u32 = 3;
 
 #[derive(Debug)]
 pub(super) struct MemberCommand {
@@ -62,7 +62,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
         match step {
             RequestStep::Wait => command.has_begun = true,
             RequestStep::Request(mut request)
-                if command.requests < REQUESTS && self.progress.calm.is_none() =>
+                if command.requests < MAX_REQUESTS && self.progress.calm.is_none() =>
             {
                 command.requests += 1;
                 for member in &mut request.set {

@@ -17,13 +17,13 @@ const CONTINUATIONS: u64 = 20;
 
 /// The share of continuations that must fail for a failure to count as inevitable, in percent. Some continuations avoid
 /// the failure by chance.
-const INEVITABLE: u64 = 95;
+const INEVITABLE_PERCENT: u64 = 95;
 
 /// How many times the interval in which the failure becomes inevitable is halved.
 const HALVINGS: usize = 12;
 
 /// The shortest interval that causality analysis still halves, in microseconds.
-const SHORTEST: u64 = 100;
+const MIN_GAP_US: u64 = 100;
 
 /// How often a run fails in the same way if it continues differently from some moment on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -39,7 +39,7 @@ pub struct Chance {
 
 impl Chance {
     fn is_inevitable(&self) -> bool {
-        self.failed * 100 >= self.of * INEVITABLE
+        self.failed * 100 >= self.of * INEVITABLE_PERCENT
     }
 }
 
@@ -78,7 +78,7 @@ pub fn analyze_causality(
     moments.dedup();
     let mut chances = Chances { moments: moments.into_iter().map(chance).collect(), events: Vec::new() };
     for _ in 0..HALVINGS {
-        let Some((from, to)) = chances.turning_point().filter(|(from, to)| to - from > SHORTEST) else {
+        let Some((from, to)) = chances.turning_point().filter(|(from, to)| to - from > MIN_GAP_US) else {
             break;
         };
         let middle = chance(from.midpoint(to));

@@ -5,7 +5,7 @@ use crate::run::{Report, RunOptions};
 use crate::trace::Tracing;
 
 /// The maximum number of runs for shrinking one failure. These runs take about a minute.
-const BUDGET: usize = 300;
+const MAX_RUNS: usize = 300;
 
 /// The number of trace lines of the failed run.
 const TRACE_LINES: usize = 80;
@@ -33,7 +33,7 @@ pub fn shrink(simulator: Simulator, options: &RunOptions, failing: &Report) -> S
     let mut fails = |keep: &[usize]| {
         runs += 1;
         let options = RunOptions { keep: Some(keep.to_vec()), ..quiet.clone() };
-        runs <= BUDGET && simulator.run(&options).failure.map(|failure| failure.invariant) == wanted
+        runs <= MAX_RUNS && simulator.run(&options).failure.map(|failure| failure.invariant) == wanted
     };
     let keep = minimize(all, &mut fails);
     let options = RunOptions { keep: Some(keep), tracing: Tracing::Last(TRACE_LINES), ..options.clone() };

@@ -11,7 +11,7 @@ use crate::stats::Stats;
 
 /// The number of runs after which a guided sweep looks at the coverage. It does not depend on the number of threads,
 /// and so the results do not, either.
-const ROUND: u64 = 16;
+const RUNS_PER_ROUND: u64 = 16;
 
 /// Selects the runs of a sweep.
 #[derive(Clone, Debug)]
@@ -77,7 +77,7 @@ pub fn sweep(simulator: Simulator, sweep: &Sweep, progress: &(dyn Fn(u64) + Sync
 fn guided_sweep(simulator: Simulator, sweep: &Sweep, progress: &(dyn Fn(u64) + Sync)) -> SweepReport {
     let (mut outcome, mut guide) = (SweepReport::default(), Guide::default());
     while outcome.runs < sweep.seeds && !outcome.has_failed() {
-        let round = guide.next_runs(&sweep.options, ROUND.min(sweep.seeds - outcome.runs));
+        let round = guide.next_runs(&sweep.options, RUNS_PER_ROUND.min(sweep.seeds - outcome.runs));
         for report in run_all(simulator, &round, sweep.jobs, progress) {
             guide.learn(&report);
             outcome.add(report);

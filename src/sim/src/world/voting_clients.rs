@@ -29,7 +29,7 @@ use crate::workload::{ReplyOf, Workload};
 pub(crate) const CLIENT: NodeId = NodeId::FIRST_CLIENT;
 
 /// After how long a request is sent again, as in real clients.
-const RETRY: Duration = Duration::from_millis(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// How often a process whose calls wait for replicas looks at its connections, in microseconds.
 const POLL_US: u64 = 50_000;
@@ -210,7 +210,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
             bootstrap: Configuration::without_addresses(self.plan.participants.bootstrap()),
             contacts: contacts.clone(),
             keys,
-            retry: RETRY,
+            retry: RETRY_INTERVAL,
             request_timeout: REQUEST_TIMEOUT,
         };
         let client = P::voting_client(setup.clone(), &self.plan.settings)?;

@@ -17,7 +17,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use crate::{CliError, CliResult, Context, interrupted};
 
 /// How often the screen is updated.
-const INTERVAL: Duration = Duration::from_millis(250);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How many events to fetch from a node at once: only the last ones fit on a screen.
 const EVENTS: EventLimits = EventLimits { first: 100, later: 200 };
@@ -63,7 +63,7 @@ async fn watch(
 ) -> CliResult {
     let mut keys = read_keys();
     let mut collector = EventCollector::new(cluster.access().clone());
-    let mut interval = interval(INTERVAL);
+    let mut interval = interval(REFRESH_INTERVAL);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         terminal

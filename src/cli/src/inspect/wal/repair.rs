@@ -19,7 +19,7 @@ use crate::cluster::node::default_data_dir;
 use crate::{CliError, CliResult, Context};
 
 /// How many characters of a record are shown. `wal inspect --records` shows all of them.
-const SHOWN: usize = 200;
+const SHOWN_CHARS: usize = 200;
 
 #[derive(Debug, Args)]
 pub(crate) struct RepairArgs {
@@ -188,8 +188,8 @@ fn show(context: &mut Context<'_>, dir: &Path, found: &Readable, damage: &Damage
     ))?;
     damage.readable.iter().try_for_each(|(lsn, bytes)| {
         let text = render(bytes);
-        let end = text.char_indices().nth(SHOWN).map_or("", |_| "…");
-        context.out.line(&format!("  {lsn} {}{end}", text.chars().take(SHOWN).collect::<String>()))
+        let end = text.char_indices().nth(SHOWN_CHARS).map_or("", |_| "…");
+        context.out.line(&format!("  {lsn} {}{end}", text.chars().take(SHOWN_CHARS).collect::<String>()))
     })
 }
 

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::{CliError, CliResult, Output};
 
 /// How wide the longest bar is.
-const BAR: u64 = 40;
+const BAR_COLUMNS: u64 = 40;
 
 /// How many events are printed.
 const MOST_EVENTS: usize = 40;
@@ -48,7 +48,7 @@ pub(super) fn run(options: &RunOptions, simulator: Simulator, out: &mut Output) 
     out.line(&format!("at {}: {}: {}\n", seconds(failure.at), failure.invariant, failure.detail))?;
     out.line("the run was repeated up to a moment, and then continued with other delays; this is how often it failed:\n")?;
     let row = |chance: &Chance| {
-        let bar = "█".repeat((chance.failed * BAR / chance.of) as usize);
+        let bar = "█".repeat((chance.failed * BAR_COLUMNS / chance.of) as usize);
         vec![seconds(chance.at), format!("{} of {}", chance.failed, chance.of), bar]
     };
     out.table(&["from", "failed", ""], chances.moments.iter().map(row).collect())?;

@@ -7,7 +7,7 @@ use super::types::{ClusterStatus, ObservedNode};
 use crate::{Error, Result};
 
 /// How often a condition is checked.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A condition to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,7 +130,7 @@ pub(crate) async fn until(
                 None => return Ok(status),
                 Some(what) => missing = what,
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     if let Ok(held) = tokio::time::timeout(limit, held).await {

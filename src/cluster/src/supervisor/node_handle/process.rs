@@ -19,7 +19,7 @@ use crate::os::process::wait_until;
 use crate::{Error, KillSignal, ProcessId, Result};
 
 /// How long a node may take to shut down cleanly before it is killed.
-const GRACE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a signal may take to have a visible effect in the process table.
 const SIGNAL_EFFECT: Duration = Duration::from_secs(5);
 /// How much of the end of a log is searched for the last error.
@@ -100,7 +100,7 @@ impl ProcessMonitor {
                     Some(order @ (Order::End(KillSignal::Term) | Order::Quit)) => {
                         let _ = self.process.signal(if order == Order::Quit { Signal::SIGINT } else { Signal::SIGTERM });
                         let _ = self.process.signal(Signal::SIGCONT);
-                        grace.set(tokio::time::sleep(GRACE));
+                        grace.set(tokio::time::sleep(SHUTDOWN_TIMEOUT));
                     }
                     Some(Order::End(KillSignal::Kill)) => {
                         let _ = child.start_kill();

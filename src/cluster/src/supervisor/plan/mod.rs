@@ -18,7 +18,7 @@ use crate::pki::keys;
 use crate::{Adversaries, AdversaryChoice, Attempt, ClusterDir, Error, Lock, ProcessId, Result};
 
 /// How long a process may take to exit after SIGKILL.
-const REAP: Duration = Duration::from_secs(10);
+const REAP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The options for launching a cluster. Missing options are taken from the existing data, or else from the defaults.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -225,7 +225,7 @@ pub async fn reap(dir: &ClusterDir) -> Result<Vec<ProcessId>> {
     let children: Vec<ProcessId> = serde_json::from_str(&text).unwrap_or_default();
     let mut reaped = Vec::new();
     for child in children.into_iter().filter(ProcessId::is_alive) {
-        if !child.kill(REAP).await {
+        if !child.kill(REAP_TIMEOUT).await {
             return Err(Error::failed(format!(
                 "the process {}, left by a killed supervisor, does not exit",
                 child.pid

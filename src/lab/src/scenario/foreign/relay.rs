@@ -27,7 +27,7 @@ use super::Links;
 const CHUNK_BYTES: usize = 16 << 10;
 
 /// How many chunks may be under way in one direction of a connection.
-const CHUNKS: usize = 1024;
+const MAX_CHUNKS: usize = 1024;
 /// The maximum delay of a link. Longer delays are shortened, so that no time overflows.
 const MAX_DELAY: Duration = Duration::from_hours(24);
 /// How long the nodes may take to connect to each other.
@@ -184,7 +184,7 @@ async fn pass(
     (from, to): (u64, u64),
     links: &watch::Receiver<Links>,
 ) -> io::Result<()> {
-    let (sender, mut chunks) = mpsc::channel(CHUNKS);
+    let (sender, mut chunks) = mpsc::channel(MAX_CHUNKS);
     let read = async move {
         let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
         // An error ends the stream like its end: after the bytes before it, and only if the link works.

@@ -21,7 +21,7 @@ const TTL: Duration = Duration::from_secs(3);
 /// The pause between two keep-alives.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a client checks whether a key is gone.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The lock's name.
 pub(super) const LOCK: &str = "lock";
@@ -165,7 +165,7 @@ impl LoadClient for LeaseHolder {
                 }
                 return Ok(());
             }
-            sleep(if sent < keep_alives { KEEP_ALIVE_INTERVAL } else { POLL }).await;
+            sleep(if sent < keep_alives { KEEP_ALIVE_INTERVAL } else { POLL_INTERVAL }).await;
         }
         self.report(format!("a lease of {TTL:?} that nobody kept alive did not end within {STEP_TIMEOUT:?}"));
         Ok(())

@@ -15,7 +15,7 @@ use super::Journal;
 use super::clients::LoadClient;
 
 /// How long each watch lasts.
-const DURATION: Duration = Duration::from_millis(200);
+const WATCH_DURATION: Duration = Duration::from_millis(200);
 
 /// A client that opens one short watch after another. Each watch begins at the current revision, at the oldest revision
 /// that is kept, or near the revision at which the last watch ended, which may be in the future.
@@ -42,7 +42,7 @@ impl LoadClient for RecordedWatches {
             no_delete: rng.random_ratio(1, 5),
             ..WatchRequest::default()
         };
-        let (end, mut responses) = (Instant::now() + DURATION, Vec::new());
+        let (end, mut responses) = (Instant::now() + WATCH_DURATION, Vec::new());
         if let Ok(mut watch) = node.watch(&request).await {
             self.revision = watch.created;
             let asks_for_progress = rng.random_ratio(2, 3);

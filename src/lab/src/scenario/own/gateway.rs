@@ -15,7 +15,7 @@ use crate::scenario::load::{Clients, PATIENT};
 const CALLERS: usize = 4;
 
 /// How many times each caller writes through the gateway.
-const TIMES: u64 = 15;
+const WRITES_PER_CALLER: u64 = 15;
 
 /// A gateway to the cluster that runs in this process until this value is dropped.
 pub(super) struct TestGateway {
@@ -37,7 +37,7 @@ impl OwnCluster {
             let (id, options) = (clients.new_id(), Options { attempt_timeout: PATIENT.timeout, ..PATIENT });
             callers.push(clients.caller_at(id, None, address, options).await?);
         }
-        write_once(&callers, key, TIMES).await
+        write_once(&callers, key, WRITES_PER_CALLER).await
     }
 
     /// Starts a gateway that has a key of its own.

@@ -27,7 +27,7 @@ use crate::world::voting_clients::{CLIENT, ProcessKind};
 const FIRST_ATTEMPT: (u64, u64) = (150_000, 1_500_000);
 
 /// The minimum and the maximum time that a client waits for a whole call, in microseconds.
-const CALL: (u64, u64) = (500_000, 4_000_000);
+const CALL_TIMEOUT_US: (u64, u64) = (500_000, 4_000_000);
 
 /// The longest time that a client waits for an attempt if disks are slow once the faults have ended, in microseconds.
 /// The cluster is slow, too, but still serves everyone who waits.
@@ -163,7 +163,7 @@ impl<P: Simulated> World<P, Kv> {
         let retry = Retry::of(&op, tag.is_some());
         let first =
             client.rng.between(FIRST_ATTEMPT.0, if is_slow { LONGEST_SLOW_ATTEMPT } else { FIRST_ATTEMPT.1 });
-        let deadline = self.now + client.rng.between(CALL.0, CALL.1).max(first);
+        let deadline = self.now + client.rng.between(CALL_TIMEOUT_US.0, CALL_TIMEOUT_US.1).max(first);
         let attempts = Attempts::new(retry, time(deadline), Duration::from_micros(first));
         let call = || Call { client: c as u64, session: tag, op: op.clone(), consistency };
         let ticket = is_recorded(&op).then(|| self.workload.recorder.invoke(self.now, call()));

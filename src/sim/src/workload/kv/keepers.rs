@@ -18,7 +18,7 @@ use crate::world::event::Step;
 use crate::world::node::{ClientRequest, ReplyTo};
 
 /// The first client id under which the history records the members' votes for compactions.
-const MEMBERS: u64 = 2000;
+const FIRST_MEMBER_ID: u64 = 2000;
 
 /// By how many seconds a member's vote on the time may differ from its clock.
 const HOUR: u64 = 3600;
@@ -172,7 +172,7 @@ impl<P: Simulated> World<P, Kv> {
         }
         if let Maintenance::Compact(revision) = vote {
             // It explains why reads are refused later.
-            let (client, op) = (MEMBERS + n as u64, Op::Compact(CompactionRequest { revision }));
+            let (client, op) = (FIRST_MEMBER_ID + n as u64, Op::Compact(CompactionRequest { revision }));
             let call = Call { client, session: None, op, consistency: Consistency::Linearizable };
             let _ = self.workload.recorder.invoke(self.now, call);
         }

@@ -21,7 +21,7 @@ use crate::world::node::ReplyTo;
 const HOLDERS: u64 = 1000;
 
 /// After how long a vote to expire a lease must be repeated.
-const REPEAT: Duration = Duration::from_secs(1);
+const REVOTE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The keys that the programs attach to their leases. No other client writes keys that sort so early.
 const KEYS: [&str; 3] = ["#0", "#1", "#2"];
@@ -171,7 +171,7 @@ impl LeaseTimes {
             let deadline = self.deadlines.entry(vote).or_insert(now + ttl);
             let has_voted = matches!(votes, Some(Maintenance::ExpireLeases(votes)) if votes.contains(&vote));
             if has_voted || self.abstains {
-                *deadline = (*deadline).max(now + REPEAT);
+                *deadline = (*deadline).max(now + REVOTE_INTERVAL);
             }
             let executed = self.executed.get(&vote).map_or(now, |executed| self.since.max(*executed));
             let (left, minimum) = (keeper.remaining(renewal, now), (executed + ttl).since(now).min(ttl));

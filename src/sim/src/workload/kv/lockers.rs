@@ -22,7 +22,7 @@ use crate::world::World;
 const LOCK: &[u8] = b"!lock";
 
 /// How long a program waits for a lease before it requests another one, in microseconds.
-const PATIENCE: u64 = 2_000_000;
+const GRANT_TIMEOUT_US: u64 = 2_000_000;
 
 /// The longest timeout of a call, in microseconds.
 const MAX_TIMEOUT: u64 = 1_500_000;
@@ -122,7 +122,7 @@ impl Locker {
         // The program may also stop without unlocking. Then the lock is free when the lease ends.
         self.lease.take_if(|lease| now >= lease.renewed + lease.ttl || self.rng.chance(50));
         let Some(lease) = &self.lease else {
-            if now < self.requested + PATIENCE {
+            if now < self.requested + GRANT_TIMEOUT_US {
                 return None;
             }
             self.lease_id += 1;

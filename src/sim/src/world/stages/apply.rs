@@ -21,7 +21,7 @@ const DIGEST_EVERY: u64 = 64;
 const MAX_DELAY: u64 = 100_000;
 
 /// How long a step of unfinished work takes, in microseconds: long enough for slots to overtake a checkpoint.
-const STEP: u64 = 500;
+const STEP_US: u64 = 500;
 
 impl<P: Simulated, W: Workload> World<P, W> {
     pub(super) fn give_executor(&mut self, n: usize, work: ExecutorWork<W::Machine>) {
@@ -55,7 +55,7 @@ impl<P: Simulated, W: Workload> World<P, W> {
                     slots.iter().map(|slot| slot.proposals.len() as u64).sum::<u64>();
                 self.costs.of_slots::<W>(slots, replica.executor.state())
             }
-            ExecutorWork::Continue => STEP,
+            ExecutorWork::Continue => STEP_US,
             _ => 0,
         };
         if !matches!(work, ExecutorWork::Read { .. }) {
