@@ -28,7 +28,7 @@ const MAY_BE_BEHIND: u32 = 1 << 16;
 
 /// The alignment of a backup, in bytes: the length of everything before the checksum is a multiple of this size. etcd's
 /// clients check the alignment.
-const SECTOR: usize = 512;
+const SECTOR_BYTES: usize = 512;
 
 /// The size of a backup's header up to the name of the protocol, in bytes.
 const FIXED_BYTES: u64 = 64;
@@ -149,7 +149,7 @@ pub fn write_attestation(attestation: &Attestation, output: &mut dyn Write) -> i
 
 /// The number of zeros that pad `bytes` bytes to a whole sector.
 fn padding(bytes: usize) -> usize {
-    bytes.next_multiple_of(SECTOR) - bytes
+    bytes.next_multiple_of(SECTOR_BYTES) - bytes
 }
 
 fn with_length(bytes: &[u8]) -> Bytes {
@@ -303,7 +303,7 @@ mod tests {
         let snapshot = store.snapshot();
         let mut bytes = Vec::new();
         write_backup(&origin, &*snapshot, &mut bytes).unwrap();
-        assert_eq!(bytes.len() % SECTOR, 32);
+        assert_eq!(bytes.len() % SECTOR_BYTES, 32);
         (snapshot.digest(), bytes)
     }
 

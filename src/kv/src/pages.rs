@@ -9,13 +9,13 @@ use crate::{KeyValue, RangeRequest, RangeResponse, SortOrder, SortTarget};
 const PAGE_BYTES: usize = 2 << 20;
 
 /// The number of keys in the first page, which is read before anything is known about the sizes of the values.
-const FIRST_PAGE: usize = 16;
+const FIRST_PAGE_KEYS: usize = 16;
 /// The maximum number of keys in a page.
-const MAX_PAGE: usize = 10_000;
+const MAX_PAGE_KEYS: usize = 10_000;
 
 /// The largest factor by which the number of keys grows from one page to the next. A page that is too large shrinks by
 /// this factor.
-const STEP: usize = 8;
+const RESIZE_FACTOR: usize = 8;
 
 /// A paged read in progress. The result is what the whole request would have returned at the time of the first page.
 /// The caller executes each [`request`](Self::request), and passes the response on.
@@ -57,7 +57,7 @@ impl Pages {
         if pages.is_in_order() || (pages.whole.sort_order == SortOrder::None && !is_filtered(&pages.whole)) {
             pages.wanted = pages.limit().saturating_add(1);
         }
-        pages.resize(FIRST_PAGE);
+        pages.resize(FIRST_PAGE_KEYS);
         pages
     }
 
@@ -74,7 +74,7 @@ impl Pages {
     /// Shrinks the request after a page was too large. Returns whether there is a smaller page to try.
     pub fn shrink(&mut self) -> bool {
         let keys = self.next.as_ref().map_or(0, |next| next.limit as usize);
-        self.resize(keys / STEP);
+        self.resize(keys / RESIZE_FACTOR);
         keys > 1
     }
 
@@ -98,7 +98,7 @@ impl Pages {
             kvs.truncate(limit + 1);
         }
         self.next = after.filter(|_| self.wanted > 0).map(|key| RangeRequest { key, ..next });
-        self.resize((keys * PAGE_BYTES / bytes.max(1)).min(keys * STEP));
+        self.resize((keys * PAGE_BYTES / bytes.max(1)).min(keys * RESIZE_FACTOR));
     }
 
     /// The size of all pages so far, with the keys that were filtered out, in bytes.
@@ -140,7 +140,7 @@ impl Pages {
     fn resize(&mut self, keys: usize) {
         let needed = if is_filtered(&self.whole) { usize::MAX } else { self.wanted };
         if let Some(next) = &mut self.next {
-            next.limit = keys.min(needed).clamp(1, MAX_PAGE) as i64;
+            next.limit = keys.min(needed).clamp(1, MAX_PAGE_KEYS) as i64;
         }
     }
 }

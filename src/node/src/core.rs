@@ -41,7 +41,7 @@ const MAX_RECORDED: usize = 2;
 /// The time between two samples of the counters, for the web UI's charts.
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// How many samples of the counters are kept: the ten minutes that the web UI's charts show.
-const SAMPLES: usize = 600;
+const MAX_SAMPLES: usize = 600;
 
 /// The core's inputs.
 pub(crate) struct Inputs<P: Protocol, M: StateMachine> {
@@ -171,7 +171,7 @@ impl<P: Wire, M: StateMachine> Core<P, M> {
         // The wall clock may be set back.
         let at_us =
             self.samples.back().map_or_else(unix_micros, |last| last.at_us + passed.as_micros() as u64);
-        if self.samples.len() == SAMPLES {
+        if self.samples.len() == MAX_SAMPLES {
             self.samples.pop_front();
         }
         self.samples.push_back(Sample { at_us, totals: self.counters.totals(self.links.counters()) });

@@ -33,7 +33,7 @@ use crate::tasks::quarantine::Quarantine;
 use crate::tasks::rollback_markers::{MarkerFiles, ToMarkers, watch_incarnation};
 
 /// How many messages of each peer and client may wait for the core. At this limit, the sender's links are not read.
-const INBOX: usize = 1024;
+const INBOX_CAPACITY: usize = 1024;
 
 /// Why a node could not be started.
 #[derive(Debug, thiserror::Error)]
@@ -124,7 +124,7 @@ impl<M: StateMachine> Node<M> {
         recorder.record(|| RawEvent::Noted(EventKind::Lifecycle, "starts".to_owned()));
 
         let faults = LinkFaults::new(rand::random());
-        let (inbox, messages) = transport::inbox::<P::Message>(INBOX);
+        let (inbox, messages) = transport::inbox::<P::Message>(INBOX_CAPACITY);
         let run = Run::new(&data_dir, recovery.last_lsn);
         let (to_markers, for_markers) = mpsc::channel();
         let (handshake, commits) = markers

@@ -14,9 +14,9 @@ const HEIGHT: f64 = 170.0;
 /// The maximum number of rows for the labels of facts above a plot.
 const MAX_ROWS: usize = 4;
 /// The height of a row of labels, in pixels.
-const ROW: f64 = 17.0;
+const ROW_HEIGHT: f64 = 17.0;
 /// The width of a character in a label, in pixels.
-const CHARACTER: f64 = 6.4;
+const CHARACTER_WIDTH: f64 = 6.4;
 /// The maximum number of intervals in a chart, each a few pixels wide.
 const MAX_INTERVALS: u64 = 160;
 
@@ -161,7 +161,7 @@ impl Charts<'_> {
             let _ = write!(out, "<span><i class='{class}'></i>{name}</span> ");
         }
         let (facts, rows) = self.facts();
-        let top = 10.0 + rows as f64 * ROW;
+        let top = 10.0 + rows as f64 * ROW_HEIGHT;
         let _ = writeln!(
             out,
             "</p>\n<figure><svg role='img' aria-label='{title}' viewBox='0 -{top} {WIDTH} {}'>\n{facts}",
@@ -194,12 +194,12 @@ impl Charts<'_> {
         for fact in self.facts {
             let (from, until) = (self.x(fact.at), self.x(fact.until.unwrap_or(fact.at)));
             let label = shortened(&fact.what, 40);
-            let length = CHARACTER * label.chars().count() as f64 + 8.0;
+            let length = CHARACTER_WIDTH * label.chars().count() as f64 + 8.0;
             let left = from.min(WIDTH - length);
             let right = until.max(left + length);
             let is_free = |row: &usize| taken.iter().all(|it| it.0 != *row || it.2 <= left || right <= it.1);
             let row = (0..MAX_ROWS).find(is_free);
-            let top = row.map_or(0.0, |row| -ROW * (row + 1) as f64 - 4.0);
+            let top = row.map_or(0.0, |row| -ROW_HEIGHT * (row + 1) as f64 - 4.0);
             let _ = write!(out, "<g><title>{}</title>", escape(&shortened(&fact.what, 200)));
             let _ = if fact.until.is_some() {
                 let (width, height) = ((until - from).max(1.5), HEIGHT - top);

@@ -19,11 +19,11 @@ const LEFT: f64 = 110.0;
 /// The right margin of a timeline, in pixels.
 const RIGHT: f64 = 44.0;
 /// The height of a client's lane, in pixels.
-const LANE: f64 = 64.0;
+const LANE_HEIGHT: f64 = 64.0;
 /// The least distance between two events, in pixels.
-const GAP: f64 = 16.0;
+const MIN_EVENT_GAP: f64 = 16.0;
 /// The width of a character, in pixels.
-const CHARACTER: f64 = 7.3;
+const CHARACTER_WIDTH: f64 = 7.3;
 /// The longest line of a label, in characters.
 const MAX_LABEL: usize = 32;
 /// The maximum number of operations that are shown for context.
@@ -49,8 +49,8 @@ pub(super) fn draw(out: &mut String, history: &History, finding: &Explanation, c
     let width = WIDTH.max(LEFT + length + RIGHT);
     let x = |position: f64| LEFT + position * ((width - LEFT - RIGHT) / length).min(2.0);
     let clients: BTreeSet<u64> = shown.iter().map(|operation| operation.client).collect();
-    let top = |client: u64| LANE * clients.range(..client).count() as f64;
-    let bottom = LANE * (clients.len() + usize::from(watch.is_some())) as f64;
+    let top = |client: u64| LANE_HEIGHT * clients.range(..client).count() as f64;
+    let bottom = LANE_HEIGHT * (clients.len() + usize::from(watch.is_some())) as f64;
     let _ = writeln!(
         out,
         "<figure><svg role='img' aria-label='Timeline' viewBox='0 0 {width:.0} {}'>",
@@ -80,13 +80,13 @@ pub(super) fn draw(out: &mut String, history: &History, finding: &Explanation, c
     if let (Some(watch), Some(description)) =
         (watch.map(|index| &history.watches[index]), finding.operations.first())
     {
-        lane(out, bottom - LANE, width, "watch");
+        lane(out, bottom - LANE_HEIGHT, width, "watch");
         let asked = description.split_once(": ").map_or("", |(_, asked)| asked);
         let labels = [shortened(asked, 100), "the history has no times for watches".to_owned()];
         bar(
             out,
             "culprit untimed",
-            (LEFT - GAP, width - GAP, bottom - LANE),
+            (LEFT - MIN_EVENT_GAP, width - MIN_EVENT_GAP, bottom - LANE_HEIGHT),
             watch.line,
             &labels,
             description,
@@ -106,7 +106,7 @@ fn lane(out: &mut String, top: f64, width: f64, name: &str) {
     let _ = writeln!(
         out,
         "<path class='grid' d='M0 {}H{width:.0}'/><text x='4' y='{}'>{name}</text>",
-        top + LANE,
+        top + LANE_HEIGHT,
         top + 43.0
     );
 }
@@ -181,13 +181,13 @@ fn layout(operations: &[&Operation]) -> (Vec<(f64, f64)>, f64) {
     let events = operations.iter().enumerate();
     let events: BTreeSet<_> =
         events.flat_map(|(index, it)| [(it.invoked, false, index), (end(it), true, index)]).collect();
-    let (mut bars, mut x) = (vec![(0.0, 0.0); operations.len()], -GAP);
+    let (mut bars, mut x) = (vec![(0.0, 0.0); operations.len()], -MIN_EVENT_GAP);
     for (_, is_return, index) in events {
-        x += GAP;
+        x += MIN_EVENT_GAP;
         if is_return {
             let longest =
                 labels(operations[index]).map(|label| label.chars().count()).into_iter().fold(8, usize::max);
-            x = x.max(bars[index].0 + 16.0 + CHARACTER * longest as f64);
+            x = x.max(bars[index].0 + 16.0 + CHARACTER_WIDTH * longest as f64);
             bars[index].1 = x;
         } else {
             bars[index].0 = x;

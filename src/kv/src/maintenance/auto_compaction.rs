@@ -32,7 +32,7 @@ impl HistoryLimits {
 
 /// The divisor that turns a history limit into its slack. A compaction waits until a tenth more than the limit has
 /// accumulated, so that each compaction discards many revisions.
-const SLACK: u32 = 10;
+const SLACK_DIVISOR: u32 = 10;
 
 /// Decides when to compact, and remembers when the latest revisions were reached.
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ impl AutoCompaction {
     ) -> Option<i64> {
         let by_number =
             self.limits.revisions.filter(|_| !is_half_full || self.limits.time.is_none()).map(|kept| {
-                let slack = (kept / u64::from(SLACK)).max(1) as i64;
+                let slack = (kept / u64::from(SLACK_DIVISOR)).max(1) as i64;
                 let oldest = revision.saturating_sub_unsigned(kept);
                 if oldest - compacted.max(1) >= slack { oldest } else { 0 }
             });
@@ -69,7 +69,7 @@ impl AutoCompaction {
 
     /// The revision that the store had reached `time` before `now`; 0 if that is unknown.
     fn reached_before(&mut self, now: Time, time: Duration, revision: i64) -> i64 {
-        if self.reached.back().is_none_or(|(last, _)| now.since(*last) >= time / SLACK) {
+        if self.reached.back().is_none_or(|(last, _)| now.since(*last) >= time / SLACK_DIVISOR) {
             self.reached.push_back((now, revision));
         }
         let is_old = |(at, _): &(Time, i64)| now.since(*at) >= time;

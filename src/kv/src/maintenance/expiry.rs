@@ -9,7 +9,7 @@ use crate::{ExpiryVote, Leases, Renewal};
 
 /// How long to wait before an expiry vote is returned again, if its lease still exists: other replicas may not agree
 /// yet, or the report may be lost.
-const REPEAT: Duration = Duration::from_secs(1);
+const VOTE_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A replica's measure of the time since each renewal.
 ///
@@ -74,7 +74,7 @@ impl Expiry {
                 self.reconcile(now, leases);
                 continue;
             }
-            *due = now + REPEAT;
+            *due = now + VOTE_REPEAT_INTERVAL;
             self.due.insert((*due, lease));
             expiry_votes.push(vote);
         }

@@ -18,7 +18,7 @@ use crate::{Setting, SettingChange};
 const KEYS: [&[u8]; 6] = [b"a", b"a\0", b"b", b"ba", b"c", b"\xff"];
 
 /// The maximum number of keys in most ranges, so that a large store is not deleted all the time.
-const NEAR: u64 = 8;
+const NARROW_RANGE_KEYS: u64 = 8;
 
 /// Draws requests with all options, on so few keys, revisions and names that they often conflict. Some requests are
 /// invalid.
@@ -73,12 +73,12 @@ impl Generator {
     /// A key, or a range, which may be empty or have no end.
     pub fn key_range(&self, rng: &mut Rng) -> KeyRange {
         let (count, first) = (self.keys.len() as u64, rng.below(self.keys.len() as u64));
-        let is_wide = rng.below(count.min(50 * NEAR)) < NEAR;
+        let is_wide = rng.below(count.min(50 * NARROW_RANGE_KEYS)) < NARROW_RANGE_KEYS;
         let range_end = match rng.below(7) {
             0..4 => Bytes::new(),
             4 if is_wide => Bytes::from_static(b"\0"),
             _ if is_wide => self.key(rng),
-            _ => self.keys[(first + rng.below(NEAR)).min(count - 1) as usize].clone(),
+            _ => self.keys[(first + rng.below(NARROW_RANGE_KEYS)).min(count - 1) as usize].clone(),
         };
         KeyRange { key: self.keys[first as usize].clone(), range_end }
     }

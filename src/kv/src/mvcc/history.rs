@@ -12,7 +12,7 @@ use crate::types::key::Key;
 use crate::{Change, KeyValue};
 
 /// The number of versions in a full chunk. The versions of a chunk share one allocation.
-const CHUNK: usize = 64;
+const VERSIONS_PER_CHUNK: usize = 64;
 
 /// The memory that the bookkeeping of a value takes, in bytes.
 const VALUE_MEMORY: u64 = 256;
@@ -27,7 +27,7 @@ struct Past {
 
 impl Past {
     fn len(&self) -> usize {
-        self.full.len() * CHUNK + self.open.len()
+        self.full.len() * VERSIONS_PER_CHUNK + self.open.len()
     }
 
     fn push(&mut self, version: Version) {
@@ -36,16 +36,16 @@ impl Past {
             self.open.reserve_exact(1);
         }
         self.open.push(version);
-        if self.open.len() == CHUNK {
+        if self.open.len() == VERSIONS_PER_CHUNK {
             probe!("the history of a key fills a chunk");
             self.full.push(self.open.drain(..).collect());
         }
     }
 
     fn get(&self, number: usize) -> Option<&Version> {
-        match self.full.get(number / CHUNK) {
-            Some(chunk) => chunk.get(number % CHUNK),
-            None => self.open.get(number - self.full.len() * CHUNK),
+        match self.full.get(number / VERSIONS_PER_CHUNK) {
+            Some(chunk) => chunk.get(number % VERSIONS_PER_CHUNK),
+            None => self.open.get(number - self.full.len() * VERSIONS_PER_CHUNK),
         }
     }
 

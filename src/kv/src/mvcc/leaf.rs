@@ -18,7 +18,7 @@ pub(crate) type Positions = u128;
 pub(crate) const LEAF: usize = Positions::BITS as usize;
 
 /// By how many entries a leaf grows. Doubling would leave much of the index's memory unused.
-const GROWTH: usize = 16;
+const GROWTH_ENTRIES: usize = 16;
 
 /// What the index knows about a key.
 #[derive(Clone, Debug)]
@@ -112,7 +112,7 @@ impl Leaf {
             entries[at] = entry;
         } else {
             if entries.len() == entries.capacity() {
-                entries.reserve_exact(GROWTH);
+                entries.reserve_exact(GROWTH_ENTRIES);
             }
             entries.insert(at, entry);
             self.existing = self.existing & below(at) | (self.existing & !below(at)) << 1;

@@ -10,7 +10,7 @@ use super::request::{AlarmOp, LeaseOp, Op};
 use crate::{AuthOp, TxnOp};
 
 /// How many characters of a key or value are shown.
-const SHOWN: usize = 40;
+const MAX_SHOWN_CHARS: usize = 40;
 
 /// Describes the operation in a line, with long keys and values cut short. Says nothing about passwords and users.
 impl fmt::Display for Op {
@@ -155,15 +155,15 @@ struct Short<'a>(&'a [u8]);
 impl fmt::Display for Short<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // A character has at most four bytes.
-        let text = String::from_utf8_lossy(&self.0[..self.0.len().min(4 * SHOWN)]);
-        for character in text.chars().take(SHOWN) {
+        let text = String::from_utf8_lossy(&self.0[..self.0.len().min(4 * MAX_SHOWN_CHARS)]);
+        for character in text.chars().take(MAX_SHOWN_CHARS) {
             if character.is_control() {
                 write!(f, "{}", character.escape_default())?;
             } else {
                 write!(f, "{character}")?;
             }
         }
-        if text.chars().count() > SHOWN { f.write_str("…") } else { Ok(()) }
+        if text.chars().count() > MAX_SHOWN_CHARS { f.write_str("…") } else { Ok(()) }
     }
 }
 

@@ -126,19 +126,19 @@ impl Counters {
     /// Describes a slow sync that is running at `now` or ended recently.
     pub(crate) fn slow_sync(&self, now: Time) -> Option<String> {
         /// A sync that takes longer than this duration counts as slow: it outlasts the shortest election timeout.
-        const SLOW: Duration = Duration::from_millis(300);
+        const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(300);
         /// How long a slow sync is reported after it ended.
-        const RECENT: Duration = Duration::from_secs(10);
+        const REPORTING_PERIOD: Duration = Duration::from_secs(10);
         let since = |us: u64| now.since_origin().saturating_sub(Duration::from_micros(us));
         let seconds = |duration: Duration| format!("{:.1} s", duration.as_secs_f64());
 
         let began = self.fsync_began_us.load(Ordering::Relaxed);
-        if began > 0 && since(began) > SLOW {
+        if began > 0 && since(began) > SLOW_SYNC_THRESHOLD {
             return Some(format!("an fsync has been running for {}", seconds(since(began))));
         }
         let last = Duration::from_micros(self.fsync_last_us.load(Ordering::Relaxed));
-        let recent = since(self.fsync_ended_us.load(Ordering::Relaxed)) < RECENT;
-        (last > SLOW && recent).then(|| format!("last fsync took {}", seconds(last)))
+        let recent = since(self.fsync_ended_us.load(Ordering::Relaxed)) < REPORTING_PERIOD;
+        (last > SLOW_SYNC_THRESHOLD && recent).then(|| format!("last fsync took {}", seconds(last)))
     }
 
     /// A message if there is no space to save snapshots.

@@ -13,7 +13,7 @@ use crate::handle::Handle;
 use crate::reply::NodeError;
 
 /// How long to wait before a membership change is tried again.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// How often a node tries to tell the others its new address.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
@@ -51,7 +51,7 @@ impl<M: StateMachine> Handle<M> {
             if !is_temporary(&refused) || Instant::now() >= limit {
                 return Err(refused.into());
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 

@@ -20,7 +20,7 @@ use crate::handle::Handle;
 use crate::runtime::counters::Counters;
 
 /// How often to write the rollback markers. An older copy is noticed if it lacks records from before the last write.
-const INTERVAL: Duration = Duration::from_millis(500);
+const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Ends the thread that writes the rollback markers.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ pub(crate) async fn watch_incarnation<M: StateMachine>(node: Handle<M>, markers:
             let _ = markers.send(ToMarkers::Superseded(floor));
             return;
         }
-        tokio::time::sleep(2 * INTERVAL).await;
+        tokio::time::sleep(2 * WRITE_INTERVAL).await;
     }
 }
 
@@ -161,7 +161,7 @@ impl MarkerFiles {
                 return quarantine.begin(&error);
             }
             handshake.with(|it, _| it.on_stored(&self.on_disk.of_peers));
-            match end.recv_timeout(INTERVAL) {
+            match end.recv_timeout(WRITE_INTERVAL) {
                 // A restart would destroy the state in memory.
                 _ if quarantine.has_begun() => return finish(self),
                 Err(RecvTimeoutError::Timeout) => {}

@@ -17,11 +17,11 @@ use crate::storage::record::{Record, Term};
 
 /// How many times unconfirmed pieces are resent to a follower before the leader switches to a newer snapshot, which
 /// starts from the first piece.
-const RETRIES: u32 = 3;
+const MAX_PIECE_RETRIES: u32 = 3;
 
 /// How many retry intervals a follower waits for the next piece of a snapshot. The wait should be longer than a leader
 /// with a slow disk needs to read the pieces for several followers: otherwise, the transfer starts again each time.
-const PATIENCE: u32 = 8;
+const PIECE_TIMEOUT_INTERVALS: u32 = 8;
 
 /// A snapshot that this server is receiving from a leader.
 #[derive(Debug)]
@@ -158,7 +158,7 @@ impl Leading<'_> {
             let needed = peer.sending().map(|sending| sending.meta.index).or(matched)?;
             let is_catching_up = peer.has_needed_snapshot
                 && !peer.full
-                && now.since(peer.last_heard) < options.retry_interval() * RETRIES;
+                && now.since(peer.last_heard) < options.retry_interval() * MAX_PIECE_RETRIES;
             let most = if is_catching_up {
                 size.most_missed_after_snapshot().max(options.catch_up_log_bytes)
             } else {
@@ -282,7 +282,7 @@ impl Leading<'_> {
             sending.deadline = deadline;
             return;
         }
-        if newest > sending.meta.index && (sending.next == 0 || sending.retries >= RETRIES) {
+        if newest > sending.meta.index && (sending.next == 0 || sending.retries >= MAX_PIECE_RETRIES) {
             return self.start_snapshot(to, out);
         }
         sending.retries += 1;
@@ -378,7 +378,7 @@ impl Server {
     }
 
     fn receive_piece(&mut self, from: NodeId, piece: InstallSnapshot, out: &mut Out) {
-        let deadline = self.now + self.options.retry_interval() * PATIENCE;
+        let deadline = self.now + self.options.retry_interval() * PIECE_TIMEOUT_INTERVALS;
         let same = |receiving: &IncomingSnapshot| receiving.from == from && receiving.meta == piece.meta;
         if self.is_installing() && !self.snapshots.receiving.as_ref().is_some_and(same) {
             probe!(Rare, "a snapshot arrives during an installation");

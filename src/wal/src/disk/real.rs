@@ -11,7 +11,7 @@ use nix::fcntl::{Flock, FlockArg, OFlag};
 use super::{Disk, DiskFile, DiskLock, OpenMode};
 
 /// The permission bits of everyone but the owner.
-const OTHERS: u32 = 0o077;
+const NON_OWNER_BITS: u32 = 0o077;
 
 /// The operating system's disk. On macOS, the standard library's `sync_data` makes the drive itself flush
 /// (`F_FULLFSYNC`), which is what durable means here.
@@ -67,10 +67,10 @@ impl Disk for RealDisk {
 
     fn make_private(&self, path: &Path) -> io::Result<()> {
         let mode = fs::metadata(path)?.permissions().mode();
-        if mode & OTHERS == 0 {
+        if mode & NON_OWNER_BITS == 0 {
             return Ok(());
         }
-        match fs::set_permissions(path, Permissions::from_mode(mode & !OTHERS)) {
+        match fs::set_permissions(path, Permissions::from_mode(mode & !NON_OWNER_BITS)) {
             // The file belongs to another user, or the file system has no permissions.
             Err(error)
                 if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported) =>

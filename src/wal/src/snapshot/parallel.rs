@@ -4,7 +4,7 @@ use std::sync::mpsc::sync_channel;
 use std::thread;
 
 /// How many results of a thread may wait to be taken.
-const AHEAD: usize = 4;
+const MAX_WAITING_RESULTS: usize = 4;
 
 /// Calls `make` for each number below `count`, on `threads` threads, and passes the results to `take` in order. Ends at
 /// the first error. Starts no thread unless several threads are wanted.
@@ -19,7 +19,7 @@ pub(super) fn map_in_order<T: Send, E>(
     }
     thread::scope(|scope| {
         let start = |first: usize| {
-            let ((sender, results), make) = (sync_channel(AHEAD), &make);
+            let ((sender, results), make) = (sync_channel(MAX_WAITING_RESULTS), &make);
             let mut numbers = (0..count).skip(first).step_by(threads);
             scope.spawn(move || numbers.all(|number| sender.send(make(number)).is_ok()));
             results
