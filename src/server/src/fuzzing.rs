@@ -18,14 +18,15 @@ pub fn json_paths() -> impl Iterator<Item = &'static str> {
     METHODS.iter().map(|(path, _)| *path)
 }
 
-/// Translates the body of a call to protobuf, and back to JSON. `None` if it is refused.
+/// Translates the body of a call to protobuf, and back to JSON. `None` if the body is refused.
 pub fn translate_json(path: &str, body: &[u8]) -> Option<Vec<u8>> {
     let (_, method) = METHODS.iter().find(|(known, _)| *known == path)?;
     let messages = split(from_json(method, body).ok()?).map(|message| to_json(method.input(), message));
     Some(messages.collect::<Result<Vec<_>, _>>().ok()?.concat())
 }
 
-/// What the HTTP/2 library gets of a stream that arrives, and is read, in pieces of these sizes, which are not zero.
+/// The bytes that the HTTP/2 library gets of `stream`. The stream arrives in pieces of `arriving` bytes, and is read in
+/// pieces of `read` bytes. Neither size may be zero.
 pub fn rewrite_authorities(stream: &[u8], arriving: usize, read: usize) -> Vec<u8> {
     let (mut rewriter, mut stream) = (AuthorityRewriter::default(), Pieces { rest: stream, size: arriving });
     let (mut context, mut all, mut room) = (Context::from_waker(Waker::noop()), Vec::new(), vec![0; read]);

@@ -30,17 +30,17 @@ use crate::{Node, StoreLimits};
 /// A protocol, as the rest of the program sees it.
 #[derive(Debug)]
 pub struct Entry {
-    /// Its name on the command line, in the configuration and in data directories.
+    /// The protocol's name on the command line, in the configuration and in data directories.
     pub name: &'static str,
-    /// The faults that it tolerates.
+    /// The faults that the protocol tolerates.
     pub fault_model: FaultModel,
     /// The default number of nodes in a cluster.
     pub default_nodes: u64,
     /// The default port of node 1. Node 2 has the next port, and so on.
     pub default_port: u16,
-    /// Its own words for the neutral terms of shared code.
+    /// The protocol's own words for the neutral terms of shared code.
     pub vocabulary: Vocabulary,
-    /// Whether its members and clients sign their messages, and so need keys.
+    /// Whether the protocol's members and clients sign their messages, and so need keys.
     pub signs: bool,
     /// Whether nodes can join and leave a running cluster.
     pub reconfigurable: bool,
@@ -48,7 +48,7 @@ pub struct Entry {
     pub chooses_successor: bool,
     /// Formats an epoch in the protocol's terms.
     pub show_epoch: fn(u64) -> String,
-    /// The names and phases of its messages, for traces and diagrams.
+    /// The names and phases of the protocol's messages, for traces and diagrams.
     pub message_kinds: &'static [MessageKind],
     /// The attacks that a node can be made to run. The first is the default. Empty if the protocol tolerates only
     /// crashes.
@@ -212,8 +212,8 @@ pub fn named(name: &str) -> Result<&'static Entry, String> {
     find(name).ok_or_else(|| format!("unknown protocol {name}; known protocols: {}", known()))
 }
 
-/// The kinds of messages of the first protocol that has all messages of a recorded run, which does not name its
-/// protocol. Empty if there is none.
+/// The kinds of messages for a recorded run. A run does not name its protocol, so the first protocol that has all of
+/// the run's messages is chosen. Empty if no protocol fits.
 pub fn message_kinds_of(events: &[Event]) -> &'static [MessageKind] {
     let messages = events.iter().filter(|event| matches!(event.kind, EventKind::Send | EventKind::Receive));
     let names: BTreeSet<&str> = messages.filter_map(|event| event.message.as_deref()).collect();

@@ -30,7 +30,7 @@ async fn start() -> (Node, TempDir) {
     (node, data)
 }
 
-/// Each of these reads costs a round of messages.
+/// Each shared read costs a round of messages.
 #[tokio::test]
 async fn callers_without_a_login_share_reads_whose_rate_is_bounded() {
     let (node, _data) = start().await;

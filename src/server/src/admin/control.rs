@@ -25,7 +25,7 @@ use crate::etcd::membership::change_members;
 use crate::node::lease_time::measure_leases;
 use crate::observe::audit;
 
-/// How many events one response contains at most. They fit into a message of the default size.
+/// The maximum number of events in one response. A full response fits into a message of the default size.
 const MAX_EVENTS: usize = 4096;
 
 /// Serves control calls for one node.
@@ -96,7 +96,7 @@ impl Control {
     }
 }
 
-/// Writes a node's credentials to their file. If that is a symbolic link, it stays one.
+/// Writes a node's credentials to their file. If the file is a symbolic link, the link is kept.
 fn store(file: &Path, pem: &str) -> Result<(), Status> {
     let file = file.canonicalize().unwrap_or_else(|_| file.to_owned());
     replace_file(&RealDisk, &file, pem.as_bytes())
@@ -315,7 +315,7 @@ impl ControlService for Control {
     }
 }
 
-/// Refuses everyone but the operator, and logs what they do.
+/// Refuses everyone but the operator, and logs what the operator does.
 fn admit_change<T>(request: &Request<T>, what: &str) -> Result<(), Status> {
     admit_operator(request)?;
     let name = request.extensions().get().and_then(PeerIdentity::name).unwrap_or_default();

@@ -24,12 +24,12 @@ use tonic::transport::Endpoint;
 
 use crate::Handle;
 
-/// How long after its election a leader compares the data. By then, clients have found it.
+/// How long after its election a leader compares the data. By then, clients have found the new leader.
 const FIRST_CHECK: Duration = Duration::from_secs(10);
-/// How often it does so again. A check reads all keys on each node.
+/// How often a leader compares the data of the nodes again. A check reads all keys on each node.
 const CHECK_INTERVAL: Duration = Duration::from_hours(1);
 /// The minimum time between two checks, however often nodes come and go. A returning node may have entries from another
-/// leader of the same term, if a third one has forgotten its vote; Raft itself cannot tell.
+/// leader of the same term, if a third node has forgotten its vote; Raft itself cannot tell.
 const MIN_INTERVAL: Duration = Duration::from_mins(1);
 /// How often a node checks whether it has to raise an alarm, or to compare the data.
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
@@ -132,7 +132,7 @@ impl CorruptionChecker {
     }
 }
 
-/// How long to wait for the hash of a store that takes this much memory. With a fixed time, large stores would never be
+/// How long to wait for the hash of a store that takes `memory` bytes. With a fixed time, large stores would never be
 /// compared.
 fn hash_timeout(memory: u64) -> Duration {
     HASH_TIMEOUT + Duration::from_secs(memory / HASHED_PER_SECOND)

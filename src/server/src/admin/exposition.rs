@@ -1,6 +1,6 @@
 //! [`Metrics`]: the response to `/metrics`.
 //!
-//! It has the OpenMetrics format for those who ask for it, and otherwise Prometheus's own, older one.
+//! The response has the OpenMetrics format for callers that ask for it, and otherwise Prometheus's own, older one.
 //!
 //! Each scrape fills a new registry with the current values. The library's own histograms are not used for recording,
 //! because they take a lock.
@@ -19,7 +19,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
-/// The metrics of one scrape. The response also has those of this process.
+/// The metrics of one scrape. The response also has the metrics of this process.
 ///
 /// The library appends a full stop to each help text, and `_total` to the name of each counter.
 pub struct Metrics {
@@ -87,7 +87,7 @@ impl Metrics {
         self.registry.register(name, help, Family { kind: MetricType::Histogram, series });
     }
 
-    /// The content type and the text.
+    /// Returns the content type and the text of the response.
     fn encode(&self) -> Result<(&'static str, String), fmt::Error> {
         let mut body = String::new();
         if self.is_open_metrics {
@@ -110,7 +110,7 @@ impl IntoResponse for Metrics {
     }
 }
 
-/// What Prometheus's own libraries report about a process. Only on Linux.
+/// Adds the metrics that Prometheus's own libraries report about a process. Works only on Linux.
 fn add_process(metrics: &mut Metrics) {
     if let Ok(Stat { utime, stime, .. }) = Stat::from_file("/proc/self/stat") {
         // Linux reports times in hundredths of a second to programs, whatever it uses itself.

@@ -1,8 +1,9 @@
 //! Health checks for load balancers and supervisors: `/health`, `/livez` and `/readyz` in the formats of etcd 3.6, and gRPC's
 //! standard health service.
 //!
-//! A node is *live* if it can read its own state. It is *ready* if it also [keeps up](Availability) with the cluster, reads
-//! linearizably, and counts towards a quorum, so that a rollout may stop the next one. It is *healthy* if there is no alarm, either.
+//! A node is *live* if it can read its own state. A node is *ready* if it also [keeps up](Availability) with the
+//! cluster, reads linearizably, and counts towards a quorum, so that a rollout may stop the next node. A ready node is
+//! *healthy* if there is no alarm.
 //!
 //! Anyone may ask. So each measurement is taken at most once a second, and all callers share it.
 
@@ -34,9 +35,9 @@ use crate::etcd::json_gateway::document;
 use crate::etcd::version::{CLUSTER_VERSION, VERSION};
 use crate::observe::sampler::{Sample, Sampler};
 
-/// How long the read may take. This is less than health checkers usually wait.
+/// How long the read of a health check may take. This is less than health checkers usually wait.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// For how long a measurement is shared.
+/// How long the callers of health checks share one measurement.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// A condition for being live or ready. The first four are etcd's.
@@ -86,7 +87,7 @@ fn is_excluded(query: &str, name: &str) -> bool {
     values(query, "exclude").any(|excluded| excluded == name)
 }
 
-/// Runs a step of a check, which has [`READ_TIMEOUT`].
+/// Runs a step of a check, with the time limit [`READ_TIMEOUT`].
 async fn timely<T, E: ToString>(step: impl Future<Output = Result<T, E>>) -> Result<T, String> {
     let result = tokio::time::timeout(READ_TIMEOUT, step).await;
     result
@@ -116,7 +117,7 @@ pub(crate) struct HealthService {
 }
 
 impl HealthService {
-    /// Must be called within a tokio runtime.
+    /// Creates the health service of a port. Must be called within a tokio runtime.
     pub(crate) fn new(backend: Backend, monitor: Arc<AvailabilityMonitor>) -> Self {
         let samples =
             repeat(backend.clone()).then(|backend| async move { shared(own_status(&backend).await) });
@@ -186,7 +187,8 @@ impl HealthService {
         )
     }
 
-    /// With `serializable`, `/health` is used as a liveness probe, so it leaves out what a restart would not cure.
+    /// Runs the checks of `/health`. With `serializable`, `/health` is used as a liveness probe, so it leaves out what
+    /// a restart would not cure.
     async fn check_health(&self, query: &str) -> Result<(), String> {
         let is_local = values(query, "serializable").next() == Some("true");
         let status = self.status.get().await?;
@@ -237,7 +239,8 @@ impl HealthService {
         failure.map_or(Ok(()), Err)
     }
 
-    /// A replica can often read although it does not keep up, for example while it is alone in a view change.
+    /// Checks that the server keeps up, and can read linearizably. A replica can often read although it does not keep
+    /// up, for example while it is alone in a view change.
     async fn read_cluster(&self) -> Result<(), String> {
         if let Some(obstacle) = obstacle_to(Check::LinearizableRead, &self.monitor.current().await) {
             return Err(obstacle);
@@ -284,8 +287,8 @@ fn answer(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
-/// The port is healthy or not as a whole. The only known names are the empty one, which means the whole server, and
-/// that of etcd's KV.
+/// Refuses a health check of an unknown service. The only known names are that of etcd's KV, and the empty name for the
+/// whole server. The port is healthy or not as a whole.
 fn check_name(request: &HealthCheckRequest) -> Result<(), Status> {
     match request.service.as_str() {
         "" | "etcdserverpb.KV" => Ok(()),

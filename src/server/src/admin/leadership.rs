@@ -9,19 +9,20 @@ use consensusctl_telemetry::SILENCE;
 
 use crate::Handle;
 
-/// How long a transfer may take. If the successor can be reached, it catches up and is elected well within a second.
+/// How long a leadership transfer may take. If the successor can be reached, it catches up and is elected well within a
+/// second.
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a node that is stopping waits for a successor. After that, the others elect one as after a crash.
+/// How long a node that is stopping waits for a successor. After that, the other nodes elect a leader as after a crash.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// How often to check whether the transfer is done, since the replica does not announce a new leader.
+/// How often to check whether a leadership transfer is done, since the replica does not announce a new leader.
 const TRANSFER_POLL: Duration = Duration::from_millis(5);
 
 /// Why leadership was not transferred.
 #[derive(Debug)]
 pub(crate) enum TransferError {
-    /// The node is not the leader. It may know who is.
+    /// The node is not the leader. The value is the leader's id, if the node knows a leader.
     NotLeader(Option<u64>),
     /// No other node became the leader in time. The node may still lead.
     NoSuccessor,
@@ -77,8 +78,9 @@ async fn resign(node: &Handle) {
     }
 }
 
-/// Hands over whenever the node's port is closed to a quorum. Their responses still arrive on the node's own connections, so the
-/// protocol sees no fault, but they can forward no request. Runs until the node has stopped.
+/// Hands the leadership over whenever the node's port is closed to a quorum. The peers' responses still arrive on the
+/// node's own connections, so the protocol sees no fault. But the peers can forward no request. Runs until the node has
+/// stopped.
 pub(crate) async fn hand_over_if_unreachable(node: Handle) -> Result<(), NodeError> {
     let mut was_unreachable = false;
     loop {

@@ -1,4 +1,4 @@
-//! Metrics for Prometheus. Where etcd has the same thing, it has etcd's name, so that etcd's dashboards and alerts
+//! Metrics for Prometheus. Where etcd has the same metric, ours has etcd's name, so that etcd's dashboards and alerts
 //! work.
 
 use std::sync::Arc;
@@ -63,7 +63,7 @@ pub(crate) async fn add_node(metrics: &mut Metrics, node: &Handle) -> Result<(),
     Ok(())
 }
 
-/// Adds what nodes and gateways have in common.
+/// Adds the metrics that nodes and gateways have in common.
 pub(crate) fn add_port(metrics: &mut Metrics, has_leader: bool, activity: &Activity) {
     metrics.gauge("etcd_server_has_leader", "Whether there is a leader", has_leader);
     metrics.gauges(
@@ -107,7 +107,7 @@ fn labels_of(MethodCounters { service, name, kind, .. }: &MethodCounters) -> Lab
     vec![("grpc_method", name.clone()), ("grpc_service", service.clone()), ("grpc_type", (*kind).to_owned())]
 }
 
-/// As Go spells it.
+/// The name of a gRPC status code, as Go spells it.
 fn name_of(code: Code) -> String {
     match code {
         Code::Ok => "OK".to_owned(),

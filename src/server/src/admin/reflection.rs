@@ -10,10 +10,11 @@ use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic_reflection::server::{Builder, Error};
 
-/// The size limit for a request for reflection or health. It has only a name, which the response may repeat.
+/// The size limit for a request for reflection or health, in bytes. Such a request has only a name, which the response
+/// may repeat.
 pub(crate) const MAX_QUERY_BYTES: usize = 1024;
 
-/// The services for clients.
+/// The names of the gRPC services for clients.
 const SERVICES: [&str; 8] = [
     kv_server::SERVICE_NAME,
     watch_server::SERVICE_NAME,

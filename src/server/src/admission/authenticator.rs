@@ -1,9 +1,9 @@
-//! [`Authenticator`]: authenticates a caller, before anything is ordered for them.
+//! [`Authenticator`]: authenticates a caller, before anything is ordered for that caller.
 //!
-//! The store decides who may do what, when it executes a request. This check comes before it, and may admit someone
-//! whom the store then refuses. It exists to bound the cost of unauthenticated clients:
+//! The store decides who may do what, when it executes a request. The authenticator comes earlier, and may admit
+//! someone whom the store then refuses. The authenticator exists to bound the cost of unauthenticated clients:
 //!
-//! 1. While auth is known to be enabled, they get nothing but the port's [shared read](ReadPoints).
+//! 1. While auth is known to be enabled, unauthenticated clients get nothing but the port's [shared read](ReadPoints).
 //! 2. Whatever tests a secret, a password or a token that the port has not seen, waits in one [`FairQueue`]. A failure
 //!    keeps its permit for a while, so guessing is slow, however many callers guess and whether or not they wait for
 //!    the answer. Addresses that have failed lately share one flow, and so do connections, so they delay nobody else
@@ -28,16 +28,17 @@ use crate::backend::read_points::{RECHECK, ReadPoints};
 use crate::backend::upstream::Upstream;
 use crate::etcd::errors::{ExecuteResult, mismatch, stopped, store_error, store_error_of};
 
-/// How many secrets are worked on at the same time. A password takes 19 MiB of memory and a processor for a while.
+/// How many passwords or tokens a port works on at the same time. A password takes 19 MiB of memory and a processor for
+/// a while.
 const MAX_LOGINS: usize = 2;
 
-/// How long a failure keeps its permit. With [`MAX_LOGINS`], this allows a port ten guesses a second.
+/// How long a failed login keeps its permit. With [`MAX_LOGINS`], this allows a port ten guesses a second.
 const PENALTY: Duration = Duration::from_millis(200);
 
-/// How long a failure is remembered. There can be 600 in this time.
+/// How long a failed login is remembered. At most 600 logins can fail in this time.
 const FAILURE_MEMORY: Duration = Duration::from_mins(1);
 
-/// How long a challenge keeps its permit. A gateway has to ask the cluster for each.
+/// How long a login challenge keeps its permit. A gateway has to ask the cluster for each challenge.
 const CHALLENGE_PAUSE: Duration = Duration::from_millis(20);
 
 /// How many valid tokens a port remembers, and how many invalid ones.
@@ -51,33 +52,34 @@ pub(crate) struct Authenticator {
     upstream: Upstream,
     pub(crate) read_points: ReadPoints,
     logins: FairQueue,
-    /// Who has failed lately, oldest first.
+    /// The time and the flow of each recent failed login, oldest first.
     failures: Arc<Mutex<VecDeque<(Instant, Flow)>>>,
-    /// Where these wait first: other connections of their addresses, and the connections themselves.
+    /// The queues in which callers wait first after a failed login. Queue 1 is for the connections that have failed,
+    /// and queue 0 for the other connections of their addresses.
     demoted: [FairQueue; 2],
     tokens: Mutex<Tokens>,
 }
 
-/// The tokens that were checked. Invalid ones are kept apart, so that they cannot displace the others.
+/// The tokens that were checked. Invalid tokens are kept apart, so that they cannot displace valid tokens.
 #[derive(Default)]
 struct Tokens {
-    /// Each with the time at which its last check began.
+    /// The valid tokens, each with the time at which its last check began.
     valid: BTreeMap<TokenText, (UserIdentity, Instant)>,
-    /// Repeating one of these does not count as a guess.
+    /// The tokens that are known to be invalid. Repeating such a token does not count as a guess.
     invalid: BTreeSet<TokenText>,
 }
 
 /// What is known about a token.
 enum TokenStatus {
     Valid(UserIdentity),
-    /// It was invalid before, or is no token at all.
+    /// The token was found to be invalid earlier, or the text is no token at all.
     Invalid,
-    /// It was found to be invalid just now.
+    /// The token was found to be invalid just now.
     Refuted,
 }
 
 impl Tokens {
-    /// Forgets a token of the user who has the most. A user can make any number of valid tokens.
+    /// Forgets a token of the user who has the most tokens. A user can make any number of valid tokens.
     fn evict(&mut self) {
         let mut by_user = BTreeMap::new();
         for (text, (identity, _)) in &self.valid {
@@ -110,7 +112,7 @@ impl Tokens {
 }
 
 impl Authenticator {
-    /// Must be called within a tokio runtime.
+    /// Creates the authenticator of a port. Must be called within a tokio runtime.
     pub(crate) fn new(upstream: Upstream) -> Self {
         let read_points = ReadPoints::start(upstream.clone());
         Self {
@@ -123,7 +125,7 @@ impl Authenticator {
         }
     }
 
-    /// The identity of a caller. Refuses one without a valid login while auth is enabled.
+    /// The identity of a caller. Refuses a caller without a valid login while auth is enabled.
     pub(crate) async fn identify(
         self: &Arc<Self>,
         claim: &UserClaim,
@@ -179,7 +181,7 @@ impl Authenticator {
         }
     }
 
-    /// The cached status of a token. If that is old, checks the token again in the background.
+    /// The cached status of a token. If the status is old, checks the token again in the background.
     fn known(self: &Arc<Self>, text: &[u8]) -> Option<TokenStatus> {
         let mut tokens = self.tokens();
         let Some((identity, checked)) = tokens.valid.get_mut(text) else {
@@ -197,8 +199,8 @@ impl Authenticator {
         Some(TokenStatus::Valid(identity.clone()))
     }
 
-    /// Checks a token that is not known. A node needs no quorum to accept one, but catches up before it refuses one:
-    /// the user may be new.
+    /// Checks a token that is not known. A node needs no quorum to accept a token, but catches up before it refuses
+    /// one: the user may be new.
     async fn check_new(
         self: &Arc<Self>,
         text: TokenText,
@@ -298,8 +300,8 @@ impl Authenticator {
         read.await
     }
 
-    /// The login throttle: does work on a secret once the caller has a permit. Once begun, it keeps its permit even if
-    /// the caller gives up, and then for as long as `pause` says about its result.
+    /// Runs `work` on a secret once the login throttle gives the caller a permit. Work that has begun keeps the permit
+    /// even if the caller gives up. Given the result, `pause` says how much longer the permit is kept.
     pub(crate) async fn throttled<T: Send + 'static>(
         &self,
         flow: Option<&Flow>,
@@ -323,8 +325,8 @@ impl Authenticator {
         work.await.map_err(|_| stopped())
     }
 
-    /// Waits for a permit. A caller whose address or connection fails in the meantime waits again, with the others like
-    /// it.
+    /// Waits for a login permit. If a login from the caller's address or connection fails in the meantime, the caller
+    /// waits again, among the demoted callers.
     async fn wait_for_permit(&self, flow: &Flow) -> (Permit, Option<Permit>) {
         let (mut queue, shared) = (None::<usize>, Flow::default());
         loop {

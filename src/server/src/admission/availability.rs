@@ -55,7 +55,7 @@ pub(crate) fn needs_of(path: &str, headers: &HeaderMap) -> CallNeeds {
     CallNeeds { kind, requires_leader: headers.get(REQUIRE_LEADER).is_some_and(|value| value == "true") }
 }
 
-/// Knows whether the server behind a port keeps up with the cluster.
+/// Tracks whether the server behind a port keeps up with the cluster.
 ///
 /// A node is observed all the time. To observe a gateway costs a read of the cluster, so a gateway is observed only
 /// while a caller depends on the result, or while it does not keep up.
@@ -66,7 +66,7 @@ pub(crate) struct AvailabilityMonitor {
 }
 
 impl AvailabilityMonitor {
-    /// Must be called within a tokio runtime.
+    /// Starts to monitor the server behind `backend`. Must be called within a tokio runtime.
     pub(crate) fn start(backend: Backend) -> Self {
         let started = Instant::now();
         let is_node = matches!(backend.upstream(), Upstream::Node(_));
@@ -95,7 +95,7 @@ impl AvailabilityMonitor {
         self.sampler.peek().as_ref().map_or(!call.requires_leader, |it| it.refuses(call).is_none())
     }
 
-    /// Refuses a new call that should go to another server. `headers` are those of the call.
+    /// Refuses a new call that should go to another server. `headers` are the call's headers.
     pub(crate) async fn admit(&self, call: CallNeeds, headers: &HeaderMap) -> Result<(), Status> {
         if self.is_open_to(call) {
             return Ok(());
@@ -153,7 +153,8 @@ impl AvailabilityMonitor {
 struct Observer {
     backend: Backend,
     judge: AvailabilityJudge,
-    /// Keeps a stalled feed running after its watches have ended, and says until when.
+    /// A subscriber that keeps a stalled feed running after its watches have ended, and the time until which it does
+    /// so.
     stalled_feed: Option<(Subscriber, Instant)>,
     started: Instant,
 }

@@ -1,17 +1,16 @@
 //! [`ConnectionSlots`]: limits the connections to the ports of this process, and chooses which one to close for a new
 //! one.
 //!
-//! Each connection takes a file descriptor. A process has a limited number of them, and a node needs some for its log
-//! and its links: without one, it cannot begin the next log segment. So ports use only a share of the process's
-//! descriptors. When all slots are in use, a new connection is still accepted, and another one is closed instead:
-//! of the address that has the most, the one that has been idle the longest.
-//! This way clients lose connections that they open and do not use, while members, which
-//! have proved who they are, keep a few. In addition, a connection that is not yet HTTP/2 must send something
-//! every few seconds.
+//! Each connection takes a file descriptor. A process has a limited number of descriptors, and a node needs some for
+//! its log and its links: without one, it cannot begin the next log segment. So ports use only a share of the process's
+//! descriptors. When all slots are in use, a new connection is still accepted, and another connection is closed
+//! instead. The address with the most connections loses the connection that has been idle the longest. This way clients
+//! lose connections that they open and do not use, while members, which have proved who they are, keep a few. In
+//! addition, a connection that is not yet HTTP/2 must send something every few seconds.
 //!
-//! Connections also share a limit on the memory for their calls. When little is left, those that hold much are read
-//! slowly, and large results of reads [wait for room](ConnectionMemory::reserve). When the limit is exceeded, a connection
-//! is closed: of the address that holds the most, the one that holds the most. Members have
+//! Connections also share a limit on the memory for their calls. When little is left, connections that hold much are
+//! read slowly, and large results of reads [wait for room](ConnectionMemory::reserve). When the limit is exceeded, the
+//! address that holds the most memory loses its largest connection. Members have
 //! [accounts of their own](super::members) instead.
 
 use std::cmp::Reverse;
@@ -31,17 +30,17 @@ use super::members::MemberAccount;
 use super::result_queue::{ConnectionResults, POLL, ResultQueue, Room};
 use super::throttle::{CpuBudget, Throttle};
 
-/// At least this many descriptors stay free for logs, snapshots, links and everything else, if the process may have
-/// many.
+/// The minimum number of file descriptors that stay free for logs, snapshots, links and everything else. Applies only
+/// if the process may have many descriptors.
 const RESERVED_DESCRIPTORS: u64 = 256;
 
-/// More connections than any process needs.
+/// The upper limit for the number of connections, which is more than any process needs.
 const MAX_CONNECTIONS: u64 = 65_536;
 
 /// How much memory calls and their messages may take by default, in bytes: enough for 256 of the largest requests.
 pub const DEFAULT_CALL_MEMORY: u64 = 512 << 20;
 
-/// The least that makes sense: room for two of the largest replies of the store.
+/// The lowest sensible limit for the memory of calls, in bytes: room for two of the largest replies of the store.
 pub const MIN_CALL_MEMORY: u64 = 128 << 20;
 
 /// Sets how much memory calls and their messages may take, on all ports of this process together, in bytes.
@@ -52,8 +51,8 @@ pub fn limit_call_memory(bytes: u64) {
         .store(usize::try_from(bytes).unwrap_or(usize::MAX), Ordering::Relaxed);
 }
 
-/// While less than a quarter of the memory is left, connections that hold more than this, and more than an equal share, are
-/// read slowly.
+/// The number of bytes that a connection can hold without being slowed down. A connection that holds more, and more
+/// than an equal share, is read slowly while less than a quarter of the memory is left.
 const MUCH_BYTES: usize = 1 << 20;
 
 /// How long a large result waits for memory that other calls hold.
@@ -65,16 +64,16 @@ pub(crate) struct ConnectionSlots(Arc<Shared>);
 
 struct Shared {
     capacity: usize,
-    /// The origin for times of activity.
+    /// The instant from which the connections' times of activity are counted.
     start: Instant,
     open: Mutex<OpenConnections>,
     /// Notified when a slot becomes free.
     freed: Notify,
     /// How much memory all connections hold together.
     held: AtomicUsize,
-    /// How much they may hold.
+    /// How much memory all connections may hold together, in bytes.
     limit: AtomicUsize,
-    /// Created for the first large result, when the limit is known.
+    /// The queue for large results. It is created on first use, when the memory limit is known.
     results: OnceLock<Arc<ResultQueue>>,
     budget: Arc<CpuBudget>,
 }
@@ -83,11 +82,11 @@ struct Shared {
 struct OpenConnections {
     next: u64,
     slots: BTreeMap<u64, Arc<SlotState>>,
-    /// The connection that has been told to close, until it has.
+    /// The connection that has been told to close, and has not closed yet.
     closing: Option<u64>,
-    /// Logged when connections are closed for others.
+    /// The warning that connections are closed to make room for new connections.
     warning: RepeatedWarning,
-    /// Logged when connections are closed because of their memory.
+    /// The warning that connections are closed because of their memory.
     memory_warning: RepeatedWarning,
 }
 
@@ -128,8 +127,8 @@ pub(crate) struct ConnectionSlot {
 }
 
 impl ConnectionSlots {
-    /// The slots of this process: one for each descriptor that it may have, less a reserve. All ports share them, as
-    /// they share the descriptors.
+    /// The slots of this process: one for each descriptor that it may have, less a reserve. All ports share the slots,
+    /// as they share the descriptors.
     pub(crate) fn of_this_process() -> Self {
         static SLOTS: LazyLock<ConnectionSlots> = LazyLock::new(|| {
             // If the system does not report a limit, assume the usual one.
@@ -196,8 +195,9 @@ impl ConnectionSlots {
 }
 
 impl OpenConnections {
-    /// Tells a connection to close, unless another is already closing: of the address whose connections have the most
-    /// `weight` together, the one with the lowest `key`. One without weight stays. Returns whether it did.
+    /// Tells one connection to close, unless a connection is already closing. Chooses the address with the greatest
+    /// total `weight`, and then its connection with the lowest `key`. A connection without weight is never chosen.
+    /// Returns whether a connection was told to close.
     fn evict<K: Ord>(&mut self, weight: impl Fn(&SlotState) -> usize, key: impl Fn(&SlotState) -> K) -> bool {
         if self.closing.is_some() {
             return false;
@@ -309,7 +309,7 @@ pub(crate) struct ConnectionMemory {
     slots: ConnectionSlots,
 }
 
-/// Memory that a connection holds. Dropping this frees it.
+/// Memory that a connection holds. Dropping this value frees the memory.
 pub(crate) struct HeldMemory {
     bytes: usize,
     memory: ConnectionMemory,
@@ -328,7 +328,7 @@ impl ConnectionMemory {
         self.state.account.get().map(|_| self.hold(bytes))
     }
 
-    /// Waits for room for a large result, and holds its memory. If other calls leave too little of that for too long,
+    /// Waits for room for a large result, and holds its memory. If other calls leave too little memory for too long,
     /// whoever holds the most loses a connection.
     pub(crate) async fn reserve(&self, bytes: usize) -> (Room, HeldMemory) {
         let Self { state, slots } = self;
@@ -352,12 +352,12 @@ impl HeldMemory {
         self.bytes
     }
 
-    /// How much all connections together may hold, in bytes.
+    /// How much memory all connections together may hold, in bytes.
     pub(crate) fn limit(&self) -> usize {
         self.memory.slots.limit()
     }
 
-    /// Whether they hold less than a quarter of that.
+    /// Whether all connections together hold less than a quarter of their memory limit.
     pub(crate) fn is_plentiful(&self) -> bool {
         self.memory.slots.0.held.load(Ordering::Relaxed) < self.limit() / 4
     }
@@ -367,12 +367,12 @@ impl HeldMemory {
         self.memory.state.is_evicted.load(Ordering::Relaxed)
     }
 
-    /// Holds this much more.
+    /// Adds `bytes` to the memory that is held.
     pub(crate) fn add(&mut self, bytes: usize) {
         self.set(self.bytes + bytes);
     }
 
-    /// Changes how much is held. If all connections together hold too much, one is closed.
+    /// Changes how much memory is held. If all connections together hold too much, one connection is closed.
     pub(crate) fn set(&mut self, bytes: usize) {
         let ConnectionMemory { state, slots } = &self.memory;
         if let Some(account) = state.account.get() {

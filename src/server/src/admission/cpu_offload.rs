@@ -1,7 +1,7 @@
 //! Work that is cheap to ask for and takes a lot of processor time: TLS handshakes, messages that are compressed, and
 //! digests of large results.
 //!
-//! Each kind has one thread, so that everyone else need not wait for it.
+//! Each kind of work has its own thread, so that it delays no other work.
 
 use std::sync::LazyLock;
 
@@ -14,9 +14,11 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::etcd::errors::stopped;
 
-/// The threads, which all ports of this process share. Members need the first one, too.
+/// The thread for TLS handshakes, including those of members. All ports of this process share the thread.
 pub(crate) static HANDSHAKES: LazyLock<Runtime> = LazyLock::new(|| thread("handshakes"));
+/// The thread for compressed requests, which all ports of this process share.
 static COMPRESSION: LazyLock<Runtime> = LazyLock::new(|| thread("compression"));
+/// The thread for digests of large results, which all ports of this process share.
 pub(crate) static DIGESTS: LazyLock<Runtime> = LazyLock::new(|| thread("digests"));
 
 fn thread(name: &str) -> Runtime {
@@ -25,8 +27,8 @@ fn thread(name: &str) -> Runtime {
     runtime.expect("the system can start a thread")
 }
 
-/// Serves a compressed request on its thread, which then also decodes its messages and encodes the response. This stops
-/// when the result is dropped.
+/// Serves a compressed request on the thread for compression, which then also decodes its messages and encodes the
+/// response. The work stops when the returned future is dropped.
 pub(crate) async fn serve_offloaded(serving: impl Future<Output = Response> + Send + 'static) -> Response {
     let (mut responded, response) = oneshot::channel();
     COMPRESSION.spawn(async move {

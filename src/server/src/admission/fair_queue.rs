@@ -43,17 +43,18 @@ impl Flow {
     }
 }
 
-/// A fixed number of units, which permits hold. Cheap to clone.
+/// A semaphore with a fixed number of units, whose waiters are served in round robin. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct FairQueue(Arc<Mutex<QueueState>>);
 
-/// Invariant: if anyone waits, no unit is free.
+/// The free units and the waiters of a fair queue. Invariant: if anyone waits, no unit is free.
 #[derive(Debug)]
 struct QueueState {
-    /// Negative if the last permit has taken more than was left. So a large one never waits for small ones behind it.
+    /// The number of free units; negative if the last permit has taken more than was left. So a large request never
+    /// waits for small requests behind it.
     free: isize,
     next_ticket: u64,
-    /// By principal, connection and ticket.
+    /// The waiters, by principal, connection and ticket.
     waiting: RoundRobin<Principal, RoundRobin<u64, BTreeMap<u64, Waiter>>>,
 }
 
@@ -63,14 +64,14 @@ struct Waiter {
     grant: oneshot::Sender<()>,
 }
 
-/// Some of a queue's units. When it is dropped, the next waiters get them.
+/// Some of a queue's units. When the permit is dropped, the next waiters get its units.
 #[derive(Debug)]
 pub(crate) struct Permit {
     queue: FairQueue,
     units: isize,
-    /// Its place in the queue, until [`FairQueue::acquire`] returns.
+    /// The permit's place in the queue, until [`FairQueue::acquire`] returns.
     place: Option<(Flow, u64)>,
-    /// A permit of another queue, which is held for as long as this one.
+    /// A permit of another queue, which is held for as long as this permit.
     pub(crate) attached: Option<Box<Self>>,
 }
 
@@ -88,7 +89,7 @@ impl FairQueue {
         self.acquire_many(flow, 1).await
     }
 
-    /// The same for a permit of several units. They may be more than the queue has.
+    /// Waits for a permit of `units` units, which may be more than the queue has. Cancel safe.
     pub(crate) async fn acquire_many(&self, flow: &Flow, units: usize) -> Permit {
         let units = units as isize;
         let waiter = self.lock().take_or_enqueue(flow, units);
@@ -191,7 +192,7 @@ impl<K: Ord + Clone, V: Default> RoundRobin<K, V> {
         }
     }
 
-    /// The first entry, which then comes last.
+    /// Returns the first entry, and moves it to the end of the order.
     fn rotate(&mut self) -> Option<(K, &mut V)> {
         let (_, key) = self.order.pop_first()?;
         let (position, value) = self.entries.get_mut(&key)?;

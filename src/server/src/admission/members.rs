@@ -17,27 +17,30 @@ use tokio::time::Instant;
 
 use super::connection_slots::SlotState;
 
-/// A member needs one connection for its link, one to compare hashes, and one to ask about leases. The rest is for
-/// connections that have broken unnoticed, and for tools on the member's host.
+/// The maximum number of connections of one member. A member needs one connection for its link, one to compare hashes,
+/// and one to ask about leases. The rest is for connections that have broken unnoticed, and for tools on the member's
+/// host.
 const MAX_CONNECTIONS: usize = 8;
 
 /// The memory for the calls of one member, in bytes: room for two of the largest pieces of a backup.
 const MAX_BYTES: usize = 32 << 20;
 
-/// A member begins one call in this time on average. Its calls share the protocol's threads with the other links.
+/// The shortest average time between two calls of a member. A member's calls share the protocol's threads with the
+/// other links.
 const CALL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How far a member may be ahead of that rate: enough to open all lanes a dozen times.
+/// How far a member may be ahead of its permitted rate of calls: enough to open all lanes a dozen times.
 const BURST: Duration = Duration::from_secs(2);
 
-/// The longest pause before a read, so that a flood is not held against a member after its repair.
+/// The longest pause before a member's connection is read again. A flood is thus not held against a member after its
+/// repair.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 
-/// The accounts at one node. Only the CA can create ids, which bounds their number. Cheap to clone.
+/// The members' accounts at one node. Only the CA can create ids, which bounds the number of accounts. Cheap to clone.
 #[derive(Clone, Default)]
 pub(crate) struct MemberAccounts(Arc<Mutex<BTreeMap<NodeId, Arc<MemberAccount>>>>);
 
-/// What the callers with one member's certificate hold.
+/// The connections and the memory that the callers with one member's certificate hold.
 pub(crate) struct MemberAccount {
     id: NodeId,
     held: AtomicUsize,
@@ -80,7 +83,7 @@ impl MemberAccount {
         }
     }
 
-    /// Counts calls that have begun. If they come too fast, returns how long their connection is not read.
+    /// Counts calls that have begun. If the calls come too fast, returns how long their connection is not read.
     pub(super) fn pause_after(&self, calls: usize) -> Option<Duration> {
         let now = Instant::now();
         let mut paid_until = self.paid_until.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,11 +1,11 @@
 //! Makes calls count towards their connection's memory, from their first byte until their response has been sent.
 //!
-//! A message can be many megabytes long, and a connection can have thousands of them on their way. Without a limit, a
-//! client could take all memory by beginning requests that it never ends, or, with a few bytes for each, by asking for
-//! large values that it never reads.
+//! A message can be many megabytes long, and a connection can have thousands of messages on their way. Without a limit,
+//! a client could take all memory by beginning requests that it never ends, or, with a few bytes for each, by asking
+//! for large values that it never reads.
 //!
-//! A message takes up to a hundred times its size once it is decoded. So a large one is passed on only after its caller
-//! has been authenticated.
+//! A message takes up to a hundred times its size once it is decoded. So a large message is passed on only after its
+//! caller has been authenticated.
 
 use std::io::{self, Write};
 use std::pin::Pin;
@@ -31,23 +31,26 @@ use crate::listener::connection::ConnectionInfo;
 /// The length of the prefix of a gRPC message: a flag and the length of the rest.
 pub(crate) const PREFIX: usize = 5;
 
-/// The largest message of a caller who has not been authenticated, after decompression. It is also the largest frame of
-/// HTTP/2.
+/// The size limit for a message of an unauthenticated caller, in bytes after decompression. Equals the size of the
+/// largest HTTP/2 frame.
 pub(crate) const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
 
-/// Smaller parts of responses do not count, because that would cost more than they do.
+/// The size from which a part of a response counts as memory, in bytes. Counting smaller parts would cost more than
+/// they take.
 const SMALL: usize = 1024;
 
-/// What a call takes until its response has been sent, apart from its headers and messages.
+/// The bytes of memory that a call takes until its response has been sent, apart from its headers and messages.
 const CALL: usize = 3 << 10;
 
-/// What a call takes in addition if it goes through the gRPC library, which has buffers for both directions.
+/// The bytes of memory that a call takes in addition if it goes through the gRPC library, which has buffers for both
+/// directions.
 const BUFFERS: usize = 12 << 10;
 
-/// What it takes to measure a compressed message while it arrives.
+/// The bytes of memory that it takes to measure a compressed message while it arrives.
 const INFLATER: usize = 80 << 10;
 
-/// What a header takes apart from its name and value, in a request and in the copies of its metadata.
+/// The bytes of memory that a header takes apart from its name and value, in a request and in the copies of its
+/// metadata.
 const HEADER: usize = 256;
 
 /// The number of headers that [`CALL`] covers.
@@ -86,9 +89,9 @@ pub(crate) fn hold_for_batch(commands: &[Bytes], memory: &ConnectionMemory) -> H
     memory.hold(commands.iter().map(|command| CALL + command.len()).sum())
 }
 
-/// Counts a request until it and the result have been dropped. Its largest message counts for all this time: it may
-/// wait in the fair queue, and the buffer of a stream never shrinks. Without gRPC, the whole body is one message. A
-/// large message waits for `authenticated`, whose error ends the request.
+/// Counts the memory of a request until the request and the returned `HeldMemory` have been dropped. The largest
+/// message counts for all this time: it may wait in the fair queue, and the buffer of a stream never shrinks. Without
+/// gRPC, the whole body is one message. A large message waits for `authenticated`, whose error ends the request.
 pub(crate) fn count_request(
     request: Request,
     is_grpc: bool,
@@ -132,8 +135,9 @@ pub(crate) fn count_request(
 
 /// Serves a call of a member's link, and counts what the transport does not.
 ///
-/// The transport bounds the messages of the streams that it reads, which are one for each lane. But a stream that it has
-/// given up stays in memory until the member takes the rest of the response. So that rest counts from then on.
+/// The transport bounds the messages of the streams that it reads, which are one for each lane. But a stream that the
+/// transport has given up stays in memory until the member takes the rest of the response. So that rest counts from
+/// then on.
 pub(crate) async fn count_link<F: Future<Output = Response>>(
     request: Request,
     memory: &ConnectionMemory,
@@ -161,10 +165,10 @@ pub(crate) async fn count_link<F: Future<Output = Response>>(
     response.map(|body| Body::new(body.map_frame(count)))
 }
 
-/// The memory of a call of a link.
+/// The memory that one call on a member's link takes.
 struct LinkCall {
     held: HeldMemory,
-    /// What the call takes apart from its messages.
+    /// The bytes of memory that the call takes apart from its messages.
     fixed: usize,
     /// The bytes of the response that wait to be sent.
     unsent: usize,
@@ -180,7 +184,7 @@ impl LinkCall {
     }
 }
 
-/// Updates a [`LinkCall`] when its request is dropped, or when this many bytes of its response are.
+/// Updates a [`LinkCall`] when its request is dropped, or when a part of its response is dropped.
 enum LinkPart {
     Request(Arc<Mutex<LinkCall>>),
     Unsent(Arc<Mutex<LinkCall>>, usize),
@@ -195,8 +199,8 @@ impl Drop for LinkPart {
     }
 }
 
-/// Passes on the body of a response. Its parts count until they have been sent, and `call` is kept until the body has
-/// ended.
+/// Passes on the body of a response. The body's parts count as memory until they have been sent, and `call` is kept
+/// until the body has ended.
 pub(crate) fn count_response(
     body: impl HttpBody<Data = Bytes, Error: Into<axum::BoxError>> + Send + Unpin + 'static,
     call: impl Send + Unpin + 'static,
@@ -211,7 +215,7 @@ struct CountedResponse<B, C> {
     _call: C,
     memory: ConnectionMemory,
     throttle: Arc<Throttle>,
-    /// Whether the last frame was data. The library asks for the next one once the client has room for that.
+    /// Whether the last frame was data. The library asks for the next frame once the client has room for the data.
     is_sending: bool,
 }
 
@@ -264,20 +268,20 @@ impl<H> AsRef<[u8]> for UnsentData<H> {
     }
 }
 
-/// Follows the messages of a request.
+/// Measures the messages of a request while they arrive.
 #[derive(Default)]
 struct ArrivingMessages {
-    /// How many bytes of the current one have arrived, with the prefix.
+    /// How many bytes of the current message have arrived, with the prefix.
     arrived: usize,
-    /// Its length without the prefix, as far as that has arrived.
+    /// The length of the current message without its prefix, as far as the prefix has arrived.
     length: usize,
-    /// Measures it, if it is compressed. The size in its trailer could be false.
+    /// Measures the current message, if it is compressed. The size in the gzip trailer could be false.
     inflater: Option<GzDecoder<ByteCounter>>,
-    /// The most memory that one of them can have taken.
+    /// The most memory that any message so far can have taken.
     largest: usize,
-    /// The greatest length of one of them, as far as it has arrived or was inflated.
+    /// The greatest length of any message so far, as far as it has arrived or was inflated.
     longest: usize,
-    /// The size above which the gRPC library refuses one.
+    /// The size above which the gRPC library refuses a message, in bytes.
     max_bytes: usize,
 }
 

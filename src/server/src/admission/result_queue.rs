@@ -23,26 +23,27 @@ use super::fair_queue::{FairQueue, Flow, Permit};
 /// How fast a connection must take its results while others wait, in bytes per second.
 const SLOWEST_RATE: u32 = 2 << 20;
 
-/// How far it may fall behind that rate: less than the usual timeout of those who wait.
+/// How far a connection may fall behind the slowest permitted rate. This time is less than the usual timeout of the
+/// callers that wait.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// A connection that has missed its deadline by this much has stopped reading: any progress leaves it at most [`GRACE`]
-/// behind.
+/// How long after its deadline a connection counts as no longer reading. Any progress leaves a connection at most
+/// [`GRACE`] behind.
 const STOPPED: Duration = Duration::from_secs(7);
 
 /// How often a waiting result checks what holds it up.
 pub(super) const POLL: Duration = Duration::from_millis(100);
 
-/// A connection gets no further room once it has this fraction of the queue.
+/// The number of shares into which the queue is divided. A connection that holds a full share gets no further room.
 const SHARES: usize = 3;
 
-/// The units of a [`FairQueue`] of results, in bytes, that never hands out more than half of `call_memory`. It grants a
-/// permit as long as it has any unit left.
+/// The capacity of a [`FairQueue`] of results, in bytes. With this capacity, the queue never hands out more than half
+/// of `call_memory`, although it grants a permit as long as it has any unit left.
 pub(crate) const fn capacity_for_results(call_memory: usize) -> usize {
     (call_memory / 2).saturating_sub(MAX_RESULT_BYTES) + 1
 }
 
-/// The queue of a process.
+/// The queue in which the large results of a process wait for memory.
 pub(super) struct ResultQueue {
     queue: FairQueue,
     share: usize,
@@ -53,21 +54,21 @@ pub(super) struct ResultQueue {
 struct Sending {
     /// The connections to which results are being sent.
     receivers: BTreeMap<Flow, Receiver>,
-    /// The deadline of all of them together. If they share a slow link, none is to blame.
+    /// The deadline of all receiving connections together. If they share a slow link, no single connection is to blame.
     deadline: Option<Instant>,
-    /// When their deadlines were last checked. Thousands of waiters may ask for that.
+    /// When the receivers' deadlines were last checked. Thousands of waiters may ask for a check.
     checked: Option<Instant>,
     warning: RepeatedWarning,
 }
 
 struct Receiver {
     results: usize,
-    /// Every byte that it takes postpones this.
+    /// When the connection becomes overdue. Every byte that the connection takes postpones the deadline.
     deadline: Instant,
     evicted: Arc<Notify>,
 }
 
-/// A connection's access to the queue.
+/// A connection's access to the queue of large results.
 pub(super) struct ConnectionResults {
     all: Arc<ResultQueue>,
     own: FairQueue,
@@ -75,7 +76,7 @@ pub(super) struct ConnectionResults {
     evicted: Arc<Notify>,
 }
 
-/// The right to hold a large result, until that has been sent.
+/// The right to hold a large result, until the result has been sent.
 pub(crate) struct Room {
     _permits: [Permit; 2],
     bytes: usize,
@@ -84,7 +85,7 @@ pub(crate) struct Room {
     flow: Flow,
 }
 
-/// The room of a result that only its client holds up.
+/// The room of a result that is being sent, and so waits only for its client.
 pub(crate) struct Transfer(Room);
 
 impl ResultQueue {
@@ -103,7 +104,7 @@ impl ResultQueue {
         self.sending.lock().expect("no panic while the lock is held")
     }
 
-    /// Closes at most one connection (invariant 4), which may be enough.
+    /// Closes at most one overdue connection (invariant 4), because that may free enough room.
     fn evict_overdue(&self) {
         let (Sending { receivers, deadline, checked, warning }, now) = (&mut *self.sending(), Instant::now());
         if checked.is_some_and(|checked| now < checked + POLL) {

@@ -38,7 +38,7 @@ pub(crate) struct StreamHolder {
     evicted: Arc<Notify>,
 }
 
-/// Units that are held until this is dropped, or their stream is evicted.
+/// Units that are held until this share is dropped, or their stream is evicted.
 #[derive(Debug)]
 pub(crate) struct Share {
     limit: StreamLimit,
@@ -51,7 +51,8 @@ impl StreamLimit {
         Self(Arc::new(Mutex::new(Holdings { free: units, ..Holdings::default() })))
     }
 
-    /// Takes at least one unit, from others if necessary. `None` if that would not be fair.
+    /// Takes `units` units (not zero). Evicts other streams if necessary, or returns `None` if that would not be
+    /// fair.
     pub(crate) fn take(&self, holder: &StreamHolder, units: usize) -> Option<Share> {
         let (mut holdings, (flow, _)) = (self.lock(), &holder.key);
         while holdings.free < units {
@@ -73,7 +74,8 @@ impl StreamLimit {
 }
 
 impl Holdings {
-    /// The stream that has to make room for this flow: the largest of its connection, and of equals the newest.
+    /// The stream that has to make room for this flow. Within a connection, the largest stream is chosen, and among
+    /// equal streams the newest.
     fn victim(&self, flow: &Flow, units: usize) -> Option<((Flow, u64), Arc<Notify>)> {
         let wanted = |held: Option<&usize>| held.unwrap_or(&0) + units;
         let (richest, held) = self.principals.iter().max_by_key(|(_, held)| **held)?;
@@ -129,8 +131,8 @@ impl StreamHolder {
         Status::unavailable(EVICTED)
     }
 
-    /// Passes on a stream's responses until it is evicted. They are then dropped at once, even if the client does not
-    /// read.
+    /// Passes on a stream's responses until the stream is evicted. The responses are then dropped at once, even if the
+    /// client does not read.
     pub(crate) fn serve<T: 'static>(
         self,
         responses: impl Stream<Item = Result<T, Status>> + Send + 'static,

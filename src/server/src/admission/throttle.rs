@@ -2,8 +2,9 @@
 //!
 //! Handshakes, floods of frames and requests without an end never reach the queue for calls. So the work for a *new*
 //! connection is paid from a [`CpuBudget`], a token bucket that all connections share, and is refunded when a call on
-//! the connection is answered. Clients therefore leave the budget full, however many there are. While it is empty, new
-//! connections wait for it in a [`FairQueue`]. No call is refused, and nothing is remembered about an address.
+//! the connection is answered. Clients therefore leave the budget full, however many there are. While the budget is
+//! empty, new connections wait for it in a [`FairQueue`]. No call is refused, and nothing is remembered about an
+//! address.
 //!
 //! A connection is new until it has taken an answer and has nothing more to send, and again after a flood of control
 //! frames.
@@ -16,49 +17,59 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::fair_queue::{FairQueue, Flow};
 
-/// The budget grows by 1/50 of a core, up to [`BURST`].
+/// How many times more slowly than real time the budget refills. The budget grows by 1/50 of a core, up to [`BURST`].
 const SLOWDOWN: u32 = 50;
 
-/// Enough for a thousand clients that arrive at the same time, or for as many bytes as connections may hold in memory.
+/// The processor time in a full budget: enough for a thousand clients that arrive at the same time, or for as many
+/// bytes as connections may hold in memory.
 const BURST: Duration = Duration::from_secs(1);
 
-/// How much work a connection may owe before it has to pay: enough for a client's first calls.
+/// How much processor time a connection may owe before it has to pay: enough for a client's first calls.
 const CREDIT: Duration = Duration::from_micros(500);
 
-/// The longest wait for the budget before a read, and before a connection is opened. The second applies to members,
-/// too, because they are not authenticated yet.
+/// The longest wait for the budget before a connection is read again.
 const MAX_WAIT: Duration = Duration::from_secs(1);
+/// The longest wait for the budget before a connection is opened. It applies to members, too, because they are not
+/// authenticated yet.
 const MAX_FIRST_WAIT: Duration = Duration::from_millis(300);
 
-/// Roughly what each piece of work costs.
+/// The estimated processor time for opening a connection.
 const OPENING: Duration = Duration::from_micros(500);
+/// The estimated processor time for one read from a connection.
 const READ: Duration = Duration::from_micros(5);
+/// The estimated processor time for each byte that is read.
 const BYTE: Duration = Duration::from_nanos(1);
+/// The estimated processor time for each byte of a call's headers.
 const HEADER_BYTE: Duration = Duration::from_nanos(20);
+/// The estimated processor time for a control frame.
 const CONTROL_FRAME: Duration = Duration::from_micros(2);
+/// The estimated processor time for beginning a call.
 const CALL: Duration = Duration::from_micros(50);
+/// The estimated processor time for decompressing the messages of a call.
 const DECOMPRESSION: Duration = Duration::from_millis(2);
 
-/// This many control frames are a flood, not counting one for each call, and a few for each write and each KiB written.
+/// The number of control frames that counts as a flood. One frame for each call is exempt, as are a few for each write
+/// and each KiB written.
 const FLOOD: usize = 256;
 
 /// How many reads of keys a connection may have in progress until it is established. A few bytes can ask for megabytes.
 const FIRST_RANGES: usize = 2;
 
-/// The frames that a connection has sent.
+/// Counts of the HTTP/2 frames that a connection has sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Frames {
-    /// Those that begin a call, and their size.
+    /// The number of frames that begin a call.
     pub(crate) calls: usize,
+    /// The total size of the frames that begin a call.
     pub(crate) header_bytes: usize,
-    /// Those that neither begin a call nor carry data. Long ones count several times.
+    /// The number of frames that neither begin a call nor carry data. Long frames count several times.
     pub(crate) control: usize,
 }
 
 /// The processor time that new connections may take.
 #[derive(Debug)]
 pub(crate) struct CpuBudget {
-    /// When the bucket will be full again.
+    /// When the budget's token bucket will be full again.
     full_at: Mutex<Instant>,
     queue: FairQueue,
 }
@@ -72,14 +83,14 @@ impl CpuBudget {
         self.full_at.lock().expect("no panic while the lock is held")
     }
 
-    /// If the bucket is empty, until when.
+    /// The time until which the budget is empty; `None` if it is not empty.
     fn empty_until(&self) -> Option<Instant> {
         let now = Instant::now();
         let left = self.lock().saturating_duration_since(now).checked_sub(BURST * SLOWDOWN)?;
         Some(now + left)
     }
 
-    /// Waits until the bucket is not empty, and takes from it.
+    /// Waits until the budget is not empty, and takes `work` from it.
     async fn take(&self, flow: &Flow, work: Duration) {
         let mut _permit = None;
         if self.empty_until().is_some() {
@@ -98,13 +109,13 @@ impl CpuBudget {
     }
 }
 
-/// A connection's account with the budget.
+/// A connection's account with the shared budget of processor time.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     budget: Arc<CpuBudget>,
     flow: Flow,
     account: Mutex<Account>,
-    /// Closed when the connection is first established.
+    /// Limits the concurrent reads of keys on a new connection. Closed when the connection is first established.
     first_ranges: Arc<Semaphore>,
 }
 
@@ -112,7 +123,7 @@ pub(crate) struct Throttle {
 struct Account {
     stage: Stage,
     owed: Duration,
-    /// What the next answer refunds.
+    /// The processor time that the connection has paid, and that the next answer refunds.
     paid: Duration,
     /// The control frames that count towards a [`FLOOD`].
     control_frames: usize,
@@ -144,7 +155,7 @@ impl Throttle {
         self.pay_within(OPENING, MAX_FIRST_WAIT).await;
     }
 
-    /// Waits until the connection has paid what it owes.
+    /// Waits until the connection has paid the processor time that it owes.
     pub(crate) async fn pay(&self) {
         let owed = std::mem::take(&mut self.lock().owed);
         self.pay_within(owed, MAX_WAIT).await;
@@ -156,7 +167,7 @@ impl Throttle {
         }
     }
 
-    /// Waits until a read of keys may begin. The result must be kept until its response has been sent.
+    /// Waits until a read of keys may begin. The permit must be kept until the read's response has been sent.
     pub(crate) async fn begin_range(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.first_ranges).acquire_owned().await.ok()
     }

@@ -23,7 +23,7 @@ impl Backend {
         self.propose_command(Command { session, op }, bytes, metadata).await
     }
 
-    /// The same for a write whose session is not in the metadata.
+    /// Checks and proposes a write whose session is not in the metadata, and waits for its execution.
     pub(crate) async fn propose_command(
         &self,
         command: Command,

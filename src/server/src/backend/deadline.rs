@@ -16,7 +16,8 @@ use crate::etcd::errors::deadline_exceeded;
 
 /// The header with the caller's timeout: see "Requests" in the specification of gRPC over HTTP/2.
 pub(crate) const TIMEOUT: &str = "grpc-timeout";
-/// How much earlier the response is sent, so that it arrives in time: a tenth of the timeout, but at most this.
+/// The longest time by which a response precedes the caller's timeout, so that it arrives in time. Below this limit,
+/// the margin is a tenth of the timeout.
 const MARGIN: Duration = Duration::from_millis(250);
 
 /// How long a caller may be kept waiting; `None` if it did not say.
@@ -58,7 +59,7 @@ fn timeout(metadata: &MetadataMap) -> Option<Duration> {
     duration(metadata.get(TIMEOUT)?.to_str().ok()?)
 }
 
-/// Parses at most eight digits and a unit.
+/// Parses the value of `grpc-timeout`: at most eight digits and a unit.
 fn duration(text: &str) -> Option<Duration> {
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let digits = (1..=8).contains(&number.len()) && number.bytes().all(|byte| byte.is_ascii_digit());

@@ -29,18 +29,19 @@ use super::gateway_feed::Feed;
 use crate::ApiSettings;
 use crate::etcd::errors::{ExecuteResult, client_error, store_error, too_many_requests};
 
-/// The limit of concurrent calls, in units of [`UNIT`]: this many short calls, or fewer long ones. It is several times
-/// what a replica keeps for one client. Commands above the limit wait, and other calls are refused.
+/// The limit of concurrent calls, in units of [`UNIT`]. A short call takes one unit. The limit is several times what a
+/// replica keeps for one client. Commands above the limit wait, and other calls are refused.
 const MAX_UNITS: usize = 4096;
 
-/// The size of a unit, in bytes. A call takes one unit, and one more for each unit that its request fills. In total, at
-/// most 64 MiB of requests are in progress.
+/// The size of a unit of a gateway's call limit, in bytes. A call takes one unit, and one more for each unit that its
+/// request fills. In total, at most 64 MiB of requests are in progress.
 const UNIT: usize = 16 * 1024;
 
-/// How often to ask for the members. One of those that are known must still be there the next time.
+/// How often a gateway asks for the members. At least one known member must still be there at the next request.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long not to ask after a refusal, which counts as a failed call in the metrics of a node.
+/// How long a gateway waits before it asks for the members again after a refusal. Each refusal counts as a failed call
+/// in the metrics of a node.
 const PAUSE_IF_REFUSED: Duration = Duration::from_secs(10);
 
 fn units_of(bytes: usize) -> u32 {
@@ -60,7 +61,7 @@ pub struct GatewayConfig {
     pub cluster_id: u64,
     /// The client's id; 0 if clients have no id.
     pub id: NodeId,
-    /// How it serves its own callers.
+    /// How the gateway serves its own callers.
     pub settings: ApiSettings,
 }
 
@@ -116,7 +117,7 @@ impl Gateway {
         Ok((reply.map_err(store_error)?, self.base_header()))
     }
 
-    /// Reads a range; `None` if that takes [`execute`](Self::execute), because the result may be large.
+    /// Reads a range; `None` if the read needs [`execute`](Self::execute), because the result may be large.
     pub(crate) async fn read_if_small(
         &self,
         client: Option<&Client>,
@@ -144,7 +145,7 @@ impl Gateway {
         client.unwrap_or(&self.0.config.client).remaining_time(renewal).await.map_err(client_error)
     }
 
-    /// The id of its client; 0 if clients have no id.
+    /// The id of the gateway's client; 0 if clients have no id.
     pub(crate) fn id(&self) -> NodeId {
         self.0.config.id
     }
@@ -179,7 +180,8 @@ impl Gateway {
         self.0.config.certified.as_ref()
     }
 
-    /// Follows the membership changes of the cluster. If only some of its addresses were given, no others are trusted.
+    /// Follows the membership changes of the cluster. If only some of the cluster's addresses were given, no others are
+    /// trusted.
     pub(crate) async fn follow_members(self) -> Infallible {
         let GatewayConfig { cluster_id, watcher, .. } = &self.0.config;
         loop {

@@ -1,8 +1,8 @@
 //! [`Feed`]: the changes of a cluster, for the watches of a gateway.
 //!
-//! A gateway has no store, so a single watch of all keys serves all of its callers. It returns what the gateway's
-//! [`Client`] accepts, and runs only while someone watches. Changes that are no longer among the latest are requested
-//! from the cluster.
+//! A gateway has no store, so a single watch of all keys serves all of its callers. That watch returns what the
+//! gateway's [`Client`] accepts, and runs only while someone watches. Changes that are no longer among the latest are
+//! requested from the cluster.
 
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,7 +22,7 @@ use crate::node::fanout::{Fanout, Subscriber};
 /// How long a gateway waits to receive what the cluster has executed.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many reads of past changes may be in progress. Each takes a stream of every replica.
+/// How many reads of past changes may be in progress. Each read takes a stream of every replica.
 const MAX_PAST_READS: usize = 16;
 
 /// How many reports of changes may wait for a read of the permissions. While there are more, the watch is not read.
@@ -31,13 +31,13 @@ const MAX_UNCONFIRMED: usize = 256;
 /// How long to wait before the cluster is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Reads changes. The inner error ends only the watch that needs them.
+/// A read of past changes. The inner error ends only the watch that needs the changes.
 pub(crate) type PastChanges = Pin<Box<dyn Future<Output = Result<Result<Changes, WatchEnd>, Status>> + Send>>;
 
 /// Completes when all changes up to a point have arrived.
 pub(crate) type Synced = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>;
 
-/// A gateway's changes. Clones share them.
+/// The cluster's changes, as a gateway receives them. Clones share the feed.
 #[derive(Clone, Debug)]
 pub(crate) struct Feed {
     client: Client,
@@ -53,7 +53,7 @@ impl Feed {
         Self { client, publisher: Arc::default(), past_reads, is_running: Arc::default() }
     }
 
-    /// Adds a subscriber. It is up to date only after a [`sync`](Self::sync).
+    /// Adds a subscriber. The subscriber is up to date only after a [`sync`](Self::sync).
     pub(crate) fn subscribe(&self) -> Subscriber {
         let subscriber = self.publisher.subscribe();
         let was_running = std::mem::replace(&mut *self.running(), true);
@@ -90,8 +90,9 @@ impl Feed {
         }
     }
 
-    /// Callers watch with the rights of the gateway's own user, so the gateway has to notice when they lose theirs. It
-    /// publishes changes only after it has read the permissions again, once for all that have arrived in the meantime.
+    /// Publishes changes, but only after reading the permissions again. One read serves all changes that have arrived
+    /// in the meantime. Callers watch with the rights of the gateway's own user, so the gateway has to notice when a
+    /// caller loses a permission.
     async fn publish(&self, permissions: &mut u64) -> Result<(), WatchEnd> {
         let revision = self.client.revision().await.map_err(WatchEnd::Refused)?;
         let mut watch = self.client.watch(&KeyRange::ALL, revision + 1);

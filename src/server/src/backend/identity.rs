@@ -8,7 +8,7 @@ use consensusctl_kv::Credential;
 use consensusctl_net::tls::PeerIdentity;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
-/// Where callers of etcd's API over plain HTTP put their token.
+/// The header in which callers of etcd's API over plain HTTP put their token.
 const AUTHORIZATION: &str = "authorization";
 
 /// Which user a caller claims to be.
@@ -16,7 +16,7 @@ const AUTHORIZATION: &str = "authorization";
 pub(crate) enum UserClaim {
     /// This process itself. It need not authenticate, and has no rights of its own.
     Local,
-    /// Unauthenticated.
+    /// The caller claims to be no user.
     Anonymous,
     /// A token, which has not been checked.
     Token(MetadataValue<Ascii>),
@@ -50,7 +50,8 @@ impl UserClaim {
 pub(crate) struct UserIdentity {
     /// What a node adds to the caller's requests.
     pub(crate) credential: Credential,
-    /// The client with which a gateway passes them on, if the caller has a token. It has a session of its own.
+    /// The client with which a gateway passes the caller's requests on, if the caller has a token. The client has a
+    /// session of its own.
     pub(crate) client: Option<Arc<Client>>,
     /// Whether the caller may only read, and the credential must stay out of the log; see
     /// [`Token::read_only_at`](consensusctl_kv::Token::read_only_at).

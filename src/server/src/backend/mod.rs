@@ -53,27 +53,28 @@ use crate::observe::activity::Activity;
 use crate::observe::{audit, printable};
 
 /// How many calls of clients are executed at the same time: enough to use the capacity of a cluster. A call that has
-/// left the fair queue waits behind these, so more would only add latency.
+/// left the fair queue waits behind the executing calls, so a higher limit would only add latency.
 const MAX_EXECUTING: usize = 1024;
 
-/// The same under BFT. There, it takes longer to execute a call, and if too many wait, replicas suspect that
-/// their primary is withholding them.
+/// How many calls of clients are executed at the same time under BFT. A call takes longer under BFT. If too many calls
+/// wait, replicas suspect that their primary is withholding them.
 const MAX_EXECUTING_BFT: usize = 256;
 
-/// Requests of at least this many bytes first wait in a fair queue of their own, long before a limit of the protocol would
-/// refuse them. Each takes a unit for every so many bytes.
+/// The size of a unit in the fair queue for large requests, in bytes. A request of at least this size first waits in
+/// that queue, long before a limit of the protocol would refuse it.
 const UNIT_BYTES: usize = 8 << 10;
 
-/// The units of that queue: 4 MiB.
+/// The number of units in the fair queue for large requests: 4 MiB in total.
 const MAX_UNITS: usize = 512;
 
-/// How many tasks may continue after their callers have given up. Each may hold a large request.
+/// How many tasks may continue after their callers have given up. Each task may hold a large request.
 const MAX_DETACHED: usize = 64;
 
-/// How many large results are handed to the thread that computes digests. It takes them in the order of their arrival.
+/// How many large results are handed to the thread that computes digests. The thread takes results in the order of
+/// their arrival.
 const MAX_DIGESTS: usize = 2;
 
-/// What to do if a snapshot is refused for lack of a quorum.
+/// The advice for a caller whose snapshot is refused for lack of a quorum.
 pub(crate) const WITHOUT_QUORUM: &str =
     "if the quorum is lost for good, save this node's data with `consensusctl cluster recover`";
 
@@ -100,23 +101,25 @@ pub(crate) struct Backend {
     /// The caller's address.
     host: Option<IpAddr>,
     pub(crate) activity: Arc<Activity>,
-    /// One queue for requests that need the cluster, and may have to wait for it, and one for local requests.
+    /// The fair queue for requests that need the cluster, and may have to wait for it.
     queue: FairQueue,
+    /// The fair queue for local requests, which do not need the cluster.
     local_queue: FairQueue,
     large: FairQueue,
     detached: FairQueue,
     digests: FairQueue,
-    /// The results that a gateway is receiving, in bytes.
+    /// The fair queue for the results that a gateway is receiving. Its units are bytes.
     fetches: FairQueue,
     space_alarm: Arc<SpaceAlarm>,
     /// The caller's flow; `None` for the operator and this process, whose requests do not wait for others.
     flow: Option<Flow>,
-    /// What the requests of the caller's connection take.
+    /// The memory that the requests of the caller's connection take.
     memory: Option<ConnectionMemory>,
 }
 
 impl Backend {
-    /// Executes requests with `upstream`, for this process itself. Must be called within a tokio runtime.
+    /// Creates a backend that executes requests with `upstream`, for this process itself. Must be called within a tokio
+    /// runtime.
     pub(crate) fn new(upstream: Upstream) -> Self {
         let most = match &upstream {
             Upstream::Node(node) if node.fault_model() == FaultModel::Byzantine => MAX_EXECUTING_BFT,
@@ -154,12 +157,12 @@ impl Backend {
         &self.upstream
     }
 
-    /// The same for the caller of a request.
+    /// A copy of this backend that acts for the caller of `request`.
     pub(crate) fn on_behalf_of<T>(&self, request: &Request<T>) -> Self {
         self.for_caller(request.metadata(), request.extensions())
     }
 
-    /// The same for the caller of a request with this metadata and these extensions.
+    /// A copy of this backend that acts for the caller of a request with this metadata and these extensions.
     pub(crate) fn for_caller(&self, metadata: &MetadataMap, extensions: &Extensions) -> Self {
         let vouches = match &self.upstream {
             Upstream::Node(node) => node.fault_model() == FaultModel::Crash,
@@ -184,7 +187,7 @@ impl Backend {
         }
     }
 
-    /// The caller's identity. Refuses one without a login while auth is known to be enabled.
+    /// The caller's identity. Refuses a caller without a login while auth is known to be enabled.
     pub(crate) async fn identify(&self) -> Result<UserIdentity, Status> {
         self.authenticator.identify(&self.claim, self.flow.as_ref()).await.inspect_err(|refusal| {
             if store_error_of(refusal) == Some(KvError::InvalidAuthToken) {
@@ -244,12 +247,14 @@ impl Backend {
         Some(user.map_or_else(|| flow.clone(), |user| flow.as_user(user)))
     }
 
-    /// The same for a command that many calls share, which must not wait behind the other calls of one of them.
+    /// A copy of this backend that does not wait in the caller's flow. A command that many calls share must not wait
+    /// behind the other calls of one caller.
     pub(crate) fn without_flow(&self) -> Self {
         Self { flow: None, ..self.clone() }
     }
 
-    /// Counts what a request was decoded to, before it waits for anything. Its bytes are counted already.
+    /// Counts the memory of a decoded request, before the request waits for anything. The encoded bytes are counted
+    /// already.
     fn hold(&self, op: &Op) -> Option<HeldMemory> {
         let bytes = Some(op.list_bytes()).filter(|bytes| *bytes > 0)?;
         Some(self.memory.as_ref()?.hold(bytes))
@@ -260,7 +265,8 @@ impl Backend {
         self.memory.as_ref()?.hold_if_member(bytes)
     }
 
-    /// Memory of the caller's connection, to which a large result can be added. Calls from within this process have none.
+    /// An empty share of the memory of the caller's connection, to which a large result can be added. Calls from within
+    /// this process have no connection.
     pub(crate) fn hold_nothing(&self) -> Result<HeldMemory, Status> {
         self.memory.as_ref().map(|memory| memory.hold(0)).ok_or_else(|| store_error(KvError::ResultTooLarge))
     }
@@ -327,8 +333,9 @@ impl Backend {
         }
     }
 
-    /// Reads a range of unknown size through a gateway. Too many large results at once would exceed its memory, and all
-    /// miss their timeout. So a read needs a permit for the worst case, but waits for one only if its result is large.
+    /// Reads a range of unknown size through a gateway. Too many large results at once would exceed the gateway's
+    /// memory, and all miss their timeout. So a read needs a permit for the worst case, but waits for one only if its
+    /// result is large.
     async fn fetch(&self, gateway: &Gateway, range: &RangeRequest, bytes: usize) -> ExecuteResult {
         let (flow, op) = (self.flow().await?, Op::Range(range.clone()));
         let acquire = || self.fetches.acquire_many(&flow, most_bytes(range, &self.settings));
@@ -357,7 +364,8 @@ impl Backend {
         self.upstream.holding(&mut permit).read_own(identity, op, bytes).await
     }
 
-    /// Answers what anyone may ask, without a read of the caller's own. Returns `None` if they may have one.
+    /// Answers what anyone may ask, without a read of the caller's own. Returns `None` if the caller may have a read of
+    /// its own.
     async fn read_public(&self, op: &Op) -> Result<Option<(Response, Header)>, Status> {
         match (op, &self.claim) {
             (Op::Auth(AuthOp::Challenge(name)), _) => {
@@ -392,7 +400,7 @@ impl Backend {
         self.authenticator.read_points.catch_up(Freshness::Current).await
     }
 
-    /// Refuses a caller who may not do this, according to a state that is as fresh as this.
+    /// Refuses a caller who may not perform `action`. `freshness` says how recent the deciding state must be.
     pub(crate) async fn check(&self, freshness: Freshness, action: Action) -> Result<(), Status> {
         if !self.is_open(&action) {
             self.authenticator.read_points.catch_up(freshness).await?;
@@ -400,7 +408,8 @@ impl Backend {
         self.check_own(action).await
     }
 
-    /// The same according to a node's own state, once it has caught up since its start. This needs no quorum.
+    /// Refuses a caller who may not perform `action` according to the node's own state. The check needs no quorum once
+    /// the node has caught up since its start.
     pub(crate) async fn check_own(&self, action: Action) -> Result<(), Status> {
         if self.is_open(&action) {
             return Ok(());
@@ -440,7 +449,7 @@ impl Backend {
         })
     }
 
-    /// Whether the caller's certificate alone allows this.
+    /// Whether the caller's certificate alone allows `action`.
     fn is_open(&self, action: &Action) -> bool {
         let Upstream::Node(node) = &self.upstream else { return false };
         let is_trusted =
@@ -471,7 +480,8 @@ impl Backend {
         })
     }
 
-    /// What the store keeps of a new password. Refuses callers who may not set one, because this is a lot of work.
+    /// Derives what the store keeps of a new password. That is a lot of work, so callers who may not set a password are
+    /// refused first.
     pub(crate) async fn hash_password(&self, password: String) -> Result<Password, Status> {
         self.check_own(Action::SetPassword).await?;
         self.authenticator.throttled(self.flow.as_ref(), hash_password(password), |_| None).await

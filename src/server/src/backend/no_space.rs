@@ -14,17 +14,18 @@ use super::identity::UserIdentity;
 use super::upstream::Upstream;
 use crate::etcd::errors::{store_error, store_error_of};
 
-/// A gateway checks only writes of at least this size. Under BFT, the check itself is written to the log.
+/// The size in bytes from which a gateway checks the alarm before a write. Under BFT, the check itself is written to
+/// the log.
 const LARGE_WRITE_BYTES: usize = 4 << 10;
 
-/// What a port knows about the alarm.
+/// What a port knows about the alarm `NOSPACE`.
 #[derive(Debug, Default)]
 pub(super) struct SpaceAlarm {
     was_seen: AtomicBool,
 }
 
 impl SpaceAlarm {
-    /// A command has failed with this status.
+    /// Notes that a command has failed with this status.
     pub(super) fn on_refusal(&self, status: &Status) {
         if store_error_of(status) == Some(KvError::NoSpace) {
             self.was_seen.store(true, Ordering::Relaxed);

@@ -25,7 +25,7 @@ use super::identity::UserIdentity;
 use super::upstream::Upstream;
 use crate::etcd::errors::{mismatch, node_error, stopped};
 
-/// The minimum time between the starts of two reads.
+/// The minimum time between the starts of two shared reads.
 const INTERVAL: Duration = Duration::from_millis(10);
 
 /// The [`INTERVAL`] at a PBFT gateway while auth is enabled. Callers without a login must not keep the cluster busy.
@@ -37,7 +37,7 @@ const RECENT: Duration = Duration::from_secs(1);
 /// How long a port caches whether auth is enabled, and whether a token is valid.
 pub(crate) const RECHECK: Duration = Duration::from_secs(5);
 
-/// How often a node that has had no read point since its start checks whether it can get one.
+/// How often a node that has had no read point since its start checks whether it can get a read point.
 const START_POLL: Duration = Duration::from_millis(25);
 
 /// The state of the cluster at some moment.
@@ -67,7 +67,7 @@ struct Rounds {
     ended: u64,
     /// The result of the last round that has ended.
     result: Result<ReadPoint, Status>,
-    /// Whether auth was enabled at the last read point; `true` before the first.
+    /// Whether auth was enabled at the last read point; `true` before the first read point.
     needs_login: bool,
     /// When the last round began.
     began: Instant,
@@ -76,7 +76,7 @@ struct Rounds {
 }
 
 impl ReadPoints {
-    /// Must be called within a tokio runtime.
+    /// Starts the shared reads of a port. Must be called within a tokio runtime.
     pub(crate) fn start(upstream: Upstream) -> Self {
         let rounds = watch::Sender::new(Rounds {
             begun: 0,
@@ -100,7 +100,7 @@ impl ReadPoints {
         rounds.wait_for(|rounds| rounds.ended >= wanted).await.map_err(|_| stopped())?.result.clone()
     }
 
-    /// The result of the last read if that is [`RECENT`], and otherwise of the next read to end.
+    /// The result of the last read if it is no older than [`RECENT`], and otherwise of the next read to end.
     pub(crate) async fn recent(&self) -> Result<ReadPoint, Status> {
         let mut rounds = self.shared.rounds.subscribe();
         let wanted = {
@@ -116,7 +116,7 @@ impl ReadPoints {
         rounds.wait_for(|rounds| rounds.ended >= wanted).await.map_err(|_| stopped())?.result.clone()
     }
 
-    /// Waits until a node's own state is fresh enough to decide. A gateway has none.
+    /// Waits until a node's own state is fresh enough to decide. A gateway has no state of its own.
     pub(crate) async fn catch_up(&self, freshness: Freshness) -> Result<(), Status> {
         let Upstream::Node(node) = &self.shared.upstream else { return Ok(()) };
         let read_point = match freshness.read_point(self.shared.first.get().copied()) {
@@ -179,8 +179,8 @@ impl Shared {
         }
     }
 
-    /// A node gets its first read point without being asked, so that it can serve serializable reads when it has lost
-    /// the quorum.
+    /// Waits until a read is wanted. A node gets its first read point without being asked, so that it can serve
+    /// serializable reads when it has lost the quorum.
     async fn wait_until_wanted(&self) {
         while let (Upstream::Node(node), None) = (&self.upstream, self.first.get()) {
             if timeout(START_POLL, self.wanted.notified()).await.is_ok() {
@@ -205,8 +205,8 @@ impl Shared {
     }
 }
 
-/// Whether a read is likely to succeed. One that waits for replicas which are still starting would make a PBFT replica
-/// suspect its primary.
+/// Whether a read is likely to succeed. A read that waits for replicas which are still starting would make a PBFT
+/// replica suspect its primary.
 fn can_read(replica: &consensus::Status) -> bool {
     let reporting = replica.peers.iter().filter(|peer| peer.matched > 0).count();
     replica.leader.is_some() && replica.applied > 0 && 2 * reporting >= replica.peers.len()

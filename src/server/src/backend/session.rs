@@ -25,8 +25,8 @@ use crate::admission::memory::hold_for_batch;
 use crate::etcd::errors::{malformed, stopped, store_error, store_error_of, too_large};
 use crate::listener::connection::ConnectionInfo;
 
-/// The replies to reads are left out if those of a batch would exceed this size. Otherwise, a small request for many
-/// ranges could take gigabytes.
+/// The size limit for the replies of a batch, in bytes. Beyond the limit, replies to reads are left out. Otherwise, a
+/// small request for many ranges could take gigabytes.
 const MAX_REPLY_BYTES: usize = 4 << 20;
 
 /// Serves `SessionService`.
@@ -135,7 +135,7 @@ async fn serve(
     Ok(response)
 }
 
-/// Executes a command of a batch. Also returns whether it only reads, so that its reply may be left out.
+/// Executes a command of a batch. Also returns whether the command only reads, so that its reply may be left out.
 async fn serve_in_batch(backend: &Backend, command: Bytes, metadata: &MetadataMap) -> (bool, BatchResult) {
     let bytes = command.len();
     let Ok(command) = Command::from_bytes(command) else {

@@ -21,7 +21,8 @@ use crate::etcd::membership;
 use crate::etcd::version::{CLUSTER_VERSION, VERSION};
 use crate::node::alarm_report;
 
-/// How long a gateway waits for the cluster, and again for its sizes. Twice this is less than etcd's tools wait for a status.
+/// How long a gateway waits for the cluster, and again for the store's sizes. Both waits together are shorter than
+/// etcd's tools wait for a status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Backend {
@@ -64,7 +65,7 @@ impl Backend {
         }
     }
 
-    /// Whether it has reached a quorum since its start.
+    /// Whether the server has reached a quorum since its start.
     pub(crate) fn has_had_quorum(&self) -> bool {
         self.authenticator.read_points.has_had_one()
     }
@@ -166,7 +167,7 @@ fn header_of(node: &Handle, status: &NodeStatus) -> Header {
     Header { cluster_id: node.cluster_id(), member_id: node.id(), epoch: status.replica.epoch }
 }
 
-/// As etcd prints it, with the space at the end.
+/// The text of an alarm as etcd prints it, with the space at the end.
 fn alarm_text(AlarmReport { name, member }: AlarmReport) -> String {
     format!("{}alarm:{name} ", member.map(|id| format!("memberID:{id} ")).unwrap_or_default())
 }

@@ -16,7 +16,8 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// Starts to follow. [`events`](Self::events) then includes everything that was executed before the call.
+    /// Starts to follow the changes. [`events`](Self::events) then includes everything that was executed before the
+    /// call.
     pub(crate) async fn start(backend: &Backend) -> Result<Self, Status> {
         let subscriber = match &backend.upstream {
             Upstream::Node(node) => node.publisher().fanout.subscribe(),
@@ -37,7 +38,7 @@ impl Subscription {
         self.subscriber.events.changed().await.map_err(|_| stopped())
     }
 
-    /// The same for changes that may concern these watches.
+    /// Waits for changes that may concern these watches.
     pub(crate) async fn changed_for(&mut self, watches: &mut Watches) {
         self.subscriber.changed(watches).await;
     }

@@ -43,8 +43,8 @@ impl Upstream {
         Some(UserIdentity { credential: Credential::Delegation(Arc::new(delegation)), client, is_read_only })
     }
 
-    /// The same server for a request with this permit. A node takes the permit, and keeps it even if the caller gives
-    /// up.
+    /// A copy of this upstream for a request with this permit. A node takes the permit, and keeps it even if the caller
+    /// gives up.
     pub(crate) fn holding(&self, permit: &mut Option<Permit>) -> Self {
         match self {
             Self::Node(node) => Self::Node(node.holding(permit.take())),
@@ -83,8 +83,8 @@ impl Upstream {
         }
     }
 
-    /// Reads a node's own state, which may be old. A gateway has no state of its own, and its purpose is that callers
-    /// need not trust a single replica, so it reads linearizably, which is always correct.
+    /// Reads a node's own state, which may be old. A gateway has no state of its own, so it reads linearizably. That is
+    /// always correct, and its callers need not trust a single replica.
     pub(crate) async fn read_own(&self, identity: UserIdentity, op: Op, bytes: usize) -> ExecuteResult {
         match self {
             Self::Node(node) => {
@@ -110,8 +110,8 @@ fn is_overloaded(answer: &Answer) -> bool {
     )
 }
 
-/// Proposes a command until there is room for it, but no longer than a request may take. It keeps its permit in the
-/// meantime, so later calls wait in the fair queue.
+/// Proposes a command until there is room for it, but no longer than a request may take. The command keeps its permit
+/// in the meantime, so later calls wait in the fair queue.
 async fn execute_later(node: &Handle, payload: &Payload) -> Answer {
     let deadline = Instant::now() + node.request_timeout();
     loop {

@@ -45,7 +45,8 @@ impl ElectionService {
 #[derive(Clone, Default)]
 struct KeyTurns(Arc<Mutex<BTreeMap<Writer, Arc<AsyncMutex<()>>>>>);
 
-/// A user or an address, and a key. Callers who may not write the key thus delay only themselves.
+/// Who writes which key: a user or an address, and the key. Callers who may not write the key thus delay only
+/// themselves.
 type Writer = (Principal, Bytes);
 
 /// A call's place among the calls of its [`Writer`].
@@ -149,7 +150,7 @@ impl Election for ElectionService {
     }
 }
 
-/// Reports each leader and its values until an error occurs. If they change quickly, some may be left out.
+/// Reports each leader and its values until an error occurs. If leaders or values change quickly, some may be left out.
 async fn observe(
     backend: &Backend,
     queue: &WaitQueue,
@@ -173,12 +174,12 @@ async fn observe(
     }
 }
 
-/// The code and the text are those of etcd.
+/// The error for a caller that does not lead the election, with etcd's code and text.
 fn not_leader() -> Status {
     Status::unknown("election: not leader")
 }
 
-/// The code and the text are those of etcd.
+/// The error for a request without the leader's key, with etcd's code and text.
 fn no_key() -> Status {
     Status::unknown("\"leader\" field must be provided")
 }

@@ -144,7 +144,7 @@ pub(crate) fn too_large() -> Status {
 /// The correct error if `error` means that the gRPC library refused a message, because it exceeds the size limit or is
 /// nested deeper than any transaction may be.
 ///
-/// Only the text identifies these errors, because the library uses the same codes for others. It is also the only
+/// Only the text identifies these errors, because the library uses the same codes for others. The text is also the only
 /// source of the two lengths in etcd's error.
 pub(crate) fn invalid_message(error: &Status) -> Option<Status> {
     if error.message().ends_with("recursion limit reached") {

@@ -1,7 +1,8 @@
 //! etcd's API over plain HTTP, with JSON instead of protobuf.
 //!
 //! A call is a `POST` of a JSON object to the path of its method: `{"key": "Zm9v"}` to `/v3/kv/range` reads the key
-//! `foo`. It becomes a gRPC call to the same services that other clients use, so it has the same semantics and limits.
+//! `foo`. The call becomes a gRPC call to the same services that other clients use, so it has the same semantics and
+//! limits.
 //!
 //! The format is that of etcd 3.4: protobuf's JSON mapping with the field names of the protos. Byte strings are in
 //! base64, 64-bit integers are strings, and fields with default values are left out. An error contains its text twice,
@@ -50,16 +51,16 @@ use crate::listener::connection::ConnectionInfo;
 /// How long a body may take to arrive. Otherwise, a caller could keep its connection forever with a byte now and then.
 const BODY_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The largest message in a response. Large ranges can be read in pages.
+/// The size limit for a message in a JSON response, in bytes. Large ranges can be read in pages.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-/// From this size on, messages are translated one after the other.
+/// The size in bytes from which messages are translated one after the other.
 const LARGE: usize = 64 << 10;
 
 /// The prefix of headers that are passed on as metadata.
 const METADATA: &str = "grpc-metadata-";
 
-/// What the paths begin with. etcd 3.4 also accepts those of 3.3.
+/// The prefixes of the JSON API's paths. etcd 3.4 also accepts the paths of etcd 3.3.
 const PREFIXES: [&str; 2] = ["/v3/", "/v3beta/"];
 
 /// etcd's path for each method.
@@ -163,9 +164,9 @@ async fn not_a_post() -> Response {
 struct Method {
     descriptor: MethodDescriptor,
     max_body_bytes: usize,
-    /// Serves the calls.
+    /// The gRPC services that serve the translated calls.
     services: Router,
-    /// The one permit for a large translation.
+    /// The queue that lets one large translation run at a time.
     translations: FairQueue,
 }
 
@@ -228,8 +229,8 @@ impl Method {
     }
 }
 
-/// Encodes the messages in a body, each after its length. If the method takes only one, the rest is ignored, and no
-/// object means an empty one.
+/// Translates the JSON messages in a body to protobuf, each after its length. If the method takes only one message,
+/// further messages are ignored, and a body without an object means an empty message.
 pub(crate) fn from_json(method: &MethodDescriptor, body: &[u8]) -> Result<Bytes, Status> {
     let invalid = |error: serde_json::Error| Status::invalid_argument(error.to_string());
     let (options, mut encoded) = (DeserializeOptions::new().deny_unknown_fields(false), Vec::new());
@@ -361,7 +362,7 @@ fn http_status(code: Code) -> StatusCode {
     }
 }
 
-/// Leaves messages as they are.
+/// A codec that leaves messages as they are.
 struct BytesCodec;
 
 impl Codec for BytesCodec {

@@ -45,8 +45,8 @@ pub(crate) trait KvCall: Message + Clone + Default + 'static {
         metadata: &MetadataMap,
     ) -> impl Future<Output = Result<Self::Response, Status>> + Send;
 
-    /// The request, if it is a `Range`. It may be repeated, and its result may be [too large](super::large_reads) for
-    /// `execute`.
+    /// The request, if it is a `Range`. A `Range` may be repeated, and its result may be
+    /// [too large](super::large_reads) for `execute`.
     fn as_range(&self) -> Option<&pb::RangeRequest> {
         None
     }

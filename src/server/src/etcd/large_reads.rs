@@ -30,7 +30,7 @@ fn is_too_large(status: &Status) -> bool {
     matches!(store_error_of(status), Some(KvError::ResultTooLarge | KvError::SlotResultsTooLarge))
 }
 
-/// Whether a read that has failed like this is to be read in pages.
+/// Whether a read that has failed with `status` is to be read in pages.
 pub(crate) fn needs_pages(status: &Status, metadata: &MetadataMap) -> bool {
     is_too_large(status) && !metadata.contains_key(ONE_PAGE)
 }
@@ -44,7 +44,7 @@ pub(crate) struct LargeRead {
     /// Whether the caller has named no revision.
     is_current: bool,
     pages: Pages,
-    /// That of the first page.
+    /// The header of the first page.
     header: Option<Header>,
 }
 
@@ -124,7 +124,8 @@ impl LargeRead {
         Ok(header.range(range))
     }
 
-    /// The parts of the result that are still to be read. Merged, they are the response. The last has its other fields.
+    /// The parts of the result that are still to be read. Merged, the parts form the response. The last part has the
+    /// response's other fields.
     fn parts(self) -> impl Stream<Item = Result<pb::RangeResponse, Status>> + Send {
         stream::try_unfold(Some(self), |read| async {
             let Some(mut read) = read else { return Ok(None) };
@@ -218,7 +219,7 @@ pub(crate) async fn read_txn(
     Ok((kv::Response::Txn(response), header))
 }
 
-/// The same transaction, with reads that only count.
+/// A copy of the transaction whose reads only count the keys.
 fn counting(mut txn: TxnRequest) -> TxnRequest {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match op {

@@ -27,7 +27,7 @@ const MAX_STREAMS: usize = 16_384;
 /// How many keep-alives of a stream may be waiting for their responses. While there are more, the stream is not read.
 const MAX_WAITING: usize = 1024;
 
-/// Roughly how much memory each of them takes.
+/// Roughly how much memory a waiting keep-alive takes, in bytes.
 const WAITING_BYTES: usize = 192;
 
 /// The maximum number of keep-alives that share a command.
@@ -61,7 +61,7 @@ impl LeaseService {
     }
 }
 
-/// Proposes keep-alives. All that are waiting share a command with those that have the same token or certificate.
+/// Proposes keep-alives. Waiting keep-alives with the same token or certificate share one command.
 async fn keep_alive(mut waiting: mpsc::Receiver<KeepAlive>) {
     let mut batch = Vec::new();
     while waiting.recv_many(&mut batch, MAX_BATCH).await > 0 {

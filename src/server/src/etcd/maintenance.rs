@@ -24,10 +24,11 @@ use crate::backend::upstream::Upstream;
 use crate::backend::{Backend, WITHOUT_QUORUM};
 use crate::observe::audit;
 
-/// How many snapshots a port sends at the same time. Each of them keeps an old state in memory.
+/// How many snapshots a port sends at the same time. Each snapshot keeps an old state in memory.
 const MAX_SNAPSHOTS: usize = 4;
 
-/// How many hashes a port computes at the same time. Each of them takes a processor, and keeps an old state in memory.
+/// How many hashes a port computes at the same time. Each computation takes a processor, and keeps an old state in
+/// memory.
 const MAX_HASHES: usize = 2;
 
 /// Serves what concerns one server instead of the store: its status, its data, and the cluster's members.
@@ -43,8 +44,8 @@ impl MaintenanceService {
         Self { backend, snapshots: StreamLimit::new(MAX_SNAPSHOTS), hashes: FairQueue::new(MAX_HASHES) }
     }
 
-    /// Hashes a copy of a node's store, without delaying other tasks. A gateway asks for the hash of the keys instead. The
-    /// revision is 0 for the current one.
+    /// Hashes a copy of a node's store, without delaying other tasks. A gateway asks for the hash of the keys instead.
+    /// A `revision` of 0 means the current revision.
     async fn hash_at(
         &self,
         server: Server<'_>,
@@ -78,8 +79,8 @@ impl MaintenanceService {
         })
     }
 
-    /// An alarm for the node's own disk while it is full. It is not part of the store: others have space, and this node
-    /// could not write it.
+    /// An alarm for the node's own disk while it is full. The alarm is not part of the store: other nodes have space,
+    /// and this node could not write it.
     async fn full_disk(&self) -> Option<Alarm> {
         let Upstream::Node(node) = self.backend.upstream() else { return None };
         let status = node.status(false).await.ok()?;
@@ -102,7 +103,8 @@ impl MaintenanceService {
         Ok((id, backend.members(None).await?))
     }
 
-    /// Refuses a caller who may not do this. Logs all that is allowed, except hashes, which members ask for regularly.
+    /// Refuses a caller who may not perform `action`. Logs every allowed action, except hashes, which members ask for
+    /// regularly.
     async fn check<T: std::fmt::Debug>(
         &self,
         request: &Request<T>,
@@ -126,11 +128,11 @@ impl MaintenanceService {
 /// What serves a call that was authorized.
 enum Server<'a> {
     Node(&'a Handle),
-    /// With the client that acts for the caller.
+    /// A gateway, with the client that acts for the caller.
     Gateway(Client),
 }
 
-/// etcd's hashes have only 32 bits.
+/// Shortens a digest to 32 bits, the size of etcd's hashes.
 fn to_32_bits(digest: Digest) -> u32 {
     let [first, second, third, fourth, ..] = digest.0;
     u32::from_be_bytes([first, second, third, fourth])
@@ -347,8 +349,8 @@ impl Cluster for MaintenanceService {
     }
 }
 
-/// Refuses a long list before its call waits for anything. It takes many times the memory that was counted for its
-/// message.
+/// Refuses a long list of URLs before its call waits for anything. Such a list takes many times the memory that was
+/// counted for its message.
 fn check_urls(urls: &[String]) -> Result<(), Status> {
     const MAX_URLS: usize = 16;
     if urls.len() > MAX_URLS { Err(super::errors::too_large()) } else { Ok(()) }

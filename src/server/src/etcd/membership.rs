@@ -22,7 +22,7 @@ const STATIC_MEMBERS: &str = "members cannot be added or removed under etcd's fl
     failed member, start it with its old flags, an empty --data-dir and --initial-cluster-state=existing. For other \
     members, run `etcdctl snapshot save FILE`, and start a new cluster with --restore FILE";
 
-/// Begins a membership change. Returns the configuration with which it begins.
+/// Begins a membership change. Returns the configuration with which the change begins.
 pub(crate) async fn change_members(
     node: &Handle,
     change: &MembershipRequest,
@@ -65,7 +65,7 @@ pub(crate) async fn change(node: &Handle, request: &MemberRequest) -> Result<u64
 }
 
 /// etcd's `MemberAdd`: adds a node, and returns its id. A node's id is in its certificate, so the caller has to start
-/// the new node with this one.
+/// the new node with the returned id.
 async fn add(node: &Handle, urls: &[String], learner: bool) -> Result<NodeId, Status> {
     refuse_if_static(node)?;
     let address = address_of(urls)?;

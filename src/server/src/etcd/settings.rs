@@ -5,23 +5,23 @@ use std::time::Duration;
 use consensusctl_kv::{Limits, TOKEN_LIFETIME};
 use serde::{Deserialize, Serialize};
 
-/// How a node or a gateway serves etcd's API. The store depends on none of this.
+/// How a node or a gateway serves etcd's API. The store depends on none of these settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ApiSettings {
-    /// The largest write, up to [`Self::LARGEST_REQUEST`].
+    /// The size limit for a write in bytes, up to [`Self::LARGEST_REQUEST`].
     pub max_request_bytes: usize,
     /// See [`Limits::max_txn_ops`].
     pub max_txn_ops: usize,
-    /// How often quiet watches get the revision, if they have asked for that. One that resumes from an older revision may find
-    /// it compacted.
+    /// How often a quiet watch gets a progress notification, in milliseconds, if the watch has asked for them. A watch
+    /// that resumes from an older revision may find that revision compacted.
     pub watch_progress_ms: u64,
     /// How long the tokens from `Authenticate` are valid.
     pub token_lifetime_seconds: u64,
 }
 
 impl Default for ApiSettings {
-    /// The limits are etcd's.
+    /// The default settings, with etcd's limits.
     fn default() -> Self {
         Self {
             max_request_bytes: 3 << 19,
@@ -33,7 +33,7 @@ impl Default for ApiSettings {
 }
 
 impl ApiSettings {
-    /// The most that etcd recommends, in bytes. A request delays all others while it is replicated.
+    /// The largest request that etcd recommends, in bytes. A request delays all others while it is replicated.
     pub const LARGEST_REQUEST: usize = 10 << 20;
 
     /// Names the first setting that is out of its range.

@@ -1,4 +1,4 @@
-//! A node's state as a stream of bytes, for etcd's `Snapshot`. [`Backup`] reads it.
+//! A node's state as a stream of bytes, for etcd's `Snapshot`. [`Backup`] reads the stream.
 
 use std::fs::File;
 use std::io::{BufReader, Read as _, Seek as _, Write as _};
@@ -22,20 +22,22 @@ use super::version::CLUSTER_VERSION;
 use crate::admission::stream_limit::Share;
 use crate::{Handle, registry};
 
-/// How long a client may take to read a piece. The old state stays in memory until the client has read everything.
+/// How long a client may take to read a piece of a snapshot. The old state stays in memory until the client has read
+/// everything.
 const PIECE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The size of the pieces that a gateway sends.
+/// The size of the pieces in which a gateway sends a snapshot, in bytes.
 const PIECE_BYTES: u64 = 1 << 20;
 
-/// What a gateway allows for sessions, leases and deletions in a state. Without a limit, a replica could fill its disk.
+/// How many bytes a gateway allows for sessions, leases and deletions in a state. Without a limit, a replica could fill
+/// the gateway's disk.
 const MAX_BESIDES_KEYS: u64 = 1 << 30;
 
 /// The responses for a client.
 pub(crate) type Responses = ReceiverStream<Result<SnapshotResponse, Status>>;
 
-/// Sends the current state of a node, or the one with this digest, which must have been pinned before. The permit is
-/// released when the client has read it, or is gone.
+/// Sends the current state of a node, or the state with this digest, which must have been pinned before. The permit is
+/// released when the client has read the state, or is gone.
 pub(crate) async fn send(node: &Handle, permit: Share, wanted: Option<Digest>) -> Result<Responses, Status> {
     let mut store = node.store().await.map_err(node_error)?;
     let frozen = wanted.map(|digest| {
@@ -62,7 +64,7 @@ pub(crate) async fn send(node: &Handle, permit: Share, wanted: Option<Digest>) -
     }))
 }
 
-/// Sends the state of the cluster behind a gateway. It waits in a temporary file until it has been verified.
+/// Sends the state of the cluster behind a gateway. The state waits in a temporary file until it has been verified.
 pub(crate) async fn relay(client: &Client, cluster_id: u64, permit: Share) -> Result<Responses, Status> {
     let size = client.maintenance().sizes().await.map(|[size, _]| size.unsigned_abs());
     let size = size.ok_or_else(|| Status::unavailable("too few nodes report the size of the store"))?;
@@ -88,7 +90,7 @@ pub(crate) async fn relay(client: &Client, cluster_id: u64, permit: Share) -> Re
     }))
 }
 
-/// Downloads a state to a file without a name. Under BFT, it must have the digest on which the replicas agree.
+/// Downloads a state to a file without a name. Under BFT, the state must have the digest on which the replicas agree.
 fn fetch(
     Sink { runtime, responses, .. }: &Sink,
     mut download: Download,

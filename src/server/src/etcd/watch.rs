@@ -1,7 +1,7 @@
 //! etcd's `Watch` service.
 //!
-//! [`WatchAccess`] decides when a stream's permissions are checked. If it fails a later check, it ends with an error
-//! after which clients open another stream, and create their watches again.
+//! [`WatchAccess`] decides when a stream's permissions are checked. If a stream fails a later check, it ends with an
+//! error after which clients open another stream, and create their watches again.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -34,14 +34,15 @@ use crate::backend::Backend;
 use crate::backend::gateway_feed::PastChanges;
 use crate::backend::subscription::Subscription;
 
-/// The maximum number of streams on a port. For a client that does not read, up to one watch response stays in memory,
-/// so this limits all of them to 512 MiB.
+/// The maximum number of watch streams on a port. For a client that does not read, up to one watch response stays in
+/// memory, so this limits all such responses to 512 MiB.
 const MAX_STREAMS: usize = 4096;
 
 /// How much memory the keys of all watches of a port may take, in units of [`MEMORY_UNIT`]: 256 MiB.
 const MAX_MEMORY: usize = 512 * 1024;
 
-/// The size of a unit of this memory, in bytes. A watch takes one unit, and one more for each unit that its keys fill.
+/// The size of a unit of the memory for watches, in bytes. A watch takes one unit, and one more for each unit that its
+/// keys fill.
 const MEMORY_UNIT: usize = 512;
 
 /// How long a caller without a login has to send the request that is then refused.
@@ -114,8 +115,8 @@ impl pb::watch_server::Watch for WatchService {
     }
 }
 
-/// Keeps a stream open for a moment after its refusal. If both end at once, etcd's client may miss the refusal, and
-/// wait forever.
+/// Keeps a stream open for a moment after its refusal. If the stream ended together with the refusal, etcd's client may
+/// miss the refusal, and wait forever.
 fn linger<T>() -> impl Stream<Item = T> {
     once(tokio::time::sleep(Duration::from_millis(500))).flat_map(|()| futures_util::stream::empty())
 }
@@ -141,11 +142,13 @@ struct WatchSession {
     header: Header,
     subscription: Subscription,
     watches: Watches,
-    /// The memory that all watches of the port may take, and how much of it each watch of this stream takes.
+    /// The memory that all watches of the port may take.
     memory: StreamLimit,
+    /// What each watch of this stream holds of the port's memory, by watch id.
     permits: BTreeMap<i64, (Share, Option<HeldMemory>, Arc<()>)>,
     holder: StreamHolder,
-    /// A `SelectAll` polls a stream only when that has woken it. So these two cost nothing while changes are passed on.
+    /// The client's requests. A `SelectAll` polls a stream only after that stream has woken it, so waiting for requests
+    /// costs nothing while changes are passed on.
     requests: SelectAll<Streaming<pb::WatchRequest>>,
     signals: SelectAll<BoxStream<'static, Signal>>,
     /// Reads changes for a watch, even while the client does not read.
@@ -153,8 +156,8 @@ struct WatchSession {
     /// Asks the store what the client may read.
     backend: Backend,
     access: WatchAccess,
-    /// A request that is handled once it is known whether the client may read the keys, and once everything that the
-    /// client may know about has arrived.
+    /// A request that waits for its check. The check finds out whether the client may read the keys, and waits for all
+    /// changes that the client may know about.
     waiting: Option<(RequestUnion, PendingCheck)>,
     /// Whether all changes so far were passed on, so that only an event can cause another response.
     is_settled: bool,
@@ -163,7 +166,7 @@ struct WatchSession {
 
 impl WatchSession {
     /// The next response, or the error that ends the stream. Called only while the client reads: otherwise, nothing is
-    /// done for it.
+    /// done for the stream.
     async fn next(&mut self) -> Result<pb::WatchResponse, Status> {
         loop {
             if let Some(watch_response) = self.watches.next_response() {
@@ -278,8 +281,8 @@ impl WatchSession {
     }
 }
 
-/// Waits until the waiting request can be handled, if there is one. Returns it, and whether the client may read the
-/// keys.
+/// Waits until the waiting request can be handled, if there is one. Returns the request, and whether the client may
+/// read the keys.
 async fn admitted(
     waiting: &mut Option<(RequestUnion, PendingCheck)>,
 ) -> Result<(RequestUnion, Result<WatchCheck, KvError>), Status> {
@@ -299,7 +302,8 @@ enum Signal {
     End(Status),
 }
 
-/// The signals for a stream. `period` is that of progress notifications, and `expires` is in seconds since 1970.
+/// The signals for a stream. `period` is the interval of progress notifications, and `expires` is in seconds since
+/// 1970.
 fn signals(
     period: Duration,
     mut is_closed: watch::Receiver<bool>,

@@ -26,7 +26,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time between the reads of a connection that holds much memory while little is left.
 const MEMORY_PAUSE: Duration = Duration::from_millis(10);
 
-/// How much the HTTP/1 library buffers at most, for example of headers that never end.
+/// How many bytes the HTTP/1 library buffers at most, for example of headers that never end.
 const HTTP1_BUFFER: usize = 408 << 10;
 
 /// A connection that closes when its shutdown signal is sent or dropped. The server runs each connection in its own
@@ -47,7 +47,7 @@ pub(crate) struct Connection {
     buffered: HeldMemory,
     /// Fires when the connection has been idle for too long; `None` once it is HTTP/2.
     idle_timer: Option<Pin<Box<Sleep>>>,
-    /// Has clones while a response is in progress that may take a long time.
+    /// Keeps an idle connection open. The `Arc` has clones while a response is in progress that may take a long time.
     kept_open: Arc<()>,
     rewriter: AuthorityRewriter,
     /// Completes when the connection must be closed; `None` afterwards.
@@ -58,8 +58,8 @@ pub(crate) struct Connection {
 
 type Wakeup = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
-/// How much is read before the task yields. This much can contain hundreds of frames, which take a tenth of
-/// a millisecond or two. The runtime itself would let a connection continue for a thousand times as long.
+/// How many bytes are read before the task yields. These bytes can contain hundreds of frames, which take a tenth of a
+/// millisecond or two. The runtime itself would let a connection continue for a thousand times as long.
 const YIELD_BYTES: usize = 4 << 10;
 
 impl Connection {
@@ -99,7 +99,8 @@ impl Connection {
         }
     }
 
-    /// Reads what has arrived, but only a little if the connection has to pay for it.
+    /// Reads what has arrived, but only a little if the connection has to pay for reads from the budget of processor
+    /// time.
     fn poll_bytes(&mut self, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if !self.slot.throttle().is_new() {
             return self.rewriter.poll_read(self.stream.get_mut(), context, buf);
@@ -204,7 +205,8 @@ impl Connection {
 }
 
 impl AsyncRead for Connection {
-    /// The shutdown signal is checked only when there is nothing to read, or when the task yields.
+    /// Reads from the connection. The shutdown signal is checked only when there is nothing to read, or when the task
+    /// yields.
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -247,7 +249,8 @@ impl AsyncWrite for Connection {
         self.unless_cut(context, written)
     }
 
-    /// Also checks the shutdown signal: if a client sends something during a response, the server does not read.
+    /// Flushes the connection, and checks the shutdown signal: if a client sends something during a response, the
+    /// server does not read.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if let Poll::Ready(cut) = self.poll_cut(context) {
             return Poll::Ready(Err(cut));
@@ -288,12 +291,14 @@ pub(crate) struct ConnectionInfo {
 }
 
 impl ConnectionInfo {
-    /// The flow, unless the caller is the operator. A member that uses the services for clients is a client.
+    /// The connection's flow, unless the caller is the operator. A member that uses the services for clients is a
+    /// client.
     pub(crate) fn client_flow(&self) -> Option<Flow> {
         (self.caller.subject() != Some(Subject::Operator)).then(|| self.flow.clone())
     }
 
-    /// Keeps the connection open while the result exists, even if nothing is sent. `None` if it is closed already.
+    /// Keeps the connection open while the result exists, even if nothing is sent. `None` if the connection is closed
+    /// already.
     pub(crate) fn keep_open(&self) -> Option<Arc<()>> {
         self.kept_open.upgrade()
     }

@@ -21,7 +21,7 @@ use super::fast_path::RequestBody;
 use super::middleware::is_grpc;
 use crate::admission::memory::hold_for_call;
 
-/// How long an error waits at most. What arrives meanwhile is discarded.
+/// The longest time that an error waits for the end of its request. Data that arrives meanwhile is discarded.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Whether the sender of a request may discard an early response.

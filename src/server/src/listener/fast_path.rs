@@ -23,7 +23,7 @@ use crate::admission::connection_slots::HeldMemory;
 use crate::admission::memory::{MAX_UNAUTHENTICATED_BYTES, PREFIX, count_response, holding};
 use crate::admission::result_queue::{Room, Transfer};
 
-/// The size of the parts in which a large result is sent.
+/// The size of the parts in which a large result is sent, in bytes.
 const PART_BYTES: usize = 64 << 10;
 
 /// The body of a request, as the gRPC library passes it on.
@@ -55,7 +55,7 @@ pub(crate) async fn read_message<M: Message + Default>(
     message.ok_or_else(|| put_back(read, None, RequestBody::empty()))
 }
 
-/// Whether these are the prefix of an uncompressed message, and exactly that message.
+/// Whether `data` is the prefix of an uncompressed message, and exactly that message.
 fn is_one_message(data: &[u8]) -> bool {
     matches!(data, [0, a, b, c, d, rest @ ..] if u32::from_be_bytes([*a, *b, *c, *d]) as usize == rest.len())
 }
@@ -70,7 +70,7 @@ fn put_back(
     RequestBody::new(StreamBody::new(stream::iter(read).chain(BodyStream::new(rest))))
 }
 
-/// The response of a call that has succeeded. `call` and `room` are held until it has been sent.
+/// The response of a call that has succeeded. `call` and `room` are held until the response has been sent.
 pub(crate) fn respond(
     message: &impl Message,
     room: Option<Room>,
@@ -97,7 +97,7 @@ pub(crate) fn respond(
     grpc_response(stream::iter(parts.chain([success()])), call, connection)
 }
 
-/// Advances a transfer by so many bytes when it is dropped.
+/// A guard that advances a transfer by a number of bytes when it is dropped.
 struct Progress(Arc<Transfer>, usize);
 
 impl Drop for Progress {
@@ -106,7 +106,7 @@ impl Drop for Progress {
     }
 }
 
-/// The same for a message of `length` bytes that arrives in parts. An error ends the response within the message.
+/// The response for a message of `length` bytes that arrives in parts. An error ends the response within the message.
 pub(crate) fn respond_in_parts(
     length: usize,
     parts: BoxStream<'static, Result<Bytes, Status>>,

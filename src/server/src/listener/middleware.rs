@@ -33,8 +33,9 @@ use crate::etcd::errors::{invalid_message, other_cluster};
 use crate::etcd::json_gateway::{is_json, metadata_of};
 use crate::observe::calls::{CountedCall, UNARY};
 
-/// The compression of a request's messages, and the ones that its sender accepts for responses.
+/// The header that names the compression of a request's messages.
 const ENCODING: &str = "grpc-encoding";
+/// The header that names the compressions which a caller accepts for responses.
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 
 /// The health checks, which need no client certificate.
@@ -53,15 +54,15 @@ const BACKLOG_MESSAGES: usize = 4;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Offers {
     All,
-    /// Everything, but only to members and the operator.
+    /// All services, but only to members and the operator.
     Peers,
-    /// Everything but the links of the protocol.
+    /// All services but the links of the protocol.
     Clients,
     /// The metrics and the health checks, to anyone.
     Metrics,
 }
 
-/// Whose requests a port accepts.
+/// The rules that decide whose requests a port accepts.
 #[derive(Clone, Copy)]
 pub(crate) struct PortPolicy {
     /// The cluster that the port belongs to; 0 if that is unknown.
@@ -169,9 +170,9 @@ fn is_outcome(code: Code) -> bool {
     matches!(code, NotFound | AlreadyExists | OutOfRange | Unavailable | Unknown)
 }
 
-/// Whether a request does not come from a foreign web page. Browsers let any page send requests to any address,
-/// including those that only this machine can reach, and name the page's origin. A foreign page can also use a name
-/// that it redirects to this machine once it is loaded, so other names than `localhost` are not trusted.
+/// Returns `false` for a request from a foreign web page. Browsers let any page send requests to any address, including
+/// those that only this machine can reach, and name the page's origin. A foreign page can also use a name that it
+/// redirects to this machine once it is loaded, so other names than `localhost` are not trusted.
 fn is_from_here(headers: &HeaderMap) -> bool {
     let Some(origin) = headers.get(ORIGIN) else { return true };
     let page = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_, page)| page);
@@ -239,10 +240,9 @@ fn code_in(headers: &HeaderMap) -> Option<Code> {
     headers.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
 }
 
-/// Makes the library respond as etcd does. It compresses responses only if the request is compressed, because many
-/// clients accept compressed responses without their users having asked for it. It also replaces two of the library's
-/// errors: the one for an unknown method, which has no text, and the one for a message that is too large, which has
-/// another code.
+/// Makes the library respond as etcd does. Compresses responses only if the request is compressed, because many clients
+/// accept compressed responses without their users having asked for it. Also replaces two of the library's errors: the
+/// one for an unknown method, which has no text, and the one for a message that is too large, which has another code.
 pub(crate) async fn as_in_etcd<F: Future<Output = Response>>(
     mut request: Request,
     serve: impl FnOnce(Request) -> F,

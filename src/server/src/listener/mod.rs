@@ -67,8 +67,8 @@ use crate::etcd::watch::WatchService;
 /// How long calls in progress may continue when a node stops.
 const GRACE: Duration = Duration::from_millis(2500);
 
-/// A port that is closing is drained once no call has been in progress for this long. That is time for clients to learn of it,
-/// and for responses to leave. Streams are not waited for, because most never end by themselves.
+/// How long a closing port must have no call in progress before it counts as drained. In this time, clients learn that
+/// the port closes, and responses leave. Streams are not waited for, because most never end by themselves.
 const QUIET: Duration = Duration::from_millis(250);
 
 /// How many calls one connection may have in progress. Clients put all their writers on one connection. HTTP/2's usual
@@ -83,12 +83,14 @@ struct Windows {
     calls: u32,
 }
 
-/// A batch of entries or a piece of a snapshot should not need a round trip for every 64 KiB, HTTP/2's default.
+/// The flow control windows for members. A batch of entries or a piece of a snapshot should not need a round trip for
+/// every 64 KiB, HTTP/2's default.
 const FOR_MEMBERS: Windows = Windows { stream: 2 << 20, connection: 8 << 20, calls: MAX_MEMBER_CALLS };
 
 const FOR_OPERATOR: Windows = Windows { calls: MAX_CALLS, ..FOR_MEMBERS };
 
-/// What clients send ahead takes memory before it can be counted, and there can be thousands of clients.
+/// The flow control windows for clients. What clients send ahead takes memory before it can be counted, and there can
+/// be thousands of clients.
 const FOR_CLIENTS: Windows = Windows { stream: 256 << 10, connection: 1 << 20, calls: MAX_CALLS };
 
 /// How long a client may be silent before it is pinged, so that connections of vanished clients do not accumulate.
@@ -115,12 +117,12 @@ pub struct ServeError(#[from] tonic::transport::Error);
 /// The ports of a node.
 #[derive(Debug)]
 pub struct Listeners {
-    /// At the member's address; at least one. If there is a port for clients, this one refuses them, except under BFT, where clients take
-    /// part in the protocol.
+    /// The listeners at the member's address; at least one. If clients have a port of their own, these listeners refuse
+    /// clients. The exception is BFT, where clients take part in the protocol.
     pub member: Vec<TcpListener>,
-    /// Only for clients and the operator.
+    /// The listeners that are only for clients and the operator.
     pub clients: Vec<TcpListener>,
-    /// For the metrics and the health checks, without TLS.
+    /// The listeners for the metrics and the health checks, without TLS.
     pub metrics: Vec<TcpListener>,
 }
 
@@ -315,7 +317,7 @@ fn builder(windows: Windows) -> Server {
         .http2_keepalive_interval(Some(KEEPALIVE))
 }
 
-/// Where accepted connections go: members and the operator have servers of their own.
+/// The queues that pass accepted connections to their servers. Members and the operator have servers of their own.
 #[derive(Clone)]
 struct AcceptQueues {
     members: mpsc::Sender<(ServerStream, ConnectionSlot)>,
@@ -323,10 +325,10 @@ struct AcceptQueues {
     clients: mpsc::Sender<(ServerStream, ConnectionSlot)>,
 }
 
-/// Where connections come from.
+/// A listening port, with the settings for its connections.
 struct Port {
     listener: TcpListener,
-    /// Without one, connections cannot use TLS.
+    /// Performs TLS handshakes; `None` if connections cannot use TLS.
     acceptor: Option<Acceptor>,
     offers: Offers,
     clients: ClientPolicy,

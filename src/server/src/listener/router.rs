@@ -73,7 +73,7 @@ impl PortRouter {
         Self(Arc::new(Services { policy, backend, router, monitor }))
     }
 
-    /// The same services on a port that offers these.
+    /// A copy of this router for a port that serves what `offers` says.
     pub(crate) fn offering(&self, offers: Offers) -> Self {
         Self(Arc::new(Services {
             policy: PortPolicy { offers, ..self.0.policy },

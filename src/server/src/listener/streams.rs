@@ -22,14 +22,14 @@ use super::middleware::is_for_peers;
 use crate::admission::stream_limit::{StreamHolder, StreamLimit};
 use crate::etcd::errors::too_many_streams;
 
-/// The maximum number of streams of one method on a port. Addresses share them fairly.
+/// The maximum number of streams of one method on a port. Addresses share the limit fairly.
 const MAX_STREAMS: usize = 4096;
 
 /// The methods that take their share of a limit themselves, once they know the caller's user.
 const LIMITED_BY_USER: [&str; 3] =
     ["/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive", "/v3electionpb.Election/Observe"];
 
-/// The limits by path. The transport limits the streams of links. Cheap to clone.
+/// The limits on streams, by path. The transport limits the streams of links. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct StreamLimits(Arc<BTreeMap<String, StreamLimit>>);
 

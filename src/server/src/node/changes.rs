@@ -19,16 +19,16 @@ use super::fanout::Fanout;
 /// The maximum number of updates that are published together.
 const MAX_BATCH: usize = 1024;
 
-/// How many reads of past changes may be in progress. The others wait, so that they do not delay other reads.
+/// How many reads of past changes may be in progress. Further reads wait, so that they do not delay other reads.
 const MAX_PAST_READS: usize = 2;
 
 /// What all subscribers of a node share.
 #[derive(Clone, Debug)]
 pub(crate) struct Publisher {
-    /// A new subscriber is up to date only after a [`sync`](Self::sync).
+    /// Passes changes to the subscribers. A new subscriber is up to date only after a [`sync`](Self::sync).
     pub(crate) fanout: Arc<Fanout>,
     past_reads: Arc<Semaphore>,
-    /// Weak, so that the hub ends with the apply thread.
+    /// The channel to the hub task. The sender is weak, so that the hub ends with the apply thread.
     hub: async_mpsc::WeakUnboundedSender<ToHub>,
 }
 
@@ -62,7 +62,7 @@ impl Publisher {
 #[derive(Debug)]
 pub(crate) enum ToHub {
     Update(Update),
-    /// Everything before this message has been published when the reply is sent.
+    /// Asks for a reply once all earlier updates have been published.
     Sync(oneshot::Sender<()>),
 }
 

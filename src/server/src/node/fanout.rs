@@ -1,7 +1,7 @@
 //! [`Fanout`]: publishes changes, and wakes only the streams that they may concern.
 //!
-//! Kubernetes has a stream for each kind of object, and a change concerns one of them. While a stream waits, it lends its
-//! [`Watches`] to the publisher, which moves them past other changes. So they never fall behind by sleeping.
+//! Kubernetes has a stream for each kind of object, and a change concerns one of them. While a stream waits, it lends
+//! its [`Watches`] to the publisher, which moves them past other changes. So watches never fall behind by sleeping.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
@@ -9,8 +9,8 @@ use consensusctl_kv::{EventBuffer, Update, Watches};
 use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 
-/// How many streams are woken at a time, so that the first changes are on their way to clients while the others are still
-/// being encoded. It is enough to amortize a system call.
+/// How many streams are woken at a time, so that the first changes are on their way to clients while the others are
+/// still being encoded. A group is large enough to amortize a system call.
 const GROUP_SIZE: usize = 32;
 
 /// The latest changes, and their subscribers.
@@ -52,7 +52,7 @@ impl Fanout {
         self.events.closed().await;
     }
 
-    /// Adds updates to the changes. Only one task may call this, and it must await the end.
+    /// Publishes updates. Only one task may call this method, and that task must await its completion.
     pub(crate) async fn publish(&self, updates: impl IntoIterator<Item = Update>) {
         let permissions = self.events.borrow().permissions();
         self.events.send_modify(|events| updates.into_iter().for_each(|update| events.push(update)));
@@ -88,7 +88,7 @@ impl Subscriber {
     }
 }
 
-/// Returns the watches to their stream.
+/// Watches that are lent to the publisher. Dropping the loan returns them to their stream.
 struct Loan<'a>(&'a Sleeper, &'a mut Watches);
 
 impl Drop for Loan<'_> {

@@ -26,13 +26,13 @@ use super::Handle;
 use crate::admission::fair_queue::{FairQueue, Flow};
 use crate::etcd::errors::{deadline_exceeded, node_error, stopped};
 
-/// How long to wait for the remaining answers once there are enough.
+/// How long to wait for the remaining peers once enough peers have answered.
 const STRAGGLERS: Duration = Duration::from_millis(100);
 
 /// The least time between two calls to a peer. Even with two addresses, that is below the rate that members may have.
 const CALL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The maximum number of questions in a round.
+/// The maximum number of questions about leases in one round of calls.
 const MAX_BATCH: usize = 512;
 
 /// The size limit for an answer, which has one number for each question.
@@ -56,7 +56,7 @@ struct Question {
 }
 
 impl LeaseClocks {
-    /// Must be called within a tokio runtime.
+    /// Starts the task that asks the peers. Must be called within a tokio runtime.
     pub(super) fn start() -> Self {
         let (questions, waiting) = mpsc::channel(MAX_BATCH);
         tokio::spawn(Peers::default().answer(waiting));
@@ -77,7 +77,7 @@ impl LeaseClocks {
     }
 }
 
-/// Answers a request by this node's own measure.
+/// Answers a request for the remaining times of leases, by this node's own clock.
 pub(crate) async fn measure_leases(
     node: &Handle,
     request: &GetLeaseTimeRequest,

@@ -10,8 +10,8 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use super::{Handle, StoreLimits};
 
-/// After this many bytes of commands, the next check does not wait for its time. Within one interval, clients could use
-/// up the reserve of the disk.
+/// The number of bytes of commands after which maintenance runs early. Within one interval, clients could use up the
+/// reserve of the disk.
 const CHECK_BYTES: usize = 4 << 20;
 
 /// Wakes the task when the log has grown by [`CHECK_BYTES`].
@@ -76,7 +76,8 @@ pub(crate) async fn run_maintenance(node: Handle, log_has_grown: Arc<Notify>) ->
     }
 }
 
-/// A node needs memory for its store, and up to as much again for what is overwritten while it saves a snapshot.
+/// Warns if the quota is too large for this node's memory. A node needs memory for its store, and up to as much again
+/// for what is overwritten while it saves a snapshot.
 fn warn_of_quota(store: &Store, limits: &StoreLimits) {
     let quota = store.quota().unwrap_or_else(|| limits.wanted_quota().bytes(None));
     let [quota_mib, memory_mib] = [quota, limits.memory].map(|bytes| bytes >> 20);

@@ -44,11 +44,11 @@ use crate::observe::{audit, problem_log};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLimits {
     /// This node's vote on the [memory](Store::memory) that the store may need, in bytes. `None` for the quota that the
-    /// cluster has, or for the [default](Self::default_quota) in a new one.
+    /// cluster has, or for the [default](Self::default_quota) in a new cluster.
     pub quota: Option<u64>,
     /// The memory that this node's process may use, in bytes.
     pub memory: u64,
-    /// The history that is kept. Without limits, it is kept until a client compacts it.
+    /// The history that is kept. Without limits, history is kept until a client compacts it.
     pub history: HistoryLimits,
 }
 
@@ -60,7 +60,7 @@ impl Default for StoreLimits {
 }
 
 impl StoreLimits {
-    /// An eighth of the memory, so that several nodes on one machine have enough. In bytes.
+    /// The default quota in bytes: an eighth of the memory, so that several nodes fit on one machine.
     pub fn default_quota(&self) -> u64 {
         self.memory / 8
     }
@@ -73,13 +73,13 @@ impl StoreLimits {
 /// The settings of a node that can [change](Handle::reload) while it runs.
 #[derive(Clone, Debug)]
 pub struct LocalSettings {
-    /// What it votes for, unless the cluster has settings of its own.
+    /// The limits that the node votes for, unless the cluster has settings of its own.
     pub limits: StoreLimits,
-    /// Requests that take this long are logged.
+    /// The duration from which a request is logged as slow.
     pub slow_request: Duration,
-    /// For the ports that are [served](crate::serve) from now on.
+    /// The API settings for the ports that are [served](crate::serve) from now on.
     pub api: ApiSettings,
-    /// All its settings by name, for its status.
+    /// All settings of the node by name, for its status.
     pub reported: BTreeMap<String, String>,
 }
 
@@ -88,12 +88,12 @@ pub fn version() -> Version {
     node::version::<Store>()
 }
 
-/// A running node of the key-value store. Dropping it kills it.
+/// A running node of the key-value store. Dropping this value kills the node.
 #[derive(Debug)]
 pub struct Node {
-    /// Pauses, stops and kills it.
+    /// The running replica, through which the node is paused, stopped or killed.
     pub replica: node::Node<Store>,
-    /// For the API and the supervisor.
+    /// The node's handle, for the API and the supervisor.
     pub handle: Handle,
 }
 
@@ -166,7 +166,7 @@ struct StoreObserver {
     publisher: Publisher,
     hub: mpsc::UnboundedSender<ToHub>,
     status: watch::Sender<StoreStatus>,
-    /// The slots up to this one were in the log at the start.
+    /// The index of the last slot that was in the log when the node started.
     recovered: Index,
     log_growth: LogGrowth,
     activity: Arc<Activity>,
@@ -205,8 +205,8 @@ impl Observer<Store> for StoreObserver {
         self.feed.on_replaced(store);
     }
 
-    /// A caller that gets a reply finds its effect in the status. The hub yields after each group of watches, so
-    /// replies leave with the first group.
+    /// Publishes the store's status and changes. A caller that gets a reply finds the effect of its command in the
+    /// status. The hub yields after each group of watches, so replies leave with the first group.
     fn on_idle(&mut self, store: &Store) {
         self.status.send_replace(StoreStatus {
             revision: store.revision(),
@@ -227,7 +227,7 @@ impl Observer<Store> for StoreObserver {
     }
 }
 
-/// A running node of the key-value store, with any protocol. Cheap to clone. It adds to the generic
+/// A handle to a running node of the key-value store, with any protocol. Cheap to clone. Extends the generic
 /// [handle](node::Handle), to which it dereferences.
 #[derive(Clone, Debug)]
 pub struct Handle {
@@ -244,7 +244,7 @@ struct Shared {
     settings: watch::Sender<LocalSettings>,
     unusable_files: watch::Sender<Option<String>>,
     activity: Arc<Activity>,
-    /// Whether it was the leader at its last status.
+    /// Whether the node was the leader at its last status.
     leads: Arc<AtomicBool>,
     is_stopping: AtomicBool,
 }
@@ -296,13 +296,13 @@ impl Handle {
         &self.shared.publisher
     }
 
-    /// A copy of this node's store, to be read while the node continues. It holds all data that is overwritten in the
-    /// meantime, so it should not be kept for long.
+    /// A copy of this node's store, to be read while the node continues. The copy holds all data that is overwritten in
+    /// the meantime, so it should not be kept for long.
     pub(crate) async fn store(&self) -> Result<State<Store>, NodeError> {
         self.inspect(State::clone).await
     }
 
-    /// How much of a renewal's time is left, as the nodes measure it that will end the lease.
+    /// How much of a renewal's time is left, as measured by the nodes that will end the lease.
     pub(crate) async fn remaining_time(
         &self,
         flow: &Flow,
@@ -346,7 +346,7 @@ impl Handle {
         .reported())
     }
 
-    /// The same with its measurements, settings and activity, which take longer to collect.
+    /// The status of the node with its measurements, settings and activity, which take longer to collect.
     pub async fn full_status(&self, digest: bool) -> Result<NodeStatus, NodeError> {
         let (status, measurements) = (self.status(digest).await?, self.measurements().await?);
         let Shared { settings, unusable_files, activity, .. } = &*self.shared;
@@ -369,7 +369,7 @@ impl Handle {
         self.shared.settings.borrow().limits
     }
 
-    /// Reports why the files with its certificates cannot be used, or that they can.
+    /// Reports why the node's certificate files cannot be used. `None` reports that the files are usable.
     pub fn set_unusable_files(&self, why: Option<String>) {
         self.shared.unusable_files.send_replace(why);
     }
@@ -388,7 +388,7 @@ impl Handle {
         self.shared.is_stopping.load(Ordering::Relaxed)
     }
 
-    /// Attests that this node has a state. `None` unless it is the pinned snapshot, and the node has a key.
+    /// Attests that this node has a state. `None` unless the state is the pinned snapshot, and the node has a key.
     pub(crate) async fn sign_state(&self, state: &Digest) -> Result<Option<Attestation>, NodeError> {
         let digest = *state;
         self.attest(digest, move |store| store.pinned_snapshot(&digest).is_some()).await

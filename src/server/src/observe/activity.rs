@@ -14,29 +14,31 @@ use tokio::time::Instant;
 use super::calls::CallCounters;
 use super::{REQUESTS, printable};
 
-/// From when on a request is logged, unless the configuration says otherwise.
+/// The duration from which a request is logged as slow, unless the configuration says otherwise.
 pub const DEFAULT_SLOW_REQUEST: Duration = Duration::from_millis(500);
 
-/// A report covers the current period and the one before it.
+/// The length of a period in which requests are counted. A report covers the current and the previous period.
 const PERIOD: Duration = Duration::from_secs(5);
-/// This many requests of a period are counted exactly, and after that a random one in [`SAMPLING`].
+/// How many requests of a period are counted exactly. Later requests are sampled at random, one in [`SAMPLING`].
 const EXACT: u64 = 256;
 const SAMPLING: u32 = 64;
-/// How many entries a list has in a period, and in a report.
+/// The maximum number of entries that a list keeps during a period.
 const KEPT: usize = 64;
+/// The maximum number of entries that a list has in a report.
 const REPORTED: usize = 8;
 
-/// The requests at a port.
+/// Statistics about the requests at a port.
 #[derive(Debug)]
 pub(crate) struct Activity {
-    /// Requests that have begun and not ended.
+    /// The number of requests that have begun and not ended.
     pub(crate) in_progress: AtomicUsize,
     pub(crate) slow_us: AtomicU64,
-    /// Each watch holds a reference, by which they are counted.
+    /// Counts the open watches: each watch holds a clone of this `Arc`.
     pub(crate) watches: Arc<()>,
     pub(crate) calls: CallCounters,
-    /// The requests in the current period, and how long one must take to be among its slowest.
+    /// The number of requests in the current period.
     requests: AtomicU64,
+    /// How long a request must take to be among the slowest of the current period.
     notable_us: AtomicU64,
     /// The previous period and the current one.
     periods: Mutex<[Period; 2]>,
@@ -72,7 +74,8 @@ impl Default for Activity {
 }
 
 impl Activity {
-    /// Notes a request. `describe` returns its kind, key and client, and is not called for most requests of a busy port.
+    /// Notes a request. `describe` returns the request's kind, key and client, and is not called for most requests of a
+    /// busy port.
     pub(crate) fn record<K: AsRef<[u8]>>(
         &self,
         took: Duration,
@@ -116,7 +119,7 @@ impl Activity {
         periods
     }
 
-    /// Must be called regularly, because it also ends periods.
+    /// Reports the recent activity. Must be called regularly, because it also ends periods.
     pub(crate) fn report(&self) -> ActivityReport {
         let [previous, current] = &*self.periods();
         let millis = previous.began.elapsed().as_millis().max(1000) as u64;

@@ -14,17 +14,18 @@ use super::{AUDIT, printable};
 
 static LOGINS: LazyLock<LogBudget> = LazyLock::new(LogBudget::default);
 static REQUESTS: LazyLock<LogBudget> = LazyLock::new(LogBudget::default);
-/// What any client may repeat at will has its own budget, so that it cannot push changes of rights out of the log.
+/// The log budget for actions that any client may repeat at will. It is separate, so that such actions cannot push
+/// changes of rights out of the log.
 static ROUTINE: LazyLock<LogBudget> = LazyLock::new(LogBudget::default);
 
-/// A caller has asked for a command, which the store may refuse.
+/// Logs that a caller has asked for a command, which the store may refuse.
 pub(crate) fn requested(what: &str, client: &str) {
     if let Some(left_out) = REQUESTS.admit() {
         tracing::info!(target: AUDIT, client, left_out = (left_out > 0).then_some(left_out), "requested: {what}");
     }
 }
 
-/// A caller was allowed a call that is no command of the store.
+/// Logs that a caller was allowed a call that is no command of the store.
 pub(crate) fn allowed(what: impl Display, client: &str) {
     tracing::info!(target: AUDIT, client, "allowed: {}", printable(what.to_string().as_bytes()));
 }
@@ -36,7 +37,7 @@ pub(crate) fn failed_login(user: Option<&str>, client: &str) {
     }
 }
 
-/// Logs a command if it was administrative. Those on keys are not even decoded.
+/// Logs a command if it was administrative. Commands on keys are not even decoded.
 pub(crate) fn executed(index: Index, proposal: &Proposal, reply: &Reply) {
     let origin = proposal.id.origin;
     let is_of_interest = match reply {

@@ -19,10 +19,10 @@ pub(crate) struct CallCounters(pub(crate) BTreeMap<String, Arc<MethodCounters>>)
 pub(crate) struct MethodCounters {
     pub(crate) service: String,
     pub(crate) name: String,
-    /// [`UNARY`], or the kind of stream.
+    /// The kind of the method: [`UNARY`], or the kind of stream.
     pub(crate) kind: &'static str,
     pub(crate) started: AtomicU64,
-    /// By status code.
+    /// The number of completed calls, by status code.
     pub(crate) handled: [AtomicU64; Code::Unauthenticated as usize + 1],
     pub(crate) durations: Histogram,
     pub(crate) received_bytes: AtomicU64,
@@ -65,7 +65,7 @@ impl CallCounters {
 pub(crate) struct CountedCall {
     pub(crate) method: Arc<MethodCounters>,
     began: Instant,
-    /// `Cancelled` until there is an outcome.
+    /// The call's status code; `Cancelled` until there is an outcome.
     code: Code,
 }
 

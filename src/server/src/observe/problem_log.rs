@@ -12,12 +12,12 @@ use super::HEALTH;
 use crate::Handle;
 
 const INTERVAL: Duration = Duration::from_millis(250);
-/// A problem has ended once it has been absent for this long. Each time that it returns within [`FORGET`], this doubles, so
-/// one that comes and goes takes few lines.
+/// How long a problem must be absent before it counts as ended. This time doubles whenever the problem returns within
+/// [`FORGET`], so a problem that comes and goes takes few log lines.
 const CALM: Duration = Duration::from_millis(500);
 const FORGET: Duration = Duration::from_mins(1);
 
-/// Runs until the node has stopped.
+/// Logs the problems of a node until the node has stopped.
 pub(crate) async fn log_problems(node: Handle) -> Result<(), NodeError> {
     let (mut episodes, mut last) = (Episodes::default(), None::<(Time, NodeStatus)>);
     loop {
@@ -62,7 +62,7 @@ fn log_changes(before: &NodeStatus, now: &NodeStatus) {
 struct Episodes(BTreeMap<ProblemKind, Episode>);
 
 struct Episode {
-    /// `None` once it has ended.
+    /// When the problem began; `None` once it has ended.
     began: Option<Time>,
     seen: Time,
     calm: Duration,

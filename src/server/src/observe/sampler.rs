@@ -20,7 +20,7 @@ pub(crate) struct Sample<T> {
 
 /// Shares the latest measurement. The measuring ends when this is dropped.
 pub(crate) struct Sampler<T> {
-    /// `None` while the sampler rests, and until its next measurement is complete.
+    /// The latest measurement; `None` while the sampler rests, and until its next measurement is complete.
     latest: watch::Sender<Option<T>>,
     wanted: Arc<Notify>,
     _task: JoinSet<()>,
@@ -63,7 +63,7 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Sampler<T> {
         receiver
     }
 
-    /// The latest measurement. Waits for one if the sampler has been resting.
+    /// The latest measurement. Waits for a measurement if the sampler has been resting.
     pub(crate) async fn get(&self) -> T {
         let mut receiver = self.subscribe();
         let latest = receiver.wait_for(Option::is_some).await;

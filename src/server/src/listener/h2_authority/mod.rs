@@ -25,23 +25,28 @@ use crate::admission::throttle::Frames;
 /// The first bytes of an HTTP/2 connection (RFC 9113, 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The length of a frame's header, and of the longest frame that the library accepts (RFC 9113, 4.1 and 4.2).
+/// The length of a frame's header, in bytes (RFC 9113, 4.1).
 const FRAME_HEAD: usize = 9;
+/// The length of the longest frame that the HTTP/2 library accepts, in bytes (RFC 9113, 4.2).
 const MAX_FRAME: usize = 16_384;
 
-/// The type of the frame that carries data, and the flag of the last one (RFC 9113, 6.1).
+/// The type of the frame that carries data (RFC 9113, 6.1).
 const DATA: u8 = 0;
+/// The flag that marks the last frame of a stream.
 const END_STREAM: u8 = 0x1;
 
-/// The type of the frame that begins a header block, and its flags (RFC 9113, 6.2).
+/// The type of the frame that begins a header block (RFC 9113, 6.2).
 const HEADERS: u8 = 1;
+/// The flag of a `HEADERS` frame that has padding.
 const PADDED: u8 = 0x8;
+/// The flag of a `HEADERS` frame that has priority fields.
 const PRIORITY: u8 = 0x20;
 
 /// The index of `:authority` in the static table (RFC 7541, appendix A).
 const AUTHORITY: usize = 1;
-/// The name as a literal: plain, and Huffman-coded.
+/// The name of the header `:authority`, as a plain literal.
 const NAME: &[u8] = b":authority";
+/// The name of the header `:authority`, as a Huffman-coded literal.
 const NAME_IN_HUFFMAN: &[u8] = &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f];
 
 /// The number of symbols whose code has 0, 1, 2, … bits (RFC 7541, appendix B). The codes are canonical, so this is
@@ -49,14 +54,15 @@ const NAME_IN_HUFFMAN: &[u8] = &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f]
 const CODES_BY_LENGTH: [u32; 31] =
     [0, 0, 0, 0, 0, 10, 26, 32, 6, 0, 5, 3, 2, 6, 2, 3, 0, 0, 0, 3, 8, 13, 26, 29, 12, 4, 15, 19, 29, 0, 3];
 
-/// Letters with codes of five to eight bits: `a`, `b`, `j` and `X`.
+/// The length of the shortest Huffman code, in bits.
 const SHORTEST_CODE: usize = 5;
+/// The Huffman codes of `a`, `b`, `j` and `X`, which have five to eight bits.
 const LETTERS: [u8; 4] = [0x03, 0x23, 0x74, 0xfc];
 
-/// A long control frame counts as one more frame per this many bytes.
+/// The number of bytes for which a long control frame counts as one more frame.
 const LONG_FRAME: usize = 128;
 
-/// How much is read at a time while a header block is incomplete.
+/// How many bytes are read at a time while a header block is incomplete.
 const CHUNK: usize = 4096;
 
 /// The incoming bytes of one connection, with every `:authority` replaced.
@@ -65,8 +71,9 @@ pub(crate) struct AuthorityRewriter {
     position: StreamPosition,
     /// The beginning of a frame that must be complete before it can be examined.
     held: Vec<u8>,
-    /// Bytes that were held and are now complete, and how many of them were passed on.
+    /// Bytes that were held and are now complete.
     ready: Vec<u8>,
+    /// How many bytes of `ready` were passed on.
     passed: usize,
     /// The frames that have passed since they were last taken.
     frames: Frames,
@@ -77,9 +84,9 @@ pub(crate) struct AuthorityRewriter {
 enum StreamPosition {
     #[default]
     Preface,
-    /// This many bytes pass unchanged before the next frame begins.
+    /// Within the frames of HTTP/2. The value is the number of bytes that pass unchanged before the next frame begins.
     Frames(usize),
-    /// Not HTTP/2.
+    /// The connection does not use HTTP/2.
     Other,
 }
 
