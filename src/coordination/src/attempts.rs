@@ -10,27 +10,27 @@ use std::time::Duration;
 use consensusctl_core::{Backoff, MembershipError, RejectReason, Time, probe};
 use consensusctl_kv::{KvError, LeaseOp, Op};
 
-/// The pause after each round without success. An election takes a few hundred milliseconds, and the client should not
-/// wait much longer.
+/// The pause after each round of attempts without success. An election takes a few hundred milliseconds, and the client
+/// should not wait much longer.
 const BACKOFF: Backoff = Backoff { first: Duration::from_millis(10), limit: Duration::from_millis(100) };
 
-/// No further attempt starts with less time than this left. It would end without an answer, and so make an outcome
-/// unknown that was clear before.
+/// The minimum time that must be left for a further attempt. A shorter attempt would end without an answer, and so make
+/// a clear outcome unknown.
 const ATTEMPT_MIN: Duration = Duration::from_millis(20);
 
 /// When a call may be sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
-    /// After any failure: the call changes nothing that matters.
+    /// Retry after any failure: the call changes nothing that matters.
     Always,
-    /// After any failure: the call is a write that is executed once however often it is sent.
+    /// Retry after any failure: the call is a write that is executed once however often it is sent.
     InSession,
-    /// Only while no earlier attempt can have been executed.
+    /// Retry only while no earlier attempt can have been executed.
     IfNotExecuted,
 }
 
 impl Retry {
-    /// The rule for an operation that has a sequence number of a session, or has none.
+    /// The retry rule for an operation. `in_session` is whether the operation has a sequence number of a session.
     pub fn of(op: &Op, in_session: bool) -> Self {
         match op {
             _ if op.is_read_only() => Self::Always,
@@ -45,7 +45,7 @@ impl Retry {
 /// How an attempt failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AttemptFailure {
-    /// The request was refused, with this error if it is one of the store's, and every node would refuse it.
+    /// The request was refused, and every node would refuse it. The value is the store's error, if there is one.
     Final(Option<KvError>),
     /// The request had no effect. Another node may execute it, or the same one later.
     NotExecuted,
@@ -53,7 +53,7 @@ pub enum AttemptFailure {
     NotConnected,
     /// The request may have been executed, or may be later.
     Unknown,
-    /// The same, because there was no answer in time.
+    /// There was no answer in time. The request may have been executed, or may be later.
     TimedOut,
 }
 
@@ -87,20 +87,21 @@ pub enum AfterFailure {
 pub struct Attempts {
     retry: Retry,
     deadline: Time,
-    /// How long the next attempt may take, if there can be one after it.
+    /// How long the next attempt may take, if another attempt can follow.
     timeout: Duration,
     failed: usize,
     maybe_executed: bool,
 }
 
 impl Attempts {
-    /// A call that ends at `deadline`. Its first attempt may take `timeout`, and each one after an unanswered one twice
-    /// as long.
+    /// A call that ends at `deadline`. Its first attempt may take `timeout`. After an unanswered attempt, the next
+    /// attempt may take twice as long.
     pub fn new(retry: Retry, deadline: Time, timeout: Duration) -> Self {
         Self { retry, deadline, timeout, failed: 0, maybe_executed: false }
     }
 
-    /// When an attempt that begins now times out. If none can follow an unanswered one, it gets all remaining time.
+    /// When an attempt that begins now times out. If the call cannot be repeated after a timeout, the attempt gets all
+    /// remaining time.
     pub fn times_out(&self, now: Time) -> Time {
         match self.retry {
             Retry::Always | Retry::InSession => now + self.timeout.min(self.deadline.since(now)),
@@ -108,7 +109,7 @@ impl Attempts {
         }
     }
 
-    /// An attempt has failed. The client pauses each time that it has tried all of its `endpoints`.
+    /// Decides what follows a failed attempt. The client pauses each time that it has tried all of its `endpoints`.
     pub fn on_failure(&mut self, now: Time, failure: AttemptFailure, endpoints: usize) -> AfterFailure {
         match failure {
             AttemptFailure::Final(error) => return self.after_refusal(error),
@@ -132,8 +133,9 @@ impl Attempts {
         }
     }
 
-    /// A refusal leaves open whether an earlier attempt was executed if the session has expired, the reply is no longer
-    /// kept, the caller has lost a permission since, or a node has refused the write for lack of space without ordering it.
+    /// Decides how a refused call ends. Some refusals leave open whether an earlier attempt was executed: the session
+    /// has expired, the reply is no longer kept, the caller has lost a permission since, or a node has refused the
+    /// write for lack of space without ordering it.
     fn after_refusal(&self, error: Option<KvError>) -> AfterFailure {
         let precedes_reply_cache = |error: KvError| error.is_denial() || error == KvError::NoSpace;
         let is_open = |error: KvError| {
@@ -147,7 +149,8 @@ impl Attempts {
     }
 }
 
-/// The position of the endpoint to try after `from`: the leader's if it is known and a different one, otherwise the next.
+/// The position of the endpoint to try after `from`. That is the leader's position if it is known and differs from
+/// `from`, and otherwise the next position.
 pub fn next_endpoint(from: usize, leader: Option<usize>, endpoints: usize) -> usize {
     leader.filter(|leader| *leader != from).unwrap_or((from + 1) % endpoints)
 }

@@ -1,7 +1,7 @@
 //! [`LeaseKeeper`] and [`Maintainer`]: what a member proposes on its own.
 //!
-//! Each has at most one proposal in progress. The caller checks at a regular interval, proposes what it is given like a
-//! client's command, and reports the outcome.
+//! Each of the two has at most one proposal in progress. The caller checks at a regular interval, proposes what it is
+//! given like a client's command, and reports the outcome.
 
 use std::time::Duration;
 
@@ -11,15 +11,15 @@ use consensusctl_kv::{
     Store,
 };
 
-/// How often to check: as often as etcd looks for expired leases.
+/// How often a member checks whether it has something to propose: as often as etcd looks for expired leases.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A member's place in the cluster, as far as it knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
-    /// For how long it has been without a leader since its start.
+    /// For how long the member has been without a leader since its start.
     pub leaderless: Duration,
-    /// Whether it is the leader or primary.
+    /// Whether the member is the leader or primary.
     pub leads: bool,
 }
 
@@ -31,7 +31,7 @@ pub struct Leadership {
 pub struct LeaseKeeper {
     fault_model: FaultModel,
     expiry: Expiry,
-    /// As of the last check.
+    /// The member's total time without a leader, as of the last check.
     leaderless: Duration,
     is_proposing: bool,
 }
@@ -54,8 +54,8 @@ impl LeaseKeeper {
         self.is_proposing.then_some(Maintenance::ExpireLeases(votes))
     }
 
-    /// The proposal was ordered, or not. Returns whether to check again at once: if thousands of leases expire together,
-    /// they do not fit into one.
+    /// Notes whether the proposal was ordered. Returns whether to check again at once: if thousands of leases expire
+    /// together, their votes do not fit into one proposal.
     pub fn on_outcome(&mut self, is_ordered: bool) -> bool {
         self.is_proposing = false;
         if !is_ordered {
@@ -71,7 +71,8 @@ impl LeaseKeeper {
         self.expiry.remaining(renewal, self.lease_time(now))
     }
 
-    /// The clock of leases. It never runs faster than the node's, and steps back when a leader turns out to have failed.
+    /// The time on the clock of leases. This clock never runs faster than the node's, and steps back when a leader
+    /// turns out to have failed.
     fn lease_time(&self, now: Time) -> Time {
         Time::from_origin(now.since_origin().saturating_sub(self.leaderless))
     }
@@ -113,7 +114,8 @@ impl Maintainer {
         self.voter.next(store, now, wall, self.continues).inspect(|_| self.is_proposing = true)
     }
 
-    /// The proposal got this reply, or none. Returns what to propose next; otherwise the next check tries again.
+    /// Handles the reply to a proposal, or the lack of a reply. Returns what to propose next. After `None`, the next
+    /// check tries again.
     pub fn on_outcome(&mut self, reply: Option<&Reply>) -> Option<Maintenance> {
         let is_pending =
             matches!(reply, Some(Ok(Response::Compact(CompactionResponse { pending: true, .. }))));

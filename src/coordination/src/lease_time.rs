@@ -6,13 +6,13 @@ use consensusctl_core::{Configuration, FaultModel, NodeId};
 
 /// Collects the measurements of the nodes whose votes end a lease.
 ///
-/// Under crash faults, that is the leader. Under BFT, the lease ends with the vote of the (f + 1)th replica. Among
+/// Under crash faults, only the leader votes. Under BFT, the lease ends with the vote of the (f + 1)th replica. Among
 /// 2f + 1 answers or more, the (f + 1)th shortest time lies between the times of two honest replicas.
 #[derive(Clone, Debug)]
 pub struct LeaseTimePoll {
     deciders: Vec<NodeId>,
     max_liars: usize,
-    /// In ascending order.
+    /// The remaining times that nodes have reported, in ascending order.
     answers: Vec<Duration>,
 }
 
@@ -31,7 +31,7 @@ impl LeaseTimePoll {
         &self.deciders
     }
 
-    /// Counts the time that one of these nodes has measured.
+    /// Counts the time that one of the deciding nodes has measured.
     pub fn on_answer(&mut self, remaining: Duration) {
         self.answers.push(remaining);
         self.answers.sort_unstable();

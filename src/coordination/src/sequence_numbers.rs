@@ -19,12 +19,12 @@ impl SequenceNumbers {
         Self { span: Self::span(window), last: 0, in_use: BTreeSet::new() }
     }
 
-    /// The numbers in use always lie within a span of this size, so that retries never fall out of the store's window.
+    /// The size of the span within which all numbers in use lie, so that retries never fall out of the store's window.
     pub const fn span(window: u64) -> u64 {
         window / 2
     }
 
-    /// The next `count` numbers; `None` while the oldest one in use is too far behind them.
+    /// The next `count` numbers; `None` while the oldest number in use is too far behind them.
     pub fn allocate(&mut self, count: u64) -> Option<Range<u64>> {
         let next = self.last + 1..self.last + 1 + count;
         let oldest = self.in_use.first().copied().unwrap_or(next.start);
@@ -37,7 +37,7 @@ impl SequenceNumbers {
         Some(next)
     }
 
-    /// The command with this number will not be sent again.
+    /// Releases the number of a command that will not be sent again.
     pub fn release(&mut self, sequence: u64) {
         self.in_use.remove(&sequence);
     }

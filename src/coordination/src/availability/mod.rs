@@ -29,10 +29,12 @@ use consensusctl_telemetry::{NodeStatus, ProblemKind};
 /// How long an obstacle may last before streams end. An election takes less time.
 const GRACE: Duration = Duration::from_secs(3);
 
-/// A node is behind if it lacks what the cluster had this long ago. Its calls would come close to their timeout.
+/// How far a node may lag behind the cluster before it counts as behind. With more lag, its calls would come close to
+/// their timeout.
 const MAX_LAG: Duration = Duration::from_secs(4);
 
-/// How long a gateway may stand still. Its client needs some seconds to leave a silent node.
+/// How long a gateway's feed of changes may stand still. The gateway's client needs some seconds to leave a silent
+/// node.
 const MAX_FEED_LAG: Duration = Duration::from_secs(12);
 
 /// A reason why a server does not keep up. The most serious reasons come first.
@@ -86,7 +88,7 @@ pub enum CallKind {
 }
 
 impl CallKind {
-    /// Whether such a call may stay open for any time.
+    /// Whether a call of this kind may stay open indefinitely.
     pub fn is_open_ended(self) -> bool {
         matches!(self, Self::KeepAlive | Self::Waiting)
     }
@@ -120,7 +122,7 @@ impl Obstacle {
         matches!(self, Self::FullDisk | Self::StalledDisk | Self::NoLeader)
     }
 
-    /// The obstacle that a node's problem is, if any.
+    /// The obstacle that follows from a node's problem, if any.
     fn of(problem: ProblemKind, status: &NodeStatus, fault_model: FaultModel) -> Option<Self> {
         match problem {
             // A BFT replica replaces a wrong state by itself.
@@ -248,7 +250,7 @@ impl AvailabilityJudge {
     }
 }
 
-/// The positions that a server has yet to reach, each after the time when it became due.
+/// The positions that a server has yet to reach, each with the time when it became due.
 #[derive(Debug, Default)]
 struct Lag(VecDeque<(Time, u64)>);
 
@@ -264,7 +266,7 @@ impl Lag {
     }
 }
 
-/// How far the voters that a node hears have executed the log. An index is 0 if the node hears too few of them.
+/// How far the voters that a node hears have executed the log. An index is 0 if the node hears too few voters.
 struct ClusterProgress {
     /// The highest index that a trustworthy node has reached.
     certain: u64,

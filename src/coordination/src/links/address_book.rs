@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use consensusctl_core::transport::Lane;
 use consensusctl_core::{Configuration, NodeId, probe};
 
-/// The peers that a node calls. The replicated configuration says who they are. The node's cluster file only gives
+/// The peers that a node calls. The replicated configuration says who the peers are. The node's cluster file only gives
 /// hints: a second address to try, for a cluster that has moved, and the peers of a node that knows no members yet.
 #[derive(Debug)]
 pub struct AddressBook {
@@ -36,7 +36,7 @@ impl AddressBook {
         }
     }
 
-    /// The addresses of a peer cannot be used. It may still be [called back](Self::call_back).
+    /// Forgets a peer whose addresses cannot be used. The peer may still be [called back](Self::call_back).
     pub fn forget(&mut self, id: NodeId) {
         self.peers.remove(&id);
     }
@@ -47,9 +47,9 @@ impl AddressBook {
         self.removed.extend(removed);
     }
 
-    /// A message is about to be sent on `lane`. A request needs a link to its receiver, which may be a new member that
-    /// has called this node. So that one becomes a peer until the configuration changes, at the address that it has
-    /// `named` in its handshake. Returns whether it does.
+    /// Prepares to send a message on `lane`, and returns whether the receiver becomes a peer. A request needs a link to
+    /// its receiver, which may be a new member that has called this node. Such a member becomes a peer until the
+    /// configuration changes, at the address that it has `named` in its handshake.
     pub fn call_back(&mut self, to: NodeId, lane: Lane, named: impl FnOnce() -> Option<String>) -> bool {
         if self.peers.contains_key(&to) || matches!(lane, Lane::Response(_)) {
             return false;

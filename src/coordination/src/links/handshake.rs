@@ -5,19 +5,19 @@
 //! 1. **Versions.** The nodes must have a wire version in common.
 //! 2. **Older copies.** Each node reports its durable position, and its peers store this rollback marker on disk. A
 //!    handshake message returns the sender's marker for the receiver. If no incarnation of the receiver's data
-//!    directory got that far, the directory is an older copy, and the receiver refuses all links. Under BFT, it
-//!    believes only what it has signed itself. A peer records an incarnation only after it has passed this check, so a
-//!    lost answer never makes the peer forget the evidence.
+//!    directory got that far, the directory is an older copy, and the receiver refuses all links. Under BFT, the
+//!    receiver believes only what it has signed itself. A peer records an incarnation only after it has passed this
+//!    check, so a lost answer never makes the peer forget the evidence.
 //! 3. **Two processes as one member**, for example after a data directory was copied. Each would make promises that the
-//!    other does not know of. The one that was started earlier is refused for as long as the other one is heard. After
-//!    that, it is an older copy.
+//!    other does not know of. The process that was started earlier is refused for as long as the other process is
+//!    heard. After that, the earlier process is an older copy.
 //! 4. **Wrong clocks.** Incarnations and the ids of directories follow the clock, but must grow even if it is wrong. A
 //!    node that is not above what a peer remembers of an earlier incarnation refuses all links, and starts again above
 //!    it.
 //! 5. **One initial state.** Bootstrap members must all have started empty, or all with the same backup.
-//! 6. **A bootstrap that nobody vouches for.** If an empty directory may be a lost one, the node opens no link until all its
-//!    [witnesses](HandshakeSetup::witnesses) have passed the second check. For their sake, it opens none to a peer before
-//!    it has stored a marker of that peer.
+//! 6. **A bootstrap that nobody vouches for.** If an empty directory may be a lost one, the node opens no link until
+//!    all its [witnesses](HandshakeSetup::witnesses) have passed the second check. For the sake of that check, the node
+//!    opens no link to a peer before it has stored a marker of that peer.
 //! 7. **Shared options.** The nodes must agree on the options that decide which messages are valid. A Byzantine replica
 //!    that names other values loses only its own links.
 
@@ -28,7 +28,8 @@ use consensusctl_core::{DataId, Lsn, NodeId, SecretKey, Time, probe};
 use consensusctl_telemetry::WireVersions;
 use consensusctl_wal::{PeerMarkers, RollbackMarker, Run, SignedMarker};
 
-/// A process that has sent no handshake for this long, a few probes, has probably ended.
+/// How long a handshake counts as recent: the time of a few probes. A process that is silent for longer has probably
+/// ended.
 pub(super) const RECENT: Duration = Duration::from_secs(3);
 
 /// The domain separator for signatures of rollback markers.
@@ -45,7 +46,7 @@ const SUPERSEDED: &str = "a peer remembers a higher incarnation of this replica"
 pub struct Greeting {
     /// The wire versions that the sender speaks.
     pub versions: WireVersions,
-    /// As in [`HandshakeSetup::instance`].
+    /// Identifies the sender's process: see [`HandshakeSetup::instance`].
     pub instance: u64,
     /// The sender's pid.
     pub process_id: u32,
@@ -53,15 +54,15 @@ pub struct Greeting {
     pub reached: Option<SignedMarker>,
     /// The last `reached` that the sender has got from the receiver.
     pub remembered: Option<SignedMarker>,
-    /// Whether it got that during the last few seconds.
+    /// Whether the sender got `remembered` during the last few seconds.
     pub is_recent: bool,
-    /// As in [`HandshakeSetup::address`].
+    /// The sender's address: see [`HandshakeSetup::address`].
     pub address: String,
-    /// As in [`HandshakeSetup::first_state`].
+    /// The sender's initial state: see [`HandshakeSetup::first_state`].
     pub first_state: Option<String>,
-    /// Whether it only asks what the receiver remembers, and does not replace that.
+    /// Whether the message only asks what the receiver remembers, and does not replace the remembered marker.
     pub is_first: bool,
-    /// As in [`HandshakeSetup::shared_options`].
+    /// The options on which both nodes must agree: see [`HandshakeSetup::shared_options`].
     pub shared_options: BTreeMap<String, u64>,
 }
 
@@ -72,7 +73,7 @@ pub struct HandshakeSetup {
     pub cluster_id: u64,
     /// The node's private key, if the protocol signs.
     pub key: Option<SecretKey>,
-    /// Whether the node knows that it has forgotten what it signed with that key.
+    /// Whether the node knows that it has forgotten what it signed with its private key.
     pub key_is_spent: bool,
     /// What the node found when it started.
     pub run: Run,
@@ -86,7 +87,8 @@ pub struct HandshakeSetup {
     pub address: String,
     /// Whether the protocol deals with an older copy of this directory by itself.
     pub survives_old_copy: bool,
-    /// All peers, if the node bootstraps whenever its directory is empty. None, if an operator decides that.
+    /// The peers that must say what they remember before the node opens a link. These are all peers if the node
+    /// bootstraps whenever its directory is empty. The set is empty if an operator decides when to bootstrap.
     pub witnesses: BTreeSet<NodeId>,
     /// See [`Protocol::shared_options`](consensusctl_core::Protocol::shared_options).
     pub shared_options: BTreeMap<String, u64>,
@@ -103,7 +105,7 @@ pub struct Handshake {
     witness: Option<NodeId>,
     /// The witnesses that have yet to say what they remember.
     awaited: BTreeSet<NodeId>,
-    /// The peers of which a marker is durable.
+    /// The peers whose rollback marker this node has stored durably.
     stored: BTreeSet<NodeId>,
 }
 
@@ -111,13 +113,13 @@ pub struct Handshake {
 struct Process {
     instance: u64,
     incarnation: u64,
-    /// Its pid and host, for messages.
+    /// The pid and host of the process, for messages.
     name: String,
     heard: Time,
 }
 
 impl Handshake {
-    /// The refusal of a link that is no fault, and ends by itself.
+    /// The reason for refusing links while a new cluster forms. This refusal is no fault, and ends by itself.
     pub const WAITING: &str = "a new cluster waits until all its members have met";
 
     /// Starts with the peers' stored rollback markers, and with the lineage that ends with this incarnation.
@@ -137,18 +139,18 @@ impl Handshake {
         }
     }
 
-    /// The node's log is durable up to this record.
+    /// Notes that the node's log is durable up to this record.
     pub fn on_durable(&mut self, durable: Lsn) {
         self.durable = durable;
     }
 
-    /// These [markers](Self::remembered) are durable.
+    /// Notes that these [markers](Self::remembered) are durable.
     pub fn on_stored(&mut self, markers: &PeerMarkers) {
         self.stored = markers.of.keys().copied().collect();
     }
 
-    /// The node's durable position. With a spent key it promises nothing, and leaves no trace: its newest data may yet
-    /// be put back. Nor does it while it awaits a witness.
+    /// The node's durable position; `None` while the node awaits a witness or has a spent key. With a spent key, a node
+    /// promises nothing and leaves no trace, because its newest data may yet be put back.
     pub fn marker(&self) -> Option<RollbackMarker> {
         (!self.setup.key_is_spent && self.awaited.is_empty()).then(|| self.setup.run.marker(self.durable))
     }
@@ -167,7 +169,8 @@ impl Handshake {
         self.processes.get(&peer).filter(|process| now < process.heard + RECENT)
     }
 
-    /// The message with which a node calls a peer. On a new connection, it sends one that `is_first`, and then another.
+    /// The message with which a node calls a peer. On a new connection, the node sends a greeting that `is_first`, and
+    /// then a second greeting.
     pub fn greeting(&self, peer: NodeId, now: Time, is_first: bool) -> Greeting {
         let sign = |marker| SignedMarker {
             marker,
@@ -331,9 +334,9 @@ impl Handshake {
 /// Why an incarnation must not continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outdated {
-    /// It needs a new data id: it lacks promises of another incarnation, or an earlier directory had a higher id.
+    /// The node needs a new data id: it lacks promises of another incarnation, or an earlier directory had a higher id.
     OldCopy,
-    /// It needs a higher incarnation.
+    /// The node needs a higher incarnation.
     Superseded,
 }
 

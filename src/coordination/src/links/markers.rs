@@ -3,9 +3,9 @@
 //! # Incarnations do not depend on the clock alone
 //!
 //! The cluster executes no command of a node's incarnation once it has seen a higher one. A new or copied directory
-//! knows nothing of the incarnations in between, so it takes the next one from the clock. Since clocks can be wrong, it
-//! is also above all that are known elsewhere: from the node's rollback marker at its start, and later from its peers
-//! and from the client table. In these two cases, the node starts again.
+//! knows nothing of the incarnations in between, so it takes the next incarnation from the clock. Since clocks can be
+//! wrong, the new incarnation is also above all incarnations that are known elsewhere: from the node's rollback marker
+//! at its start, and later from its peers and from the client table. In these two cases, the node starts again.
 
 use consensusctl_core::machine::ClientTable;
 use consensusctl_core::{CommitPoint, Committed, DataId, Index, NodeId, Protocol, WallTime, probe};
@@ -14,17 +14,19 @@ use consensusctl_wal::{PeerMarkers, RollbackMarker};
 
 use super::handshake::{Handshake, HandshakeSetup};
 
-/// How far above a [floor](PeerMarkers::floor) a node starts if its clock is behind that, at least, and at most twice as far.
-/// Its incarnations then count up by one, and the cluster may not have seen the last ones before its host was lost. While
-/// the clock has always been right, an incarnation is the time of the start. The comparison of two processes relies on that.
+/// The minimum distance between a [floor](PeerMarkers::floor) and the new incarnation of a node whose clock is behind
+/// that floor. The maximum is twice as far. Such a node's incarnations then count up by one, and the cluster may not
+/// have seen the last ones before its host was lost. While the clock has always been right, an incarnation is the time
+/// of the start. The comparison of two processes relies on that.
 const UNSEEN: u64 = 30_000;
 
 /// What the core knows about committed slots, for the next incarnation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Commits {
     point: Option<CommitPoint>,
-    /// Whether the node has taken part in a decision in this incarnation, and whether it was the only voter in one.
+    /// Whether the node has taken part in a decision in this incarnation.
     has_decided: bool,
+    /// Whether the node was the only voter in a decision in this incarnation.
     was_alone: bool,
     /// As in [`PeerMarkers::answered`].
     answered: Option<(u64, Index)>,
@@ -33,7 +35,7 @@ pub struct Commits {
 }
 
 impl Commits {
-    /// The node `me`, in its current incarnation, hands these slots to its state machine.
+    /// Notes that the node `me`, in its current incarnation, hands these slots to its state machine.
     pub fn on_commit<P: Protocol>(
         &mut self,
         (me, incarnation): (NodeId, u64),
@@ -81,15 +83,15 @@ impl Commits {
 /// The rollback markers that a node finds when it starts.
 #[derive(Clone, Debug, Default)]
 pub struct Markers {
-    /// Its own, from outside its data directory.
+    /// The node's own marker, from outside its data directory.
     pub own: Option<RollbackMarker>,
-    /// The file `peers` in its data directory.
+    /// The markers in the file `peers` in the node's data directory.
     pub of_peers: PeerMarkers,
 }
 
 impl Markers {
-    /// Adds what they say to the settings of a start. The directory gets the id `new_id`, or a higher one, if it turns
-    /// out to be an older copy.
+    /// Adds what the markers say to the settings of a start. The directory gets the id `new_id`, or a higher one, if it
+    /// turns out to be an older copy.
     pub fn inform<P: Protocol>(&self, config: EngineConfig<P>, new_id: DataId) -> EngineConfig<P> {
         let PeerMarkers { old_copy, floor, set_aside, committed, .. } = self.of_peers;
         let unseen = if Some(config.started.0) < floor { UNSEEN + config.seed % UNSEEN } else { 0 };
@@ -111,7 +113,7 @@ impl Markers {
         }
     }
 
-    /// An incarnation begins, whose replica has this commit point. [`of_peers`](Self::of_peers) must be durable before
+    /// Begins an incarnation whose replica has this commit point. [`of_peers`](Self::of_peers) must be durable before
     /// the handshake is used.
     pub fn begin(&mut self, setup: HandshakeSetup, point: Option<CommitPoint>) -> (Handshake, Commits) {
         self.of_peers.runs.begin(&setup.run);
@@ -122,8 +124,8 @@ impl Markers {
         )
     }
 
-    /// If the cluster no longer executes the commands of this incarnation: the [floor](PeerMarkers::floor) with which the
-    /// node must start again. The peers that knew the higher incarnation may all be gone.
+    /// The [floor](PeerMarkers::floor) with which the node must start again, if the cluster no longer executes the
+    /// commands of this incarnation. The peers that knew the higher incarnation may all be gone.
     pub fn superseded(clients: &ClientTable, (me, incarnation): (NodeId, u64)) -> Option<u64> {
         clients.superseding(me, incarnation).filter(|floor| *floor < DataId::MAX_INCARNATION)
     }

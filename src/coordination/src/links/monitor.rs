@@ -13,16 +13,17 @@ use std::time::Duration;
 use consensusctl_core::{Time, WallTime};
 use consensusctl_telemetry::{Latency, LinkReport, SILENCE};
 
-/// How long samples count towards the loss, and how many are kept however fast a peer sends.
+/// How long a sample counts towards the loss rate of a link.
 const WINDOW: Duration = Duration::from_secs(10);
+/// The maximum number of samples that are kept, however fast a peer sends.
 const MAX_SAMPLES: usize = 128;
-/// How long they count towards the round-trip time. The loss is over if there was none for this long.
+/// How long a sample counts towards the round-trip time. A link is no longer lossy if nothing was lost for this long.
 const RECENT: Duration = Duration::from_secs(4);
-/// Fewer separate losses than this are no sign of a lossy link.
+/// The minimum number of separate losses that indicates a lossy link.
 const MIN_LOSSES: usize = 3;
 /// How long the backlog of an outage may take to arrive.
 const BACKLOG: Duration = Duration::from_millis(500);
-/// After this silence, a peer that gets no acknowledgements has begun to retransmit.
+/// The length of a silence after which a peer that gets no acknowledgements has begun to retransmit.
 const RETRANSMISSION: Duration = Duration::from_millis(600);
 
 /// What a node sends to each peer several times a second.
@@ -34,11 +35,11 @@ pub struct Heartbeat {
     pub sent: Time,
     /// The sender's wall clock.
     pub wall: WallTime,
-    /// `sent` of the last heartbeat from the receiver, plus the time since that arrived.
+    /// The field `sent` of the receiver's last heartbeat, plus the time since that heartbeat arrived.
     pub echo: Option<Time>,
     /// How many TCP segments the sender has sent on the connection, if its system says so.
     pub segments: u64,
-    /// How many of them were lost.
+    /// How many of the sender's TCP segments were lost.
     pub lost_segments: u64,
 }
 
@@ -56,7 +57,7 @@ impl Sample {
     }
 }
 
-/// The recent heartbeats of one peer. Its clock begins when the peer becomes known.
+/// The recent heartbeats of one peer. The monitor's clock begins when the peer becomes known.
 #[derive(Debug, Default)]
 pub struct LinkMonitor {
     samples: VecDeque<Sample>,
@@ -69,12 +70,12 @@ pub struct LinkMonitor {
 }
 
 impl LinkMonitor {
-    /// The peer has connected anew, so its counters begin again.
+    /// Notes that the peer has connected anew, so its counters begin again.
     pub fn on_connected(&mut self) {
         self.samples.clear();
     }
 
-    /// Returns the round-trip time, if the heartbeat shows it.
+    /// Records a heartbeat. Returns the round-trip time, if the heartbeat shows it.
     pub fn on_heartbeat(&mut self, now: Time, wall: WallTime, heartbeat: Heartbeat) -> Option<Duration> {
         if now.since(std::mem::replace(&mut self.heard, now)) >= SILENCE {
             self.returned = now;
@@ -100,8 +101,8 @@ impl LinkMonitor {
         Some(Time::from_origin(last.heartbeat.sent.since_origin().saturating_add(now.since(last.arrived))))
     }
 
-    /// Must be called regularly. `count` returns how many packets have arrived on the peer's connection, and how many bytes
-    /// in them were new.
+    /// Looks for packets from a silent peer. Must be called regularly. `count` returns how many packets have arrived on
+    /// the peer's connection, and how many bytes in them were new.
     pub fn watch_packets(&mut self, now: Time, count: impl FnOnce() -> Option<(u64, u64)>) {
         if now.since(self.heard) >= RETRANSMISSION
             && let Some((packets, bytes)) = count()

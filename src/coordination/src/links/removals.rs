@@ -1,18 +1,18 @@
-//! [`Removals`]: decides when a node cuts off former members, and when it ends because it is one.
+//! [`Removals`]: decides when a node cuts off former members, and when it ends because it was removed itself.
 //!
-//! A node learns of a removal from a decided configuration. It may never receive the one that removes itself, because
-//! the others no longer send it anything, so they tell it when they refuse its links. Under BFT, it believes only f + 1
-//! voters, so that no Byzantine replica can make it exit. A new replica knows only the bootstrap configuration, whose f
-//! may be lower than the current one, and whose voters may have left. So the voters must also be in the node's cluster
-//! file, and be f + 1 of its members.
+//! A node learns of a removal from a decided configuration. A removed node may never receive that configuration,
+//! because its peers no longer send it anything. So the peers tell the node when they refuse its links. Under BFT, the
+//! node believes only f + 1 voters, so that no Byzantine replica can make it exit. A new replica knows only the
+//! bootstrap configuration, whose f may be lower than the current one, and whose voters may have left. So the voters
+//! must also be in the node's cluster file, and be f + 1 of its members.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use consensusctl_core::{Configuration, FaultModel, NodeId, Time, probe};
 
-/// The polling interval. A removal takes effect at the poll after the one that finds it. Until then, a leader that has
-/// removed itself can answer the operator, and hand over to its successor.
+/// How often a node polls for removals. A removal takes effect at the poll after the one that finds it. Until then, a
+/// leader that has removed itself can answer the operator, and hand over to its successor.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The removals that a node has noticed.
@@ -27,7 +27,8 @@ pub struct Removals {
 }
 
 impl Removals {
-    /// `listed` are the members according to the cluster file, and `decided` is the newest decided configuration.
+    /// Starts to track removals. `listed` are the members according to the cluster file, and `decided` is the newest
+    /// decided configuration.
     pub fn new(
         me: NodeId,
         fault_model: FaultModel,
@@ -37,7 +38,7 @@ impl Removals {
         Self { me, fault_model, listed, noticed: decided.removed().clone(), next_poll: Time::ZERO }
     }
 
-    /// The nodes whose removal takes effect, which may include this one; `None` if it is too early to poll again.
+    /// The nodes whose removal takes effect, which may include this node; `None` if it is too early to poll again.
     /// `reporting` returns the peers that say that this node was removed.
     pub fn poll(
         &mut self,

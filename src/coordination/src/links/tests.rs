@@ -188,7 +188,8 @@ fn nodes_need_a_common_version() {
     assert!(verify(99).unwrap_err().starts_with("node 1 speaks wire version 99, but this replica speaks "));
 }
 
-/// Incarnation 31 of a node that began with an empty directory in incarnation 30, and whose peers are 2 and 3.
+/// The handshake of incarnation 31 of a node that began with an empty directory in incarnation 30, and whose peers are
+/// 2 and 3.
 fn unproven() -> Handshake {
     let mut known = run(None, DataId::BOOTSTRAP, (0, 0), 30).remembered().clone();
     let setup = HandshakeSetup {

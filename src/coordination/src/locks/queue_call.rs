@@ -97,7 +97,7 @@ pub enum QueueStep {
 pub struct QueueReply {
     /// Whether the call has reached its goal. Otherwise, the caller's key is gone.
     pub succeeded: bool,
-    /// The store's revision at which that was so.
+    /// The store's revision at which the call succeeded, or found the key gone.
     pub revision: i64,
     /// The caller's key.
     pub key: Bytes,
@@ -216,8 +216,8 @@ impl QueueCall {
         };
     }
 
-    /// Ends a [`QueueStep::Wait`] if the latest changes give a reason, and returns whether they do. Must be called when
-    /// the wait begins, and whenever there are new changes.
+    /// Ends a [`QueueStep::Wait`] if the latest changes give a reason, and returns whether the wait has ended. Must be
+    /// called when the wait begins, and whenever there are new changes.
     pub fn on_changes(&mut self, events: &EventBuffer) -> bool {
         let Stage::Sleeping(_, wakeup) = &mut self.stage else { return false };
         let is_due = wakeup.is_due(events);
@@ -275,7 +275,7 @@ impl QueueCall {
     }
 }
 
-/// The attempts to delete the key of an abandoned call. The driver executes one after another, until one gets a
+/// The attempts to delete the key of an abandoned call. The driver executes one attempt after another, until one gets a
 /// response. If none does, the key ends with its lease.
 #[derive(Clone, Debug)]
 pub struct Withdrawal {
@@ -287,7 +287,8 @@ impl Withdrawal {
     /// The pause after an attempt that has failed.
     pub const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-    /// Enough attempts to outlast the lease that a caller without a lease is given.
+    /// The maximum number of attempts to delete the key. The attempts outlast the lease that a caller without a lease
+    /// is given.
     const ATTEMPTS: usize = 60;
 }
 

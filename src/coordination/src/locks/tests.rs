@@ -48,7 +48,7 @@ fn queue() -> WaitQueue {
 }
 
 impl World {
-    /// The rival holds the lock, if there is a rival.
+    /// The initial state. The rival holds the lock, if there is a rival.
     fn new(has_rival: bool, calls: u8, cancellations: u8) -> Self {
         let mut world = Self {
             store: Store::new(),

@@ -65,11 +65,11 @@ impl WaitQueue {
     }
 }
 
-/// Waits until one of some keys may have been written.
+/// A wait that ends when any key in a range may have been written.
 #[derive(Clone, Debug)]
 pub struct Wakeup {
     keys: KeyRange,
-    /// They were not written up to this revision.
+    /// The revision up to which the awaited keys are known not to have been written.
     seen: i64,
     /// The revision of the changes at the last call.
     through: i64,
@@ -80,7 +80,7 @@ impl Wakeup {
         Self { keys, seen, through: 0 }
     }
 
-    /// The keys that it waits for.
+    /// The keys whose change ends the wait.
     pub(super) fn keys(&self) -> &KeyRange {
         &self.keys
     }

@@ -9,16 +9,16 @@ use serde::{Deserialize, Serialize};
 /// Why a node cannot be added to the desired members, or removed from them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InvalidEdit {
-    /// This node is among them already.
+    /// The node is already among the desired members.
     IsMember(u64),
-    /// This node is none of those.
+    /// The node with this id is not among the listed members.
     IsNoMember(u64, Vec<u64>),
 }
 
 /// The members that a cluster should have after a membership change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredMembers {
-    /// The address of each, if it is new or changes, and whether it should vote.
+    /// For each member: its address, if the address is new or changes, and whether the member should vote.
     pub members: BTreeMap<u64, (Option<String>, bool)>,
     /// The nodes that an interrupted command has removed, but whose files are still there.
     pub removed: BTreeSet<u64>,

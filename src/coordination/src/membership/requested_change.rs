@@ -1,20 +1,21 @@
-//! Membership changes under crash faults: the operator requests one, and the cluster completes it by itself.
+//! Membership changes under crash faults: the operator requests a change, and the cluster completes it by itself.
 
 use consensusctl_core::{Index, MembershipRequest, probe};
 use consensusctl_telemetry::ConfigurationReport;
 
 use super::desired::DesiredMembers;
 
-/// What the command does next.
+/// What the operator's command does next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestStep {
-    /// Send this to the leader. If the answer is lost, the next configuration shows whether the change has begun.
+    /// Send this request to the leader. If the answer is lost, the next configuration shows whether the change has
+    /// begun.
     Request(MembershipRequest),
     /// Look at the members again later.
     Wait,
     /// The change is complete.
     Done,
-    /// It had begun, but a later change has brought about other members.
+    /// The change had begun, but a later change has brought about other members.
     Superseded,
 }
 
@@ -28,17 +29,17 @@ pub struct RequestedChange {
 }
 
 impl RequestedChange {
-    /// A change to these members. With `if_index`, it may begin only from the configuration with this index.
+    /// A change to these members. With `if_index`, the change may begin only from the configuration with this index.
     pub fn new(desired: DesiredMembers, if_index: Option<Index>) -> Self {
         Self { desired, if_index, begun: None }
     }
 
-    /// The leader has answered that the change begins with this configuration.
+    /// Notes the leader's answer that the change begins with this configuration.
     pub fn on_begun(&mut self, configuration: &ConfigurationReport) {
         self.begun = Some(configuration.index);
     }
 
-    /// The next step, if the leader reports these members. A former leader may report older ones than before.
+    /// The next step, if the leader reports these members. A former leader may report older members than before.
     pub fn next_step(&mut self, now: &ConfigurationReport) -> RequestStep {
         let is_goal = DesiredMembers::from(now).roles() == self.desired.roles();
         if self.begun.is_none() && (!is_goal || self.desired.changes_address(now)) {

@@ -1,25 +1,25 @@
 //! Membership changes under BFT: how the operator finds out who the members are, and which step to sign next.
 //!
 //! Under BFT, the cluster does not complete a change by itself, because no node may decide who the members are. So the
-//! operator's command drives the steps, and each depends only on the current members. If the program is interrupted,
-//! the same command continues where it stopped.
+//! operator's command drives the steps, and each step depends only on the current members. If the program is
+//! interrupted, the same command continues where it stopped.
 //!
 //! 1. New members start as learners: they get the data, but do not vote.
-//! 2. Once they have it, the desired voters take over at once. The others remain for a while, because the new ones
-//!    may still need something from them.
-//! 3. Once a quorum of the voters has caught up, the others leave.
+//! 2. Once the learners have the data, the desired voters take over at once. The former voters remain for a while,
+//!    because the new voters may still need something from them.
+//! 3. Once a quorum of the voters has caught up, the members that are no longer wanted leave.
 //!
 //! What the operator signs must not depend on the word of one node, and one node must not be able to hold it up. So the
 //! members are the newest ones that any node can prove from the trusted checkpoint, once a quorum of them has reached
 //! that configuration. The leader has no say.
 //!
-//! After each step, the configuration file gets the new trusted checkpoint. Before a step that lowers f, it gets the
-//! lower limit, so that the command and the file's other users can follow the cluster wherever the command is
+//! After each step, the configuration file gets the new trusted checkpoint. Before a step that lowers f, the file gets
+//! the lower limit, so that the command and the file's other users can follow the cluster wherever the command is
 //! interrupted.
 //!
-//! A change that raises f is complete, and the file gets the higher limit, only once *every* member has adopted
-//! the new configuration. Until then, a member believes the weaker one before it, so that f Byzantine replicas could deceive
-//! it, and it would then pass on their false claims.
+//! A change that raises f is complete, and the file gets the higher limit, only once *every* member has adopted the new
+//! configuration. Until then, a member believes the previous, weaker configuration. So f Byzantine replicas could
+//! deceive the member, which would then pass on their false claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,28 +32,29 @@ use super::desired::DesiredMembers;
 
 const BFT: FaultModel = FaultModel::Byzantine;
 
-/// A node that lags by at most this many slots counts as caught up under load.
+/// The number of slots by which a node under load may lag, and still count as caught up.
 const BEHIND: u64 = 128;
 
 /// The address and the public key of each node in the operator's configuration file.
 pub type ListedNodes = BTreeMap<NodeId, (String, Option<PublicKey>)>;
 
-/// What a node says about itself. It may be Byzantine.
+/// What a node says about itself. The node may be Byzantine.
 #[derive(Clone, Copy, Debug)]
 pub struct Claim {
-    /// The last configuration that it has executed.
+    /// The last configuration that the node has executed.
     pub configuration: Index,
-    /// The configuration against which it checks proofs. It adopts one a little after it has executed it.
+    /// The configuration against which the node checks proofs. A node adopts a configuration shortly after executing
+    /// it.
     pub adopted: Index,
-    /// The last slot that it has executed.
+    /// The last slot that the node has executed.
     pub applied: Index,
-    /// Whether it could vote: its key is not spent, and its disk is not full. Other reasons for not being healthy do
-    /// not count, because they include the cluster's alarms and its links to an adversary.
+    /// Whether the node could vote: its key is not spent, and its disk is not full. Other reasons for not being healthy
+    /// do not count, because they include the cluster's alarms and the node's links to an adversary.
     pub can_vote: bool,
 }
 
 /// The highest value that at least one honest node has reached, if `adversaries` of the reporting nodes may be
-/// Byzantine. With too few reports, the lowest one.
+/// Byzantine. With too few reports, returns the lowest value.
 pub fn vouched<T: Ord>(adversaries: usize, reported: impl Iterator<Item = T>) -> Option<T> {
     let mut values: Vec<T> = reported.collect();
     values.sort_unstable_by(|a, b| b.cmp(a));
@@ -72,8 +73,8 @@ pub struct MemberSearch {
 }
 
 impl MemberSearch {
-    /// Starts with the operator's checkpoint and the bootstrap members. `claims` are from those of the `nodes` nodes in
-    /// the configuration file that respond.
+    /// Starts with the operator's checkpoint and the bootstrap members. `nodes` is the number of nodes in the
+    /// configuration file. `claims` come from the nodes that have responded.
     pub fn new(
         trusted: TrustedCheckpoint,
         bootstrap: Configuration,
@@ -135,20 +136,21 @@ fn voters(members: &Configuration) -> impl Iterator<Item = NodeId> {
 /// What a membership change needs next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChangeStep {
-    /// Sign a change to these members. Those with `true` vote.
+    /// Sign a change to these members. Members with `true` vote.
     Take(BTreeMap<NodeId, bool>),
     /// Wait until these members have caught up.
     CatchUp(BTreeSet<NodeId>),
-    /// The members are as desired, but the cluster tolerates more faults only once these have the configuration.
+    /// The members are as desired, but the cluster tolerates more faults only once the listed members have the
+    /// configuration.
     Spread(BTreeSet<NodeId>),
-    /// Nothing.
+    /// The change is complete.
     Done,
 }
 
 /// The members that a [`MemberSearch`] has found.
 #[derive(Clone, Debug)]
 pub struct CurrentMembers {
-    /// Their configuration.
+    /// The configuration that lists the current members.
     pub configuration: Configuration,
     checkpoint: TrustedCheckpoint,
     /// The checkpoint in the configuration file.
@@ -162,7 +164,8 @@ impl CurrentMembers {
         self.configuration.members().map(|(id, member)| (id, member.votes())).collect()
     }
 
-    /// The members that must get the configuration before the file may demand its f, including learners.
+    /// The members, including learners, that have yet to adopt a configuration that raises f. The configuration file
+    /// may demand the higher f only once no such member is left.
     fn uninformed(&self) -> BTreeSet<NodeId> {
         let raises = self.checkpoint.min_faults > self.trusted.min_faults;
         let claimed = |id: &NodeId| self.claims.get(id).map(|claim| claim.adopted);
@@ -172,15 +175,15 @@ impl CurrentMembers {
             .collect()
     }
 
-    /// The checkpoint that the configuration file must get now, if it is another one. The file has `in_file`, which another
-    /// command may have advanced since the search began.
+    /// The checkpoint that the configuration file must get now; `None` if the checkpoint stays. The file has `in_file`,
+    /// which another command may have advanced since the search began.
     pub fn new_checkpoint(&self, in_file: TrustedCheckpoint) -> Option<TrustedCheckpoint> {
         let limit = if self.uninformed().is_empty() { self.checkpoint } else { self.trusted };
         let next = TrustedCheckpoint { min_faults: limit.min_faults, ..self.checkpoint };
         (next != self.trusted && next.index >= in_file.index).then_some(next)
     }
 
-    /// The change to these members, of which those with `true` vote. Current members keep their keys, and their addresses
+    /// The change to these members. Members with `true` vote. Current members keep their keys, and their addresses
     /// unless `desired` has others, whatever an old copy of the file says.
     ///
     /// # Errors
@@ -225,7 +228,8 @@ impl CurrentMembers {
         Ok(Some(change))
     }
 
-    /// The checkpoint that a configuration file with `trusted` must get before a change is sent, if it is another one.
+    /// The checkpoint that a configuration file with `trusted` must get before a change is sent; `None` if the
+    /// checkpoint stays.
     pub fn checkpoint_before(
         change: &MembershipChange,
         trusted: TrustedCheckpoint,

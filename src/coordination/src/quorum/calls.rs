@@ -40,20 +40,20 @@ pub trait ClientHost {
     fn new_incarnation(&mut self, above: u64) -> u64;
 }
 
-/// Why a call has no answer. Only [`Unknown`](Self::Unknown) ones may have had an effect.
+/// Why a call has no answer. Only [`Unknown`](Self::Unknown) calls may have had an effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QuorumError {
-    /// It was sent, but the replicas agreed on no answer.
+    /// The call was sent, but the replicas agreed on no answer.
     Unknown(String),
-    /// No replica is connected, or they do not answer.
+    /// No replica is connected, or the replicas do not answer.
     Unreachable(String),
     /// Some replicas are connected, but too few.
     TooFewReplicas(String),
-    /// Too many calls were ahead of it.
+    /// Too many calls were ahead of this call.
     TooManyCalls,
-    /// The protocol's client did not send it.
+    /// The protocol's client did not send the call.
     Rejected(RejectReason, String),
-    /// No answer would count.
+    /// The client trusts none of the members that it knows, so no answer would count.
     Distrusted(Distrust),
 }
 
@@ -89,7 +89,7 @@ struct Pending {
     deadline: Time,
     reads: bool,
     command: Bytes,
-    /// When it was handed to the protocol's client.
+    /// When the call was handed to the protocol's client.
     proposed: Option<Time>,
 }
 
@@ -97,11 +97,10 @@ struct Pending {
 #[derive(Default)]
 struct Incarnation {
     number: u64,
-    /// Whether the replicas have answered anything in this incarnation. Until then, only reads are sent. So if the
-    /// replicas refuse the incarnation, because its number is below that of one they have dropped, certainly nothing
-    /// was written.
+    /// Whether the replicas have answered anything in this incarnation. Until then, only reads are sent. So nothing was
+    /// written if the replicas refuse the incarnation, which they do after dropping a higher incarnation.
     open: bool,
-    /// The read that opens the incarnation for waiting writes, and when it was sent. No caller waits for it.
+    /// The read that opens the incarnation for waiting writes, and when it was sent. No caller waits for this read.
     opening: Option<(u64, Time)>,
 }
 
@@ -112,10 +111,12 @@ pub struct QuorumCalls<P: Protocol> {
     current: Incarnation,
     /// The members that were last passed on.
     members: Arc<Configuration>,
-    /// How many replicas there are, and how many of them must give the same answer.
+    /// The number of replicas.
     replicas: usize,
+    /// How many replicas must give the same answer.
     votes: usize,
-    /// When it next asks for later members. It first does so as soon as enough replicas are connected.
+    /// When the client next asks for membership changes. The first request is sent as soon as enough replicas are
+    /// connected.
     members_due: Time,
     has_asked: bool,
     last_counter: u64,
@@ -162,7 +163,7 @@ impl<P: Protocol> QuorumCalls<P> {
         }
     }
 
-    /// The checker for the replicas' messages. It is the same in every incarnation of the client.
+    /// The checker for the replicas' messages. The checker is the same in every incarnation of the client.
     pub fn checker(&self) -> P::Checker {
         self.client.checker()
     }
@@ -177,7 +178,7 @@ impl<P: Protocol> QuorumCalls<P> {
         self.votes
     }
 
-    /// Whom a watch may ask; `None` until the client has a proof of its trusted checkpoint.
+    /// The replicas that a watch may ask; `None` until the client has a proof of its trusted checkpoint.
     ///
     /// # Errors
     /// The client believes none of the members that it knows.
@@ -214,8 +215,9 @@ impl<P: Protocol> QuorumCalls<P> {
         counter
     }
 
-    /// Takes the operator's checkpoint, and the members that may be able to prove it. If it has changed, this must be
-    /// called before any further reply is handled: the members that the client knows may be hiding their successors.
+    /// Takes the operator's checkpoint, and the members that may be able to prove it. If the checkpoint has changed,
+    /// this method must be called before any further reply is handled: the members that the client knows may be hiding
+    /// their successors.
     pub fn on_checkpoint(&mut self, now: Time, given: TrustedCheckpoint, listed: Configuration) {
         let contacts: Vec<NodeId> = listed.ids().collect();
         if given.index > self.client.checkpoint().index {
@@ -309,8 +311,8 @@ impl<P: Protocol> QuorumCalls<P> {
         }
     }
 
-    /// Starts another incarnation, because the replicas have dropped this one. Reads in progress are proposed again.
-    /// Whether writes in progress were executed is unknown.
+    /// Starts another incarnation, because the replicas have dropped the current incarnation. Reads in progress are
+    /// proposed again. Whether writes in progress were executed is unknown.
     fn start_incarnation(&mut self, number: u64) {
         probe!(Bft, "the replicas drop the incarnation of a client");
         let proposed = self.pending.iter().filter(|(_, call)| call.proposed.is_some());
@@ -359,8 +361,8 @@ impl<P: Protocol> QuorumCalls<P> {
         }
     }
 
-    /// Ends the calls whose time is up and for which `applies` returns true. It is passed the time at which the call
-    /// was proposed.
+    /// Ends the calls whose time is up and for which `applies` returns true. `applies` is passed the time at which the
+    /// call was proposed.
     fn expire(&mut self, now: Time, connected: usize, applies: impl Fn(Option<Time>) -> bool) {
         let due = self.deadlines.iter().take_while(|(deadline, _)| *deadline <= now);
         let proposed = |counter: u64| self.pending.get(&counter).and_then(|pending| pending.proposed);

@@ -4,17 +4,18 @@ use std::time::Duration;
 
 use consensusctl_core::probe;
 
-/// How many of the low bits of an incarnation's number contain the process id: enough for the largest one.
+/// How many of the low bits of an incarnation's number contain the process id: enough for the largest process id.
 const PROCESS_BITS: u32 = 22;
 
-/// How many numbers one process can take in an hour.
+/// How many incarnation numbers one process can take in an hour.
 const TICKS_IN_AN_HOUR: u64 = 3_600_000_000_000 >> PROCESS_BITS;
 
 /// Numbers the incarnations of all clients in a process. A number is the wall clock in nanoseconds, with the process id
 /// in place of the lowest bits, which span four milliseconds.
 ///
 /// Within a process, the numbers increase. Two processes with the same key never get the same number on one host. On
-/// different hosts they do only if they start within the same four milliseconds and have the same process id.
+/// different hosts the numbers are equal only if the processes start within the same four milliseconds and have the
+/// same process id.
 #[derive(Debug)]
 pub struct Incarnations {
     process: u64,
@@ -30,8 +31,8 @@ impl Incarnations {
     /// The number of a new incarnation, if the wall clock shows `since_epoch`.
     ///
     /// Replicas refuse incarnations up to the highest one that they have dropped: `above`, or 0 if they have not
-    /// refused any. If the clock is behind that, `random` selects a number within the hour after `above`, so that no
-    /// other client takes the same one.
+    /// refused any. If the clock is behind `above`, `random` selects a number within the hour after `above`, so that no
+    /// other client takes the same number.
     pub fn next(&mut self, since_epoch: Duration, above: u64, random: u64) -> u64 {
         let mut ticks = (since_epoch.as_nanos() as u64) >> PROCESS_BITS;
         if ticks <= above >> PROCESS_BITS {

@@ -33,11 +33,11 @@ pub enum Summary {
 }
 
 impl Summary {
-    /// The largest result that is returned whole, in bytes, unless it is asked for.
+    /// The size limit for a result that a replica returns whole, in bytes, unless the client asks for more.
     pub const SMALL: usize = 16 << 10;
 
-    /// The summary of a replica's reply, which is whole if it has at most `limit` bytes. It leaves out the current
-    /// revision, which differs between replicas.
+    /// The summary of a replica's reply, which is whole if it has at most `limit` bytes. The summary leaves out the
+    /// current revision, which differs between replicas.
     pub fn of(mut reply: Reply, limit: usize) -> Self {
         if let Ok(Response::Range(range)) = &mut reply {
             range.revision = 0;
@@ -62,25 +62,26 @@ impl Summary {
 pub enum ReadStep {
     /// Ask these replicas, if any, for a summary with this limit, and wait.
     Ask(Vec<usize>, usize),
-    /// Return this.
+    /// Return this reply to the caller.
     Done(Reply),
     /// Order the read like a write.
     Order,
 }
 
-/// One read. Replicas are named by their positions among the voters.
+/// One read of a range, on whose result enough replicas must agree. Replicas are named by their positions among the
+/// voters.
 #[derive(Clone, Debug)]
 pub struct ReadAgreement {
     request: RangeRequest,
-    /// That of the barrier.
+    /// The revision that the barrier has returned.
     revision: i64,
     votes: usize,
     small: usize,
-    /// The replicas to ask next: for a summary, or once there is an agreed one, for the result.
+    /// The replicas to ask next: for a summary, or once a summary is agreed, for the result.
     unasked: VecDeque<usize>,
-    /// The limit of each question that is not answered yet.
+    /// The size limit of each question that is not answered yet.
     asked: BTreeMap<usize, usize>,
-    /// In the order of their arrival.
+    /// The replicas' summaries, in the order of their arrival.
     summaries: Vec<(usize, Summary)>,
     agreed: Option<(u64, Digest)>,
 }
@@ -94,8 +95,8 @@ impl ReadAgreement {
         }
     }
 
-    /// Begins to read after a barrier that has returned `revision`. It asks `replicas` in this order, `votes` of which must
-    /// agree, and expects results of up to `small` bytes at once.
+    /// Begins to read after a barrier that has returned `revision`. Asks `replicas` in this order, `votes` of which
+    /// must agree. Expects results of up to `small` bytes at once.
     pub fn start(
         mut request: RangeRequest,
         revision: i64,
@@ -154,7 +155,8 @@ impl ReadAgreement {
         }
     }
 
-    /// The answers take long, or are of no use: asks all others for a summary, or one more for the result.
+    /// Asks more replicas, because the answers are late or of no use. All remaining replicas are asked for a summary,
+    /// or one more replica for the result.
     pub fn on_late(&mut self) -> ReadStep {
         self.ask(if self.agreed.is_some() { 1 } else { usize::MAX })
     }
@@ -178,7 +180,7 @@ impl ReadAgreement {
         }
     }
 
-    /// Once the read is done: the replicas whose answers were right and in time, the fastest first.
+    /// The replicas whose answers to the finished read were right and in time, the fastest first.
     pub fn trusted(&self) -> impl Iterator<Item = usize> {
         self.summaries.iter().map(|(replica, _)| *replica)
     }

@@ -1,29 +1,29 @@
 //! [`WatchAgreement`]: the changes that enough replicas report.
 //!
 //! Each replica reports changes in order of revision, without gaps. A revision is accepted once enough replicas report
-//! the same changes for it as the next ones. At least one of them is honest, so it has reported everything before it.
-//! Slow, silent or Byzantine replicas delay nothing as long as enough others report.
+//! the same changes for it as the next ones. At least one of these replicas is honest, so it has reported everything
+//! before it. Slow, silent or Byzantine replicas delay nothing as long as enough others report.
 
 use std::collections::VecDeque;
 
 use consensusctl_core::probe;
 use consensusctl_kv::{Change, Changes, KeyValue};
 
-/// Why a replica's watch has ended, or the agreed one.
+/// Why a watch has ended: either one replica's watch, or the watch on which the replicas agree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReportEnd {
     /// The changes before this revision were compacted.
     Compacted(i64),
     /// This revision has too many changes.
     TooLarge(i64),
-    /// Any other reason.
+    /// The watch has ended for a reason other than a compaction or a revision that is too large.
     Refused,
 }
 
-/// What follows from a report.
+/// What follows from a replica's report of changes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct WatchProgress {
-    /// What has been accepted.
+    /// The changes that have been accepted.
     pub changes: Option<Changes>,
     /// The replicas whose watches must start again, at the [next revision](WatchAgreement::next_revision).
     pub restart: Vec<usize>,
@@ -48,17 +48,17 @@ struct Reports {
     /// The changes of each revision.
     changes: VecDeque<(i64, Vec<Change>)>,
     bytes: usize,
-    /// It has reported everything up to this revision.
+    /// The replica has reported everything up to this revision.
     through: i64,
-    /// The first revision that it was asked for.
+    /// The first revision that the replica was asked for.
     from: i64,
     end: Option<ReportEnd>,
 }
 
 impl Reports {
-    /// Whether its watch can be replaced by one that starts after revision `accepted`: the compaction that ended it no
-    /// longer matters, because the other replicas have reported what it lacks. It is replaced only after progress, so a
-    /// Byzantine replica that reports false compactions gains nothing.
+    /// Whether the replica's watch can start again after revision `accepted`. The compaction that ended the watch no
+    /// longer matters once other replicas have reported the missing changes. A watch starts again only after progress,
+    /// so a Byzantine replica that reports false compactions gains nothing.
     fn can_start_again(&self, accepted: i64) -> bool {
         matches!(self.end, Some(ReportEnd::Compacted(revision)) if revision <= accepted + 1)
             && self.from <= accepted
@@ -87,11 +87,11 @@ impl Reports {
 }
 
 impl WatchAgreement {
-    /// The `max_bytes` of real clients.
+    /// The limit that real clients set for one replica's reports that are not accepted yet, in bytes.
     pub const MAX_BYTES: usize = 4 << 20;
 
-    /// Accepts what `votes` of `replicas` replicas report from revision `from` on. While a replica's reports that are not
-    /// accepted yet take `max_bytes`, no more are read from it: either the others lag behind, or it is Byzantine.
+    /// Accepts what `votes` of `replicas` replicas report from revision `from` on. A replica is not read while its
+    /// unaccepted reports take `max_bytes`. Either the other replicas lag behind, or that replica is Byzantine.
     pub fn new(replicas: usize, votes: usize, from: i64, max_bytes: usize) -> Self {
         let replicas = vec![Reports { from, ..Reports::default() }; replicas];
         Self { votes, max_bytes, accepted: from - 1, replicas }
@@ -165,7 +165,8 @@ impl WatchAgreement {
         self.replicas.iter_mut().for_each(|replica| replica.forget_until(self.accepted));
     }
 
-    /// The revision that enough replicas report next, with its changes once they also agree on the keys before them.
+    /// The revision that enough replicas report next. Its changes are included once the replicas also agree on the
+    /// previous values of the keys.
     fn agreed_changes(&self) -> Option<(i64, Option<Vec<Change>>)> {
         let next: Vec<_> = self.replicas.iter().filter_map(|replica| replica.changes.front()).collect();
         let like = |one| next.iter().copied().filter(|other| write_the_same(one, other)).collect::<Vec<_>>();
