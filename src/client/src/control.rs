@@ -22,8 +22,8 @@ use crate::proto::pb::etcdserverpb::{Member, MemberListRequest, SnapshotRequest}
 use crate::proto::{event_of, status_of};
 use crate::{Download, Error};
 
-/// The default timeout. Nodes answer these calls without waiting for their disks or peers, except for a transfer of
-/// leadership.
+/// The default timeout of control calls. Nodes answer these calls without waiting for their disks or peers, except for
+/// a transfer of leadership.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The minimum timeout for a transfer of leadership, in which the leader waits for its successor to catch up and to be
@@ -37,14 +37,15 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// fit into a log segment of the default size.
 const MAX_PIECE_BYTES: usize = 16 << 20;
 
-/// The maximum number of pieces of evidence to fetch from one node. A node holds a few of each kind against each
+/// The maximum number of pieces of evidence to fetch from one node. A node holds a few pieces of each kind against each
 /// member.
 const MAX_PIECES: u64 = 1024;
 
-/// No more pieces are fetched from a node once they have this many bytes. One piece is enough to convict a member.
+/// The number of bytes after which no more pieces of evidence are fetched from a node. One piece is enough to convict a
+/// member.
 const MAX_EVIDENCE_BYTES: usize = 2 * MAX_PIECE_BYTES;
 
-/// The size limit for a status. Its JSON takes many times as much once it is parsed.
+/// The size limit for a status, in bytes. The JSON takes many times as much memory once it is parsed.
 const MAX_STATUS_BYTES: usize = 1 << 20;
 
 /// Reads the status of one node, and injects faults into it. The connection is opened by the first call, and reopened
@@ -62,9 +63,9 @@ pub struct Ping {
     pub node: NodeId,
     /// Tells the nodes of different clusters apart.
     pub cluster_id: u64,
-    /// The name of its protocol, such as `raft`.
+    /// The name of the node's protocol, such as `raft`.
     pub protocol: String,
-    /// Increases with every start of the node.
+    /// The node's incarnation, which increases with every start of the node.
     pub incarnation: u64,
 }
 
@@ -134,8 +135,8 @@ impl ControlClient {
         Ok(answer.members.into_iter().filter_map(member).collect())
     }
 
-    /// Returns what has happened at the node: the events from this position on, but only the last `limit` of them.
-    /// `node` is its id.
+    /// Returns what has happened at the node: the events from this position on, but only the last `limit` events.
+    /// `node` is the node's id.
     pub async fn events(&self, node: NodeId, from: Position, limit: u32) -> Result<Recorded, Error> {
         let mut client = self.client().max_decoding_message_size(MAX_PIECE_BYTES);
         let request = pb::GetEventsRequest { from: from.next, limit, run: from.run };
@@ -217,8 +218,8 @@ impl ControlClient {
         self.call(self.client().set_misbehaviour(request)).await.map(drop)
     }
 
-    /// Begins a membership change, which the leader completes. Returns the configuration with which it begins. The
-    /// timeout is at least ten seconds, because the node repeats a change that cannot begin yet.
+    /// Begins a membership change, which the leader completes. Returns the configuration with which the change begins.
+    /// The timeout is at least ten seconds, because the node repeats a change that cannot begin yet.
     pub async fn change_members(&self, change: &MembershipRequest) -> Result<ConfigurationReport, Error> {
         let client = self.clone().with_timeout(self.timeout.max(CHANGE_TIMEOUT));
         let desired = |member: &DesiredMember| pb::DesiredMember {

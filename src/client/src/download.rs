@@ -16,10 +16,10 @@ use crate::proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use crate::proto::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use crate::proto::set_state;
 
-/// How long to wait for the next bytes. A node makes them from its memory, but may be busy.
+/// How long to wait for the next bytes of a download. A node makes them from its memory, but may be busy.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The minimum rate of a download under BFT, in bytes per second. Without one, a Byzantine replica could keep a
+/// The minimum rate of a download under BFT, in bytes per second. Without a minimum, a Byzantine replica could keep a
 /// download going forever.
 const MIN_RATE: u32 = 16 << 10;
 
@@ -27,17 +27,17 @@ const MIN_RATE: u32 = 16 << 10;
 #[derive(Debug)]
 pub struct Sources {
     first: Option<Download>,
-    /// Those that may have the state with this digest.
+    /// The remaining replicas that may have the state, and the state's digest.
     others: Option<(VecDeque<Endpoint>, Digest)>,
 }
 
 impl Sources {
-    /// A node that is trusted.
+    /// A single source: a node that is trusted.
     pub(crate) const fn trusted(download: Download) -> Self {
         Self { first: Some(download), others: None }
     }
 
-    /// Replicas under BFT, and the digest on which enough of them agree.
+    /// The sources under BFT: the replicas, and the digest on which enough of them agree.
     pub(crate) fn agreed(mut endpoints: Vec<Endpoint>, digest: Digest) -> Self {
         // Otherwise, a slow first replica would hold up every download.
         endpoints.shuffle(&mut rand::rng());
@@ -104,7 +104,7 @@ impl Download {
     }
 }
 
-/// Waiting uses the time up, and received bytes restore it.
+/// How long the next bytes of a download may take. Waiting uses the time up, and received bytes restore it.
 fn time_left_after(time_left: Duration, waited: Duration, bytes: usize) -> Duration {
     (time_left.saturating_sub(waited) + Duration::from_secs(bytes as u64) / MIN_RATE).min(STALL_TIMEOUT)
 }

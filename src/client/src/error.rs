@@ -20,7 +20,7 @@ pub enum Error {
         reason: Option<Reason>,
         /// The reason, as text.
         message: String,
-        /// The node that refused it.
+        /// The node that refused the request.
         endpoint: String,
     },
     /// The request may have been executed, or may be later. Repeating it is not safe.
@@ -38,7 +38,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// The same for a read: one without an answer has changed nothing, so its outcome is not unknown.
+    /// Converts this error for a read. An unanswered read has changed nothing, so its outcome is never unknown.
     #[must_use]
     pub fn of_read(self) -> Self {
         match self {
@@ -58,7 +58,7 @@ impl Error {
         Self::Refused { reason: None, message, endpoint: THIS_CLIENT.to_owned() }
     }
 
-    /// The error of a call that was not sent because too many others of this client were ahead of it.
+    /// The error of a call that was not sent because too many other calls of this client were ahead of it.
     pub(crate) fn too_many_requests() -> Self {
         Self::Refused {
             reason: Some(RejectReason::TooManyRequests.into()),

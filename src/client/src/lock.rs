@@ -11,12 +11,13 @@ use crate::error::THIS_CLIENT;
 use crate::proto::Reason;
 use crate::{Client, Consistency, Error};
 
-/// After this long, a waiter reads again even if its watch has reported nothing: that of etcd 3.4 can miss a deletion.
+/// The time after which a waiter reads again, even if its watch has reported nothing. A watch of etcd 3.4 can miss a
+/// deletion.
 const RECHECK: Duration = Duration::from_secs(5);
 /// The pause after a read or a watch has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// A lock that this process holds. If it is dropped, the lock is kept until its lease ends.
+/// A lock that this process holds. If this value is dropped, the lock is kept until its lease ends.
 #[derive(Debug)]
 pub struct HeldLock {
     key: Bytes,
@@ -24,9 +25,9 @@ pub struct HeldLock {
 }
 
 impl HeldLock {
-    /// Waits until this process holds the lock, which lasts for as long as the caller keeps the lease alive. Once it is
-    /// in the queue, it waits through outages. A caller that gives up, or gets an error, should revoke the lease to leave
-    /// the queue.
+    /// Waits until this process holds the lock, which lasts for as long as the caller keeps the lease alive. Once the
+    /// caller is in the queue, it waits through outages. A caller that gives up, or gets an error, should revoke the
+    /// lease to leave the queue.
     pub async fn acquire(client: &Client, name: &[u8], lease: i64) -> Result<Self, Error> {
         let mut call = QueueCall::acquire(&WaitQueue::new(name), lease, Bytes::new());
         let mut read_at = 0;
@@ -58,7 +59,7 @@ impl HeldLock {
         }
     }
 
-    /// The store's revision when the lock was acquired. Each later holder has a higher one.
+    /// The store's revision when the lock was acquired. Each later holder has a higher revision.
     pub fn revision(&self) -> i64 {
         self.revision
     }

@@ -13,8 +13,8 @@ use tonic::metadata::{Ascii, MetadataValue};
 use crate::options::User;
 use crate::proto::{ANONYMOUS, Bearer, key_of_password};
 
-/// The proof of who makes a client's calls. Clones share it, so that a new token reaches all of its connections. By
-/// default there is none, and a node uses the client's TLS certificate, if it has one.
+/// The proof of who makes a client's calls. Clones share the proof, so that a new token reaches all of the client's
+/// connections. By default there is no proof, and a node uses the client's TLS certificate, if it has one.
 #[derive(Clone, Default)]
 pub(crate) struct Login(Arc<Mutex<LoginProofs>>);
 
@@ -22,7 +22,7 @@ pub(crate) struct Login(Arc<Mutex<LoginProofs>>);
 enum LoginProofs {
     #[default]
     None,
-    /// Every node gets the same text.
+    /// Every node gets the same token.
     Bearer(MetadataValue<Ascii>),
     /// The replicas are not trusted, so each gets a proof that is useless at the others.
     PerReplica {
@@ -85,7 +85,7 @@ impl Login {
 }
 
 impl fmt::Debug for Login {
-    /// Without the token.
+    /// Formats the login without the token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Login").finish_non_exhaustive()
     }
@@ -113,7 +113,7 @@ pub async fn sign_token(
     tokio::task::spawn_blocking(sign).await.expect("the runtime is running")
 }
 
-/// What the store keeps of a new password. As in etcd, nobody can log in with an empty one.
+/// Derives what the store keeps of a new password. As in etcd, nobody can log in with an empty password.
 ///
 /// # Panics
 /// If the runtime is shutting down.

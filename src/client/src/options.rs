@@ -11,13 +11,13 @@ pub struct Options {
     /// How long a call may take in total. Under BFT, a range gets up to a second more for every 4 MiB of its result.
     pub timeout: Duration,
     /// How long the first attempt of a call may take before another node is tried, if the call can be repeated. After
-    /// an attempt without an answer, the next one may take twice as long.
+    /// an attempt without an answer, the next attempt may take twice as long.
     pub attempt_timeout: Duration,
-    /// Whether writes belong to a session, which makes them safe to repeat. The first write opens it.
+    /// Whether writes belong to a session, which makes them safe to repeat. The first write opens the session.
     pub sessions: bool,
     /// The id of the cluster, if it is known. Nodes of other clusters then refuse all calls.
     pub cluster_id: Option<u64>,
-    /// How to use TLS. Without this, connections do not use it.
+    /// The TLS settings; `None` for connections without TLS.
     pub tls: Option<ClientTls>,
     /// Who makes the calls, if the cluster needs to know.
     pub user: Option<User>,
@@ -33,7 +33,7 @@ pub struct User {
 }
 
 impl fmt::Debug for User {
-    /// Without the password.
+    /// Formats the user without the password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("User").field("name", &self.name).finish_non_exhaustive()
     }
@@ -60,9 +60,9 @@ impl Default for Options {
 /// How recent the data that a read returns must be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
-    /// It includes everything that was acknowledged before the read began.
+    /// The data includes everything that was acknowledged before the read began.
     #[default]
     Linearizable,
-    /// It is what one node has, which may be outdated.
+    /// The data is what one node has, which may be outdated.
     Serializable,
 }

@@ -87,7 +87,7 @@ impl Client {
         Self(Arc::new(kind), None)
     }
 
-    /// Logs in as this user, if there is one, and stays logged in. [`connect`](Self::connect) does it by itself.
+    /// Logs in as this user, if there is one, and stays logged in. [`connect`](Self::connect) logs in by itself.
     pub async fn log_in(self, user: Option<User>) -> Result<Self, Error> {
         let Some(user) = user else { return Ok(self) };
         self.get_token(&user).await?;
@@ -127,8 +127,8 @@ impl Client {
         }
     }
 
-    /// A client with the same connections for the user of a token, or for an anonymous caller. It has none of this
-    /// client's rights, neither those of its user nor those of its certificate, and does not share its session.
+    /// A client with the same connections for the user of a token, or for an anonymous caller. The new client has none
+    /// of this client's rights, neither those of its user nor those of its certificate, and does not share its session.
     #[must_use]
     pub fn acting_for(&self, token: Option<&Token>) -> Self {
         let client = Self::of(match &*self.0 {
@@ -166,9 +166,9 @@ impl Client {
         }
     }
 
-    /// Where to download the whole state, for a backup. It has everything that was acknowledged before this call. Under
-    /// BFT, enough replicas agree on the digest of the state, and each of them may have it: the first download whose
-    /// content has this [digest](crate::Download::expected) is right.
+    /// Where to download the whole state, for a backup. The state has everything that was acknowledged before this
+    /// call. Under BFT, enough replicas agree on the digest of the state, and each replica may have that state. The
+    /// first download whose content has this [digest](crate::Download::expected) is right.
     pub async fn download(&self) -> Result<Sources, Error> {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => Ok(Sources::trusted(nodes.download().await?)),
@@ -189,8 +189,8 @@ impl Client {
         }
     }
 
-    /// Asks for the members, and also turns to them from now on, as do all clients that share its connections. A client
-    /// that signs its requests follows the members by itself.
+    /// Asks for the members, and also calls these members from now on, as do all clients that share this client's
+    /// connections. A client that signs its requests follows the members by itself.
     pub async fn follow_members(&self) -> Result<(), Error> {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => nodes.follow_members().await,
@@ -198,8 +198,8 @@ impl Client {
         }
     }
 
-    /// Requests a membership change, which the operator has signed. The answer does not say whether the replicas
-    /// accept it: the configuration shows that.
+    /// Requests a membership change, which the operator has signed. The answer does not say whether the replicas accept
+    /// the change: the configuration shows that.
     pub async fn change_members(&self, change: MembershipChange) -> Result<(), Error> {
         let done: MembershipResponse = match &*self.0 {
             ClientKind::AnyNode(_) => {
@@ -276,7 +276,7 @@ impl Client {
         }
     }
 
-    /// Raises, disarms or lists alarms, and returns the ones concerned.
+    /// Raises, disarms or lists alarms, and returns the alarms concerned.
     pub async fn alarm(&self, op: AlarmOp) -> Result<Vec<Alarm>, Error> {
         let response: AlarmResponse = match &*self.0 {
             ClientKind::AnyNode(nodes) => nodes.alarm(op, None).await?,
@@ -285,8 +285,8 @@ impl Client {
         Ok(response.alarms)
     }
 
-    /// The remaining time of a lease. Replicas measure this on their own clocks. Under BFT, this is the
-    /// median of several.
+    /// The remaining time of a lease. Replicas measure the time on their own clocks. Under BFT, the result is the
+    /// median of several measurements.
     pub async fn remaining_time(&self, renewal: Renewal) -> Result<Duration, Error> {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => nodes.remaining_time(renewal, 1).await,
@@ -294,9 +294,9 @@ impl Client {
         }
     }
 
-    /// Watches keys: returns each of their changes from revision `from` on. For those after this call, use the revision
-    /// after the current [`revision`](Self::revision). The watch survives the failure of nodes, and waits while none
-    /// responds. It follows a PBFT cluster's membership changes only while the client exists.
+    /// Watches keys: returns each of their changes from revision `from` on. For the changes after this call, use the
+    /// revision after the current [`revision`](Self::revision). The watch survives the failure of nodes, and waits
+    /// while none responds. The watch follows a PBFT cluster's membership changes only while the client exists.
     pub fn watch(&self, keys: &KeyRange, from: i64) -> Watch {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => nodes.watch(keys, from),
@@ -311,7 +311,7 @@ impl Client {
 
     /// Closes the client before the process ends. If a replica's answer differed from the accepted one, this waits
     /// briefly for the client's report to the other replicas, which may be lost if the client is only dropped. While
-    /// there are clones, this only drops one of them.
+    /// there are clones, this only drops one clone.
     pub async fn close(self) {
         if let Ok(ClientKind::QuorumClient(quorum)) = Arc::try_unwrap(self.0) {
             quorum.close().await;
@@ -319,8 +319,8 @@ impl Client {
     }
 
     /// Executes a command for another client, and returns the store's reply, which may be an error. Reads are
-    /// linearizable. A command with a session tag is always sent with that tag. One without is treated like this
-    /// client's own.
+    /// linearizable. A command with a session tag is always sent with that tag. A command without a tag is treated like
+    /// this client's own.
     pub async fn execute(&self, command: Command) -> Result<Reply, Error> {
         match &*self.0 {
             ClientKind::AnyNode(nodes) => nodes.execute(command).await,
@@ -329,8 +329,8 @@ impl Client {
     }
 
     /// Executes many operations with few messages, which is several times as fast as a call for each. Returns their
-    /// results in the same order. This is not a transaction: each succeeds or fails by itself, and they may be executed
-    /// in any order. Reads are linearizable.
+    /// results in the same order. This is not a transaction: each operation succeeds or fails by itself, and they may
+    /// be executed in any order. Reads are linearizable.
     ///
     /// The operations are sent in batches of up to [`MAX_BATCH_COMMANDS`], one after the other. The timeout applies to
     /// each batch, and once more to the operations that it leaves open, which are then sent on their own.

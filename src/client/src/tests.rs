@@ -379,7 +379,7 @@ async fn an_invalid_request_is_not_repeated() {
     assert_eq!(node.received().len(), 1);
 }
 
-/// Its code is also that of an overloaded node, where another attempt would make sense.
+/// The error's code is also the code of an overloaded node, where another attempt would make sense.
 #[tokio::test]
 async fn a_request_whose_result_is_too_large_is_not_repeated() {
     let mut refusal = status(Code::ResourceExhausted, "the result is too large", Execution::NeverExecuted);

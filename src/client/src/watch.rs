@@ -43,7 +43,8 @@ const MAX_RESPONSE_BYTES: usize = 24 << 20;
 /// The limit for the changes of one revision, in bytes.
 const MAX_REVISION_BYTES: usize = 256 << 20;
 
-/// How long a node may leave a request for progress unanswered, or stay at an old revision, before it counts as failed.
+/// How long a node may leave a request for progress unanswered, or stay at an old revision, before the node counts as
+/// failed.
 const SILENCE: Duration = Duration::from_secs(5);
 
 /// How often to ask a node up to which revision it has reported everything.
@@ -72,7 +73,7 @@ impl SeenRevision {
 /// Why a watch has ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WatchEnd {
-    /// Changes that it has not returned yet were compacted.
+    /// Changes that the watch has not returned yet were compacted.
     #[error(transparent)]
     Compacted(#[from] Compacted),
     /// A revision has too many changes.
@@ -81,16 +82,16 @@ pub enum WatchEnd {
         /// The revision that was not returned.
         revision: i64,
     },
-    /// The cluster refuses to serve it.
+    /// The cluster refuses to serve the watch.
     #[error(transparent)]
     Refused(Error),
 }
 
-/// The changes to some keys. Dropping it ends the watch.
+/// A stream of the changes to some keys. Dropping the stream ends the watch.
 #[derive(Debug)]
 pub struct Watch {
     reports: mpsc::Receiver<WatchReport>,
-    /// Read the nodes' reports until this is dropped.
+    /// The tasks that read the nodes' reports until the watch is dropped.
     _tasks: JoinSet<()>,
 }
 
@@ -112,7 +113,7 @@ impl Watch {
         self.reports.poll_recv(context).map(|report| report.unwrap_or_else(|| Err(ended())))
     }
 
-    /// The next changes, in order of revision. There may be none: then only `through`, the revision up to which all
+    /// The next changes, in order of revision. The list may be empty: then only `through`, the revision up to which all
     /// changes have been returned, has advanced. After an error, the watch has ended.
     pub async fn next(&mut self) -> Result<Changes, WatchEnd> {
         poll_fn(|context| self.poll_next(context)).await
@@ -153,9 +154,9 @@ pub(crate) async fn follow(
 
 /// Why a watch on a connection has ended.
 enum Ended {
-    /// No other node would serve it.
+    /// No other node would serve the watch.
     Everywhere(WatchEnd),
-    /// Another connection may serve it.
+    /// Another connection may serve the watch.
     Here(Status),
     /// The caller has dropped the watch.
     Dropped,
@@ -248,7 +249,7 @@ async fn report_changes(
     }
 }
 
-/// Reads and decodes a response, each once the budget has room for it. Earlier responses still take `held` bytes.
+/// Reads and decodes a response. Both steps wait for room in the budget. Earlier responses still take `held` bytes.
 async fn next_response(
     responses: &mut MessageReader,
     budget: &WatchBudget,
@@ -275,8 +276,8 @@ fn silent() -> Status {
     Status::deadline_exceeded("the node no longer responds")
 }
 
-/// Sends a request, unless earlier ones are still waiting because the node reads none. Only requests for progress can
-/// come after others, and one of them is enough.
+/// Sends a request, unless earlier requests are still waiting because the node reads none. Only requests for progress
+/// can come after the first request, and one waiting request is enough.
 fn send(requests: &mpsc::Sender<pb::WatchRequest>, request: RequestUnion) {
     let _ = requests.try_send(pb::WatchRequest { request_union: Some(request) });
 }

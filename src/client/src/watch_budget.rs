@@ -7,13 +7,14 @@
 use tokio::sync::watch;
 
 /// How far a replica may be ahead of the others, in bytes. Honest replicas divide the same changes into different
-/// responses, which makes a smaller difference than this.
+/// responses, but that difference stays below the limit.
 const ALLOWANCE: usize = 1 << 20;
 
 /// The budget of one replica in one watch.
 #[derive(Clone, Debug)]
 pub(crate) struct WatchBudget {
-    /// The most that each replica has asked for. These never shrink, because a slow replica needs the room later.
+    /// The most bytes that each replica has asked for. The peaks never shrink, because a slow replica needs the room
+    /// later.
     peaks: watch::Sender<Vec<usize>>,
     replica: usize,
     votes: usize,

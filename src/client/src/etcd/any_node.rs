@@ -34,7 +34,7 @@ use crate::proto::{Reason, set_session};
 use crate::watch::{SeenRevision, Watch, follow};
 use crate::watch_budget::WatchBudget;
 
-/// How long to look for the leader. Knowing it only saves time, so the search must be short.
+/// How long to look for the leader. Knowing the leader only saves time, so the search must be short.
 const LEADER_SEARCH: Duration = Duration::from_millis(300);
 
 /// A client of nodes that can each serve every request.
@@ -46,9 +46,10 @@ pub(crate) struct AnyNode {
     options: Options,
     pub(crate) login: Login,
     session: Mutex<Option<ClientSession>>,
-    /// Whether writes belong to a session: unless the options say no, or the server has turned out to have none, as etcd.
+    /// Whether writes belong to a session. False if the options disable sessions, or if the server has no sessions,
+    /// like etcd.
     uses_sessions: AtomicBool,
-    /// Shared with the clients of other users.
+    /// The highest revision that this client has seen. Shared with the clients of other users.
     seen: SeenRevision,
     /// The size limit for the answer to a read, in bytes.
     max_read_bytes: usize,
@@ -90,7 +91,7 @@ impl AnyNode {
         })
     }
 
-    /// A client with the same connections, this proof of who makes its calls, and a session of its own.
+    /// A client that shares this client's connections, but makes its calls with `login`, in a session of its own.
     pub(crate) fn with_login(&self, login: &Login) -> Self {
         let (nodes, options) = (self.nodes.with_login(login), self.options.clone());
         let uses_sessions = options.sessions.into();
@@ -131,7 +132,8 @@ impl AnyNode {
         }
     }
 
-    /// Executes a command and returns the store's reply, which may be an error. A command with a session tag keeps it.
+    /// Executes a command and returns the store's reply, which may be an error. A command with a session tag keeps its
+    /// tag.
     pub(crate) async fn execute(&self, command: Command) -> Result<Reply, Error> {
         let Command { session: tag, op } = command;
         let answer = match op {
@@ -263,7 +265,7 @@ impl AnyNode {
         })
     }
 
-    /// Also turns to these members from now on.
+    /// Adds these members to the nodes that the client calls.
     pub(crate) fn follow(&self, members: &[pb::Member]) {
         self.nodes.follow(members.iter().filter_map(|member| {
             let (_, address) = member.client_ur_ls.first()?.split_once("://")?;
@@ -283,8 +285,9 @@ impl AnyNode {
         }
     }
 
-    /// Executes `op`, which is `request` in etcd's API. If the caller has its own session, `tag` belongs to that. Otherwise
-    /// an operation that is not safe to repeat gets a number of this client's session, if it has one.
+    /// Executes `op`, which is `request` in etcd's API. If the caller has its own session, `tag` belongs to that
+    /// session. Otherwise an operation that is not safe to repeat gets a number of this client's session, if the client
+    /// has a session.
     pub(crate) async fn call<R, T, F>(
         &self,
         op: Op,
@@ -324,7 +327,7 @@ impl AnyNode {
         }
     }
 
-    /// A sequence number of this client's session for each write; none if it uses no sessions.
+    /// A sequence number of this client's session for each write; none if the client uses no sessions.
     pub(crate) async fn numbers(
         &self,
         writes: usize,

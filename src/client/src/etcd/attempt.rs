@@ -21,9 +21,10 @@ pub(crate) const MAX_TIMEOUT: Duration = Duration::from_hours(365 * 24);
 /// The nodes of a cluster, and which one to try first.
 #[derive(Debug)]
 pub(crate) struct Nodes {
-    /// Shared with the clients of other users, so that all follow membership changes.
+    /// The known nodes. The list is shared with the clients of other users, so that all follow membership changes.
     known: Arc<RwLock<Arc<[KnownNode]>>>,
-    /// How many of them were given at the start. These stay: the addresses that members advertise may be unreachable.
+    /// How many nodes were given at the start. The given nodes stay, because the addresses that members advertise may
+    /// be unreachable.
     given: usize,
     login: Login,
     preferred: AtomicUsize,
@@ -32,7 +33,7 @@ pub(crate) struct Nodes {
 #[derive(Clone, Debug)]
 struct KnownNode {
     endpoint: Endpoint,
-    /// Zero while it is unknown.
+    /// The node's id; zero while it is unknown.
     id: Arc<AtomicU64>,
 }
 
@@ -41,8 +42,8 @@ struct KnownNode {
 pub(crate) struct Timeouts {
     /// When the call ends.
     pub(crate) deadline: Instant,
-    /// How long the first attempt may take, if there can be a second one. After an attempt without an answer, the next
-    /// one may take twice as long.
+    /// How long the first attempt may take, if there can be a second attempt. After an attempt without an answer, the
+    /// next attempt may take twice as long.
     pub(crate) attempt: Duration,
 }
 
@@ -69,7 +70,7 @@ impl Nodes {
         }
     }
 
-    /// The same nodes and connections, for calls with this proof of who makes them.
+    /// A copy that shares the nodes and connections, and makes its calls with `login`.
     pub(crate) fn with_login(&self, login: &Login) -> Self {
         Self {
             known: Arc::clone(&self.known),

@@ -1,7 +1,7 @@
 //! Many commands in one message.
 //!
-//! A batch is sent once. Whatever it leaves open is then retried command by command, with the usual rules. So this also
-//! works with servers that do not know batches, such as etcd.
+//! A batch is sent once. Commands that the batch leaves open are then retried one by one, with the usual rules. So this
+//! also works with servers that do not know batches, such as etcd.
 
 use consensusctl_coordination::Retry;
 use consensusctl_core::{Decode as _, Encode as _};
@@ -20,8 +20,8 @@ use crate::proto::pb::session::{BatchRequest, BatchResult};
 
 const _: () = assert!(MAX_BATCH_COMMANDS as u64 <= MAX_IN_USE, "each command of a batch needs a number");
 
-/// The size of the commands in a batch, well below the limit for a message. The others are sent one by one, which costs
-/// little if they are that large.
+/// The size limit for all commands in a batch, in bytes, well below the limit for a message. Commands that do not fit
+/// are sent one by one, which costs little for large commands.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// What became of a command in a batch.
@@ -66,7 +66,7 @@ impl AnyNode {
         join_all(commands.into_iter().zip(numbers).zip(outcomes).map(finish)).await
     }
 
-    /// Sends as many of the commands as fit into a message, and returns the fates of all.
+    /// Sends as many of the commands as fit into a message, and returns the outcome of every command.
     async fn send_batch(&self, commands: &[Command], mut timeouts: Timeouts) -> Vec<BatchOutcome> {
         let fitting = commands.iter().map(Command::to_bytes).scan(0, |bytes, command| {
             *bytes += command.len();
@@ -94,7 +94,7 @@ impl AnyNode {
         outcomes
     }
 
-    /// Sends a command that got no reply on its own. `number` is that of its session tag.
+    /// Resends a command that got no reply in its batch. `number` is the sequence number in the command's session tag.
     async fn retry(
         &self,
         command: Command,

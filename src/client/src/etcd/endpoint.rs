@@ -18,22 +18,23 @@ use crate::Error;
 use crate::login::Login;
 use crate::proto::{CLUSTER, TOKEN, reason_of};
 
-/// The size limit for answers. A range of the whole store can be large.
+/// The size limit for answers, in bytes. A range of the whole store can be large.
 pub(crate) const MAX_ANSWER_BYTES: usize = 256 << 20;
 
-/// The size limit for answers without keys. A gateway can wait for many of them from a replica that finishes none.
+/// The size limit for answers without keys, in bytes. A gateway can wait for many such answers from a replica that
+/// finishes none.
 pub(crate) const MAX_BRIEF_ANSWER_BYTES: usize = 4 << 10;
 
 /// How long to wait for a connection. On loopback and in a data centre it takes milliseconds, and a node that silently
 /// disappeared should not use up much of a call's time.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How much a node may send ahead on a connection. A larger window would also let more tiny frames wait in the HTTP/2
-/// library.
+/// How many bytes a node may send ahead on a connection. A larger window would also let more tiny frames wait in the
+/// HTTP/2 library.
 const CONNECTION_WINDOW: u32 = 32 << 20;
 
 /// A node's address and the connection to it. The connection is opened by the first call, and reopened after it was
-/// lost. Clones share it.
+/// lost. Clones share the connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
     name: String,
@@ -66,8 +67,8 @@ impl Interceptor for CallMetadata {
 }
 
 impl Endpoint {
-    /// The endpoint at `host:port`. It is reached with TLS if `tls` says how, unless the address begins with `http://`.
-    /// Sends nothing yet. Must be called within a tokio runtime.
+    /// The endpoint at `host:port`. The connection uses TLS if `tls` is given, unless the address begins with
+    /// `http://`. Sends nothing yet. Must be called within a tokio runtime.
     pub(crate) fn new(address: &str, tls: Option<&ClientTls>) -> Result<Self, Error> {
         let (scheme, name) = match address.trim().split_once("://") {
             Some((scheme, name)) => (Some(scheme), name),
@@ -99,7 +100,8 @@ impl Endpoint {
         Ok(Self { name, channel, metadata: CallMetadata::default() })
     }
 
-    /// The same endpoint, but the node refuses all calls if it belongs to a different cluster.
+    /// Names the cluster in all calls to this endpoint. The node refuses the calls if it belongs to a different
+    /// cluster.
     pub(crate) fn of_cluster(self, id: Option<u64>) -> Self {
         let cluster = id.and_then(|id| format!("{id:x}").parse().ok());
         Self { metadata: CallMetadata { cluster, ..self.metadata }, ..self }
@@ -110,7 +112,7 @@ impl Endpoint {
         Self { metadata: CallMetadata { replica: Some(id), ..self.metadata }, ..self }
     }
 
-    /// The same endpoint and connection, for calls with this proof of who makes them.
+    /// A copy of this endpoint that shares the connection, and makes its calls with `login`.
     pub(crate) fn with_login(&self, login: &Login) -> Self {
         let metadata = CallMetadata { login: login.clone(), ..self.metadata.clone() };
         Self { metadata, ..self.clone() }
@@ -131,7 +133,7 @@ impl Endpoint {
         self.connection_as(&self.metadata.login)
     }
 
-    /// The same with this proof of who makes the calls.
+    /// The connection, for a generated client that makes its calls with `login`.
     pub(crate) fn connection_as(&self, login: &Login) -> Connection {
         let metadata = CallMetadata { login: login.clone(), ..self.metadata.clone() };
         InterceptedService::new(self.channel.clone(), metadata)

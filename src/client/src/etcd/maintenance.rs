@@ -29,7 +29,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The size limit for answers that list members or their alarms: room for a hundred members with long names.
 const MAX_LIST_BYTES: usize = 32 << 10;
 
-/// How long to wait for the revocations of the other nodes once enough have answered. Those may have missed one.
+/// How long to wait for the revocations of the other nodes once enough nodes have answered. The first nodes may have
+/// missed a revocation.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The size limit for the revocations of a node: about 130,000 certificates.
@@ -39,7 +40,7 @@ const MAX_REVOCATION_BYTES: usize = 4 << 20;
 #[derive(Debug)]
 pub struct Maintenance {
     pub(crate) nodes: AnyNode,
-    /// How many of them must agree.
+    /// How many nodes must agree.
     pub(crate) votes: usize,
     pub(crate) is_bft: bool,
 }
@@ -62,7 +63,8 @@ impl Maintenance {
             .await
     }
 
-    /// The size of the store and its quota, in bytes. These are medians of 2f + 1 answers, so they lie between honest ones.
+    /// The size of the store and its quota, in bytes. Both are medians of 2f + 1 answers, so they lie between honest
+    /// answers.
     pub async fn sizes(&self) -> Option<[i64; 2]> {
         let needed = 2 * self.votes - 1;
         let answers = self.ask_all(&status).filter_map(|answer| std::future::ready(answer.ok()));
@@ -72,7 +74,7 @@ impl Maintenance {
     }
 
     /// The revocations that f + 1 nodes report, perhaps without the `known` ones. `None` unless 2f + 1 nodes answer. So
-    /// Byzantine replicas can neither revoke a certificate, nor hide a revocation that the honest ones know.
+    /// Byzantine replicas can neither revoke a certificate, nor hide a revocation that the honest replicas know.
     pub async fn revocations(&self, known: &Revocations) -> Option<Revocations> {
         let request = &GetRevocationsRequest { known: known.report().digest };
         self.agreed_revocations(|node| async move {
@@ -114,8 +116,8 @@ impl Maintenance {
         .await
     }
 
-    /// Makes one of the `voters`, which are sorted, the leader. Under BFT, leadership rotates among them, so it passes through
-    /// those in between.
+    /// Makes `target` the leader. `voters` must be sorted. Under BFT, leadership rotates among the voters, so it passes
+    /// through each voter in between.
     pub async fn move_leader(&self, voters: &[u64], target: u64) -> Result<(), Status> {
         let (mut epoch, mut leader) = self.agreed(leadership_at).await?;
         let ahead = |leader| voters.iter().filter(move |id| **id > leader).chain(voters).copied();
@@ -217,7 +219,7 @@ impl Maintenance {
 }
 
 impl AnyNode {
-    /// Asks one node for the members, and also turns to them from now on.
+    /// Asks one node for the members, and also calls these members from now on.
     pub(crate) async fn follow_members(&self) -> Result<(), Error> {
         let ask =
             |node| async { cluster(node).member_list(pb::MemberListRequest { linearizable: true }).await };
@@ -235,7 +237,7 @@ fn cluster(node: Connection) -> ClusterClient<Connection> {
     ClusterClient::new(node).max_decoding_message_size(MAX_LIST_BYTES)
 }
 
-/// The epoch and its leader.
+/// The epoch and its leader, as one node reports them.
 async fn leadership_at(node: Connection) -> Result<(u64, u64), Status> {
     let pb::StatusResponse { raft_term, leader, .. } = status(node).await?;
     if leader == 0 { Err(Status::unavailable("no leader")) } else { Ok((raft_term, leader)) }

@@ -36,7 +36,7 @@ pub struct NodeClient {
 }
 
 impl NodeClient {
-    /// Creates a client of the node at `host:port`, with a timeout for each call. Uses TLS if `tls` says how. Sends
+    /// Creates a client of the node at `host:port`, with a timeout for each call. Uses TLS if `tls` is given. Sends
     /// nothing yet. Must be called within a tokio runtime.
     ///
     /// # Errors
@@ -141,7 +141,7 @@ impl NodeClient {
 pub struct NodeWatch {
     node: NodeClient,
     responses: Streaming<pb::WatchResponse>,
-    /// The revision in the response that confirmed it.
+    /// The revision in the response that confirmed the watch.
     pub created: i64,
     requests: mpsc::Sender<pb::WatchRequest>,
 }
@@ -153,7 +153,7 @@ impl NodeWatch {
         let _ = self.requests.try_send(pb::WatchRequest { request_union: Some(request) });
     }
 
-    /// The changes in the next response, with the revision in its header. There may be none.
+    /// The changes in the next response, with the revision in its header. A response may have no changes.
     pub async fn next(&mut self) -> Result<Changes, Error> {
         let response = self.responses.message().await.map_err(|status| self.node.error(&status))?;
         let ended = |why: String| self.node.error(&Status::unavailable(why));

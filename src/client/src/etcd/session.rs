@@ -45,13 +45,13 @@ impl ClientSession {
         self.id
     }
 
-    /// Returns the next sequence number. Waits while the oldest one in use is too far behind it.
+    /// Returns the next sequence number. Waits while the oldest number in use is too far behind it.
     pub(crate) async fn next_number(&self) -> SequenceNumber {
         self.next_numbers(1).await.swap_remove(0)
     }
 
-    /// The same for up to [`MAX_IN_USE`] numbers. Callers are served in order: otherwise, those who need one number
-    /// could keep those who need many waiting forever.
+    /// Returns the next `count` sequence numbers, up to [`MAX_IN_USE`]. Callers are served in order: otherwise, callers
+    /// that need one number could keep callers that need many waiting forever.
     pub(crate) async fn next_numbers(&self, count: usize) -> Vec<SequenceNumber> {
         let number = |sequence| SequenceNumber {
             tag: SessionTag { session: self.id, sequence },

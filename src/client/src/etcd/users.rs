@@ -1,4 +1,4 @@
-//! Logs in to etcd itself, and reads its users and roles. It has only the standard `Auth` service.
+//! Logs in to etcd itself, and reads its users and roles. etcd has only the standard `Auth` service.
 
 use consensusctl_coordination::Retry;
 use consensusctl_kv::{AuthOp, KvError, ROOT};
@@ -10,8 +10,8 @@ use crate::proto::pb::etcdserverpb::auth_client::AuthClient;
 use crate::{Error, Maintenance, User};
 
 impl Maintenance {
-    /// Returns whether auth is enabled. If it is, and there is a user, this sends their password, and the client acts
-    /// as them from now on.
+    /// Returns whether auth is enabled. If auth is enabled and `user` is given, sends the user's password. The client
+    /// then acts as that user from now on.
     pub async fn authenticate(&self, user: Option<&User>) -> Result<bool, Error> {
         // Before 3.5, only an attempt shows whether auth is enabled.
         let request = |user: &User| pb::AuthenticateRequest {
@@ -31,7 +31,7 @@ impl Maintenance {
         Ok(true)
     }
 
-    /// The operations that create the same roles and users, without passwords, which etcd does not disclose.
+    /// The operations that create etcd's roles and users, without passwords, which etcd does not disclose.
     pub async fn users_and_roles(&self) -> Result<Vec<AuthOp>, Error> {
         let mut ops = Vec::new();
         for role in &self

@@ -20,28 +20,28 @@ use tonic_prost::{ProstDecoder, ProstEncoder};
 use super::pb::DESCRIPTORS;
 use super::{Execution, set_outcome, set_reason};
 
-/// How many items any message may have. A message with no more bytes than this needs no check.
+/// How many items any message may have. A message with no more bytes than this number needs no check.
 const FEW_ITEMS: usize = 1024;
 
-/// The smallest item that has a key, in bytes.
+/// The size of the smallest item that has a key, in bytes.
 const MIN_ITEM_BYTES: usize = 5;
 
-/// More keys than a reply of the store can have.
+/// An upper bound on the number of keys in a reply of the store.
 const MAX_KEYS: usize = 1 << 20;
 
-/// What a key counts towards the size of a reply at least, in bytes. Only etcd sends more than [`MAX_KEYS`].
+/// The minimum number of bytes that a key adds to the size of a reply. Only etcd sends more than [`MAX_KEYS`].
 const KEY_BYTES: usize = 64;
 
-/// Room for the 4096 events of a response, with the commands that they name.
+/// The limit on the items in a response with events: room for 4096 events, with the commands that they name.
 const MAX_EVENT_ITEMS: usize = 1 << 17;
 
-/// The depth at which the protobuf library gives up by itself.
+/// The nesting depth at which the protobuf library gives up by itself.
 const MAX_DEPTH: usize = 100;
 
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("the build encodes valid descriptors"));
 
-/// The full names of the messages of which a call can have several.
+/// The full names of the messages that are sent in streams.
 static STREAMED: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
     let streamed = |method: MethodDescriptor| {
         [

@@ -34,9 +34,9 @@ pub(crate) fn set_session(metadata: &mut MetadataMap, tag: SessionTag) {
 /// The largest result that a read asks for. Nodes refuse a larger one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ResultLimit {
-    /// One reply of the store. This client could not receive more.
+    /// The result must fit into one reply of the store. This client could not receive more.
     OnePage,
-    /// Less than [`LARGE_RESULT`](super::LARGE_RESULT).
+    /// The result must be smaller than [`LARGE_RESULT`](super::LARGE_RESULT).
     Small,
 }
 
@@ -75,7 +75,7 @@ fn parse_tag(text: &str) -> Option<SessionTag> {
     (tag.sequence > 0).then_some(tag)
 }
 
-/// Accepts only digits, since `str::parse` would also accept a sign.
+/// Parses a number. Accepts only digits, since `str::parse` would also accept a sign.
 fn parse_number(text: &str) -> Option<u64> {
     if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
 }

@@ -8,12 +8,12 @@ use tonic::metadata::MetadataValue;
 use super::names::REASON;
 
 /// Why a command was refused. The texts of errors are for people, and differ between nodes, gateways and quorum
-/// clients; programs use this.
+/// clients; programs use this type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// The cluster did not accept it, or did not confirm it in time.
+    /// The cluster did not accept the command, or did not confirm it in time.
     Rejected(RejectReason),
-    /// The store refused it.
+    /// The store refused the command.
     Store(KvError),
     /// A gateway, or a quorum client, could not reach enough nodes.
     Unreachable,
@@ -107,7 +107,7 @@ pub fn set_reason(status: &mut Status, reason: impl Into<Reason>) {
     status.metadata_mut().insert(REASON, MetadataValue::from_static(reason.into().name()));
 }
 
-/// The reason for an error; `None` if it has none that this version knows.
+/// The reason for an error; `None` if the error has no reason that this version knows.
 pub fn reason_of(status: &Status) -> Option<Reason> {
     let name = status.metadata().get(REASON)?.to_str().ok()?;
     Reason::all().find(|reason| reason.name() == name)

@@ -147,7 +147,7 @@ impl From<TxnRequest> for pb::TxnRequest {
 impl TryFrom<pb::TxnRequest> for TxnRequest {
     type Error = Malformed;
 
-    /// The message decoder has already limited the nesting, and with it the recursion.
+    /// Converts a transaction. The message decoder has already limited the nesting, and with it the recursion.
     fn try_from(txn: pb::TxnRequest) -> Result<Self, Malformed> {
         Ok(Self {
             compare: txn.compare.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
@@ -217,7 +217,8 @@ impl TryFrom<pb::Compare> for Compare {
     }
 }
 
-/// A missing value counts as zero or empty, since some client libraries omit default values.
+/// Converts the target of a comparison. A missing value counts as zero or empty, since some client libraries omit
+/// default values.
 fn compare_target_of(target: i32, union: Option<pb::compare::TargetUnion>) -> Option<CompareTarget> {
     use pb::compare::{CompareTarget as Target, TargetUnion};
     let target = Target::try_from(target).ok()?;

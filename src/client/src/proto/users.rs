@@ -25,15 +25,15 @@ pub fn key_of_password(password: String, salt: &[u8; 16]) -> SecretKey {
 /// The length limit for the name of a user who logs in, in bytes.
 pub const MAX_NAME_BYTES: usize = 512;
 
-/// The length limit for the text of a token, which has room for such a name.
+/// The length limit for the text of a token, in bytes. It leaves room for the longest user name.
 const MAX_TOKEN_BYTES: usize = 1024;
 
 /// A secret that a caller sends as its token.
 #[derive(Clone, Debug)]
 pub enum Bearer {
-    /// It lets the server act for the user.
+    /// A token, which lets the server act for the user.
     Token(Token),
-    /// It lets the server read for the user; see [`Token::read_only_at`].
+    /// A proof that lets the server read for the user; see [`Token::read_only_at`].
     ReadOnly(Delegation),
 }
 
@@ -46,7 +46,7 @@ impl Bearer {
         })
     }
 
-    /// Reads what a client has sent. The delegations in a log are not secret, so they are not accepted.
+    /// Reads the token that a client has sent. The delegations in a log are not secret, so they are not accepted.
     pub fn from_text(text: &[u8]) -> Option<Self> {
         if text.len() > MAX_TOKEN_BYTES {
             return None;

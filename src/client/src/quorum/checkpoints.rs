@@ -5,13 +5,14 @@ use std::time::SystemTime;
 
 use consensusctl_core::{Configuration, TrustedCheckpoint};
 
-/// Keeps the [`TrustedCheckpoint`] of a client beyond the end of its process, and brings it the operator's later ones.
+/// Keeps the [`TrustedCheckpoint`] of a client beyond the end of its process, and gives the client the operator's later
+/// checkpoints.
 pub trait CheckpointStore: Debug + Send + Sync {
-    /// Differs whenever [`given`](Self::given) may: for a file, its inode, length and time of modification. A client
-    /// asks for it before it counts replies, so it must be cheap.
+    /// A value that changes whenever [`given`](Self::given) may have changed: for a file, its inode, length and time of
+    /// modification. A client asks for the version before it counts replies, so it must be cheap.
     fn version(&self) -> Option<(u64, u64, SystemTime)>;
 
-    /// The operator's checkpoint, and the members that may be able to prove it, if they can be read.
+    /// The operator's checkpoint, and the members that may be able to prove it; `None` if reading fails.
     fn given(&self) -> Option<(TrustedCheckpoint, Configuration)>;
 
     /// Remembers a checkpoint that the client has verified, unless a later one is known.

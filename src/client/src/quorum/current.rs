@@ -23,7 +23,7 @@ use crate::watch_budget::WatchBudget;
 pub(super) struct MemberEndpoints {
     options: Options,
     pub(super) cluster_id: u64,
-    /// Those of the bootstrap members.
+    /// The keys of the bootstrap members.
     keys: Keys,
     /// The addresses with which the client has started.
     listed: BTreeMap<NodeId, String>,
@@ -37,11 +37,12 @@ pub(super) struct MemberSet {
     pub(super) any_node: Arc<AnyNode>,
     /// How many replicas must agree.
     pub(super) votes: usize,
-    /// The index of their configuration, if they are [witnesses](consensusctl_coordination::QuorumCalls::witnesses).
+    /// The index of the members' configuration, if the members are
+    /// [witnesses](consensusctl_coordination::QuorumCalls::witnesses).
     proven: Result<Option<Index>, Distrust>,
-    /// The key of each endpoint; empty unless they are witnesses.
+    /// The key of each endpoint; empty unless the members are witnesses.
     pub(super) keys: Vec<Option<PublicKey>>,
-    /// The positions of the keys, in the order in which reads ask them.
+    /// The positions of the replicas, in the order in which reads ask them.
     preferred: Mutex<Vec<usize>>,
 }
 
@@ -75,7 +76,8 @@ impl MemberEndpoints {
         Arc::clone(&self.now.borrow())
     }
 
-    /// Switches to these witnesses, if they are others. Without any, the endpoints stay, but watches wait or fail.
+    /// Switches to these witnesses, if they have changed. Without witnesses, the endpoints stay, but watches wait or
+    /// fail.
     pub(super) fn follow(&self, witnesses: Result<Option<Witnesses<'_>>, Distrust>) {
         let (before, proven) = (self.now(), witnesses.map(|it| it.map(|(members, _)| members.index)));
         if proven == before.proven {
@@ -100,7 +102,7 @@ impl MemberEndpoints {
     }
 
     /// Sends the changes of `keys` from revision `from` on, as enough of the members report them. After a membership
-    /// change, it resumes with the new members.
+    /// change, the watch resumes with the new members.
     pub(super) async fn watch(
         self: Arc<Self>,
         login: Login,

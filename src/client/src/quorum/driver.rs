@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::calls::{Call, Calls};
 use super::current::MemberEndpoints;
 
-/// How many calls can be in progress. As many more can wait in the queue; further callers wait until it has room.
+/// How many calls can be in progress. The same number of calls can wait in the queue; further callers wait until it has
+/// room.
 pub(super) const MAX_CALLS: usize = 1024;
 
 /// How many replies to handle before acting on their results.

@@ -11,7 +11,8 @@ use consensusctl_core::{
 
 /// The text in a command that [`EquivocatingClient`] sends unchanged to one half of the replicas.
 pub const VARIANT_A: &str = "variant-a";
-/// The text that replaces it for the other half. It has the same length, so the command remains valid.
+/// The text that replaces `VARIANT_A` for the other half of the replicas. Both texts have the same length, so the
+/// command remains valid.
 pub const VARIANT_B: &str = "variant-b";
 
 /// A client for scenarios that sends two different requests with the same id. It consists of two clients of the

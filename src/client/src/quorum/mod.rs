@@ -13,7 +13,7 @@
 //! # Limits
 //!
 //! Each process that uses a key is a separate incarnation of the client. The replicas remember a limited number of
-//! them, so only that many processes can use a key at the same time.
+//! incarnations, so only that many processes can use a key at the same time.
 
 mod calls;
 mod checkpoints;
@@ -61,7 +61,8 @@ use crate::options::Options;
 use crate::proto::ResultLimit;
 use crate::watch::Watch;
 
-/// How many messages of each replica can wait for the driver. While there are more, its connection is not read.
+/// How many messages of each replica can wait for the driver. While there are more, the replica's connection is not
+/// read.
 const INBOX: usize = 1024;
 
 /// The default time after which a request without enough replies is sent again, to all replicas. This is several times
@@ -73,24 +74,24 @@ pub const DEFAULT_RETRY: Duration = Duration::from_millis(300);
 pub struct QuorumConfig {
     /// The id of the cluster, as in its configuration.
     pub cluster_id: u64,
-    /// Its members and their addresses (`host:port`), in ascending order of ids.
+    /// The cluster's members and their addresses (`host:port`), in ascending order of ids.
     pub members: Vec<(NodeId, String)>,
-    /// The members that it started with. They prove all later membership changes.
+    /// The members that the cluster started with. They prove all later membership changes.
     pub bootstrap: Configuration,
     /// The client's id, which is above all members' ids.
     pub id: NodeId,
-    /// The client's secret key, the public ones of the members that the cluster started with, and its trusted
+    /// The client's secret key, the public keys of the members that the cluster started with, and the client's trusted
     /// checkpoint. The replicas must know the client's public key.
     pub keys: Keys,
-    /// Where it keeps later checkpoints. Without this, they end with the client.
+    /// Where the client keeps later checkpoints. With `None`, checkpoints are lost when the client ends.
     pub checkpoints: Option<Arc<dyn CheckpointStore>>,
     /// How many replicas must give the same answer: f + 1. While fewer are connected, nothing is sent.
     pub votes: usize,
     /// After how long a request without enough replies is sent again, to all replicas.
     pub retry: Duration,
-    /// The largest command that it sends. The replicas must accept this size.
+    /// The size limit for the client's commands, in bytes. The replicas must accept this size.
     pub max_command_bytes: usize,
-    /// The other limits for its requests.
+    /// The limits for the client's requests, apart from their size in bytes.
     pub limits: Limits,
 }
 
@@ -132,12 +133,12 @@ fn timeout_of(options: &Options) -> Duration {
 #[derive(Debug)]
 pub(crate) struct QuorumClient {
     queue: mpsc::Sender<Call<Instant>>,
-    /// `None` if the driver belongs to another client.
+    /// The driver's task; `None` if the driver belongs to another client.
     driver: Option<JoinHandle<()>>,
     timeout: Duration,
     max_command_bytes: usize,
     limits: Limits,
-    /// For calls that do not go through the protocol's client, such as serializable reads.
+    /// The members' endpoints, for calls that do not go through the protocol's client, such as serializable reads.
     members: Arc<MemberEndpoints>,
     pub(crate) id: NodeId,
     pub(crate) login: Login,
@@ -190,7 +191,7 @@ impl QuorumClient {
         })
     }
 
-    /// A client with the same key and connections, and this proof of who makes its calls.
+    /// A client that shares this client's key and connections, and makes its calls with `login`.
     pub(crate) fn with_login(&self, login: &Login) -> Self {
         let (queue, members) = (self.queue.clone(), Arc::clone(&self.members));
         Self { queue, driver: None, members, login: login.clone(), ..*self }
@@ -240,7 +241,8 @@ impl QuorumClient {
         answer_in(self.send(payload, Instant::now() + self.timeout).await?)
     }
 
-    /// Executes a command, and returns the reply on which enough replicas agree. It may be an error of the store.
+    /// Executes a command, and returns the reply on which enough replicas agree. The reply may be an error of the
+    /// store.
     pub(crate) async fn reply_to(&self, command: Command) -> Result<Reply, Error> {
         let deadline = Instant::now() + self.timeout;
         // In a box, because space for it would make every call larger.
@@ -258,7 +260,7 @@ impl QuorumClient {
         Ok(reply.and_then(Result::ok).and_then(RangeResponse::of))
     }
 
-    /// Reads a range beside the replicas' executors. Returns `None` if the read has to be ordered.
+    /// Reads a range without ordering the read. Returns `None` if the read has to be ordered.
     async fn read(
         &self,
         range: RangeRequest,

@@ -18,14 +18,17 @@ use crate::proto::pb::session::{SummarizeRequest, SummarizeResponse};
 /// How long to wait for an answer before more replicas are asked.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// A result that f + 1 replicas have announced gets as much more time as it takes at this many bytes per second. To ask
-/// for another copy, or to order the read, would only add to the load that delays it.
+/// The expected transfer rate of a result, in bytes per second. Once f + 1 replicas have announced a result, the client
+/// allows time for its transfer at this rate. To ask for another copy, or to order the read, would only add to the
+/// load.
 const EXPECTED_RATE: u32 = 16 << 20;
 
-/// The same before the read is given up, which leaves time to ask other replicas.
+/// The transfer rate below which a read is given up, in bytes per second. It is low enough to leave time for asking
+/// other replicas.
 const SLOWEST_RATE: u32 = EXPECTED_RATE / 4;
 
-/// One of so many reads asks all replicas at once. Otherwise, one that is slow, but not late, would be preferred forever.
+/// How rarely a read asks all replicas at once: on average, one read in this number does. Otherwise, a replica that is
+/// slow, but not late, would be preferred forever.
 const ASK_ALL_EVERY: u32 = 32;
 
 /// The most bytes that an answer has besides the result.
@@ -85,7 +88,8 @@ impl MemberEndpoints {
         Some(reply)
     }
 
-    /// Asks a voter. An answer with a larger limit needs no signature, because its digest is agreed.
+    /// Asks a voter for its summary. If the request's limit is above `Summary::SMALL`, the answer needs no signature,
+    /// because its digest is already agreed.
     async fn summarize(
         &self,
         (voters, replica): (&MemberSet, usize),

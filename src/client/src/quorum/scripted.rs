@@ -16,18 +16,18 @@ use super::driver::Replicas;
 
 /// How many replicas must give the same answer.
 pub(super) const VOTES: usize = 2;
-/// From this number on, an answer is not a valid reply.
+/// The number from which an answer is not a valid reply.
 pub(super) const GARBLED: u64 = 1_000;
-/// From this number on, an answer is an error of the store.
+/// The number from which an answer is an error of the store.
 pub(super) const STORE_ERROR: u64 = 2_000;
-/// From this number on, an answer is for another kind of request.
+/// The number from which an answer is for another kind of request.
 pub(super) const MISMATCHED: u64 = 3_000;
 /// An answer with this number reports that the replicas have dropped the client's incarnation.
 pub(super) const INCARNATION_ENDED: u64 = 4_000;
 
 /// A client that sends each request to all members. `Answer { number }` is a vote on the first waiting call. Its number
-/// is the revision of a put, or has the meaning of one of the constants above. `Tell { number }` rejects that call, as
-/// never executed if the number is even.
+/// is the revision of a put, or has the meaning of one of the constants of this module. `Tell { number }` rejects that
+/// call, as never executed if the number is even.
 pub(super) struct ScriptedClient {
     setup: ClientSetup,
     members: Arc<Configuration>,
