@@ -6,11 +6,12 @@ use prost::Message;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
-/// The size of the buffers that a call begins with, and the steps in which they grow. Most messages are smaller. The
-/// library's 8 KiB for each direction would not fit into the processor's caches with a thousand concurrent calls.
+/// The size in bytes of the buffers that a call begins with, and the steps in which they grow. Most messages are
+/// smaller. The library's 8 KiB for each direction would not fit into the processor's caches with a thousand concurrent
+/// calls.
 const BUFFER_BYTES: usize = 512;
 
-/// How many bytes of a stream's messages that are ready are sent together.
+/// How many bytes of ready messages a stream sends together.
 const COALESCED_BYTES: usize = 32 << 10;
 
 /// The library's codec for protobuf, with smaller buffers.

@@ -97,7 +97,7 @@ impl MessageReader {
     }
 }
 
-/// A connection whose responses are left to a [`MessageReader`]. The gRPC library finds them empty.
+/// A connection whose responses are left to a [`MessageReader`]. The gRPC library finds the responses empty.
 #[derive(Clone, Debug)]
 pub struct Undecoded<S>(pub S);
 

@@ -12,13 +12,13 @@ pub(crate) const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, Default)]
 pub struct RepeatedWarning {
     last: Option<Instant>,
-    /// How many times the problem has occurred since then.
+    /// How many times the problem has occurred since the last warning.
     occurrences: u64,
 }
 
 impl RepeatedWarning {
-    /// Records that the problem has occurred. If it is time for a warning, returns how many times it has occurred since
-    /// the last one.
+    /// Records that the problem has occurred. If it is time for a warning, returns how many times the problem has
+    /// occurred since the last warning.
     pub fn record(&mut self, now: Instant) -> Option<u64> {
         self.occurrences += 1;
         if self.last.is_some_and(|last| now - last < WARNING_INTERVAL) {
@@ -29,15 +29,16 @@ impl RepeatedWarning {
     }
 }
 
-/// Limits a kind of log lines that differ from each other, and that callers can cause, to [`Self::LINES`] in ten seconds.
+/// Limits one kind of log lines to [`Self::LINES`] in ten seconds. Meant for lines that callers can cause, and whose
+/// texts differ.
 #[derive(Debug, Default)]
 pub struct LogBudget(Mutex<(RepeatedWarning, u64)>);
 
 impl LogBudget {
-    /// How many lines may follow each other.
+    /// How many lines a budget allows in ten seconds.
     pub const LINES: u64 = 10;
 
-    /// Whether to log a line; if so, how many were left out before it.
+    /// Returns `None` if a line must be left out. Otherwise returns how many lines were left out before it.
     pub fn admit(&self) -> Option<u64> {
         let (period, lines) = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let left_out =

@@ -3,7 +3,7 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Weak};
 
-/// Reads the counters of a socket for as long as the guard that came with it exists. Only on Linux.
+/// Reads the counters of a socket for as long as the guard from `SocketStatistics::of` exists. Only on Linux.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SocketStatistics(Weak<OwnedFd>);
 
@@ -11,16 +11,18 @@ pub(crate) struct SocketStatistics(Weak<OwnedFd>);
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Segments {
     pub(crate) sent: u64,
-    /// Retransmitted, and not reported as duplicates by the receiver (RFC 2883); or dropped by this host.
+    /// The number of lost segments. A segment is lost if this host dropped it, or if it was retransmitted and the
+    /// receiver reported no duplicate (RFC 2883).
     pub(crate) lost: u64,
-    /// With data, including duplicates.
+    /// The number of received segments with data, including duplicates.
     pub(crate) received: u64,
-    /// The data in them, without duplicates.
+    /// The number of data bytes that were received, without duplicates.
     pub(crate) received_bytes: u64,
 }
 
 impl SocketStatistics {
-    /// The guard keeps the socket open, so it must be dropped with it.
+    /// Returns the statistics of a socket, and a guard. The guard keeps the socket open, so both must be dropped
+    /// together.
     pub(crate) fn of(socket: &impl AsFd) -> (Self, Option<Arc<OwnedFd>>) {
         let guard = socket.as_fd().try_clone_to_owned().ok().map(Arc::new);
         (Self(guard.as_ref().map(Arc::downgrade).unwrap_or_default()), guard)

@@ -27,10 +27,10 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const SYSTEM_CA_FILES: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
-/// Set if spans are exported.
+/// The tracer of this process; set only if spans are exported.
 pub(super) static TRACER: OnceLock<SdkTracer> = OnceLock::new();
 
-/// Exports spans until it is dropped. A process can have only one.
+/// Exports spans until it is dropped. A process can have only one export.
 #[derive(Debug)]
 pub struct SpanExport {
     provider: SdkTracerProvider,
@@ -131,7 +131,7 @@ fn resource() -> Resource {
         .build()
 }
 
-/// Logs failed exports now and then. The library would log either none of them or all.
+/// An exporter that logs failed exports now and then. The library would log either no failure or every failure.
 #[derive(Debug)]
 struct LoggingExporter {
     otlp: opentelemetry_otlp::SpanExporter,

@@ -14,8 +14,8 @@ use tonic::{Code, Status};
 
 use super::export::TRACER;
 
-/// Longer trace headers are ignored, because they would stay in the queue with their spans. The W3C asks for at least
-/// this much of `tracestate`.
+/// The size limit for trace headers, in bytes. Longer headers are ignored, because they would stay in the queue with
+/// their spans. The W3C asks for at least this much of `tracestate`.
 const MAX_HEADER_BYTES: usize = 512;
 
 /// The span of a request. It ends when it is dropped, which also covers callers that give up.
@@ -44,7 +44,7 @@ impl RequestSpan {
         Some(Box::new(Self { tracer, context: context.with_span(span), began, outcome: Code::Cancelled }))
     }
 
-    /// Runs the request. Within it, [`Phases::current`] and [`propagate`] refer to this span.
+    /// Runs the request. Within the request, [`Phases::current`] and [`propagate`] refer to this span.
     pub async fn run<T>(mut self, request: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
         let result = request.with_context(self.context.clone()).await;
         self.outcome = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
@@ -70,7 +70,7 @@ impl Drop for RequestSpan {
     }
 }
 
-/// When the phases of a request ended. Each begins where the previous one ends. Clones share the list.
+/// When the phases of a request ended. Each phase begins where the previous one ends. Clones share the list.
 #[derive(Clone, Debug, Default)]
 pub struct Phases(Arc<Mutex<Vec<(&'static str, SystemTime)>>>);
 

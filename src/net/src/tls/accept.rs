@@ -20,7 +20,8 @@ use super::trust::Certified;
 use super::{Roles, ServerTls};
 use crate::socket::SocketStatistics;
 
-/// The first byte of a TLS connection: the type of a handshake record (RFC 8446, 5.1). HTTP never begins with it.
+/// The first byte of a TLS connection: the type of a handshake record (RFC 8446, 5.1). HTTP never begins with this
+/// byte.
 const HANDSHAKE: u8 = 22;
 
 /// A member has called from an address that its certificate does not name.
@@ -45,9 +46,9 @@ pub struct PeerIdentity {
     pub addresses: TcpConnectInfo,
     /// Whether the connection uses TLS.
     pub is_encrypted: bool,
-    /// The caller's certificate, if it has a role.
+    /// The caller's certificate, if the certificate has a role.
     certificate: Option<Arc<Certified>>,
-    /// Only for members.
+    /// The statistics of the connection's socket, which are kept only for members.
     pub(crate) socket: SocketStatistics,
 }
 
@@ -73,7 +74,7 @@ impl PeerIdentity {
     }
 }
 
-/// Waits for the caller's first byte, and performs the handshake if it wants TLS.
+/// Waits for the caller's first byte, and performs the handshake if the caller wants TLS.
 pub async fn accept(stream: TcpStream, tls: &ServerTls, roles: Roles) -> io::Result<ServerStream> {
     let mut first = [0];
     if stream.peek(&mut first).await? == 0 || first != [HANDSHAKE] {
@@ -131,7 +132,8 @@ impl ServerStream {
     }
 
     /// Lets another runtime wait for the socket. Otherwise, everything that arrives would wake a thread of the runtime
-    /// that accepted the connection, only to wake one of `runtime`. After an error, the connection works as before.
+    /// that accepted the connection, only to wake a thread of `runtime`. After an error, the connection works as
+    /// before.
     pub fn move_to(&mut self, runtime: &Handle) -> io::Result<()> {
         let socket = match &mut self.stream {
             Either::Left(socket) => socket,

@@ -34,7 +34,7 @@ pub(super) enum Purpose {
     Server,
 }
 
-/// The trusted certificates of a PEM file. Its lists have the same order.
+/// The trusted certificates of a PEM file. All fields list the certificates in the same order.
 #[derive(Debug, Default)]
 pub(super) struct Authorities {
     certificates: Vec<CertificateDer<'static>>,

@@ -26,16 +26,16 @@ const NAME: &str = "consensusctl authority";
 const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// Generates a key. A node signs with its key whenever someone begins a handshake, which anyone can do again and again.
-/// With this algorithm, that costs forty times less processor time than with the library's default, P-384.
+/// With the chosen algorithm, a signature costs forty times less processor time than with the library's default, P-384.
 fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
 }
 
-/// A cluster's CA. Only its private key is stored; its certificate is derived from it.
+/// A cluster's CA. Only its private key is stored; its certificate is derived from the key.
 pub struct CertificateAuthority {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
-    /// The CA certificates that holders of its certificates should trust, with this one first.
+    /// The CA certificates that holders of this CA's certificates should trust, with this CA's own first.
     trusted: String,
     validity: Duration,
 }
@@ -67,21 +67,22 @@ impl CertificateAuthority {
         })
     }
 
-    /// Whether all certificates in a PEM file look like those of such CAs. This prevents accidents, and proves nothing.
+    /// Whether all certificates in a PEM file are named like a cluster's own CA. This check prevents accidents, and
+    /// proves nothing.
     pub fn has_made(file: &[u8]) -> bool {
         let name = |der| Issued::parse(&der)?.common_name;
         CertificateDer::pem_slice_iter(file)
             .all(|der| der.ok().and_then(name).is_some_and(|it| it.starts_with(NAME)))
     }
 
-    /// The same CA, but whoever gets a certificate from it also trusts these other ones.
+    /// Makes whoever gets a certificate from this CA also trust the CAs in `others`.
     #[must_use]
     pub fn trusting(mut self, others: &str) -> Self {
         self.trusted.push_str(others);
         self
     }
 
-    /// The same CA, but the certificates that it issues are valid for this long.
+    /// Sets how long the certificates that this CA issues are valid.
     #[must_use]
     pub fn valid_for(self, validity: Duration) -> Self {
         Self { validity, ..self }
@@ -125,13 +126,13 @@ impl CertificateAuthority {
         self.issue_to(Subject::Node(node), names.into_iter().collect())
     }
 
-    /// The same for the operator.
+    /// Issues a certificate for a new key of the operator. Returns a PEM file with the key and the certificates.
     pub fn issue_to_operator(&self) -> Result<String, Error> {
         self.issue_to(Subject::Operator, Vec::new())
     }
 
-    /// The same for a client with this name. It can also serve others, as a gateway does, if `hosts` are the names and
-    /// addresses under which they reach it.
+    /// Issues a certificate for a new key of the client `name`, as a PEM file. A client can also be a server, as a
+    /// gateway is. `hosts` are then the names and addresses under which its callers reach it.
     pub fn issue_to_client(&self, name: &str, mut hosts: Vec<String>) -> Result<String, Error> {
         // Only members and the operator have names in this domain.
         hosts.retain(|host| !is_subject(host));
@@ -158,7 +159,7 @@ impl CertificateAuthority {
     }
 }
 
-/// Whether a host is named like a member or the operator. It must not get their rights.
+/// Whether a host is named like a member or the operator. Such a host must not get their rights.
 fn is_subject(host: &str) -> bool {
     host.to_ascii_lowercase().trim_end_matches('.').ends_with(SUBJECT_DOMAIN)
 }

@@ -28,10 +28,10 @@ use super::credentials::{HANDSHAKE_TIMEOUT, InvalidCredentials, certified_key, s
 use super::revocations::Scope;
 use super::{CrlFile, Issued, Revocations, is_due, revoked_in};
 
-/// How often nodes, gateways and clients read their files.
+/// How often nodes, gateways and clients read their TLS files.
 pub const RELOAD: Duration = Duration::from_secs(1);
 
-/// The contents of a client's files.
+/// The contents of a client's TLS files.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClientFiles {
     ca: String,
@@ -53,7 +53,7 @@ impl ClientFiles {
         }
     }
 
-    /// Takes a file that a [CA](super::CertificateAuthority) has issued. It includes the CA's certificate.
+    /// Takes a file that a [CA](super::CertificateAuthority) has issued. The file includes the CA's certificate.
     pub fn issued(text: &str) -> Result<Self, InvalidCredentials> {
         let (own, ca) = split(text)?;
         Ok(Self::new(ca, Some(own)))
@@ -88,7 +88,7 @@ struct Settings {
 }
 
 impl fmt::Debug for ClientTls {
-    /// Without the private key.
+    /// Formats the settings without the private key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ClientTls").finish_non_exhaustive()
     }
@@ -100,7 +100,7 @@ impl ClientTls {
         Self::of(ClientFiles::new(ca, own))
     }
 
-    /// Reads a file that a [CA](super::CertificateAuthority) has issued. It includes the CA's certificate.
+    /// Reads a file that a [CA](super::CertificateAuthority) has issued. The file includes the CA's certificate.
     pub fn issued(text: &str) -> Result<Self, InvalidCredentials> {
         Self::of(ClientFiles::issued(text)?)
     }
@@ -112,7 +112,7 @@ impl ClientTls {
         Ok(Self { state: Arc::new(Mutex::new(state)), read_files: None })
     }
 
-    /// Follows changes of the files. While they cannot be used, the last ones stay in use.
+    /// Follows changes of the files. While the new files cannot be used, the previous files stay in use.
     #[must_use]
     pub fn following(
         self,
@@ -130,12 +130,13 @@ impl ClientTls {
         }
     }
 
-    /// All revocations that it knows.
+    /// All revocations that the client knows.
     pub async fn revocations(&self) -> Revocations {
         self.current().await.revocations.clone()
     }
 
-    /// The time left of the first of its certificates, including the CA's, that should have been renewed.
+    /// The time until the first certificate that is due for renewal expires. Covers the client's and the CA's
+    /// certificates.
     pub fn due_in(&self) -> Option<Duration> {
         let settings = Arc::clone(&self.lock().settings);
         let own = settings.own.iter().flat_map(|own| &own.cert).filter_map(Issued::parse);
@@ -145,7 +146,7 @@ impl ClientTls {
             .min()
     }
 
-    /// Performs the handshake with a host. Its certificate must name the host, which can be an address.
+    /// Performs the handshake with a host. The server's certificate must name the host, which can be an address.
     pub(crate) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
         self,
         host: &str,

@@ -5,12 +5,12 @@ use super::PeerIdentity;
 /// Which clients a node accepts. Members of the cluster always use TLS, with a certificate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientPolicy {
-    /// With and without TLS.
+    /// Accepts clients with and without TLS.
     #[default]
     Optional,
-    /// Only with TLS.
+    /// Accepts only clients with TLS.
     Required,
-    /// Only with a certificate that the cluster's CA has issued.
+    /// Accepts only clients with a certificate that the cluster's CA has issued.
     Certificate,
 }
 
@@ -27,7 +27,7 @@ impl ClientPolicy {
         }
     }
 
-    /// Checks a caller. The error says what it needs.
+    /// Checks a caller. The error says what the caller needs.
     pub fn check(self, caller: &PeerIdentity) -> Result<(), &'static str> {
         match self {
             Self::Required | Self::Certificate if !caller.is_encrypted => Err(

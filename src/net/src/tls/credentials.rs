@@ -48,7 +48,7 @@ pub struct Credentials {
 pub struct CredentialFiles {
     /// The member's private key, its certificate, and any intermediates.
     pub member: Zeroizing<String>,
-    /// The same for clients, if they get another certificate.
+    /// The private key and the certificates that the node presents to clients, if they differ from the member's.
     pub server: Option<Zeroizing<String>>,
     /// Whose certificates the node accepts.
     pub policy: TrustPolicy,
@@ -75,7 +75,7 @@ pub struct ServerTls(watch::Sender<Settings>);
 
 struct Settings {
     config: Arc<ServerConfig>,
-    /// `None` if callers have no certificates.
+    /// Decides whose certificates are accepted; `None` if callers have no certificates.
     trust: Option<Arc<Trust>>,
     identity: Identity,
     /// The PEM files with the keys for members and for clients.
@@ -99,10 +99,10 @@ pub enum InvalidCredentials {
     /// The certificate is for someone else.
     #[error("it does not contain the certificate of {0}")]
     OtherSubject(Subject),
-    /// Peers would refuse it.
+    /// A certificate has expired, so peers would refuse it.
     #[error("a certificate in it has expired")]
     Expired,
-    /// The parts do not fit together.
+    /// The keys and certificates do not fit together.
     #[error("{}", describe(.0))]
     Tls(rustls::Error),
 }
@@ -125,7 +125,7 @@ impl From<pem::Error> for InvalidCredentials {
 }
 
 impl fmt::Debug for ServerTls {
-    /// Without the private key.
+    /// Formats the settings without the private key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ServerTls").finish_non_exhaustive()
     }
@@ -157,7 +157,7 @@ impl ServerTls {
         self.0.borrow().trust.clone()
     }
 
-    /// Whether it asks callers for a certificate.
+    /// Whether the port asks callers for a certificate.
     pub fn checks_callers(&self) -> bool {
         self.0.borrow().trust.is_some()
     }
@@ -232,8 +232,8 @@ impl Admitted {
         false
     }
 
-    /// Completes when it has expired, was revoked, or has another role. Otherwise, the holder of a stolen key could simply
-    /// stay connected.
+    /// Completes when the certificate has expired, was revoked, or has another role. Otherwise, the holder of a stolen
+    /// key could simply stay connected.
     pub(super) async fn distrusted(mut self) {
         loop {
             let next = self.tls.trust().map_or(RECHECK, |trust| trust.all.recheck_in(&self.chain));
@@ -251,18 +251,19 @@ impl Credentials {
         Self::new(subject, &CredentialFiles::issued(text)?)
     }
 
-    /// Fails unless the policy itself takes the certificate for that of `subject`.
+    /// Creates credentials from files. Fails unless the files' own policy identifies the certificate as belonging to
+    /// `subject`.
     pub fn new(subject: Subject, files: &CredentialFiles) -> Result<Self, InvalidCredentials> {
         Ok(Self { subject, server: ServerTls(watch::Sender::new(Settings::of(subject, files)?)), file: None })
     }
 
-    /// Records the file that they were read from.
+    /// Records the file that the credentials were read from.
     #[must_use]
     pub fn stored_in(self, file: &Path) -> Self {
         Self { file: Some(file.to_owned()), ..self }
     }
 
-    /// The file from which they were read, if the cluster's own CA has issued it.
+    /// The file from which the credentials were read, if the cluster's own CA has issued it.
     pub fn file(&self) -> Option<&Path> {
         self.file.as_deref()
     }
@@ -281,7 +282,8 @@ impl Credentials {
         Err(unusable)
     }
 
-    /// The time until the first of its certificates and CAs expires, and how long that one is valid in all.
+    /// The time until the first of the node's certificates and CAs expires, and that certificate's whole period of
+    /// validity.
     pub fn time_left(&self) -> (Duration, Duration) {
         let settings = self.server.0.borrow();
         settings
@@ -293,17 +295,18 @@ impl Credentials {
             .unwrap_or_default()
     }
 
-    /// The serial numbers that are revoked by name; and of those in revocation lists, the latest Unix time and the number.
+    /// Returns the individually revoked serial numbers, and a summary of the revocation lists. The summary has the Unix
+    /// time of the latest revocation, and the number of revocations.
     pub fn revoked(&self) -> (Vec<String>, (i64, usize)) {
         self.server.0.borrow().trust.as_ref().map(|trust| trust.revoked()).unwrap_or_default()
     }
 
-    /// What it tells gateways about revoked certificates.
+    /// What the node tells gateways about revoked certificates.
     pub fn revocation_report(&self) -> RevocationReport {
         self.server.trust().map(|trust| trust.report.clone()).unwrap_or_default()
     }
 
-    /// What the operator should know about its revocation lists.
+    /// What the operator should know about the node's revocation lists.
     pub fn list_problem(&self) -> Option<ListProblem> {
         let settings = self.server.0.borrow();
         settings.trust.as_ref()?.list_problem(&settings.presented)
@@ -364,7 +367,8 @@ impl Settings {
     }
 }
 
-/// What a port presents. Members ask for a name in [`SUBJECT_DOMAIN`], whatever names the certificates have.
+/// The certificates that a port presents. Members ask for a name in [`SUBJECT_DOMAIN`], whatever names the certificates
+/// have.
 #[derive(Debug)]
 struct OwnKeys {
     member: Arc<CertifiedKey>,
@@ -387,7 +391,8 @@ pub(super) fn certified_key(text: &str) -> Result<Arc<CertifiedKey>, InvalidCred
     Ok(Arc::new(CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider())?))
 }
 
-/// The `new` file of a node, with the revocations of its `old` one. An old copy of the CA's directory must not undo them.
+/// The `new` file of a node, with the revocations of its `old` file. An old copy of the CA's directory must not undo a
+/// revocation.
 pub fn keeping_revocations(new: &str, old: &str) -> Zeroizing<String> {
     let kept = old.split_inclusive('\n').filter(|line| line.starts_with(REVOKED) && !new.contains(line));
     Zeroizing::new(kept.collect::<String>() + new)

@@ -8,8 +8,8 @@ use rustls::pki_types::pem::PemObject;
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Name};
 
-/// How long before it expires a certificate is due, but at most for the last quarter of its validity: cert-manager renews
-/// before that.
+/// How long before its expiry a certificate is due for renewal. A certificate is due for at most the last quarter of
+/// its validity, because cert-manager renews before that.
 const RENEWAL_TIME: Duration = Duration::from_hours(180 * 24);
 
 /// Whether a certificate should have been renewed, given the time that it has left, and its whole validity.
@@ -20,17 +20,17 @@ pub fn is_due((left, validity): (Duration, Duration)) -> bool {
 /// What a certificate says, whoever has issued it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issued {
-    /// The names and addresses for which it is valid.
+    /// The names and addresses for which the certificate is valid.
     pub hosts: Vec<String>,
-    /// Its serial number, in lowercase hexadecimal without leading zeros.
+    /// The certificate's serial number, in lowercase hexadecimal without leading zeros.
     pub serial: String,
-    /// In lowercase.
+    /// The certificate's DNS names, in lowercase.
     pub(super) dns_names: Vec<String>,
     pub(super) uris: Vec<String>,
     pub(super) issuer: CaName,
-    /// The name under which it issues certificates.
+    /// The certificate's subject: the name under which its holder issues certificates.
     pub(super) subject: CaName,
-    /// `None` unless it has exactly one.
+    /// The common name; `None` unless the certificate has exactly one.
     pub(super) common_name: Option<String>,
     begins: OffsetDateTime,
     expires: OffsetDateTime,
@@ -72,7 +72,7 @@ impl Issued {
         (self.expires - self.begins).try_into().unwrap_or_default()
     }
 
-    /// The time until it expires; zero afterwards.
+    /// The time until the certificate expires; zero afterwards.
     pub fn time_left(&self) -> Duration {
         (self.expires - OffsetDateTime::now_utc()).try_into().unwrap_or_default()
     }
@@ -81,7 +81,8 @@ impl Issued {
 /// The name by which a revocation list is matched with a CA, in lowercase.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CaName {
-    /// All attributes. Tools write them in different ways: Go, for example, drops the attributes that it does not know.
+    /// All attributes of the name. Tools write them in different ways: Go, for example, drops the attributes that it
+    /// does not know.
     pub(super) full: String,
     /// The common name, or else the full name. Several CAs may share a common name.
     pub(super) short: String,

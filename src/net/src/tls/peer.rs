@@ -13,7 +13,8 @@ use tokio::sync::watch;
 use super::Roles;
 use super::credentials::{Admitted, ServerTls};
 
-/// Accepts only one member, by the rules that apply when it calls. The library's own verifier would accept wildcards.
+/// Accepts only one member, by the rules that apply when that member calls this node. The library's own verifier would
+/// accept wildcards.
 #[derive(Debug)]
 pub(super) struct PeerVerifier {
     id: NodeId,

@@ -21,7 +21,7 @@ pub fn revoked_in(text: &str) -> impl Iterator<Item = String> {
     text.lines().filter_map(|line| line.strip_prefix(REVOKED)).map(str::to_owned)
 }
 
-/// A file with certificate revocation lists, as PEM or DER. It is as trusted as the configuration, so neither its
+/// A file with certificate revocation lists, as PEM or DER. The file is as trusted as the configuration, so neither its
 /// signatures nor its dates are checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CrlFile {
@@ -35,7 +35,7 @@ pub struct CrlFile {
 pub(super) struct Crl {
     pub(super) issuer: CaName,
     pub(super) serials: Vec<String>,
-    /// The Unix time of its latest revocation.
+    /// The Unix time of the list's latest revocation.
     pub(super) latest: i64,
 }
 
@@ -57,7 +57,8 @@ impl CrlFile {
 }
 
 impl Crl {
-    /// The CA with the issuer's full name, if that CA is among the `known` CAs. Otherwise, every CA with its short name.
+    /// The CAs to which this list applies. If a `known` CA has the issuer's full name, the list applies to that CA.
+    /// Otherwise, it applies to every CA with the issuer's short name.
     pub(super) fn issuer_among(&self, known: &[Issued]) -> Scope<'_> {
         let is_known = known.iter().any(|ca| ca.subject == self.issuer);
         Scope::Issuer(if is_known { &self.issuer.full } else { &self.issuer.short })
@@ -150,7 +151,7 @@ impl Revocations {
         Ok(())
     }
 
-    /// The form in which a node sends them to gateways.
+    /// The form in which a node sends revocations to gateways.
     pub fn report(&self) -> RevocationReport {
         let entries: Bytes = self.0.iter().flatten().copied().collect();
         RevocationReport { digest: Bytes::copy_from_slice(&Sha256::digest(&entries)), entries }

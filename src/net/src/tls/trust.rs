@@ -30,12 +30,12 @@ pub struct TrustPolicy {
     pub operator_ca: String,
     /// The issuers of clients' certificates, if clients can have any.
     pub client_ca: Option<String>,
-    /// `None` if the CA is the cluster's own, whose certificates are all accepted.
+    /// The subjects of each role; `None` if the CA is the cluster's own, whose certificates are all accepted.
     pub subjects: Option<Subjects>,
     /// Certificate revocation lists.
     pub crls: Vec<CrlFile>,
-    /// The revocation list for members. As in etcd, it applies by serial number, whatever the issuer. While it is invalid,
-    /// no member can open a connection.
+    /// The revocation list for members. As in etcd, it applies by serial number, whatever the issuer. While the list is
+    /// invalid, no member can open a connection.
     pub member_crl: Option<CrlFile>,
     /// The revocation list for clients, which works like [`member_crl`](Self::member_crl).
     pub client_crl: Option<CrlFile>,
@@ -45,7 +45,7 @@ pub struct TrustPolicy {
     pub revoked: BTreeSet<String>,
     /// The revocations that a gateway has learned from its cluster.
     pub learned: Revocations,
-    /// Whether a gateway has yet to learn them. Callers with a certificate wait until it has.
+    /// Whether a gateway has yet to learn the cluster's revocations. Callers with a certificate wait until then.
     pub is_incomplete: bool,
 }
 
@@ -54,11 +54,12 @@ pub struct TrustPolicy {
 pub struct Subjects {
     /// The DNS name of a member, with [`ID`] in it.
     pub member_pattern: Option<String>,
-    /// The members that have other DNS names, or IP addresses.
+    /// The members that are named by an IP address, or by a DNS name outside the pattern.
     pub members: BTreeMap<NodeId, String>,
-    /// `dns:NAME`, `uri:URI`, or a common name.
+    /// The subjects of operators. Each is `dns:NAME`, `uri:URI`, or a common name.
     pub operators: BTreeSet<String>,
-    /// Likewise. `*` admits all others, too, but as no user, and `cn:*` as that of their common name.
+    /// The subjects of clients. Each is `dns:NAME`, `uri:URI`, or a common name. `*` also admits all other clients, but
+    /// as no user. `cn:*` admits each other client as the user with its common name.
     pub clients: BTreeSet<String>,
 }
 
@@ -74,9 +75,9 @@ pub enum Roles {
 /// The holder of an accepted certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Certified {
-    /// `None` for a client.
+    /// The member or operator that holds the certificate; `None` for a client.
     pub(super) subject: Option<Subject>,
-    /// Its name, unless that proves nothing.
+    /// The holder's name; `None` if the name proves nothing.
     pub(super) name: Option<String>,
 }
 
@@ -88,14 +89,15 @@ pub(super) struct Trust {
     pub(super) report: RevocationReport,
     /// The Unix time of the latest revocation in any list, and the number of revocations in all lists.
     listed: (i64, usize),
-    /// The issuer and the file of each list.
+    /// The issuer and the file of each revocation list.
     list_issuers: Vec<(String, PathBuf)>,
     members: Role,
     operators: Role,
     clients: Role,
     /// The issuers of all roles.
     pub(super) all: Authorities,
-    /// Checks that a caller has the key of its certificate, and refuses foreign ones early. [`Trust::identify`] decides.
+    /// Checks that a caller has the key of its certificate, and refuses foreign certificates early. [`Trust::identify`]
+    /// decides.
     pub(super) handshake: Arc<dyn ClientCertVerifier>,
 }
 
@@ -118,7 +120,7 @@ impl Role {
 /// A revocation list that does not do what the operator expects.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ListProblem {
-    /// No known CA has the name of its issuer.
+    /// No known CA has the name of the list's issuer.
     #[error("the revocation list {} matches no CA: its issuer is {issuer:?}; if that is an intermediate, add it to the CA file", .path.display())]
     Unmatched {
         /// The file with the list.
@@ -126,7 +128,7 @@ pub enum ListProblem {
         /// The name of the list's issuer.
         issuer: String,
     },
-    /// The list of a role is missing or invalid.
+    /// The revocation list of a role is missing or invalid.
     #[error("refuses new connections, because it cannot read the revocation list {}", .0.display())]
     Invalid(PathBuf),
 }
@@ -204,7 +206,8 @@ impl Trust {
         self.roles().filter_map(|role| role.authorities.newest()).filter(|ca| !ca.time_left().is_zero())
     }
 
-    /// The first problem with a list. `own` are the certificates that this end presents, whose issuers it knows, too.
+    /// The first problem with a revocation list. `own` are the certificates that this end presents. Their issuers count
+    /// as known, too.
     pub(super) fn list_problem(&self, own: &[Issued]) -> Option<ListProblem> {
         if let Some(path) = self.roles().find_map(|role| role.invalid_list.clone()) {
             return Some(ListProblem::Invalid(path));
@@ -221,7 +224,7 @@ impl Trust {
         self.role_of(holder).invalid_list.is_some()
     }
 
-    /// The holder of the first certificate of a chain; `None` if it is valid, but has none of these roles.
+    /// The holder of the first certificate of a chain; `None` if the certificate is valid, but has none of these roles.
     pub(super) fn identify(
         &self,
         chain: &[CertificateDer<'_>],

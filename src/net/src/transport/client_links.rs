@@ -28,9 +28,9 @@ pub struct ClientLinkSetup<P: Wire> {
     pub members: Vec<(NodeId, String)>,
     /// Checks incoming messages.
     pub checker: P::Checker,
-    /// Receives the checked messages. While it is full, nothing more is read.
+    /// Receives the checked messages. While the inbox is full, nothing more is read.
     pub inbox: InboxSender<P::Message>,
-    /// How to use TLS. Without this, the links do not use it.
+    /// The TLS settings; `None` for links without TLS.
     pub tls: Option<ClientTls>,
 }
 
@@ -77,8 +77,8 @@ impl<P: Wire> ClientLinks<P> {
         Ok(links)
     }
 
-    /// Dials a replica at this address, unless it already does. The address with which the client has started remains
-    /// a second one to try, for a cluster that has moved. Must be called within a tokio runtime.
+    /// Dials a replica at this address, unless the client already does. The address with which the client has started
+    /// remains a second address to try, for a cluster that has moved. Must be called within a tokio runtime.
     pub fn connect(&mut self, id: NodeId, address: &str) -> Result<(), BadAddress> {
         if self.replicas.get(&id).is_some_and(|replica| replica.address == address) {
             return Ok(());
@@ -97,7 +97,7 @@ impl<P: Wire> ClientLinks<P> {
         Ok(())
     }
 
-    /// Closes the links to all other replicas.
+    /// Closes the links to all replicas that are not wanted.
     pub fn retain(&mut self, is_wanted: impl Fn(NodeId) -> bool) {
         self.replicas.retain(|id, _| is_wanted(*id));
     }

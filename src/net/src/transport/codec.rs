@@ -11,11 +11,11 @@ use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder
 
 use super::counters::Counters;
 
-/// tonic collects messages that are ready, up to this many bytes, before it passes them to HTTP/2. This makes for few
-/// large writes under load, and no waiting otherwise.
+/// How many bytes of ready messages tonic collects before it passes them to HTTP/2. This makes for few large writes
+/// under load, and no waiting otherwise.
 const COALESCED_BYTES: usize = 64 * 1024;
 
-/// The steps in which a buffer grows.
+/// The steps in which a buffer grows, in bytes.
 const BUFFER_BYTES: usize = 16 * 1024;
 
 /// How many bytes a message may have beyond twice its size before it counts as padded.

@@ -50,11 +50,11 @@ pub struct LinkSetup<P: Wire> {
     pub recorder: Recorder,
     /// Stops the links while the node is paused.
     pub gate: Gate,
-    /// Receives the checked messages. Its limits are the limits for messages that have arrived but are not yet handled.
+    /// Receives the checked messages. The inbox's limits apply to messages that have arrived but are not yet handled.
     pub inbox: InboxSender<P::Message>,
 }
 
-/// A replica's links to its peers and clients. Dropping it stops all of them immediately.
+/// A replica's links to its peers and clients. Dropping this value stops all links immediately.
 pub struct Links<P: Wire> {
     shared: Arc<Shared<P>>,
     server: PeerServer<P>,
@@ -146,7 +146,7 @@ impl<P: Wire> Links<P> {
     }
 
     /// Sends a message without waiting. The message is dropped if the receiver is unknown, is not connected, or does
-    /// not read fast enough. A client gets it on every stream that it has open. Meant for the core task.
+    /// not read fast enough. A client gets the message on every stream that it has open. Meant for the core task.
     pub fn send(&self, to: NodeId, message: P::Message) {
         match self.shared.peers.get(to) {
             Some(peer) => peer.send(message),

@@ -21,8 +21,8 @@
 //! Where clients take part in a protocol, they open some of the lanes too (`Wire::CLIENT_LANES`), using
 //! [`ClientLinks`]. A client is identified by the id of a key that the replica knows; these ids are higher than those
 //! of all members. Replicas never connect to clients. A message to a client is sent on the streams that the client has
-//! open on the message's lane: several processes may share a key, and all get it unless it is known
-//! whose it is (`Wire::incarnation`). If there is no such stream, the message is lost.
+//! open on the message's lane: several processes may share a key, and all of them get the message unless its receiver
+//! is known (`Wire::incarnation`). If there is no such stream, the message is lost.
 //!
 //! A protocol implements [`Wire`](consensusctl_core::transport::Wire),
 //! which names its RPCs and converts messages to and from bytes. Nothing in this module

@@ -21,7 +21,7 @@ use crate::tls::{self, HANDSHAKE_TIMEOUT, Roles, ServerStream, ServerTls};
 pub struct Acceptor {
     tls: ServerTls,
     roles: Roles,
-    /// Logged when a handshake fails.
+    /// The warning that a TLS handshake has failed.
     warning: Arc<Mutex<RepeatedWarning>>,
 }
 

@@ -3,7 +3,8 @@
 //! The HTTP/2 library flushes a connection as soon as one task has written to it. Other tasks often have more to send
 //! on the same connection: callers make calls at the same time, a change goes to many watches, and a batch of commands
 //! ends with many answers. A system call and a packet for each of them would take longer than everything else that is
-//! done to send them. So writes are coalesced in a buffer, and leaves it only after the other tasks have had a turn.
+//! done to send them. So writes are coalesced in a buffer, and leave the buffer only after the other tasks have had a
+//! turn.
 
 use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
@@ -22,7 +23,7 @@ use tonic::codegen::http::Uri;
 
 use crate::socket::SocketStatistics;
 
-/// How much may be buffered before it is sent: about two of the largest frames that the HTTP/2 library sends.
+/// How many bytes may be buffered before they are sent: about two of the largest frames that the HTTP/2 library sends.
 const BUFFER_BYTES: usize = 32 << 10;
 
 /// A connection that coalesces writes in a buffer. A flush yields to other tasks until they stop writing.
@@ -33,7 +34,7 @@ pub struct CoalescingWriter<S: AsyncWrite + Unpin> {
     before: usize,
     /// Whether to send what is still in the buffer when the connection is dropped, unless that would take time.
     flushes_on_drop: bool,
-    /// The guard of its [`SocketStatistics`].
+    /// The guard of the connection's [`SocketStatistics`].
     statistics: Option<Arc<OwnedFd>>,
 }
 
@@ -44,8 +45,8 @@ impl<S: AsyncWrite + Unpin> CoalescingWriter<S> {
         Self { stream, before: 0, flushes_on_drop: false, statistics: None }
     }
 
-    /// The same for a connection that this side has opened. A client that rejects a server's certificate says so, and
-    /// then drops the connection without a flush.
+    /// Coalesces the writes to a connection that this side has opened, and tries to send the rest when dropped. A
+    /// client that rejects a server's certificate says so, and then drops the connection without a flush.
     fn dialed(stream: S) -> Self {
         let mut buffered = Self::new(stream);
         buffered.flushes_on_drop = true;
@@ -114,18 +115,18 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingWriter<S> {
         Pin::new(&mut self.stream).poll_shutdown(context)
     }
 
-    /// Without TLS, this lets the HTTP/2 library put more frames into one write.
+    /// Always `false`. Without TLS, that lets the HTTP/2 library put more frames into one write.
     fn is_write_vectored(&self) -> bool {
         false
     }
 }
 
-/// Opens such connections, for a channel to a server.
+/// Opens connections that coalesce their writes, for a channel to a server.
 #[derive(Clone, Debug)]
 pub struct Connector(HttpConnector, watch::Sender<SocketStatistics>);
 
 impl Connector {
-    /// A connector that gives up after `timeout`. The time for a TLS handshake comes on top of it.
+    /// A connector that gives up after `timeout`. The time for a TLS handshake comes on top of the timeout.
     pub fn new(timeout: Duration) -> Self {
         let mut connector = HttpConnector::new();
         connector.enforce_http(false);
@@ -134,7 +135,7 @@ impl Connector {
         Self(connector, watch::Sender::default())
     }
 
-    /// The statistics of its latest connection.
+    /// The statistics of the connector's latest connection.
     pub(crate) fn statistics(&self) -> watch::Receiver<SocketStatistics> {
         self.1.subscribe()
     }

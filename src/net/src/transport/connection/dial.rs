@@ -28,22 +28,22 @@ use crate::transport::handshake::probe::Prober;
 use crate::transport::handshake::{SharedHandshake, introduce};
 use crate::transport::streams::peer::Peer;
 
-/// The pause before the next attempt. Its limit is short, because a cluster that has just restarted has to wait for it,
-/// and an attempt costs little.
+/// The pause before the next attempt to connect. Its limit is short, because a cluster that has just restarted has to
+/// wait for it, and an attempt costs little.
 const BACKOFF: Backoff = Backoff { first: Duration::from_millis(20), limit: Duration::from_millis(250) };
 
-/// After a connection that lasted at least this long, the pauses start from the first value again.
+/// How long a connection must last to reset the backoff between attempts to connect.
 const GOOD_CONNECTION: Duration = Duration::from_secs(1);
 
 /// A member's address is not valid.
 #[derive(Debug, thiserror::Error)]
 #[error("the address of node {node}, {address:?}, is not a valid host and port: {error}")]
 pub struct BadAddress {
-    /// The member whose address it is.
+    /// The member whose address is invalid.
     pub node: NodeId,
     /// The address as configured.
     pub address: String,
-    /// The error from parsing it as a URI.
+    /// The error from parsing the address as a URI.
     pub error: tonic::transport::Error,
 }
 
@@ -61,7 +61,7 @@ pub(crate) struct Dialer<P: Wire> {
     rng: ChaCha8Rng,
     /// What a client uses for TLS.
     client_tls: Option<ClientTls>,
-    /// What only replicas have.
+    /// A replica's handshake, its credentials, and the contents of its heartbeats; `None` for a client.
     replica: Option<(Arc<SharedHandshake>, Credentials, watch::Receiver<Sender>)>,
 }
 
@@ -107,7 +107,7 @@ impl<P: Wire> Dialer<P> {
         Self { replica: Some((handshake, credentials, sender)), ..self }
     }
 
-    /// Runs it as a task. Must be called within a tokio runtime.
+    /// Runs the dialer as a task. Must be called within a tokio runtime.
     pub(crate) fn start(self) -> Dialing {
         JoinSet::from_iter([self.run()])
     }
@@ -131,8 +131,9 @@ impl<P: Wire> Dialer<P> {
         }
     }
 
-    /// Runs one connection until it ends, and returns the reason; as an error if it never worked. If one lane fails,
-    /// all of them are closed: a partly connected peer is harder to understand than a disconnected one.
+    /// Runs one connection until it ends, and returns the reason. The reason is an `Err` if the connection never
+    /// worked. If one lane fails, all lanes are closed: a partly connected peer is harder to understand than a
+    /// disconnected one.
     async fn connect(&self) -> Result<Status, Status> {
         let (peer, (address, endpoint)) = (self.peer.context().peer, &self.addresses[0]);
         let connector = Connector::new(CONNECT_TIMEOUT);
@@ -207,7 +208,8 @@ impl<P: Wire> Dialer<P> {
         }
     }
 
-    /// Waits before the next attempt; less if the peer has just connected to this replica, since it must be back up.
+    /// Waits before the next attempt. The wait is shorter if the peer has just connected to this replica, since the
+    /// peer must be back up.
     async fn wait(&mut self) {
         let jitter = self.rng.random_range(0.5..1.0);
         let pause = BACKOFF.delay(self.failures).mul_f64(jitter);

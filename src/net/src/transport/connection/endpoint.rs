@@ -4,23 +4,25 @@ use std::time::Duration;
 
 use tonic::transport::{ClientTlsConfig, Endpoint, Error};
 
-/// The largest message that is accepted. This is far above what protocols send in one message, and limits how much
-/// memory a forged length can make a replica reserve.
+/// The largest message that is accepted, in bytes. This is far above what protocols send in one message, and limits how
+/// much memory a forged length can make a replica reserve.
 pub const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
-/// How many calls a member may have in progress on a connection. A link needs one for each lane, and two more.
+/// How many calls a member may have in progress on a connection. A link needs one call for each lane, and two more.
 pub const MAX_MEMBER_CALLS: u32 = 128;
 
-/// How much a peer may send before it is read, on one stream and on the whole connection: a full second on a fast link.
+/// How many bytes a peer may send on one stream before they are read.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+/// How many bytes a peer may send on a whole connection before they are read: a full second on a fast link.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 32 * 1024 * 1024;
 
-/// How long a host that does not answer delays the next attempt.
+/// The time limit for connecting, which bounds how long a silent host delays the next attempt.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a connection may be silent before it is probed, and how long to wait for the reply before closing it. This
-/// matters only for hosts that vanish; the end of a process is noticed immediately.
+/// How long a connection may be silent before it is probed. This matters only for hosts that vanish; the end of a
+/// process is noticed immediately.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long to wait for the reply to a keep-alive ping before the connection is closed.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a host stands for all interfaces, as `0.0.0.0` and `[::]` do.

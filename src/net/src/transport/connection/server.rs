@@ -85,8 +85,8 @@ impl<P: Wire> Shared<P> {
     }
 
     /// Records and logs that a caller was refused although it takes this node for a replica of its own cluster. A
-    /// caller without a certificate is an unauthenticated peer, not a misconfigured member: it must not be able to make
-    /// this node report a problem.
+    /// caller without a certificate is an unauthenticated peer, not a misconfigured member: such a caller must not be
+    /// able to make this node report a problem.
     pub(crate) fn report_refusal<T>(&self, request: &Request<T>, claimed: NodeId, why: &str) {
         if !request.extensions().get::<tls::PeerIdentity>().is_some_and(tls::PeerIdentity::has_certificate) {
             return;

@@ -19,8 +19,8 @@ use super::{Direction, FaultState, LinkFaults, MessageInfo};
 use crate::transport::connection::run_state::RunState;
 use crate::transport::counters::Counters;
 
-/// How many delayed messages a stream holds. When it is full, the stream takes no more until one is due, and the queue
-/// before it fills up.
+/// How many delayed messages a stream holds. A full stream takes no more until a message is due, and the queue before
+/// it fills up.
 const MAX_DELAYED_MESSAGES: usize = 4096;
 /// How many bytes of delayed messages a stream holds.
 const MAX_DELAYED_BYTES: usize = 64 * 1024 * 1024;
@@ -36,7 +36,7 @@ pub(crate) struct LinkContext {
 }
 
 impl LinkContext {
-    /// A context without a peer, from which those of the peers are cloned.
+    /// A context without a peer, from which the peers' contexts are cloned.
     pub(crate) fn new(gate: Gate, faults: LinkFaults, recorder: Recorder) -> Self {
         Self {
             peer: NodeId::ZERO,
@@ -48,19 +48,20 @@ impl LinkContext {
     }
 }
 
-/// The messages of a stream that the faults let through, at the time when they do.
+/// A stream whose messages pass through the injected faults, which may drop or delay them.
 pub(crate) struct Filtered<S, M> {
     inner: S,
     context: LinkContext,
     direction: Direction,
     fault_state: FaultState,
     delayed: DelayedMessages<M>,
-    /// The number of the stream, which both ends know, and the messages on it so far.
+    /// The number of the stream, which both ends know.
     stream: u32,
+    /// The number of messages on the stream so far.
     messages: u32,
     /// The message that was let through last.
     last: MessageId,
-    /// Set while the gate is paused.
+    /// Completes when the paused gate opens or the links stop; `None` while the gate is open.
     paused: Option<Pin<Box<dyn Future<Output = bool> + Send>>>,
 }
 
@@ -114,8 +115,8 @@ impl<S, M> Filtered<S, M> {
 }
 
 impl<S, M: Message> Filtered<S, M> {
-    /// Lets a message through. `arrived` is its id if it came from the connection, and `held` is how long faults have
-    /// delayed it.
+    /// Lets a message through. `arrived` is the message's id if it came from the connection, and `held` is how long
+    /// faults have delayed it.
     fn pass(
         &mut self,
         message: M,
@@ -136,7 +137,7 @@ impl<S, M: Message> Filtered<S, M> {
         Poll::Ready(Some(Ok(message)))
     }
 
-    /// A fault drops a message.
+    /// Records that a fault has dropped a message.
     fn drop_message(&self, message: &M, id: Option<MessageId>) {
         self.context.counters.dropped_by_fault();
         self.context.recorder.record(|| RawEvent::Lost {

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// Open or paused. All clones share one state: a node passes them to its links, its timers and its disk.
+/// A switch that pauses a node. All clones share one state: a node passes clones to its links, its timers and its disk.
 ///
 /// Code that must stop while the node is paused calls [`wait_until_open`](Self::wait_until_open) before each step. A
 /// step that has begun is finished.
 ///
-/// It is open at first.
+/// A gate is open at first.
 #[derive(Clone, Debug, Default)]
 pub struct Gate(Arc<watch::Sender<bool>>);
 

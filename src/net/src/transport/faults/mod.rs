@@ -31,7 +31,7 @@ pub struct Rule {
     pub direction: Option<Direction>,
     /// Only messages of this kind, as named by [`consensusctl_core::Message::kind`]; `None` for all kinds.
     pub kind: Option<String>,
-    /// What happens to these messages.
+    /// What happens to the matching messages.
     pub effect: Effect,
 }
 
@@ -45,21 +45,21 @@ pub enum Effect {
     Delay {
         /// The minimum delay.
         by: Duration,
-        /// The maximum that is randomly added to it.
+        /// The maximum random delay that is added to `by`.
         jitter: Duration,
     },
     /// The message arrives twice, with this probability.
     Duplicate(f64),
     /// The message is delayed by `by`, with this probability, so that later messages overtake it.
     Reorder {
-        /// The probability, from 0 to 1.
+        /// The probability that a message is held back, from 0 to 1.
         probability: f64,
-        /// How long such a message is held back.
+        /// How long a reordered message is held back.
         by: Duration,
     },
     /// Each stream is limited to this many bytes per second.
     Throttle {
-        /// The limit; 0 counts as 1.
+        /// The rate limit of each stream; 0 counts as 1.
         bytes_per_second: u64,
     },
 }
@@ -80,7 +80,7 @@ pub struct LinkFaults(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     seed: u64,
-    /// Whether no faults are set. Saves healthy links the lock.
+    /// Whether no faults are set. Healthy links then need not take the lock.
     clear: AtomicBool,
     faults: RwLock<Faults>,
 }
@@ -92,7 +92,7 @@ struct Faults {
 }
 
 impl LinkFaults {
-    /// Starts without faults. The seed drives the random choices of later ones.
+    /// Starts without faults. The seed drives the random choices of later faults.
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(Shared { seed, clear: AtomicBool::new(true), faults: RwLock::new(Faults::default()) }))
     }
@@ -172,15 +172,16 @@ pub(super) struct FaultState {
     pub(super) free_at: Option<Instant>,
 }
 
-/// Longer delays are cut to this one: [`Effect::Drop`] exists for losing messages, and the clock's range is limited.
+/// The upper limit for an injected delay. [`Effect::Drop`] exists for losing messages, and the clock's range is
+/// limited.
 const LONGEST_DELAY: Duration = Duration::from_hours(1);
 
 /// How a message is delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Delivery {
-    /// When it is passed on.
+    /// When the message is passed on.
     pub(super) at: Instant,
-    /// How many times it is delivered; 0 if it is lost.
+    /// How many times the message is delivered; 0 if it is lost.
     pub(super) copies: u8,
 }
 

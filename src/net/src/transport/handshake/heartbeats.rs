@@ -23,8 +23,9 @@ use crate::transport::{Direction, is_valid_address};
 
 /// The time between two heartbeats: a loss of 10 % shows within a few seconds.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// In a large cluster, it is this long for each member, but leaves enough heartbeats to tell a silent peer.
+/// What each member adds to the time between two heartbeats in a large cluster.
 const INTERVAL_PER_MEMBER: Duration = Duration::from_millis(20);
+/// The longest time between two heartbeats. It leaves enough heartbeats to recognise a silent peer.
 const MAX_INTERVAL: Duration = Duration::from_millis(500);
 /// How many heartbeats an injected delay can hold back.
 const MAX_DELAYED: usize = 128;
@@ -44,7 +45,7 @@ pub(crate) struct Sender {
 pub(crate) struct Heartbeats {
     origin: Instant,
     state: Mutex<State>,
-    /// Replaced by each new stream of the peer, which ends the old one.
+    /// The socket statistics of the peer's current stream. Each new stream replaces them, which ends the old stream.
     incoming: watch::Sender<SocketStatistics>,
     pub(crate) round_trips: Arc<Histogram>,
 }
@@ -148,7 +149,7 @@ impl Heartbeats {
         }
     }
 
-    /// Reads the heartbeats of the peer until they end, or it opens another stream.
+    /// Reads the heartbeats of the peer until they end, or the peer opens another stream.
     pub(crate) async fn receive(
         &self,
         link: &LinkContext,

@@ -8,7 +8,7 @@ use consensusctl_core::{NodeId, Signature};
 use tonic::Status;
 use tonic::metadata::{AsciiMetadataValue, BinaryMetadataValue, MetadataMap};
 
-/// The metadata keys.
+/// The metadata key for the cluster's id.
 const CLUSTER_ID: &str = "cluster-id";
 const NODE_ID: &str = "node-id";
 const PEER_ID: &str = "peer-id";
@@ -47,8 +47,8 @@ pub(crate) fn read_introduction(metadata: &MetadataMap) -> Result<Introduction, 
     })
 }
 
-/// Tells the other end the number of the stream. Both ends count its messages, and this number distinguishes them from
-/// those of other streams in recorded events. Nothing else depends on it.
+/// Tells the other end the number of the stream. Both ends count the stream's messages, and this number distinguishes
+/// them from those of other streams in recorded events. Nothing else depends on the number.
 pub(crate) fn write_stream_number(number: u32, metadata: &mut MetadataMap) {
     metadata.insert(STREAM, AsciiMetadataValue::from(number));
 }

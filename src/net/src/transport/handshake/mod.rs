@@ -44,8 +44,8 @@ pub struct SharedHandshake {
 }
 
 impl SharedHandshake {
-    /// `durable` returns the last durable record of the node's log. `on_outdated` is called with the handshake's
-    /// [witness](Handshake::witness), once it has one.
+    /// Wraps a handshake for sharing. `durable` returns the last durable record of the node's log. `on_outdated` is
+    /// called with the handshake's [witness](Handshake::witness), once there is a witness.
     pub fn new(
         handshake: Handshake,
         durable: impl Fn() -> Lsn + Send + Sync + 'static,

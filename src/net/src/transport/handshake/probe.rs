@@ -29,13 +29,13 @@ use crate::transport::faults::{Direction, FaultState, MessageInfo};
 /// The pause before each probe.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// After this time, a probe counts as lost.
+/// The time after which a probe counts as lost.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The size limit for probes, which leaves room for fields of later versions.
+/// The size limit for probes in bytes, which leaves room for fields of later versions.
 const MAX_BYTES: usize = 1024;
 
-/// The calling end of a link between peers. If it refuses the other end, the error is `Unauthenticated`.
+/// The calling end of a link between peers. If this end refuses the other end, the error is `Unauthenticated`.
 pub(crate) struct Prober<'a> {
     client: LinkServiceClient<Channel>,
     introduction: Introduction,
@@ -66,7 +66,7 @@ impl<'a> Prober<'a> {
         Ok(prober)
     }
 
-    /// Sends heartbeats until the call ends, and returns the reason. They stop when the future is dropped.
+    /// Sends heartbeats until the call ends, and returns the reason. The heartbeats stop when the future is dropped.
     pub(crate) fn beat<S>(&self, heartbeats: S) -> impl Future<Output = Status> + use<S>
     where
         S: Stream<Item = Heartbeat> + Send + 'static,

@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use crate::log_throttle::RepeatedWarning;
 
-/// A refused caller retries several times a second. If it has not done so for this long, the refusal is over: the
-/// caller has given up or can no longer reach this node.
+/// How long a refusal is remembered. A refused caller retries several times a second, so a caller that is silent for
+/// longer has given up or can no longer reach this node.
 const EXPIRY: Duration = Duration::from_secs(2);
 
 /// How many refused callers are remembered. A few examples are enough.
@@ -37,11 +37,11 @@ struct Table {
 /// A current problem with a link.
 #[derive(Debug)]
 struct LinkProblem {
-    /// A sentence that describes it.
+    /// A sentence that describes the problem.
     text: String,
-    /// When it last occurred.
+    /// When the problem last occurred.
     last: Instant,
-    /// Logged when it occurs.
+    /// Limits how often the problem is logged.
     warning: RepeatedWarning,
 }
 
@@ -50,7 +50,8 @@ impl Refusals {
         self.table.lock().expect("no panic while the lock is held")
     }
 
-    /// Records that a peer refused this replica, or this replica a peer that it called. Returns whether to log it.
+    /// Records that a peer refused this replica, or this replica a peer that it called. Returns whether to log the
+    /// refusal.
     pub(crate) fn outgoing(&self, peer: NodeId, problem: String) -> bool {
         record(&mut self.lock().outgoing, peer, problem, Instant::now())
     }
@@ -60,7 +61,7 @@ impl Refusals {
         self.lock().outgoing.remove(&peer);
     }
 
-    /// Records that this replica refused a caller. Returns whether to log it.
+    /// Records that this replica refused a caller. Returns whether to log the refusal.
     pub(crate) fn refused(&self, caller: String, why: &str) -> bool {
         let now = Instant::now();
         let mut table = self.lock();

@@ -5,7 +5,7 @@
 //!
 //! Several processes may share a client's key. If all of them got every reply, the work for each would grow with their
 //! number. So a reply goes only to the processes whose last request was from the same [incarnation](Wire::incarnation).
-//! If there is none, all get it, and recognise their own by the request ids.
+//! If there is no such process, all processes get the reply, and recognise their own by the request ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,22 +24,22 @@ use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::faults::{Direction, LinkFaults};
 
 /// How many streams a client may have open on one lane: more than the number of processes that share a key in practice.
-/// One more ends the oldest.
+/// A further stream ends the oldest.
 const CLIENT_STREAMS: usize = 64;
 
-/// The queue of a stream whose client reads slowly or not at all: one window of replies. A client that stopped reading
-/// asks again, but replicas do not keep large replies, so there is room for the largest results of two slots. The streams
-/// of one client share the memory of their replies.
+/// The limits for the queue of a stream whose client reads slowly or not at all: one window of replies. A client that
+/// stopped reading asks again, but replicas do not keep large replies, so there is room for the largest results of two
+/// slots. The streams of one client share the memory of their replies.
 const CLIENT_QUEUE: QueueLimits = QueueLimits { messages: 4096, bytes: 128 << 20 };
 
-/// What each stream may queue once all streams of its client have as many bytes as [`CLIENT_QUEUE`] together.
+/// How many bytes each stream may queue once all streams of its client have as many bytes as [`CLIENT_QUEUE`] together.
 const SHARED_QUEUE_BYTES: usize = 4 << 20;
 
 /// One of the processes that have a client's key.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientProcess {
     pub(crate) id: NodeId,
-    /// The random number with which it opens all its streams.
+    /// The random number with which the process opens all its streams.
     pub(crate) instance: u64,
 }
 
@@ -67,9 +67,9 @@ struct Streams<P: Wire> {
 struct OpenStream<M> {
     queue: Queue<M>,
     reader: AbortHandle,
-    /// The process that opened it.
+    /// The process that opened the stream.
     instance: u64,
-    /// The last incarnation that a message on it has named; 0 if there was none.
+    /// The last incarnation that a message on the stream has named; 0 if there was none.
     incarnation: Arc<AtomicU64>,
 }
 
@@ -97,7 +97,8 @@ impl<P: Wire> Clients<P> {
         self.lock().key_changes.clone()
     }
 
-    /// Replaces them. Ends the streams of an earlier key, whose holder would otherwise still get the replies.
+    /// Replaces the key changes. Ends the streams of an earlier key, whose holder would otherwise still get the
+    /// replies.
     pub(crate) fn set_key_changes(&self, changes: &KeyChanges) {
         let mut streams = self.lock();
         let before = std::mem::replace(&mut streams.key_changes, changes.clone());
@@ -115,7 +116,7 @@ impl<P: Wire> Clients<P> {
         self.bootstrap.is_empty()
     }
 
-    /// Whether `id` is a client that has a key. The operator is one, too.
+    /// Whether `id` is a client that has a key. The operator is such a client, too.
     pub(crate) fn knows(&self, id: NodeId) -> bool {
         self.lock().key_changes.get(&id).map_or_else(|| self.bootstrap.contains(&id), Option::is_some)
     }
@@ -195,7 +196,8 @@ impl<M: consensusctl_core::Message> OpenStream<M> {
 }
 
 impl<P: Wire> Streams<P> {
-    /// A client's streams on a lane. If some are from processes that are known to have this incarnation, only those.
+    /// The streams of a client on a lane that get a message. If some streams are from processes that are known to have
+    /// this incarnation, only those streams get it.
     fn recipients(
         &self,
         client: NodeId,

@@ -15,7 +15,7 @@ use crate::transport::faults::filter::{Filtered, LinkContext};
 use crate::transport::handshake::heartbeats::Heartbeats;
 use crate::transport::handshake::refusals::Refusals;
 
-/// What each lane may queue once all lanes of its peer have as many bytes as [`PEER_QUEUE`] together.
+/// How many bytes each lane may queue once all lanes of its peer have as many bytes as [`PEER_QUEUE`] together.
 const SHARED_QUEUE_BYTES: usize = 1 << 20;
 
 /// One peer: its queues, and what its streams share.
@@ -25,16 +25,16 @@ pub(crate) struct Peer<P: Wire> {
     pub(crate) lanes: Vec<usize>,
     /// One queue for each of [`Wire::LANES`], for the streams that this replica opens.
     requests: Vec<Queue<P::Message>>,
-    /// The same for the streams that the peer opens.
+    /// One queue for each lane, for the streams that the peer opens.
     responses: Vec<Queue<P::Message>>,
-    /// Notified when the peer has opened a stream: it is up, so the next attempt to connect can start now.
+    /// Notified when the peer has opened a stream: the peer is up, so the next attempt to connect can start now.
     pub(crate) retry_now: Notify,
     /// How many of the streams that this replica opened are up.
     open_lanes: AtomicUsize,
     pub(crate) refusals: Arc<Refusals>,
-    /// Whether it has said that this replica was removed from the cluster.
+    /// Whether the peer has said that this replica was removed from the cluster.
     pub(crate) reports_removal: AtomicBool,
-    /// The address in its last handshake message, until that is used.
+    /// The address in the peer's last handshake message, until the address is used.
     address: Mutex<Option<String>>,
     pub(crate) heartbeats: Arc<Heartbeats>,
 }
@@ -98,8 +98,8 @@ impl<P: Wire> Peer<P> {
         self.is_connected() && self.requests.iter().any(|queue| !queue.is_empty())
     }
 
-    /// Opens the outgoing half of a stream, which ends any older one. It lasts as long as the [`StreamGuard`].
-    /// `stream` is its number.
+    /// Opens the outgoing half of a stream, which ends any older stream. The new stream lasts as long as the
+    /// [`StreamGuard`]. `stream` is the stream's number.
     pub(crate) fn open(
         &self,
         lane: Lane,

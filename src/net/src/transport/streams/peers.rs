@@ -14,7 +14,7 @@ use crate::transport::handshake::refusals::Refusals;
 
 /// Everyone who is or was a peer since the replica started, and what their links share.
 pub(crate) struct Peers<P: Wire> {
-    /// Locked only for a look-up, and to add a peer.
+    /// The peers by id. Locked only for a look-up, and to add a peer.
     known: RwLock<BTreeMap<NodeId, Arc<Peer<P>>>>,
     /// The former members.
     removed: RwLock<BTreeSet<NodeId>>,

@@ -40,15 +40,16 @@ const BACKLOG_BYTES: usize = 32 << 20;
 /// message, and a piece of a snapshot beside it.
 const ARRIVING_BYTES: usize = MAX_MESSAGE_BYTES + (16 << 20);
 
-/// Messages up to this size need no budget, so that votes never wait behind data. A stream reads one at a time.
+/// The size in bytes up to which a message needs no budget, so that votes never wait behind data. A stream reads one
+/// message at a time.
 const SMALL_BYTES: usize = 64 << 10;
 
 /// How long a message waits for the budget before its stream ends. The message that holds the budget may be on a
 /// connection that has broken unnoticed.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After this many messages a stream yields to other tasks, which may have messages of their own. Checking a message
-/// takes about 50 microseconds.
+/// The number of messages after which a stream yields to other tasks, which may have messages of their own. Checking a
+/// message takes about 50 microseconds.
 const CHECKS_BEFORE_YIELD: u32 = 16;
 
 impl<P: Wire> MessageReceiver<P> {
@@ -92,7 +93,7 @@ impl<P: Wire> MessageReceiver<P> {
         }
     }
 
-    /// The messages of a stream. Each holds a part of the sender's budget until the next message is asked for.
+    /// The messages of a stream. Each message holds a part of the sender's budget until the next message is asked for.
     fn messages(&self, reader: MessageReader, lane: Lane) -> BoxStream<'_, Result<P::Message, Status>> {
         let codec = LaneCodec::<P>::new(lane, Arc::clone(&self.context.counters));
         Box::pin(try_unfold((reader, codec, None), move |(mut reader, codec, previous)| async move {

@@ -63,7 +63,7 @@ impl TestCluster {
         issue(&self.authority, id)
     }
 
-    /// Replica 1, for a caller with the credentials of `caller`, or without any.
+    /// The endpoint of replica 1, for a caller with the credentials of `caller`, or without any.
     pub(super) fn endpoint(&self, caller: Option<NodeId>) -> Endpoint {
         let address = self.address(1);
         match caller {
@@ -194,7 +194,7 @@ impl Replica {
         timeout(TIMEOUT, self.inbox.recv()).await.expect("a message arrives").unwrap()
     }
 
-    /// What its links have recorded.
+    /// The events that the replica's links have recorded.
     pub(super) fn events(&self) -> Vec<Event> {
         self.recorder.read(Position::default(), usize::MAX).events
     }

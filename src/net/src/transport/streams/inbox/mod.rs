@@ -13,22 +13,22 @@ use tokio::sync::Notify;
 
 use crate::transport::connection::endpoint::MAX_MESSAGE_BYTES;
 
-/// How many bytes one sender may have waiting, unless a single message is larger. The same as the limit of its queue at
-/// the other end.
+/// How many bytes one sender may have waiting, unless a single message is larger. Equals the limit of the sender's
+/// queue at the other end.
 const SENDER_BYTES: usize = MAX_MESSAGE_BYTES;
 
-/// How many messages are taken from one sender before it is the next one's turn. This fits the votes for a slot and
+/// How many messages are taken from one sender before it is the next sender's turn. This fits the votes for a slot and
 /// what comes with them, and limits how long a sender with a full queue can make the others wait.
 const MESSAGES_PER_TURN: usize = 16;
 
 /// How many messages of one sender a single call of [`Inbox::recv_many`] takes. Messages that arrive in the meantime
-/// have to wait until these are handled.
+/// have to wait until the taken messages are handled.
 const MAX_PER_SENDER: usize = 128;
 
 /// A checked message and its sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Received<M> {
-    /// The authenticated peer or client that sent it.
+    /// The authenticated peer or client that sent the message.
     pub from: NodeId,
     /// Identifies the message on its link.
     pub id: MessageId,
@@ -47,7 +47,7 @@ pub fn inbox<M: Message>(messages: usize) -> (InboxSender<M>, Inbox<M>) {
 #[derive(Debug)]
 pub struct InboxSender<M>(Arc<Shared<M>>);
 
-/// The receiving half.
+/// The receiving half of an inbox.
 #[derive(Debug)]
 pub struct Inbox<M>(Arc<Shared<M>>);
 
@@ -77,7 +77,7 @@ struct State<M> {
 struct SenderQueue<M> {
     waiting: VecDeque<Received<M>>,
     bytes: usize,
-    /// Refused messages that were not yet reported.
+    /// The number of refused messages that were not yet reported.
     refused: u64,
     room: Arc<Notify>,
 }
@@ -135,7 +135,8 @@ impl<M: Message> InboxSender<M> {
         Ok(())
     }
 
-    /// Takes the message, unless its sender's queue is full. Then it returns what notifies when there is room.
+    /// Takes the message, unless its sender's queue is full. For a full queue, returns a `Notify` that fires when there
+    /// is room.
     fn try_send(&self, received: &mut Option<Received<M>>) -> Result<Option<Arc<Notify>>, Closed> {
         let mut state = self.0.lock();
         if state.closed {

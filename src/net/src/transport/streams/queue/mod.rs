@@ -20,11 +20,12 @@ pub(crate) struct QueueLimits {
     pub(crate) bytes: usize,
 }
 
-/// The limits for a peer. A protocol keeps less than this in flight, so only a peer that stops reading reaches them.
+/// The queue limits for a peer. A protocol keeps less in flight, so only a peer that stops reading reaches the limits.
 pub(crate) const PEER_QUEUE: QueueLimits = QueueLimits { messages: 16 * 1024, bytes: MAX_MESSAGE_BYTES };
 
-/// What a lane keeps for a disconnected peer: enough for the vote requests of a cluster that is starting.
+/// How many messages a lane keeps for a disconnected peer: enough for the vote requests of a cluster that is starting.
 const DISCONNECTED_MESSAGES: usize = 16;
+/// How many bytes a lane keeps for a disconnected peer.
 const DISCONNECTED_BYTES: usize = 1024 * 1024;
 
 /// A lane's queue. Cheap to clone; all clones share one queue.
@@ -40,9 +41,9 @@ struct Inner<M> {
     bytes: usize,
     /// The number of the stream that may read the queue. Older streams end.
     generation: u64,
-    /// Whether that stream is still open.
+    /// Whether the newest stream is still open.
     has_stream: bool,
-    /// The status with which it ends once it is closed.
+    /// The status with which the newest stream ends once it is closed.
     end_status: Option<Status>,
     waker: Option<Waker>,
 }
@@ -122,7 +123,7 @@ impl<M: Message> Queue<M> {
     }
 }
 
-/// Wakes the stream that waits for the queue, but only once it can take the lock.
+/// Releases the lock, and only then wakes the stream that waits for the queue.
 fn unlock_and_wake<M>(mut inner: MutexGuard<'_, Inner<M>>) {
     let waker = inner.waker.take();
     drop(inner);
