@@ -33,8 +33,9 @@ const NODES: u64 = 4;
 const CALLERS: usize = 16;
 const SECOND: Duration = Duration::from_secs(1);
 const WINDOW: Duration = Duration::from_millis(100);
-/// How many windows there are in a second, and how many are observed after the pause.
+/// The number of windows in a second, for which the latency must stay low.
 const CALM_WINDOWS: usize = 10;
+/// The number of windows that are observed after the pause.
 const WINDOWS: u32 = 40;
 
 /// When a write was acknowledged, and how long it took.

@@ -30,19 +30,21 @@ use tokio::time::sleep;
 use self::lab::{Failure, Lab, TIMEOUT};
 
 const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
-/// All keys are in this range.
+/// The start of the range that contains all keys.
 const FIRST: &str = "key/";
 const END: &str = "key0";
 const LEASE: i64 = 1;
 
-/// The shortest election timeout with the default settings.
+/// How long a writer may wait for each million keys: the shortest election timeout with the default settings.
 const WAIT_LIMIT: Duration = Duration::from_millis(300);
-/// How many keys a transaction writes when the store is filled, and how many such transactions are in progress.
+/// How many keys a transaction writes when the store is filled.
 const BATCH: usize = 100;
+/// How many transactions are in progress while the store is filled.
 const FILLERS: usize = 4;
 const MILLION: usize = 1_000_000;
-/// How many callers overwrite keys, and how often. In an empty store, that is too little for a snapshot.
+/// How many callers overwrite keys.
 const CALLERS: usize = 64;
+/// How many puts all callers make together. In an empty store, that is too little for a snapshot.
 const PUTS: usize = 32_000;
 
 struct Bench {
@@ -59,7 +61,8 @@ impl Bench {
         Ok(Self { client: lab.client().await?, lab, keys, longest: Cell::default() })
     }
 
-    /// The keys are written in no particular order, so that neighbours are not next to each other in memory.
+    /// The put with this number. The keys are written in no particular order, so that neighbours are not next to each
+    /// other in memory.
     fn put(&self, number: usize, lease: i64) -> PutRequest {
         let scattered = ((number % self.keys) as u32).wrapping_mul(0x9e37_79b1);
         PutRequest {
@@ -92,7 +95,7 @@ impl Bench {
         self.observe(&format!("{PUTS} puts by {CALLERS} callers, {when}"), all).await
     }
 
-    /// Reads the first thousand keys, and checks the number of all of them.
+    /// Reads the first thousand keys, and checks the number of all keys.
     async fn list(&self, expected: usize) -> Result<(), Failure> {
         let range =
             RangeRequest { key: FIRST.into(), range_end: END.into(), limit: 1000, ..Default::default() };

@@ -85,7 +85,7 @@ fn put(writer: usize, number: u64) -> Payload {
     Command { session: None, op: Op::Put(put) }.into()
 }
 
-/// For microseconds, up to a minute.
+/// A histogram for microseconds, up to a minute.
 fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 60_000_000, 3).expect("valid bounds and precision")
 }

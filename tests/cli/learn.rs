@@ -34,7 +34,8 @@ fn has_lesson(lab: &Lab) -> bool {
     ["lesson", "lesson-2"].iter().any(|name| lab.state_dir().join(name).exists())
 }
 
-/// A lesson fails unless its commands behave as it says, and these refute all choices but the stated answers.
+/// A lesson fails unless its commands behave as the lesson says. The commands refute all choices but the stated
+/// answers.
 #[test]
 fn all_lessons_can_be_carried_out() {
     consensusctl_protocols::register();

@@ -320,7 +320,7 @@ fn no_data(dir: &std::path::Path) -> String {
     )
 }
 
-/// Flips a bit in the first record of a node's log, and returns the file. A second call repairs it.
+/// Flips a bit in the first record of a node's log, and returns the file. A second call repairs the record.
 fn flip_a_bit(lab: &Lab, id: u64) -> std::path::PathBuf {
     let segment = first_segment(lab, id);
     let mut bytes = std::fs::read(&segment).unwrap();

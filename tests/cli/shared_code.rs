@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use consensusctl_protocols::BUILT_IN;
 
-/// What may name protocols: they themselves, their list, and tests.
+/// The files and folders that may name protocols: the protocols themselves, their list, and tests.
 const EXEMPT: [&str; 5] = ["raft", "pbft", "protocols", "tests", "tests.rs"];
 
-/// Lines with these texts may, too: examples in help texts and a method of etcd's API.
+/// Texts that allow a line to name a protocol: examples in help texts and a method of etcd's API.
 const EXEMPT_LINES: [&str; 2] = ["  consensusctl ", "\"etcdserverpb."];
 
 fn sources(dir: &Path) -> Vec<PathBuf> {

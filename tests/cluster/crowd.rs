@@ -21,8 +21,8 @@ use tokio::time::Instant;
 
 use crate::support::{Gateway, Lab, Mode};
 
-/// A thousand watches and two hundred writers, while leaders are killed or replicas are Byzantine: each watch must
-/// return every change once, in order.
+/// The number of watches that run while leaders are killed or replicas are Byzantine. Each watch must return every
+/// change once, in order.
 const WATCHES: usize = 1000;
 const WRITERS: usize = 200;
 /// How many watches or writers share a client, and with it the connections.

@@ -211,10 +211,10 @@ wal repair 1
 cluster recover --out b.backup => revision
 wal clean => removed";
 
-/// Those that take more than a line, and have code of their own below.
+/// The commands whose tests take more than a line, and have code of their own.
 const IN_CODE: &str = "gateway, ui, member add, member replace, node init, backup restore";
 
-/// Those that need a terminal, root, an etcd, evidence or a lost node, and are tested in other files.
+/// The commands that need a terminal, root, an etcd, evidence or a lost node, and are tested in other files.
 const ELSEWHERE: &str =
     "top, import, export, etcd, evidence show, evidence verify, member move, member recover, node install";
 

@@ -25,7 +25,7 @@ fn finding(lab: &Lab, kind: &str) -> Option<Value> {
     found["findings"].as_array().unwrap().iter().find(|it| it["kind"] == kind).cloned()
 }
 
-/// Runs the commands of a finding's fix, and waits until it is gone.
+/// Runs the commands of a finding's fix, and waits until the finding is gone.
 #[track_caller]
 fn fix(lab: &Lab, found: &Value) {
     for command in found["fix"].as_str().unwrap().split("consensusctl ").skip(1) {
@@ -38,7 +38,7 @@ fn fix(lab: &Lab, found: &Value) {
     eventually(&format!("{kind} is fixed"), || finding(lab, kind).is_none().then_some(()));
 }
 
-/// Waits for a line with all these parts.
+/// Waits for a log line with all these parts.
 #[track_caller]
 fn logged(lab: &Lab, id: u64, parts: &[&str]) {
     let has_all = |line: &str| parts.iter().all(|part| line.contains(part));

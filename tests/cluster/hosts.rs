@@ -17,7 +17,7 @@ impl Hosts {
         Self::of_authority(None, count, more)
     }
 
-    /// The same with certificates from the CA of another cluster.
+    /// Configures a cluster. If `authority` is given, the certificates come from that other cluster's CA.
     fn of_authority(authority: Option<&Self>, count: usize, more: &[&str]) -> Self {
         let hosts = Self { lab: Lab::new(count, Mode::Processes), nodes: Vec::new() };
         if let Some(other) = authority {

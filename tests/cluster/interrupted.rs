@@ -20,7 +20,7 @@ use serde_json::Value;
 
 use crate::support::{Lab, Mode, eventually};
 
-/// What is killed.
+/// The process that is killed during a membership change.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Victim {
     Command,

@@ -518,7 +518,8 @@ fn certificates_are_renewed_over_the_network_and_expired_ones_are_refused() {
     hosts.wait_until_healthy();
 }
 
-/// The entries of the copy have the same indices and terms as others of the cluster, so Raft does not replace them.
+/// The entries of the copy have the same indices and terms as other entries of the cluster, so Raft does not replace
+/// them.
 #[test]
 fn a_copy_from_when_a_node_was_alone_ends_up_with_the_data_of_the_others() {
     let mut hosts = Hosts::new("raft", 1);

@@ -23,7 +23,7 @@ pub(crate) struct Browser {
 }
 
 impl Drop for Browser {
-    /// After a failed test, the browser would outlive its driver.
+    /// Ends the browser, which after a failed test would outlive its driver.
     fn drop(&mut self) {
         let _ = killpg(Pid::from_raw(self.driver.0.id() as i32), Signal::SIGKILL);
     }
@@ -89,7 +89,7 @@ impl Browser {
         }
     }
 
-    /// Waits until an element's text fulfils a condition, and returns it.
+    /// Waits until an element's text fulfils a condition, and returns the text.
     pub(crate) async fn until(&self, element: &str, what: &str, condition: impl Fn(&str) -> bool) -> String {
         let waiting = async {
             loop {

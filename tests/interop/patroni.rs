@@ -31,7 +31,7 @@ struct Postgres {
 
 struct Member {
     name: String,
-    /// Patroni and the server that it starts.
+    /// The process group of Patroni and the server that it starts.
     group: Pid,
     /// The port of Patroni's own API.
     port: u16,
@@ -102,7 +102,7 @@ impl Postgres {
     }
 }
 
-/// A short time to live, so that the test need not wait for long.
+/// Patroni's configuration. It has a short time to live, so that the test need not wait for long.
 fn configuration(name: &str, ports: &[u16], endpoints: &[String], dir: &Path, programs: &Path) -> String {
     let (api, postgres, dir, programs) = (ports[0], ports[1], dir.display(), programs.display());
     let hosts = endpoints.join(",");
@@ -119,7 +119,7 @@ fn configuration(name: &str, ports: &[u16], endpoints: &[String], dir: &Path, pr
     )
 }
 
-/// The role of a running member, as it reports it itself.
+/// The role of a running member, as the member reports it.
 fn role(port: u16) -> Option<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).ok()?;
     stream.write_all(b"GET /patroni HTTP/1.0\r\n\r\n").ok()?;
@@ -130,7 +130,7 @@ fn role(port: u16) -> Option<String> {
     Some(if role == "master" { "leader" } else { role }.to_owned())
 }
 
-/// The leader of PostgreSQL is replaced when it dies, but not when the leader of the store dies.
+/// Checks that the leader of PostgreSQL is replaced when it dies, but not when the leader of the store dies.
 fn fails_over(endpoints: &[String], break_store: impl Fn()) {
     let Some(mut postgres) = Postgres::start(endpoints) else { return };
     let first = postgres.leader();

@@ -257,13 +257,13 @@ async fn the_web_ui_finds_a_new_cluster_and_shows_its_checkpoints() {
     browser.close().await;
 }
 
-/// Notes when the headline changes, in milliseconds since the Unix epoch.
+/// A script that notes when the headline changes, in milliseconds since the Unix epoch.
 const NOTE_HEADLINES: &str = "
     const headline = document.getElementById('headline');
     window.headlines = [];
     new MutationObserver(() => headlines.push([Date.now(), headline.textContent])).observe(headline, { characterData: true, subtree: true });";
 
-/// The delay depends on the load of the machine, so only `tests/browser/run` limits it.
+/// The delay until the winner is shown depends on the load of the machine, so only `tests/browser/run` limits it.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_web_ui_shows_the_winner_of_an_election() {
     if !is_installed("chromedriver", "chromium-driver") {
@@ -339,7 +339,8 @@ async fn members_are_changed_and_a_backup_is_saved_in_the_browser() {
     assert_eq!(lab.run(&["backup", "verify", file, "--output", "json"]).ok().json()["keys"], 1);
 }
 
-/// Draws all events, and reads the arrows back: the lanes from where they begin, and the rest from their descriptions.
+/// A script that draws all events, and reads the arrows back: the lanes from where they begin, and the rest from their
+/// descriptions.
 const DRAWN_ARROWS: &str = "
     picture.diagram.isCausal = false;
     picture.showView({ events: picture.timeline.events });

@@ -63,7 +63,7 @@ fn main() -> ExitCode {
     )
 }
 
-/// The time is checked only after each case and number of deviations.
+/// Checks the small cases exhaustively. The time limit is checked only after each case and number of deviations.
 fn explore(simulator: Simulator, deviations: u8, seconds: f64) -> ExitCode {
     let cases =
         simulator.explore(Bounds { deviations, states: 25_000_000 }, &mut |_| cpu_seconds() < seconds);

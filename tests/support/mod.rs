@@ -47,7 +47,7 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// Starts etcd. Returns `None`, and prints a note, if it is not installed.
+    /// Starts etcd. Returns `None`, and prints a note, if etcd is not installed.
     pub(crate) fn start() -> Option<Self> {
         if !is_installed("etcd", "etcd-server") {
             return None;
@@ -128,8 +128,8 @@ impl CommandOutput {
     }
 
     /// Checks that the command failed with this code and this error. `expected` is everything from the line `error: …`
-    /// on, such as the line `hint: …`, but not the usage, which follows an empty line. In it, `…` stands for any
-    /// characters within a line, if a test cannot know them. It is empty if no such line is printed.
+    /// on, such as the line `hint: …`, but not the usage, which follows an empty line. In `expected`, `…` stands for
+    /// any characters within a line, if a test cannot know them. `expected` is empty if no such line is printed.
     #[track_caller]
     pub(crate) fn fails(self, code: i32, expected: &str) -> Self {
         assert_eq!(self.code, code, "{self:#?}");
@@ -172,7 +172,7 @@ impl Lab {
         lab
     }
 
-    /// The same with another protocol.
+    /// A lab for `nodes` nodes of this protocol. The cluster is not started.
     pub(crate) fn of(protocol: &'static str, nodes: usize, mode: Mode) -> Self {
         let mut lab = Self::new(nodes, mode);
         lab.protocol = Some(protocol);
@@ -245,7 +245,7 @@ impl Lab {
         )
     }
 
-    /// The error of `kv` if nodes answer, but cannot serve it, for these reasons.
+    /// The error of `kv` if nodes answer, but cannot serve the request, for these reasons.
     pub(crate) fn no_quorum(&self, why: &[String]) -> String {
         format!(
             "error: nothing was done: the nodes respond, but cannot serve requests\n  {}\n{}",
@@ -254,7 +254,7 @@ impl Lab {
         )
     }
 
-    /// What to do if there is no quorum.
+    /// The hint that commands print if there is no quorum.
     pub(crate) fn quorum_hint(&self) -> String {
         format!(
             "hint: enough nodes must be running and able to reach each other: more than half of them, or at least two \
@@ -418,7 +418,7 @@ impl Drop for Running {
 pub(crate) struct Gateway {
     process: Running,
     pub(crate) address: String,
-    /// The JSON object that it printed when it began to listen.
+    /// The JSON object that the gateway printed when it began to listen.
     pub(crate) announced: Value,
 }
 
@@ -468,7 +468,7 @@ impl Node {
         Self { process }
     }
 
-    /// Waits until it exits by itself, and returns its exit code.
+    /// Waits until the node exits by itself, and returns its exit code.
     #[track_caller]
     pub(crate) fn exit_code(&mut self) -> Option<i32> {
         eventually("the node exits", || self.process.0.try_wait().unwrap()).code()

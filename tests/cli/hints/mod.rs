@@ -48,7 +48,7 @@ impl ShellLab {
         commands
     }
 
-    /// The same for a hint that must contain exactly one command.
+    /// Runs a command that must fail, and returns the only command in its hint.
     #[track_caller]
     fn hint(&self, code: i32, args: &[&str]) -> String {
         let hints = self.hints(code, args);

@@ -142,7 +142,7 @@ fn a_protocol_that_tolerates_only_crashes_has_no_attacks() {
     }
 }
 
-/// What a replica reports that can reach only one other of four.
+/// What a replica reports if it can reach only one other replica of four.
 const HEARS_TWO: &str = "hears 2 of 4 replicas, itself included; a quorum is 3…";
 
 /// The suspicions in `status`: the suspected node, and the symptom.

@@ -36,7 +36,7 @@ fn readiness_says(address: &str, code: u16, text: &str) {
     });
 }
 
-/// The request with which a method stays open for any time, if there is one. Another client holds the lock.
+/// The request with which a method stays open indefinitely, if there is such a request. Another client holds the lock.
 fn endless_request(method: &MethodDescriptor, lock: &str) -> Option<Value> {
     match method.name() {
         "Watch" => Some(json!({"create_request": {"key": bytes("key")}})),

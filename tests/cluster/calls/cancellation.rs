@@ -40,19 +40,19 @@ const WITHOUT_ARGUMENTS: &[&str] = &[
     "Downgrade",
 ];
 
-/// These methods would change the cluster under the other clients, so a client's request to them is empty and is refused.
-/// [`an_operators_calls`] cancels them one at a time.
+/// The methods that would change the cluster under the other clients. A client's request to them is empty and is
+/// refused. [`an_operators_calls`] cancels them one at a time.
 const FOR_OPERATORS: [&str; 6] =
     ["MemberAdd", "MemberUpdate", "MemberRemove", "MoveLeader", "MemberPromote", "AuthEnable"];
 
 /// What a call waits for when it is cancelled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wait {
-    /// The caller's message.
+    /// The call waits for the caller's message.
     Message,
-    /// A way to the other nodes, so the call takes effect after its retry.
+    /// The call waits for a way to the other nodes, so it takes effect after its retry.
     Forwarding,
-    /// The answer of the other nodes, so the call may take effect before its retry.
+    /// The call waits for the answer of the other nodes, so it may take effect before its retry.
     Answer,
 }
 
@@ -75,7 +75,7 @@ struct Client {
     method: MethodDescriptor,
     name: String,
     lease: i64,
-    /// The revision that created its key in the election.
+    /// The revision that created the client's key in the election.
     elected: i64,
 }
 
@@ -146,7 +146,7 @@ impl Client {
         }
     }
 
-    /// The result does not matter: a retry may find that its work is done.
+    /// Calls a method. The result does not matter: a retry may find that its work is done.
     async fn call(&self, node: &Channel, method: &MethodDescriptor) {
         drop(patiently(async || call(node, method, self.request(method.name())).await).await);
     }
@@ -313,7 +313,8 @@ async fn added_members(node: &Channel) -> Vec<String> {
         .collect()
 }
 
-/// Only on Raft, because PBFT takes no membership change that the operator has not signed.
+/// Cancels the operator's calls. Runs only on Raft, because PBFT takes no membership change that the operator has not
+/// signed.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operators_calls() {
     let methods = client_methods();

@@ -19,7 +19,7 @@ use tonic_prost::ProstCodec;
 
 use super::rig::{Served, channel, http, secure_channel, start_among, start_for};
 
-/// A caller, and how the table calls it.
+/// The kinds of callers, by their names in the table of permissions.
 const CALLERS: [&str; 3] = ["everyone", "members", "the operator"];
 
 /// What node 2 says about itself when it opens a stream.
@@ -33,7 +33,7 @@ const MEMBER: [(&str, &str); 7] = [
     ("wire-version", "1"),
 ];
 
-/// The table: who can use a service or a single call.
+/// The table of permissions: who can use a service or a single call.
 fn table() -> BTreeMap<String, String> {
     let page = fs::read_to_string("docs/reference/permissions.md").unwrap();
     let row = |line: &str| {

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 use super::rig::{TIMEOUT, client, http, kv, put, start};
 
-/// The types of some frames of HTTP/2.
+/// The type of HTTP/2's `HEADERS` frame.
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const WINDOW_UPDATE: u8 = 8;
@@ -87,7 +87,7 @@ async fn any_authority_is_accepted() {
     }
 }
 
-/// Such connections come from pools and health checks.
+/// Unused connections come from pools and health checks.
 #[tokio::test]
 async fn unused_connections_cost_the_clients_at_their_address_no_call() {
     let node = start(false).await;

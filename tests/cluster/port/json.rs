@@ -1,4 +1,4 @@
-//! Calls over plain HTTP. `tests/compare_with_etcd` compares the format with etcd's.
+//! Calls over plain HTTP. `tests/interop/compare_with_etcd` compares the format with etcd's.
 
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};

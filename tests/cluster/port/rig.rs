@@ -42,7 +42,7 @@ impl Served {
         ClientTls::issued(&self.ca.issue_to_node(NodeId(2), ["127.0.0.1"]).unwrap()).unwrap()
     }
 
-    /// Those of a client without a certificate.
+    /// The TLS settings of a client without a certificate.
     pub(super) fn tls_without_certificate(&self) -> ClientTls {
         ClientTls::new(self.ca.certificate(), None).unwrap()
     }
@@ -68,7 +68,7 @@ pub(super) async fn start_among(others: &[(u64, &str)], laboratory: bool) -> Ser
     start_for(ClientPolicy::Optional, others, laboratory).await
 }
 
-/// The same, with a port that accepts only these clients.
+/// Starts member 1, with a port that accepts only these clients. The other members are not running.
 pub(super) async fn start_for(clients: ClientPolicy, others: &[(u64, &str)], laboratory: bool) -> Served {
     let data = tempfile::tempdir().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

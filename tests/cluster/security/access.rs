@@ -28,7 +28,7 @@ use tonic_prost::ProstCodec;
 
 use crate::support::{Gateway, Lab, Mode, TIMEOUT, eventually, files, http};
 
-/// A call: its name in the table, its path for JSON, its request, and the same in the store's own encoding.
+/// A call: its name in the table, its path for JSON, its request, and the request in the store's own encoding.
 struct Call(&'static str, &'static str, Value, Option<Op>);
 
 /// All calls for clients. They concern the keys of `alice`, and do no harm if they are allowed.
@@ -139,7 +139,7 @@ fn may((users, others): &(String, String), principal: &str, protocol: &str) -> b
 enum Path {
     /// Plain gRPC, which takes the fast path if there is one.
     Fast,
-    /// Compressed gRPC, which never does.
+    /// Compressed gRPC, which never takes the fast path.
     Router,
     Json,
     Execute,
@@ -187,7 +187,7 @@ impl Principal {
         Self { address: address.to_owned(), token, channel: endpoint.connect_lazy(), has_certificate }
     }
 
-    /// The error of a call, which is empty if it succeeds. `None` if it cannot be made on this path.
+    /// The error of a call, which is empty if it succeeds. `None` if the call cannot be made on this path.
     async fn call(
         &self,
         methods: &[MethodDescriptor],

@@ -49,7 +49,7 @@ fn write(disk: &FaultyDisk, path: &str, content: &[u8]) {
 }
 
 /// Repairs the checksums of a segment's header and batches (`docs/reference/wal-format.md`). `skipped` has a bit for
-/// each, which repeat: if it is set, the checksum stays as it is.
+/// each checksum, and the bits repeat. If a bit is set, its checksum stays as it is.
 fn seal(segment: &mut [u8], mut skipped: u8) {
     let mut set = |field: &mut [u8], covered: &[&[u8]]| {
         if skipped & 1 == 0 {
@@ -73,8 +73,9 @@ fn seal(segment: &mut [u8], mut skipped: u8) {
     }
 }
 
-/// The first byte is for [`seal`]. Then each part is a segment, without the zeros at its end. A log that is refused stays as it is. One that is accepted can
-/// be continued, and has the same records after a restart.
+/// Fuzzes the log. The first byte of the input is for [`seal`]. Then each part is a segment, without the zeros at its
+/// end. A log that is refused stays as it is. A log that is accepted can be continued, and has the same records after a
+/// restart.
 pub(crate) fn log(input: &[u8]) -> bool {
     let disk = FaultyDisk::new();
     drop(data_dir(&disk));
@@ -127,7 +128,8 @@ pub(crate) fn log_seeds() -> Vec<Vec<u8>> {
     [0, 1, 3, 7].map(seed).into()
 }
 
-/// The first part is the file of a snapshot, and all others are pieces from a peer, which chooses their digest, too.
+/// Fuzzes snapshots. The first part of the input is the file of a snapshot, and all others are pieces from a peer,
+/// which chooses their digest, too.
 pub(crate) fn snapshot(input: &[u8]) -> bool {
     let (disk, parts) = (FaultyDisk::new(), split(input));
     let dir = data_dir(&disk);
@@ -149,7 +151,7 @@ pub(crate) fn snapshot(input: &[u8]) -> bool {
     }
 }
 
-/// A state that was accepted has the digest under which it came, and can be read.
+/// Checks that a state that was accepted has the digest under which it came, and can be read.
 fn use_state(mut state: State<Store>, digest: Digest) {
     assert_eq!(state.snapshot().digest(), digest);
     for revision in [0, state.compacted()] {
@@ -207,7 +209,8 @@ pub(crate) fn backup_seeds() -> Vec<Vec<u8>> {
     states().map(seed).collect()
 }
 
-/// A configuration that is accepted stays the same when it is written out, and can be given another id.
+/// Fuzzes the configuration. A configuration that is accepted stays the same when it is written out, and can be given
+/// another id.
 pub(crate) fn configuration(input: &[u8]) -> bool {
     consensusctl_protocols::register();
     let (text, path) = (String::from_utf8_lossy(input), Path::new("/cluster.toml"));

@@ -43,8 +43,8 @@ impl Fuzzed for Pbft {
     }
 }
 
-/// Signs the liar's statements. Those of others may only have signatures that were `seen`: the fuzzer watches
-/// comparisons, so it would learn the simulator's short signatures from the code that verifies them.
+/// Signs the liar's statements. Statements of other replicas may only have signatures that were `seen`: the fuzzer
+/// watches comparisons, so it would learn the simulator's short signatures from the code that verifies them.
 fn as_liar(liar: &Signer, seen: &BTreeSet<Signature>) -> impl FnMut(NodeId, &mut Signature, Sign<'_>) {
     |id, signature, sign| match id {
         LIAR => *signature = sign(liar),
@@ -158,7 +158,8 @@ static COURT: LazyLock<(TrustedCluster, Signer, BTreeSet<Signature>)> = LazyLock
     (trusted, Signer::new(LIAR, cluster_id, keys), seen)
 });
 
-/// The parts are a piece of evidence, and the chain of configurations. Nobody but the liar is ever convicted.
+/// Fuzzes evidence. The parts of the input are a piece of evidence, and the chain of configurations. Nobody but the
+/// liar is ever convicted.
 pub(crate) fn evidence(input: &[u8]) -> bool {
     judge(input).is_some()
 }
@@ -173,7 +174,7 @@ fn judge(input: &[u8]) -> Option<bool> {
     Some(judgement.inspect(|judgement| assert_eq!(judgement.accused, LIAR, "{judgement:?}")).is_ok())
 }
 
-/// Pairs of statements of the run.
+/// The seeds for fuzzing evidence: pairs of statements from one run.
 pub(crate) fn evidence_seeds() -> Vec<Vec<u8>> {
     let mut statements = Vec::new();
     for message in record::<Pbft>(RUN).1 {

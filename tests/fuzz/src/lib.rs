@@ -21,8 +21,9 @@ use peak_alloc::PeakAlloc;
 #[global_allocator]
 static ALLOCATOR: PeakAlloc = PeakAlloc;
 
-/// The processor time and the memory that an input of at most 16 KiB may take, in an instrumented build.
+/// The processor time that an input of at most 16 KiB may take, in an instrumented build.
 const MOST_TIME: Duration = Duration::from_secs(2);
+/// The memory that an input of at most 16 KiB may take, in an instrumented build.
 const MOST_BYTES: usize = 32 << 20;
 
 /// Separates the parts of an input. Unlike a length, it stays valid when the fuzzer inserts or removes bytes.
@@ -31,7 +32,7 @@ const SEPARATOR: &[u8] = b"\xfe<>\xfe";
 /// A fuzz target.
 #[derive(Debug)]
 pub struct Target {
-    /// As on the command line of `tests/fuzz/run`.
+    /// The target's name, as on the command line of `tests/fuzz/run`.
     pub name: &'static str,
     /// Valid inputs.
     pub seeds: fn() -> Vec<Vec<u8>>,

@@ -4,7 +4,8 @@ use consensusctl_server::fuzzing::{json_paths, rewrite_authorities, translate_js
 
 use crate::find;
 
-/// The first line is the path, and the rest is the body. A translation that is translated again stays the same.
+/// Fuzzes the JSON gateway. The first line of the input is the path, and the rest is the body. A translation that is
+/// translated again stays the same.
 pub(crate) fn json(input: &[u8]) -> bool {
     let Some(end) = find(input, b"\n") else { return false };
     let path = String::from_utf8_lossy(&input[..end]);
@@ -40,8 +41,8 @@ pub(crate) fn json_seeds() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// The first two bytes are the sizes in which the stream arrives and is read. They make no difference, and the length
-/// stays the same.
+/// Fuzzes the rewriting of `:authority`. The first two bytes are the sizes in which the stream arrives and is read. The
+/// sizes make no difference, and the stream's length stays the same.
 pub(crate) fn authority(input: &[u8]) -> bool {
     let [arriving, read, stream @ ..] = input else { return false };
     let whole = rewrite_authorities(stream, 1 << 16, 1 << 16);

@@ -32,12 +32,12 @@ pub(crate) trait Fuzzed: Simulated {
     /// Adds the signatures in a message of an honest node to those that the liar has `seen`.
     fn observe(_seen: &mut BTreeSet<Signature>, _message: &Self::Message) {}
 
-    /// Makes the liar's signatures in a message valid, and all others invalid unless it has `seen` them. The seeds have
-    /// signatures that honest nodes have made in other runs.
+    /// Makes the liar's signatures in a message valid, and all other signatures invalid unless the liar has `seen`
+    /// them. The seeds have signatures that honest nodes have made in other runs.
     fn sign(_cluster: &SteppedCluster<Self>, _seen: &BTreeSet<Signature>, _message: &mut Self::Message) {}
 }
 
-/// Sets of places are bit masks.
+/// One step of a fuzzed run. Sets of places are bit masks.
 #[derive(Clone, Debug)]
 enum Instruction<M> {
     /// One of [`ACTIONS`], at a place.
@@ -85,7 +85,7 @@ struct Network<P: Fuzzed> {
     cut: u8,
     /// Senders, receivers and messages between the honest nodes.
     queue: VecDeque<(NodeId, Place, P::Message)>,
-    /// To make seeds, node 1 runs the real protocol, and this keeps all that any node has sent.
+    /// Every message that any node has sent. Recorded only to make seeds, when node 1 runs the real protocol.
     recorded: Option<Vec<(NodeId, Place, P::Message)>>,
 }
 
@@ -148,8 +148,8 @@ pub(crate) fn messages<P: Fuzzed>(input: &[u8]) -> bool {
     are_valid
 }
 
-/// The digits are places, and each letter is an action at the place before it, in the order of [`ACTIONS`]. `x` cuts
-/// that place off, and `o` ends that.
+/// The scripts from which seeds are made. The digits are places, and each letter is an action at the place before it,
+/// in the order of [`ACTIONS`]. `x` cuts that place off, and `o` ends the cut.
 const SCRIPTS: [&str; 5] = [
     "0t 0p 1p 1r 0s 1p",
     "1t 1p 0p 0r 1s 0s 0t 1t",

@@ -23,7 +23,8 @@ pub(crate) fn empty() -> State<Store> {
     State::new(Store::new(), &members(), FaultModel::Crash)
 }
 
-/// Each part is a command. The store answers as the model does, and its state survives a snapshot.
+/// Fuzzes the store. Each part of the input is a command. The store answers as the model does, and its state survives a
+/// snapshot.
 pub(crate) fn commands(input: &[u8]) -> bool {
     let (mut state, replies) = execute(input);
     let snapshot = state.snapshot();
@@ -56,7 +57,7 @@ pub(crate) fn execute(input: &[u8]) -> (State<Store>, Vec<Reply>) {
     (state, replies)
 }
 
-/// Every other seed enables auth.
+/// The seeds for fuzzing the store. Every second seed enables auth.
 pub(crate) fn command_seeds() -> Vec<Vec<u8>> {
     let of = |user: &str, session, op| {
         Payload::Client(Credential::Certificate(user.to_owned()), Command { session, op })

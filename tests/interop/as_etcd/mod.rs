@@ -3,7 +3,8 @@
 use crate::support::is_installed;
 use crate::support::shell::Shell;
 
-/// `e PORT …` is etcdctl, `post PORT PATH BODY …` makes a call with JSON, and `says TEXT COMMAND…` looks for output.
+/// Shell definitions for the scripts. `e PORT …` is etcdctl, `post PORT PATH BODY …` makes a call with JSON, and
+/// `says TEXT COMMAND…` looks for output.
 const DEFINITIONS: &str = r#"
 = e() { port=$1; shift; etcdctl --endpoints 127.0.0.1:$port --dial-timeout 30s --command-timeout 30s "$@"; }
 = post() { url=http://127.0.0.1:$1/v3/$2; shift 2; curl -sN -m 60 $url -d "$@"; }

@@ -84,7 +84,7 @@ impl Holder {
         Self { certificate: certificate.unwrap().pem(), params, key }
     }
 
-    /// A PEM file with its key, its certificate, and these intermediates.
+    /// A PEM file with the holder's key, its certificate, and these intermediates.
     pub(super) fn pem(&self, intermediates: &[&Self]) -> String {
         let intermediates: String = intermediates.iter().map(|it| it.certificate.as_str()).collect();
         self.key.serialize_pem() + &self.certificate + &intermediates
@@ -115,7 +115,7 @@ pub(super) struct Chain {
     pub(super) name: String,
     pub(super) presented: String,
     pub(super) trusted: String,
-    /// Whether we may refuse it although etcd accepts it. Our library is stricter about the first certificate.
+    /// Whether we may refuse the chain although etcd accepts it. Our library is stricter about the first certificate.
     pub(super) has_unusual_leaf: bool,
 }
 

@@ -30,7 +30,7 @@ struct Servers {
 }
 
 impl Servers {
-    /// Starts both with these further CAs and flags.
+    /// Starts etcd and the node with these further CAs and flags.
     fn start(trusted: &str, flags: &[&str]) -> Self {
         let lab = Lab::new(4, Mode::Processes);
         let ca = Holder::ca(None, SOUND);
@@ -99,7 +99,7 @@ impl Servers {
         }
     }
 
-    /// From now on, only `root` can read.
+    /// Enables auth, so that only `root` can read.
     fn enable_auth(&self, address: &str) {
         let mut auth = AuthClient::new(self.channel(address, &self.sound));
         let root = || "root".to_owned();

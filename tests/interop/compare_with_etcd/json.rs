@@ -71,7 +71,7 @@ fn post(address: &str, path: &str, body: &str, lines: usize) -> HttpResponse {
     post_as(None, address, path, body, lines)
 }
 
-/// The same with a user's token.
+/// Calls a path, with a user's token if one is given. Of an endless stream, only the first lines are read.
 pub(crate) fn post_as(
     token: Option<&str>,
     address: &str,

@@ -198,7 +198,7 @@ impl Generator {
         self.of(&[1, 1, 2, 2, 3, 4, -1, i64::MAX])
     }
 
-    /// An operation on leases. They last longer than the test, because the time of their end would differ.
+    /// An operation on leases. The leases last longer than the test, because the time of their end would differ.
     fn lease_call(&mut self) -> Call {
         let id = self.lease();
         match self.below(10) {
@@ -505,7 +505,8 @@ struct Told {
     events: Vec<Event>,
 }
 
-/// Watches until as much was told as `expected`, or the watch has ended. Without it, until nothing is left to report.
+/// Watches until the watch has reported as much as `expected`, or has ended. Without `expected`, watches until nothing
+/// is left to report.
 async fn watch(address: &str, create: &WatchCreateRequest, expected: Option<&Told>) -> Told {
     let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();
     let (requests, stream) = tokio::sync::mpsc::channel(2);
@@ -579,7 +580,7 @@ fn every_answer_is_equal_to_etcds_with_odd_seeds() {
     compare_with_every_second_seed(1);
 }
 
-/// A comparison mostly waits for disks, so two tests share the seeds.
+/// Compares the answers for every second seed. A comparison mostly waits for disks, so two tests share the seeds.
 fn compare_with_every_second_seed(first: u64) {
     let seeds = std::env::var("COMPARE_WITH_ETCD_SEEDS").map_or(4, |text| text.parse().unwrap());
     for seed in (first..seeds).step_by(2) {
@@ -589,7 +590,7 @@ fn compare_with_every_second_seed(first: u64) {
     }
 }
 
-/// Runs a test with the address of an etcd, and those of a node and a gateway with their names.
+/// Runs a test with the address of an etcd, and the names and addresses of a node and a gateway.
 fn beside_etcd(test: impl Fn(&str, &[(&str, &str)])) {
     let Some(etcd) = Etcd::start() else { return };
     let node = Lab::up(1, Mode::InProcess);

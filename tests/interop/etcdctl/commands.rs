@@ -91,7 +91,7 @@ pub(crate) fn session(endpoints: &[String]) {
     });
 }
 
-/// The same through a gateway.
+/// Tests what `etcdctl` can do through a gateway.
 pub(crate) fn session_through(gateway: &str) {
     whole(&[gateway.to_owned()], information_of_a_gateway);
 }
@@ -213,7 +213,7 @@ fn locks(etcdctl: &mut Session<'_>) {
     etcdctl.prints(&["del", "--prefix", "e/elect/"], "1\n");
 }
 
-/// The first lines that a command prints which does not end by itself.
+/// The first lines of output from a command that does not end by itself.
 fn first_lines(endpoint: &str, args: &[&str], lines: usize) -> String {
     let mut command = Command::new("etcdctl");
     command.env("ETCDCTL_API", "3").args(["--endpoints", endpoint]).args(args);
@@ -268,7 +268,7 @@ fn information(etcdctl: &mut Session<'_>) {
     assert!(etcdctl.endpoints.iter().all(|endpoint| urls.contains(&endpoint.as_str())), "{members}");
 }
 
-/// What concerns the data and the role of single nodes.
+/// Tests the commands that concern the data and the role of single nodes.
 fn nodes(etcdctl: &mut Session<'_>) {
     let revision = etcdctl.revision().to_string();
     let hashes = etcdctl.endpoints.iter().map(|endpoint| {
@@ -295,7 +295,7 @@ fn nodes(etcdctl: &mut Session<'_>) {
     assert_eq!(moved.out, format!("Leadership transferred from {leader:x} to {next}\n"), "{}", moved.err);
 }
 
-/// A gateway reports itself as the leader, and its own address as the only one for clients.
+/// Checks that a gateway reports itself as the leader, and its own address as the only one for clients.
 fn information_of_a_gateway(etcdctl: &mut Session<'_>) {
     let revision = etcdctl.revision();
     let status = Session::run_at(&etcdctl.endpoints[0], &["endpoint", "status", "-w", "json"], "");

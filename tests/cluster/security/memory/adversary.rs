@@ -28,13 +28,13 @@ use tonic_health::pb::health_client::HealthClient;
 use super::attack::{Attack, framed};
 use super::{Audience, path_of};
 
-/// An attack ends when it has sent this many bytes, which is more than a victim may keep.
+/// The number of bytes after which an attack ends. It is more than a victim may keep.
 const ENOUGH_BYTES: usize = 384 << 20;
 
-/// An attack also ends when the victims have taken nothing for this long.
+/// How long the victims may take nothing before an attack ends.
 const STALL: Duration = Duration::from_millis(200);
 
-/// The sizes of the responses to successive calls of a method. Each fits under another limit of the clients.
+/// The sizes of the responses to successive calls of a method. Each size fits under another limit of the clients.
 const RESPONSE_SIZES: [usize; 4] = [20 << 20, 59 << 20, 3 << 20, 250 << 20];
 
 #[derive(Clone)]

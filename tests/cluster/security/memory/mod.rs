@@ -22,7 +22,7 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 
 use crate::support::{Gateway, Lab, Mode, Running, eventually};
 
-/// What all attacks together may add to the peak memory of a process.
+/// What all attacks together may add to the peak memory of a process, in MiB.
 const MAX_ADDED_MIB: u64 = 256;
 
 /// The member that attacks.
@@ -108,7 +108,7 @@ fn mib(pid: u32, row: &str) -> Option<u64> {
 /// A cluster in which the adversary has taken the place of a member. A write needs all other members.
 struct Siege {
     adversary: Adversary,
-    /// How many times as long as in the short form the attacks may last.
+    /// The factor by which attacks may last longer than in the short form of the test.
     patience: u32,
     victims: [Victim; 2],
     gateway: Gateway,
@@ -151,7 +151,7 @@ impl Siege {
         }
     }
 
-    /// Makes every attack on these methods of node 1. The cluster must take a write during each.
+    /// Makes every attack on these methods of node 1. The cluster must take a write during each attack.
     fn call_node(&self, methods: &[MethodDescriptor], is_removed: bool) {
         for attack in Attack::ALL {
             let round = self.adversary.call(&format!("https://{}", self.lab.address(1)), methods, attack);
