@@ -13,7 +13,7 @@ use crate::{Client, Consistency, Error};
 
 /// The time after which a waiter reads again, even if its watch has reported nothing. A watch of etcd 3.4 can miss a
 /// deletion.
-const RECHECK: Duration = Duration::from_secs(5);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The pause after a read or a watch has failed.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -46,7 +46,7 @@ impl HeldLock {
                     Err(_) => sleep(RETRY_PAUSE).await,
                 },
                 QueueStep::Wait(keys) => {
-                    let _ = timeout(RECHECK, changed(client, &keys, read_at)).await;
+                    let _ = timeout(RECHECK_INTERVAL, changed(client, &keys, read_at)).await;
                     call.wake();
                 }
                 QueueStep::Reply(QueueReply { succeeded: true, key, revision, .. }) => {

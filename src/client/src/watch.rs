@@ -31,7 +31,7 @@ use crate::proto::{REQUIRE_LEADER, UnexpectedResponse, check_items};
 use crate::watch_budget::WatchBudget;
 
 /// How many reports may wait for the caller.
-const WAITING: usize = 1;
+const MAX_WAITING_REPORTS: usize = 1;
 
 /// How many bytes a node may be ahead of the caller. Beyond that, the watch continues on a new stream.
 const MAX_BACKLOG_BYTES: usize = 8 << 20;
@@ -45,7 +45,7 @@ const MAX_REVISION_BYTES: usize = 256 << 20;
 
 /// How long a node may leave a request for progress unanswered, or stay at an old revision, before the node counts as
 /// failed.
-const SILENCE: Duration = Duration::from_secs(5);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How often to ask a node up to which revision it has reported everything.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -101,7 +101,7 @@ impl Watch {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (sender, reports) = mpsc::channel(WAITING);
+        let (sender, reports) = mpsc::channel(MAX_WAITING_REPORTS);
         let mut tasks = JoinSet::new();
         tasks.spawn(task(sender));
         Self { reports, _tasks: tasks }
@@ -190,7 +190,7 @@ async fn try_to_follow(
     // Without a leader, nothing would ever arrive, although another node may have one.
     request.metadata_mut().insert(REQUIRE_LEADER, MetadataValue::from_static("true"));
     let mut client = WatchClient::new(Undecoded(endpoint.connection()));
-    let opened = timeout(SILENCE, client.watch(request)).await;
+    let opened = timeout(SILENCE_TIMEOUT, client.watch(request)).await;
     let (_, _, extensions) = opened.map_err(|_| silent())??.into_parts();
     let sizes = budget.clone();
     // With a fixed limit, a fast replica would have to begin a large revision again and again.
@@ -211,7 +211,7 @@ async fn report_changes(
 ) -> Result<Infallible, Ended> {
     let mut progress = interval(PROGRESS_INTERVAL);
     progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut silence = Instant::now() + SILENCE;
+    let mut silence = Instant::now() + SILENCE_TIMEOUT;
     // The changes of a revision that has arrived only in part.
     let mut rest = Vec::new();
     let mut rest_bytes = 0;
@@ -244,7 +244,7 @@ async fn report_changes(
             return Err(Ended::Everywhere(WatchEnd::TooLarge { revision: last }));
         }
         if !stays_behind {
-            silence = Instant::now() + SILENCE;
+            silence = Instant::now() + SILENCE_TIMEOUT;
         }
     }
 }

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 /// How far a replica may be ahead of the others, in bytes. Honest replicas divide the same changes into different
 /// responses, but that difference stays below the limit.
-const ALLOWANCE: usize = 1 << 20;
+const MAX_LEAD_BYTES: usize = 1 << 20;
 
 /// The budget of one replica in one watch.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ impl WatchBudget {
             bytes > before
         });
         let is_confirmed = |peaks: &Vec<usize>| {
-            peaks.iter().filter(|peak| **peak + ALLOWANCE >= bytes).count() >= self.votes
+            peaks.iter().filter(|peak| **peak + MAX_LEAD_BYTES >= bytes).count() >= self.votes
         };
         self.peaks.subscribe().wait_for(is_confirmed).await.expect("this budget holds a sender");
     }
@@ -63,7 +63,7 @@ mod tests {
     fn a_large_report_waits_until_an_honest_replica_has_one_too() {
         let budgets = WatchBudget::for_each(7, 3);
         let gets = |replica: usize, bytes| budgets[replica].wait_for(bytes).now_or_never().is_some();
-        assert!(gets(0, ALLOWANCE));
+        assert!(gets(0, MAX_LEAD_BYTES));
         assert!(!gets(0, 200 << 20) && !gets(1, 200 << 20), "both may lie");
         assert!(gets(2, 50 << 20));
         assert!(gets(2, 0) && gets(3, 50 << 20), "a slow replica gets the room later");

@@ -17,7 +17,7 @@ use tonic::{Code, Extensions, Status};
 use crate::{ReadAhead, read_ahead};
 
 /// The length of the prefix of a message: a flag for compression, and the length of the rest.
-const PREFIX: usize = 5;
+const PREFIX_BYTES: usize = 5;
 
 /// Reads the messages of a request or a response. Its methods are not cancel safe.
 #[derive(Debug)]
@@ -53,8 +53,8 @@ impl MessageReader {
     /// Waits until the sender announces a message, and returns its length. The end of the stream is an error, and so is
     /// a length above `max_bytes`.
     pub async fn next_length(&mut self, max_bytes: usize) -> Result<usize, Status> {
-        let mut prefix = [0; PREFIX];
-        self.copy_to(&mut prefix[..], PREFIX).await?;
+        let mut prefix = [0; PREFIX_BYTES];
+        self.copy_to(&mut prefix[..], PREFIX_BYTES).await?;
         let [compression, length @ ..] = prefix;
         let length = u32::from_be_bytes(length) as usize;
         if compression != 0 {

@@ -63,7 +63,7 @@ use crate::watch::Watch;
 
 /// How many messages of each replica can wait for the driver. While there are more, the replica's connection is not
 /// read.
-const INBOX: usize = 1024;
+const INBOX_CAPACITY: usize = 1024;
 
 /// The default time after which a request without enough replies is sent again, to all replicas. This is several times
 /// as long as ordering takes, and short compared to the time after which replicas replace an idle primary.
@@ -151,7 +151,7 @@ impl QuorumClient {
         C: VotingClient<Protocol: Wire>,
     {
         config.check()?;
-        let (mailbox, replies) = inbox(INBOX);
+        let (mailbox, replies) = inbox(INBOX_CAPACITY);
         let calls = config.calls::<C>(&options);
         let links = ClientLinks::open(ClientLinkSetup {
             me: config.id,

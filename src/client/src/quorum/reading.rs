@@ -16,7 +16,7 @@ use crate::proto::pb::session::session_service_client::SessionServiceClient;
 use crate::proto::pb::session::{SummarizeRequest, SummarizeResponse};
 
 /// How long to wait for an answer before more replicas are asked.
-const PATIENCE: Duration = Duration::from_millis(500);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The expected transfer rate of a result, in bytes per second. Once f + 1 replicas have announced a result, the client
 /// allows time for its transfer at this rate. To ask for another copy, or to order the read, would only add to the
@@ -32,7 +32,7 @@ const SLOWEST_RATE: u32 = EXPECTED_RATE / 4;
 const ASK_ALL_EVERY: u32 = 32;
 
 /// The most bytes that an answer has besides the result.
-const FRAMING: usize = 128;
+const FRAMING_BYTES: usize = 128;
 
 impl MemberEndpoints {
     /// The reply to `range` at the moment when the store had `revision`; `None` if the read has to be ordered, for
@@ -69,7 +69,7 @@ impl MemberEndpoints {
             answers.extend(replicas.into_iter().map(|replica| ask(replica, limit)));
             let time_at = |rate| Duration::from_secs(limit as u64) / rate;
             let next = async {
-                let answer = timeout(PATIENCE, answers.next()).await;
+                let answer = timeout(ANSWER_TIMEOUT, answers.next()).await;
                 let (Err(_), Some(source)) = (&answer, source) else { return answer };
                 // At once, because the caller may give up.
                 voters.preferred().sort_by_key(|replica| *replica == source);
@@ -99,7 +99,7 @@ impl MemberEndpoints {
     ) -> Option<Summary> {
         let (connection, limit) =
             (voters.any_node.endpoints()[replica].connection_as(login), request.limit as usize);
-        let mut client = SessionServiceClient::new(connection).max_decoding_message_size(limit + FRAMING);
+        let mut client = SessionServiceClient::new(connection).max_decoding_message_size(limit + FRAMING_BYTES);
         let SummarizeResponse { summary, signature } =
             client.summarize(size.mark(Request::new(request.clone()))).await.ok()?.into_inner();
         if limit <= Summary::SMALL {

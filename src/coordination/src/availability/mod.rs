@@ -27,7 +27,7 @@ use consensusctl_core::{FaultModel, Time};
 use consensusctl_telemetry::{NodeStatus, ProblemKind};
 
 /// How long an obstacle may last before streams end. An election takes less time.
-const GRACE: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// How far a node may lag behind the cluster before it counts as behind. With more lag, its calls would come close to
 /// their timeout.
@@ -117,7 +117,7 @@ impl Obstacle {
         }
     }
 
-    /// Whether the obstacle often ends within [`GRACE`].
+    /// Whether the obstacle often ends within [`GRACE_PERIOD`].
     fn may_be_brief(self) -> bool {
         matches!(self, Self::FullDisk | Self::StalledDisk | Self::NoLeader)
     }
@@ -151,7 +151,7 @@ impl Obstacle {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Availability {
     obstacles: Vec<Obstacle>,
-    /// Whether there have been obstacles for [`GRACE`].
+    /// Whether there have been obstacles for [`GRACE_PERIOD`].
     is_lasting: bool,
 }
 
@@ -245,7 +245,7 @@ impl AvailabilityJudge {
         obstacles.sort_unstable();
         let since = self.obstructed_since.unwrap_or(observed_from);
         self.obstructed_since = (!obstacles.is_empty()).then_some(since);
-        let is_lasting = self.obstructed_since.is_some_and(|since| now.since(since) >= GRACE);
+        let is_lasting = self.obstructed_since.is_some_and(|since| now.since(since) >= GRACE_PERIOD);
         Availability { obstacles, is_lasting }
     }
 }

@@ -14,17 +14,17 @@ use consensusctl_core::{Time, WallTime};
 use consensusctl_telemetry::{Latency, LinkReport, SILENCE};
 
 /// How long a sample counts towards the loss rate of a link.
-const WINDOW: Duration = Duration::from_secs(10);
+const LOSS_WINDOW: Duration = Duration::from_secs(10);
 /// The maximum number of samples that are kept, however fast a peer sends.
 const MAX_SAMPLES: usize = 128;
 /// How long a sample counts towards the round-trip time. A link is no longer lossy if nothing was lost for this long.
-const RECENT: Duration = Duration::from_secs(4);
+const RECENT_WINDOW: Duration = Duration::from_secs(4);
 /// The minimum number of separate losses that indicates a lossy link.
 const MIN_LOSSES: usize = 3;
 /// How long the backlog of an outage may take to arrive.
-const BACKLOG: Duration = Duration::from_millis(500);
+const BACKLOG_TIME: Duration = Duration::from_millis(500);
 /// The length of a silence after which a peer that gets no acknowledgements has begun to retransmit.
-const RETRANSMISSION: Duration = Duration::from_millis(600);
+const RETRANSMISSION_DELAY: Duration = Duration::from_millis(600);
 
 /// What a node sends to each peer several times a second.
 #[derive(Clone, Copy, Debug, Default)]
@@ -80,11 +80,11 @@ impl LinkMonitor {
         if now.since(std::mem::replace(&mut self.heard, now)) >= SILENCE {
             self.returned = now;
         }
-        if now.since(self.returned) < BACKLOG {
+        if now.since(self.returned) < BACKLOG_TIME {
             self.samples.clear();
         }
         (self.packets, self.packets_arrive) = (None, false);
-        while self.samples.front().is_some_and(|it| now.since(it.arrived) > WINDOW)
+        while self.samples.front().is_some_and(|it| now.since(it.arrived) > LOSS_WINDOW)
             || self.samples.len() >= MAX_SAMPLES
         {
             self.samples.pop_front();
@@ -104,7 +104,7 @@ impl LinkMonitor {
     /// Looks for packets from a silent peer. Must be called regularly. `count` returns how many packets have arrived on
     /// the peer's connection, and how many bytes in them were new.
     pub fn watch_packets(&mut self, now: Time, count: impl FnOnce() -> Option<(u64, u64)>) {
-        if now.since(self.heard) >= RETRANSMISSION
+        if now.since(self.heard) >= RETRANSMISSION_DELAY
             && let Some((packets, bytes)) = count()
             && let Some(before) = self.packets.replace((packets, bytes))
         {
@@ -114,7 +114,7 @@ impl LinkMonitor {
 
     /// The measurements, without what the caller knows about the peer.
     pub fn report(&self, now: Time) -> LinkReport {
-        let recent = self.samples.iter().filter(|sample| now.since(sample.arrived) < RECENT);
+        let recent = self.samples.iter().filter(|sample| now.since(sample.arrived) < RECENT_WINDOW);
         let fastest =
             recent.clone().filter_map(|it| Some((it.round_trip()?.as_millis() as i64, it.ahead_ms))).min();
         let of_segments = self.loss(now, |it, _| (it.segments, it.lost_segments));
@@ -141,7 +141,7 @@ impl LinkMonitor {
         let (sent, lost) = (sent.saturating_sub(first_sent), lost.saturating_sub(first_lost));
         let mut losses = totals.windows(2).filter(|pair| pair[1].0.1 > pair[0].0.1).map(|pair| pair[1].1);
         let is_lossy = losses.clone().count().min(lost as usize) >= MIN_LOSSES
-            && losses.any(|at| now.since(at) < RECENT);
+            && losses.any(|at| now.since(at) < RECENT_WINDOW);
         if is_lossy { lost.saturating_mul(1000) / sent.max(lost) } else { 0 }
     }
 }

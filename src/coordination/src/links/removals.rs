@@ -13,7 +13,7 @@ use consensusctl_core::{Configuration, FaultModel, NodeId, Time, probe};
 
 /// How often a node polls for removals. A removal takes effect at the poll after the one that finds it. Until then, a
 /// leader that has removed itself can answer the operator, and hand over to its successor.
-const INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The removals that a node has noticed.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Removals {
         if now < self.next_poll {
             return None;
         }
-        self.next_poll = now + INTERVAL;
+        self.next_poll = now + POLL_INTERVAL;
         let due = self.noticed.clone();
         self.noticed.extend(decided.removed());
         if self.is_credible(decided, &reporting()) {
@@ -92,7 +92,7 @@ mod tests {
             let mut poll =
                 |now| removals.poll(now, &members(), || peers.iter().copied().map(NodeId).collect());
             poll(Time::ZERO);
-            poll(Time::ZERO + INTERVAL).unwrap().contains(&ME)
+            poll(Time::ZERO + POLL_INTERVAL).unwrap().contains(&ME)
         };
         assert!(!exits(FaultModel::Byzantine, &[2]));
         assert!(!exits(FaultModel::Byzantine, &[2, 5, 6, 7]), "only voters count");
@@ -122,7 +122,7 @@ mod tests {
             Removals::new(ME, FaultModel::Byzantine, BTreeSet::new(), &Configuration::default());
         let mut poll = |after| removals.poll(Time::ZERO + after, &members(), BTreeSet::new);
         assert_eq!(poll(Duration::ZERO), Some(BTreeSet::new()));
-        assert_eq!(poll(INTERVAL / 2), None);
-        assert_eq!(poll(INTERVAL), Some([NodeId(6)].into()));
+        assert_eq!(poll(POLL_INTERVAL / 2), None);
+        assert_eq!(poll(POLL_INTERVAL), Some([NodeId(6)].into()));
     }
 }

@@ -33,7 +33,7 @@ use super::desired::DesiredMembers;
 const BFT: FaultModel = FaultModel::Byzantine;
 
 /// The number of slots by which a node under load may lag, and still count as caught up.
-const BEHIND: u64 = 128;
+const MAX_LAG_SLOTS: u64 = 128;
 
 /// The address and the public key of each node in the operator's configuration file.
 pub type ListedNodes = BTreeMap<NodeId, (String, Option<PublicKey>)>;
@@ -248,7 +248,7 @@ impl CurrentMembers {
         self.claims.get(&id).is_some_and(|claim| {
             claim.configuration >= members.index
                 && claim.can_vote
-                && claim.applied.0.saturating_add(BEHIND) >= goal.0
+                && claim.applied.0.saturating_add(MAX_LAG_SLOTS) >= goal.0
         })
     }
 

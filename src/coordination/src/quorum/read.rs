@@ -21,7 +21,7 @@ use consensusctl_kv::{Command, KvError, Op, RangeRequest, RangeResponse, Reply, 
 const DOMAIN: &[u8] = b"consensusctl summary 1";
 
 /// The domain of the digests of results.
-const RESULT: u8 = 253;
+const RESULT_DOMAIN: u8 = 253;
 
 /// What a replica says about its result.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -53,7 +53,7 @@ impl Summary {
     }
 
     fn digest_of(bytes: &[u8]) -> Self {
-        Self::Digest(bytes.len() as u64, Hasher::new(RESULT).bytes(bytes).finish())
+        Self::Digest(bytes.len() as u64, Hasher::new(RESULT_DOMAIN).bytes(bytes).finish())
     }
 }
 

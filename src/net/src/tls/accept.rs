@@ -22,7 +22,7 @@ use crate::socket::SocketStatistics;
 
 /// The first byte of a TLS connection: the type of a handshake record (RFC 8446, 5.1). HTTP never begins with this
 /// byte.
-const HANDSHAKE: u8 = 22;
+const HANDSHAKE_RECORD: u8 = 22;
 
 /// A member has called from an address that its certificate does not name.
 #[derive(Debug, thiserror::Error)]
@@ -77,7 +77,7 @@ impl PeerIdentity {
 /// Waits for the caller's first byte, and performs the handshake if the caller wants TLS.
 pub async fn accept(stream: TcpStream, tls: &ServerTls, roles: Roles) -> io::Result<ServerStream> {
     let mut first = [0];
-    if stream.peek(&mut first).await? == 0 || first != [HANDSHAKE] {
+    if stream.peek(&mut first).await? == 0 || first != [HANDSHAKE_RECORD] {
         return Ok(stream.into());
     }
     let addresses = stream.connect_info();

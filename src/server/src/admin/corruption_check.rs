@@ -25,7 +25,7 @@ use tonic::transport::Endpoint;
 use crate::Handle;
 
 /// How long after its election a leader compares the data. By then, clients have found the new leader.
-const FIRST_CHECK: Duration = Duration::from_secs(10);
+const FIRST_CHECK_DELAY: Duration = Duration::from_secs(10);
 /// How often a leader compares the data of the nodes again. A check reads all keys on each node.
 const CHECK_INTERVAL: Duration = Duration::from_hours(1);
 /// The minimum time between two checks, however often nodes come and go. A returning node may have entries from another
@@ -96,9 +96,9 @@ impl CorruptionChecker {
             return Ok(());
         }
         let now = Instant::now();
-        let due = self.due.get_or_insert(now + FIRST_CHECK);
+        let due = self.due.get_or_insert(now + FIRST_CHECK_DELAY);
         if replica.peers.iter().any(|peer| peer.active && self.absent.contains(&peer.id)) {
-            *due = self.not_before.max(now + FIRST_CHECK).min(*due);
+            *due = self.not_before.max(now + FIRST_CHECK_DELAY).min(*due);
         }
         self.absent = replica.peers.iter().filter(|peer| !peer.active).map(|peer| peer.id).collect();
         if now < *due {

@@ -17,7 +17,7 @@ pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How often to check whether a leadership transfer is done, since the replica does not announce a new leader.
-const TRANSFER_POLL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Why leadership was not transferred.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ pub(crate) async fn transfer(node: &Handle, to: Option<NodeId>) -> Result<u64, T
             if let Some(leader) = status.leader.filter(|&leader| leader != me.0) {
                 return Ok(leader);
             }
-            tokio::time::sleep(TRANSFER_POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::time::timeout(TRANSFER_TIMEOUT, transferred).await.unwrap_or(Err(TransferError::NoSuccessor))

@@ -33,7 +33,7 @@ use crate::etcd::errors::{ExecuteResult, mismatch, stopped, store_error, store_e
 const MAX_LOGINS: usize = 2;
 
 /// How long a failed login keeps its permit. With [`MAX_LOGINS`], this allows a port ten guesses a second.
-const PENALTY: Duration = Duration::from_millis(200);
+const FAILURE_PAUSE: Duration = Duration::from_millis(200);
 
 /// How long a failed login is remembered. At most 600 logins can fail in this time.
 const FAILURE_MEMORY: Duration = Duration::from_mins(1);
@@ -238,7 +238,7 @@ impl Authenticator {
             }
             Ok::<_, Status>(verdict)
         };
-        self.throttled(flow, check, |verdict| matches!(verdict, Ok(TokenStatus::Refuted)).then_some(PENALTY))
+        self.throttled(flow, check, |verdict| matches!(verdict, Ok(TokenStatus::Refuted)).then_some(FAILURE_PAUSE))
             .await?
     }
 
@@ -280,7 +280,7 @@ impl Authenticator {
             Ok::<_, Status>(Some(text))
         };
         let token =
-            self.throttled(flow, check, |token| matches!(token, Ok(None)).then_some(PENALTY)).await??;
+            self.throttled(flow, check, |token| matches!(token, Ok(None)).then_some(FAILURE_PAUSE)).await??;
         Ok((token.ok_or_else(|| store_error(KvError::AuthFailed))?, header))
     }
 
@@ -313,7 +313,7 @@ impl Authenticator {
         let work = tokio::spawn(async move {
             let result = work.await;
             let pause = pause(&result);
-            if pause == Some(PENALTY) {
+            if pause == Some(FAILURE_PAUSE) {
                 failures.lock().unwrap_or_else(PoisonError::into_inner).push_back((Instant::now(), flow));
             }
             if let Some(pause) = pause {

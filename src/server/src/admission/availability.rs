@@ -27,17 +27,17 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const RECOVERY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long to wait for the next observation, which may show that an obstacle has just ended.
-const SECOND_LOOK: Duration = RECOVERY_INTERVAL.saturating_mul(3);
+const OBSERVATION_WAIT: Duration = RECOVERY_INTERVAL.saturating_mul(3);
 
 /// How long a new call waits for an election. A new stream also waits this long before it is refused, because
 /// clients reopen streams without a pause.
-const PATIENCE: Duration = Duration::from_secs(1);
+const ELECTION_WAIT: Duration = Duration::from_secs(1);
 
 /// For how long after the start of a port new streams wait, because the other nodes may be starting, too.
-const FIRST_ELECTION: Duration = Duration::from_secs(10);
+const STARTUP_WAIT: Duration = Duration::from_secs(10);
 
 /// How long a gateway keeps trying a stalled feed that nobody uses. After that, the next watch tries again.
-const FEED_RETRIES: Duration = Duration::from_mins(1);
+const FEED_RETRY_TIME: Duration = Duration::from_mins(1);
 
 /// The metadata by which etcd's Go client can be recognised.
 const GO_CLIENT: &str = "client-api-version";
@@ -87,7 +87,7 @@ impl AvailabilityMonitor {
 
     /// The availability, for a health check.
     pub(crate) async fn current(&self) -> Availability {
-        self.wait_for(SECOND_LOOK, Availability::keeps_up).await
+        self.wait_for(OBSERVATION_WAIT, Availability::keeps_up).await
     }
 
     /// Whether a call can skip [`admit`](Self::admit). This takes no time.
@@ -134,11 +134,11 @@ impl AvailabilityMonitor {
     /// How long a new call waits for the obstacles to end.
     fn patience(&self, call: CallNeeds, availability: &Availability) -> Duration {
         if call.kind.is_open_ended() && !self.backend.has_had_quorum() {
-            FIRST_ELECTION.saturating_sub(self.started.elapsed()).max(PATIENCE)
+            STARTUP_WAIT.saturating_sub(self.started.elapsed()).max(ELECTION_WAIT)
         } else if call.kind.is_open_ended() || availability.ends(call).is_none() {
-            PATIENCE
+            ELECTION_WAIT
         } else {
-            SECOND_LOOK
+            OBSERVATION_WAIT
         }
     }
 
@@ -186,7 +186,7 @@ impl Observer {
                     self.judge.gateway(now(), GatewayObservation { asked, revision, received });
                 let is_stalled = availability.obstacles().contains(&Obstacle::StalledFeed);
                 if is_stalled && self.stalled_feed.is_none() {
-                    self.stalled_feed = Some((gateway.feed().subscribe(), Instant::now() + FEED_RETRIES));
+                    self.stalled_feed = Some((gateway.feed().subscribe(), Instant::now() + FEED_RETRY_TIME));
                 }
                 self.stalled_feed.take_if(|(_, until)| !is_stalled || *until <= Instant::now());
                 availability

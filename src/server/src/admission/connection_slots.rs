@@ -56,7 +56,7 @@ pub fn limit_call_memory(bytes: u64) {
 const MUCH_BYTES: usize = 1 << 20;
 
 /// How long a large result waits for memory that other calls hold.
-const PATIENCE: Duration = Duration::from_secs(10);
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connection slots of a process's ports.
 #[derive(Clone)]
@@ -336,7 +336,7 @@ impl ConnectionMemory {
         let results = state.results.get_or_init(|| all.join(state.flow.clone(), Arc::clone(&state.evicted)));
         let room = results.reserve(bytes).await;
         // The last eighth is left to requests.
-        let (most, deadline) = (slots.limit() / 8 * 7, Instant::now() + PATIENCE);
+        let (most, deadline) = (slots.limit() / 8 * 7, Instant::now() + MEMORY_TIMEOUT);
         while slots.0.held.load(Ordering::Relaxed) + bytes > most {
             if Instant::now() >= deadline {
                 slots.lock().evict_largest(most);
@@ -486,7 +486,7 @@ mod tests {
         };
         let memory = reader.memory();
         tokio::join!(memory.reserve(1 << 20), closing);
-        assert!(began.elapsed() >= PATIENCE);
+        assert!(began.elapsed() >= MEMORY_TIMEOUT);
     }
 
     #[tokio::test]

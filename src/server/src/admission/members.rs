@@ -30,7 +30,7 @@ const MAX_BYTES: usize = 32 << 20;
 const CALL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How far a member may be ahead of its permitted rate of calls: enough to open all lanes a dozen times.
-const BURST: Duration = Duration::from_secs(2);
+const BURST_TIME: Duration = Duration::from_secs(2);
 
 /// The longest pause before a member's connection is read again. A flood is thus not held against a member after its
 /// repair.
@@ -88,9 +88,9 @@ impl MemberAccount {
         let now = Instant::now();
         let mut paid_until = self.paid_until.lock().unwrap_or_else(PoisonError::into_inner);
         let debt = paid_until.saturating_duration_since(now) + CALL_INTERVAL * calls as u32;
-        let debt = debt.min(BURST + MAX_PAUSE);
+        let debt = debt.min(BURST_TIME + MAX_PAUSE);
         *paid_until = now + debt;
-        debt.checked_sub(BURST)
+        debt.checked_sub(BURST_TIME)
     }
 
     pub(super) fn release(&self, bytes: usize) {
@@ -118,7 +118,7 @@ mod tests {
         let accounts = MemberAccounts::default();
         assert_eq!(accounts.of(NodeId(1)).pause_after(100_000), Some(MAX_PAUSE));
         assert_eq!(accounts.of(NodeId(2)).pause_after(100), None);
-        tokio::time::advance(BURST + MAX_PAUSE).await;
+        tokio::time::advance(BURST_TIME + MAX_PAUSE).await;
         assert_eq!(accounts.of(NodeId(1)).pause_after(100), None);
     }
 }

@@ -37,23 +37,23 @@ pub(crate) const MAX_UNAUTHENTICATED_BYTES: usize = 16 << 10;
 
 /// The size from which a part of a response counts as memory, in bytes. Counting smaller parts would cost more than
 /// they take.
-const SMALL: usize = 1024;
+const MIN_COUNTED_BYTES: usize = 1024;
 
 /// The bytes of memory that a call takes until its response has been sent, apart from its headers and messages.
-const CALL: usize = 3 << 10;
+const CALL_BYTES: usize = 3 << 10;
 
 /// The bytes of memory that a call takes in addition if it goes through the gRPC library, which has buffers for both
 /// directions.
-const BUFFERS: usize = 12 << 10;
+const BUFFER_BYTES: usize = 12 << 10;
 
 /// The bytes of memory that it takes to measure a compressed message while it arrives.
-const INFLATER: usize = 80 << 10;
+const INFLATER_BYTES: usize = 80 << 10;
 
 /// The bytes of memory that a header takes apart from its name and value, in a request and in the copies of its
 /// metadata.
-const HEADER: usize = 256;
+const HEADER_BYTES: usize = 256;
 
-/// The number of headers that [`CALL`] covers.
+/// The number of headers that [`CALL_BYTES`] covers.
 const USUAL_HEADERS: usize = 6;
 
 /// The memory that a request takes until its response has been sent, apart from its messages.
@@ -62,7 +62,7 @@ pub(crate) fn hold_for_call(uri: &Uri, headers: &HeaderMap, memory: &ConnectionM
     let authority = uri.authority().map_or(0, |authority| authority.as_str().len());
     let text: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     let further_headers = headers.len().saturating_sub(USUAL_HEADERS);
-    memory.hold(CALL + path + authority + text + further_headers * HEADER)
+    memory.hold(CALL_BYTES + path + authority + text + further_headers * HEADER_BYTES)
 }
 
 /// Counts what a caller sends while the service is not reading. The caller may be `max_bytes` ahead of the service.
@@ -86,7 +86,7 @@ pub(crate) fn count_backlog(request: Request, max_bytes: usize, memory: &Connect
 
 /// The memory that the commands of a batch take while they are executed: each about as much as a call, and its bytes.
 pub(crate) fn hold_for_batch(commands: &[Bytes], memory: &ConnectionMemory) -> HeldMemory {
-    memory.hold(commands.iter().map(|command| CALL + command.len()).sum())
+    memory.hold(commands.iter().map(|command| CALL_BYTES + command.len()).sum())
 }
 
 /// Counts the memory of a request until the request and the returned `HeldMemory` have been dropped. The largest
@@ -100,7 +100,7 @@ pub(crate) fn count_request(
     authenticated: impl Future<Output = Result<(), Status>> + Send + 'static,
 ) -> (Request, Arc<Mutex<HeldMemory>>) {
     let mut held = hold_for_call(request.uri(), request.headers(), memory);
-    held.add(BUFFERS);
+    held.add(BUFFER_BYTES);
     let (fixed, held) = (held.bytes(), Arc::new(Mutex::new(held)));
     if request.body().is_end_stream() {
         return (request, held);
@@ -144,7 +144,7 @@ pub(crate) async fn count_link<F: Future<Output = Response>>(
     serve: impl FnOnce(Request) -> F,
 ) -> Response {
     let mut held = hold_for_call(request.uri(), request.headers(), memory);
-    held.add(BUFFERS);
+    held.add(BUFFER_BYTES);
     let call = Arc::new(Mutex::new(LinkCall { fixed: held.bytes(), held, unsent: 0, is_read: true }));
     let reading = LinkPart::Request(Arc::clone(&call));
     let keep_reading = move |frame: Frame<Bytes>| {
@@ -155,7 +155,7 @@ pub(crate) async fn count_link<F: Future<Output = Response>>(
     let count = move |frame: Frame<Bytes>| {
         frame.map_data(|data| {
             let bytes = data.len();
-            if bytes < SMALL {
+            if bytes < MIN_COUNTED_BYTES {
                 return data;
             }
             LinkCall::update(&call, |call| call.unsent += bytes);
@@ -234,7 +234,7 @@ impl<B: HttpBody<Data = Bytes> + Unpin, C: Unpin> HttpBody for CountedResponse<B
         frame.map_ok(|frame| {
             frame.map_data(|data| {
                 self.is_sending = true;
-                if data.len() < SMALL {
+                if data.len() < MIN_COUNTED_BYTES {
                     return data;
                 }
                 let held = self.memory.hold(data.len());
@@ -334,7 +334,7 @@ impl ArrivingMessages {
                 }
                 data = &data[more..];
             }
-            self.largest = self.largest.max(self.arrived + self.inflater.as_ref().map_or(0, |_| INFLATER));
+            self.largest = self.largest.max(self.arrived + self.inflater.as_ref().map_or(0, |_| INFLATER_BYTES));
             self.longest = self.longest.max(self.arrived);
             if self.arrived == PREFIX + self.length {
                 let inflated = self.inflater.as_mut().map_or(0, |inflater| {
@@ -391,7 +391,7 @@ mod tests {
         for piece in [1, 100] {
             assert_eq!([7, 8, 13].map(|bytes| largest(true, &plain[..bytes], piece)), [7, 8, 8]);
             assert_eq!(largest(false, &plain, piece), PREFIX + 13);
-            for (size, counted) in [(10_000, INFLATER), (1 << 20, 1 << 20), (3 << 20, 2 << 20)] {
+            for (size, counted) in [(10_000, INFLATER_BYTES), (1 << 20, 1 << 20), (3 << 20, 2 << 20)] {
                 let body = compressed(size);
                 assert_eq!(largest(true, &body, piece), body.len() + counted);
             }

@@ -25,11 +25,11 @@ const SLOWEST_RATE: u32 = 2 << 20;
 
 /// How far a connection may fall behind the slowest permitted rate. This time is less than the usual timeout of the
 /// callers that wait.
-const GRACE: Duration = Duration::from_secs(3);
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
 
 /// How long after its deadline a connection counts as no longer reading. Any progress leaves a connection at most
-/// [`GRACE`] behind.
-const STOPPED: Duration = Duration::from_secs(7);
+/// [`GRACE_PERIOD`] behind.
+const STALL_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// How often a waiting result checks what holds it up.
 pub(super) const POLL: Duration = Duration::from_millis(100);
@@ -111,7 +111,7 @@ impl ResultQueue {
             return;
         }
         *checked = Some(now);
-        let tolerated = if *deadline > Some(now) { STOPPED } else { Duration::ZERO };
+        let tolerated = if *deadline > Some(now) { STALL_TIMEOUT } else { Duration::ZERO };
         let slowest = receivers.values().min_by_key(|receiver| receiver.deadline);
         if let Some(receiver) = slowest.filter(|receiver| receiver.deadline + tolerated <= now) {
             receiver.evicted.notify_one();
@@ -147,7 +147,7 @@ impl Room {
 
     pub(crate) fn begin_sending(self) -> Transfer {
         let new =
-            Receiver { results: 0, deadline: Instant::now() + GRACE, evicted: Arc::clone(&self.evicted) };
+            Receiver { results: 0, deadline: Instant::now() + GRACE_PERIOD, evicted: Arc::clone(&self.evicted) };
         let mut sending = self.all.sending();
         // The queue has moved.
         sending.deadline = Some(new.deadline);
@@ -162,9 +162,9 @@ impl Transfer {
     pub(crate) fn advance(&self, bytes: usize) {
         let (earned, now) = (Duration::from_secs(bytes as u64) / SLOWEST_RATE, Instant::now());
         // Neither a fast nor a slow time is remembered for long.
-        let earliest = now.checked_sub(GRACE).unwrap_or(now);
+        let earliest = now.checked_sub(GRACE_PERIOD).unwrap_or(now);
         let postpone =
-            |deadline: &mut Instant| *deadline = (earliest.max(*deadline) + earned).min(now + GRACE);
+            |deadline: &mut Instant| *deadline = (earliest.max(*deadline) + earned).min(now + GRACE_PERIOD);
         let mut sending = self.0.all.sending();
         postpone(sending.deadline.get_or_insert(now));
         if let Some(receiver) = sending.receivers.get_mut(&self.0.flow) {
@@ -226,7 +226,7 @@ mod tests {
     async fn a_connection_that_does_not_read_delays_only_itself() {
         let [stuck, other] = connections();
         let _unread = [stuck.reserve(LIST).await, stuck.reserve(LIST).await].map(Room::begin_sending);
-        assert!(timeout(2 * GRACE, stuck.reserve(LIST)).await.is_err());
+        assert!(timeout(2 * GRACE_PERIOD, stuck.reserve(LIST)).await.is_err());
         assert!(other.reserve(LIST).now_or_never().is_some());
         assert!(!is_evicted(&stuck));
     }
@@ -252,7 +252,7 @@ mod tests {
         // A fast start earns no time for later.
         unread[0].advance(LIST / 2);
         let mut waiting = pin!(large.reserve(LIST));
-        assert!(timeout(2 * GRACE, &mut waiting).await.is_err());
+        assert!(timeout(2 * GRACE_PERIOD, &mut waiting).await.is_err());
         assert_eq!(stuck.each_ref().map(is_evicted), [true, false, false, false]);
         unread.remove(0);
         assert!(small.reserve(1).now_or_never().is_none());

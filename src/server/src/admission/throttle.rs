@@ -17,15 +17,16 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::fair_queue::{FairQueue, Flow};
 
-/// How many times more slowly than real time the budget refills. The budget grows by 1/50 of a core, up to [`BURST`].
+/// How many times more slowly than real time the budget refills. The budget grows by 1/50 of a core, up to
+/// [`FULL_BUDGET`].
 const SLOWDOWN: u32 = 50;
 
 /// The processor time in a full budget: enough for a thousand clients that arrive at the same time, or for as many
 /// bytes as connections may hold in memory.
-const BURST: Duration = Duration::from_secs(1);
+const FULL_BUDGET: Duration = Duration::from_secs(1);
 
 /// How much processor time a connection may owe before it has to pay: enough for a client's first calls.
-const CREDIT: Duration = Duration::from_micros(500);
+const MAX_DEBT: Duration = Duration::from_micros(500);
 
 /// The longest wait for the budget before a connection is read again.
 const MAX_WAIT: Duration = Duration::from_secs(1);
@@ -34,23 +35,23 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 const MAX_FIRST_WAIT: Duration = Duration::from_millis(300);
 
 /// The estimated processor time for opening a connection.
-const OPENING: Duration = Duration::from_micros(500);
+const OPENING_COST: Duration = Duration::from_micros(500);
 /// The estimated processor time for one read from a connection.
-const READ: Duration = Duration::from_micros(5);
+const READ_COST: Duration = Duration::from_micros(5);
 /// The estimated processor time for each byte that is read.
-const BYTE: Duration = Duration::from_nanos(1);
+const BYTE_COST: Duration = Duration::from_nanos(1);
 /// The estimated processor time for each byte of a call's headers.
-const HEADER_BYTE: Duration = Duration::from_nanos(20);
+const HEADER_BYTE_COST: Duration = Duration::from_nanos(20);
 /// The estimated processor time for a control frame.
-const CONTROL_FRAME: Duration = Duration::from_micros(2);
+const CONTROL_FRAME_COST: Duration = Duration::from_micros(2);
 /// The estimated processor time for beginning a call.
-const CALL: Duration = Duration::from_micros(50);
+const CALL_COST: Duration = Duration::from_micros(50);
 /// The estimated processor time for decompressing the messages of a call.
-const DECOMPRESSION: Duration = Duration::from_millis(2);
+const DECOMPRESSION_COST: Duration = Duration::from_millis(2);
 
 /// The number of control frames that counts as a flood. One frame for each call is exempt, as are a few for each write
 /// and each KiB written.
-const FLOOD: usize = 256;
+const FLOOD_FRAMES: usize = 256;
 
 /// How many reads of keys a connection may have in progress until it is established. A few bytes can ask for megabytes.
 const FIRST_RANGES: usize = 2;
@@ -86,7 +87,7 @@ impl CpuBudget {
     /// The time until which the budget is empty; `None` if it is not empty.
     fn empty_until(&self) -> Option<Instant> {
         let now = Instant::now();
-        let left = self.lock().saturating_duration_since(now).checked_sub(BURST * SLOWDOWN)?;
+        let left = self.lock().saturating_duration_since(now).checked_sub(FULL_BUDGET * SLOWDOWN)?;
         Some(now + left)
     }
 
@@ -125,7 +126,7 @@ struct Account {
     owed: Duration,
     /// The processor time that the connection has paid, and that the next answer refunds.
     paid: Duration,
-    /// The control frames that count towards a [`FLOOD`].
+    /// The control frames that count towards a [`FLOOD_FRAMES`].
     control_frames: usize,
 }
 
@@ -152,7 +153,7 @@ impl Throttle {
 
     /// Waits until the connection may be opened.
     pub(crate) async fn open(&self) {
-        self.pay_within(OPENING, MAX_FIRST_WAIT).await;
+        self.pay_within(OPENING_COST, MAX_FIRST_WAIT).await;
     }
 
     /// Waits until the connection has paid the processor time that it owes.
@@ -176,25 +177,25 @@ impl Throttle {
     pub(crate) fn on_read(&self, frames: Frames, bytes: usize) -> bool {
         let mut account = self.lock();
         account.control_frames = (account.control_frames + frames.control).saturating_sub(frames.calls);
-        if account.control_frames > FLOOD {
+        if account.control_frames > FLOOD_FRAMES {
             (account.stage, account.control_frames) = (Stage::Unanswered, 0);
         }
         if account.stage == Stage::Established {
             return false;
         }
-        account.owed += READ
-            + BYTE * bytes as u32
-            + HEADER_BYTE * frames.header_bytes as u32
-            + CONTROL_FRAME * frames.control as u32
-            + CALL * frames.calls as u32;
-        account.owed > CREDIT
+        account.owed += READ_COST
+            + BYTE_COST * bytes as u32
+            + HEADER_BYTE_COST * frames.header_bytes as u32
+            + CONTROL_FRAME_COST * frames.control as u32
+            + CALL_COST * frames.calls as u32;
+        account.owed > MAX_DEBT
     }
 
     /// Notes a call whose messages are compressed.
     pub(crate) fn on_compressed_call(&self) {
         let mut account = self.lock();
         if account.stage != Stage::Established {
-            account.owed += DECOMPRESSION;
+            account.owed += DECOMPRESSION_COST;
         }
     }
 
@@ -230,7 +231,7 @@ mod tests {
 
     use super::*;
 
-    const FLOODING: Frames = Frames { calls: 0, header_bytes: 0, control: FLOOD + 1 };
+    const FLOODING: Frames = Frames { calls: 0, header_bytes: 0, control: FLOOD_FRAMES + 1 };
 
     #[tokio::test]
     async fn only_work_without_an_answer_empties_the_budget() {

@@ -18,7 +18,7 @@ use crate::etcd::errors::deadline_exceeded;
 pub(crate) const TIMEOUT: &str = "grpc-timeout";
 /// The longest time by which a response precedes the caller's timeout, so that it arrives in time. Below this limit,
 /// the margin is a tenth of the timeout.
-const MARGIN: Duration = Duration::from_millis(250);
+const MAX_MARGIN: Duration = Duration::from_millis(250);
 
 /// How long a caller may be kept waiting; `None` if it did not say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub(crate) struct Deadline(Option<Duration>);
 impl Deadline {
     /// The caller's deadline. A malformed timeout is ignored.
     pub(crate) fn of(metadata: &MetadataMap) -> Self {
-        Self(timeout(metadata).map(|time| time.saturating_sub((time / 10).min(MARGIN))))
+        Self(timeout(metadata).map(|time| time.saturating_sub((time / 10).min(MAX_MARGIN))))
     }
 
     /// Waits for the answer until the deadline, and then returns an error that says why there is none. `writes` is
@@ -51,7 +51,7 @@ impl Deadline {
 /// Responses of the services come earlier.
 pub(crate) fn latest_response(metadata: &MetadataMap) -> Option<Duration> {
     let time = timeout(metadata)?;
-    Some(time.saturating_sub((time / 20).min(MARGIN / 2)))
+    Some(time.saturating_sub((time / 20).min(MAX_MARGIN / 2)))
 }
 
 /// How long a caller waits, if it says so.

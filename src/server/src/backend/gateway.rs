@@ -29,13 +29,13 @@ use super::gateway_feed::Feed;
 use crate::ApiSettings;
 use crate::etcd::errors::{ExecuteResult, client_error, store_error, too_many_requests};
 
-/// The limit of concurrent calls, in units of [`UNIT`]. A short call takes one unit. The limit is several times what a
-/// replica keeps for one client. Commands above the limit wait, and other calls are refused.
+/// The limit of concurrent calls, in units of [`UNIT_BYTES`]. A short call takes one unit. The limit is several times
+/// what a replica keeps for one client. Commands above the limit wait, and other calls are refused.
 const MAX_UNITS: usize = 4096;
 
 /// The size of a unit of a gateway's call limit, in bytes. A call takes one unit, and one more for each unit that its
 /// request fills. In total, at most 64 MiB of requests are in progress.
-const UNIT: usize = 16 * 1024;
+const UNIT_BYTES: usize = 16 * 1024;
 
 /// How often a gateway asks for the members. At least one known member must still be there at the next request.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,7 +45,7 @@ const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
 const PAUSE_IF_REFUSED: Duration = Duration::from_secs(10);
 
 fn units_of(bytes: usize) -> u32 {
-    1 + (bytes / UNIT) as u32
+    1 + (bytes / UNIT_BYTES) as u32
 }
 
 /// The settings of a gateway.
@@ -253,7 +253,7 @@ mod tests {
     #[tokio::test]
     async fn calls_in_progress_are_bounded_by_number_and_by_bytes() {
         let gateway = gateway().await;
-        let large = gateway.admit(MAX_UNITS / 2 * UNIT).unwrap();
+        let large = gateway.admit(MAX_UNITS / 2 * UNIT_BYTES).unwrap();
         let short: Vec<_> = std::iter::from_fn(|| gateway.admit(100).ok()).collect();
         assert_eq!(short.len(), MAX_UNITS / 2 - 1);
         assert!(futures_util::FutureExt::now_or_never(read(&gateway)).is_none());

@@ -32,13 +32,13 @@ const INTERVAL: Duration = Duration::from_millis(10);
 const GUARDED_INTERVAL: Duration = Duration::from_millis(250);
 
 /// For how long the result of a read answers health checks. At a PBFT gateway, each read orders a slot.
-const RECENT: Duration = Duration::from_secs(1);
+const MAX_AGE: Duration = Duration::from_secs(1);
 
 /// How long a port caches whether auth is enabled, and whether a token is valid.
 pub(crate) const RECHECK: Duration = Duration::from_secs(5);
 
 /// How often a node that has had no read point since its start checks whether it can get a read point.
-const START_POLL: Duration = Duration::from_millis(25);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The state of the cluster at some moment.
 #[derive(Clone, Copy, Debug)]
@@ -100,12 +100,12 @@ impl ReadPoints {
         rounds.wait_for(|rounds| rounds.ended >= wanted).await.map_err(|_| stopped())?.result.clone()
     }
 
-    /// The result of the last read if it is no older than [`RECENT`], and otherwise of the next read to end.
+    /// The result of the last read if it is no older than [`MAX_AGE`], and otherwise of the next read to end.
     pub(crate) async fn recent(&self) -> Result<ReadPoint, Status> {
         let mut rounds = self.shared.rounds.subscribe();
         let wanted = {
             let last = rounds.borrow();
-            if last.arrived.is_some_and(|arrived| arrived.elapsed() < RECENT) {
+            if last.arrived.is_some_and(|arrived| arrived.elapsed() < MAX_AGE) {
                 return last.result.clone();
             }
             if last.begun == last.ended {
@@ -183,7 +183,7 @@ impl Shared {
     /// serializable reads when it has lost the quorum.
     async fn wait_until_wanted(&self) {
         while let (Upstream::Node(node), None) = (&self.upstream, self.first.get()) {
-            if timeout(START_POLL, self.wanted.notified()).await.is_ok() {
+            if timeout(START_POLL_INTERVAL, self.wanted.notified()).await.is_ok() {
                 return;
             }
             match node.status(false).await {

@@ -55,7 +55,7 @@ const BODY_TIMEOUT: Duration = Duration::from_mins(1);
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
 /// The size in bytes from which messages are translated one after the other.
-const LARGE: usize = 64 << 10;
+const LARGE_BYTES: usize = 64 << 10;
 
 /// The prefix of headers that are passed on as metadata.
 const METADATA: &str = "grpc-metadata-";
@@ -275,7 +275,7 @@ impl Translations {
         input: Bytes,
         translate: impl FnOnce(Bytes) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        if input.len() < LARGE {
+        if input.len() < LARGE_BYTES {
             return translate(input);
         }
         let flow = self.connection.as_ref().map_or_else(Flow::default, |connection| connection.flow.clone());

@@ -22,7 +22,7 @@ use super::middleware::is_grpc;
 use crate::admission::memory::hold_for_call;
 
 /// The longest time that an error waits for the end of its request. Data that arrives meanwhile is discarded.
-const PATIENCE: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether the sender of a request may discard an early response.
 pub(super) fn may_be_discarded(request: &Request<RequestBody>) -> bool {
@@ -47,7 +47,7 @@ pub(super) async fn serve_to_the_end<F: Future<Output = Response>>(
     let response = serve(Request::from_parts(parts, RequestBody::new(StreamBody::new(frames())))).await;
     if !response.status().is_success() || response.headers().contains_key(Status::GRPC_STATUS) {
         let mut rest = frames();
-        let _ = timeout(PATIENCE, async { while let Some(Ok(_)) = rest.next().await {} }).await;
+        let _ = timeout(DRAIN_TIMEOUT, async { while let Some(Ok(_)) = rest.next().await {} }).await;
     }
     response
 }
@@ -77,8 +77,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_an_error_waits_for_the_request_and_not_for_long() {
-        assert_eq!(delay(StatusCode::FORBIDDEN, PATIENCE / 4).await, PATIENCE / 4);
-        assert_eq!(delay(StatusCode::NOT_FOUND, PATIENCE * 100).await, PATIENCE);
-        assert_eq!(delay(StatusCode::OK, PATIENCE / 4).await, Duration::ZERO);
+        assert_eq!(delay(StatusCode::FORBIDDEN, DRAIN_TIMEOUT / 4).await, DRAIN_TIMEOUT / 4);
+        assert_eq!(delay(StatusCode::NOT_FOUND, DRAIN_TIMEOUT * 100).await, DRAIN_TIMEOUT);
+        assert_eq!(delay(StatusCode::OK, DRAIN_TIMEOUT / 4).await, Duration::ZERO);
     }
 }

@@ -65,11 +65,11 @@ use crate::etcd::maintenance::MaintenanceService;
 use crate::etcd::watch::WatchService;
 
 /// How long calls in progress may continue when a node stops.
-const GRACE: Duration = Duration::from_millis(2500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// How long a closing port must have no call in progress before it counts as drained. In this time, clients learn that
 /// the port closes, and responses leave. Streams are not waited for, because most never end by themselves.
-const QUIET: Duration = Duration::from_millis(250);
+const QUIET_PERIOD: Duration = Duration::from_millis(250);
 
 /// How many calls one connection may have in progress. Clients put all their writers on one connection. HTTP/2's usual
 /// limit of 100 or 200 would queue their calls at the client, where they cannot be batched.
@@ -94,7 +94,7 @@ const FOR_OPERATOR: Windows = Windows { calls: MAX_CALLS, ..FOR_MEMBERS };
 const FOR_CLIENTS: Windows = Windows { stream: 256 << 10, connection: 1 << 20, calls: MAX_CALLS };
 
 /// How long a client may be silent before it is pinged, so that connections of vanished clients do not accumulate.
-const KEEPALIVE: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How many accepted connections may wait to be served.
 const ACCEPT_QUEUE: usize = 64;
@@ -164,7 +164,7 @@ pub fn serve(
     let stop = watch::Sender::new(false);
     let routes = with_clients(node.replica.peer_routes(), &backend, &stop)
         .add_service(ControlServiceServer::new(Control { node: handle }));
-    serve_routes(routes, backend, tasks, ports, stop, Box::pin(shutdown), GRACE)
+    serve_routes(routes, backend, tasks, ports, stop, Box::pin(shutdown), DRAIN_TIMEOUT)
 }
 
 /// Serves the clients of a gateway until `shutdown`. Calls in progress then have `grace` to finish. Clients can use TLS
@@ -291,8 +291,8 @@ fn serve_routes(
             }
             stop.send_replace(true);
             let (deadline, mut busy) = (Instant::now() + grace, Instant::now());
-            while Instant::now() < deadline.min(busy + QUIET) {
-                tokio::time::sleep(QUIET / 10).await;
+            while Instant::now() < deadline.min(busy + QUIET_PERIOD) {
+                tokio::time::sleep(QUIET_PERIOD / 10).await;
                 if activity.in_progress.load(Ordering::Relaxed) > 0 {
                     busy = Instant::now();
                 }
@@ -314,7 +314,7 @@ fn builder(windows: Windows) -> Server {
         .max_concurrent_streams(windows.calls)
         .initial_stream_window_size(windows.stream)
         .initial_connection_window_size(windows.connection)
-        .http2_keepalive_interval(Some(KEEPALIVE))
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
 }
 
 /// The queues that pass accepted connections to their servers. Members and the operator have servers of their own.
@@ -416,6 +416,6 @@ fn prepare(stream: TcpStream) -> io::Result<TcpStream> {
     // The caller may have gone by now.
     stream.take_error()?.map_or(Ok(()), Err)?;
     stream.set_nodelay(true)?;
-    SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
+    SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL))?;
     Ok(stream)
 }

@@ -27,7 +27,7 @@ use crate::admission::fair_queue::{FairQueue, Flow};
 use crate::etcd::errors::{deadline_exceeded, node_error, stopped};
 
 /// How long to wait for the remaining peers once enough peers have answered.
-const STRAGGLERS: Duration = Duration::from_millis(100);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The least time between two calls to a peer. Even with two addresses, that is below the rate that members may have.
 const CALL_INTERVAL: Duration = Duration::from_millis(25);
@@ -146,7 +146,7 @@ impl Peers {
                 poll.on_answer(Duration::from_millis(millis));
             }
             if polls.iter().all(|poll| poll.remaining().is_some()) {
-                deadline = deadline.min(Instant::now() + STRAGGLERS);
+                deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
             }
         }
         polls

@@ -20,12 +20,12 @@ pub const DEFAULT_SLOW_REQUEST: Duration = Duration::from_millis(500);
 /// The length of a period in which requests are counted. A report covers the current and the previous period.
 const PERIOD: Duration = Duration::from_secs(5);
 /// How many requests of a period are counted exactly. Later requests are sampled at random, one in [`SAMPLING`].
-const EXACT: u64 = 256;
+const EXACT_REQUESTS: u64 = 256;
 const SAMPLING: u32 = 64;
 /// The maximum number of entries that a list keeps during a period.
-const KEPT: usize = 64;
+const MAX_KEPT: usize = 64;
 /// The maximum number of entries that a list has in a report.
-const REPORTED: usize = 8;
+const MAX_REPORTED: usize = 8;
 
 /// Statistics about the requests at a port.
 #[derive(Debug)]
@@ -81,7 +81,7 @@ impl Activity {
         took: Duration,
         describe: impl FnOnce() -> Option<(&'static str, Option<K>, String)>,
     ) {
-        let is_exact = self.requests.fetch_add(1, Relaxed) < EXACT;
+        let is_exact = self.requests.fetch_add(1, Relaxed) < EXACT_REQUESTS;
         let weight =
             if is_exact { 1 } else { u64::from(SAMPLING) * u64::from(rand::random_ratio(1, SAMPLING)) };
         let micros = took.as_micros() as u64;
@@ -101,7 +101,7 @@ impl Activity {
         if is_notable {
             let request = format!("{kind} {} by {client}", key.as_deref().unwrap_or("request"));
             period.slowest = highest(period.slowest.drain(..).chain([(request, micros)]));
-            self.notable_us.store(period.slowest.get(REPORTED - 1).map_or(0, |(_, micros)| *micros), Relaxed);
+            self.notable_us.store(period.slowest.get(MAX_REPORTED - 1).map_or(0, |(_, micros)| *micros), Relaxed);
         }
         if weight > 0 {
             key.inspect(|key| count(&mut period.prefixes, prefix(key), weight));
@@ -146,7 +146,7 @@ fn prefix(key: &str) -> &str {
 /// Keeps the frequent names in bounded memory, with counts that are never too high (Misra and Gries, 1982).
 fn count(counts: &mut BTreeMap<String, u64>, name: &str, weight: u64) {
     *counts.entry(name.to_owned()).or_default() += weight;
-    if counts.len() > KEPT {
+    if counts.len() > MAX_KEPT {
         let least = counts.values().copied().min().unwrap_or_default();
         counts.retain(|_, count| {
             *count -= least;
@@ -158,7 +158,7 @@ fn count(counts: &mut BTreeMap<String, u64>, name: &str, weight: u64) {
 fn highest(entries: impl Iterator<Item = (String, u64)>) -> Vec<(String, u64)> {
     let mut entries: Vec<_> = entries.collect();
     entries.sort_by_key(|(_, number)| Reverse(*number));
-    entries.truncate(REPORTED);
+    entries.truncate(MAX_REPORTED);
     entries
 }
 
@@ -177,6 +177,6 @@ mod tests {
         let report = activity.report();
         assert_eq!(report.prefixes[0].0, "/registry/pods/");
         assert_eq!(report.slowest[0], ("put /49999/a by alice".to_owned(), 90_000));
-        assert!(activity.periods()[1].prefixes.len() <= KEPT);
+        assert!(activity.periods()[1].prefixes.len() <= MAX_KEPT);
     }
 }

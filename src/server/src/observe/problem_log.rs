@@ -13,9 +13,9 @@ use crate::Handle;
 
 const INTERVAL: Duration = Duration::from_millis(250);
 /// How long a problem must be absent before it counts as ended. This time doubles whenever the problem returns within
-/// [`FORGET`], so a problem that comes and goes takes few log lines.
-const CALM: Duration = Duration::from_millis(500);
-const FORGET: Duration = Duration::from_mins(1);
+/// [`RELAPSE_WINDOW`], so a problem that comes and goes takes few log lines.
+const CALM_PERIOD: Duration = Duration::from_millis(500);
+const RELAPSE_WINDOW: Duration = Duration::from_mins(1);
 
 /// Logs the problems of a node until the node has stopped.
 pub(crate) async fn log_problems(node: Handle) -> Result<(), NodeError> {
@@ -77,11 +77,11 @@ impl Episodes {
             let episode = self.0.entry(kind).or_insert(Episode {
                 began: None,
                 seen: now,
-                calm: CALM / 2,
+                calm: CALM_PERIOD / 2,
                 text: String::new(),
             });
             if episode.began.is_none() {
-                (episode.began, episode.calm) = (Some(now), (episode.calm * 2).min(FORGET));
+                (episode.began, episode.calm) = (Some(now), (episode.calm * 2).min(RELAPSE_WINDOW));
                 begun.push(text.clone());
             }
             (episode.seen, episode.text) = (now, text);
@@ -97,7 +97,7 @@ impl Episodes {
                 });
             }
         }
-        self.0.retain(|_, episode| now.since(episode.seen) < FORGET);
+        self.0.retain(|_, episode| now.since(episode.seen) < RELAPSE_WINDOW);
         (begun, ended)
     }
 }

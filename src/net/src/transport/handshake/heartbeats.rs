@@ -30,7 +30,7 @@ const MAX_INTERVAL: Duration = Duration::from_millis(500);
 /// How many heartbeats an injected delay can hold back.
 const MAX_DELAYED: usize = 128;
 /// How many heartbeats of a peer are read before a pause, which limits what a flood costs.
-const BURST: u64 = 64;
+const MAX_BURST: u64 = 64;
 
 /// What a node puts into all its heartbeats, and how many members there are.
 #[derive(Clone, Debug, Default)]
@@ -170,7 +170,7 @@ impl Heartbeats {
             if apply_faults(link, Direction::In).await.is_ok() {
                 self.note(heartbeat);
             }
-            if count % BURST == 0 {
+            if count % MAX_BURST == 0 {
                 sleep(INTERVAL / 4).await;
             }
         }

@@ -15,7 +15,7 @@ use crate::log_throttle::RepeatedWarning;
 
 /// How long a refusal is remembered. A refused caller retries several times a second, so a caller that is silent for
 /// longer has given up or can no longer reach this node.
-const EXPIRY: Duration = Duration::from_secs(2);
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(2);
 
 /// How many refused callers are remembered. A few examples are enough.
 const MAX_CALLERS: usize = 8;
@@ -65,7 +65,7 @@ impl Refusals {
     pub(crate) fn refused(&self, caller: String, why: &str) -> bool {
         let now = Instant::now();
         let mut table = self.lock();
-        table.incoming.retain(|_, problem| now - problem.last < EXPIRY);
+        table.incoming.retain(|_, problem| now - problem.last < REFUSAL_LIFETIME);
         if table.incoming.len() >= MAX_CALLERS && !table.incoming.contains_key(&caller) {
             return false;
         }
@@ -77,7 +77,7 @@ impl Refusals {
     pub(crate) fn descriptions(&self) -> Vec<String> {
         let (table, now) = (self.lock(), Instant::now());
         let all = table.outgoing.values().chain(table.incoming.values());
-        all.filter(|problem| now - problem.last < EXPIRY).map(|problem| problem.text.clone()).collect()
+        all.filter(|problem| now - problem.last < REFUSAL_LIFETIME).map(|problem| problem.text.clone()).collect()
     }
 }
 

@@ -63,7 +63,7 @@ const LETTERS: [u8; 4] = [0x03, 0x23, 0x74, 0xfc];
 const LONG_FRAME: usize = 128;
 
 /// How many bytes are read at a time while a header block is incomplete.
-const CHUNK: usize = 4096;
+const CHUNK_BYTES: usize = 4096;
 
 /// The incoming bytes of one connection, with every `:authority` replaced.
 #[derive(Default)]
@@ -134,7 +134,7 @@ impl AuthorityRewriter {
                     return Poll::Ready(Ok(()));
                 }
             } else {
-                let mut chunk = [0; CHUNK];
+                let mut chunk = [0; CHUNK_BYTES];
                 let mut chunk = ReadBuf::new(&mut chunk);
                 ready!(Pin::new(&mut *stream).poll_read(context, &mut chunk))?;
                 let complete = if chunk.filled().is_empty() {
