@@ -6,7 +6,8 @@ import itertools
 import json
 import time
 
-from harness import LIMIT, UNREACHABLE, Refused, require
+from harness import LIMIT, require
+from sandbox import UNREACHABLE, Refused
 
 DEFAULT = "/api/v1/namespaces/default"
 POD = {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "web", "image": "none"}]}}

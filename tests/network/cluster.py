@@ -5,37 +5,15 @@ import json
 import os
 import shutil
 import subprocess
-import time
 
-from network import Network, run
+from harness import LIMIT, Failure, run, wait_until
+from network import Network
 
 PORT = 5001
 # The number of nodes, and how many of them may fail at the same time.
 SIZES = {"raft": (5, 2), "pbft": (4, 1)}
 # The clocks of nodes 1, 2, and so on, in the syntax of libfaketime: correct, wrong, too fast and too slow.
 CLOCKS = ["+0", "+400d", "-400d", "+0 x1.2", "+0 x0.8"]
-# How many seconds anything may take. Most things take a few, but if a PBFT replica has left a view on its own, the
-# others follow it only after ten seconds, or later if that happened before.
-LIMIT = 120
-
-
-class Failure(Exception):
-    """The test has failed, for this reason."""
-
-
-def require(condition, what):
-    if not condition:
-        raise Failure(f"this does not hold: {what}")
-
-
-def wait_until(condition, what):
-    """Waits until `condition` returns something true, and returns that."""
-    deadline = time.monotonic() + LIMIT
-    while not (result := condition()):
-        if time.monotonic() > deadline:
-            raise Failure(f"timed out after {LIMIT} seconds: {what}")
-        time.sleep(0.2)
-    return result
 
 
 class Cluster:

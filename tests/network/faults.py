@@ -6,8 +6,9 @@ the fault in the output.
 
 import contextlib
 
-from cluster import PORT, wait_until
-from network import packets, run
+from cluster import PORT
+from harness import CommandFailed, run, wait_until
+from network import packets
 
 
 class Skipped(Exception):
@@ -25,7 +26,7 @@ def slow_network(cluster, leader, followers):
     network = cluster.network
     try:
         network.on_switch("tc", "qdisc", "add", "dev", "lo", "root", "netem", "delay", "1ms")
-    except RuntimeError:
+    except CommandFailed:
         raise Skipped("the kernel has no netem") from None
     for port in network.hosts:
         network.on_switch("tc", "qdisc", "add", "dev", port, "root", "netem", "delay", "50ms", "20ms", "loss", "1%")

@@ -5,8 +5,7 @@ import pathlib
 import signal
 import subprocess
 
-from cluster import LIMIT, wait_until
-from network import run
+from harness import LIMIT, run, wait_until
 
 # $1: the host's directory. Of the system's units, only the journal remains.
 BOOT = r"""

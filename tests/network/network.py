@@ -8,18 +8,11 @@ import contextlib
 import ctypes
 import os
 import shutil
-import subprocess
 import sys
 
+from harness import CommandFailed, run
+
 CLONE_NEWNET = 0x40000000
-
-
-def run(*command, check=True, **options):
-    """Runs a command of the system. If it fails, the error contains its messages."""
-    result = subprocess.run(command, text=True, capture_output=True, **options)
-    if check and result.returncode != 0:
-        raise RuntimeError(f"{' '.join(command)}: {result.stderr.strip() or result.stdout.strip()}")
-    return result.stdout
 
 
 def enter(namespace):
@@ -130,6 +123,6 @@ def missing():
     chain = "chain forward { type filter hook forward priority 0; numgen random mod 10 == 0 drop; }"
     try:
         run("unshare", "--net", "nft", f"table bridge faults {{ {chain}; }}")
-    except RuntimeError as error:
+    except CommandFailed as error:
         return str(error)
     return None

@@ -5,17 +5,14 @@ import json
 import math
 import os
 import signal
-import socket
 import subprocess
 import threading
 import time
 from pathlib import Path
 
+from harness import SIZES, CommandFailed, free_ports, processor_seconds
+
 Latencies = collections.namedtuple("Latencies", ["p50", "p99", "max", "errors"])
-
-
-class CommandFailed(Exception):
-    """A command of consensusctl failed."""
 
 
 class LocalCluster:
@@ -26,8 +23,9 @@ class LocalCluster:
         self.binary, self.directory, self.protocol = binary, directory / "strangers", protocol
 
     def __enter__(self):
-        count = {"raft": 3, "pbft": 4}[self.protocol]
-        self.run("cluster", "up", "--protocol", self.protocol, "--nodes", str(count), "--port", str(_free_ports(count)))
+        count = SIZES[self.protocol]
+        first_port = free_ports(count)[0]
+        self.run("cluster", "up", "--protocol", self.protocol, "--nodes", str(count), "--port", str(first_port))
         return self
 
     def __exit__(self, *_):
@@ -67,22 +65,6 @@ class LocalCluster:
         )
 
 
-def _free_ports(count):
-    """The first of several ports that nobody uses."""
-    for first in range(25001, 32000, 10):
-        sockets = [socket.socket() for _ in range(count)]
-        try:
-            for number, candidate in enumerate(sockets):
-                candidate.bind(("127.0.0.1", first + number))
-            return first
-        except OSError:
-            continue
-        finally:
-            for candidate in sockets:
-                candidate.close()
-    raise SystemExit("no ports are free")
-
-
 class Processes:
     """The memory, descriptors and processor time of some processes."""
 
@@ -102,11 +84,7 @@ class Processes:
 
     def processor_seconds(self):
         """Of all processes together."""
-        total = 0
-        for pid in filter(lambda pid: Path(f"/proc/{pid}").exists(), self.pids):
-            fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-            total += int(fields[11]) + int(fields[12])
-        return total / os.sysconf("SC_CLK_TCK")
+        return processor_seconds(pid for pid in self.pids if Path(f"/proc/{pid}").exists())
 
     def watch(self, limit, stop):
         """Keeps `peak` up to date until `stop` is set. Kills a process before it takes the whole machine's memory."""

@@ -1,6 +1,5 @@
 """What the programs in this directory share: their options, and the removal of their hosts whatever happens."""
 
-import argparse
 import os
 import pathlib
 import shutil
@@ -10,24 +9,15 @@ import sys
 import tempfile
 import time
 
-from cluster import SIZES, Failure
+from cluster import SIZES
+from harness import SIGNALS, Failure, argument_parser, interrupt_on_signals, report, require_binary
 from network import missing
-
-BINARY = pathlib.Path(__file__).resolve().parents[2] / "target/release/consensusctl"
-# These stop the test. It then removes the hosts, and must not be disturbed.
-SIGNALS = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]
 
 
 def parser(description):
-    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(description)
     parser.add_argument("--protocol", choices=SIZES, help="the protocol to test [default: one after the other]")
     parser.add_argument("--keep", action="store_true", help="keep the hosts after the test, until Ctrl-C")
-    parser.add_argument(
-        "--binary",
-        type=os.path.abspath,
-        default=os.environ.get("CONSENSUSCTL", str(BINARY)),
-        help="the program to test [default: $CONSENSUSCTL, or target/release/consensusctl]",
-    )
     return parser
 
 
@@ -37,8 +27,7 @@ def options(parser, lacking=None):
     if why := missing() or lacking:
         print(f"skipping the tests with a real network: {why}")
         sys.exit(1 if os.environ.get("CONSENSUSCTL_NO_SKIP") else 0)
-    if not os.access(options.binary, os.X_OK):
-        sys.exit(f"{options.binary} does not exist: run `cargo build --release`, or name another file with --binary")
+    require_binary(options.binary)
     return options
 
 
@@ -58,7 +47,7 @@ def passes(create, protocol, keep):
     began, directory = time.monotonic(), pathlib.Path(tempfile.mkdtemp(prefix=f"consensusctl-{protocol}-"))
 
     def say(text):
-        print(f"{protocol}: {text}", flush=True)
+        report(protocol, text)
 
     test, failed = create(protocol, directory), False
     try:
@@ -76,6 +65,7 @@ def passes(create, protocol, keep):
         if keep:
             hold(test)
     finally:
+        # The removal of the hosts must not be disturbed.
         signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
         test.remove()
         if not failed:
@@ -85,8 +75,7 @@ def passes(create, protocol, keep):
 
 
 def main(options, create):
-    for number in SIGNALS:
-        signal.signal(number, signal.default_int_handler)
+    interrupt_on_signals()
     try:
         results = [
             passes(create, protocol, options.keep) for protocol in ([options.protocol] if options.protocol else SIZES)

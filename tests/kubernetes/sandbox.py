@@ -1,18 +1,15 @@
 """A store and a Kubernetes control plane on this machine, set up as docs/how-to/kubernetes.md describes."""
 
-import argparse
 import contextlib
 import http.client
 import json
 import os
 import pathlib
-import random
 import re
 import secrets
 import select
 import shutil
 import signal
-import socket
 import ssl
 import subprocess
 import sys
@@ -20,13 +17,21 @@ import tempfile
 import threading
 import time
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+from harness import (
+    LIMIT,
+    ROOT,
+    SIGNALS,
+    Failure,
+    free_ports,
+    interrupt_on_signals,
+    report,
+    require,
+    require_binary,
+    wait_until,
+)
+
 PATH = f"{ROOT}/target/kubernetes/bin:{os.environ['PATH']}"
-SIGNALS = [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]
-SIZES = {"raft": 3, "pbft": 4}
 QUOTA = 4 << 30
-# How many seconds anything may take.
-LIMIT = 120
 # What a call raises if its server is not there, or goes away.
 UNREACHABLE = (OSError, http.client.HTTPException)
 # The address that kubeadm is told, because it replaces a loopback address. Nothing listens there.
@@ -49,48 +54,18 @@ subjects = ["kube-apiserver-etcd-client"]
 """
 
 
-class Failure(Exception):
-    """The test has failed, for this reason."""
-
-
-def require(condition, what):
-    if not condition:
-        raise Failure(f"this does not hold: {what}")
-
-
-def parser(description):
-    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    binary = ROOT / (os.environ.get("CARGO_TARGET_DIR") or "target") / "release/consensusctl"
-    parser.add_argument(
-        "--binary", type=os.path.abspath, default=str(binary), help="consensusctl [default: the release build]"
-    )
-    return parser
-
-
-def free_ports(count=40):
-    """Consecutive ports, below those that the kernel gives to outgoing connections."""
-    while True:
-        first = random.randrange(10_000, 32_000)
-        with contextlib.suppress(OSError):
-            for port in range(first, first + count):
-                socket.create_server(("127.0.0.1", port)).close()
-            return iter(range(first, first + count))
-
-
 class Sandbox:
     """A directory with kubeadm's certificates, and the processes that run in it. They end with the `with` block."""
 
     def __init__(self, name, binary):
-        if not os.access(binary, os.X_OK):
-            sys.exit(f"{binary} does not exist: run `cargo build --release`, or name another file with --binary")
+        require_binary(binary)
         if not shutil.which("kube-apiserver", path=PATH):
             sys.exit("Kubernetes is not installed: run tests/kubernetes/install")
         self.name, self.binary, self.began = name, binary, time.monotonic()
-        self.ports, self.processes, self.errors, self.token = free_ports(), {}, [], secrets.token_hex()
+        self.ports, self.processes, self.errors, self.token = iter(free_ports(40)), {}, [], secrets.token_hex()
 
     def __enter__(self):
-        for number in SIGNALS:
-            signal.signal(number, signal.default_int_handler)
+        interrupt_on_signals()
         self.directory = home = pathlib.Path(tempfile.mkdtemp(prefix=f"consensusctl-kubernetes-{self.name}-"))
         environment = {
             "PATH": f"{home}:{PATH}",
@@ -129,7 +104,7 @@ class Sandbox:
             sys.exit(str(error) or "interrupted; everything was removed")
 
     def say(self, text):
-        print(f"{self.name} ({time.monotonic() - self.began:.0f} s): {text}", flush=True)
+        report(f"{self.name} ({time.monotonic() - self.began:.0f} s)", text)
 
     def read(self, name):
         return (self.directory / name).read_text()
@@ -179,16 +154,7 @@ class Sandbox:
 
     def wait_until(self, condition, what):
         """Waits until `condition` returns something true, and returns that."""
-        deadline, why = time.monotonic() + LIMIT, ""
-        while time.monotonic() < deadline:
-            self.check()
-            try:
-                if result := condition():
-                    return result
-            except UNREACHABLE as error:
-                why = f" (last error: {error})"
-            time.sleep(0.2)
-        raise Failure(f"timed out after {LIMIT} seconds: {what}{why}")
+        return wait_until(condition, what, retry_on=UNREACHABLE, check=self.check)
 
     def kubeadm(self, phase, node="control-plane", **cluster):
         init = {"kind": "InitConfiguration", "localAPIEndpoint": {"advertiseAddress": ADVERTISED}}
