@@ -1,31 +1,59 @@
 // Calls the playground's WebAssembly module, in a browser or in Node.js. `../src/lib.rs` lists the requests.
 
-// Takes the module's bytes, a `Response` with them, or a promise of either. Returns a function that answers a request.
-// If the module traps, that function throws, and the cluster is lost: the next request has to be `open`.
-export async function load(source) {
-  const loaded = await source;
-  if (loaded.ok === false) throw new Error(`cannot load ${loaded.url}: status ${loaded.status}`);
-  // Streaming would need a server that knows the media type of WebAssembly.
-  const module = await WebAssembly.compile(loaded.arrayBuffer ? await loaded.arrayBuffer() : loaded);
-  let { exports } = await WebAssembly.instantiate(module);
+/**
+ * The module's memory, and the functions of `../src/exports.rs`.
+ * @typedef {object} EngineExports
+ * @property {WebAssembly.Memory} memory
+ * @property {(length: number) => number} resize_buffer
+ * @property {() => number} buffer_length
+ * @property {() => void} call
+ */
 
-  const buffer = (length) => {
-    // Resizing may grow the memory, which replaces its `ArrayBuffer`.
-    const address = exports.resize_buffer(length) >>> 0;
-    return new Uint8Array(exports.memory.buffer, address, length);
-  };
-  const read = () => new TextDecoder().decode(buffer(exports.buffer_length()));
+/**
+ * Returns a function that answers a request. If the module traps, that function throws, and the cluster is lost: the
+ * next request has to be `open`.
+ * @param {BufferSource | Response | Promise<BufferSource | Response>} source The module's bytes.
+ * @returns {Promise<(request: EngineCall) => object>}
+ */
+export async function load(source) {
+  // Streaming would need a server that knows the media type of WebAssembly.
+  const compiled = await WebAssembly.compile(await bytesOf(await source));
+  let instance = await WebAssembly.instantiate(compiled);
 
   return function call(request) {
+    const engine = /** @type {EngineExports} */ (instance.exports);
     const bytes = new TextEncoder().encode(JSON.stringify(request));
-    buffer(bytes.length).set(bytes);
+    resizeBuffer(engine, bytes.length).set(bytes);
     try {
-      exports.call();
+      engine.call();
     } catch (cause) {
-      const message = read() || cause.message;
-      ({ exports } = new WebAssembly.Instance(module));
+      const message = readBuffer(engine) || /** @type {Error} */ (cause).message;
+      instance = new WebAssembly.Instance(compiled);
       throw new Error(message, { cause });
     }
-    return JSON.parse(read());
+    return JSON.parse(readBuffer(engine));
   };
+}
+
+/** @param {BufferSource | Response} source */
+async function bytesOf(source) {
+  if (!(source instanceof Response)) return source;
+  if (!source.ok) throw new Error(`cannot load ${source.url}: status ${source.status}`);
+  return source.arrayBuffer();
+}
+
+/**
+ * Resizes the buffer for requests and answers, and returns its bytes.
+ * @param {EngineExports} engine
+ * @param {number} length
+ */
+function resizeBuffer(engine, length) {
+  // Resizing may grow the memory, which replaces its `ArrayBuffer`. The shift makes the address unsigned.
+  const address = engine.resize_buffer(length) >>> 0;
+  return new Uint8Array(engine.memory.buffer, address, length);
+}
+
+/** @param {EngineExports} engine */
+function readBuffer(engine) {
+  return new TextDecoder().decode(resizeBuffer(engine, engine.buffer_length()));
 }

@@ -1,369 +1,704 @@
-// The page. It draws what a *source* gives it: a live cluster, the playground, or a finished run.
+// The page. It draws what a `Source` gives it: a live cluster, the playground, or a finished run.
 //
-// A source calls `reset` for each new cluster, and then `showScene`, `addEvents` and `addSamples`. It has
-//
-//   features       the parts of the page that it supports, by their `data-needs`
-//   act(request)   carries out a request, and returns its `text` and the `commands` that do the same, or throws
-//   evidence()     returns the charges
-//   keys(query)    returns a listing
+// A source calls `reset` for each new cluster, and then `showScene`, `addEvents` and `addSamples`.
 
 import { Charts } from "./charts.js";
-import { Details, isolateRequest, lieRequest } from "./details.js";
+import { Details, Suggestions } from "./details.js";
 import { Diagram } from "./diagram.js";
-import { button, byId, el, offer, render, write } from "./dom.js";
+import { button, byId, clamp, el, lastOf, messageOf, render, required, sortedIds, targetOf, write } from "./dom.js";
 import { drawEvidence } from "./evidence.js";
-import { Keys } from "./keys.js";
+import { KeyBrowser, StoreForm } from "./keys.js";
 import { Logs } from "./logs.js";
-import { Ring } from "./ring.js";
-import { CLIENT, Timeline, aboutSlot } from "./timeline.js";
+import { linkFaults, Ring } from "./ring.js";
+import { aboutSlot, CLIENT, Timeline } from "./timeline.js";
 
-// Under load, an episode stays for this long before the diagram moves on; one with a fault or an election stays longer.
-// A cluster counts as busy until shortly after its last incomplete report.
-const [STAY_MS, STAY_MAJOR_MS, BUSY_MS] = [15000, 30000, 2000];
-// Five episodes within the first time are load. So are five within the second, if that goes on for the third, and the
-// user does nothing.
-const [RAPID_US, STEADY_US, PATIENCE_US] = [2e6, 12e6, 30e6];
-// The most events that are added to an episode as heartbeats, or selected by a slot, and for how long after an episode
-// its heartbeats are shown.
-const [MOST_EVENTS, AFTER_US] = [400, 15e4];
-const COLOURS = ["green", "red", "blue", "amber", "violet", "teal"];
+/** How long an episode stays under load, before the diagram moves on. */
+const EPISODE_STAY_MS = 15_000;
+/** How long an episode with a fault or an election stays under load. */
+const MAJOR_EPISODE_STAY_MS = 30_000;
+/** For how long after the last sign of load a cluster still counts as busy. */
+const BUSY_LINGER_MS = 2000;
+/** The number of the latest episodes whose pace tells whether there is load. */
+const LOAD_EPISODES = 5;
+/** `LOAD_EPISODES` within this time are load at once. */
+const RAPID_PACE_US = 2_000_000;
+/** `LOAD_EPISODES` within this time are load if that pace lasts, and the user does nothing. */
+const STEADY_PACE_US = 12_000_000;
+/** How long a steady pace has to last to count as load. */
+const STEADY_DURATION_US = 30_000_000;
+/** The most events that are added to an episode as heartbeats, or selected by a slot. */
+const MAX_SELECTED_EVENTS = 400;
+/** For how long after an episode its heartbeats are shown. */
+const TRAILING_HEARTBEATS_US = 150_000;
+/** How often the diagram is reconsidered while nothing notable happens. */
+const IDLE_REFRESH_US = 500_000;
+/** How much longer than its minimum a message may fly on the ring. */
+const MAX_EXTRA_FLIGHT_US = 1_000_000;
 
 export class App {
+  /** @type {ProtocolInfo} */
+  protocol;
+  /** @type {Timeline} */
+  timeline;
+  /** @type {Charts} */
+  charts;
+  /**
+   * The id of the side panel's current tab. The first evidence comes to the front only from `details`.
+   * @type {string | null}
+   */
+  tab = "details";
+  load = new LoadDetector();
+
+  /** @type {Logs} */
+  #logs;
+  /** @type {EpisodeViewer} */
+  #viewer;
+  /** @type {Scene | null} */
+  #scene = null;
+  /** @type {NodeId | null} */
+  #selectedNode = null;
+  /** The convictions for which evidence was last fetched, as JSON. */
+  #convicted = "{}";
+  /** Grows with each change of the cluster, so that late answers about the old cluster can be dropped. */
+  #generation = 0;
+  /** @type {ActionRequest[]} */
+  #latestAction = [];
+
+  #storeForm = new StoreForm();
+  #keys = new KeyBrowser((query) => this.#readKeys(query));
+  #details = new Details((...requests) => this.#act(...requests));
+  #suggestions = new Suggestions(
+    (...requests) => this.#act(...requests),
+    (through) => this.#storeForm.takeRequest("put", through),
+  );
+  #diagram = new Diagram({ frame: byId("diagram"), story: byId("story"), summary: byId("summary") }, (text, index) =>
+    this.#showEvent(text, index),
+  );
+  #ring = new Ring(byId("ring"), {
+    onSelect: (id) => this.#selectNode(this.#selectedNode === id ? null : id),
+    onLink: (one, other) => {
+      this.showTab("details");
+      this.#details.linkForm.open(one, other);
+    },
+    onPartition: (groups) => {
+      if (this.source.features.includes("act")) this.#act({ do: "partition", groups });
+    },
+  });
+
+  /** @param {Source} source */
   constructor(source) {
-    Object.assign(this, { source, scene: null, tab: "details", busyUntil: 0, heardAt: -Infinity, generation: 0 });
-    for (const element of document.querySelectorAll("[data-needs]")) element.classList.toggle("absent", !source.features.includes(element.dataset.needs));
-    this.diagram = new Diagram({ frame: byId("diagram"), story: byId("story"), summary: byId("summary") }, (text, slot) => this.showEvent(text, slot));
-    this.details = new Details((...requests) => this.act(...requests));
-    this.keys = new Keys(async (query) => {
-      const { generation } = this;
-      const listing = await source.keys(query);
-      return generation === this.generation ? listing : { error: "loading…" };
-    });
-    this.ring = new Ring(byId("ring"), {
-      onSelect: (id) => this.select(this.selected === id ? null : id),
-      onLink: (one, other) => {
-        this.showTab("details");
-        this.details.chooseLink(one, other);
-      },
-      onPartition: (groups) => source.features.includes("act") && this.act({ do: "partition", groups }),
-    });
-    this.listen();
+    this.source = source;
+    for (const element of document.querySelectorAll("[data-needs]")) {
+      const feature = required(element.getAttribute("data-needs"));
+      element.classList.toggle("absent", !source.features.includes(feature));
+    }
+    this.#listenToToolbar();
+    this.#listenToPage();
   }
 
-  // Drops the answers that are on their way, because another cluster is about to be shown.
+  /** Drops the answers that are on their way, because another cluster is about to be shown. */
   leave() {
-    this.generation += 1;
+    this.#generation += 1;
   }
 
-  // Forgets the last cluster. A finished run brings a timeline without a limit.
+  /**
+   * Forgets the last cluster.
+   * @param {ProtocolInfo} protocol
+   * @param {Timeline} [timeline] A finished run brings a timeline without a limit.
+   */
   reset(protocol, timeline = new Timeline(protocol)) {
-    Object.assign(this, { protocol, timeline, scene: null, selected: null, convicted: "{}", episode: null, view: null, isFollowing: true, drawn: null, movedAt: -Infinity, calmAt: null });
     this.leave();
-    this.logs = new Logs(byId("slots"), byId("log-note"));
+    this.protocol = protocol;
+    this.timeline = timeline;
     this.charts = new Charts(byId("chart-list"));
-    this.keys.loaded = null;
-    this.showEvidence([]);
+    this.#logs = new Logs(byId("slots"), byId("log-note"));
+    this.#viewer = new EpisodeViewer(this.#diagram, timeline, protocol, this.load);
+    this.#scene = null;
+    this.#selectedNode = null;
+    this.#convicted = "{}";
+    this.load.forgetPace();
+    this.#keys.invalidate();
+    this.#showEvidence([]);
     if (this.tab === "evidence") this.showTab("details");
     this.say("");
-    byId("event").hidden = true;
+    hideEvent();
   }
 
-  // With `isLive`, another scene comes soon. So the logs may lag behind a load, as long as nothing else happens.
+  /**
+   * @param {Scene} scene
+   * @param {boolean} [isLive] Whether another scene comes soon, so that the logs may lag behind a load.
+   */
   showScene(scene, isLive = false) {
-    const mayLag = isLive && scene.health === "healthy" && this.isBusy();
-    if (scene.headline !== this.scene?.headline) this.logs.hurry();
-    this.scene = scene;
+    const mayLag = isLive && scene.health === "healthy" && this.load.isBusy(this.timeline);
+    if (scene.headline !== this.#scene?.headline) this.#logs.hurry();
+    this.#scene = scene;
     this.timeline.addScene(scene);
+
     document.body.classList.remove("stale");
     document.body.classList.toggle("few-nodes", scene.nodes.length < 5);
     document.body.classList.toggle("many-nodes", scene.nodes.length > 5);
     this.showHeadline(scene.headline, scene.health);
-    this.ring.update(scene, this.protocol, this.selected);
-    this.logs.update(scene, this.protocol, mayLag);
-    offer(byId("store-form").elements.node, [["", "any node"], ...scene.nodes.filter(({ state }) => state === "running").map(({ id }) => [id, `node ${id}`])]);
-    this.suggest();
-    this.updateTab();
-    this.updateDiagram();
-    const convicted = JSON.stringify(scene.convicted);
-    if (convicted === this.convicted) return;
-    this.convicted = convicted;
-    // The next change tries again.
-    const { generation } = this;
-    this.source.evidence().then((charges) => generation === this.generation && convicted === this.convicted && this.showEvidence(charges), (error) => generation === this.generation && this.say(error.message, false));
+    this.#ring.update(scene, this.protocol, this.#selectedNode);
+    this.#logs.update(scene, this.protocol, mayLag);
+    this.#storeForm.update(scene);
+    this.#suggestions.update(scene, this.protocol);
+    this.#updateTab();
+    this.#viewer.showScene(scene);
+    this.#updateEvidence(scene);
   }
 
-  // `isIncomplete` says that there were too many to report all.
+  /**
+   * @param {ReportedEvent[]} events
+   * @param {boolean} [isIncomplete] Whether there were too many events to report all.
+   */
   addEvents(events, isIncomplete = false) {
     this.timeline.add(events);
-    if (events.length > 0) this.heardAt = performance.now();
-    if (isIncomplete) this.busyUntil = performance.now() + BUSY_MS;
-    if (events.length > 0) this.updateDiagram();
+    this.load.noteReport(events, isIncomplete);
+    if (events.length > 0) this.#viewer.update();
   }
 
+  /** @param {SamplesByNode} samples */
   addSamples(samples) {
     this.charts.add(samples);
   }
 
-  // The last known state stays, but looks old.
+  /**
+   * Shows events that are no episode, until the user moves on.
+   * @param {EventSelection} selection
+   */
+  showSelection(selection) {
+    this.#viewer.showSelection(selection);
+  }
+
+  /**
+   * Says why there is no news. The last known state stays, but looks old.
+   * @param {string} text
+   */
   showDown(text) {
     document.body.classList.add("stale");
     this.showHeadline(text, "unknown");
   }
 
+  /**
+   * @param {string} text
+   * @param {Scene["health"]} health
+   */
   showHeadline(text, health) {
-    if (byId("headline").textContent === text) return;
-    write(byId("headline"), text);
-    byId("headline").className = health;
-    byId("headline").title = text;
+    const headline = byId("headline");
+    if (headline.textContent !== text) showStatus(headline, text, health);
   }
 
-  showEvidence(charges) {
-    const isFirst = charges.length > 0 && byId("evidence-count").hidden;
-    render(byId("convictions"), charges, () => drawEvidence(charges, this.timeline));
-    write(byId("evidence-count"), byId("convictions").querySelectorAll(".charge").length);
-    byId("evidence-count").hidden = charges.length === 0;
+  /**
+   * Shows the result of an action.
+   * @param {string} text
+   * @param {boolean} [isGood]
+   */
+  say(text, isGood = true) {
+    showStatus(byId("answer"), text, isGood ? "" : "bad");
+  }
+
+  /** @param {string} id */
+  showTab(id) {
+    this.tab = id;
+    for (const tab of tabButtons()) {
+      const isShown = panelOf(tab) === id;
+      tab.setAttribute("aria-selected", String(isShown));
+      tab.tabIndex = isShown ? 0 : -1;
+      byId(panelOf(tab)).hidden = !isShown;
+    }
+    this.#updateTab();
+  }
+
+  /**
+   * Shows the messages that are on their way at a time of the run.
+   * @param {number} now_us
+   * @param {number} minFlight_us How long each message flies at least, to be visible.
+   * @param {TimelineEvent[]} events
+   */
+  fly(now_us, minFlight_us, events) {
+    const oldest_us = now_us - minFlight_us - MAX_EXTRA_FLIGHT_US;
+    const flights = [];
+    for (let n = events.length - 1; n >= 0 && events[n].at_us > oldest_us; n -= 1) {
+      const { kind, arrow, at_us } = events[n];
+      if (kind !== "send" || !arrow) continue;
+      const arrival_us = arrow.received?.at_us ?? at_us;
+      const progress = (now_us - at_us) / Math.max(minFlight_us, arrival_us - at_us);
+      // The nodes' circles hide both ends of the way.
+      if (progress >= 0 && progress <= 1) flights.push({ arrow, share: 0.15 + 0.7 * progress });
+    }
+    this.#ring.fly(flights);
+  }
+
+  /**
+   * Runs something that the user has asked for, and moves the diagram to what follows from it.
+   * @template T
+   * @param {() => Promise<T>} work
+   */
+  async watching(work) {
+    this.#viewer.follow();
+    this.load.forgetPace();
+    const endEpisode = this.timeline.beginEpisode();
+    try {
+      return await work();
+    } finally {
+      endEpisode();
+      this.#logs.hurry();
+    }
+  }
+
+  /**
+   * Carries out requests in order, and returns whether all have succeeded.
+   * @param {...ActionRequest} requests
+   * @returns {Promise<boolean>}
+   */
+  async #act(...requests) {
+    const generation = this.#generation;
+    this.#latestAction = requests;
+    try {
+      return await this.watching(() => this.#send(requests));
+    } catch (error) {
+      // A read or write that times out must not report its end over the result of a later action.
+      const isSuperseded = requests !== this.#latestAction && "key" in lastOf(requests);
+      if (generation === this.#generation && !isSuperseded) this.say(messageOf(error), false);
+      return false;
+    }
+  }
+
+  /**
+   * Sends requests, and lists the commands that do the same. Returns false if the user leaves the cluster meanwhile.
+   * @param {ActionRequest[]} requests
+   */
+  async #send(requests) {
+    const generation = this.#generation;
+    for (const request of requests) {
+      this.say("…");
+      const { text, commands } = await required(this.source.act)(request);
+      if (generation !== this.#generation) return false;
+      this.say(text ?? "done");
+      this.listCommands(commands);
+    }
+    return true;
+  }
+
+  /**
+   * Adds to the commands that do the same as the user's actions. The newest command is at the top.
+   * @param {string[]} commands
+   */
+  listCommands(commands) {
+    for (const command of commands) byId("commands").prepend(el("li", {}, el("code", {}, command)));
+  }
+
+  /** @param {KeyQuery} query */
+  async #readKeys(query) {
+    const generation = this.#generation;
+    const listing = await required(this.source.keys)(query);
+    return generation === this.#generation ? listing : { error: "loading…" };
+  }
+
+  /**
+   * Fetches the evidence if the convictions have changed. After a failure, the next change tries again.
+   * @param {Scene} scene
+   */
+  async #updateEvidence(scene) {
+    const convicted = JSON.stringify(scene.convicted);
+    if (convicted === this.#convicted) return;
+    this.#convicted = convicted;
+    const generation = this.#generation;
+    const charges = await this.source.evidence().catch((error) => {
+      if (generation === this.#generation) this.say(messageOf(error), false);
+      return null;
+    });
+    const isCurrent = generation === this.#generation && convicted === this.#convicted;
+    if (charges && isCurrent) this.#showEvidence(charges);
+  }
+
+  /** @param {Charge[]} charges */
+  #showEvidence(charges) {
+    const list = byId("convictions");
+    const badge = byId("evidence-count");
+    const isFirst = charges.length > 0 && badge.hidden;
+    render(list, charges, () => drawEvidence(charges, this.timeline));
+    write(badge, list.querySelectorAll(".charge").length);
+    badge.hidden = charges.length === 0;
     if (isFirst && this.tab === "details") this.showTab("evidence");
   }
 
-  say(text, isGood = true) {
-    write(byId("answer"), text);
-    byId("answer").className = isGood ? "" : "bad";
-    byId("answer").title = text;
-  }
-
-  // Runs something that the user has asked for, and moves the diagram to what follows from it.
-  async watching(work) {
-    Object.assign(this, { isFollowing: true, view: null, movedAt: -Infinity, calmAt: null });
-    const end = this.timeline.beginEpisode();
-    return work().finally(end).finally(() => this.logs.hurry());
-  }
-
-  // Carries out requests in order, and lists the commands that do the same. Returns whether all have succeeded.
-  act(...requests) {
-    const { generation } = this;
-    const isCurrent = () => this.generation === generation;
-    // A read or write that times out must not report its end over the result of a later action.
-    const latest = this.latestAction = requests;
-    return this.watching(async () => {
-      for (const request of requests) {
-        this.say("…");
-        const { text, commands } = await this.source.act(request);
-        if (!isCurrent()) return false;
-        this.say(text ?? "done");
-        byId("commands").prepend(...commands.map((command) => el("li", {}, el("code", {}, command))).reverse());
-      }
-      return true;
-    }).catch((error) => {
-      if (isCurrent() && (latest === this.latestAction || requests.at(-1).key == null)) this.say(error.message, false);
-      return false;
-    });
-  }
-
-  // A request of the form for keys. By default it goes through the leader, unless that lies.
-  call(kind, node = null) {
-    const { key, value, node: chosen } = byId("store-form").elements;
-    const usable = this.scene.nodes.filter(({ state, attack }) => state === "running" && !attack).map(({ id }) => id);
-    const request = { do: kind, key: key.value, node: node ?? (Number(chosen.value) || (usable.includes(this.scene.leader) ? this.scene.leader : usable[0] ?? this.scene.nodes[0].id)) };
-    if (kind !== "put") return request;
-    request.value = value.value;
-    // Entries that differ are easier to tell apart.
-    if (COLOURS.includes(value.value)) value.value = COLOURS[(COLOURS.indexOf(value.value) + 1) % COLOURS.length];
-    return request;
-  }
-
-  // Offers the experiments that show most.
-  suggest() {
-    const { scene: { leader, nodes, partition, links, convicted }, protocol: { leader: title, attacks, epoch } } = this;
-    const attack = (attacks.find(([name]) => name === "equivocate") ?? attacks[0])?.[0];
-    const isCut = (a, b) => links.some(({ is_cut, from, to }) => is_cut && from.includes(a) && to.includes(b))
-      || partition.length > 0 && !partition.some((side) => side.includes(a) && side.includes(b));
-    const voters = nodes.filter(({ member_role }) => !["learner", "joining", "none"].includes(member_role));
-    // Those that work, and all of which can reach each other.
-    const sound = [];
-    for (const node of voters.toSorted((a, b) => (b.id === leader) - (a.id === leader))) {
-      const works = node.state === "running" && !node.attack && !(node.id in convicted) && node.member_role !== "recovering"
-        && (node.disk?.startsWith("slow") ?? true);
-      if (works && !sound.some(({ id }) => isCut(id, node.id) || isCut(node.id, id))) sound.push(node);
-    }
-    const other = sound.find(({ id }) => id !== leader)?.id;
-    // An experiment must not exceed the faults that the cluster tolerates.
-    const faulty = voters.length - sound.length;
-    const canFail = Boolean(leader && other) && faulty < Math.floor((voters.length - 1) / (attack ? 3 : 2));
-    const kill = { do: "kill", ids: [leader], signal: "kill" };
-    const suggestions = [
-      ["Write a key", "Follow one put to a quorum and back.", true, () => [this.call("put")]],
-      attack && [`Make the ${title} lie`, "It tells the others different things. See it convicted and replaced.", canFail, () => [lieRequest(leader, attack), this.call("put", other)]],
-      // A leader that may lie is judged by whether it orders requests.
-      [`Kill the ${title}`, `See who takes over in the next ${epoch}, and with whose votes.`, canFail && !this.scene.is_unsupervised, () => (attack ? [kill, this.call("put", other)] : [kill])],
-      !attack && [`Cut off the ${title} mid-write`, "It keeps an entry that can never be committed.", canFail, () => [isolateRequest(leader, this.scene), this.call("put", leader)]],
-      ["Slow down a link", "A quorum does not wait for it.", canFail, () => [{ do: "link", from: [leader], to: [other], kinds: [], effect: { delay: { by_ms: 150, jitter_ms: 0 } } }, this.call("put")]],
-    ].filter(Boolean);
-    const card = ([text, help, isPossible, requests]) => button([el("b", {}, text), el("span", {}, help)], () => this.act(...requests()), { class: "card", disabled: !isPossible });
-    render(byId("cards"), [this.protocol.name, leader, other, canFail, this.scene.is_unsupervised], () => suggestions.map(card));
-    render(byId("first-cards"), [this.protocol.name, leader, other, canFail, this.scene.is_unsupervised], () => suggestions.slice(0, 2).map(card));
-  }
-
-  select(id) {
-    this.selected = id;
+  /** @param {NodeId | null} id */
+  #selectNode(id) {
+    this.#selectedNode = id;
     this.showTab("details");
-    this.showScene(this.scene);
+    if (this.#scene) this.showScene(this.#scene);
   }
 
-  showTab(name) {
-    this.tab = name;
-    for (const tab of document.querySelectorAll("[role=tab]")) {
-      const isShown = tab.getAttribute("aria-controls") === name;
-      tab.setAttribute("aria-selected", isShown);
-      tab.tabIndex = isShown ? 0 : -1;
-      byId(tab.getAttribute("aria-controls")).hidden = !isShown;
-    }
-    if (this.scene) this.updateTab();
-  }
-
-  updateTab() {
-    if (this.tab === "details") this.details.update(this.scene, this.protocol, this.selected);
-    if (this.tab === "keys") this.keys.update(this.scene);
+  #updateTab() {
+    if (!this.#scene) return;
+    if (this.tab === "details") this.#details.update(this.#scene, this.protocol, this.#selectedNode);
+    if (this.tab === "keys") this.#keys.update(this.#scene);
     if (this.tab === "charts") this.charts.draw();
   }
 
-  // Shows events that are no episode, until the user moves on. `view` has `events`, and may have a `title` and a
-  // `culprit`.
-  showView(view) {
-    Object.assign(this, { view, isFollowing: false });
-    this.updateDiagram();
+  /**
+   * @param {string} text
+   * @param {number} [index] The slot that the event is about.
+   */
+  #showEvent(text, index) {
+    const popup = byId("event");
+    popup.replaceChildren(el("span", {}, text));
+    if (index) popup.append(button(`Only ${this.protocol.index} ${index}`, () => this.#showSlot(index)));
+    popup.append(button("✕", hideEvent, { "aria-label": "Close" }));
+    popup.hidden = false;
   }
 
-  // Moves by some episodes. At the newest, the diagram follows again.
-  move(by) {
-    const all = this.timeline.episodes();
-    const now = this.view ? all.findLastIndex(({ events }) => events[0].at_us <= this.view.events.at(-1)?.at_us) + (by < 0) : this.position(all);
-    const next = Math.max(0, Math.min(all.length - 1, now + by));
-    Object.assign(this, { episode: all[next], view: null, isFollowing: next >= all.length - 1, movedAt: -Infinity, drawn: null });
-    this.updateDiagram();
+  /** @param {number} index */
+  #showSlot(index) {
+    this.showSelection({ events: aboutSlot(this.timeline.notable, index).slice(0, MAX_SELECTED_EVENTS) });
   }
 
-  position(all) {
-    return all.findIndex(({ events }) => events.includes(this.episode?.events[0]));
+  #listenToToolbar() {
+    byId("earlier").addEventListener("click", () => this.#viewer.move(-1));
+    byId("later").addEventListener("click", () => this.#viewer.move(1));
+    byId("latest").addEventListener("click", () => this.#viewer.move(Infinity));
+    byId("heartbeats").addEventListener("change", () => this.#viewer.update());
+    byId("zoom-in").addEventListener("click", () => this.#diagram.zoomBy(2));
+    byId("zoom-out").addEventListener("click", () => this.#diagram.zoomBy(0.5));
+    const axis = /** @type {HTMLSelectElement} */ (byId("axis"));
+    axis.addEventListener("change", () => {
+      const isCausal = axis.value === "causal";
+      byId("zoom").hidden = isCausal;
+      this.#diagram.setAxis(isCausal);
+    });
+    document.addEventListener("keydown", (event) => {
+      if (targetOf(event, "input, select")) return;
+      if (event.key === "[") this.#viewer.move(-1);
+      if (event.key === "]") this.#viewer.move(1);
+    });
   }
 
-  // Whether the cluster is under load. If the page then drew every episode, nobody could read it, and the browser would
-  // never rest for long enough to return its garbage: about 40 MiB.
-  isBusy() {
-    const { end } = this.timeline;
-    const lastFive = end - (this.timeline.episodes().at(-5)?.events[0].at_us ?? -Infinity);
-    if (lastFive > STEADY_US || !this.calmAt) this.calmAt = end;
-    const now = performance.now();
-    return now < this.busyUntil || now - this.heardAt < BUSY_MS && (lastFive < RAPID_US || end - this.calmAt > PATIENCE_US);
-  }
-
-  // The episode to show: the newest, unless the user has chosen one or they follow each other too quickly.
-  choose(all) {
-    const current = all[this.position(all)] ?? this.episode;
-    if (!this.isFollowing) return current;
-    if (!this.isBusy() || !current) return all.at(-1);
-    const major = all.findLast(({ isMajor, events }) => isMajor && events[0].at_us > current.events.at(-1).at_us);
-    return major ?? (performance.now() - this.movedAt < (current.isMajor ? STAY_MAJOR_MS : STAY_MS) ? current : all.at(-1));
-  }
-
-  updateDiagram() {
-    const { timeline, scene } = this;
-    byId("sampled").hidden = performance.now() >= this.busyUntil;
-    const withHeartbeats = byId("heartbeats").checked;
-    const ids = scene?.nodes.map(({ id }) => String(id)) ?? [];
-    const lying = scene?.nodes.filter(({ attack }) => attack).map(({ id }) => String(id)) ?? [...timeline.liars];
-    const basis = [timeline.version, this.view, this.isFollowing, this.isBusy(), Math.floor(timeline.end / 5e5), `${ids} ${lying} ${timeline.liars.size} ${scene?.links.length}`];
-    if (basis.every((part, n) => part === this.drawn?.basis[n])) return;
-    const all = timeline.episodes();
-    const episode = this.choose(all);
-    if (episode?.events[0] !== this.episode?.events[0]) this.movedAt = performance.now();
-    this.episode = episode;
-    const position = this.position(all);
-    write(byId("position"), this.view || position < 0 ? "" : `${position + 1} of ${all.length}`);
-    byId("earlier").disabled = all.length === 0 || position === 0 && !this.view;
-    byId("later").disabled = byId("latest").disabled = this.isFollowing && position === all.length - 1;
-
-    let { events = [] } = this.view ?? episode ?? {};
-    if (withHeartbeats) {
-      const [from, to] = [events[0]?.at_us ?? 0, (events.at(-1)?.at_us ?? Infinity) + AFTER_US];
-      const notable = new Set(events);
-      const others = timeline.events.filter((event) => event.arrow && !notable.has(event) && from <= event.at_us && event.at_us <= to);
-      events = [...events, ...others.slice(0, MOST_EVENTS)].sort((a, b) => a.at_us - b.at_us);
-    }
-    const roleAtStart = (lane) => timeline.roleBefore(lane, events[0]?.at_us ?? Infinity);
-    const content = [events[0], events.at(-1), events.length, this.view, basis.at(-1), `${ids.map(roleAtStart)} ${events.map(({ role }) => role)}`];
-    const isSame = content.every((part, n) => part === this.drawn?.content[n]);
-    this.drawn = { basis, content };
-    if (isSame) return;
-    if (events.length > 0 && byId("invitation").contains(document.activeElement)) byId("diagram").focus();
-    byId("invitation").hidden = events.length > 0;
-    for (const { arrow } of events) {
-      if (arrow) arrow.isDelayed ||= scene?.links.some(({ from, to }) => from.includes(Number(arrow.from)) && to.includes(Number(arrow.to)));
-    }
-    const seen = events.flatMap(({ lane, arrow }) => (arrow ? [arrow.from, arrow.to] : [lane]));
-    const nodes = [...new Set([...ids, ...seen])].filter((lane) => lane != null && lane !== CLIENT).sort((a, b) => parseInt(a, 10) - parseInt(b, 10));
-    const lanes = seen.includes(CLIENT) ? [CLIENT, ...nodes] : nodes;
-    // An attack may have begun only after the episode.
-    const changes = (lane) => timeline.notable.filter((event) => event.lane === lane && /^(starts|stops) lying/.test(event.text));
-    const liedThen = (own) => own.length === 0 || own.findLast(({ at_us }) => !(at_us > events.at(-1)?.at_us))?.text.startsWith("starts");
-    this.diagram.show({ ...this.view, events, lanes, lying: lying.filter((lane) => liedThen(changes(lane))), liars: timeline.liars, contents: timeline.contents, words: this.protocol, roleAtStart });
-  }
-
-  showEvent(text, slot) {
-    const only = () => this.showView({ events: aboutSlot(this.timeline.notable, slot).slice(0, MOST_EVENTS) });
-    byId("event").replaceChildren(el("span", {}, text), slot ? button(`Only ${this.protocol.index} ${slot}`, only) : "",
-      button("✕", () => { byId("event").hidden = true; }, { "aria-label": "Close" }));
-    byId("event").hidden = false;
-  }
-
-  // Shows the messages that are on their way at a time of the run. Each takes at least `least_us`, to be visible.
-  fly(now_us, least_us, events = this.timeline.events) {
-    const flights = [];
-    for (let n = events.length - 1; n >= 0 && events[n].at_us > now_us - least_us - 1e6; n -= 1) {
-      const { kind, arrow, at_us } = events[n];
-      const share = kind === "send" && arrow ? (now_us - at_us) / Math.max(least_us, (arrow.received?.at_us ?? 0) - at_us) : -1;
-      if (share >= 0 && share <= 1) flights.push([arrow, 0.15 + 0.7 * share]);
-    }
-    this.ring.fly(flights);
-  }
-
-  listen() {
-    const on = (id, name, handle) => byId(id).addEventListener(name, handle);
-    on("earlier", "click", () => this.move(-1));
-    on("later", "click", () => this.move(1));
-    on("latest", "click", () => this.move(Infinity));
-    on("heartbeats", "change", () => this.updateDiagram());
-    on("heal", "click", () => this.act({ do: "heal" }));
-    on("deselect", "click", () => this.select(null));
-    const setAxis = (factor) => {
-      const { diagram } = this;
-      const middle = (diagram.frame.scrollLeft + diagram.frame.clientWidth / 2) / diagram.frame.scrollWidth;
-      Object.assign(diagram, { isCausal: byId("axis").value === "causal", zoom: Math.max(1, Math.min(256, diagram.zoom * factor)) });
-      byId("zoom").hidden = diagram.isCausal;
-      diagram.draw();
-      if (factor) diagram.frame.scrollLeft = middle * diagram.frame.scrollWidth - diagram.frame.clientWidth / 2;
-    };
-    on("axis", "change", () => setAxis(0));
-    on("zoom-in", "click", () => setAxis(2));
-    on("zoom-out", "click", () => setAxis(0.5));
-    on("store-form", "submit", (event) => {
+  #listenToPage() {
+    byId("heal").addEventListener("click", () => this.#act({ do: "heal" }));
+    byId("deselect").addEventListener("click", () => this.#selectNode(null));
+    byId("theme").addEventListener("click", toggleTheme);
+    byId("store-form").addEventListener("submit", (event) => {
       event.preventDefault();
-      if (this.scene) this.act(this.call(event.submitter?.value ?? "put"));
+      const verb = /** @type {KeyVerb} */ (event.submitter?.getAttribute("value") ?? "put");
+      if (this.#scene) this.#act(this.#storeForm.takeRequest(verb));
     });
-    on("theme", "click", () => {
-      const { dataset } = document.documentElement;
-      dataset.theme = (dataset.theme ?? (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light")) === "dark" ? "light" : "dark";
+    for (const tab of tabButtons()) {
+      tab.addEventListener("click", () => this.showTab(panelOf(tab)));
+      tab.addEventListener("keydown", ({ key }) => {
+        if (key === "ArrowLeft") openNeighbourTab(tab, -1);
+        if (key === "ArrowRight") openNeighbourTab(tab, 1);
+      });
+    }
+    window.addEventListener("resize", () => {
+      if (this.#scene) this.#logs.update(this.#scene, this.protocol);
     });
-    on("tabs", "click", ({ target }) => target.closest("[role=tab]") && this.showTab(target.closest("[role=tab]").getAttribute("aria-controls")));
-    on("tabs", "keydown", ({ key, target }) => {
-      const tabs = [...byId("tabs").querySelectorAll("[role=tab]:not(.absent)")];
-      const next = tabs.at((tabs.indexOf(target) + ({ ArrowLeft: -1, ArrowRight: 1 }[key] ?? 0)) % tabs.length);
-      if (next === target) return;
-      next.focus();
-      next.click();
-    });
-    document.addEventListener("keydown", ({ key, target }) => {
-      if (!target.closest("input, select") && (key === "[" || key === "]")) this.move(key === "[" ? -1 : 1);
-    });
-    window.addEventListener("resize", () => this.scene && this.logs.update(this.scene, this.protocol));
   }
+}
+
+/**
+ * Tells whether the cluster is under load. If the page then drew every episode, nobody could read it, and the browser
+ * would never rest for long enough to return its garbage: about 40 MiB.
+ */
+class LoadDetector {
+  /** When events last arrived, on the page's clock. */
+  heardAt = -Infinity;
+  #sampledUntil = 0;
+  /** When the pace was last calm, on the cluster's clock; 0 if that is unknown. */
+  #calm_us = 0;
+
+  /**
+   * @param {ReportedEvent[]} events
+   * @param {boolean} isIncomplete
+   */
+  noteReport(events, isIncomplete) {
+    if (events.length > 0) this.heardAt = performance.now();
+    if (isIncomplete) this.#sampledUntil = performance.now() + BUSY_LINGER_MS;
+  }
+
+  forgetPace() {
+    this.#calm_us = 0;
+  }
+
+  /** Whether events were left out lately. */
+  isSampled() {
+    return performance.now() < this.#sampledUntil;
+  }
+
+  /** @param {Timeline} timeline */
+  isBusy(timeline) {
+    const oldest = timeline.episodes().at(-LOAD_EPISODES);
+    const pace_us = oldest ? timeline.end - oldest.events[0].at_us : Infinity;
+    if (pace_us > STEADY_PACE_US || !this.#calm_us) this.#calm_us = timeline.end;
+    if (this.isSampled()) return true;
+    if (performance.now() - this.heardAt >= BUSY_LINGER_MS) return false;
+    return pace_us < RAPID_PACE_US || timeline.end - this.#calm_us > STEADY_DURATION_US;
+  }
+}
+
+/** Decides which events of one cluster the diagram shows, and redraws the diagram only if they have changed. */
+class EpisodeViewer {
+  /** @type {Scene | null} */
+  #scene = null;
+  /** @type {Episode | undefined} */
+  #episode;
+  /** @type {EventSelection | null} */
+  #selection = null;
+  /** Whether the diagram moves on to new episodes. */
+  #isFollowing = true;
+  #movedAt = -Infinity;
+  /**
+   * What the last choice of an episode depended on.
+   * @type {unknown[]}
+   */
+  #lastInputs = [];
+  /**
+   * What the last drawing depended on.
+   * @type {unknown[]}
+   */
+  #lastContent = [];
+  #heartbeats = /** @type {HTMLInputElement} */ (byId("heartbeats"));
+
+  /**
+   * @param {Diagram} diagram
+   * @param {Timeline} timeline
+   * @param {ProtocolInfo} protocol
+   * @param {LoadDetector} load
+   */
+  constructor(diagram, timeline, protocol, load) {
+    this.diagram = diagram;
+    this.timeline = timeline;
+    this.protocol = protocol;
+    this.load = load;
+  }
+
+  /** @param {Scene} scene */
+  showScene(scene) {
+    this.#scene = scene;
+    this.update();
+  }
+
+  /** @param {EventSelection} selection */
+  showSelection(selection) {
+    this.#selection = selection;
+    this.#isFollowing = false;
+    this.update();
+  }
+
+  /** Lets the diagram move on to new episodes again, without waiting. */
+  follow() {
+    this.#isFollowing = true;
+    this.#selection = null;
+    this.#movedAt = -Infinity;
+  }
+
+  /**
+   * Moves by some episodes. At the newest episode, the diagram follows again.
+   * @param {number} offset
+   */
+  move(offset) {
+    const episodes = this.timeline.episodes();
+    let current = this.#positionIn(episodes);
+    if (this.#selection) {
+      // A selection stands just after the episode in which it ends.
+      const end_us = this.#selection.events.at(-1)?.at_us ?? -Infinity;
+      current = episodes.findLastIndex(({ events }) => events[0].at_us <= end_us);
+      if (offset < 0) current += 1;
+    }
+    const next = clamp(current + offset, 0, episodes.length - 1);
+    this.#episode = episodes[next];
+    this.#selection = null;
+    this.#isFollowing = next >= episodes.length - 1;
+    this.#movedAt = -Infinity;
+    this.#lastInputs = [];
+    this.#lastContent = [];
+    this.update();
+  }
+
+  update() {
+    const { timeline, load } = this;
+    byId("sampled").hidden = !load.isSampled();
+    const cluster = `${this.#nodeLanes()} ${this.#adversaries()} ${timeline.liars.size} ${this.#scene?.links.length}`;
+    const period = Math.floor(timeline.end / IDLE_REFRESH_US);
+    const inputs = [timeline.version, this.#selection, this.#isFollowing, load.isBusy(timeline), period, cluster];
+    if (haveSameItems(inputs, this.#lastInputs)) return;
+    this.#lastInputs = inputs;
+
+    const episodes = timeline.episodes();
+    const episode = this.#choose(episodes);
+    if (episode?.events[0] !== this.#episode?.events[0]) this.#movedAt = performance.now();
+    this.#episode = episode;
+    this.#updateToolbar(episodes);
+
+    const notable = this.#selection?.events ?? episode?.events ?? [];
+    const events = this.#heartbeats.checked ? withHeartbeats(notable, timeline) : notable;
+    const content = [events[0], events.at(-1), events.length, this.#selection, cluster, this.#rolesKey(events)];
+    if (haveSameItems(content, this.#lastContent)) return;
+    this.#lastContent = content;
+    this.#draw(events);
+  }
+
+  /**
+   * The position of the shown episode, or -1. Episodes are rebuilt as events arrive, so its first event identifies it.
+   * @param {Episode[]} episodes
+   */
+  #positionIn(episodes) {
+    const first = this.#episode?.events[0];
+    return first ? episodes.findIndex(({ events }) => events.includes(first)) : -1;
+  }
+
+  /**
+   * The episode to show: the newest, unless the user has chosen another or episodes follow each other too quickly.
+   * @param {Episode[]} episodes
+   */
+  #choose(episodes) {
+    const current = episodes[this.#positionIn(episodes)] ?? this.#episode;
+    if (!this.#isFollowing) return current;
+    if (!this.load.isBusy(this.timeline) || !current) return episodes.at(-1);
+    const end_us = lastOf(current.events).at_us;
+    const laterMajor = episodes.findLast(({ isMajor, events }) => isMajor && events[0].at_us > end_us);
+    if (laterMajor) return laterMajor;
+    const stay_ms = current.isMajor ? MAJOR_EPISODE_STAY_MS : EPISODE_STAY_MS;
+    return performance.now() - this.#movedAt < stay_ms ? current : episodes.at(-1);
+  }
+
+  /** @param {Episode[]} episodes */
+  #updateToolbar(episodes) {
+    const position = this.#positionIn(episodes);
+    const isAtStart = episodes.length === 0 || (position === 0 && !this.#selection);
+    const isAtEnd = this.#isFollowing && position === episodes.length - 1;
+    write(byId("position"), this.#selection || position < 0 ? "" : `${position + 1} of ${episodes.length}`);
+    byId("earlier").toggleAttribute("disabled", isAtStart);
+    byId("later").toggleAttribute("disabled", isAtEnd);
+    byId("latest").toggleAttribute("disabled", isAtEnd);
+  }
+
+  /** @param {TimelineEvent[]} events */
+  #draw(events) {
+    const { timeline, protocol } = this;
+    const invitation = byId("invitation");
+    if (events.length > 0 && invitation.contains(document.activeElement)) byId("diagram").focus();
+    invitation.hidden = events.length > 0;
+    if (this.#scene) markDelayed(events, this.#scene);
+    const end_us = events.at(-1)?.at_us ?? Infinity;
+    this.diagram.show({
+      ...this.#selection,
+      events,
+      protocol,
+      lanes: this.#lanesFor(events),
+      // An attack may have begun only after the episode.
+      lying: this.#adversaries().filter((lane) => timeline.wasLying(lane, end_us)),
+      liars: timeline.liars,
+      contents: timeline.contents,
+      roleAtStart: (lane) => this.#roleAtStart(lane, events),
+    });
+  }
+
+  #nodeLanes() {
+    return this.#scene?.nodes.map(({ id }) => String(id)) ?? [];
+  }
+
+  #adversaries() {
+    if (!this.#scene) return [...this.timeline.liars].filter((lane) => lane != null);
+    return this.#scene.nodes.filter(({ attack }) => attack).map(({ id }) => String(id));
+  }
+
+  /** @param {TimelineEvent[]} events */
+  #lanesFor(events) {
+    const involved = events.flatMap(({ lane, arrow }) => (arrow ? [arrow.from, arrow.to] : [lane]));
+    const all = [...this.#nodeLanes(), ...involved].filter((lane) => lane != null);
+    const nodes = sortedIds(all.filter((lane) => lane !== CLIENT));
+    return all.includes(CLIENT) ? [CLIENT, ...nodes] : nodes;
+  }
+
+  /**
+   * @param {Lane} lane
+   * @param {TimelineEvent[]} events
+   */
+  #roleAtStart(lane, events) {
+    return this.timeline.roleBefore(lane, events[0]?.at_us ?? Infinity);
+  }
+
+  /**
+   * A key that changes when a scene corrects a role before or among the events.
+   * @param {TimelineEvent[]} events
+   */
+  #rolesKey(events) {
+    const atStart = this.#nodeLanes().map((lane) => this.#roleAtStart(lane, events));
+    const changes = events.map(({ role }) => role);
+    return `${atStart} ${changes}`;
+  }
+}
+
+/**
+ * Adds the other messages of the same period to some events.
+ * @param {TimelineEvent[]} events
+ * @param {Timeline} timeline
+ */
+function withHeartbeats(events, timeline) {
+  const from_us = events[0]?.at_us ?? 0;
+  const to_us = (events.at(-1)?.at_us ?? Infinity) + TRAILING_HEARTBEATS_US;
+  const shown = new Set(events);
+  const inPeriod = timeline.events.filter(({ at_us }) => from_us <= at_us && at_us <= to_us);
+  const others = inPeriod.filter((event) => event.arrow && !shown.has(event));
+  return [...events, ...others.slice(0, MAX_SELECTED_EVENTS)].sort((a, b) => a.at_us - b.at_us);
+}
+
+/**
+ * @param {TimelineEvent[]} events
+ * @param {Scene} scene
+ */
+function markDelayed(events, scene) {
+  for (const { arrow } of events) {
+    if (arrow && linkFaults(scene, Number(arrow.from), Number(arrow.to)).length > 0) arrow.isDelayed = true;
+  }
+}
+
+/**
+ * @param {unknown[]} list
+ * @param {unknown[]} other
+ */
+function haveSameItems(list, other) {
+  return list.length === other.length && list.every((item, n) => item === other[n]);
+}
+
+/**
+ * @param {HTMLElement} element
+ * @param {string} text
+ * @param {string} className
+ */
+function showStatus(element, text, className) {
+  write(element, text);
+  element.className = className;
+  element.title = text;
+}
+
+function hideEvent() {
+  byId("event").hidden = true;
+}
+
+function toggleTheme() {
+  const { dataset } = document.documentElement;
+  const isDark = dataset.theme ? dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  dataset.theme = isDark ? "light" : "dark";
+}
+
+function tabButtons() {
+  return [...byId("tabs").querySelectorAll("button")];
+}
+
+/** @param {HTMLButtonElement} tab */
+function panelOf(tab) {
+  return required(tab.getAttribute("aria-controls"));
+}
+
+/**
+ * @param {HTMLButtonElement} tab
+ * @param {-1 | 1} direction
+ */
+function openNeighbourTab(tab, direction) {
+  const tabs = tabButtons().filter(({ classList }) => !classList.contains("absent"));
+  const neighbour = tabs[(tabs.indexOf(tab) + direction + tabs.length) % tabs.length];
+  neighbour.focus();
+  neighbour.click();
 }

@@ -1,48 +1,135 @@
 // Evidence: for each charge, the two signed messages side by side, with only their contradiction highlighted.
 
-import { counted, el, grouped, nodesText } from "./dom.js";
+import { counted, el, groupsOf, lastOf, nodesText, unique } from "./dom.js";
 
-// `charges` are what `scene::Charge` in the sources describes. The timeline tells who has received which message.
+/** @import { Timeline } from "./timeline.js" */
+/** @typedef {{ title: string, fields: Map<string, string> }} SignedMessage */
+
+/** The number of hexadecimal digits by which events and logs name a digest. */
+const SHORT_DIGEST_LENGTH = 8;
+const NO_EVIDENCE =
+  "No node is convicted. A replica that signs two messages that contradict each other has given everyone proof " +
+  "that it lied. The proof appears here.";
+
+/**
+ * @param {Charge[]} charges
+ * @param {Timeline} timeline Tells who has received which message.
+ */
 export function drawEvidence(charges, timeline) {
-  if (charges.length === 0) {
-    return el("p", { class: "help" }, "No node is convicted. A replica that signs two messages that contradict each other has given everyone proof that it lied. The proof appears here.");
-  }
+  if (charges.length === 0) return el("p", { class: "help" }, NO_EVIDENCE);
   // A replica that keeps lying does the same for slot after slot.
-  const alike = grouped(charges, ({ accused, charge }) => `${accused} ${charge.replace(/[\d.]+/g, "")}`);
-  // Two messages of one kind are the plainest proof, and the earlier their phase, the closer they are to the cause.
-  const titles = [...timeline.kinds.values()].map(({ title }) => title);
-  const plainness = ([{ messages: [[one], [other] = []] }]) => (one === other ? titles.indexOf(one) : titles.length);
-  const sorted = [...alike.values()].sort((a, b) => plainness(a) - plainness(b));
-  return sorted.map(([{ accused, charge, held_by, messages }, ...more], position) => {
-    const fields = messages.map(([, list]) => new Map(list));
-    const names = [...new Set(fields.flatMap((own) => [...own.keys()]))];
-    const values = (name) => fields.map((own) => own.get(name));
-    // Messages of one kind contradict each other where they differ. Otherwise, a digest is missing from a list, or differs.
-    const differs = (name) => name !== "signature" && new Set(values(name)).size > 1
-      && (values("digest").every(Boolean) ? name === "digest" : messages[0][0] === messages.at(-1)[0] || name !== "stable" && values(name).includes(undefined) && name !== "sequence");
-    const receivers = messages.map(([title], n) => receiversOf(timeline, accused, title, fields[n]));
-    const contents = values("digest").every(Boolean) ? values("digest").map((digest) => timeline.contents.get(digest.slice(0, 8))) : [];
-    const row = (name, values, marked) => el("tr", { class: marked ? "differs" : null }, el("th", { scope: "row" }, name),
-      values.map((value) => el("td", { title: value }, marked && value ? el("mark", {}, abridged(value)) : abridged(value))));
-    const isFirst = sorted.findIndex(([other]) => other.accused === accused) === position;
-    return el("details", { class: "charge", open: isFirst },
-      el("summary", {}, isFirst && el("b", {}, `Node ${accused} lied. `), `It ${isFirst ? "" : "also "}signed ${charge}.`),
-      el("table", {}, el("thead", {}, el("tr", {}, el("td"), messages.map(([title]) => el("th", { scope: "col" }, title)))),
-        el("tbody", {}, names.map((name) => row(name, fields.map((own) => own.get(name) ?? ""), differs(name))),
-          contents.some(Boolean) && row("batch", contents.map((text) => text ?? "another one"), false),
-          receivers.every(Boolean) && row("sent to", receivers, false))),
-      el("p", { class: "help" }, `The signatures are valid, so no other node can have made this up. Held by ${nodesText(held_by)}.`,
-        more.length > 0 && ` It did the same ${counted(more.length, "more time", "more times")}.`));
+  const groups = groupsOf(charges, ({ accused, charge }) => `${accused} ${charge.replace(/[\d.]+/g, "")}`);
+  groups.sort((a, b) => chargeRank(a[0], timeline) - chargeRank(b[0], timeline));
+  return groups.map((group) => {
+    const firstOfAccused = groups.find((other) => other[0].accused === group[0].accused);
+    return drawCharge(group, group === firstOfAccused, timeline);
   });
 }
 
-function abridged(value) {
-  return value.replace(/[0-9a-f]{16,}/g, (digits) => `${digits.slice(0, 8)}…`);
+/**
+ * Orders charges. Two messages of one kind are the plainest proof, and the earlier their phase, the closer they are to
+ * the cause.
+ * @param {Charge} charge
+ * @param {Timeline} timeline
+ */
+function chargeRank({ messages }, timeline) {
+  const titles = [...timeline.kinds.values()].map(({ title }) => title);
+  const [first, second] = messages.map(([title]) => title);
+  return first === second ? titles.indexOf(first) : titles.length;
 }
 
-function receiversOf(timeline, accused, title, fields) {
-  const isIt = (arrow) => arrow?.from === String(accused) && arrow.title === title && fields.get("digest")?.startsWith(arrow.digest)
-    && `${arrow.epoch} ${arrow.slots?.[1]}` === `${fields.get("view")} ${fields.get("sequence")}`;
-  const arrows = timeline.notable.map((event) => event.arrow).filter(isIt);
-  return arrows.length > 0 ? nodesText(arrows.map((arrow) => arrow.to)) : null;
+/**
+ * @param {Charge[]} group Charges that differ only in their numbers.
+ * @param {boolean} isFirst Whether this is the first group against its node.
+ * @param {Timeline} timeline
+ */
+function drawCharge([first, ...repeats], isFirst, timeline) {
+  const { accused, charge, held_by } = first;
+  const summary = isFirst
+    ? [el("b", {}, `Node ${accused} lied. `), `It signed ${charge}.`]
+    : `It also signed ${charge}.`;
+  const help = [
+    `The signatures are valid, so no other node can have made this up. Held by ${nodesText(held_by)}.`,
+    repeats.length > 0 && ` It did the same ${counted(repeats.length, "more time", "more times")}.`,
+  ];
+  return el(
+    "details",
+    { class: "charge", open: isFirst },
+    el("summary", {}, summary),
+    drawComparison(first, timeline),
+    el("p", { class: "help" }, help),
+  );
+}
+
+/**
+ * @param {Charge} charge
+ * @param {Timeline} timeline
+ */
+function drawComparison(charge, timeline) {
+  const messages = charge.messages.map(([title, fields]) => ({ title, fields: new Map(fields) }));
+  const names = unique(messages.flatMap(({ fields }) => [...fields.keys()]));
+  const rows = names.map((name) => drawFieldRow(name, fieldValues(messages, name), contradictIn(messages, name)));
+
+  const digests = fieldValues(messages, "digest");
+  const contents = digests.map((digest) => digest && timeline.contents.get(digest.slice(0, SHORT_DIGEST_LENGTH)));
+  if (digests.every(Boolean) && contents.some(Boolean)) {
+    const batches = contents.map((text) => text ?? "another one");
+    rows.push(drawFieldRow("batch", batches));
+  }
+  const receivers = messages.map((message) => receiversOf(message, charge.accused, timeline));
+  if (receivers.every((lanes) => lanes.length > 0)) rows.push(drawFieldRow("sent to", receivers.map(nodesText)));
+
+  const headings = messages.map(({ title }) => el("th", { scope: "col" }, title));
+  return el("table", {}, el("thead", {}, el("tr", {}, el("td"), headings)), el("tbody", {}, rows));
+}
+
+/**
+ * @param {SignedMessage[]} messages
+ * @param {string} name
+ */
+function fieldValues(messages, name) {
+  return messages.map(({ fields }) => fields.get(name));
+}
+
+/**
+ * Whether a field shows how the messages contradict each other.
+ * @param {SignedMessage[]} messages
+ * @param {string} name
+ */
+function contradictIn(messages, name) {
+  const values = fieldValues(messages, name);
+  if (name === "signature" || unique(values).length === 1) return false;
+  if (fieldValues(messages, "digest").every(Boolean)) return name === "digest";
+  // Messages of one kind contradict each other where they differ. Otherwise, a digest is missing from a list.
+  if (messages[0].title === lastOf(messages).title) return true;
+  return name !== "stable" && name !== "sequence" && values.includes(undefined);
+}
+
+/**
+ * @param {string} name
+ * @param {(string | undefined)[]} values
+ * @param {boolean} [isMarked]
+ */
+function drawFieldRow(name, values, isMarked = false) {
+  const cells = values.map((value = "") => {
+    const abridged = value.replace(/[0-9a-f]{16,}/g, (digits) => `${digits.slice(0, SHORT_DIGEST_LENGTH)}…`);
+    return el("td", { title: value }, isMarked && value ? el("mark", {}, abridged) : abridged);
+  });
+  return el("tr", { class: isMarked ? "differs" : null }, el("th", { scope: "row" }, name), cells);
+}
+
+/**
+ * @param {SignedMessage} message
+ * @param {NodeId} sender
+ * @param {Timeline} timeline
+ */
+function receiversOf({ title, fields }, sender, timeline) {
+  const slot = `${fields.get("view")} ${fields.get("sequence")}`;
+  const receivers = [];
+  for (const { arrow } of timeline.notable) {
+    if (!arrow?.digest || arrow.from !== String(sender) || arrow.title !== title) continue;
+    const isSameSlot = `${arrow.epoch} ${arrow.slots?.[1]}` === slot;
+    if (isSameSlot && fields.get("digest")?.startsWith(arrow.digest)) receivers.push(arrow.to);
+  }
+  return receivers;
 }

@@ -1,50 +1,171 @@
-// The key browser: keys, their history and their leases, as one node has them.
+// The form that reads and writes a key, and the key browser: keys, their history and leases, as one node has them.
 
-import { button, byId, counted, el, offer, render } from "./dom.js";
+import { button, byId, counted, el, inputOf, lastOf, messageOf, nodeOptions, offer, render, selectOf } from "./dom.js";
 
-// Under load, the store changes all the time.
-const RELOAD_MS = 1000;
+/** The shortest time after which a scene reloads the keys. Under load, the store changes all the time. */
+const RELOAD_INTERVAL_MS = 1000;
+/** The values that the form offers in turn, because entries that differ are easier to tell apart. */
+const EXAMPLE_VALUES = ["green", "red", "blue", "amber", "violet", "teal"];
 
-export class Keys {
-  // `read` answers what `scene::KeyQuery` in the sources describes.
+export class StoreForm {
+  #key = inputOf("store-form", "key");
+  #value = inputOf("store-form", "value");
+  #node = selectOf("store-form", "node");
+  /** The node that "any node" stands for: the leader, unless the leader lies or does not run. */
+  #defaultNode = 0;
+
+  /** @param {Scene} scene */
+  update(scene) {
+    const running = runningNodes(scene);
+    offer(this.#node, [["", "any node"], ...nodeOptions(running)]);
+    const honest = running.filter(({ attack }) => !attack);
+    const best = honest.find(({ id }) => id === scene.leader) ?? honest.at(0) ?? scene.nodes.at(0);
+    if (best) this.#defaultNode = best.id;
+  }
+
+  /**
+   * Makes a request from the form. After a put, the form offers the next example value.
+   * @param {KeyVerb} verb
+   * @param {NodeId} [through] Overrides the node that the user has chosen.
+   * @returns {ActionRequest}
+   */
+  takeRequest(verb, through) {
+    const chosen = Number(this.#node.value) || this.#defaultNode;
+    const request = { do: verb, key: this.#key.value, node: through ?? chosen };
+    if (verb !== "put") return request;
+    const { value } = this.#value;
+    const example = EXAMPLE_VALUES.indexOf(value);
+    if (example >= 0) this.#value.value = EXAMPLE_VALUES[(example + 1) % EXAMPLE_VALUES.length];
+    return { ...request, value };
+  }
+}
+
+export class KeyBrowser {
+  #node = selectOf("key-form", "node");
+  #prefix = inputOf("key-form", "prefix");
+  /** @type {Scene | null} */
+  #scene = null;
+  /** @type {KeyVersion[]} */
+  #keys = [];
+  /**
+   * The key whose history is shown.
+   * @type {string | null}
+   */
+  #openKey = null;
+  /**
+   * Identifies the query and the revision of the listing that is shown.
+   * @type {string | null}
+   */
+  #loaded = null;
+  #loadedAt = -Infinity;
+  #isLoading = false;
+
+  /** @param {(query: KeyQuery) => Promise<KeyListing | ErrorReply>} read */
   constructor(read) {
-    Object.assign(this, { read, fields: byId("key-form").elements, open: null, keys: [], loaded: null, isLoading: false, scene: null });
-    byId("key-form").addEventListener("input", () => this.load());
+    this.read = read;
+    byId("key-form").addEventListener("input", () => this.#load());
     byId("key-form").addEventListener("submit", (event) => event.preventDefault());
   }
 
+  /** Marks the listing as outdated. */
+  invalidate() {
+    this.#loaded = null;
+  }
+
+  /** @param {Scene} scene */
   update(scene) {
-    this.scene = scene;
-    offer(this.fields.node, scene.nodes.filter(({ state }) => state === "running").map(({ id }) => [id, `node ${id}`]));
-    if (!(performance.now() - this.loadedAt < RELOAD_MS)) this.load();
+    this.#scene = scene;
+    offer(this.#node, nodeOptions(runningNodes(scene)));
+    if (performance.now() - this.#loadedAt >= RELOAD_INTERVAL_MS) this.#load();
   }
 
-  async load() {
-    const position = this.keys.findIndex(({ key }) => key === this.open);
-    const query = { node: Number(this.fields.node.value), prefix: this.fields.prefix.value, history_of: position < 0 ? null : position };
+  /** @returns {KeyQuery} */
+  #query() {
+    const position = this.#keys.findIndex(({ key }) => key === this.#openKey);
+    return { node: Number(this.#node.value), prefix: this.#prefix.value, history_of: position < 0 ? null : position };
+  }
+
+  async #load() {
+    if (!this.#scene || this.#isLoading) return;
+    const query = this.#query();
+    const revision = this.#scene.nodes.find(({ id }) => id === query.node)?.revision;
     // Reading a lease is a request that the diagram shows, so nothing is read again unless it has changed.
-    const wanted = JSON.stringify([query, this.scene.protocol, this.scene.nodes.find(({ id }) => id === query.node)?.revision]);
-    if (this.isLoading || wanted === this.loaded) return;
-    this.isLoading = true;
-    const listing = await this.read(query).catch((error) => ({ error: error.message }));
-    Object.assign(this, { isLoading: false, loaded: listing.error ? null : wanted, loadedAt: performance.now(), keys: listing.keys ?? [] });
-    render(byId("key-list"), [listing, this.open], () => (listing.error ? el("p", { class: "bad" }, listing.error) : this.draw(listing)));
+    const wanted = JSON.stringify([query, this.#scene.protocol, revision]);
+    if (wanted === this.#loaded) return;
+
+    this.#isLoading = true;
+    const listing = await this.read(query).catch((error) => ({ error: messageOf(error) }));
+    const hasFailed = "error" in listing;
+    this.#isLoading = false;
+    this.#loadedAt = performance.now();
+    this.#loaded = hasFailed ? null : wanted;
+    this.#keys = hasFailed ? [] : listing.keys;
+    render(byId("key-list"), [listing, this.#openKey], () => this.#draw(listing));
   }
 
-  draw({ revision, count, keys, history, leases }) {
-    const table = (label, titles, rows) => el("table", { "aria-label": label }, el("thead", {}, el("tr", {}, titles.map((title) => el("th", { scope: "col" }, title)))),
-      el("tbody", {}, rows.map((cells) => el("tr", {}, cells.map((cell) => el("td", {}, cell))))));
-    const name = (key) => button(key, () => {
-      this.open = this.open === key ? null : key;
-      this.load();
-    }, { class: "plain", "aria-pressed": String(this.open === key), title: "Show its history" });
+  /** @param {KeyListing | ErrorReply} listing */
+  #draw(listing) {
+    if ("error" in listing) return el("p", { class: "bad" }, listing.error);
+    const { revision, count, keys } = listing;
+    const limitNote = count > keys.length ? `; these are the first ${keys.length}` : "";
+    const rows = keys.map((version) => this.#keyCells(version));
     return [
-      el("p", { class: "help" }, `${counted(count, "key", "keys")} at revision ${revision}${count > keys.length ? `; these are the first ${keys.length}` : ""}.`),
-      history.length > 0 && [el("h3", {}, `History of ${history[0].key}`),
-        table("History", ["revision", "version", "value"], history.map((one) => [one.revision, one.version, one.value])),
-        history.at(-1).version > 1 && el("p", { class: "help" }, "Earlier versions are left out."), el("h3", {}, "Keys")],
-      keys.length > 0 && table("Keys", ["key", "value", "revision"], keys.map((one) => [name(one.key), [one.value, one.lease && el("small", {}, ` lease ${one.lease}`)], one.revision])),
-      leases.length > 0 && [el("h3", {}, "Leases of these keys"), table("Leases", ["lease", "time to live", "keys"], leases.map(([id, ttl, attached]) => [id, `${ttl} s`, attached]))],
+      el("p", { class: "help" }, `${counted(count, "key", "keys")} at revision ${revision}${limitNote}.`),
+      drawHistory(listing),
+      rows.length > 0 && drawTable("Keys", ["key", "value", "revision"], rows),
+      drawLeases(listing),
     ];
   }
+
+  /** @param {KeyVersion} version */
+  #keyCells({ key, value, lease, revision }) {
+    const attributes = { class: "plain", "aria-pressed": String(this.#openKey === key), title: "Show its history" };
+    const name = button(key, () => this.#toggleHistory(key), attributes);
+    const leaseNote = lease && el("small", {}, ` lease ${lease}`);
+    return [name, [value, leaseNote], revision];
+  }
+
+  /** @param {string} key */
+  #toggleHistory(key) {
+    this.#openKey = this.#openKey === key ? null : key;
+    this.#load();
+  }
+}
+
+/** @param {Scene} scene */
+function runningNodes({ nodes }) {
+  return nodes.filter(({ state }) => state === "running");
+}
+
+/** @param {KeyListing} listing */
+function drawHistory({ history }) {
+  if (history.length === 0) return null;
+  const rows = history.map(({ revision, version, value }) => [revision, version, value]);
+  return [
+    el("h3", {}, `History of ${history[0].key}`),
+    drawTable("History", ["revision", "version", "value"], rows),
+    lastOf(history).version > 1 && el("p", { class: "help" }, "Earlier versions are left out."),
+    el("h3", {}, "Keys"),
+  ];
+}
+
+/** @param {KeyListing} listing */
+function drawLeases({ leases }) {
+  if (leases.length === 0) return null;
+  const rows = leases.map(([id, ttl_s, keys]) => [id, `${ttl_s} s`, keys]);
+  return [el("h3", {}, "Leases of these keys"), drawTable("Leases", ["lease", "time to live", "keys"], rows)];
+}
+
+/**
+ * @param {string} label
+ * @param {string[]} titles
+ * @param {Content[][]} rows
+ */
+function drawTable(label, titles, rows) {
+  const headings = titles.map((title) => el("th", { scope: "col" }, title));
+  const body = rows.map((row) => {
+    const cells = row.map((content) => el("td", {}, content));
+    return el("tr", {}, cells);
+  });
+  return el("table", { "aria-label": label }, el("thead", {}, el("tr", {}, headings)), el("tbody", {}, body));
 }

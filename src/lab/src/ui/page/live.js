@@ -1,119 +1,201 @@
 // The source for real clusters: the server that has sent this page.
 
 import { App } from "./app.js";
-import { byId, el, offer } from "./dom.js";
+import { byId, el, errorText, messageOf, offer, required } from "./dom.js";
 import { Lessons } from "./lessons.js";
 
-const CLUSTERS_MS = 2000;
-// Browsers allow only six connections to a host, so a page that is hidden for this long gives up its own.
-const HIDDEN_MS = 6e4;
-// Messages on the ring: how long each flies, how much later than it really did, and the time between two frames.
-const [FLIGHT_US, LAG_US, FRAME_MS] = [35e4, 25e4, 40];
+const CLUSTER_POLL_INTERVAL_MS = 2000;
+/** How long a hidden page keeps its connection. Browsers allow only six connections to a host. */
+const HIDDEN_TIMEOUT_MS = 60_000;
+/** How long a message flies on the ring at least. */
+const MIN_FLIGHT_US = 350_000;
+/** How much later than in reality a message flies on the ring. */
+const FLIGHT_LAG_US = 250_000;
+const FRAME_INTERVAL_MS = 40;
+const CONNECTION_LOST = "the web UI has lost its connection";
 
-const choice = el("select", { id: "cluster", onchange: () => open(choice.value) });
-const state = { name: null, protocols: [], stream: null, isFresh: true, isFlying: false };
+/** The name of the chosen cluster. */
+let clusterName = "";
+/** @type {ProtocolInfo[]} */
+let protocols = [];
+/** @type {EventSource | null} */
+let stream = null;
+/** Whether the next scene begins a new cluster. */
+let needsReset = true;
+let isFlying = false;
+let hiddenTimer = 0;
+/** Is called when the page shows the chosen cluster, or says that the cluster is down. */
+let onShown = () => {};
+/** Each connection begins with what the nodes remember. What the page has seen before is not added again. */
+const connection = { seenUntil_us: 0, sampledUntil_us: 0, scenes: 0 };
 
-// Returns the JSON of a response, or throws its error. With a body, the request is a POST.
+const clusterSelect = el("select", { id: "cluster" });
+const app = new App({
+  features: ["act", "real", "keys", "charts", "lessons"],
+  act: (request) => ask(clusterPath("do"), request),
+  evidence: () => ask(clusterPath("evidence")),
+  keys: (query) => ask(clusterPath("keys"), query),
+});
+const lessons = new Lessons(app, { ask, post, chooseCluster, shownCluster: () => clusterName });
+
+/** @param {string} path */
+function clusterPath(path) {
+  return `clusters/${encodeURIComponent(clusterName)}/${path}`;
+}
+
+/**
+ * @param {string} path
+ * @param {object} body
+ * @param {AbortSignal} [signal]
+ */
+function post(path, body, signal) {
+  const headers = { "Content-Type": "application/json" };
+  return fetch(`api/${path}`, { method: "POST", headers, body: JSON.stringify(body), signal });
+}
+
+/**
+ * Returns the JSON of a response, or throws its error.
+ * @template Answer
+ * @param {string} path
+ * @param {object} [body] With a body, the request is a POST.
+ * @returns {Promise<Answer>}
+ */
 async function ask(path, body) {
-  const options = body && { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
-  const response = await fetch(`api/${path}`, options).catch(() => { throw new Error("the web UI has lost its connection"); });
+  const request = body ? post(path, body) : fetch(`api/${path}`);
+  const response = await request.catch(() => {
+    throw new Error(CONNECTION_LOST);
+  });
   const answer = await response.json();
-  if (!response.ok) throw new Error([answer.error, answer.hint].filter(Boolean).join(" – "));
+  if (!response.ok) throw new Error(errorText(answer));
   return answer;
 }
 
-const ofCluster = (path) => `clusters/${encodeURIComponent(state.name)}/${path}`;
-const app = new App({
-  features: ["act", "real", "keys", "charts", "lessons"],
-  act: (request) => ask(ofCluster("do"), request),
-  evidence: () => ask(ofCluster("evidence")),
-  keys: (query) => ask(ofCluster("keys"), query),
-});
-
-const lessons = new Lessons(app, { ask, choose, shown: () => state.name });
-
-// Follows the chosen cluster.
-function follow() {
-  state.stream?.close();
-  const stream = state.stream = new EventSource(`api/${ofCluster("live")}`);
-  const listen = (name, handle) => stream.addEventListener(name, (message) => handle(JSON.parse(message.data)));
-  // Each connection begins with what the nodes remember. What the page has seen before is not added again.
-  let [seenUntil, sampledUntil, scenes] = [0, 0, 0];
-  stream.addEventListener("open", () => { [seenUntil, sampledUntil, scenes] = state.isFresh ? [0, 0, 0] : [app.timeline.end, app.charts.newest, 0]; });
-  stream.addEventListener("error", () => app.showDown("the web UI has lost its connection: run `consensusctl ui` again if the cluster was down"));
-  listen("scene", ({ scene, samples }) => {
-    if (state.isFresh || scene.protocol !== app.protocol.name) app.reset(state.protocols.find(({ name }) => name === scene.protocol));
-    state.isFresh = false;
-    scenes += 1;
-    app.addSamples(Object.fromEntries(Object.entries(samples).map(([id, list]) => [id, list.filter(({ at_us }) => at_us > sampledUntil)])));
-    app.showScene(scene, true);
-    state.onScene?.();
-  });
-  listen("events", ({ events, incomplete, since_us }) => {
-    // The nodes' memory arrives with the first scene. Later events are simply new.
-    if (scenes === 1 && seenUntil && app.timeline.end <= seenUntil && since_us > seenUntil) app.timeline.addGap(since_us, "the page has missed what happened before this");
-    app.addEvents(events.filter(({ at_us }) => at_us > seenUntil), incomplete);
-    if (!state.isFlying && !incomplete) fly();
-  });
-  listen("down", ({ error, hint }) => {
-    state.isFresh = true;
-    app.showDown([error, hint].filter(Boolean).join(" – "));
-    state.onScene?.();
+/** Subscribes to the updates of the chosen cluster. */
+function connect() {
+  stream?.close();
+  stream = new EventSource(`api/${clusterPath("live")}`);
+  stream.addEventListener("open", onOpen);
+  stream.addEventListener("scene", ({ data }) => onScene(JSON.parse(data)));
+  stream.addEventListener("events", ({ data }) => onEvents(JSON.parse(data)));
+  stream.addEventListener("down", ({ data }) => onDown(JSON.parse(data)));
+  stream.addEventListener("error", () => {
+    app.showDown(`${CONNECTION_LOST}: run \`consensusctl ui\` again if the cluster was down`);
   });
 }
 
-// Moves the notable messages on the ring for as long as there are any. An idle page draws nothing.
+function onOpen() {
+  connection.seenUntil_us = needsReset ? 0 : app.timeline.end;
+  connection.sampledUntil_us = needsReset ? 0 : app.charts.newest_us;
+  connection.scenes = 0;
+}
+
+/** @param {SceneUpdate} update */
+function onScene({ scene, samples }) {
+  if (needsReset || scene.protocol !== app.protocol.name) {
+    app.reset(required(protocols.find(({ name }) => name === scene.protocol)));
+  }
+  needsReset = false;
+  connection.scenes += 1;
+  for (const [id, ofNode] of Object.entries(samples)) {
+    app.addSamples({ [id]: ofNode.filter(({ at_us }) => at_us > connection.sampledUntil_us) });
+  }
+  app.showScene(scene, true);
+  onShown();
+}
+
+/** @param {EventsUpdate} update */
+function onEvents({ events, incomplete, since_us }) {
+  const { scenes, seenUntil_us } = connection;
+  // The nodes' memory arrives with the first scene. Later events are simply new.
+  const isResuming = scenes === 1 && seenUntil_us > 0 && app.timeline.end <= seenUntil_us;
+  if (isResuming && since_us != null && since_us > seenUntil_us) {
+    app.timeline.addGap(since_us, "the page has missed what happened before this");
+  }
+  const unseen = events.filter(({ at_us }) => at_us > seenUntil_us);
+  app.addEvents(unseen, incomplete);
+  if (!isFlying && !incomplete) fly();
+}
+
+/** @param {ErrorReply} reply */
+function onDown(reply) {
+  needsReset = true;
+  app.showDown(errorText(reply));
+  onShown();
+}
+
+/** Moves the notable messages on the ring for as long as there are any. An idle page draws nothing. */
 function fly() {
-  const now = app.timeline.end - LAG_US + (performance.now() - app.heardAt) * 1000;
-  state.isFlying = app.timeline.notable.at(-1)?.at_us > now - FLIGHT_US && !app.isBusy() && !matchMedia("(prefers-reduced-motion)").matches;
-  app.fly(now, FLIGHT_US, state.isFlying ? app.timeline.notable : []);
-  if (state.isFlying) setTimeout(fly, FRAME_MS);
+  const { timeline, load } = app;
+  const now_us = timeline.end - FLIGHT_LAG_US + (performance.now() - load.heardAt) * 1000;
+  const newest_us = timeline.notable.at(-1)?.at_us ?? -Infinity;
+  const hasMessages = newest_us > now_us - MIN_FLIGHT_US;
+  isFlying = hasMessages && !load.isBusy(timeline) && !matchMedia("(prefers-reduced-motion)").matches;
+  app.fly(now_us, MIN_FLIGHT_US, isFlying ? timeline.notable : []);
+  if (isFlying) setTimeout(fly, FRAME_INTERVAL_MS);
 }
 
-// Shows a cluster, and returns once it is on the page.
-function open(name) {
-  if (name === state.name && !state.isFresh) return Promise.resolve();
-  Object.assign(state, { name, isFresh: true });
+/**
+ * Shows a cluster, and returns once it is on the page.
+ * @param {string} name
+ * @returns {Promise<void>}
+ */
+function openCluster(name) {
+  if (name === clusterName && !needsReset) return Promise.resolve();
+  clusterName = name;
+  needsReset = true;
   app.leave();
-  choice.value = name;
+  clusterSelect.value = name;
   // A lesson's cluster does not survive a reload.
-  if (!lessons.run) history.replaceState(null, "", `#${encodeURIComponent(name)}`);
+  if (!lessons.isRunning) history.replaceState(null, "", `#${encodeURIComponent(name)}`);
   byId("commands").replaceChildren();
-  follow();
-  return new Promise((resolve) => { state.onScene = resolve; });
+  connect();
+  return new Promise((resolve) => {
+    onShown = resolve;
+  });
 }
 
-// Offers the clusters that exist now, and returns them. The one that is shown stays in the list.
+/** Offers the clusters that exist now, and returns them. The shown cluster stays in the list. */
 async function listClusters() {
-  const { clusters, protocols } = await ask("clusters");
-  const options = clusters.map(({ name, running }) => [name, running ? name : `${name} (down)`]);
-  if (state.name && !clusters.some(({ name }) => name === state.name)) options.push([state.name, `${state.name} (deleted)`]);
-  offer(choice, options);
-  state.protocols = protocols;
-  return clusters;
+  /** @type {ClusterList} */
+  const list = await ask("clusters");
+  protocols = list.protocols;
+  /** @type {SelectOption[]} */
+  const options = list.clusters.map(({ name, running }) => [name, running ? name : `${name} (down)`]);
+  const isDeleted = clusterName && !list.clusters.some(({ name }) => name === clusterName);
+  if (isDeleted) options.push([clusterName, `${clusterName} (deleted)`]);
+  offer(clusterSelect, options);
+  return list.clusters;
 }
 
-// Shows the cluster with this name, or else any.
-async function choose(wanted) {
+/**
+ * Shows the cluster with this name, or else any cluster.
+ * @param {string} wanted
+ */
+async function chooseCluster(wanted) {
   const clusters = await listClusters();
-  await open((clusters.find(({ name }) => name === wanted) ?? clusters.find(({ running }) => running) ?? clusters[0]).name);
+  const fallback = clusters.find(({ running }) => running) ?? clusters[0];
+  const cluster = clusters.find(({ name }) => name === wanted) ?? fallback;
+  await openCluster(cluster.name);
+}
+
+function onVisibilityChange() {
+  clearTimeout(hiddenTimer);
+  if (document.hidden) hiddenTimer = setTimeout(() => stream?.close(), HIDDEN_TIMEOUT_MS);
+  else if (stream?.readyState === EventSource.CLOSED) connect();
 }
 
 async function start() {
-  byId("source").append(el("label", {}, "cluster ", choice));
-  const onVisibility = () => {
-    clearTimeout(state.closing);
-    if (document.hidden) state.closing = setTimeout(() => state.stream?.close(), HIDDEN_MS);
-    else if (state.stream?.readyState === EventSource.CLOSED) follow();
-  };
-  document.addEventListener("visibilitychange", onVisibility);
-  onVisibility();
-  await Promise.all([choose(decodeURIComponent(location.hash.slice(1))), lessons.load()]);
-  // If the connection is lost, the headline says so.
-  for (;;) {
-    await new Promise((resolve) => setTimeout(resolve, CLUSTERS_MS));
+  byId("source").append(el("label", {}, "cluster ", clusterSelect));
+  clusterSelect.addEventListener("change", () => openCluster(clusterSelect.value));
+  document.addEventListener("visibilitychange", onVisibilityChange);
+  onVisibilityChange();
+  const wanted = decodeURIComponent(location.hash.slice(1));
+  await Promise.all([chooseCluster(wanted), lessons.load()]);
+  while (true) {
+    await new Promise((resolve) => setTimeout(resolve, CLUSTER_POLL_INTERVAL_MS));
+    // If the connection is lost, the headline says so.
     if (!document.hidden) await listClusters().catch(() => {});
   }
 }
 
-start().catch((error) => app.showDown(`the web UI could not be loaded: ${error.message}`));
+start().catch((error) => app.showDown(`the web UI could not be loaded: ${messageOf(error)}`));

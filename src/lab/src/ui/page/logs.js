@@ -1,127 +1,417 @@
 // The ends of all logs side by side, as in Figures 6 to 8 of the Raft paper; with PBFT, each slot with its votes.
 
-import { el, nodesText, render } from "./dom.js";
+import { el, joined, nodesText, render, required, rootFontSize } from "./dom.js";
 
-// The width of a column and of the row headings, in units of the font size.
-const [SLOT_REM, HEADING_REM] = [6.9, 7.5];
-// If the slots change with each scene, nobody can read them. The table then stands still for this long.
-const READING_MS = 6000;
+const SLOT_WIDTH_REM = 6.9;
+const ROW_HEADING_WIDTH_REM = 7.5;
+const MIN_SLOT_COLUMNS = 3;
+/** How long the table stands still if the slots change with each scene, so that somebody can read them. */
+const READING_TIME_MS = 6000;
 const EPOCH_COLOURS = 6;
+/** With more voters than this, a slot shows the number of its votes instead of a dot for each voter. */
+const MAX_VOTE_DOTS = 5;
+const DANGER_LABELS = { doomed: "✕ lost", "at risk": "at risk", conflict: "≠" };
+
+/**
+ * The log of one node.
+ * @typedef {object} LogRow
+ * @property {NodeId} id
+ * @property {boolean} isOld Whether the current scene lacks this log.
+ * @property {SlotView[]} slots
+ * @property {number} committed
+ * @property {number} last
+ * @property {number} covered The last index in the snapshot or checkpoint.
+ * @property {"snapshot" | "checkpoint"} cover
+ * @property {Divergence | null} [divergence]
+ */
+
+/**
+ * The uncommitted slot at which a log parts from the log that will last.
+ * @typedef {object} Divergence
+ * @property {number} index
+ * @property {string | null} identity
+ * @property {string | null} rivalEpoch
+ * @property {boolean} isCertain Whether the rival slot is committed, and not just in the leader's log.
+ * @property {boolean} isAlone Whether the following slots are unaffected.
+ */
+
+/**
+ * A slot at which two honest nodes have committed different things.
+ * @typedef {{ index: number, ids: NodeId[] }} Disagreement
+ */
+
+/**
+ * What all rows of the table share.
+ * @typedef {object} LogContext
+ * @property {ProtocolInfo} protocol
+ * @property {number[]} indices The index of each column.
+ * @property {NodeId | null} leader
+ * @property {Record<NodeId, number>} next The leader's next index for each peer.
+ * @property {NodeId[]} voters
+ * @property {Disagreement | null} disagreement
+ */
 
 export class Logs {
+  /** @type {LogRow[]} */
+  #rows = [];
+  #lastIndex = 0;
+  #drawnAt = -Infinity;
+
+  /**
+   * @param {HTMLElement} table
+   * @param {HTMLElement} note
+   */
   constructor(table, note) {
-    Object.assign(this, { table, note, known: new Map(), last: 0, painted: -Infinity });
+    this.table = table;
+    this.note = note;
   }
 
-  // Lets the next scene be drawn in any case.
+  /** Lets the next scene be drawn in any case. */
   hurry() {
-    this.painted = -Infinity;
+    this.#drawnAt = -Infinity;
   }
 
-  update(scene, words, mayLag) {
+  /**
+   * @param {Scene} scene
+   * @param {ProtocolInfo} protocol
+   * @param {boolean} [mayLag] Whether the table may stand still for a while.
+   */
+  update(scene, protocol, mayLag = false) {
+    this.#rows = scene.nodes.map((node) => this.#updatedRow(node));
+    const lastIndex = credibleLastIndex(this.#rows, protocol);
+    const columns = this.#columnCount();
+    const isRacing = mayLag || lastIndex - this.#lastIndex > columns;
+    this.#lastIndex = lastIndex;
+    if (isRacing && performance.now() - this.#drawnAt < READING_TIME_MS) return;
+    this.#drawnAt = performance.now();
+    this.#draw(scene, protocol, columns);
+  }
+
+  /**
+   * @param {SceneNode} node
+   * @returns {LogRow}
+   */
+  #updatedRow({ id, status, log }) {
+    const known = this.#rows.find((row) => row.id === id) ?? emptyRow(id);
     // A node that is down still has the log that it had.
-    const rows = scene.nodes.map((node) => ({ id: node.id, isOld: true, slots: [], committed: 0, last: 0, ...this.known.get(node.id), ...(node.status && (node.log || !this.known.get(node.id)?.slots.length) && rowOf(node)) }));
-    this.known = new Map(rows.map((row) => [row.id, { ...row, isOld: true }]));
-    // Liars may claim any position, and fewer than a third of the nodes are liars.
-    const last = rows.map((row) => row.last).sort((a, b) => b - a)[words.attacks.length ? Math.floor((rows.length - 1) / 3) : 0] ?? 0;
-    const rem = parseFloat(getComputedStyle(document.documentElement).fontSize);
-    const count = Math.max(3, Math.floor((this.table.parentElement.clientWidth / rem - HEADING_REM) / SLOT_REM));
-    const isRacing = mayLag || last - this.last > count;
-    this.last = last;
-    if (isRacing && performance.now() - this.painted < READING_MS) return;
-    this.painted = performance.now();
+    if (!status || (!log && known.slots.length > 0)) return { ...known, isOld: true };
+    const slots = log?.slots ?? [];
+    const checkpoint = status.details.stable_checkpoint;
+    return {
+      ...known,
+      isOld: false,
+      slots,
+      committed: status.committed,
+      last: Math.max(status.last, slots.at(-1)?.index ?? 0),
+      covered: checkpoint ?? status.snapshot,
+      cover: checkpoint == null ? "snapshot" : "checkpoint",
+    };
+  }
 
-    const honest = rows.filter(({ id }) => !scene.nodes.find((node) => node.id === id).attack);
-    for (const row of honest) row.doomed = doomedFrom(row, honest, rows.find(({ id }) => id === scene.leader)) ?? stillDoomed(row);
-    for (const row of rows) this.known.get(row.id).wasDoomed = row.doomed;
-    const split = splitOf(honest);
-    // The last column stays free for the next index, unless the place where logs part would not be visible.
-    const first = Math.max(1, Math.min(last - count + 2, split?.index ?? Infinity, ...rows.map((row) => (row.doomed?.index ?? Infinity) - 1)));
-    const indices = Array.from({ length: count }, (_, n) => first + n);
-    const next = scene.nodes.find(({ id }) => id === scene.leader)?.log?.next ?? {};
-    const voters = scene.nodes.filter((node) => node.member_role !== "learner").map(({ id }) => id);
-    render(this.table, [rows, indices, next, scene.leader, split], () => [
-      el("thead", {}, el("tr", {}, el("th", { scope: "col" }, words.index), indices.map((index) => el("th", { scope: "col" }, index)))),
-      el("tbody", {}, rows.map((row) => el("tr", { class: row.isOld ? "old" : null, "data-log": row.id },
-        el("th", { scope: "row", class: row.id === scene.leader ? "leads" : null }, `node ${row.id}`,
-          el("small", {}, row.isOld ? (row.last ? "as last seen" : "not running") : row.last && row.last < first ? `ends at ${row.last}` : `committed ${row.committed}`)),
-        indices.map((index) => el("td", { class: index === row.committed ? "commit-index" : null },
-          drawSlot(row, index, voters, words, split), next[row.id] === index && el("span", { class: "next" }, "▲ next index")))))),
-    ]);
-    const [losses, hasVotes] = [rows.filter((row) => row.doomed), words.attacks.length > 0];
-    const warning = split ? `${nodesText(split.ids)} have committed different commands at ${words.index} ${split.index}` : losses.length > 0 && lossText(losses, words);
-    const marks = !hasVotes ? "bar: commit index" : voters.length > 5 ? "P, C: its votes so far" : "dots: a vote of each node";
-    render(this.note, [warning, words.name, marks], () => (warning ? el("strong", {}, warning) : `colour: ${words.epoch} · dashed: not committed · ${marks}`));
+  #columnCount() {
+    const width_rem = required(this.table.parentElement).clientWidth / rootFontSize();
+    return Math.max(MIN_SLOT_COLUMNS, Math.floor((width_rem - ROW_HEADING_WIDTH_REM) / SLOT_WIDTH_REM));
+  }
+
+  /**
+   * @param {Scene} scene
+   * @param {ProtocolInfo} protocol
+   * @param {number} columns
+   */
+  #draw({ nodes, leader }, protocol, columns) {
+    const rows = this.#rows;
+    const honest = rows.filter((_, n) => !nodes[n].attack);
+    const leaderRow = rows.find(({ id }) => id === leader);
+    for (const row of rows) {
+      if (honest.includes(row)) row.divergence = findDivergence(row, honest, leaderRow) ?? lastingDivergence(row);
+      else row.divergence = null;
+    }
+    const disagreement = findDisagreement(honest);
+    const indices = this.#visibleIndices(columns, disagreement);
+    const next = nodes.find(({ id }) => id === leader)?.log?.next ?? {};
+    const voters = nodes.filter((node) => node.member_role !== "learner").map(({ id }) => id);
+    const context = { protocol, indices, leader, next, voters, disagreement };
+    render(this.table, [rows, indices, next, leader, disagreement], () => drawLogTable(rows, context));
+
+    const warning = disagreementText(context) ?? lossText(rows, protocol);
+    const legend = `colour: ${protocol.epoch} · dashed: not committed · ${symbolsText(context)}`;
+    render(this.note, [warning, legend], () => (warning ? el("strong", {}, warning) : legend));
+  }
+
+  /**
+   * The indices of the columns. The last column stays free for the next index, unless that would hide where logs part.
+   * @param {number} columns
+   * @param {Disagreement | null} disagreement
+   */
+  #visibleIndices(columns, disagreement) {
+    const starts = [this.#lastIndex - columns + 2];
+    if (disagreement) starts.push(disagreement.index);
+    for (const { divergence } of this.#rows) {
+      if (divergence) starts.push(divergence.index - 1);
+    }
+    const first = Math.max(1, Math.min(...starts));
+    return Array.from({ length: columns }, (_, n) => first + n);
   }
 }
 
-function rowOf({ status, log }) {
-  const slots = log?.slots ?? [];
-  const { committed, snapshot, details: { stable_checkpoint: stable } } = status;
-  return { isOld: false, slots, committed, last: Math.max(status.last, slots.at(-1)?.index ?? 0), covered: stable ?? snapshot, cover: stable == null ? "snapshot" : "checkpoint" };
+/**
+ * @param {NodeId} id
+ * @returns {LogRow}
+ */
+function emptyRow(id) {
+  return { id, isOld: true, slots: [], committed: 0, last: 0, covered: 0, cover: "snapshot" };
 }
 
-// Where a log parts from the one that will last: its first uncommitted slot for which another node has committed
-// something else, which is certain, or for which the leader has something else.
-function doomedFrom(row, honest, leader) {
-  for (const slot of row.slots.filter(({ index }) => index > row.committed)) {
-    const committed = honest.map((other) => slot.index <= other.committed && rivalOf(slot, other)).find(Boolean);
-    const rival = committed ?? (!slot.digest && rivalOf(slot, leader));
+/**
+ * The highest index that an honest node has reached for sure. Liars may claim any index, but are fewer than a third.
+ * @param {LogRow[]} rows
+ * @param {ProtocolInfo} protocol
+ */
+function credibleLastIndex(rows, protocol) {
+  const maxLiars = protocol.attacks.length > 0 ? Math.floor((rows.length - 1) / 3) : 0;
+  const descending = rows.map(({ last }) => last).sort((a, b) => b - a);
+  return descending[maxLiars] ?? 0;
+}
+
+/**
+ * Finds the first uncommitted slot for which another node has committed something else, or for which the leader has
+ * something else.
+ * @param {LogRow} row
+ * @param {LogRow[]} honest
+ * @param {LogRow | undefined} leader
+ * @returns {Divergence | null}
+ */
+function findDivergence(row, honest, leader) {
+  for (const slot of row.slots) {
+    if (slot.index <= row.committed) continue;
     // Entries that follow a replaced one go with it (Log Matching). Slots with a digest stand alone.
-    if (rival) return { index: slot.index, isCertain: Boolean(committed), isAlone: Boolean(slot.digest), epoch: rival.epoch, own: identity(slot) };
+    const isAlone = Boolean(slot.digest);
+    const winner = honest.find((other) => hasCommittedRival(other, slot));
+    if (isAlone && !winner) continue;
+    const rival = rivalIn(winner ?? leader, slot);
+    if (!rival) continue;
+    return {
+      index: slot.index,
+      identity: identityOf(slot),
+      rivalEpoch: rival.epoch,
+      isCertain: winner != null,
+      isAlone,
+    };
   }
   return null;
 }
 
-// The others show only the ends of their logs, so the rival of a slot may no longer be seen.
-function stillDoomed({ wasDoomed, slots, committed }) {
-  const isThere = (slot) => slot.index === wasDoomed.index && identity(slot) === wasDoomed.own;
-  return wasDoomed?.isCertain && wasDoomed.index > committed && slots.some(isThere) ? wasDoomed : null;
+/**
+ * The known divergence of a row, if it still holds. The rival slot may be out of sight, because the other nodes show
+ * only the ends of their logs.
+ * @param {LogRow} row
+ */
+function lastingDivergence({ divergence, slots, committed }) {
+  if (!divergence?.isCertain || divergence.index <= committed) return null;
+  const isStillThere = slots.some(
+    (slot) => slot.index === divergence.index && identityOf(slot) === divergence.identity,
+  );
+  return isStillThere ? divergence : null;
 }
 
-// The first slot at which honest nodes have committed different things, which takes more faults than are tolerated.
-function splitOf(honest) {
+/**
+ * Finds a disagreement between honest nodes, which takes more faults than are tolerated.
+ * @param {LogRow[]} honest
+ * @returns {Disagreement | null}
+ */
+function findDisagreement(honest) {
   for (const row of honest) {
-    for (const slot of row.slots.filter(({ index }) => index <= row.committed)) {
-      const other = honest.find((one) => slot.index <= one.committed && rivalOf(slot, one));
-      if (other) return { index: slot.index, ids: [row.id, other.id] };
+    for (const slot of row.slots) {
+      if (slot.index > row.committed) continue;
+      const opponent = honest.find((other) => hasCommittedRival(other, slot));
+      if (opponent) return { index: slot.index, ids: [row.id, opponent.id] };
     }
   }
   return null;
 }
 
-function identity({ digest, epoch }) {
+/**
+ * What tells two slots with the same index apart.
+ * @param {SlotView} slot
+ */
+function identityOf({ digest, epoch }) {
   return digest ?? epoch;
 }
 
-function rivalOf(slot, row) {
-  return row?.slots.find((other) => other.index === slot.index && identity(other) !== identity(slot));
+/**
+ * @param {LogRow | undefined} row
+ * @param {SlotView} slot
+ */
+function rivalIn(row, slot) {
+  return row?.slots.find((other) => other.index === slot.index && identityOf(other) !== identityOf(slot));
 }
 
-function lossText(losses, words) {
-  const { doomed: { index, isCertain, isAlone, epoch }, last } = losses[0];
-  const range = isAlone || last === index ? index : `${index}–${last}`;
-  const ids = losses.filter((row) => row.doomed.index === index).map(({ id }) => id);
-  const rival = isAlone ? "another batch" : `an entry of ${words.epoch} ${epoch}`;
-  return `${nodesText(ids)} ${isCertain ? "will" : "may"} lose ${words.index} ${range}: ${isCertain ? `${rival} is committed` : `the ${words.leader} has ${rival}`} at ${index}`;
+/**
+ * @param {LogRow} row
+ * @param {SlotView} slot
+ */
+function hasCommittedRival(row, slot) {
+  return slot.index <= row.committed && rivalIn(row, slot) != null;
 }
 
-function drawSlot(row, index, voters, words, split) {
-  const slot = row.slots.find((one) => one.index === index);
-  if (!slot && index > row.last) return null;
+/** @param {LogContext} context */
+function disagreementText({ disagreement, protocol }) {
+  if (!disagreement) return null;
+  return `${nodesText(disagreement.ids)} have committed different commands at ${protocol.index} ${disagreement.index}`;
+}
+
+/**
+ * @param {LogRow[]} rows
+ * @param {ProtocolInfo} protocol
+ */
+function lossText(rows, protocol) {
+  const first = rows.find((row) => row.divergence);
+  if (!first?.divergence) return null;
+  const { index, isCertain, isAlone, rivalEpoch } = first.divergence;
+  const losers = nodesText(rows.filter((row) => row.divergence?.index === index).map(({ id }) => id));
+  const range = isAlone || first.last === index ? index : `${index}–${first.last}`;
+  const rival = isAlone ? "another batch" : `an entry of ${protocol.epoch} ${rivalEpoch}`;
+  if (isCertain) return `${losers} will lose ${protocol.index} ${range}: ${rival} is committed at ${index}`;
+  return `${losers} may lose ${protocol.index} ${range}: the ${protocol.leader} has ${rival} at ${index}`;
+}
+
+/** @param {LogContext} context */
+function symbolsText({ protocol, voters }) {
+  if (protocol.attacks.length === 0) return "bar: commit index";
+  return voters.length > MAX_VOTE_DOTS ? "P, C: its votes so far" : "dots: a vote of each node";
+}
+
+/**
+ * @param {LogRow[]} rows
+ * @param {LogContext} context
+ */
+function drawLogTable(rows, context) {
+  const headings = [context.protocol.index, ...context.indices].map((text) => el("th", { scope: "col" }, text));
+  const body = rows.map((row) => drawLogRow(row, context));
+  return [el("thead", {}, el("tr", {}, headings)), el("tbody", {}, body)];
+}
+
+/**
+ * @param {LogRow} row
+ * @param {LogContext} context
+ */
+function drawLogRow(row, context) {
+  const { indices, leader, next } = context;
+  const progress = el("small", {}, progressText(row, indices[0]));
+  const heading = el("th", { scope: "row", class: row.id === leader ? "leads" : null }, `node ${row.id}`, progress);
+  const cells = indices.map((index) => {
+    const slot = row.slots.find((slot) => slot.index === index);
+    const box = slot ? drawSlot(row, slot, context) : drawUnknownSlot(row, index);
+    const pointer = next[row.id] === index && el("span", { class: "next" }, "▲ next index");
+    return el("td", { class: index === row.committed ? "commit-index" : null }, box, pointer);
+  });
+  return el("tr", { class: row.isOld ? "old" : null, "data-log": row.id }, heading, cells);
+}
+
+/**
+ * @param {LogRow} row
+ * @param {number} firstVisible
+ */
+function progressText({ isOld, last, committed }, firstVisible) {
+  if (isOld) return last > 0 ? "as last seen" : "not running";
+  return last > 0 && last < firstVisible ? `ends at ${last}` : `committed ${committed}`;
+}
+
+/**
+ * Draws a slot whose content the node has not reported.
+ * @param {LogRow} row
+ * @param {number} index
+ */
+function drawUnknownSlot(row, index) {
+  if (index > row.last) return null;
   const isCommitted = index <= row.committed;
-  if (!slot) return el("div", { class: `slot unknown ${isCommitted ? "committed" : ""}` }, index <= row.covered ? `in ${row.cover}` : isCommitted ? "committed" : "stored");
-  const isDoomed = row.doomed != null && (row.doomed.isAlone ? index === row.doomed.index : index >= row.doomed.index);
-  const text = `${slot.text || "not in memory"}${slot.commands > 1 ? ` +${slot.commands - 1}` : ""}`;
-  const danger = split?.index === index && split.ids.includes(row.id) ? "conflict" : isDoomed ? (row.doomed.isCertain ? "doomed" : "at risk") : null;
-  const state = [isCommitted ? "committed" : "not committed", danger, slot.is_unsynced && "not on disk yet"].filter(Boolean).join(", ");
-  const title = [`${words.index} ${index}: ${text}`, slot.epoch && `${words.epoch} ${slot.epoch}`, state, slot.digest && `digest ${slot.digest}`,
-    ...slot.votes.map(([name, ids]) => `${name}: ${ids.join(", ") || "none"}`)].filter(Boolean).join("\n");
-  const colour = (parseInt(slot.epoch?.split(".").at(-1), 10) || 0) % EPOCH_COLOURS;
-  const votes = slot.votes.map(([name, ids]) => el("span", { class: "votes" }, name[0],
-    voters.length > 5 ? `${ids.length}` : voters.map((id) => el("i", { class: ids.includes(id) ? "cast" : null }))));
-  return el("div", { class: `slot epoch-${colour} ${isCommitted ? "committed" : ""} ${danger?.replace(" ", "-") ?? ""} ${slot.is_unsynced ? "unsynced" : ""}`, title },
-    el("span", { class: "meta" }, slot.epoch && el("b", {}, votes.length || voters.length > 5 ? `${words.epoch[0]}${slot.epoch}` : `${words.epoch} ${slot.epoch}`), votes,
-      !votes.length && (danger || slot.is_unsynced) && el("em", {}, { doomed: "✕ lost", "at risk": "at risk", conflict: "≠" }[danger] ?? "no sync")),
-    el("span", { class: "command" }, text.replace(/^put /, "")));
+  const state = isCommitted ? "committed" : "stored";
+  const text = index <= row.covered ? `in ${row.cover}` : state;
+  return el("div", { class: `slot unknown ${isCommitted ? "committed" : ""}` }, text);
+}
+
+/**
+ * @param {LogRow} row
+ * @param {SlotView} slot
+ * @param {LogContext} context
+ */
+function drawSlot(row, slot, context) {
+  const isCommitted = slot.index <= row.committed;
+  const danger = dangerOf(row, slot, context);
+  const states = [isCommitted ? "committed" : "not committed", danger, slot.is_unsynced && "not on disk yet"];
+  const classes = [
+    `slot epoch-${epochColour(slot)}`,
+    isCommitted ? "committed" : "",
+    danger?.replace(" ", "-") ?? "",
+    slot.is_unsynced ? "unsynced" : "",
+  ];
+  const warning = danger ? DANGER_LABELS[danger] : slot.is_unsynced && "no sync";
+  const remark = slot.votes.length > 0 ? drawVotes(slot, context) : warning && el("em", {}, warning);
+  return el(
+    "div",
+    { class: classes.join(" "), title: slotTooltip(slot, joined(states, ", "), context) },
+    el("span", { class: "meta" }, drawEpoch(slot, context), remark),
+    el("span", { class: "command" }, slotText(slot).replace(/^put /, "")),
+  );
+}
+
+/**
+ * @param {LogRow} row
+ * @param {SlotView} slot
+ * @param {LogContext} context
+ */
+function dangerOf({ id, divergence }, { index }, { disagreement }) {
+  if (disagreement?.index === index && disagreement.ids.includes(id)) return "conflict";
+  if (!divergence || index < divergence.index) return null;
+  if (divergence.isAlone && index > divergence.index) return null;
+  return divergence.isCertain ? "doomed" : "at risk";
+}
+
+/** @param {SlotView} slot */
+function slotText({ text, commands }) {
+  const first = text || "not in memory";
+  return commands > 1 ? `${first} +${commands - 1}` : first;
+}
+
+/**
+ * @param {SlotView} slot
+ * @param {string} state
+ * @param {LogContext} context
+ */
+function slotTooltip(slot, state, { protocol }) {
+  const lines = [
+    `${protocol.index} ${slot.index}: ${slotText(slot)}`,
+    slot.epoch && `${protocol.epoch} ${slot.epoch}`,
+    state,
+    slot.digest && `digest ${slot.digest}`,
+    ...slot.votes.map(([round, ids]) => `${round}: ${ids.join(", ") || "none"}`),
+  ];
+  return joined(lines, "\n");
+}
+
+/** @param {SlotView} slot */
+function epochColour({ epoch }) {
+  const lastPart = epoch?.split(".").at(-1) ?? "";
+  return (parseInt(lastPart, 10) || 0) % EPOCH_COLOURS;
+}
+
+/**
+ * @param {SlotView} slot
+ * @param {LogContext} context
+ */
+function drawEpoch({ epoch, votes }, { protocol, voters }) {
+  if (!epoch) return null;
+  const isCramped = votes.length > 0 || voters.length > MAX_VOTE_DOTS;
+  return el("b", {}, isCramped ? `${protocol.epoch[0]}${epoch}` : `${protocol.epoch} ${epoch}`);
+}
+
+/**
+ * @param {SlotView} slot
+ * @param {LogContext} context
+ */
+function drawVotes({ votes }, { voters }) {
+  return votes.map(([round, ids]) => {
+    const drawDots = () => voters.map((id) => el("i", { class: ids.includes(id) ? "cast" : null }));
+    return el("span", { class: "votes" }, round[0], voters.length > MAX_VOTE_DOTS ? ids.length : drawDots());
+  });
 }

@@ -2,42 +2,73 @@
 
 import { App } from "./app.js";
 import { button, byId, el } from "./dom.js";
-import { Timeline, aboutSlot } from "./timeline.js";
+import { aboutSlot, covers, Timeline } from "./timeline.js";
 
-// The failure is shown with at most this many of the events that lead to it.
-const EVENTS_BEFORE_FAILURE = 110;
+/** The most events that are shown as leading to a failure. */
+const MAX_EVENTS_BEFORE_FAILURE = 110;
+/** A later time than this counts from the Unix epoch, and not from the start of a simulated run. */
+const MAX_SIMULATED_US = 1e14;
 
+/** @type {FinishedRun} */
 const run = JSON.parse(byId("data").textContent);
-const picture = new App({ features: [], evidence: async () => run.evidence });
-picture.reset(run.protocol, new Timeline(run.protocol, Infinity));
-picture.addEvents(run.events);
+const app = new App({ features: [], evidence: async () => run.evidence });
+
+/**
+ * The index of the slot that a violated invariant names, if any.
+ * @param {string} violation
+ */
+function culpritOf(violation) {
+  const match = /\b(?:index|slot|entry|sequence(?: number)?) (\d+)/.exec(violation);
+  return Number(match?.[1]) || null;
+}
+
+/** @param {number} failure_us */
+function showFailure(failure_us) {
+  const [title] = run.notes;
+  const culprit = culpritOf(title);
+  let events = app.timeline.notable.filter(({ at_us }) => at_us <= failure_us);
+  if (culprit && events.some(({ slots }) => covers(slots, culprit))) events = aboutSlot(events, culprit);
+  app.showSelection({ events: events.slice(-MAX_EVENTS_BEFORE_FAILURE), title, culprit });
+}
+
+/** @param {TimelineEvent} event */
+function drawEventLine({ at_us, place, text }) {
+  const start_us = at_us > MAX_SIMULATED_US ? run.events[0].at_us : 0;
+  const seconds = (at_us - start_us) / 1e6;
+  return el("li", {}, `${seconds.toFixed(6)} s ${place} ${text}`);
+}
+
+function drawEventList() {
+  const list = el("ol", { class: "events" });
+  // The list is long, so it is filled only when it is opened.
+  const ontoggle = () => list.replaceChildren(...app.timeline.events.map(drawEventLine));
+  return el("details", { ontoggle }, el("summary", {}, "All events in words"), list);
+}
+
+function drawNotes() {
+  const { notes, moment } = run;
+  const paragraphs = notes.map((note) => el("p", {}, note));
+  const failureButton = moment != null && button("Show the failure", () => showFailure(moment));
+  return el("div", { id: "notes" }, paragraphs, failureButton, drawEventList());
+}
+
+app.reset(run.protocol, new Timeline(run.protocol, Infinity));
+app.addEvents(run.events);
 document.title = run.title;
 byId("source").append(el("strong", {}, run.title));
-
-function showFailure() {
-  const before = picture.timeline.notable.filter(({ at_us }) => at_us <= run.moment);
-  // Invariants name the slot that they are about.
-  const culprit = Number(/\b(?:index|slot|entry|sequence(?: number)?) (\d+)/.exec(run.notes[0])?.[1]) || null;
-  const events = culprit && before.some(({ slots }) => slots?.[0] <= culprit && culprit <= slots[1]) ? aboutSlot(before, culprit) : before;
-  picture.showView({ events: events.slice(-EVENTS_BEFORE_FAILURE), title: run.notes[0], culprit });
-}
-
-// The list is long, so it is made only when it is opened.
-const inWords = el("details", { ontoggle: () => inWords.lastChild.replaceChildren(...picture.timeline.events.map(({ at_us, place, text }) =>
-  el("li", {}, `${((at_us - (at_us > 1e14 ? run.events[0].at_us : 0)) / 1e6).toFixed(6)} s ${place} ${text}`))) },
-el("summary", {}, "All events in words"), el("ol", { class: "events" }));
-byId("details").prepend(el("div", { id: "notes" }, run.notes.map((note) => el("p", {}, note)), run.moment != null && button("Show the failure", showFailure), inWords));
+byId("details").prepend(drawNotes());
 
 if (run.scene) {
-  // The notes matter more than the evidence, which would otherwise come to the front.
-  picture.tab = run.moment == null ? "details" : null;
-  picture.showScene(run.scene);
-  setTimeout(() => picture.showTab(picture.tab ?? "details"));
+  // The notes on a failure matter more than the evidence, which would otherwise come to the front.
+  if (run.moment != null) app.tab = null;
+  app.showScene(run.scene);
+  setTimeout(() => app.showTab(app.tab ?? "details"));
 } else {
   document.body.classList.add("only-events");
-  picture.showHeadline("", "unknown");
+  app.showHeadline("", "unknown");
 }
 if (run.moment != null) {
-  picture.showHeadline(run.notes[0].split(":")[0], "unavailable");
-  showFailure();
+  const [headline] = run.notes[0].split(":");
+  app.showHeadline(headline, "unavailable");
+  showFailure(run.moment);
 }

@@ -1,150 +1,381 @@
 // Tells a laid-out episode in sentences, one for each step. The nodes' own reports supply the words.
 
-import { duration, grouped, nodesText } from "./dom.js";
-import { CLIENT, ONE_FAULT_US, isFault } from "./timeline.js";
+import { duration, grouped, groupsOf, nodesText, required, unique } from "./dom.js";
+import { slotKey, travelTime } from "./layout.js";
+import { CLIENT, isFault, ONE_FAULT_US, wording } from "./timeline.js";
 
-// What sums an episode up best, from the least to the most.
-const WEIGHTS = ["plain", "fault", "quorum", "slow", "lost", "refusal", "leader", "conviction", "false-vote", "conflict"];
-const CUT_OFF = "is cut off from ";
+/**
+ * The kinds of steps, beginning with the kind that sums an episode up best.
+ * @type {StepKind[]}
+ */
+const KINDS_BY_IMPORTANCE = [
+  "conflict",
+  "false-vote",
+  "conviction",
+  "leader",
+  "refusal",
+  "lost",
+  "slow",
+  "quorum",
+  "fault",
+  "plain",
+];
+/** A role that begins within this time after an election's quorum gets no sentence of its own. */
+const IMPLIED_ROLE_US = 5000;
 
-// Returns the steps in order. Each has a `text`, a `kind` from `WEIGHTS`, a position `at`, and its arrows and marks as
-// `parts`.
-export function tell({ columns, arrows, marks }, view) {
-  const all = [...markSteps(marks, columns), ...columns.flatMap((column, at) => roundSteps(column, at + 0.5, arrows, view)), ...refusalSteps(arrows)];
+/**
+ * Returns the steps in order.
+ * @param {Layout} layout
+ * @param {DiagramView} view
+ */
+export function tell(layout, view) {
+  const rounds = layout.columns.flatMap((column, position) => {
+    const sentences = tellRound(column, layout, view);
+    return sentences.map((sentence) => ({ ...sentence, at: position + 0.5 }));
+  });
+  const all = [...markSteps(layout), ...rounds, ...refusalSteps(layout)];
   // If there is a false proposal, that is the lie, and later votes only cover it up.
-  const lie = all.find(({ kind }) => kind === "conflict");
-  const steps = all.filter(({ kind, at }) => kind !== "false-vote" || !(lie?.at < at)).sort((a, b) => a.at - b.at);
-  const isPlain = ({ kind, parts }) => kind === "plain" && parts[0].arrow;
-  return [...grouped(steps, (step) => (isPlain(step) ? step.text : step)).values()]
-    .map((same) => (same.length === 1 ? same[0] : { ...same[0], text: `${same[0].text} (${same.length} times)`, parts: same.flatMap(({ parts }) => parts) }));
+  const lieAt = all.find(({ kind }) => kind === "conflict")?.at ?? Infinity;
+  const steps = all.filter(({ kind, at }) => kind !== "false-vote" || at <= lieAt);
+  steps.sort((a, b) => a.at - b.at);
+  return mergeRepeats(steps);
 }
 
-// The step that says most about the episode. Of equal ones, the first lie and the last outcome.
+/**
+ * The step that says most about the episode. Among steps of one kind, that is the first lie or the last outcome.
+ * @param {StoryStep[]} steps
+ */
 export function summaryOf(steps) {
-  const most = Math.max(...steps.map(({ kind }) => WEIGHTS.indexOf(kind)));
-  const best = steps.filter(({ kind }) => kind === WEIGHTS[most]);
-  return ["quorum", "leader"].includes(WEIGHTS[most]) ? best.at(-1) : best[0];
+  const kind = KINDS_BY_IMPORTANCE.find((kind) => steps.some((step) => step.kind === kind));
+  const candidates = steps.filter((step) => step.kind === kind);
+  const isOutcome = kind === "quorum" || kind === "leader";
+  return candidates.at(isOutcome ? -1 : 0);
 }
 
-export function isVictory({ quorum, text }) {
-  return quorum?.phase === "election" && text.includes(" becomes ");
+/**
+ * Merges the plain steps about messages that have the same text.
+ * @param {StoryStep[]} steps
+ */
+function mergeRepeats(steps) {
+  const groups = groupsOf(steps, (step) => {
+    const mayMerge = step.kind === "plain" && "arrow" in step.parts[0];
+    return mayMerge ? step.text : step;
+  });
+  return groups.map((repeats) => {
+    const [first] = repeats;
+    if (repeats.length === 1) return first;
+    return { ...first, text: `${first.text} (${repeats.length} times)`, parts: repeats.flatMap(({ parts }) => parts) };
+  });
 }
 
-function markSteps(marks, columns) {
-  // The sentence about an election's quorum already names the role that follows from it.
-  const repeats = ({ event }) => event.role && marks.some(({ event: other }) => other.quorum?.phase === "election" && other.lane === event.lane
-    && other.at_us <= event.at_us && event.at_us - other.at_us < 5e3);
-  // Each node reports a fault once, and all at about the same time.
-  let fault = { number: 0, at_us: -Infinity, lanes: new Set() };
-  const alike = ({ event, at }) => {
+/**
+ * One step for each group of marks that say the same.
+ * @param {Layout} layout
+ */
+function markSteps({ marks, columns }) {
+  const told = marks.filter(({ event }) => !isImpliedRole(event, marks));
+  const faultNumbers = numberFaults(told);
+  const groups = groupsOf(told, ({ event, at }) => {
     if (isFault(event)) {
-      if (event.at_us - fault.at_us > ONE_FAULT_US || fault.lanes.has(event.lane)) fault = { number: fault.number + 1, at_us: event.at_us, lanes: new Set() };
-      fault.lanes.add(event.lane);
-      return `${event.text.startsWith(CUT_OFF) ? CUT_OFF : event.text} ${fault.number}`;
+      const topic = wording.cutOffPeers(event) ? "partition" : event.text;
+      return `${topic} ${faultNumbers.get(event)}`;
     }
     if (event.accused != null) return `convicts ${event.accused}`;
-    if (event.quorum && event.slots) return `${general(event.text).replace(/\d+$/, "")} ${at}`;
-    return `${general(event.text)} ${columns.slice(0, at).findLastIndex((column) => column.silence)}`;
-  };
-  return [...grouped(marks.filter((mark) => !repeats(mark)), alike).values()].map((parts) => {
-    const { event } = parts.reduce((a, b) => (b.event.slots?.[1] > a.event.slots?.[1] ? b : a));
-    const lanes = parts.filter((part) => general(part.event.text) === general(event.text)).map((part) => part.event.lane);
-    const kind = event.accused != null ? "conviction" : isVictory(event) ? "leader" : event.quorum ? "quorum" : isFault(event) ? "fault"
-      : event.text.startsWith("replaced") ? "lost" : "plain";
-    return { text: event.text.startsWith(CUT_OFF) ? partitionText(parts) : sentence(event, [...new Set(lanes)]), kind, at: parts[0].at, parts };
+    if (event.quorum && event.slots) return `${wording.withoutIndex(event)} ${at}`;
+    const lastSilence = columns.slice(0, at).findLastIndex(({ phase }) => phase === "silence");
+    return `${wording.withoutSenders(event)} ${lastSilence}`;
   });
+  return groups.map(markStep);
 }
 
-// Both ends of a cut link report it. The text names each link once, beginning with the nodes that have lost most.
-function partitionText(parts) {
-  const sides = [...grouped(parts.map(({ event }) => event), ({ text }) => text.slice(CUT_OFF.length))]
-    .map(([peers, events]) => [events.map(({ lane }) => lane), peers.split(", ")]).sort(([, a], [, b]) => b.length - a.length);
-  const [all, named] = [parts.map(({ event }) => event.lane), new Set()];
-  const isClique = sides.length > 2 && sides.every(([lanes, peers]) => lanes.length === 1 && peers.length === all.length - 1 && peers.every((peer) => all.includes(peer)));
-  if (isClique) return `${nodesText(all)} are cut off from each other`;
-  return sides.flatMap(([lanes, peers]) => {
-    const fresh = peers.filter((peer) => lanes.some((lane) => !named.has(`${peer} ${lane}`)));
-    for (const lane of lanes) for (const peer of peers) named.add(`${lane} ${peer}`);
-    return fresh.length ? [`${nodesText(lanes)} ${lanes.length > 1 ? "are" : "is"} cut off from ${fresh.join(", ")}`] : [];
-  }).join("; ");
+/**
+ * Whether the sentence about an election's quorum already names the new role.
+ * @param {TimelineEvent} change
+ * @param {Mark[]} marks
+ */
+function isImpliedRole({ role, lane, at_us }, marks) {
+  if (!role) return false;
+  const elections = marks.filter(({ event }) => event.quorum?.phase === "election" && event.lane === lane);
+  return elections.some(({ event }) => event.at_us <= at_us && at_us - event.at_us < IMPLIED_ROLE_US);
 }
 
-// A report without what differs between the nodes that make it.
-function general(text) {
-  return text.replace(/ \((proof )?from [^)]*\)/, "");
-}
-
-function sentence({ text, accused, place }, lanes) {
-  if (lanes[0] == null) return text.replace(/^[✗✓] /, "");
-  if (lanes[0] === CLIENT) return `${place} ${text}`;
-  if (accused != null) return general(text);
-  // What a node finds on its disk is in the tooltip of its mark.
-  text = text.replace(/^starts: .*/, "starts");
-  const beginsWithVerb = /^(?!its )(\w+(s|ed)|became|took|could)\b/.test(text);
-  if (lanes.length === 1) return `${nodesText(lanes)}${beginsWithVerb ? "" : ":"} ${text}`;
-  return `${nodesText(lanes)}: ${beginsWithVerb ? "each " : ""}${general(text).replace(/^its /, "each one's ")}`;
-}
-
-function laneText(lanes) {
-  return lanes[0] === CLIENT ? "the client" : nodesText(lanes);
-}
-
-function roundSteps({ arrows, title, phase }, at, all, { words, contents }) {
-  const step = (kind, text, parts) => ({ text, kind, at, parts });
-  const receivers = (some) => laneText(some.map(({ arrow }) => arrow.to));
-  const about = (some) => {
-    const indices = some.flatMap(({ arrow }) => arrow.slots ?? []).filter(Boolean);
-    return indices.length ? ` for ${words.index} ${[...new Set([Math.min(...indices), Math.max(...indices)])].join("–")}` : "";
-  };
-  if (arrows.length === 0) return [];
-  if (arrows[0].isStale) return [step("plain", `messages that were sent earlier reach ${receivers(arrows)}`, arrows)];
-  if (arrows[0].arrow.key == null) return arrows.map((part) => step("plain", callText(part.arrow), [part]));
-  const answers = arrows.filter(({ arrow }) => arrow.to === CLIENT);
-  const steps = answers.length ? [step("plain", `the client gets a ${title} from ${nodesText(answers.map(({ arrow }) => arrow.from))}`, answers)] : [];
-
-  for (const [from, parts] of grouped(arrows, ({ arrow }) => arrow.from)) {
-    const { received, digest, epoch, slots } = parts[0].arrow;
-    const lies = [...grouped(parts.filter(({ conflicts, arrow }) => conflicts && arrow.digest), ({ arrow }) => `${arrow.slots}`).values()][0] ?? [];
-    const versions = [...grouped(lies, ({ arrow }) => arrow.digest)];
-    const [lost, slow] = [parts.filter(({ arrow }) => arrow.lost), parts.filter(({ isSlow }) => isSlow)];
-    const proposals = all.filter(({ arrow }) => arrow.phase === "order" && arrow.epoch === epoch && `${arrow.slots}` === `${slots}`);
-    if (from === CLIENT) {
-      const dispute = /: (disputes .*)/.exec(received?.text)?.[1];
-      steps.push(dispute ? step("refusal", `the client ${dispute}, which the others contradict`, parts) : step("plain", `a client sends its ${title} to ${receivers(parts)}`, parts));
-    } else if (versions.length > 1) {
-      const content = (one) => (contents.has(one) ? `“${contents.get(one)}”` : `digest ${one.slice(0, 4)}`);
-      const sides = versions.map(([one, some]) => `${content(one)} to ${receivers(some)}`).join(", but ");
-      steps.push(step(phase === "order" ? "conflict" : "false-vote", `node ${from} lies: its ${title}${about(lies)} says ${sides}`, lies));
-    } else if (phase !== "order" && versions.length && proposals.length && proposals.every(({ arrow }) => arrow.digest !== versions[0][0])) {
-      steps.push(step("false-vote", `node ${from} lies: its ${title}${about(lies)} names a digest that was never proposed`, lies));
-    } else if (phase === "order" && digest && proposals[0].arrow.from !== from) {
-      const senders = nodesText(arrows.map(({ arrow }) => arrow.from));
-      if (parts[0] === arrows[0]) steps.push(step("plain", `the ${title} of node ${proposals[0].arrow.from}${about(arrows)} is passed on by ${senders}`, arrows));
-    } else if (phase === "order") {
-      const command = parts.every(({ arrow }) => arrow.digest === digest) && contents.get(digest);
-      const what = !command ? "" : command === "probe" ? " (the probe with which a new client begins)" : ` (${command})`;
-      const fate = lost.length === parts.length ? ", but none arrives" : lost.length ? `; it is lost on the way to ${receivers(lost)}` : slots ? "" : ", to confirm that it still leads";
-      steps.push(step(lost.length === parts.length ? "lost" : "plain", `node ${from} sends ${title}${about(parts)}${what} to ${receivers(parts)}${fate}`, parts));
+/**
+ * Gives all reports of one fault the same number. Each node reports a fault once, and all at about the same time.
+ * @param {Mark[]} marks
+ * @returns {Map<TimelineEvent, number>}
+ */
+function numberFaults(marks) {
+  const numbers = new Map();
+  const reporters = new Set();
+  let number = 0;
+  let began_us = -Infinity;
+  for (const { event } of marks) {
+    if (!isFault(event)) continue;
+    if (event.at_us - began_us > ONE_FAULT_US || reporters.has(event.lane)) {
+      number += 1;
+      began_us = event.at_us;
+      reporters.clear();
     }
-    if (slow.length) {
-      const took = duration(Math.max(...slow.map((part) => part.to_us - part.from_us)));
-      steps.push(step("slow", `${title} from ${laneText([from])} takes ${took} to reach ${receivers(slow)}`, slow));
+    reporters.add(event.lane);
+    numbers.set(event, number);
+  }
+  return numbers;
+}
+
+/**
+ * @param {Mark[]} parts
+ * @returns {StoryStep}
+ */
+function markStep(parts) {
+  const events = parts.map(({ event }) => event);
+  let furthest = events[0];
+  for (const event of events) {
+    if (event.slots && furthest.slots && event.slots[1] > furthest.slots[1]) furthest = event;
+  }
+  const agreeing = events.filter((event) => wording.withoutSenders(event) === wording.withoutSenders(furthest));
+  const lanes = unique(agreeing.map(({ lane }) => lane));
+  const text = wording.cutOffPeers(furthest) ? partitionText(events) : reportText(furthest, lanes);
+  return { kind: stepKindOf(furthest), text, parts, at: parts[0].at };
+}
+
+/**
+ * @param {TimelineEvent} event
+ * @returns {StepKind}
+ */
+function stepKindOf(event) {
+  if (event.accused != null) return "conviction";
+  if (wording.isVictory(event)) return "leader";
+  if (event.quorum) return "quorum";
+  if (isFault(event)) return "fault";
+  if (wording.replacesEntries(event)) return "lost";
+  return "plain";
+}
+
+/**
+ * Names each cut link once, although both ends report it. The nodes that have lost most links come first.
+ * @param {TimelineEvent[]} reports
+ */
+function partitionText(reports) {
+  const sides = groupsOf(reports, (report) => String(wording.cutOffPeers(report))).map((side) => ({
+    lanes: side.map(({ lane }) => lane),
+    peers: wording.cutOffPeers(side[0]) ?? [],
+  }));
+  sides.sort((a, b) => b.peers.length - a.peers.length);
+
+  const all = reports.map(({ lane }) => lane);
+  const isEachAlone = sides.every(({ lanes, peers }) => {
+    const hasLostAll = peers.length === all.length - 1 && peers.every((peer) => all.includes(peer));
+    return lanes.length === 1 && hasLostAll;
+  });
+  if (sides.length > 2 && isEachAlone) return `${nodesText(all)} are cut off from each other`;
+
+  const namedLinks = new Set();
+  const clauses = [];
+  for (const { lanes, peers } of sides) {
+    const unnamed = peers.filter((peer) => lanes.some((lane) => !namedLinks.has(`${peer} ${lane}`)));
+    const verb = lanes.length > 1 ? "are" : "is";
+    if (unnamed.length > 0) clauses.push(`${nodesText(lanes)} ${verb} cut off from ${unnamed.join(", ")}`);
+    for (const lane of lanes) {
+      for (const peer of peers) namedLinks.add(`${lane} ${peer}`);
     }
   }
-  return steps;
+  return clauses.join("; ");
 }
 
-function callText({ from, to, title, sent }) {
-  if (from === CLIENT) return `a client asks node ${to}: ${sent.text.replace(/^[^:]*: /, "")}`;
-  if (title === "answer") return `node ${from} answers the client`;
-  return `node ${from} gives up on the request${sent.text.includes(" read ") ? "" : "; if it is in a log, it may still be executed"}`;
+/**
+ * @param {TimelineEvent} event
+ * @param {(Lane | null)[]} lanes All lanes that make the same report.
+ */
+function reportText(event, lanes) {
+  if (lanes[0] == null) return wording.withoutSymbol(event);
+  if (lanes[0] === CLIENT) return `${event.place} ${event.text}`;
+  if (event.accused != null) return wording.withoutSenders(event);
+  return wording.withSubject(event, nodesText(lanes), lanes.length > 1);
 }
 
-function refusalSteps(arrows) {
-  const refused = grouped(arrows.filter(({ arrow }) => arrow.refused), ({ arrow }) => `${arrow.from} ${arrow.title} ${arrow.refused}`);
-  return [...refused.values()].map((parts) => {
-    const [{ arrow, end }, lanes] = [parts[0], [...new Set(parts.map((part) => part.arrow.to))]];
-    const text = `${nodesText(lanes)} ${lanes.length > 1 ? "refuse" : "refuses"} a ${arrow.title} from ${laneText([arrow.from])}: ${arrow.refused}`;
-    return { text, kind: "refusal", at: end, parts };
+/**
+ * @param {Column} round
+ * @param {Layout} layout
+ * @param {DiagramView} view
+ * @returns {Sentence[]}
+ */
+function tellRound(round, layout, view) {
+  const { arrows, title } = round;
+  if (arrows.length === 0) return [];
+  if (arrows[0].isStale) return [plain(`messages that were sent earlier reach ${receiversText(arrows)}`, arrows)];
+  if (arrows[0].arrow.key == null) return arrows.map((call) => plain(callText(call.arrow), [call]));
+
+  const sentences = [];
+  const answers = arrows.filter(({ arrow }) => arrow.to === CLIENT);
+  if (answers.length > 0) sentences.push(plain(`the client gets a ${title} from ${sendersText(answers)}`, answers));
+  for (const sent of groupsOf(arrows, ({ arrow }) => arrow.from)) {
+    sentences.push(tellSender(sent, round, layout, view), tellDelay(sent));
+  }
+  return sentences.filter((sentence) => sentence != null);
+}
+
+/**
+ * Tells what one lane sends in a round. Honest votes get no sentence.
+ * @param {PlacedArrow[]} sent
+ * @param {Column} round
+ * @param {Layout} layout
+ * @param {DiagramView} view
+ */
+function tellSender(sent, round, layout, view) {
+  const first = sent[0].arrow;
+  if (first.from === CLIENT) return tellClient(sent);
+  const proposals = layout.arrows.filter(({ arrow }) => arrow.phase === "order" && slotKey(arrow) === slotKey(first));
+  const lie = tellLie(sent, round, proposals, view);
+  if (lie) return lie;
+  if (round.phase !== "order") return null;
+  if (!first.digest || proposals[0].arrow.from === first.from) return tellProposal(sent, view);
+
+  // One sentence covers all nodes that pass the proposal on.
+  if (sent[0] !== round.arrows[0]) return null;
+  const proposal = `the ${round.title} of node ${proposals[0].arrow.from}${forSlots(round.arrows, view)}`;
+  return plain(`${proposal} is passed on by ${sendersText(round.arrows)}`, round.arrows);
+}
+
+/**
+ * @param {PlacedArrow[]} sent
+ * @returns {Sentence}
+ */
+function tellClient(sent) {
+  const { title, received } = sent[0].arrow;
+  const dispute = received && wording.dispute(received);
+  if (dispute) return { kind: "refusal", text: `the client ${dispute}, which the others contradict`, parts: sent };
+  return plain(`a client sends its ${title} to ${receiversText(sent)}`, sent);
+}
+
+/**
+ * Tells the first lie among the messages of one sender, if there is any.
+ * @param {PlacedArrow[]} sent
+ * @param {Column} round
+ * @param {PlacedArrow[]} proposals
+ * @param {DiagramView} view
+ * @returns {Sentence | null}
+ */
+function tellLie(sent, { title, phase }, proposals, view) {
+  const conflicting = sent.filter(({ conflicts, arrow }) => conflicts && arrow.digest);
+  if (conflicting.length === 0) return null;
+  const [lies] = groupsOf(conflicting, ({ arrow }) => String(arrow.slots));
+  const accusation = `node ${lies[0].arrow.from} lies: its ${title}${forSlots(lies, view)}`;
+
+  const versions = grouped(lies, ({ arrow }) => required(arrow.digest));
+  if (versions.size > 1) {
+    const claims = [...versions].map(([digest, arrows]) => `${digestText(digest, view)} to ${receiversText(arrows)}`);
+    const kind = phase === "order" ? "conflict" : "false-vote";
+    return { kind, text: `${accusation} says ${claims.join(", but ")}`, parts: lies };
+  }
+  const wasProposed = proposals.some(({ arrow }) => arrow.digest === lies[0].arrow.digest);
+  if (phase === "order" || proposals.length === 0 || wasProposed) return null;
+  return { kind: "false-vote", text: `${accusation} names a digest that was never proposed`, parts: lies };
+}
+
+/**
+ * @param {PlacedArrow[]} sent
+ * @param {DiagramView} view
+ * @returns {Sentence}
+ */
+function tellProposal(sent, view) {
+  const { from, title, slots } = sent[0].arrow;
+  const text = `node ${from} sends ${title}${forSlots(sent, view)}${commandNote(sent, view)} to ${receiversText(sent)}`;
+  const lost = sent.filter(({ arrow }) => arrow.lost);
+  if (lost.length === sent.length) return { kind: "lost", text: `${text}, but none arrives`, parts: sent };
+  if (lost.length > 0) return plain(`${text}; it is lost on the way to ${receiversText(lost)}`, sent);
+  if (!slots) return plain(`${text}, to confirm that it still leads`, sent);
+  return plain(text, sent);
+}
+
+/**
+ * @param {PlacedArrow[]} sent
+ * @returns {Sentence | null}
+ */
+function tellDelay(sent) {
+  const slow = sent.filter(({ isSlow }) => isSlow);
+  if (slow.length === 0) return null;
+  const longest = duration(Math.max(...slow.map(travelTime)));
+  const text = `${slow[0].arrow.title} from ${sendersText(slow)} takes ${longest} to reach ${receiversText(slow)}`;
+  return { kind: "slow", text, parts: slow };
+}
+
+/**
+ * @param {Layout} layout
+ * @returns {StoryStep[]}
+ */
+function refusalSteps({ arrows }) {
+  const refused = arrows.filter(({ arrow }) => arrow.refused);
+  const groups = groupsOf(refused, ({ arrow }) => `${arrow.from} ${arrow.title} ${arrow.refused}`);
+  return groups.map((parts) => {
+    const { arrow, end } = parts[0];
+    const receivers = unique(parts.map((part) => part.arrow.to));
+    const verb = receivers.length > 1 ? "refuse" : "refuses";
+    const text = `${nodesText(receivers)} ${verb} a ${arrow.title} from ${sendersText(parts)}: ${arrow.refused}`;
+    return { kind: "refusal", text, parts, at: end };
   });
+}
+
+/**
+ * @param {string} text
+ * @param {PlacedArrow[]} parts
+ * @returns {Sentence}
+ */
+function plain(text, parts) {
+  return { kind: "plain", text, parts };
+}
+
+/** @param {Arrow} call */
+function callText({ from, to, title, sent }) {
+  const event = required(sent);
+  if (from === CLIENT) return `a client asks node ${to}: ${wording.request(event)}`;
+  if (title === "answer") return `node ${from} answers the client`;
+  const caveat = wording.isAboutRead(event) ? "" : "; if it is in a log, it may still be executed";
+  return `node ${from} gives up on the request${caveat}`;
+}
+
+/**
+ * The slots of some messages, such as " for index 3–5"; empty if they have no slots.
+ * @param {PlacedArrow[]} arrows
+ * @param {DiagramView} view
+ */
+function forSlots(arrows, { protocol }) {
+  const indices = arrows.flatMap(({ arrow }) => arrow.slots ?? []).filter((index) => index > 0);
+  if (indices.length === 0) return "";
+  const bounds = unique([Math.min(...indices), Math.max(...indices)]);
+  return ` for ${protocol.index} ${bounds.join("–")}`;
+}
+
+/**
+ * The command of some proposals in brackets; empty unless all have the same known command.
+ * @param {PlacedArrow[]} proposals
+ * @param {DiagramView} view
+ */
+function commandNote(proposals, { contents }) {
+  const { digest } = proposals[0].arrow;
+  const command = digest && contents.get(digest);
+  if (!command || proposals.some(({ arrow }) => arrow.digest !== digest)) return "";
+  return command === "probe" ? " (the probe with which a new client begins)" : ` (${command})`;
+}
+
+/**
+ * @param {string} digest
+ * @param {DiagramView} view
+ */
+function digestText(digest, { contents }) {
+  return contents.has(digest) ? `“${contents.get(digest)}”` : `digest ${digest.slice(0, 4)}`;
+}
+
+/** @param {PlacedArrow[]} arrows */
+function sendersText(arrows) {
+  return lanesText(arrows.map(({ arrow }) => arrow.from));
+}
+
+/** @param {PlacedArrow[]} arrows */
+function receiversText(arrows) {
+  return lanesText(arrows.map(({ arrow }) => arrow.to));
+}
+
+/** @param {Lane[]} lanes */
+function lanesText(lanes) {
+  return lanes[0] === CLIENT ? "the client" : nodesText(lanes);
 }

@@ -1,262 +1,726 @@
-// The events of a run in order of time, the messages between them, and its episodes. An event is what
-// `telemetry::Event` in the sources describes.
+// The events of a run in order of time, the messages between them, and its episodes.
 //
 // Most events of a cluster are heartbeats and retries. The others are *notable*, and are kept for longer. An *episode*
 // is a cause, such as a put or a fault, with the notable events that follow from it.
 
-// The lane that all clients share.
+import { lastOf } from "./dom.js";
+
+/** The lane that all clients share. */
 export const CLIENT = "client";
-// A message or decision is a retry if the same one occurred within this time, in microseconds like all times here.
-const RETRY_US = 6e6;
-// After this much silence, whatever happens has another cause. It is longer than the protocols' timers.
-const SILENCE_US = 5.5e6;
-// The parts of one fault, such as the two sides of a partition, are reported within this time.
-export const ONE_FAULT_US = 3e5;
-// How far a scene may be behind the events.
-const DOUBT_US = 9e5;
-// Under load there is no silence, so an episode ends after this many proposals or requests, or else events.
-const [EPISODE_PROPOSALS, EPISODE_EVENTS] = [4, 1200];
-// The reads that nodes and clients make for themselves when they start.
-const HOUSEKEEPING = /^accepts read \S+ (a request about users|probe)/;
-const FAULTS = new Set(["fault", "heal", "life"]);
+/** The parts of one fault, such as the two sides of a partition, are reported within this time. */
+export const ONE_FAULT_US = 300_000;
+/** A message or decision is a retry if it has already occurred within this time. */
+const RETRY_WINDOW_US = 6_000_000;
+/** The silence after which whatever happens has another cause. It is longer than the protocols' timers. */
+const UNSETTLED_SILENCE_US = 5_500_000;
+/** The silence after a settled episode from which a request is a new cause. */
+const REQUEST_SILENCE_US = 30_000;
+/** The silence after a settled episode from which a campaign is a new cause. A deposed leader reacts late. */
+const CAMPAIGN_SILENCE_US = 2_000_000;
+/** How far a scene may be behind the events. */
+const MAX_SCENE_LAG_US = 900_000;
+/** For how long after its start a read is taken to wait for heartbeats. */
+const READ_WINDOW_US = 40_000;
+/** The number of proposals or requests that ends an episode, because there is no silence under load. */
+const MAX_EPISODE_PROPOSALS = 4;
+const MAX_EPISODE_EVENTS = 1200;
+const MAX_ROLE_CHANGES = 200;
+const MAX_PAST_ACTIONS = 100;
+const FAULT_KINDS = new Set(["fault", "heal", "life"]);
 
+/** Everything that depends on the wording of an event's text. Other code only shows or compares whole texts. */
+export const wording = {
+  /**
+   * Whether a real node starts. Unlike a simulated node, it does not say in which role.
+   * @param {ReportedEvent} event
+   */
+  isBareStart: ({ kind, text }) => kind === "life" && text === "starts",
+
+  /** @param {ReportedEvent} event */
+  isPause: ({ text }) => text.includes("pause"),
+
+  /**
+   * Whether a request is a read that nodes and clients make for themselves when they start.
+   * @param {ReportedEvent} event
+   */
+  isHousekeeping: ({ text }) => /^accepts read \S+ (a request about users|probe)/.test(text),
+
+  /** @param {ReportedEvent} event */
+  isRejection: ({ text }) => text.startsWith("rejects"),
+
+  /** @param {ReportedEvent} event */
+  isAboutRead: ({ text }) => text.includes(" read "),
+
+  /**
+   * Whether a node only says whom it follows.
+   * @param {ReportedEvent} event
+   */
+  namesLeader: ({ text }) => /^(follows|the \w+ of) /.test(text),
+
+  /**
+   * Whether a quorum makes its node the leader.
+   * @param {ReportedEvent} event
+   */
+  isVictory: ({ quorum, text }) => quorum?.phase === "election" && text.includes(" becomes "),
+
+  /** @param {ReportedEvent} event */
+  replacesEntries: ({ text }) => text.startsWith("replaced"),
+
+  /** @param {ReportedEvent} event */
+  startsLying: ({ text }) => text.startsWith("starts lying"),
+
+  /** @param {ReportedEvent} event */
+  stopsLying: ({ text }) => text.startsWith("stops lying"),
+
+  /**
+   * The peers from which a node is cut off, if the event reports a partition.
+   * @param {ReportedEvent} event
+   */
+  cutOffPeers: ({ text }) => /^is cut off from (.*)/.exec(text)?.[1].split(", "),
+
+  /**
+   * The first word of a client's request, such as "put".
+   * @param {ReportedEvent} event
+   */
+  requestVerb: ({ text }) => /: (\S+)/.exec(text)?.[1],
+
+  /**
+   * What a client asks for.
+   * @param {ReportedEvent} event
+   */
+  request: ({ text }) => text.replace(/^[^:]*: /, ""),
+
+  /**
+   * The words "disputes …", if a client's message has them.
+   * @param {ReportedEvent} event
+   */
+  dispute: ({ text }) => /: (disputes .*)/.exec(text)?.[1],
+
+  /**
+   * A message without its direction and its peer.
+   * @param {ReportedEvent} event
+   */
+  message: ({ text }) => text.replace(/^[→←] (client )?\S+( \(lies\))? /, ""),
+
+  /**
+   * A report without the senders of its votes or its proof, which differ between the nodes that make the report.
+   * @param {{ text: string }} event
+   */
+  withoutSenders: ({ text }) => text.replace(/ \((proof )?from [^)]*\)/, ""),
+
+  /**
+   * The report of a quorum without its senders and its index.
+   * @param {ReportedEvent} event
+   * @returns {string}
+   */
+  withoutIndex: (event) => wording.withoutSenders(event).replace(/\d+$/, ""),
+
+  /**
+   * An event of the world without its leading symbol.
+   * @param {ReportedEvent} event
+   */
+  withoutSymbol: ({ text }) => text.replace(/^[✗✓] /, ""),
+
+  /**
+   * A report as a sentence about the nodes that make it.
+   * @param {ReportedEvent} event
+   * @param {string} subject
+   * @param {boolean} isPlural
+   * @returns {string}
+   */
+  withSubject(event, subject, isPlural) {
+    // What a node finds on its disk is in the tooltip of its mark.
+    const text = event.text.replace(/^starts: .*/, "starts");
+    const beginsWithVerb = /^(?!its )(\w+(s|ed)|became|took|could)\b/.test(text);
+    if (!isPlural) return beginsWithVerb ? `${subject} ${text}` : `${subject}: ${text}`;
+    const shared = wording.withoutSenders({ text }).replace(/^its /, "each one's ");
+    return beginsWithVerb ? `${subject}: each ${shared}` : `${subject}: ${shared}`;
+  },
+};
+
+/**
+ * Whether a fault begins or ends, which includes that a node starts or stops.
+ * @param {ReportedEvent} event
+ */
 export function isFault(event) {
-  return FAULTS.has(event.kind);
+  return FAULT_KINDS.has(event.kind);
 }
 
-// The lane of a place: a node's number, such as "3", or `CLIENT`; null for the world.
-export function laneOf(place) {
-  return place.startsWith("n") ? place.slice(1) : place === "world" ? null : CLIENT;
+/**
+ * @param {SlotRange | undefined} slots
+ * @param {number} index
+ */
+export function covers(slots, index) {
+  return slots != null && slots[0] <= index && index <= slots[1];
 }
+
+/** @typedef {{ lane: Lane | null, role?: string, at_us: number }} RoleChange */
 
 export class Timeline {
-  // `limit` applies to all events, and again to the notable ones.
+  /** @type {TimelineEvent[]} */
+  events = [];
+  /** @type {TimelineEvent[]} */
+  notable = [];
+  /** Grows whenever a notable event is added, or a scene corrects a role. */
+  version = 0;
+  /**
+   * The lanes that are known to have lied.
+   * @type {Set<Lane | null>}
+   */
+  liars = new Set();
+  /**
+   * What digests stand for, as far as logs and events have shown it.
+   * @type {Map<string, string>}
+   */
+  contents = new Map();
+
+  /**
+   * The arrows that are on their way, or that a node may still say something about, by their keys.
+   * @type {Map<string, Arrow>}
+   */
+  #arrows = new Map();
+  /**
+   * For each link, the last index that was acknowledged on it.
+   * @type {Map<string, number>}
+   */
+  #acknowledged = new Map();
+  /**
+   * When each message was last delivered.
+   * @type {Map<string, number>}
+   */
+  #lastDelivered = new Map();
+  /**
+   * When each message was last lost, and each decision last made.
+   * @type {Map<string, number>}
+   */
+  #lastSeen = new Map();
+  /**
+   * The ids of the unanswered reads that nodes and clients make for themselves.
+   * @type {Set<string | undefined>}
+   */
+  #housekeeping = new Set();
+  /** @type {Map<Lane | null, RoleChange[]>} */
+  #roles = new Map();
+  /**
+   * For each lane, since when scenes have contradicted its last role.
+   * @type {Map<Lane, number>}
+   */
+  #doubtedSince = new Map();
+  /**
+   * The periods in which the user has acted.
+   * @type {{ from_us: number, to_us: number }[]}
+   */
+  #actions = [];
+  /** @type {TimelineEvent | null} */
+  #pendingRead = null;
+  #highestProposed = 0;
+  /** @type {{ version: number, episodes: Episode[] } | null} */
+  #cache = null;
+
+  /**
+   * @param {ProtocolInfo} protocol
+   * @param {number} [limit] How many events are kept, and how many notable events.
+   */
   constructor(protocol, limit = 2000) {
-    Object.assign(this, { limit, events: [], notable: [], spans: [], reading: null, proposed: 0, version: 0 });
+    this.limit = limit;
     this.kinds = new Map(protocol.messages.map((kind) => [kind.name, kind]));
-    // The arrows that are on their way, and those that a node may still say something about.
-    this.arrows = new Map();
-    // For each link, the last index that was acknowledged on it.
-    this.acknowledged = new Map();
-    // When each message was last delivered, and when each was lost or each decision made.
-    [this.lastDelivered, this.lastSeen] = [new Map(), new Map()];
-    this.housekeeping = new Set();
-    // The lanes that are known to have lied.
-    this.liars = new Set();
-    // For each lane, its changes of role, and since when scenes have contradicted the last one.
-    this.roles = new Map();
-    this.doubted = new Map();
-    // What digests stand for, as far as logs have shown it.
-    this.contents = new Map();
   }
 
-  // Learns from a scene what events do not tell.
-  addScene({ nodes, convicted }) {
-    if (this.contents.size > this.limit) this.contents.clear();
-    for (const { id, state, status, attack, log } of nodes) {
-      const lane = String(id);
-      if (attack || id in convicted) this.liars.add(lane);
-      for (const { digest, text } of log?.slots ?? []) if (digest && text) this.contents.set(digest, text);
-      this.confirmRole(lane, state === "stopped" || state === "failed" ? "down" : status?.role);
-    }
-    for (const lane of this.roles.keys()) if (lane && !nodes.some(({ id }) => String(id) === lane)) this.confirmRole(lane, "down");
-  }
-
-  // A scene may be a moment behind the events. If it differs for longer, the event of the change was left out.
-  confirmRole(lane, role) {
-    const last = this.roles.get(lane)?.at(-1);
-    const band = (name) => (name === "leader" || name === "down" ? name : null);
-    const since = this.doubted.get(lane) ?? this.end;
-    this.doubted.delete(lane);
-    if (!role || this.events.length === 0 || last && band(last.role) === band(role)) return;
-    if (last && this.end - since < DOUBT_US) return void this.doubted.set(lane, since);
-    if (last?.role === "unknown") last.role = role;
-    else this.addRole({ lane, role, at_us: last ? since : -Infinity });
-    this.version += 1;
-  }
-
-  addRole(change) {
-    this.roles.set(change.lane, [...(this.roles.get(change.lane) ?? []), change].slice(-200));
-  }
-
-  // Notes that the events up to a time are missing.
-  addGap(to_us, text) {
-    for (const lane of this.roles.keys()) this.addRole({ lane, role: "unknown", at_us: this.end });
-    this.add([{ at_us: to_us, place: "world", kind: "life", text }]);
-  }
-
+  /** The time of the last event, in microseconds. */
   get end() {
     return this.events.at(-1)?.at_us ?? 0;
   }
 
-  // Adds events that are in order among themselves. Those of different nodes may overlap with earlier ones.
-  add(events) {
-    for (const reported of events) {
-      const event = uniform(reported);
-      // A real node that starts does not say in which role.
-      if (event.kind === "life" && event.text === "starts") event.role ??= "unknown";
-      if (reported.lies) this.liars.add(event.lane);
-      if (event.role) this.addRole(event);
-      if (reported.content && !this.contents.has(event.digest)) this.contents.set(event.digest, reported.content);
-      // After a fault, what arrives is news again. What is still lost, or still decided, is not.
-      if (isFault(event)) this.lastDelivered.clear();
-      event.arrow = this.connect(event);
-      insert(this.events, event);
-      if (event.arrow ? event.arrow.isNotable : this.isNotable(event)) {
-        insert(this.notable, event);
-        this.version += 1;
-      }
+  /**
+   * Learns from a scene what events do not tell.
+   * @param {Scene} scene
+   */
+  addScene({ nodes, convicted }) {
+    if (this.contents.size > this.limit) this.contents.clear();
+    for (const { id, state, status, attack, log } of nodes) {
+      if (attack || id in convicted) this.liars.add(String(id));
+      this.#learnContents(log?.slots ?? []);
+      const isDown = state === "stopped" || state === "failed";
+      this.#confirmRole(String(id), isDown ? "down" : status?.role);
     }
-    for (const old of this.events.splice(0, this.events.length - this.limit)) this.arrows.delete(old.arrow?.key);
-    this.notable.splice(0, this.notable.length - this.limit);
-    for (const memory of [this.lastDelivered, this.lastSeen, this.housekeeping]) if (memory.size > this.limit) memory.clear();
+    for (const lane of this.#roles.keys()) {
+      const exists = nodes.some(({ id }) => String(id) === lane);
+      if (lane && !exists) this.#confirmRole(lane, "down");
+    }
   }
 
-  // The arrow of which an event is an end, if any. A client's request to a node, and the answer, are arrows, too.
-  connect(event) {
-    const { kind, lane, place, peer } = event;
-    if (event.node != null && (kind === "request" || kind === "client")) return this.call(event);
-    if (kind === "protocol") event.cause = this.arrows.get(`${peer}>${place}:${event.id}`);
-    if (event.cause && event.message) event.cause.ignored = event.text;
-    if (kind !== "send" && kind !== "receive" || !peer) return null;
-    const [from, to] = kind === "send" ? [lane, laneOf(peer)] : [laneOf(peer), lane];
-    const key = `${kind === "send" ? `${place}>${peer}` : `${peer}>${place}`}:${event.id ?? `@${event.at_us}`}`;
-    let arrow = this.arrows.get(key);
-    if (!arrow) {
-      const { title = event.message, phase = "state", serves_reads } = this.kinds.get(event.message) ?? {};
-      arrow = newArrow(key, from, to, title, this.isHeartbeat(event, from, to) ? "heartbeat" : phase, event);
-      // Any node can pass on a signed proposal.
-      const what = `${phase === "order" && event.digest ? "" : from}>${to} ${title} ${event.epoch} ${event.slots} ${event.digest} ${event.declines} ${event.lost}`;
-      // Two requests of a client look alike, and what else it asks is no part of them.
-      arrow.isNotable = phase === "client" ? (!serves_reads || this.reading != null) && !(event.lost && this.isRetry(what, event))
-        : arrow.phase !== "heartbeat" && from !== CLIENT && to !== CLIENT && (this.isAwaited(event) || !this.isRetry(what, event));
-      // Old proposals help a node to catch up, and are no new cause.
-      arrow.isNew = phase === "order" && event.slots?.[1] > this.proposed;
-      if (arrow.isNew) this.proposed = event.slots[1];
-      this.arrows.set(key, arrow);
+  /** @param {SlotView[]} slots */
+  #learnContents(slots) {
+    for (const { digest, text } of slots) {
+      if (digest && text) this.contents.set(digest, text);
     }
+  }
+
+  /**
+   * Compares a lane's role with a scene, which may be a moment behind the events. If they differ for longer, the event
+   * of the change was left out.
+   * @param {Lane} lane
+   * @param {string | undefined} role
+   */
+  #confirmRole(lane, role) {
+    const last = this.#roles.get(lane)?.at(-1);
+    const since = this.#doubtedSince.get(lane) ?? this.end;
+    this.#doubtedSince.delete(lane);
+    if (!role || this.events.length === 0) return;
+    if (last && bandOf(last.role) === bandOf(role)) return;
+    if (last && this.end - since < MAX_SCENE_LAG_US) {
+      this.#doubtedSince.set(lane, since);
+      return;
+    }
+    if (last?.role === "unknown") last.role = role;
+    else this.#addRole({ lane, role, at_us: last ? since : -Infinity });
+    this.version += 1;
+  }
+
+  /** @param {RoleChange} change */
+  #addRole(change) {
+    const earlier = this.#roles.get(change.lane) ?? [];
+    this.#roles.set(change.lane, [...earlier, change].slice(-MAX_ROLE_CHANGES));
+  }
+
+  /**
+   * The role of a lane just before a time, if that is known.
+   * @param {Lane} lane
+   * @param {number} at_us
+   */
+  roleBefore(lane, at_us) {
+    return this.#roles.get(lane)?.findLast((change) => change.at_us < at_us)?.role;
+  }
+
+  /**
+   * Whether an adversary was lying at a time. Without any report of its attack, the answer is yes.
+   * @param {Lane} lane
+   * @param {number} at_us
+   */
+  wasLying(lane, at_us) {
+    const own = this.notable.filter((event) => event.lane === lane);
+    const changes = own.filter((event) => wording.startsLying(event) || wording.stopsLying(event));
+    if (changes.length === 0) return true;
+    const last = changes.findLast((change) => change.at_us <= at_us);
+    return last != null && wording.startsLying(last);
+  }
+
+  /**
+   * Notes that the events up to a time are missing.
+   * @param {number} to_us
+   * @param {string} text
+   */
+  addGap(to_us, text) {
+    for (const lane of this.#roles.keys()) this.#addRole({ lane, role: "unknown", at_us: this.end });
+    this.add([{ at_us: to_us, place: "world", kind: "life", text }]);
+  }
+
+  /**
+   * Adds events that are in order among themselves. They may overlap with earlier events of other nodes.
+   * @param {ReportedEvent[]} events
+   */
+  add(events) {
+    for (const event of events) this.#addEvent(event);
+    this.#forgetOldest();
+  }
+
+  /** @param {ReportedEvent} reported */
+  #addEvent(reported) {
+    const event = newEvent(reported);
+    const { lies, digest, content } = reported;
+    if (wording.isBareStart(event)) event.role ??= "unknown";
+    if (lies) this.liars.add(event.lane);
+    if (event.role) this.#addRole(event);
+    if (digest && content && !this.contents.has(digest)) this.contents.set(digest, content);
+    // After a fault, what arrives is news again. What is still lost, or still decided, is not.
+    if (isFault(event)) this.#lastDelivered.clear();
+    if (event.kind === "protocol") this.#connectCause(event);
+    event.arrow = this.#arrowOf(event);
+
+    insertInOrder(this.events, event);
+    if (this.#isNotable(event)) {
+      insertInOrder(this.notable, event);
+      this.version += 1;
+    }
+  }
+
+  #forgetOldest() {
+    const forgotten = this.events.splice(0, this.events.length - this.limit);
+    for (const { arrow } of forgotten) {
+      if (arrow?.key) this.#arrows.delete(arrow.key);
+    }
+    this.notable.splice(0, this.notable.length - this.limit);
+    for (const memory of [this.#lastDelivered, this.#lastSeen, this.#housekeeping]) {
+      if (memory.size > this.limit) memory.clear();
+    }
+  }
+
+  /** @param {TimelineEvent} decision */
+  #connectCause(decision) {
+    decision.cause = this.#arrows.get(`${decision.peer}>${decision.place}:${decision.id}`) ?? null;
+    if (decision.cause && decision.message) decision.cause.ignored = decision.text;
+  }
+
+  /**
+   * The arrow of which an event is an end, if any. A client's request to a node, and the answer, are arrows, too.
+   * @param {TimelineEvent} event
+   */
+  #arrowOf(event) {
+    const { kind, node, place, peer } = event;
+    if (kind === "request" && node != null) return this.#requestArrow(event);
+    if (kind === "client" && node != null) return this.#answerArrow(event);
+    if (kind === "send" && peer) return this.#messageArrow(event, place, peer);
+    if (kind === "receive" && peer) return this.#messageArrow(event, peer, place);
+    return null;
+  }
+
+  /**
+   * @param {TimelineEvent} event
+   * @param {string} sender A place, such as `n1`.
+   * @param {string} receiver
+   */
+  #messageArrow(event, sender, receiver) {
+    const id = event.id ?? `@${event.at_us}`;
+    const key = `${sender}>${receiver}:${id}`;
+    const arrow = this.#arrows.get(key) ?? this.#addMessage(event, key, laneOf(sender), laneOf(receiver));
     // A message that the network repeats arrives twice: the first time counts.
-    if (kind === "send") arrow.sent = event;
+    if (event.kind === "send") arrow.sent = event;
     else arrow.received ??= event;
     arrow.lost ??= event.lost;
     arrow.refused ??= event.refused;
     return arrow;
   }
 
-  call(event) {
-    const [asks, name] = [event.kind === "request", event.commands?.[0]];
-    if (asks && HOUSEKEEPING.test(event.text)) this.housekeeping.add(name);
+  /**
+   * @param {TimelineEvent} event
+   * @param {string} key
+   * @param {Lane} from
+   * @param {Lane} to
+   */
+  #addMessage(event, key, from, to) {
+    const kind = this.#kindOf(event);
+    const title = kind?.title ?? event.message ?? "";
+    const phase = kind?.phase ?? "state";
+    const arrow = newArrow(event, { key, from, to, title, phase });
+    if (this.#isHeartbeat(event, arrow)) arrow.phase = "heartbeat";
+    arrow.isNotable = this.#isNotableMessage(event, arrow);
+    // Old proposals help a node to catch up, and are no new cause.
+    if (phase === "order" && event.slots && event.slots[1] > this.#highestProposed) {
+      arrow.isNew = true;
+      this.#highestProposed = event.slots[1];
+    }
+    this.#arrows.set(key, arrow);
+    return arrow;
+  }
+
+  /** @param {TimelineEvent} event */
+  #requestArrow(event) {
+    const id = event.commands?.[0];
+    if (wording.isHousekeeping(event)) this.#housekeeping.add(id);
+    const arrow = newCallArrow(event, CLIENT, laneOf(event.place), wording.requestVerb(event) ?? "request");
+    arrow.isNotable = !this.#housekeeping.has(id);
+    if (arrow.isNotable && hasReadId(event)) this.#pendingRead = event;
+    return arrow;
+  }
+
+  /** @param {TimelineEvent} event */
+  #answerArrow(event) {
+    const wasHousekeeping = this.#housekeeping.delete(event.commands?.[0]);
     // A node that has died only breaks the connection.
-    const isNotable = asks ? !this.housekeeping.has(name) : !this.housekeeping.delete(name) && this.roles.get(event.lane)?.at(-1).role !== "down";
-    if (isNotable && name?.startsWith("read ")) this.reading = asks ? event : null;
-    const title = asks ? /: (\S+)/.exec(event.text)?.[1] ?? "request" : event.text.startsWith("rejects") ? "failure" : "answer";
-    const [from, to] = asks ? [CLIENT, event.lane] : [event.lane, CLIENT];
-    return { ...newArrow(null, from, to, title, "client", event), sent: event, received: event, isNotable };
+    const isDown = this.#roles.get(event.lane)?.at(-1)?.role === "down";
+    const arrow = newCallArrow(event, laneOf(event.place), CLIENT, wording.isRejection(event) ? "failure" : "answer");
+    arrow.isNotable = !wasHousekeeping && !isDown;
+    if (arrow.isNotable && hasReadId(event)) this.#pendingRead = null;
+    return arrow;
   }
 
-  // Whether a read waits for this message, which would otherwise be a heartbeat.
-  isAwaited(event) {
-    return this.reading != null && event.at_us - this.reading.at_us < 4e4 && this.kinds.get(event.message)?.serves_reads === true;
+  /** @param {TimelineEvent} event */
+  #kindOf({ message }) {
+    return message ? this.kinds.get(message) : undefined;
   }
 
-  isHeartbeat(event, from, to) {
-    const { heartbeat, phase } = this.kinds.get(event.message) ?? {};
-    if (this.isAwaited(event)) return false;
-    if (!event.slots) return heartbeat === "if-no-slots";
+  /**
+   * Whether a read waits for a message that would otherwise be a heartbeat.
+   * @param {TimelineEvent} event
+   */
+  #isAwaited(event) {
+    if (!this.#pendingRead || !this.#kindOf(event)?.serves_reads) return false;
+    return event.at_us - this.#pendingRead.at_us < READ_WINDOW_US;
+  }
+
+  /**
+   * Tells whether a message is a heartbeat, and remembers what the message acknowledges.
+   * @param {TimelineEvent} event
+   * @param {Arrow} arrow
+   */
+  #isHeartbeat(event, { from, to }) {
+    const kind = this.#kindOf(event);
+    if (!kind || this.#isAwaited(event)) return false;
+    if (!event.slots) return kind.heartbeat === "if-no-slots";
     // The next acknowledgement is news, even if it is the first one that is seen on its link.
-    if (phase === "order" && !this.acknowledged.has(`${to}>${from}`)) this.acknowledged.set(`${to}>${from}`, -1);
-    if (heartbeat !== "if-old-slots") return false;
-    const before = this.acknowledged.get(`${from}>${to}`);
-    this.acknowledged.set(`${from}>${to}`, Math.max(before ?? 0, event.slots[1]));
+    const linkBack = `${to}>${from}`;
+    if (kind.phase === "order" && !this.#acknowledged.has(linkBack)) this.#acknowledged.set(linkBack, -1);
+    if (kind.heartbeat !== "if-old-slots") return false;
+
+    const link = `${from}>${to}`;
+    const before = this.#acknowledged.get(link);
+    this.#acknowledged.set(link, Math.max(before ?? 0, event.slots[1]));
     return before == null || event.slots[1] <= before;
   }
 
-  isNotable(event) {
-    if (event.kind !== "protocol") return isFault(event) || event.kind === "client";
-    // The arrows show whom a node follows.
-    return !event.message && !/^(follows|the \w+ of) /.test(event.text) && (event.quorum != null || !this.isRetry(`${event.place} ${event.accused ?? event.text}`, event));
-  }
-
-  isRetry(what, { at_us, kind, lost }) {
-    const memory = kind === "protocol" || lost ? this.lastSeen : this.lastDelivered;
-    const before = memory.get(what);
-    memory.set(what, at_us);
-    return at_us - before < RETRY_US;
-  }
-
-  // The role of a lane just before a time, if that is known.
-  roleBefore(lane, at_us) {
-    return this.roles.get(lane)?.findLast((change) => change.at_us < at_us)?.role;
-  }
-
-  // Makes one episode of all that happens from now until the returned function is called: the user causes it.
-  beginEpisode() {
-    const span = { from: this.end, to: Infinity };
-    this.spans = [...this.spans.slice(-100), span];
-    // The nodes report a moment later.
-    return () => { span.to = this.end + 2 * ONE_FAULT_US; };
-  }
-
-  // The episodes, oldest first: each has its `events`, and `isMajor` if it has a fault or an election.
-  episodes() {
-    if (this.cached?.version === this.version) return this.cached.all;
-    const all = [];
-    this.cached = { version: this.version, all };
-    let now = null;
-    for (const event of this.notable) {
-      if (!now || this.begins(event, now)) all.push(now = { events: [], proposals: 0, requests: 0, isMajor: false, isSettled: false, faultAt: -Infinity });
-      now.events.push(event);
-      if (proposes(event)) now.proposals += 1;
-      if (event.kind === "request") now.requests += 1;
-      if (isFault(event)) now.faultAt = event.at_us;
-      now.isMajor ||= isFault(event) || event.role != null || event.accused != null;
-      if (isFault(event) || event.arrow?.from === CLIENT) now.isSettled = false;
-      else if (event.arrow?.to === CLIENT || event.quorum && event.slots) now.isSettled = true;
+  /**
+   * @param {TimelineEvent} event
+   * @param {Arrow} arrow
+   */
+  #isNotableMessage(event, { from, to, title, phase }) {
+    const { epoch, slots, digest, declines, lost } = event;
+    const kind = this.#kindOf(event);
+    // Any node can pass on a signed proposal.
+    const sender = kind?.phase === "order" && digest ? "" : from;
+    const fingerprint = `${sender}>${to} ${title} ${epoch} ${slots} ${digest} ${declines} ${lost}`;
+    if (kind?.phase === "client") {
+      if (kind.serves_reads && !this.#pendingRead) return false;
+      // Two requests of a client look alike, so only a lost request counts as a retry.
+      return !lost || !this.#isRetry(fingerprint, event);
     }
-    return all;
+    if (phase === "heartbeat" || from === CLIENT || to === CLIENT) return false;
+    return this.#isAwaited(event) || !this.#isRetry(fingerprint, event);
   }
 
-  // Whether an event is a new cause, and not a consequence of the episode so far.
-  begins(event, { events, proposals, requests, isMajor, isSettled, faultAt }) {
-    const asks = event.arrow?.from === CLIENT;
-    const suspects = event.role?.endsWith("candidate");
-    const isFull = Math.max(proposals, requests) >= EPISODE_PROPOSALS * (isMajor ? 2 : 1);
-    if (events.length >= EPISODE_EVENTS || isFull && (asks || proposes(event))) return true;
-    if (!asks && !suspects && !isFault(event)) return false;
-    const span = this.spans.findLast(({ from }) => from <= event.at_us);
-    if (span && event.at_us <= span.to && (events[0].at_us >= span.from || !suspects)) return events[0].at_us < span.from;
-    const silence = event.at_us - events.at(-1).at_us;
-    if (isFault(event)) return event.at_us - faultAt > ONE_FAULT_US;
-    // A deposed leader notices that only after the others have moved on.
-    return silence > (!isSettled ? SILENCE_US : asks ? 3e4 : 2e6);
+  /** @param {TimelineEvent} event */
+  #isNotable(event) {
+    if (event.arrow) return event.arrow.isNotable;
+    if (event.kind !== "protocol") return isFault(event) || event.kind === "client";
+    // The arrows show what a node ignores, and whom it follows.
+    if (event.message || wording.namesLeader(event)) return false;
+    if (event.quorum) return true;
+    return !this.#isRetry(`${event.place} ${event.accused ?? event.text}`, event);
+  }
+
+  /**
+   * Tells whether an event with this fingerprint has occurred lately, and remembers the new event.
+   * @param {string} fingerprint
+   * @param {TimelineEvent} event
+   */
+  #isRetry(fingerprint, { at_us, kind, lost }) {
+    const memory = kind === "protocol" || lost ? this.#lastSeen : this.#lastDelivered;
+    const before = memory.get(fingerprint) ?? -Infinity;
+    memory.set(fingerprint, at_us);
+    return at_us - before < RETRY_WINDOW_US;
+  }
+
+  /** Makes one episode of all that happens from now until the returned function is called: the user causes it. */
+  beginEpisode() {
+    const action = { from_us: this.end, to_us: Infinity };
+    this.#actions = [...this.#actions.slice(-MAX_PAST_ACTIONS), action];
+    return () => {
+      // The nodes report a moment later.
+      action.to_us = this.end + 2 * ONE_FAULT_US;
+    };
+  }
+
+  /** The episodes, oldest first. */
+  episodes() {
+    if (this.#cache?.version === this.version) return this.#cache.episodes;
+    /** @type {Episode[]} */
+    const episodes = [];
+    for (const event of this.notable) {
+      if (episodes.length === 0 || this.#isNewCause(event, lastOf(episodes))) episodes.push(newEpisode());
+      extendEpisode(lastOf(episodes), event);
+    }
+    this.#cache = { version: this.version, episodes };
+    return episodes;
+  }
+
+  /**
+   * Whether an event is a new cause, and not a consequence of the episode so far.
+   * @param {TimelineEvent} event
+   * @param {Episode} episode
+   */
+  #isNewCause(event, episode) {
+    if (overflows(episode, event)) return true;
+    const isCampaign = event.role?.endsWith("candidate");
+    if (!isFromClient(event) && !isCampaign && !isFault(event)) return false;
+
+    const action = this.#actions.findLast(({ from_us }) => from_us <= event.at_us);
+    if (action && event.at_us <= action.to_us) {
+      const isEpisodeOfAction = episode.events[0].at_us >= action.from_us;
+      if (isEpisodeOfAction) return false;
+      if (!isCampaign) return true;
+    }
+    if (isFault(event)) return event.at_us - episode.lastFault_us > ONE_FAULT_US;
+
+    const silence = event.at_us - lastOf(episode.events).at_us;
+    if (!episode.isSettled) return silence > UNSETTLED_SILENCE_US;
+    return silence > (isFromClient(event) ? REQUEST_SILENCE_US : CAMPAIGN_SILENCE_US);
   }
 }
 
-// Of some events, those about one slot, and those that change who leads.
-export function aboutSlot(events, slot) {
-  const covers = ({ slots }) => slots[0] <= slot && slot <= slots[1];
-  const first = events.findIndex((event) => event.slots && covers(event));
-  const concerns = (event) => (event.slots ? covers(event) && (event.slots[0] > 0 || event.slots[1] === slot)
-    : isFault(event) || event.role || event.quorum || event.accused != null);
-  return events.slice(Math.max(0, first)).filter(concerns);
+/**
+ * Selects the events that are about one slot, or that change who leads.
+ * @param {TimelineEvent[]} events
+ * @param {number} index
+ */
+export function aboutSlot(events, index) {
+  const first = events.findIndex(({ slots }) => covers(slots, index));
+  return events.slice(Math.max(0, first)).filter((event) => {
+    const { slots } = event;
+    if (!slots) return isMajor(event) || event.quorum != null;
+    return slots[0] === 0 ? slots[1] === index : covers(slots, index);
+  });
 }
 
+/** @returns {Episode} */
+function newEpisode() {
+  return { events: [], proposals: 0, requests: 0, isMajor: false, isSettled: false, lastFault_us: -Infinity };
+}
+
+/**
+ * @param {Episode} episode
+ * @param {TimelineEvent} event
+ */
+function extendEpisode(episode, event) {
+  episode.events.push(event);
+  if (proposes(event)) episode.proposals += 1;
+  if (event.kind === "request") episode.requests += 1;
+  if (isFault(event)) episode.lastFault_us = event.at_us;
+  if (isMajor(event)) episode.isMajor = true;
+
+  const isOutcome = event.arrow?.to === CLIENT || (event.quorum && event.slots);
+  if (isFault(event) || isFromClient(event)) episode.isSettled = false;
+  else if (isOutcome) episode.isSettled = true;
+}
+
+/**
+ * Whether an episode has no room for an event.
+ * @param {Episode} episode
+ * @param {TimelineEvent} event
+ */
+function overflows(episode, event) {
+  if (episode.events.length >= MAX_EPISODE_EVENTS) return true;
+  const limit = MAX_EPISODE_PROPOSALS * (episode.isMajor ? 2 : 1);
+  const isFull = Math.max(episode.proposals, episode.requests) >= limit;
+  return isFull && (isFromClient(event) || proposes(event));
+}
+
+/** @param {TimelineEvent} event */
+function isMajor(event) {
+  return isFault(event) || event.role != null || event.accused != null;
+}
+
+/** @param {TimelineEvent} event */
+function isFromClient({ arrow }) {
+  return arrow?.from === CLIENT;
+}
+
+/** @param {TimelineEvent} event */
+function hasReadId({ commands }) {
+  return commands?.[0]?.startsWith("read ");
+}
+
+/** @param {TimelineEvent} event */
 function proposes(event) {
   return event.arrow?.isNew && event === (event.arrow.sent ?? event.arrow.received);
 }
 
-function newArrow(key, from, to, title, phase, { epoch, slots, digest, declines }) {
-  return { key, from, to, title, phase, epoch, slots, digest, declines, sent: null, received: null, lost: null, refused: null, ignored: null, isDelayed: false, isNew: false, isNotable: false };
+/**
+ * The band that a role has in the diagram, if any.
+ * @param {string | undefined} role
+ */
+function bandOf(role) {
+  return role === "leader" || role === "down" ? role : null;
 }
 
-// An event belongs at the end, or close to it.
-function insert(events, event) {
-  let n = events.length;
-  for (; n > 0 && events[n - 1].at_us > event.at_us; n -= 1) events[n] = events[n - 1];
-  events[n] = event;
+/**
+ * @param {string} place A node, such as `n3`, or a client.
+ * @returns {Lane}
+ */
+function laneOf(place) {
+  return place.startsWith("n") ? place.slice(1) : CLIENT;
 }
 
-// Reported events have only the fields that they need. Browsers are much faster with objects that all have the same.
-function uniform({ at_us, place, node, kind, message, id, peer, lost, slots, commands, role, text, epoch, digest, declines, refused, quorum, accused }) {
-  return { at_us, place, node, kind, message, id, peer, lost, slots, commands, role, text, epoch, digest, declines, refused, quorum, accused, lane: laneOf(place), arrow: null, cause: null };
+/**
+ * @param {TimelineEvent} event
+ * @param {Pick<Arrow, "key" | "from" | "to" | "title" | "phase">} fields
+ * @returns {Arrow}
+ */
+function newArrow({ epoch, slots, digest, declines }, { key, from, to, title, phase }) {
+  return {
+    key,
+    from,
+    to,
+    title,
+    phase,
+    epoch,
+    slots,
+    digest,
+    declines,
+    sent: null,
+    received: null,
+    lost: undefined,
+    refused: undefined,
+    ignored: null,
+    isDelayed: false,
+    isNew: false,
+    isNotable: false,
+  };
+}
+
+/**
+ * An arrow between a client and a node. The node's report stands for both ends.
+ * @param {TimelineEvent} event
+ * @param {Lane} from
+ * @param {Lane} to
+ * @param {string} title
+ */
+function newCallArrow(event, from, to, title) {
+  const arrow = newArrow(event, { key: null, from, to, title, phase: "client" });
+  arrow.sent = event;
+  arrow.received = event;
+  return arrow;
+}
+
+/**
+ * Inserts an event that belongs at the end, or close to it.
+ * @param {TimelineEvent[]} events
+ * @param {TimelineEvent} event
+ */
+function insertInOrder(events, event) {
+  let position = events.length;
+  while (position > 0 && events[position - 1].at_us > event.at_us) {
+    events[position] = events[position - 1];
+    position -= 1;
+  }
+  events[position] = event;
+}
+
+/**
+ * Copies each field, even if it is absent: browsers are much faster with objects that all have the same fields.
+ * @param {ReportedEvent} reported
+ * @returns {TimelineEvent}
+ */
+function newEvent(reported) {
+  return {
+    at_us: reported.at_us,
+    place: reported.place,
+    node: reported.node,
+    kind: reported.kind,
+    message: reported.message,
+    id: reported.id,
+    peer: reported.peer,
+    lost: reported.lost,
+    slots: reported.slots,
+    commands: reported.commands,
+    role: reported.role,
+    text: reported.text,
+    epoch: reported.epoch,
+    digest: reported.digest,
+    declines: reported.declines,
+    refused: reported.refused,
+    quorum: reported.quorum,
+    accused: reported.accused,
+    lane: reported.place === "world" ? null : laneOf(reported.place),
+    arrow: null,
+    cause: null,
+  };
 }

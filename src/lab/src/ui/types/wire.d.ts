@@ -1,0 +1,335 @@
+// The JSON that the page exchanges with Rust. Each type names its Rust counterpart, which documents the fields. Fields
+// that the page does not use are left out.
+
+type NodeId = number;
+
+/** `core::MessagePhase`. */
+type Phase = "election" | "order" | "accept" | "commit" | "client" | "heartbeat" | "state";
+
+/** `core::MessageKind`. */
+interface MessageKind {
+  name: string;
+  title: string;
+  phase: Phase;
+  heartbeat: "never" | "if-no-slots" | "if-old-slots";
+  serves_reads: boolean;
+}
+
+/** `telemetry::scene::ProtocolInfo`, with the protocol's own terms from `core::Vocabulary`. */
+interface ProtocolInfo {
+  name: string;
+  leader: string;
+  follower: string;
+  candidate: string;
+  epoch: string;
+  index: string;
+  chooses_successor: boolean;
+  messages: MessageKind[];
+  attacks: [name: string, summary: string][];
+}
+
+/** `telemetry::EventKind`. */
+type EventKind =
+  | "send"
+  | "receive"
+  | "request"
+  | "timer"
+  | "protocol"
+  | "disk"
+  | "store"
+  | "snapshot"
+  | "life"
+  | "fault"
+  | "heal"
+  | "client";
+
+type SlotRange = [first: number, last: number];
+
+/** `telemetry::Event`, with its `EventDetails`. */
+interface ReportedEvent {
+  at_us: number;
+  place: string;
+  node?: NodeId | null;
+  lies?: boolean;
+  kind: EventKind;
+  message?: string | null;
+  id?: string;
+  peer?: string;
+  lost?: string;
+  slots?: SlotRange;
+  commands?: string[];
+  role?: string;
+  text: string;
+  epoch?: number;
+  digest?: string;
+  content?: string;
+  declines?: boolean;
+  refused?: string;
+  quorum?: EventQuorum;
+  accused?: NodeId;
+}
+
+/** `telemetry::EventQuorum`. */
+interface EventQuorum {
+  phase: Phase;
+  voters: NodeId[];
+  of: number;
+}
+
+/** `telemetry::scene::Scene`. */
+interface Scene {
+  protocol: string;
+  health: "healthy" | "degraded" | "unavailable" | "unknown";
+  headline: string;
+  problems: string[];
+  is_unsupervised: boolean;
+  leader: NodeId | null;
+  partition: NodeId[][];
+  links: SceneLink[];
+  convicted: Record<NodeId, number>;
+  nodes: SceneNode[];
+}
+
+/** `telemetry::scene::SceneLink`. */
+interface SceneLink {
+  from: NodeId[];
+  to: NodeId[];
+  is_cut: boolean;
+  text: string;
+}
+
+/** `telemetry::scene::SceneNode`. */
+interface SceneNode {
+  id: NodeId;
+  state: "running" | "paused" | "stopped" | "failed" | "silent";
+  member_role: string | null;
+  attack: string | null;
+  disk: string | null;
+  status: Status | null;
+  epoch: string | null;
+  log: LogView | null;
+  revision: number | null;
+  facts: [name: string, value: string][];
+}
+
+/** `core::Status`. */
+interface Status {
+  role: "leader" | "follower" | "pre-candidate" | "candidate";
+  last: number;
+  committed: number;
+  applied: number;
+  snapshot: number;
+  details: Record<string, number | undefined>;
+  peers: PeerStatus[];
+}
+
+/** `core::PeerStatus`. */
+interface PeerStatus {
+  id: NodeId;
+  matched: number;
+  active: boolean;
+  state: string;
+}
+
+/** `telemetry::scene::LogView`. */
+interface LogView {
+  slots: SlotView[];
+  timer: [name: string, left_ms: number, longest_ms: number] | null;
+  next: Record<NodeId, number>;
+  voted_for: NodeId | null;
+}
+
+/** `telemetry::scene::SlotView`. */
+interface SlotView {
+  index: number;
+  epoch: string | null;
+  text: string;
+  commands: number;
+  digest: string | null;
+  is_unsynced: boolean;
+  votes: [round: string, voters: NodeId[]][];
+}
+
+/** `telemetry::scene::Sample`, with its `Totals`. */
+interface Sample {
+  at_us: number;
+  applied_commands: number;
+  answered: number;
+  answered_us: number;
+  leader_changes: number;
+  fsync_last_us: number;
+  messages_sent: number;
+}
+
+type SamplesByNode = Record<string, Sample[]>;
+
+/** `telemetry::scene::Charge`. */
+interface Charge {
+  accused: NodeId;
+  charge: string;
+  held_by: NodeId[];
+  messages: [title: string, fields: [name: string, value: string][]][];
+}
+
+/** `telemetry::scene::KeyQuery`. */
+interface KeyQuery {
+  node: NodeId;
+  prefix: string;
+  history_of: number | null;
+}
+
+/** `telemetry::scene::KeyListing`. */
+interface KeyListing {
+  revision: number;
+  count: number;
+  keys: KeyVersion[];
+  history: KeyVersion[];
+  leases: [id: string, ttl_s: number, keys: number][];
+}
+
+/** `telemetry::scene::KeyVersion`. */
+interface KeyVersion {
+  key: string;
+  value: string;
+  revision: number;
+  version: number;
+  lease: string | null;
+}
+
+/** The answer of the server or the playground to a request that has failed. */
+interface ErrorReply {
+  error: string;
+  hint?: string | null;
+}
+
+type KeyVerb = "put" | "get" | "delete";
+type MemberVerb = "promote" | "remove" | "replace" | "recover";
+
+/** What a link fault does to messages. Shares are per mille, and `throttle` is in bytes per second. */
+type LinkEffect =
+  | { lose: number }
+  | { delay: { by_ms: number; jitter_ms: number } }
+  | { duplicate: number }
+  | { reorder: { per_mille: number; by_ms: number } }
+  | { throttle: number };
+
+/** The attack that a node is told to carry out. */
+interface Lie {
+  behaviour: string;
+  aim: null;
+  per_mille: number;
+  from_epoch: number;
+  seed: null;
+}
+
+/** A `DirectAction` of `actions.rs`, a `UiCommand` of `commands.rs`, or a `Fault`. */
+type ActionRequest =
+  | { do: KeyVerb; node: NodeId; key: string; value?: string }
+  | { do: "heal" | "heal-links" | "save-backup" }
+  | { do: "lead" | `${MemberVerb}-member`; id: NodeId }
+  | { do: "add-member"; learner: boolean }
+  | { do: "kill"; ids: NodeId[]; signal: "kill" }
+  | { do: "pause" | "resume"; ids: NodeId[] }
+  | { do: "restart"; ids: NodeId[]; rolling: boolean }
+  | { do: "partition"; groups: NodeId[][] }
+  | { do: "link"; from: NodeId[]; to: NodeId[]; kinds: string[]; effect: LinkEffect }
+  | { do: "disk"; ids: NodeId[]; fault: string | { slow: number } }
+  | { do: "lie"; ids: NodeId[]; lie: Lie | null };
+
+/** `Done` in `actions.rs`. */
+interface ActionResult {
+  commands: string[];
+  text: string | null;
+}
+
+/** The answer to `api/clusters` in `server.rs`. */
+interface ClusterList {
+  clusters: { name: string; running: boolean }[];
+  protocols: ProtocolInfo[];
+}
+
+/** The server-sent event `scene` of `live.rs`. */
+interface SceneUpdate {
+  scene: Scene;
+  samples: SamplesByNode;
+}
+
+/** The server-sent event `events` of `live.rs`. */
+interface EventsUpdate {
+  events: ReportedEvent[];
+  incomplete: boolean;
+  since_us: number | null;
+}
+
+/** A lesson, as `lessons.rs` lists it. */
+interface Lesson {
+  name: string;
+  title: string;
+  summary: string;
+  protocols: string[];
+  steps: { say: string; run: string[]; ask: string | null; choices: string[]; cluster: number }[];
+}
+
+/** The first line that `lessons.rs` sends when a lesson has begun. */
+interface LessonStart {
+  run: number;
+  clusters: { name: string }[];
+}
+
+/** The answer of `lessons.rs` after it has run the commands of a step. */
+interface LessonOutput {
+  commands: { command: string; output: string }[];
+  problem: string | null;
+}
+
+/** How `lessons.rs` judges an answer. All fields are null if the answer was not understood. */
+interface LessonVerdict {
+  right: boolean | null;
+  answer: string | null;
+  because: string | null;
+}
+
+/** The data that `picture.rs` puts into a picture. */
+interface FinishedRun {
+  title: string;
+  notes: string[];
+  moment: number | null;
+  scene: Scene | null;
+  evidence: Charge[];
+  protocol: ProtocolInfo;
+  events: ReportedEvent[];
+}
+
+/** `Call` in the crate `playground`. */
+type EngineCall =
+  | { call: "protocols" | "step" | "evidence" }
+  | { call: "open"; link: string }
+  | { call: "advance" | "rewind"; to_us: number }
+  | { call: "act"; request: ActionRequest }
+  | { call: "keys"; query: KeyQuery };
+
+/** The successful `Response` of the crate `playground` to each call. */
+interface EngineAnswers {
+  protocols: { protocols: ProtocolInfo[] };
+  open: Frame;
+  advance: Frame;
+  step: Frame;
+  rewind: Frame;
+  act: Frame;
+  evidence: { charges: Charge[] };
+  keys: KeyListing;
+}
+
+/** `Frame` in the crate `playground`. */
+interface Frame {
+  now_us: number;
+  link: string;
+  digest: string;
+  scene: Scene;
+  events: ReportedEvent[];
+  samples: SamplesByNode;
+  answers: { ok: boolean; text: string }[];
+  actions: [at_us: number, action: string][];
+  failure: { invariant: string; detail: string } | null;
+  commands: string[];
+}
