@@ -99,7 +99,8 @@ impl MemberEndpoints {
     ) -> Option<Summary> {
         let (connection, limit) =
             (voters.any_node.endpoints()[replica].connection_as(login), request.limit as usize);
-        let mut client = SessionServiceClient::new(connection).max_decoding_message_size(limit + FRAMING_BYTES);
+        let mut client =
+            SessionServiceClient::new(connection).max_decoding_message_size(limit + FRAMING_BYTES);
         let SummarizeResponse { summary, signature } =
             client.summarize(size.mark(Request::new(request.clone()))).await.ok()?.into_inner();
         if limit <= Summary::SMALL {

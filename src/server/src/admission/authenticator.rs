@@ -238,8 +238,10 @@ impl Authenticator {
             }
             Ok::<_, Status>(verdict)
         };
-        self.throttled(flow, check, |verdict| matches!(verdict, Ok(TokenStatus::Refuted)).then_some(FAILURE_PAUSE))
-            .await?
+        self.throttled(flow, check, |verdict| {
+            matches!(verdict, Ok(TokenStatus::Refuted)).then_some(FAILURE_PAUSE)
+        })
+        .await?
     }
 
     /// Asks the store whether it accepts an identity.

@@ -334,7 +334,8 @@ impl ArrivingMessages {
                 }
                 data = &data[more..];
             }
-            self.largest = self.largest.max(self.arrived + self.inflater.as_ref().map_or(0, |_| INFLATER_BYTES));
+            self.largest =
+                self.largest.max(self.arrived + self.inflater.as_ref().map_or(0, |_| INFLATER_BYTES));
             self.longest = self.longest.max(self.arrived);
             if self.arrived == PREFIX + self.length {
                 let inflated = self.inflater.as_mut().map_or(0, |inflater| {

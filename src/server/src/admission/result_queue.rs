@@ -146,8 +146,11 @@ impl Room {
     }
 
     pub(crate) fn begin_sending(self) -> Transfer {
-        let new =
-            Receiver { results: 0, deadline: Instant::now() + GRACE_PERIOD, evicted: Arc::clone(&self.evicted) };
+        let new = Receiver {
+            results: 0,
+            deadline: Instant::now() + GRACE_PERIOD,
+            evicted: Arc::clone(&self.evicted),
+        };
         let mut sending = self.all.sending();
         // The queue has moved.
         sending.deadline = Some(new.deadline);

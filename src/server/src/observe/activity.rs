@@ -101,7 +101,8 @@ impl Activity {
         if is_notable {
             let request = format!("{kind} {} by {client}", key.as_deref().unwrap_or("request"));
             period.slowest = highest(period.slowest.drain(..).chain([(request, micros)]));
-            self.notable_us.store(period.slowest.get(MAX_REPORTED - 1).map_or(0, |(_, micros)| *micros), Relaxed);
+            self.notable_us
+                .store(period.slowest.get(MAX_REPORTED - 1).map_or(0, |(_, micros)| *micros), Relaxed);
         }
         if weight > 0 {
             key.inspect(|key| count(&mut period.prefixes, prefix(key), weight));

@@ -77,7 +77,9 @@ impl Refusals {
     pub(crate) fn descriptions(&self) -> Vec<String> {
         let (table, now) = (self.lock(), Instant::now());
         let all = table.outgoing.values().chain(table.incoming.values());
-        all.filter(|problem| now - problem.last < REFUSAL_LIFETIME).map(|problem| problem.text.clone()).collect()
+        all.filter(|problem| now - problem.last < REFUSAL_LIFETIME)
+            .map(|problem| problem.text.clone())
+            .collect()
     }
 }
 
