@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use consensusctl_client::{Client, Options};
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{Cluster, Condition, Connector, KillSignal, NodeState, Target, TemporaryCluster};
+use consensusctl_cluster::{
+    Condition, Connector, KillSignal, NodeState, SupervisedCluster, Target, TemporaryCluster,
+};
 use tokio::sync::watch;
 
 /// How long anything may take.
@@ -15,7 +17,7 @@ pub(crate) type Failure = Box<dyn std::error::Error>;
 
 /// A cluster with its data in the directory for temporary files.
 pub(crate) struct Lab {
-    pub(crate) cluster: Cluster,
+    pub(crate) cluster: SupervisedCluster,
     _files: TemporaryCluster,
 }
 

@@ -10,7 +10,7 @@
 //! let config = Draft::parse("nodes = 3\nbase_port = 7001", Path::new("cluster.toml"), None)?.into_new();
 //! assert_eq!((config.protocol, config.members[2].address.as_str()), ("raft", "127.0.0.1:7003"));
 //!
-//! // `Cluster::partition` injects such a fault into a running cluster.
+//! // `SupervisedCluster::partition` injects such a fault into a running cluster.
 //! let ids = config.members.iter().map(|member| member.id).collect();
 //! let partition = Partition::isolate(&ids, &[1].into())?;
 //! assert_eq!(partition.to_string(), "1 | 2, 3");
@@ -21,7 +21,7 @@
 //!
 //! `cluster up` starts a [supervisor](run) process, which runs until the cluster is taken down. It holds the
 //! cluster's lock, starts the nodes and listens on a Unix socket. Everything else (the command line, scenarios) is a
-//! client. [`Cluster`] gets pids, intended node states and active faults from the supervisor, gets roles, indices and
+//! client. [`SupervisedCluster`] gets pids, intended node states and active faults from the supervisor, gets roles, indices and
 //! digests from the nodes themselves, and combines them into a [`status`].
 //!
 //! The supervisor treats a node the same whether it is a child process or a task in its own runtime
@@ -84,11 +84,11 @@ pub use faults::assignment::{Adversaries, AdversaryChoice, outside_fault_model};
 pub use faults::attack::attack_for;
 pub use faults::node_list;
 pub use gateway::{gateway_connector, serve_gateway};
-pub use handle::AnyCluster;
+pub use handle::Cluster;
 pub use handle::access::Access;
 pub use handle::connector::Connector;
 pub use handle::roster::Roster;
-pub use handle::supervised::Cluster;
+pub use handle::supervised::SupervisedCluster;
 pub use handle::temporary::{TemporaryCluster, wait_for_interrupt};
 pub use handle::unsupervised::{UnsupervisedCluster, needs_supervisor};
 pub use membership::ChangeProgress;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use consensusctl_cluster::{AnyCluster, ChangeProgress, DesiredMembers, PendingChange};
+use consensusctl_cluster::{ChangeProgress, Cluster, DesiredMembers, PendingChange};
 use consensusctl_core::Index;
 use consensusctl_core::text::counted;
 use consensusctl_server::registry::Entry;
@@ -188,7 +188,7 @@ fn plan(
 
 /// `cluster scale`: adds or removes nodes until the cluster has `nodes` voters.
 pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: ChangeOptions) -> CliResult {
-    let cluster = AnyCluster::Supervised(context.supervised().await?);
+    let cluster = Cluster::Supervised(context.supervised().await?);
     let plan = |now: &ConfigurationReport, _: &BTreeSet<u64>| {
         let mut desired = DesiredMembers::from(now);
         desired.scale(nodes, now)?;
@@ -200,7 +200,7 @@ pub(crate) async fn scale(context: &mut Context<'_>, nodes: usize, options: Chan
 /// Makes the planned membership change, or continues if the same `command` was interrupted.
 async fn change(
     context: &mut Context<'_>,
-    mut cluster: AnyCluster,
+    mut cluster: Cluster,
     command: &str,
     ChangeOptions { force, if_config, timeout }: ChangeOptions,
     plan: impl FnOnce(&ConfigurationReport, &BTreeSet<u64>) -> CliResult<DesiredMembers>,
@@ -213,11 +213,11 @@ async fn change(
     if desired.voters().is_empty() {
         let error = CliError::usage("a cluster needs at least one member that votes");
         return Err(match &cluster {
-            AnyCluster::Supervised(cluster) => error.hint(format!(
+            Cluster::Supervised(cluster) => error.hint(format!(
                 "to stop the cluster and delete its data, run: {}",
                 cluster.dir().command("cluster down --wipe")
             )),
-            AnyCluster::Unsupervised(_) => error,
+            Cluster::Unsupervised(_) => error,
         });
     }
     if context.out.asks {
@@ -251,12 +251,12 @@ async fn change(
 }
 
 /// The members that a change removes for good.
-fn losses(cluster: &AnyCluster, now: &ConfigurationReport, desired: &DesiredMembers) -> Vec<String> {
+fn losses(cluster: &Cluster, now: &ConfigurationReport, desired: &DesiredMembers) -> Vec<String> {
     let loss = |MemberReport { id, address, .. }: &MemberReport| match cluster {
-        AnyCluster::Supervised(cluster) => {
+        Cluster::Supervised(cluster) => {
             format!("node {id}, and its data in {}", cluster.dir().node_dir(*id).display())
         }
-        AnyCluster::Unsupervised(_) => format!("node {id} at {address}, whose data is then of no use"),
+        Cluster::Unsupervised(_) => format!("node {id} at {address}, whose data is then of no use"),
     };
     now.members.iter().filter(|member| !desired.members.contains_key(&member.id)).map(loss).collect()
 }
@@ -315,7 +315,7 @@ fn quorums(entry: &Entry, now: &ConfigurationReport, desired: &BTreeSet<u64>) ->
 
 async fn recover(
     context: &mut Context<'_>,
-    mut cluster: AnyCluster,
+    mut cluster: Cluster,
     id: u64,
     timeout: Option<Duration>,
 ) -> CliResult {
@@ -329,7 +329,7 @@ async fn recover(
     list(context, &mut cluster).await
 }
 
-async fn list(context: &mut Context<'_>, cluster: &mut AnyCluster) -> CliResult {
+async fn list(context: &mut Context<'_>, cluster: &mut Cluster) -> CliResult {
     let members = cluster.members().await?;
     if context.out.is_json() {
         return context.out.document(&members);

@@ -19,8 +19,8 @@ use clap::{Args, Subcommand};
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::{ClusterConfig, LogConfig};
 use consensusctl_cluster::{
-    Adversaries, AdversaryChoice, Boot, Cluster, ClusterDir, ClusterStatus, Fault, Info, LaunchOptions, Lock,
-    NodeState, ObservedNode, Request, UpOutcome, remove,
+    Adversaries, AdversaryChoice, Boot, ClusterDir, ClusterStatus, Fault, Info, LaunchOptions, Lock,
+    NodeState, ObservedNode, Request, SupervisedCluster, UpOutcome, remove,
 };
 use consensusctl_core::Role;
 use consensusctl_core::text::joined;
@@ -307,7 +307,7 @@ async fn foreground(context: &mut Context<'_>, args: &UpArgs) -> CliResult {
         if serving.await.is_err() {
             return Ok(());
         }
-        let mut cluster = Cluster::open(dir.clone()).await?;
+        let mut cluster = SupervisedCluster::open(dir.clone()).await?;
         let status = cluster.status(true).await?;
         show_up(context, &status)?;
         if args.ui {
@@ -335,7 +335,7 @@ fn confirm_wipe(context: &mut Context<'_>, dir: &ClusterDir) -> CliResult {
 async fn has_last_copy_in_memory(dir: &ClusterDir) -> bool {
     /// How long to wait for the cluster's status. A supervisor that does not answer must still be stopped.
     const TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
-    let status = async { Cluster::open(dir.clone()).await?.status(false).await };
+    let status = async { SupervisedCluster::open(dir.clone()).await?.status(false).await };
     matches!(tokio::time::timeout(TIMEOUT, status).await, Ok(Ok(status)) if status.last_copies().next().is_some())
 }
 
@@ -440,7 +440,7 @@ async fn describe(dir: ClusterDir) -> ClusterRow {
     let holder = Lock::holder(&dir.lock()).unwrap_or_default();
     let config = ClusterConfig::load(&dir.config()).ok();
     let state = match &holder {
-        Some(_) => match Cluster::open(dir.clone()).await {
+        Some(_) => match SupervisedCluster::open(dir.clone()).await {
             Ok(cluster) => cluster.info().await.map_or("unknown", |info| info.phase.name()),
             Err(_) => "does not answer",
         },

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
-use consensusctl_cluster::{Cluster, Request, Target};
+use consensusctl_cluster::{Request, SupervisedCluster, Target};
 use consensusctl_core::text::counted;
 
 use crate::inspect::status;
@@ -42,7 +42,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: UpgradeArgs) -> CliResu
 }
 
 /// Refuses to restart a node that has lost files, unless a quorum still has intact files.
-pub(crate) async fn keep_last_copy(cluster: &mut Cluster, ids: &BTreeSet<u64>) -> CliResult {
+pub(crate) async fn keep_last_copy(cluster: &mut SupervisedCluster, ids: &BTreeSet<u64>) -> CliResult {
     let status = cluster.status(false).await?;
     let Some(id) = status.last_copies().find(|id| ids.contains(id)) else { return Ok(()) };
     Err(CliError::failed(format!(
@@ -54,7 +54,7 @@ pub(crate) async fn keep_last_copy(cluster: &mut Cluster, ids: &BTreeSet<u64>) -
 /// Has the supervisor restart `nodes` nodes, with the same program or another one, and shows the status.
 pub(crate) async fn restart(
     context: &mut Context<'_>,
-    mut cluster: Cluster,
+    mut cluster: SupervisedCluster,
     nodes: usize,
     request: Request,
 ) -> CliResult {

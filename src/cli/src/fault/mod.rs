@@ -6,7 +6,7 @@ pub(crate) mod link;
 use std::collections::BTreeSet;
 
 use consensusctl_cluster::{
-    AnyCluster, DiskFault, Error, Fault, NodeInfo, NodeState, Roster, Target, node_list,
+    Cluster, DiskFault, Error, Fault, NodeInfo, NodeState, Roster, Target, node_list,
 };
 pub(crate) use consensusctl_scenario::args::{DiskArgs, KillArgs, PartitionArgs, TargetArgs};
 
@@ -49,8 +49,8 @@ pub(crate) async fn heal(context: &mut Context<'_>) -> CliResult {
     context.out.result(&serde_json::json!({"name": cluster.name(), "done": done}), &text)
 }
 
-fn warn_of_silent(context: &mut Context<'_>, cluster: &AnyCluster) {
-    if let AnyCluster::Unsupervised(cluster) = cluster
+fn warn_of_silent(context: &mut Context<'_>, cluster: &Cluster) {
+    if let Cluster::Unsupervised(cluster) = cluster
         && !cluster.silent().is_empty()
     {
         context.out.warn(&format!(
@@ -61,8 +61,8 @@ fn warn_of_silent(context: &mut Context<'_>, cluster: &AnyCluster) {
 }
 
 /// The chosen cluster and nodes, for a command that needs a supervisor.
-async fn processes(context: &mut Context<'_>, args: &TargetArgs) -> CliResult<(AnyCluster, BTreeSet<u64>)> {
-    let mut cluster = AnyCluster::Supervised(context.supervised().await?);
+async fn processes(context: &mut Context<'_>, args: &TargetArgs) -> CliResult<(Cluster, BTreeSet<u64>)> {
+    let mut cluster = Cluster::Supervised(context.supervised().await?);
     let ids = cluster.resolve(&args.targets()).await?;
     Ok((cluster, ids))
 }
@@ -103,7 +103,7 @@ fn show_partition(context: &mut Context<'_>, info: &Roster) -> CliResult {
 /// node that it was `unchanged`.
 async fn change(
     context: &mut Context<'_>,
-    mut cluster: AnyCluster,
+    mut cluster: Cluster,
     ids: BTreeSet<u64>,
     unchanged: &str,
     fault: impl FnOnce(BTreeSet<u64>) -> Fault,

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{
-    AnyCluster, HeldEvidence, MAX_EVIDENCE_BYTES, SuspectedNode, VerifiedEvidence, collect_evidence,
+    Cluster, HeldEvidence, MAX_EVIDENCE_BYTES, SuspectedNode, VerifiedEvidence, collect_evidence,
 };
 use consensusctl_core::text::{counted, joined};
 use consensusctl_core::{Attack, FieldValue};
@@ -120,7 +120,7 @@ pub(crate) async fn run(context: &mut Context<'_>, command: EvidenceCommand) -> 
 }
 
 /// The cluster to ask, and its configuration.
-async fn select(context: &mut Context<'_>) -> CliResult<(ClusterConfig, AnyCluster)> {
+async fn select(context: &mut Context<'_>) -> CliResult<(ClusterConfig, Cluster)> {
     let cluster = context.cluster().await?;
     Ok((ClusterConfig::load(&context.config_file()?)?, cluster))
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use clap::Args;
 use consensusctl_cluster as cluster;
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{Cluster, Target};
+use consensusctl_cluster::{SupervisedCluster, Target};
 use consensusctl_core::text::joined;
 
 use crate::shell::files;
@@ -110,7 +110,7 @@ async fn logs_of(context: &mut Context<'_>, target: &str) -> CliResult<Vec<LogFi
             )));
         }
         if wanted.iter().any(|target| target.is_role()) {
-            ids = Cluster::open(dir.clone()).await?.resolve(&wanted).await?.into_iter().collect();
+            ids = SupervisedCluster::open(dir.clone()).await?.resolve(&wanted).await?.into_iter().collect();
         }
     }
     // Nodes that run as tasks log into the supervisor's log.

@@ -4,7 +4,7 @@ use std::pin::Pin;
 
 use clap::Args;
 use consensusctl_cluster as cluster;
-use consensusctl_cluster::{AnyCluster, Cluster, ClusterDir, Request};
+use consensusctl_cluster::{Cluster, ClusterDir, Request, SupervisedCluster};
 
 use crate::shell::select::Selection;
 use crate::{CliResult, Context, interrupted};
@@ -29,7 +29,7 @@ pub(crate) struct UiArgs {
 
 pub(crate) async fn run(context: &mut Context<'_>, args: UiArgs) -> CliResult {
     let mut cluster = choose(context).await?;
-    if let AnyCluster::Supervised(cluster) = &cluster {
+    if let Cluster::Supervised(cluster) = &cluster {
         return show(context, cluster, args.port, !args.no_open).await;
     }
     let (name, interrupted) = (cluster.current_roster().await?.name, interrupted()?);
@@ -43,7 +43,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: UiArgs) -> CliResult {
 /// Opens the web UI with this cluster, and prints its address.
 pub(crate) async fn show(
     context: &mut Context<'_>,
-    cluster: &Cluster,
+    cluster: &SupervisedCluster,
     port: u16,
     in_browser: bool,
 ) -> CliResult {
@@ -60,13 +60,13 @@ fn announce(context: &mut Context<'_>, address: &str, in_browser: bool) -> CliRe
 }
 
 /// The chosen cluster. Without a choice, any running one will do, because the web UI shows all of them.
-async fn choose(context: &mut Context<'_>) -> CliResult<AnyCluster> {
+async fn choose(context: &mut Context<'_>) -> CliResult<Cluster> {
     if context.selection()? == Selection::Local(None) {
         for dir in context.state()?.own_clusters()? {
             if dir.is_running()
-                && let Ok(cluster) = Cluster::open(dir).await
+                && let Ok(cluster) = SupervisedCluster::open(dir).await
             {
-                return Ok(AnyCluster::Supervised(cluster));
+                return Ok(Cluster::Supervised(cluster));
             }
         }
     }

@@ -4,7 +4,7 @@ use std::io::{BufRead, IsTerminal, stdin};
 use std::path::Path;
 
 use clap::Args;
-use consensusctl_cluster::{Cluster, this_program};
+use consensusctl_cluster::{SupervisedCluster, this_program};
 use consensusctl_core::text::joined;
 use consensusctl_lab::lessons::{Lesson, LessonRun, Question, Ran, Step, built_in, judge, letters};
 
@@ -87,7 +87,7 @@ async fn teach(context: &mut Context<'_>, lesson_run: &mut LessonRun, args: &Lea
     for (dir, protocol) in lesson_run.clusters().zip(lesson.protocols()) {
         context.out.note(&format!("look at its {protocol} cluster with: {}", dir.command("status")));
         if args.ui {
-            ui::show(context, &Cluster::open(dir.clone()).await?, 0, true).await?;
+            ui::show(context, &SupervisedCluster::open(dir.clone()).await?, 0, true).await?;
         }
     }
     for (number, step) in lesson.steps.iter().enumerate() {

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use consensusctl_cluster::config::{ClusterConfig, MemberConfig};
-use consensusctl_cluster::{Access, AnyCluster, Cluster, ClusterDir, needs_supervisor, operator_file};
+use consensusctl_cluster::{Access, Cluster, ClusterDir, SupervisedCluster, needs_supervisor, operator_file};
 
 use super::candidates;
 use crate::{CliError, CliResult, Context};
@@ -223,20 +223,20 @@ impl Context<'_> {
     }
 
     /// The chosen cluster, which must be running.
-    pub(crate) async fn cluster(&mut self) -> CliResult<AnyCluster> {
+    pub(crate) async fn cluster(&mut self) -> CliResult<Cluster> {
         match self.selection()? {
-            Selection::Local(_) => Ok(AnyCluster::Supervised(self.supervised().await?)),
+            Selection::Local(_) => Ok(Cluster::Supervised(self.supervised().await?)),
             Selection::File(file) => {
                 // A supervisor must not be bypassed: it would undo faults, and miss new nodes.
                 if let Some(dir) = self.local_twin(&file).filter(ClusterDir::is_running) {
-                    return Ok(AnyCluster::Supervised(Cluster::open(dir).await?));
+                    return Ok(Cluster::Supervised(SupervisedCluster::open(dir).await?));
                 }
                 let config = ClusterConfig::load(&file)?;
-                let cluster = AnyCluster::of(&config, &file, self.select.access_to(&config, &file)?);
+                let cluster = Cluster::of(&config, &file, self.select.access_to(&config, &file)?);
                 Ok(cluster.selected_by(self.select.options("--config", file.display().to_string())))
             }
             Selection::Endpoints(endpoints) => {
-                let (cluster, silent) = AnyCluster::at(&endpoints, self.select.access()?).await?;
+                let (cluster, silent) = Cluster::at(&endpoints, self.select.access()?).await?;
                 for warning in silent {
                     self.out.warn(&warning);
                 }
@@ -246,10 +246,10 @@ impl Context<'_> {
     }
 
     /// The chosen cluster, which must be running under a supervisor.
-    pub(crate) async fn supervised(&mut self) -> CliResult<Cluster> {
+    pub(crate) async fn supervised(&mut self) -> CliResult<SupervisedCluster> {
         Ok(match self.selection()? {
-            Selection::Local(name) => Cluster::choose(self.state()?, name.as_deref()).await?,
-            _ => Cluster::open(self.dir()?).await?,
+            Selection::Local(name) => SupervisedCluster::choose(self.state()?, name.as_deref()).await?,
+            _ => SupervisedCluster::open(self.dir()?).await?,
         })
     }
 

@@ -1,4 +1,4 @@
-//! [`AnyCluster`]: the handle that commands use for a cluster, with or without a supervisor on this machine.
+//! [`Cluster`]: the handle that commands use for a cluster, with or without a supervisor on this machine.
 
 pub(crate) mod access;
 mod checkpoint_file;
@@ -22,7 +22,8 @@ use consensusctl_telemetry::NodeStatus;
 use crate::config::ClusterConfig;
 use crate::observe::status::until;
 use crate::{
-    Access, Cluster, ClusterStatus, Condition, Error, Fault, Result, Roster, Target, UnsupervisedCluster,
+    Access, ClusterStatus, Condition, Error, Fault, Result, Roster, SupervisedCluster, Target,
+    UnsupervisedCluster,
 };
 
 /// How long a node may take to list the members of its cluster.
@@ -33,14 +34,14 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A running cluster, wherever its nodes are.
 #[derive(Clone, Debug)]
 #[expect(clippy::large_enum_variant, reason = "a command has only one")]
-pub enum AnyCluster {
+pub enum Cluster {
     /// A cluster with a supervisor on this machine.
-    Supervised(Cluster),
+    Supervised(SupervisedCluster),
     /// A cluster without a supervisor. Only its nodes can be asked.
     Unsupervised(UnsupervisedCluster),
 }
 
-impl AnyCluster {
+impl Cluster {
     fn unsupervised(roster: Roster, access: Access, file: Option<PathBuf>) -> Self {
         Self::Unsupervised(UnsupervisedCluster::new(roster, access, file))
     }

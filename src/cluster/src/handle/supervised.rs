@@ -1,4 +1,4 @@
-//! [`Cluster`]: a handle to a running cluster, for the command line and scenarios.
+//! [`SupervisedCluster`]: a handle to a running cluster, for the command line and scenarios.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,7 +13,7 @@ use crate::config::ClusterConfig;
 use crate::observe::status::until;
 use crate::supervisor::rpc::{Call, VERSION};
 use crate::{
-    Access, AnyCluster, AttackSpec, ClusterDir, ClusterStatus, Condition, DiskFault, Error, Fault, Info,
+    Access, AttackSpec, Cluster, ClusterDir, ClusterStatus, Condition, DiskFault, Error, Fault, Info,
     KillSignal, LinkFault, Lock, Partition, ProcessId, Reply, Request, Result, StateDir, StatusCollector,
     Target, reap,
 };
@@ -30,12 +30,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A cluster with a supervisor.
 #[derive(Clone, Debug)]
-pub struct Cluster {
+pub struct SupervisedCluster {
     dir: ClusterDir,
     collector: StatusCollector,
 }
 
-impl Cluster {
+impl SupervisedCluster {
     /// Opens the cluster in this directory. Fails if its supervisor does not answer.
     pub async fn open(dir: ClusterDir) -> Result<Self> {
         let cluster = Self::new(dir)?;
@@ -126,9 +126,9 @@ impl Cluster {
         until(conditions, limit, &doctor, async |with_digest| self.status(with_digest).await).await
     }
 
-    /// The ids of the nodes that `targets` name. See [`AnyCluster::resolve`].
+    /// The ids of the nodes that `targets` name. See [`Cluster::resolve`].
     pub async fn resolve(&mut self, targets: &[Target]) -> Result<BTreeSet<u64>> {
-        AnyCluster::Supervised(self.clone()).resolve(targets).await
+        Cluster::Supervised(self.clone()).resolve(targets).await
     }
 
     /// Injects a fault, or ends one.
@@ -252,7 +252,8 @@ impl ClusterDir {
         let Some(holder) = Lock::holder(&self.lock())? else {
             return sweep(self).await;
         };
-        let cluster = Cluster { dir: self.clone(), collector: StatusCollector::new(Access::default()) };
+        let cluster =
+            SupervisedCluster { dir: self.clone(), collector: StatusCollector::new(Access::default()) };
         let asked = cluster.call(Request::Down, |_| {}).await;
         // A supervisor does not listen right after its start and before its exit, but it handles signals.
         if let Err(error) = asked

@@ -9,7 +9,8 @@ use tokio::sync::watch;
 use crate::config::ClusterConfig;
 use crate::supervisor::up::up;
 use crate::{
-    Boot, Cluster, ClusterDir, Error, FreePorts, LaunchOptions, Lock, Result, StateDir, UpOutcome, free_ports,
+    Boot, ClusterDir, Error, FreePorts, LaunchOptions, Lock, Result, StateDir, SupervisedCluster, UpOutcome,
+    free_ports,
 };
 
 /// A temporary directory and free ports for a cluster. Dropping it removes the directory.
@@ -43,7 +44,7 @@ impl TemporaryCluster {
     }
 
     /// Brings the cluster up. If `interrupted` becomes true first, everything that was started is stopped again.
-    pub async fn up(&self, boot: &Boot, mut interrupted: watch::Receiver<bool>) -> Result<Cluster> {
+    pub async fn up(&self, boot: &Boot, mut interrupted: watch::Receiver<bool>) -> Result<SupervisedCluster> {
         match up(boot, wait_for_interrupt(&mut interrupted), |_| {}).await? {
             UpOutcome::Started(cluster) | UpOutcome::AlreadyRunning(cluster) => Ok(cluster),
         }

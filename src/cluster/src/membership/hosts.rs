@@ -15,7 +15,7 @@ use crate::config::{ClusterConfig, Endpoints, MemberConfig};
 use crate::os::files::{create_private, remove_if_there};
 use crate::pki::certificates::{CertificateTerms, KEYS, adopt_revocations, certificate_file, certify_node};
 use crate::pki::keys;
-use crate::{AnyCluster, Error, Result};
+use crate::{Cluster, Error, Result};
 
 /// The folder for the host of a node. `config` is the configuration file.
 pub fn host_folder(config: &Path, id: impl std::fmt::Display) -> PathBuf {
@@ -72,7 +72,7 @@ pub(crate) fn how_to_join(config: &Path, id: u64) -> String {
     )
 }
 
-impl AnyCluster {
+impl Cluster {
     /// Adds the new members of a change to the configuration file, and creates their certificates and keys.
     pub(crate) async fn prepare_hosts(&mut self, change: &MembershipRequest) -> Result<()> {
         let (mut config, dir) = self.config()?;

@@ -24,7 +24,9 @@ use tokio::time::Instant;
 use crate::etcd_flags::is_from_etcd_flags;
 use crate::faults::node_list;
 use crate::supervisor::rpc::entry_of;
-use crate::{AnyCluster, Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Request, Result};
+use crate::{
+    Cluster, ClusterStatus, Condition, Error, NodeState, ObservedNode, Request, Result, SupervisedCluster,
+};
 
 /// How long to wait for a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,7 +49,7 @@ pub enum ChangeProgress {
 /// Receives the progress of a change.
 type OnProgress<'a> = &'a mut (dyn FnMut(ChangeProgress) + Send);
 
-impl AnyCluster {
+impl Cluster {
     /// Waits a few seconds for a leader. Under BFT, replicas replace a leader only if it ignores a request, so this
     /// function sends a request.
     pub async fn await_leader(&mut self) -> Result<ClusterStatus> {
@@ -230,7 +232,7 @@ impl AnyCluster {
 
 /// Starts the nodes of this machine that are about to join.
 async fn start_new(
-    cluster: &Cluster,
+    cluster: &SupervisedCluster,
     now: &ConfigurationReport,
     change: &MembershipRequest,
     progress: OnProgress<'_>,
@@ -246,7 +248,7 @@ async fn start_new(
     Ok(())
 }
 
-impl AnyCluster {
+impl Cluster {
     /// Brings back a node that has lost its data, or whose data is damaged. Returns once it counts again, or once it
     /// can be started if it is on another host.
     pub async fn recover_member(&mut self, id: u64, progress: OnProgress<'_>) -> Result<()> {

@@ -16,7 +16,7 @@ use super::{ChangeProgress, OnProgress, POLL};
 use crate::config::write_checkpoint;
 use crate::faults::node_list;
 use crate::pki::keys;
-use crate::{AnyCluster, ClusterStatus, Connector, Error, Result};
+use crate::{Cluster, ClusterStatus, Connector, Error, Result};
 
 /// How long to wait until a step has taken effect. After that, the step is taken again, because the members may have
 /// changed in the meantime.
@@ -24,7 +24,7 @@ const EFFECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many times a step is taken before it is clear that the replicas ignore it.
 const ATTEMPTS: usize = 6;
 
-impl AnyCluster {
+impl Cluster {
     /// Waits for [proven members](super::proven) whose index is at least `from`.
     pub(crate) async fn await_proven(&mut self, from: Index) -> Result<CurrentMembers> {
         let limit = Instant::now() + EFFECT_TIMEOUT;

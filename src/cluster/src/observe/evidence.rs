@@ -7,7 +7,7 @@ use bytes::Bytes;
 use consensusctl_core::Proofs;
 
 use crate::config::ClusterConfig;
-use crate::{AnyCluster, Result, VerifiedEvidence};
+use crate::{Cluster, Result, VerifiedEvidence};
 
 /// A piece of evidence, and the nodes that hold it.
 #[derive(Clone, Debug)]
@@ -22,7 +22,7 @@ pub struct HeldEvidence {
 /// about pieces that prove nothing, and skips them.
 pub async fn collect_evidence(
     config: &ClusterConfig,
-    cluster: &mut AnyCluster,
+    cluster: &mut Cluster,
     mut warn: impl FnMut(String),
 ) -> Result<Vec<HeldEvidence>> {
     let mut all: BTreeMap<(u64, Bytes), HeldEvidence> = BTreeMap::new();

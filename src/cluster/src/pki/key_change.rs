@@ -13,9 +13,9 @@ use consensusctl_telemetry::ConfigurationReport;
 use super::keys;
 use crate::config::{ClusterConfig, FIRST_CLIENT};
 use crate::os::files::remove_if_there;
-use crate::{AnyCluster, Error, Result};
+use crate::{Cluster, Error, Result};
 
-impl AnyCluster {
+impl Cluster {
     /// Adds a client, and returns the file of its key.
     pub async fn add_key(&mut self, id: u64) -> Result<PathBuf> {
         let (config, dir) = self.signing_config()?;

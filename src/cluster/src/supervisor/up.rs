@@ -12,7 +12,7 @@ use super::node_handle::last_error;
 use crate::handle::supervised::connect;
 use crate::os::files::open_log;
 use crate::os::process::keep_inherited_files;
-use crate::{Boot, Cluster, Error, Lock, Phase, ProcessId, Reply, Result, remove};
+use crate::{Boot, Error, Lock, Phase, ProcessId, Reply, Result, SupervisedCluster, remove};
 
 /// How long `up` waits for a cluster that is already starting or stopping.
 const BUSY_TIMEOUT: Duration = Duration::from_mins(1);
@@ -25,9 +25,9 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub enum UpOutcome {
     /// The cluster was started and is serving.
-    Started(Cluster),
+    Started(SupervisedCluster),
     /// The cluster was already running. Nothing was changed.
-    AlreadyRunning(Cluster),
+    AlreadyRunning(SupervisedCluster),
 }
 
 /// Brings a cluster up with a supervisor in its own process, and returns once the cluster serves. If `interrupted`
@@ -54,7 +54,7 @@ pub async fn up(
             return Err(Error::failed("interrupted; everything that was started has been stopped"));
         }
     }
-    Ok(UpOutcome::Started(Cluster::open(boot.dir.clone()).await?))
+    Ok(UpOutcome::Started(SupervisedCluster::open(boot.dir.clone()).await?))
 }
 
 /// Ties a new cluster to this process by a pipe. When the tether is dropped, or this process ends in any way, the
@@ -99,7 +99,7 @@ impl Tether {
 }
 
 /// The cluster, if it is already running. Waits if it is just starting or stopping.
-async fn running(boot: &Boot) -> Result<Option<Cluster>> {
+async fn running(boot: &Boot) -> Result<Option<SupervisedCluster>> {
     let looked = async {
         while let Some(holder) = Lock::holder(&boot.dir.lock())? {
             if let Err(error) = connect(&boot.dir).await {
@@ -109,7 +109,7 @@ async fn running(boot: &Boot) -> Result<Option<Cluster>> {
                 continue;
             }
             // A supervisor that has just started or is about to exit does not answer.
-            if let Ok(cluster) = Cluster::open(boot.dir.clone()).await
+            if let Ok(cluster) = SupervisedCluster::open(boot.dir.clone()).await
                 && cluster.info().await.is_ok_and(|info| info.phase == Phase::Running)
             {
                 return Ok(Some(cluster));

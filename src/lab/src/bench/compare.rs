@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::{
-    Cluster, Condition, Connector, Error, KillSignal, Target, TemporaryCluster, wait_for_interrupt,
+    Condition, Connector, Error, KillSignal, SupervisedCluster, Target, TemporaryCluster, wait_for_interrupt,
 };
 use consensusctl_core::text::counted;
 use consensusctl_server::registry::Entry;
@@ -189,7 +189,7 @@ async fn measure_loads(
     plan: &Plan,
     target: &BenchTarget,
     run: &RunInfo,
-    mut cluster: Option<&mut Cluster>,
+    mut cluster: Option<&mut SupervisedCluster>,
     interrupted: &watch::Receiver<bool>,
     on_update: &mut impl FnMut(Update<'_>),
 ) -> Result<(), Error> {
@@ -259,7 +259,7 @@ async fn measure_protocol(
 /// Measures a cluster under all faults of the plan, with all its loads.
 async fn measure_cluster(
     plan: &Plan,
-    mut cluster: Cluster,
+    mut cluster: SupervisedCluster,
     (protocol, round): (&Entry, u32),
     interrupted: &watch::Receiver<bool>,
     on_update: &mut impl FnMut(Update<'_>),

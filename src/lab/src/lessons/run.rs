@@ -8,7 +8,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use consensusctl_cluster::{
-    Boot, Cluster, ClusterDir, Error, FreePorts, LaunchOptions, Result, StateDir, Tether, free_ports,
+    Boot, ClusterDir, Error, FreePorts, LaunchOptions, Result, StateDir, SupervisedCluster, Tether,
+    free_ports,
 };
 use futures_util::future::join_all;
 use serde::Serialize;
@@ -227,7 +228,7 @@ impl LessonCluster {
     }
 
     async fn addresses(&self) -> Result<Vec<(u64, String)>> {
-        let info = Cluster::open(self.dir.clone()).await?.info().await?;
+        let info = SupervisedCluster::open(self.dir.clone()).await?.info().await?;
         Ok(info.nodes.into_iter().map(|node| (node.id, node.address)).collect())
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use consensusctl_client::{Consistency, Options};
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{AnyCluster, Connector, Error, Fault, HeldEvidence, Result, collect_evidence};
+use consensusctl_cluster::{Cluster, Connector, Error, Fault, HeldEvidence, Result, collect_evidence};
 use consensusctl_core::NodeId;
 use consensusctl_core::text::shell_word;
 use consensusctl_kv::{DeleteRangeRequest, PutRequest, RangeRequest};
@@ -45,7 +45,7 @@ pub(super) struct Done {
 }
 
 /// Carries out a request.
-pub(super) async fn act(cluster: &mut AnyCluster, body: &[u8]) -> Result<Done> {
+pub(super) async fn act(cluster: &mut Cluster, body: &[u8]) -> Result<Done> {
     let invalid = |error: serde_json::Error| Error::usage(format!("invalid request: {error}"));
     let body: &RawValue = serde_json::from_slice(body).map_err(invalid)?;
     if let Ok(own) = serde_json::from_str(body.get()) {
@@ -63,7 +63,7 @@ pub(super) async fn act(cluster: &mut AnyCluster, body: &[u8]) -> Result<Done> {
     Ok(Done { commands: vec![command], text: None })
 }
 
-async fn act_alone(cluster: &mut AnyCluster, request: DirectAction) -> Result<Done> {
+async fn act_alone(cluster: &mut Cluster, request: DirectAction) -> Result<Done> {
     match request {
         DirectAction::Heal => heal(cluster).await,
         DirectAction::Lead { id } => {
@@ -104,7 +104,7 @@ async fn act_alone(cluster: &mut AnyCluster, request: DirectAction) -> Result<Do
     }
 }
 
-fn done(cluster: &AnyCluster, (command, words): (&str, Vec<String>), began: Instant, text: &str) -> Done {
+fn done(cluster: &Cluster, (command, words): (&str, Vec<String>), began: Instant, text: &str) -> Done {
     let took = began.elapsed().as_secs_f64() * 1e3;
     let quoted = words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ");
     // What begins with a dash is not an option, if it follows two dashes.
@@ -118,7 +118,7 @@ fn done(cluster: &AnyCluster, (command, words): (&str, Vec<String>), began: Inst
 
 /// A client that asks only this node, so that the user can see what the node does. The client opens no session, which
 /// would be a write of its own.
-pub(super) async fn client(cluster: &mut AnyCluster, node: u64) -> Result<consensusctl_client::Client> {
+pub(super) async fn client(cluster: &mut Cluster, node: u64) -> Result<consensusctl_client::Client> {
     let status = cluster.status(false).await?;
     let node = status.node(node).ok_or_else(|| Error::usage("there is no such node"))?;
     let connector = Connector::to_any_node(vec![node.client_address().to_owned()], cluster.access().clone());
@@ -130,7 +130,7 @@ pub(super) async fn client(cluster: &mut AnyCluster, node: u64) -> Result<consen
 
 /// Says whether a failed request had an effect, and how the cluster is.
 async fn explained<T>(
-    cluster: &mut AnyCluster,
+    cluster: &mut Cluster,
     result: std::result::Result<T, consensusctl_client::Error>,
 ) -> Result<T> {
     let error = match result {
@@ -152,14 +152,14 @@ pub(super) fn failed(error: consensusctl_client::Error) -> Error {
     Error::failed(error.to_string())
 }
 
-async fn heal(cluster: &mut AnyCluster) -> Result<Done> {
+async fn heal(cluster: &mut Cluster) -> Result<Done> {
     let commands: Vec<String> = cluster.heal().await?.iter().map(|words| cluster.command(words)).collect();
     let text = commands.is_empty().then(|| "there was nothing to heal".to_owned());
     Ok(Done { commands, text })
 }
 
 /// The evidence that the nodes hold, verified.
-pub(super) async fn evidence(mut cluster: AnyCluster) -> Result<Vec<Charge>> {
+pub(super) async fn evidence(mut cluster: Cluster) -> Result<Vec<Charge>> {
     let config = ClusterConfig::load(&cluster.required_file()?)?;
     let held = collect_evidence(&config, &mut cluster, |_| {}).await?;
     Ok(held

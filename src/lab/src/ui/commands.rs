@@ -4,7 +4,7 @@
 use std::process::Stdio;
 use std::time::SystemTime;
 
-use consensusctl_cluster::{AnyCluster, Error, Result, this_program};
+use consensusctl_cluster::{Cluster, Error, Result, this_program};
 use consensusctl_core::text::shell_word;
 use serde::Deserialize;
 use tokio::process::Command;
@@ -26,12 +26,12 @@ pub(super) enum UiCommand {
 
 impl UiCommand {
     /// Runs the command. Returns its command line, and what it said.
-    pub(super) async fn run(self, cluster: &AnyCluster) -> Result<(String, String)> {
+    pub(super) async fn run(self, cluster: &Cluster) -> Result<(String, String)> {
         let (program, words) = (this_program()?, self.words(cluster));
         let mut command = Command::new(&program);
         command.args(&words).args(cluster.options());
         let is_backup = matches!(self, Self::SaveBackup);
-        if !is_backup && matches!(cluster, AnyCluster::Unsupervised(_)) {
+        if !is_backup && matches!(cluster, Cluster::Unsupervised(_)) {
             return Err(Error::usage("a membership change on several hosts has steps for you to take there")
                 .hint(format!("run: {}", cluster.command(words.join(" ")))));
         }
@@ -56,7 +56,7 @@ impl UiCommand {
         Ok((cluster.command(quoted.join(" ")), said.trim().to_owned()))
     }
 
-    fn words(self, cluster: &AnyCluster) -> Vec<String> {
+    fn words(self, cluster: &Cluster) -> Vec<String> {
         let (command, argument) = match self {
             Self::AddMember { learner } => ("member add", learner.then(|| "--learner".to_owned())),
             Self::PromoteMember { id } => ("member promote", Some(id.to_string())),
@@ -72,10 +72,10 @@ impl UiCommand {
 /// A new file next to the cluster's directory, where `cluster down --wipe` leaves it alone; without a supervisor, in
 /// the working directory.
 #[expect(clippy::disallowed_methods, reason = "the name tells people when the backup was saved")]
-fn backup_file(cluster: &AnyCluster) -> String {
+fn backup_file(cluster: &Cluster) -> String {
     let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string().replace(':', "");
     match cluster {
-        AnyCluster::Supervised(cluster) => format!("{}-{time}.backup", cluster.dir().path().display()),
-        AnyCluster::Unsupervised(_) => format!("{time}.backup"),
+        Cluster::Supervised(cluster) => format!("{}-{time}.backup", cluster.dir().path().display()),
+        Cluster::Unsupervised(_) => format!("{time}.backup"),
     }
 }

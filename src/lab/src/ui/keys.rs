@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consensusctl_client::{Client, Consistency};
-use consensusctl_cluster::{AnyCluster, Error, Result};
+use consensusctl_cluster::{Cluster, Error, Result};
 use consensusctl_kv::{KeyRange, KeyValue, LeaseOp, LeaseResult, RangeRequest};
 use consensusctl_telemetry::scene::{KeyListing, KeyQuery, KeyVersion};
 use tokio::time::timeout;
@@ -18,7 +18,7 @@ const MAX_BYTES: usize = 1 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Answers a [`KeyQuery`]. The reads of keys are serializable: they need no quorum, and show what this node has.
-pub(super) async fn list(cluster: &mut AnyCluster, body: &[u8]) -> Result<KeyListing> {
+pub(super) async fn list(cluster: &mut Cluster, body: &[u8]) -> Result<KeyListing> {
     let KeyQuery { node, prefix, history_of } =
         serde_json::from_slice(body).map_err(|error| Error::usage(format!("invalid request: {error}")))?;
     let client = client(cluster, node).await?;

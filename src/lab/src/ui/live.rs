@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::response::sse;
-use consensusctl_cluster::{AnyCluster, ClusterStatus, EventCollector, EventLimits, Result, Roster};
+use consensusctl_cluster::{Cluster, ClusterStatus, EventCollector, EventLimits, Result, Roster};
 use consensusctl_telemetry::scene::NodeInspection;
 use serde_json::{Value, json};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
@@ -70,7 +70,7 @@ pub(super) struct Live {
 }
 
 struct Followed {
-    cluster: AnyCluster,
+    cluster: Cluster,
     events: EventCollector,
     /// The last status, and the nodes at that time.
     known: Option<(ClusterStatus, Roster)>,
@@ -79,7 +79,7 @@ struct Followed {
 }
 
 impl Followed {
-    fn new(cluster: AnyCluster) -> Self {
+    fn new(cluster: Cluster) -> Self {
         let events = EventCollector::new(cluster.access().clone());
         Self { cluster, events, known: None, is_new: true }
     }

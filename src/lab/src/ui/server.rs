@@ -11,7 +11,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
 use consensusctl_cluster::config::ClusterConfig;
-use consensusctl_cluster::{AnyCluster, ClusterDir, Error, Result, StateDir};
+use consensusctl_cluster::{Cluster, ClusterDir, Error, Result, StateDir};
 use consensusctl_server::registry::protocols;
 use futures_util::stream::{self, Stream, StreamExt};
 use serde::Serialize;
@@ -32,7 +32,7 @@ pub async fn serve(dir: ClusterDir, port: u16) -> Result<String> {
 
 /// Serves the web UI for a cluster without a supervisor, and for the clusters in a state directory. Returns the address
 /// to open.
-pub async fn serve_unsupervised(cluster: AnyCluster, state: StateDir, port: u16) -> Result<String> {
+pub async fn serve_unsupervised(cluster: Cluster, state: StateDir, port: u16) -> Result<String> {
     serve_all(Clusters { state, other: Some(cluster) }, false, port).await
 }
 

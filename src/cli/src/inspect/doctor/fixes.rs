@@ -1,13 +1,13 @@
 //! What to do about each kind of finding. A fix ends with a command, which can be pasted.
 
 use consensusctl_cluster::status::{Finding, FindingKind as Kind};
-use consensusctl_cluster::{AnyCluster, ClusterStatus, DiskFault, NodeState, ObservedNode, Roster};
+use consensusctl_cluster::{Cluster, ClusterStatus, DiskFault, NodeState, ObservedNode, Roster};
 use consensusctl_kv::DiskSpace;
 use consensusctl_telemetry::NodeStatus;
 
 use super::storage;
 
-pub(super) fn of(finding: &Finding, status: &ClusterStatus, roster: &Roster, cluster: &AnyCluster) -> String {
+pub(super) fn of(finding: &Finding, status: &ClusterStatus, roster: &Roster, cluster: &Cluster) -> String {
     let has_failing_disk = roster.nodes.iter().any(|node| node.disk == DiskFault::Fail);
     if finding.kind == Kind::NoQuorum && !status.has_quorum_of_files() && !has_failing_disk {
         return storage::rescue(status, cluster);
@@ -46,9 +46,9 @@ fn undo(finding: &Finding, roster: &Roster) -> Option<String> {
 }
 
 #[expect(clippy::too_many_lines, reason = "one arm for each kind")]
-fn repair(finding: &Finding, status: &ClusterStatus, cluster: &AnyCluster) -> String {
+fn repair(finding: &Finding, status: &ClusterStatus, cluster: &Cluster) -> String {
     let run = |words: &str| cluster.command(words);
-    let is_local = matches!(cluster, AnyCluster::Supervised(_));
+    let is_local = matches!(cluster, Cluster::Supervised(_));
     let id = finding.nodes.first().copied().unwrap_or_default();
     let node = status.node(id);
     let restart = if is_local {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use consensusctl_cluster::status::{Finding, FindingKind, Severity};
-use consensusctl_cluster::{Access, AnyCluster, ClusterStatus};
+use consensusctl_cluster::{Access, Cluster, ClusterStatus};
 use consensusctl_core::text::counted;
 use serde::Serialize;
 use serde_json::json;
@@ -70,7 +70,7 @@ pub(crate) async fn run(context: &mut Context<'_>, args: DoctorArgs) -> CliResul
         let mut cluster = context.cluster().await?;
         let mut status = settled_status(&mut cluster).await?;
         status.findings.extend(own_certificate(cluster.access()));
-        if let AnyCluster::Supervised(supervised) = &cluster {
+        if let Cluster::Supervised(supervised) = &cluster {
             storage::examine_stopped_nodes(supervised.dir(), &mut status);
         }
         status.findings.sort();
@@ -133,7 +133,7 @@ fn own_certificate(access: &Access) -> Option<Finding> {
 
 /// The first status that is either without faults, or has more than the symptoms of a busy machine; or else the last
 /// status.
-async fn settled_status(cluster: &mut AnyCluster) -> CliResult<ClusterStatus> {
+async fn settled_status(cluster: &mut Cluster) -> CliResult<ClusterStatus> {
     use FindingKind::{NoQuorum, NodeUnobserved, NodeUnwell, Unknown};
     for _ in 1..LOOKS {
         let status = cluster.status(true).await?;

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_cluster::status::{Finding, FindingKind};
-use consensusctl_cluster::{AnyCluster, ClusterDir, ClusterStatus, NodeState};
+use consensusctl_cluster::{Cluster, ClusterDir, ClusterStatus, NodeState};
 use consensusctl_node::storage_fault;
 use consensusctl_telemetry::StorageFaultKind;
 use consensusctl_wal::{RealDisk, RollbackMarker, WalError, holds_data, in_use, verify_as};
@@ -78,7 +78,7 @@ pub(super) fn fix(
     id: u64,
     finding: &Finding,
     status: &ClusterStatus,
-    cluster: &AnyCluster,
+    cluster: &Cluster,
     restart: &str,
 ) -> String {
     if !status.has_quorum_of_files() {
@@ -97,7 +97,7 @@ pub(super) fn fix(
 }
 
 /// What to do if too few nodes have sound files: start a new cluster with the best data that is left.
-pub(super) fn rescue(status: &ClusterStatus, cluster: &AnyCluster) -> String {
+pub(super) fn rescue(status: &ClusterStatus, cluster: &Cluster) -> String {
     let save = best_memory(status).map(|id| cluster.command(format!("backup save {BACKUP} --from {id}")));
     let mut faults = status.findings.iter().filter_map(|finding| finding.storage.as_ref());
     if let Some(save) = &save
@@ -105,7 +105,7 @@ pub(super) fn rescue(status: &ClusterStatus, cluster: &AnyCluster) -> String {
     {
         return format!("repair the disks and restart the nodes, but first save the data in memory: {save}");
     }
-    let AnyCluster::Supervised(supervised) = cluster else {
+    let Cluster::Supervised(supervised) = cluster else {
         let save = save.unwrap_or_else(|| cluster.command("cluster recover --data-dir DIR"));
         return format!(
             "start a new cluster from a backup, as in docs/how-to/backup.md; before you stop any node, save one: {save}"

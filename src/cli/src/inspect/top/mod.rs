@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use consensusctl_cluster::{
-    AnyCluster, AttackSpec, Error, EventCollector, EventLimits, Fault, KillSignal, NodeState, Partition,
+    AttackSpec, Cluster, Error, EventCollector, EventLimits, Fault, KillSignal, NodeState, Partition,
 };
 use ratatui::crossterm::event::{self, Event as Input, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use screen::Screen;
@@ -57,7 +57,7 @@ pub(crate) async fn run(context: &mut Context<'_>) -> CliResult {
 }
 
 async fn watch(
-    cluster: &mut AnyCluster,
+    cluster: &mut Cluster,
     screen: &mut Screen,
     terminal: &mut ratatui::DefaultTerminal,
 ) -> CliResult {
@@ -107,7 +107,7 @@ fn read_keys() -> mpsc::UnboundedReceiver<Input> {
 }
 
 /// Does what a key stands for. Returns whether to quit.
-async fn press(cluster: &mut AnyCluster, screen: &mut Screen, key: KeyEvent) -> bool {
+async fn press(cluster: &mut Cluster, screen: &mut Screen, key: KeyEvent) -> bool {
     match key.code {
         KeyCode::Char('q') | KeyCode::Esc => return true,
         KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return true,
@@ -152,7 +152,7 @@ fn fault_for(screen: &Screen, key: char) -> Option<Result<Option<Fault>, Error>>
 }
 
 /// Injects a fault or heals everything, and returns the commands that do the same.
-async fn carry_out(cluster: &mut AnyCluster, fault: Option<Fault>) -> Result<String, Error> {
+async fn carry_out(cluster: &mut Cluster, fault: Option<Fault>) -> Result<String, Error> {
     let done = match fault {
         Some(fault) => cluster.inject(fault.clone()).await.map(|_| vec![fault.to_string()])?,
         None => cluster.heal().await?,

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use consensusctl_cluster::AnyCluster;
+use consensusctl_cluster::Cluster;
 use consensusctl_cluster::config::ClusterConfig;
 use consensusctl_core::PublicKey;
 use consensusctl_core::text::counted;
@@ -70,10 +70,10 @@ pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResu
         .out
         .note(&format!("cut off the log of node {id}; a copy of what was changed is in {}", kept.display()));
     let next = match (&cluster, key) {
-        (AnyCluster::Supervised(cluster), None) => cluster.dir().command(format!("cluster restart {id}")),
-        (AnyCluster::Supervised(cluster), Some(_)) => cluster.dir().command(format!("member recover {id}")),
-        (AnyCluster::Unsupervised(_), None) => "start it as usual".to_owned(),
-        (AnyCluster::Unsupervised(_), Some(_)) => {
+        (Cluster::Supervised(cluster), None) => cluster.dir().command(format!("cluster restart {id}")),
+        (Cluster::Supervised(cluster), Some(_)) => cluster.dir().command(format!("member recover {id}")),
+        (Cluster::Unsupervised(_), None) => "start it as usual".to_owned(),
+        (Cluster::Unsupervised(_), Some(_)) => {
             format!("start it as usual, and run `member recover {id}` where the operator's key is")
         }
     };
@@ -83,7 +83,7 @@ pub(super) async fn run(context: &mut Context<'_>, args: &RepairArgs) -> CliResu
 }
 
 /// The key with which a node signs, if its protocol does.
-async fn signing_key(cluster: &mut AnyCluster, id: u64) -> CliResult<Option<PublicKey>> {
+async fn signing_key(cluster: &mut Cluster, id: u64) -> CliResult<Option<PublicKey>> {
     if !cluster.status(false).await?.entry().signs {
         return Ok(None);
     }
@@ -129,10 +129,10 @@ fn start_empty(context: &mut Context<'_>, args: &RepairArgs) -> CliResult<String
 
 /// Checks that the data belongs to node `id` of the chosen cluster. The quorum of another cluster would say nothing
 /// about this data.
-async fn check_owner(cluster: &AnyCluster, dir: &Path, id: u64, owner: &Identity) -> CliResult {
+async fn check_owner(cluster: &Cluster, dir: &Path, id: u64, owner: &Identity) -> CliResult {
     let cluster_id = match cluster {
-        AnyCluster::Supervised(cluster) => Some(ClusterConfig::load(&cluster.dir().config())?.cluster_id),
-        AnyCluster::Unsupervised(_) => cluster.roster().await?.cluster_id,
+        Cluster::Supervised(cluster) => Some(ClusterConfig::load(&cluster.dir().config())?.cluster_id),
+        Cluster::Unsupervised(_) => cluster.roster().await?.cluster_id,
     };
     if owner.node.0 == id && cluster_id.is_none_or(|cluster| cluster == owner.cluster_id) {
         return Ok(());
@@ -195,7 +195,7 @@ fn show(context: &mut Context<'_>, dir: &Path, found: &Readable, damage: &Damage
 
 /// Refuses a repair that might lose acknowledged writes. A leader that a quorum of the others follows has all
 /// acknowledged writes.
-async fn require_quorum_without(cluster: &mut AnyCluster, id: u64) -> CliResult {
+async fn require_quorum_without(cluster: &mut Cluster, id: u64) -> CliResult {
     // Without a leader, the error below says more.
     let status = match cluster.await_leader().await {
         Ok(status) => status,

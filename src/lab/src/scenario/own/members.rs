@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use consensusctl_cluster::{
-    AnyCluster, Cluster, ClusterDir, DesiredMembers, InvalidEdit, KillSignal, Result,
+    Cluster, ClusterDir, DesiredMembers, InvalidEdit, KillSignal, Result, SupervisedCluster,
 };
 use consensusctl_telemetry::ConfigurationReport;
 use tokio::time::{sleep, timeout};
@@ -38,8 +38,8 @@ impl OwnCluster {
     pub(super) async fn lose_data(&self, id: u64) -> StepResult {
         self.cluster.kill([id].into(), KillSignal::Kill).await.map_err(step_failed)?;
         fs::remove_dir_all(self.cluster.dir().node_dir(id)).map_err(step_failed)?;
-        let cluster = Cluster::open(self.cluster.dir().clone()).await.map_err(step_failed)?;
-        AnyCluster::Supervised(cluster).recover_member(id, &mut |_| {}).await.map(drop).map_err(step_failed)
+        let cluster = SupervisedCluster::open(self.cluster.dir().clone()).await.map_err(step_failed)?;
+        Cluster::Supervised(cluster).recover_member(id, &mut |_| {}).await.map(drop).map_err(step_failed)
     }
 }
 
@@ -87,7 +87,7 @@ async fn change(
     dir: &ClusterDir,
     edit: impl FnOnce(&mut DesiredMembers, &ConfigurationReport) -> std::result::Result<(), InvalidEdit> + Send,
 ) -> Result<()> {
-    let mut cluster = AnyCluster::Supervised(Cluster::open(dir.clone()).await?);
+    let mut cluster = Cluster::Supervised(SupervisedCluster::open(dir.clone()).await?);
     let mut now = cluster.members().await?;
     while !now.is_settled() {
         sleep(POLL).await;

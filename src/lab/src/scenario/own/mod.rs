@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use consensusctl_cluster::config::{ClusterConfig, MIN_SEGMENT_BYTES, is_valid_name};
 use consensusctl_cluster::{
-    AdversaryChoice, Boot, Cluster, ClusterStatus, Condition, Connector, Error, EventCollector, EventLimits,
-    NodeState, ObservedNode, TemporaryCluster, attack_for, outside_fault_model,
+    AdversaryChoice, Boot, ClusterStatus, Condition, Connector, Error, EventCollector, EventLimits,
+    NodeState, ObservedNode, SupervisedCluster, TemporaryCluster, attack_for, outside_fault_model,
 };
 use consensusctl_core::text::joined;
 use consensusctl_core::{Proof, Role};
@@ -91,7 +91,11 @@ pub(super) async fn run(protocol: &'static Entry, run: &Run<'_>) -> Result<(Ende
     }
 }
 
-async fn drive(protocol: &'static Entry, cluster: Cluster, run: &Run<'_>) -> Result<Ended, RunError> {
+async fn drive(
+    protocol: &'static Entry,
+    cluster: SupervisedCluster,
+    run: &Run<'_>,
+) -> Result<Ended, RunError> {
     let (connector, nodes) = addresses(&cluster).await?;
     let journal = run.journal(String::new());
     let mut own = OwnCluster {
@@ -123,13 +127,13 @@ async fn drive(protocol: &'static Entry, cluster: Cluster, run: &Run<'_>) -> Res
 }
 
 /// How clients reach the current members: all of them, and each one.
-async fn addresses(cluster: &Cluster) -> Result<(Connector, BTreeMap<u64, String>), Error> {
+async fn addresses(cluster: &SupervisedCluster) -> Result<(Connector, BTreeMap<u64, String>), Error> {
     let nodes = cluster.info().await?.nodes.into_iter().map(|node| (node.id, node.address));
     Ok((Connector::to_local(cluster.dir())?, nodes.collect()))
 }
 
 struct OwnCluster {
-    cluster: Cluster,
+    cluster: SupervisedCluster,
     protocol: &'static Entry,
     adversaries: BTreeSet<u64>,
     /// Whether the status has marked exactly the current adversaries since the last attack began.
